@@ -30,6 +30,7 @@ import { DEFAULT_CLUSTER } from "./bench/scenarios/cluster.ts";
 import { FAILOVER } from "./bench/scenarios/failover.ts";
 import { IDLE } from "./bench/scenarios/idle.ts";
 import { LATENCY } from "./bench/scenarios/latency.ts";
+import { CONNECT, ONE_ACTIVE_TABLE } from "./bench/scenarios/many_tables.ts";
 import { OVERLAPPING_READERS } from "./bench/scenarios/readers.ts";
 import { RECOVERY } from "./bench/scenarios/recovery.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
@@ -63,6 +64,8 @@ const SCENARIOS: readonly Scenario[] = [
   TABLE_SIZE,
   PENDING_CHANGES,
   IDLE,
+  CONNECT,
+  ONE_ACTIVE_TABLE,
   DEFAULT_CLUSTER,
   RECOVERY,
   FAILOVER,

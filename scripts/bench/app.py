@@ -108,6 +108,17 @@ class App:
                 times.append(clock() - before)
         return summary(times)
 
+    def connect(self, request):
+        """Measures opening a connection, running one query and closing it, on each database in turn."""
+        times = {path: [] for path in request["paths"]}
+        for _ in range(request["count"]):
+            for path, durations in times.items():
+                before = clock()
+                with contextlib.closing(sqlite3.connect(path, timeout=BUSY_TIMEOUT_S)) as db:
+                    db.execute(request["sql"]).fetchall()
+                durations.append(clock() - before)
+        return [summary(durations) for durations in times.values()]
+
     def script(self, request):
         self.db.executescript(request["sql"])
 

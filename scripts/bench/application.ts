@@ -86,6 +86,11 @@ export class Application implements AsyncDisposable {
     return await this.#request("sync", { path, count }) as LatencyDistribution;
   }
 
+  /** Returns, for each database, the time to open a connection, run the query and close the connection. */
+  async measureConnect(paths: readonly string[], sql: string, count: number): Promise<LatencyDistribution[]> {
+    return await this.#request("connect", { paths, sql, count }) as LatencyDistribution[];
+  }
+
   async script(sql: string): Promise<void> {
     await this.#request("script", { sql });
   }

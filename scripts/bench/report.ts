@@ -107,6 +107,22 @@ const TABLES: Readonly<Record<string, Table>> = {
     heading: "Schema",
     columns: figures({ idleCpu: "Share of one core", resident: "Memory", start: "Restart to first change" }),
   },
+  connect: {
+    scenarios: ["connect"],
+    heading: "Tables",
+    columns: figures({ bareConnect: "Bare SQLite", connect: "With Marmot", connectFactor: "Of bare" }),
+  },
+  "many-tables": {
+    scenarios: ["many-tables"],
+    heading: "Additional tables",
+    columns: figures({
+      tablesLatencyFactor: "Median latency",
+      tablesCpuFactor: "CPU under writes",
+      tablesIdleFactor: "Idle CPU",
+      resident: "Memory",
+      fewTablesResident: "Memory, 3 tables",
+    }),
+  },
   snapshots: {
     scenarios: ["snapshots"],
     heading: "Database",
