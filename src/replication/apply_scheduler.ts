@@ -47,7 +47,8 @@ export class ApplyScheduler {
     const delay = this.delayMs(queues, start);
     if (delay > 0) return delay;
     this.nextShard = first + 1;
-    const limits = chooseLimits(commits.isWriting(start), this.lag.measureLagMs(start, queues));
+    const lagMs = this.lag.measureLagMs(start, queues, subscribers.some(({ isQueueFull }) => isQueueFull));
+    const limits = chooseLimits(commits.isWriting(start), lagMs);
     const result = windows.tryRun((isUnthrottled) => engine.applyNext(queues, isUnthrottled ? OVERDUE_LIMITS : limits));
     if (result === undefined) return windows.retryDelayMs;
     if (result.kind === "replaced") throw new ReplacedError(OLDER_COPY_REASON);
@@ -64,7 +65,7 @@ export class ApplyScheduler {
     const end = clock.now();
     commits.recordOwnCommit(end, changes);
     if (!isSplit && ms > LONG_APPLY_MS) log.info("large batch applied", { changes, ms: Math.round(ms) });
-    this.applyAfter = computeNextStart(limits, start, end, isSplit);
+    this.applyAfter = computeNextStart(limits, start, end, isSplit, this.applyAfter);
     return 0;
   }
 

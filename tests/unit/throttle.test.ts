@@ -86,9 +86,10 @@ test("takes a larger share of the write lock from a busy application as the lag 
     const limits = chooseLimits(true, waitedMs);
     return limits.maxDurationMs / computeNextStart(limits, 0, limits.maxDurationMs);
   };
-  const shares = [0, 4_000, 60_000].map(shareAfter);
+  const shares = [0, 300, 600, 2_000, 60_000].map(shareAfter);
   assert.deepEqual(shares, shares.toSorted((a, b) => a - b));
-  assert.ok(shares[0]! < 0.2 && shares[2]! > 0.4, `${shares}`);
+  assert.ok(shares[0]! < 0.2 && shares[3]! > 0.5, `${shares}`);
+  assert.ok(shares[4]! < 0.8, `the application must keep a share: ${shares}`);
 });
 
 test("measures lag from the oldest queued message, not from when the queue was last empty", () => {
@@ -103,4 +104,26 @@ test("measures lag from the oldest queued message, not from when the queue was l
   for (let at = 9; at < 20; at++) assert.equal(estimator.measureLagMs(at * 1_000, waiting(9, at)), (at - 9) * 1_000);
   for (let at = 20; at < 60; at++) assert.equal(estimator.measureLagMs(at * 1_000, waiting(at - 10, at)), 10_000);
   assert.equal(estimator.measureLagMs(60_000, waiting(60, 60)), 0);
+});
+
+test("counts the time for which a queue has been full as lag, although its messages wait only briefly", () => {
+  const estimator = new LagEstimator();
+  const measure = (at: number, isFull: boolean) =>
+    estimator.measureLagMs(at * 1_000, new Map([[0, [{ sequence: at } as Delivery]]]), isFull);
+  for (let at = 0; at < 5; at++) assert.equal(measure(at, true), at * 1_000);
+  assert.equal(measure(5, false), 0);
+  assert.equal(measure(6, true), 0);
+});
+
+test("makes up for a long wait for the lock with a bounded burst, but only while lagging", () => {
+  const measureBurstMs = (lagMs: number) => {
+    const limits = chooseLimits(true, lagMs);
+    let [now, dueAt] = [60_000, 0];
+    while (dueAt <= now) dueAt = computeNextStart(limits, now, now += limits.maxDurationMs, false, dueAt);
+    return now - 60_000;
+  };
+  assert.equal(measureBurstMs(0), chooseLimits(true, 0).maxDurationMs);
+  const burstMs = measureBurstMs(60_000);
+  assert.ok(burstMs > 100 && burstMs < 500, `${burstMs} ms`);
+  assert.ok(computeNextStart(chooseLimits(true, 60_000), 1_000, 1_010, true, 0) > 1_110, "a split batch must pause");
 });

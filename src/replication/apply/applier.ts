@@ -157,7 +157,9 @@ export class Applier {
     const start = this.options.clock.now();
     const prepared = this.preparer.prepare(queues, limits);
     // Acknowledgements are not urgent, so they do not compete for the lock.
-    const lockAttempts = prepared.some(({ needsDecoding }) => needsDecoding) ? limits.lockAttempts : 1;
+    const isUrgent = ({ needsDecoding, delivery }: PreparedMessage) =>
+      needsDecoding || delivery.message.origin !== this.options.nodeId;
+    const lockAttempts = prepared.some(isUrgent) ? limits.lockAttempts : 1;
     const undoParked = this.parkedTables.createRollback();
     let tx: ApplyTransaction | AbortReason;
     try {

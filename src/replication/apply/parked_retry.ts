@@ -3,7 +3,7 @@
  * after the row that blocked the table was corrected.
  */
 import type { Applier } from "./applier.ts";
-import { chooseLimits, computeNextStart } from "./throttle.ts";
+import { computeNextStart, EQUAL_SHARE_LIMITS, IDLE_LIMITS } from "./throttle.ts";
 import { MISSING_TABLE_REASON } from "./table_mapping.ts";
 import type { Problems } from "../../core/problems.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
@@ -55,7 +55,7 @@ export class ParkedRetry {
     }
     if (!this.isRetryRequested) return Infinity;
     if (now < this.nextTransactionAt) return this.nextTransactionAt - now;
-    const limits = chooseLimits(isWriting, Infinity);
+    const limits = isWriting ? EQUAL_SHARE_LIMITS : IDLE_LIMITS;
     this.isRetryRequested = applier.applyParked(limits);
     this.nextTransactionAt = computeNextStart(limits, now, this.clock.now());
     return this.isRetryRequested ? 0 : Infinity;

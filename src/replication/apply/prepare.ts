@@ -56,6 +56,9 @@ export interface PreparerOptions {
 export class MessagePreparer {
   /** Caches matches by frame, because a message is prepared repeatedly while the application holds the lock. */
   private matchCache = new WeakMap<Uint8Array, LocalEntries>();
+  /** The decoded single-part messages of the current and the previous preparation, kept for the same reason. */
+  private decoded = new Map<Delivery, readonly FrameItem[]>();
+  private previouslyDecoded = this.decoded;
   private messageLimit = MAX_TRANSACTION_MESSAGES;
 
   constructor(
@@ -79,6 +82,7 @@ export class MessagePreparer {
     const prepared: PreparedMessage[] = [];
     const acknowledged = new AcknowledgementSet();
     let [changes, bytes] = [0, 0];
+    [this.previouslyDecoded, this.decoded] = [this.decoded, new Map()];
     for (const [shard, delivery] of interleaveQueues(queues)) {
       const isExclusive = delivery.message.kind !== "changes";
       if (isExclusive && prepared.length > 0) break;
@@ -98,11 +102,13 @@ export class MessagePreparer {
       prepared.push({ shard, delivery, frames, needsDecoding: frames.some(({ needsDecoding }) => needsDecoding) });
       if (isExclusive) break;
     }
+    this.previouslyDecoded.clear();
     return prepared;
   }
 
   /** Adjusts the message limit after a transaction has applied `messages` of the `prepared` messages. */
   adjustLimit(messages: number, prepared: number): void {
+    if (messages === prepared) this.decoded.clear();
     const limit = Math.max(
       MIN_TRANSACTION_MESSAGES,
       MESSAGE_LIMIT_FACTOR * messages,
@@ -140,6 +146,14 @@ export class MessagePreparer {
     return localEntries;
   }
 
+  private decode(delivery: Delivery, payload: Uint8Array): readonly FrameItem[] {
+    const { kind } = delivery.message;
+    if (kind !== "changes") return decodeItems(kind, payload);
+    const items = this.previouslyDecoded.get(delivery) ?? decodeItems(kind, payload);
+    this.decoded.set(delivery, items);
+    return items;
+  }
+
   private prepareFrame(shard: number, delivery: Delivery, payload: Uint8Array): PreparedFrame {
     const { origin, kind, part } = delivery.message;
     const isLocal = origin === this.options.nodeId && kind === "changes";
@@ -147,7 +161,7 @@ export class MessagePreparer {
     if (localEntries?.isAckOnly === true && !this.mustDecodeAll(shard)) {
       return { localEntries, needsDecoding: false, items: undefined, entries: localEntries.count, bytes: 0 };
     }
-    const items = kind === "changes" && part > 1 ? undefined : decodeItems(kind, payload);
+    const items = kind === "changes" && part > 1 ? undefined : this.decode(delivery, payload);
     let entries = 0;
     for (const shape of items?.flatMap(listTables) ?? readFrameShapes(payload)) {
       entries += shape.changes.length;

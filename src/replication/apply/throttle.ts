@@ -14,6 +14,8 @@ export interface ApplyLimits {
   readonly minIntervalMs: number;
   /** The pause after the transaction as a multiple of its duration, so that pauses grow on a loaded machine. */
   readonly pauseFactor: number;
+  /** Up to this much time that was lost waiting for the lock is deducted from the following pauses. Defaults to 0. */
+  readonly maxCreditMs?: number;
 }
 
 /** The limits while the application is not writing. */
@@ -45,14 +47,23 @@ const SHARED_LIMITS: ApplyLimits = {
  */
 export const OVERDUE_LIMITS: ApplyLimits = { ...IDLE_LIMITS, lockAttempts: SHARED_LIMITS.lockAttempts };
 
+/** The limits that divide the time equally between Marmot and the application. */
+export const EQUAL_SHARE_LIMITS: ApplyLimits = {
+  ...SHARED_LIMITS,
+  maxDurationMs: 10,
+  maxChanges: 5_000,
+  pauseFactor: 1,
+};
+
 /**
- * The limits under lag, longest lag first. On an overloaded machine every transaction is slow, whatever it contains. A
- * lagging node overwrites changes that it has not seen, which causes conflicts, so its share of the lock grows with the
- * lag.
+ * The limits under lag, longest lag first. A lagging node overwrites changes that it has not seen, which causes
+ * conflicts, so its share of the lock grows with the lag. If every node writes at full speed, only the time that the
+ * applications spend waiting for the lock keeps the lag bounded.
  */
-const CATCH_UP_LIMITS: readonly (readonly [waitedMs: number, pace: ApplyLimits])[] = [
-  [15_000, { maxDurationMs: 10, maxChanges: 5_000, lockAttempts: 100, minIntervalMs: 5, pauseFactor: 1 }],
-  [3_000, { maxDurationMs: 3, maxChanges: 1_000, lockAttempts: 100, minIntervalMs: 5, pauseFactor: 4 }],
+const CATCH_UP_LIMITS: readonly (readonly [lagMs: number, limits: ApplyLimits])[] = [
+  [1_000, { ...EQUAL_SHARE_LIMITS, maxDurationMs: 25, pauseFactor: 1 / 3, maxCreditMs: 100 }],
+  [500, { ...EQUAL_SHARE_LIMITS, maxCreditMs: 50 }],
+  [250, { ...SHARED_LIMITS, maxDurationMs: 3, maxChanges: 1_000, pauseFactor: 3 }],
 ];
 
 /** Caps the pause. Otherwise a node whose pending entries make every transaction slow would never catch up. */
@@ -65,18 +76,26 @@ const MAX_PAUSE_MS = 100;
 const LONG_TRANSACTION_MS = 1_000;
 const BUSY_HANDLER_PAUSE_MS = 150;
 
-/** Returns the earliest start of the next transaction, after one that ran from `start` to `end`. */
-export function computeNextStart(limits: ApplyLimits, start: number, end: number, isSplit = false): number {
-  const minPauseMs = isSplit || end - start >= LONG_TRANSACTION_MS ? BUSY_HANDLER_PAUSE_MS : 0;
-  return Math.max(
-    start + limits.minIntervalMs,
-    end + Math.max(minPauseMs, Math.min(MAX_PAUSE_MS, limits.pauseFactor * (end - start))),
-  );
+/**
+ * Returns the earliest start of the next transaction, after one that ran from `start` to `end`. The result is in the
+ * past while credit remains.
+ * @param dueAt the previous result. Against a continuous writer, a transaction can start long after it was due.
+ */
+export function computeNextStart(
+  limits: ApplyLimits,
+  start: number,
+  end: number,
+  isSplit = false,
+  dueAt = start,
+): number {
+  if (isSplit || end - start >= LONG_TRANSACTION_MS) return end + BUSY_HANDLER_PAUSE_MS;
+  const pauseMs = Math.min(MAX_PAUSE_MS, limits.pauseFactor * (end - start));
+  return Math.max(start + limits.minIntervalMs, end + pauseMs) - Math.min(limits.maxCreditMs ?? 0, start - dueAt);
 }
 
 /**
  * Returns the limits for the next transaction.
- * @param lagMs how long the oldest queued message has waited
+ * @param lagMs see `LagEstimator`
  */
 export function chooseLimits(isWriting: boolean, lagMs: number): ApplyLimits {
   if (!isWriting) return IDLE_LIMITS;
@@ -84,7 +103,7 @@ export function chooseLimits(isWriting: boolean, lagMs: number): ApplyLimits {
 }
 
 /** The interval at which the end of each queue is sampled. */
-const SAMPLE_INTERVAL_MS = 500;
+const SAMPLE_INTERVAL_MS = 100;
 
 /** The sequence of a queue's last message at the time `since`. */
 interface QueueSample {
@@ -96,10 +115,15 @@ interface QueueSample {
 export class LagEstimator {
   /** The samples whose messages are still queued, by shard and oldest first. */
   private readonly samples = new Map<number, QueueSample[]>();
+  private fullSince: number | undefined;
 
-  /** Samples the queues and returns a lower bound for the wait of the oldest queued message, in milliseconds. */
-  measureLagMs(now: number, queues: ShardQueues): number {
-    let since = now;
+  /**
+   * Samples the queues and returns how long the oldest queued message has waited, in milliseconds.
+   * @param isFull true if a queue is full. It then hides the rest of the backlog, so the lag counts from when it filled.
+   */
+  measureLagMs(now: number, queues: ShardQueues, isFull = false): number {
+    this.fullSince = isFull ? this.fullSince ?? now : undefined;
+    let since = this.fullSince ?? now;
     for (const [shard, deliveries] of queues) {
       const [first, last] = [deliveries[0], deliveries.at(-1)];
       const samples = this.samples.get(shard) ?? [];

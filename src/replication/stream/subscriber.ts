@@ -85,6 +85,11 @@ export class Subscriber {
     return this.position.sequence;
   }
 
+  /** True if further messages are left in the stream until some have been applied. */
+  get isQueueFull(): boolean {
+    return this.queueBytes > MAX_QUEUE_BYTES;
+  }
+
   /** Removes the first `count` messages from the queue after they have been applied. */
   dequeue(count: number): void {
     for (const { data } of this.queue.splice(0, count)) this.queueBytes -= data.length;
@@ -119,7 +124,7 @@ export class Subscriber {
       this.options.wake();
       while (!signal.aborted) {
         await this.fetchMessages(subscription, signal);
-        while (this.queueBytes > MAX_QUEUE_BYTES && !signal.aborted) {
+        while (this.isQueueFull && !signal.aborted) {
           await untilAborted(this.queueDrained.promise, signal);
         }
       }
