@@ -40,6 +40,8 @@ export interface OpenTransactions {
   reading(): number | undefined;
   /** Returns true if any connection holds the write lock. */
   writing(): boolean;
+  /** Returns true only if it is certain that no connection of any process holds the write lock. */
+  isWriteLockFree?(): boolean;
 }
 
 /** Detects processes that open a file. Opening the database is the first sign of a migration. */

@@ -25,6 +25,7 @@ export function createFileLocks(): FileLocks | undefined {
 }
 
 class FcntlLocks implements FileLocks {
+  readonly isExact = true;
   private readonly lock = new DataView(new ArrayBuffer(FLOCK_BYTES));
   private readonly lockBytes = new Uint8Array(this.lock.buffer);
 

@@ -6,6 +6,8 @@ export interface ByteRange {
 }
 
 export interface FileLocks {
+  /** True if `isLocked` never misses a lock. */
+  readonly isExact?: boolean;
   /** Opens a file and returns its descriptor, or undefined if it cannot be opened. */
   open(path: string): number | undefined;
   close(descriptor: number): void;

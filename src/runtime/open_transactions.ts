@@ -92,6 +92,13 @@ class WalTransactionDetector implements OpenTransactions {
     return this.descriptor !== undefined && this.files.locks.isLocked(this.descriptor, WRITE_LOCK, "others");
   }
 
+  isWriteLockFree(): boolean {
+    const { locks } = this.files;
+    if (locks.isExact !== true) return false;
+    if (performance.now() >= this.nextResolveAt) this.resolveDescriptor();
+    return this.descriptor !== undefined && !locks.isLocked(this.descriptor, WRITE_LOCK, "anybody");
+  }
+
   /**
    * Returns true if the holder of a read lock sees the latest commit. Lock 0 is for readers that do not use the WAL.
    */

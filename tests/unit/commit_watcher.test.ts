@@ -101,3 +101,28 @@ test("scans immediately after each commit of a short burst, and throttles scans 
   assert.equal(watcher.nextScanAt, now);
   db.close();
 });
+
+test("keeps checking for the commit behind a file event only while the write lock may be held", async () => {
+  await using folder = await tempFolder();
+  const db = openDatabase(folder.file("app.db"));
+  const watcher = new CommitWatcher(db);
+  const end = new AbortController();
+  let isFree = false;
+  const runtime = {
+    clock: { now: () => IDLE_MS },
+    openTransactions: () => ({ isWriteLockFree: () => isFree }),
+    watch: () => ({ wait: () => Promise.resolve(true), close() {} }),
+  } as unknown as Runtime;
+  const onWake = () => {
+    if (watcher.getRecheckDelayMs(IDLE_MS) > 0) return;
+    end.abort();
+    throw end.signal.reason;
+  };
+  await watcher.watchFile(runtime, onWake, end.signal);
+  watcher.pollForCommit(IDLE_MS + 1);
+  assert.ok(watcher.getRecheckDelayMs(IDLE_MS + 1) < Infinity);
+  isFree = true;
+  watcher.pollForCommit(IDLE_MS + 2);
+  assert.equal(watcher.getRecheckDelayMs(IDLE_MS + 2), Infinity);
+  db.close();
+});

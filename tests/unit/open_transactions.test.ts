@@ -74,6 +74,25 @@ async function assertDetectsReaders(
   own.close();
 }
 
+test("reports a free write lock only if no process holds it, including this one", async (context) => {
+  if (!requireLinux(context)) return;
+  await using folder = await tempFolder();
+  const path = folder.file("app.db");
+  assert.equal(openTransactions(path)!.isWriteLockFree!(), false, "nothing is known without a -shm file");
+  const { own, others } = openWithDetector(path);
+  await using app = await App.start(path);
+  assert.equal(others.isWriteLockFree!(), true);
+  await app.run("BEGIN IMMEDIATE");
+  assert.equal(others.isWriteLockFree!(), false);
+  await app.run("COMMIT");
+  own.exec("BEGIN IMMEDIATE");
+  assert.equal(others.isWriteLockFree!(), false);
+  own.exec("COMMIT");
+  assert.equal(others.isWriteLockFree!(), true);
+  assert.equal(createDetectorFactory(createProcLocks())(path)!.isWriteLockFree!(), false, "/proc can miss a lock");
+  own.close();
+});
+
 test("ignores the transactions of this process", async (context) => {
   if (!requireLinux(context)) return;
   await using folder = await tempFolder();

@@ -1,6 +1,6 @@
 /** Detects other connections' commits, schema changes and replacement of the database file, and schedules scans. */
 import type { Database, Statement } from "../../core/database_interface.ts";
-import type { Runtime } from "../../core/runtime_interface.ts";
+import type { OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
 import type { LastCommits } from "../../sqlite/driver/checkpoint.ts";
 import { isReplaced } from "../../sqlite/driver/connection.ts";
 import { DatabaseFile } from "../../sqlite/driver/file_identity.ts";
@@ -11,7 +11,7 @@ import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 /**
  * A commit becomes visible shortly after its WAL write causes a file event, or later if the writer is descheduled.
  * Timers take at least 1 to 2 ms, so the watcher first polls without one. It then backs off exponentially until the
- * event is too old.
+ * event is too old. Where the write lock can be inspected, this ends as soon as the lock is free.
  */
 const EVENT_SPIN_MS = 0.2;
 const EVENT_BACKOFF_FACTOR = 4;
@@ -83,6 +83,7 @@ export class CommitWatcher {
   private readonly file: DatabaseFile;
   private readonly dataVersion: Statement;
   private lastDataVersion: number | undefined;
+  private transactions: OpenTransactions | undefined;
   private eventAt = -Infinity;
   /** The time of the last file event, including this connection's own, or of the last poll that replaced events. */
   private notifiedAt = -Infinity;
@@ -157,7 +158,8 @@ export class CommitWatcher {
    * Calls `wake` on file events until the signal is aborted. Under sustained writes by any process, it polls instead:
    * every write causes an event, and handling them is a sixth of this process's work (measured on Deno).
    */
-  async watchFile({ clock, watch }: Runtime, wake: () => void, signal: AbortSignal): Promise<void> {
+  async watchFile({ clock, watch, openTransactions }: Runtime, wake: () => void, signal: AbortSignal): Promise<void> {
+    this.transactions = openTransactions?.(this.db.path);
     try {
       while (!signal.aborted) {
         const watcher = watch(this.db.path);
@@ -231,6 +233,8 @@ export class CommitWatcher {
    * any contents. The first call only establishes the baseline.
    */
   pollForCommit(now: number): boolean {
+    // A commit is visible before its writer releases the lock, so the lock must be checked before the version is read.
+    if (now - this.eventAt < MAX_EVENT_AGE_MS && this.transactions?.isWriteLockFree?.()) this.eventAt = -Infinity;
     const version = Number(this.dataVersion.get()![0]);
     const previous = this.lastDataVersion;
     this.lastDataVersion = version;

@@ -53,7 +53,7 @@ export interface PublisherOptions {
   readonly clock: Clock;
   readonly log: Log;
   readonly problems: Problems;
-  /** Called when a broker request completes, because the publisher may be able to continue. */
+  /** Called when a broker request completes and the publisher may have been waiting for it. */
   readonly wake: () => void;
   /** Called when capture must read again from the oldest pending entry. */
   readonly rewind: () => void;
@@ -292,14 +292,18 @@ export class Publisher {
     this.inFlightBytes += data.length;
     const sentAt = this.options.clock.now();
     const id = `${header.origin}-${header.nonce}-${header.epoch}-${header.number}`;
+    let mustWake = true;
     this.options.stream.publish(data, id).then(
-      () => this.adjustWindow(data.length, this.options.clock.now() - sentAt),
+      () => {
+        mustWake = !this.canSend || this.isCongested;
+        this.adjustWindow(data.length, this.options.clock.now() - sentAt);
+      },
       (error) => this.handleFailure(attempt, error),
     ).finally(() => {
       this.inFlight--;
       this.inFlightBytes -= data.length;
       this.transmitUnsent();
-      this.options.wake();
+      if (mustWake) this.options.wake();
     });
   }
 
