@@ -20,3 +20,7 @@ export function buildResumeUpdate({ metadata }: StreamConfig): Partial<Limits> {
   const { [SAVED_SETTINGS_KEY]: _, ...others } = metadata!;
   return { ...JSON.parse(saved), metadata: others };
 }
+
+export function isPaused({ metadata }: { readonly metadata?: StreamConfig["metadata"] | undefined }): boolean {
+  return metadata?.[SAVED_SETTINGS_KEY] !== undefined;
+}

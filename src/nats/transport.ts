@@ -14,6 +14,12 @@ const TICK_MS = 1_000;
 const PING_OPTIONS = { pingInterval: TICK_MS, maxPingOut: Number.MAX_SAFE_INTEGER };
 
 /**
+ * The options for a connection to this node's own broker that only sends requests. Such a connection closes when the
+ * broker exits, and its requests have timeouts, so frequent pings would only wake both processes.
+ */
+export const LOCAL_REQUEST_OPTIONS: ConnectionOptions = { pingInterval: 60_000 };
+
+/**
  * Fixes these defects of NodeTransport:
  * 1. It removes all listeners before destroying a socket. A reset that is already in flight, such as after a rejected
  *    password, then raises an unhandled 'error' event that ends the process.
@@ -50,7 +56,7 @@ class GuardedTransport extends NodeTransport {
     const idleTimer = setInterval(() => {
       if (this.isClosed) clearInterval(idleTimer);
       else if (++idleTicks > MAX_IDLE_TICKS) this.disconnect();
-    }, TICK_MS);
+    }, this.options.pingInterval ?? TICK_MS);
   }
 
   override disconnect(): void {

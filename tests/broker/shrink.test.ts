@@ -83,6 +83,33 @@ test("resumes a stream that was paused when its broker died", async () => {
   await broker.close();
 });
 
+test("the leader replicates an unreplicated stream, and resumes a paused one, while all brokers run", async () => {
+  await using folder = await tempFolder();
+  await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
+  await using client = await brokers.all[0]!.client();
+  const { streams } = client.manager;
+  const members = [{ key: "first", name: "first", addresses: [], authority: "" }];
+  const cluster = { id: "", digest: "", members, users: [], ready: true };
+  const topology = parseTopology(JSON.stringify({ offers: [], cluster }));
+  const options = { plans: new ClusterPlanStore(folder.path), replaceAfterMs: 600_000, signal: AbortSignal.any([]) };
+  // A replacer checks the streams at its first call, and then only at long intervals.
+  const reconcile = () =>
+    Promise.all(brokers.all.map(async ({ server }) => {
+      const replacer = new BrokerReplacer({ ...options, server }, createRecordingLog());
+      await replacer.reconcile(topology, {} as Registry).finally(() => replacer.close());
+    }));
+  await eventually(() => streams.add({ name: "s", subjects: ["s"], num_replicas: 1 }));
+  await eventually(async () => {
+    await reconcile();
+    assert.equal((await streams.info("s")).config.num_replicas, 3);
+  });
+  await eventually(async () => streams.update("s", buildPauseUpdate((await streams.info("s")).config)));
+  await eventually(async () => {
+    await reconcile();
+    assert.equal((await streams.info("s")).config.max_msgs, -1);
+  });
+});
+
 /** Returns a plan for a cluster of the seed node, whose nkey seed is in `file`, and the nodes "two" and "three". */
 async function createPlan(file: string): Promise<ClusterPlan> {
   const candidate = (key: string) => ({ key, name: key, addresses: [`${key}:1`], authority: "" });

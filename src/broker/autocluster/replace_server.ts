@@ -18,6 +18,7 @@ import {
 } from "../server/cluster_topology.ts";
 import { measureDirectorySize } from "./disk_space_check.ts";
 import { computeReplicaCount } from "../../nats/replica_count.ts";
+import { isPaused } from "../../nats/stream_pause.ts";
 
 const CHECK_INTERVAL_MS = 3_000;
 /** The time limit for delivering the cluster secret. A later check tries again. */
@@ -60,8 +61,8 @@ export class BrokerReplacer {
     const now = performance.now();
     if (now < this.#nextCheck) return;
     this.#nextCheck = now + CHECK_INTERVAL_MS;
-    const view = await this.#inspector.fetchView(false);
-    const isLeader = view.leader === view.self;
+    const view = await this.#inspector.isMetaLeader() ? await this.#inspector.fetchView(false) : undefined;
+    const isLeader = view !== undefined && view.leader === view.self;
     if (!isLeader || view.running.includes(topology.servers[topology.cluster!.members[0]!.key] ?? "")) {
       this.#seedLastSeen = now;
     }
@@ -108,6 +109,9 @@ export class BrokerReplacer {
   async #checkReplicaCounts(now: number, replicas: number): Promise<void> {
     if (now < this.#nextReplicaCheck) return;
     this.#nextReplicaCheck = now + REPLICA_CHECK_INTERVAL_MS;
+    // Enforcing needs a new connection, and signing its login costs more than all other idle work.
+    const configs = await this.#inspector.fetchStreamConfigs();
+    if (configs.every((config) => config.num_replicas === replicas && !isPaused(config))) return;
     const underReplicated = await enforceReplicaCounts(this.options.server, replicas);
     if (underReplicated.length > 0) {
       this.log.debug("replicating streams to other brokers", { streams: underReplicated.join(", ") });

@@ -52,21 +52,33 @@ export async function publishRevocation(registry: KeyValueRegistry, id: string):
   await updateAccess(registry, (access) => ({ ...access, revoked: union(access.revoked, [id]) }));
 }
 
-/** Also publishes the gateway's revocations, which restores them if the registry was lost or rolled back. */
-export async function publishReport(registry: KeyValueRegistry, key: string, report: GatewayReport): Promise<void> {
-  await updateAccess(registry, (access) => {
+/**
+ * Also publishes the gateway's revocations, which restores them if the registry was lost or rolled back.
+ * @param known the entry as just read. Nothing is sent if it already contains the report.
+ */
+export async function publishReport(
+  registry: KeyValueRegistry,
+  key: string,
+  report: GatewayReport,
+  known?: Access,
+): Promise<void> {
+  const addReport = (access: Access): Access => {
     const revoked = union(access.revoked, report.applied);
     const admitted = union(access.gateways[key]?.admitted ?? [], report.admitted);
     const reports = Object.entries({ ...access.gateways, [key]: { ...report, admitted } });
     return { ...access, revoked, gateways: Object.fromEntries(reports.filter(([key]) => !revoked.includes(key))) };
-  });
+  };
+  if (known === undefined || applyUpdate(known, addReport) !== undefined) await updateAccess(registry, addReport);
 }
 
 function updateAccess(registry: KeyValueRegistry, update: (access: Access) => Access): Promise<Access> {
-  return ACCESS_KEY.update(registry, (current) => {
-    const next = v.parse(accessSchema, update(current));
-    return JSON.stringify(next) === JSON.stringify(current) ? undefined : next;
-  });
+  return ACCESS_KEY.update(registry, (current) => applyUpdate(current, update));
+}
+
+/** Returns the updated entry, or undefined if the update changes nothing. */
+function applyUpdate(current: Access, update: (access: Access) => Access): Access | undefined {
+  const next = v.parse(accessSchema, update(current));
+  return JSON.stringify(next) === JSON.stringify(current) ? undefined : next;
 }
 
 function union(a: readonly string[], b: readonly string[]): string[] {

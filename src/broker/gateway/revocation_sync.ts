@@ -89,15 +89,15 @@ export class RevocationSync {
     // A gateway that has no broker and has invited nobody grants no access.
     if (this.#plans.read() === undefined && admitted.length === 0 && store.invitations().length === 0) return;
     const waiters = [...this.#waiters];
-    const { revoked } = await readAccess(registry);
+    const access = await readAccess(registry);
     if (this.signal.aborted) return;
-    store.revoke(revoked);
+    store.revoke(access.revoked);
     const applied = store.revocations();
     await this.reloadBroker();
     this.#hasSynced = true;
     for (const resolve of waiters) resolve();
     const invitations = store.activeInvitations(Date.now());
-    await publishReport(registry, key, { name, isSeed, admitted, applied, invitations });
+    await publishReport(registry, key, { name, isSeed, admitted, applied, invitations }, access);
   }
 
   #logFailure(error: unknown): void {

@@ -7,7 +7,7 @@ import { headers, type NatsConnection } from "@nats-io/transport-node";
 import { BrokerUnreachableError, ClusterNotFormedError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { createAuthenticator } from "../../nats/credentials.ts";
-import { connectTransport } from "../../nats/transport.ts";
+import { connectTransport, LOCAL_REQUEST_OPTIONS } from "../../nats/transport.ts";
 import { type ClusterOptions, formatHostPort } from "./server_config.ts";
 import { chooseLeaderTransfer } from "./leader_balancing.ts";
 import {
@@ -17,10 +17,10 @@ import {
   hasQuorum,
   type LeaderTransfer,
 } from "./cluster_view.ts";
-/** How often the cluster's state is polled. */
 import type { EmbeddedServer } from "./supervisor.ts";
 
 export interface MonitorTimings {
+  /** How often the cluster's state is polled. */
   readonly lookMs: number;
   /** How long leadership must be stable before it is rebalanced. This allows a restart of all brokers to finish. */
   readonly restMs: number;
@@ -152,16 +152,19 @@ export class ClusterMonitor {
   async #monitor(): Promise<void> {
     const { signal } = this.#shutdown;
     let failedPolls = 0;
+    let wasLeader = false;
     while (await sleep(this.timings.lookMs, true, { signal }).catch(() => false)) {
       try {
-        const view = await this.#inspector.fetchView(false);
+        const view = await this.#inspector.fetchView(wasLeader);
         if (signal.aborted) return;
         // A single failed poll may be caused by a late response, so it is not reported.
         failedPolls = hasQuorum(view) ? 0 : failedPolls + 1;
         if (failedPolls !== 1) {
           this.quorumStatus.update(failedPolls === 0 ? undefined : await this.#describeMissingBrokers());
         }
-        if (view.leader === view.self) await this.#rebalanceLeaders(await this.#inspector.fetchView(true));
+        const isLeader = view.leader === view.self;
+        if (isLeader && wasLeader) await this.#rebalanceLeaders(view);
+        wasLeader = isLeader;
       } catch (error) {
         // The node's own connection reports broker outages.
         this.log.debug("cannot read broker cluster status", { error: String(error) });
@@ -189,7 +192,11 @@ export class ClusterMonitor {
     const authenticator = createAuthenticator({ kind: "credentials", file: credentialsFile }, []);
     const encryption = tls === undefined ? {} : { tls };
     const options = { name: "marmot caretaker", servers: url, maxReconnectAttempts: -1, ...encryption };
-    const connecting = connectTransport({ ...options, ...(authenticator === undefined ? {} : { authenticator }) });
+    const connecting = connectTransport({
+      ...LOCAL_REQUEST_OPTIONS,
+      ...options,
+      ...authenticator && { authenticator },
+    });
     connecting.catch(() => this.#client = undefined);
     return connecting;
   }

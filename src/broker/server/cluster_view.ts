@@ -3,7 +3,7 @@ import type { NatsConnection } from "@nats-io/transport-node";
 import * as v from "valibot";
 import { createAuthenticator } from "../../nats/credentials.ts";
 import { classifyConnectError } from "../../nats/errors.ts";
-import { connectTransport } from "../../nats/transport.ts";
+import { connectTransport, LOCAL_REQUEST_OPTIONS } from "../../nats/transport.ts";
 import type { NatsTls } from "../../nats/options.ts";
 import type { ClusterOptions, HostPort } from "./server_config.ts";
 import { readServerInfo } from "./server_info.ts";
@@ -36,8 +36,13 @@ const replicaSchema = v.object({
 });
 const groupSchema = v.object({ leader: v.optional(v.string(), ""), replicas: v.optional(v.array(replicaSchema), []) });
 const consumerSchema = v.object({ config: v.optional(v.object({ deliver_subject: v.optional(v.string()) })) });
+const streamConfigSchema = v.object({
+  num_replicas: v.number(),
+  metadata: v.optional(v.record(v.string(), v.string())),
+});
 const streamSchema = v.object({
   name: v.string(),
+  config: v.optional(streamConfigSchema),
   cluster: v.optional(groupSchema),
   consumer_detail: v.optional(v.array(consumerSchema), []),
 });
@@ -141,6 +146,19 @@ export class ClusterInspector {
     return buildView(responses, (await this.#connect()).info?.server_name ?? "");
   }
 
+  /** Returns true if the queried broker is the metadata leader. Unlike `fetchView`, this involves no other broker. */
+  async isMetaLeader(): Promise<boolean> {
+    const { server, data } = await this.#requestOne("JSZ", jszResponseSchema, {});
+    return data.meta_cluster?.leader === server.name;
+  }
+
+  /** Returns the configuration of every stream replica on the running brokers. */
+  async fetchStreamConfigs(): Promise<v.InferOutput<typeof streamConfigSchema>[]> {
+    const responses = await this.#requestAll("JSZ", jszResponseSchema, { accounts: true, streams: true, config: true });
+    const streams = responses.flatMap(({ data }) => data.account_details).flatMap((account) => account.stream_detail);
+    return streams.flatMap(({ config }) => config ?? []);
+  }
+
   /** Returns true if at least `size` brokers are healthy and each has direct routes to the others. */
   async isComplete(size: number): Promise<boolean> {
     const health = await this.#requestAll("HEALTHZ", healthSchema, {});
@@ -239,6 +257,7 @@ export class ClusterInspector {
     const { url, overseerFile, tls } = this.server;
     const authenticator = createAuthenticator({ kind: "credentials", file: overseerFile }, []);
     const connecting = this.#connecting ??= connectTransport({
+      ...LOCAL_REQUEST_OPTIONS,
       name: "marmot overview",
       servers: url,
       timeout: CONNECT_TIMEOUT_MS,
