@@ -24,6 +24,7 @@ import type { HttpServer } from "./src/http/server.ts";
 import { createLog } from "./src/runtime/logger.ts";
 import type { Log } from "./src/core/runtime_interface.ts";
 import { systemRuntime } from "./src/runtime/system_runtime.ts";
+import type { InviteRequest } from "./src/cli/args/requests.ts";
 
 /** The process is forced to exit if a graceful shutdown takes longer than this. */
 const STOP_TIMEOUT_MS = 2_000;
@@ -133,21 +134,16 @@ async function runClusterCommand(
   switch (invocation.command) {
     case "join-command":
       return await printJoinCommand(loaded);
-    case "invite": {
-      if (invocation.list || invocation.revoke !== undefined) {
-        const { manageInvitations } = await import("./src/cli/commands/invitations.ts");
-        print(await manageInvitations(createContext(), invocation.revoke));
-        return EXIT.ok;
-      }
-      const { invite } = await import("./src/cli/commands/invite.ts");
-      const { line, note } = await invite(loaded, requireDatabase(loaded), invocation, systemRuntime(log).clock);
-      print(line);
-      for (const noteLine of note.split("\n")) writeStdio(STDERR, `# ${noteLine}\n`);
-      return EXIT.ok;
-    }
+    case "invite":
+      return await runInvite(invocation, loaded, log, createContext);
     case "nodes": {
       const { nodes } = await import("./src/cli/commands/nodes.ts");
       print(await nodes(createContext(), selectFormatter(invocation)));
+      return EXIT.ok;
+    }
+    case "keyless": {
+      const { keyless } = await import("./src/cli/commands/keyless.ts");
+      print(await keyless(createContext(), invocation.replicate, selectFormatter(invocation)));
       return EXIT.ok;
     }
     case "schema": {
@@ -185,6 +181,24 @@ async function runClusterCommand(
     case "restore":
       return await restoreRunningCluster(createContext(), invocation);
   }
+}
+
+async function runInvite(
+  invocation: InviteRequest,
+  loaded: LoadedConfig,
+  log: Log,
+  createContext: () => CommandContext,
+): Promise<ExitCode> {
+  if (invocation.list || invocation.revoke !== undefined) {
+    const { manageInvitations } = await import("./src/cli/commands/invitations.ts");
+    print(await manageInvitations(createContext(), invocation.revoke));
+    return EXIT.ok;
+  }
+  const { invite } = await import("./src/cli/commands/invite.ts");
+  const { line, note } = await invite(loaded, requireDatabase(loaded), invocation, systemRuntime(log).clock);
+  print(line);
+  for (const noteLine of note.split("\n")) writeStdio(STDERR, `# ${noteLine}\n`);
+  return EXIT.ok;
 }
 
 async function printJoinCommand(loaded: LoadedConfig): Promise<ExitCode> {

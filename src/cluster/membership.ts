@@ -18,9 +18,10 @@ import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalo
 import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
 import { getExclusionReason, type TablePatterns } from "../core/table_filter.ts";
 import { retryBroker } from "../core/retry.ts";
-import { jsonKey, supportsKeys } from "../core/registry_client.ts";
+import { jsonKey, runWatchLoop, supportsKeys } from "../core/registry_client.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
+import { readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
 
 const CLUSTER_KEY = jsonKey<ClusterEntry | undefined>("cluster", undefined);
 /** Metadata key of the cluster ID in a database. */
@@ -31,6 +32,8 @@ const INITIAL_DIGESTS_METADATA_KEY = "began";
 const INITIAL_READ_TIMEOUT_MS = 10_000;
 /** A new node fails to start if a broker that it has reached then stays unreachable for this long. */
 const BROKER_TIMEOUT_MS = 60_000;
+/** The cluster entry is polled as well as watched, because a notification can be lost. */
+const SETTING_POLL_INTERVAL_MS = 30_000;
 /** Maximum number of message bytes to read at a time. */
 const READ_BATCH_BYTES = 64 * 1024;
 /** Maximum number of differing tables to list in an error. */
@@ -57,6 +60,14 @@ interface ClusterEntry {
   readonly inStreams: boolean;
   /** The schema mode that the first node was started with. */
   readonly schema?: SchemaMode | undefined;
+  /** True if tables without a primary key are replicated. Clusters created by older versions lack it. */
+  readonly keyless?: true | undefined;
+}
+
+/** The operations that joining needs from the local node. */
+export interface JoiningNode extends PartitionHolder {
+  /** Starts replicating tables without a primary key. */
+  replicateKeylessTables(): void;
 }
 
 /** The node options that determine what is replicated. */
@@ -72,6 +83,15 @@ export async function readRegistryClusterId(registry: Registry): Promise<string 
   return (await CLUSTER_KEY.get(registry))?.id;
 }
 
+export async function replicatesKeylessTables(registry: Registry): Promise<boolean> {
+  return (await CLUSTER_KEY.get(registry))?.keyless === true;
+}
+
+/** Makes every node replicate its tables without a primary key, permanently. Does nothing if there is no cluster. */
+export async function enableKeylessTables(registry: Registry): Promise<void> {
+  await CLUSTER_KEY.update(registry, (cluster) => cluster && { ...cluster, keyless: true });
+}
+
 /** Returns the cluster ID in a database, or undefined if it has never joined a cluster. */
 export function readDatabaseClusterId(dbPath: string): string | undefined {
   const db = openDatabase(dbPath, { readOnly: true });
@@ -84,6 +104,9 @@ export function readDatabaseClusterId(dbPath: string): string | undefined {
 
 /** Checks that a node's database belongs to the cluster, and creates the cluster if there is none. */
 export class Membership {
+  /** True once the cluster is known to replicate tables without a primary key, or is expected to be new. */
+  keylessTables = false;
+  private settingWatch: AbortController | undefined;
   private reader: ContentDigestReader | undefined;
   /** True if this node created the cluster. The initial digests that it stored may need correcting. */
   private isSeed = false;
@@ -112,6 +135,12 @@ export class Membership {
    * @throws MarmotError (refused) if its rows differ from the cluster's initial rows
    */
   async checkAdmission(db: Database, broker: Broker): Promise<void> {
+    // The setting determines which tables are compared.
+    const isKeyless = async () => {
+      const cluster = await CLUSTER_KEY.get(broker.registry);
+      return supportsKeys(broker.registry) && (cluster === undefined || cluster.keyless === true);
+    };
+    this.keylessTables = await retryBroker(isKeyless, this.runtime.clock, this.signal, BROKER_TIMEOUT_MS);
     const reader = this.reader = await this.newReader(db);
     const admit = () => this.admit(broker, () => this.readWithTimeout(reader), () => this.readUntilStable(reader));
     await retryBroker(admit, this.runtime.clock, this.signal, BROKER_TIMEOUT_MS);
@@ -125,6 +154,7 @@ export class Membership {
   async deferAdmission(db: Database, error: unknown): Promise<undefined> {
     if (!(error instanceof ClusterNotFormedError)) throw error;
     this.runtime.log.warn(error.message);
+    this.keylessTables = true;
     this.initialDigests = await this.readWithTimeout(await this.newReader(db));
   }
 
@@ -184,7 +214,7 @@ export class Membership {
    * the node's ID partition.
    * @throws MarmotError (refused) if the cluster IDs differ
    */
-  async joinCluster(db: Database, broker: Broker, node: PartitionHolder): Promise<void> {
+  async joinCluster(db: Database, broker: Broker, node: JoiningNode): Promise<void> {
     const { retryDatabase } = this;
     const { registry } = broker;
     if (!supportsKeys(registry)) return;
@@ -192,8 +222,16 @@ export class Membership {
     const initialDigests = localId === undefined
       ? await retryDatabase(() => readMetadata(db, INITIAL_DIGESTS_METADATA_KEY))
       : undefined;
+    const hasKeylessSetting = await retryDatabase(() => readKeylessMode(db)) !== undefined;
+    // A cluster whose registry was lost keeps its setting.
+    this.keylessTables ||= hasKeylessSetting;
     if (initialDigests !== undefined) await this.runDeferredAdmission(JSON.parse(initialDigests), broker);
-    const fallbackEntry = { id: localId ?? this.newId(), rows: null, inStreams: false };
+    const fallbackEntry = {
+      id: localId ?? this.newId(),
+      rows: null,
+      inStreams: false,
+      keyless: this.keylessTables || undefined,
+    };
     const cluster = (await CLUSTER_KEY.setIfAbsent(registry, fallbackEntry))!;
     const { id } = cluster;
     if (localId === undefined) {
@@ -201,7 +239,30 @@ export class Membership {
     } else if (localId !== id) throw wrongClusterError();
     if (this.isOutdated) await this.updateInitialDigests(db, registry);
     await this.agreeSchemaMode(registry, cluster.schema);
+    this.settingWatch?.abort();
+    if (!hasKeylessSetting) this.followKeylessSetting(registry, cluster, node);
     await this.idAllocator.acquirePartition(registry, node);
+  }
+
+  /** Tells the node when the cluster replicates tables without a primary key, which an operator can enable later. */
+  private followKeylessSetting(registry: Registry, cluster: ClusterEntry, node: JoiningNode): void {
+    const watch = this.settingWatch = new AbortController();
+    const enable = () => {
+      this.keylessTables = true;
+      node.replicateKeylessTables();
+      watch.abort();
+    };
+    if (cluster.keyless) return enable();
+    const { clock, log } = this.runtime;
+    void runWatchLoop(registry, {
+      keys: [CLUSTER_KEY],
+      signal: AbortSignal.any([watch.signal, this.signal]),
+      poll: { clock, intervalMs: SETTING_POLL_INTERVAL_MS },
+      handle: async () => {
+        if (await replicatesKeylessTables(registry)) enable();
+      },
+      onError: (error) => log.debug("failed to read the cluster's settings; will retry", { error: String(error) }),
+    });
   }
 
   /**
@@ -232,7 +293,13 @@ export class Membership {
   private async buildClusterEntry(readSeedDigests: () => Promise<TableDigests | null>): Promise<ClusterEntry> {
     const { backfill, schema } = this.options;
     const rows = await readSeedDigests();
-    return { id: this.newId(), rows, inStreams: backfill || isEmpty(rows), schema };
+    return {
+      id: this.newId(),
+      rows,
+      inStreams: backfill || isEmpty(rows),
+      schema,
+      keyless: this.keylessTables || undefined,
+    };
   }
 
   /**
@@ -260,7 +327,7 @@ export class Membership {
     const storeDigests = (rows: TableDigests | null) =>
       CLUSTER_KEY.update(registry, (cluster) => ({ ...cluster!, rows, inStreams: options.backfill || isEmpty(rows) }));
     await storeDigests(null);
-    await storeDigests(await this.readWithTimeout(new ContentDigestReader(db, options, options.rowidTables)));
+    await storeDigests(await this.readWithTimeout(await this.newReader(db)));
     this.isOutdated = false;
   }
 
@@ -269,7 +336,9 @@ export class Membership {
   }
 
   private newReader(db: Database): Promise<ContentDigestReader> {
-    return this.retryDatabase(() => new ContentDigestReader(db, this.options, this.options.rowidTables));
+    const { options, keylessTables } = this;
+    const { rowidTables } = options;
+    return this.retryDatabase(() => new ContentDigestReader(db, options, rowidTables, keylessTables && !rowidTables));
   }
 
   /** Rereads the digests until no write occurs during a read. The application may still be creating its tables. */

@@ -29,6 +29,8 @@ const RESULT_TIMEOUT_MS = RESPONSE_TIMEOUT_MS + 1_000;
 const RESULT_CHECK_INTERVAL_MS = 100;
 /** `listNodesCached` reuses a shared result up to this age. */
 const MAX_RESULT_AGE_MS = 10_000;
+/** Commands check these names before they enable a feature for the whole cluster. */
+const FEATURES = ["keyless"];
 /** Caches the schema digest of each node in this process. */
 const digests = new WeakMap<NodePlace, SchemaDigestCache>();
 
@@ -42,6 +44,8 @@ export interface NodeReport {
   /** The server name of the node's embedded broker. */
   readonly server?: string | undefined;
   readonly version: string;
+  /** The cluster-wide features that the node's version supports. Older versions omit it. */
+  readonly features?: readonly string[] | undefined;
   /** The time of the report by the node's clock, in ISO 8601 format. */
   readonly time: string;
   /** The ID of the last poll that the node responded to, or null if the node has stopped. */
@@ -118,6 +122,7 @@ function buildReport(
     name: formatLeaseHolder(place),
     server: server?.(),
     version: VERSION,
+    features: FEATURES,
     time: new Date().toISOString(),
     call: pollId,
     cursors: shards.map(({ cursor }) => cursor),

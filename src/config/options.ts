@@ -135,7 +135,7 @@ export const configSchema = v.object({
   rowidTables: option(boolean(), {
     group: TABLES,
     shared: true,
-    help: "also replicate tables without a primary key, by rowid; inserts on different nodes can overwrite each other",
+    help: "identify rows of tables without a primary key by rowid; inserts on different nodes can overwrite each other",
   }),
   include: option(strings("PATTERN"), {
     group: TABLES,

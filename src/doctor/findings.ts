@@ -94,6 +94,12 @@ const ADVICE = {
     consequence: "Marmot cannot write to these tables, so changes from other nodes are parked and never appear.",
     remedy: () => "Rewrite the trigger, index or generated column with built-in functions, or use --exclude TABLE.",
   },
+  unindexed_tables: {
+    severity: "warning",
+    title: (count) => `No key and no index in ${tables(count)}`,
+    consequence: "Every replicated change scans the table, and concurrent updates of a row keep both versions.",
+    remedy: () => "Add a primary key or a UNIQUE index on NOT NULL columns. Any other index avoids the scans.",
+  },
   possible_orphans: {
     severity: "warning",
     title: (count) => `${formatCount(count, "row")} with a foreign key to a row that this node lacks`,

@@ -15,6 +15,8 @@ import { readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
 import { TriggerPolicy } from "../sqlite/writer/trigger_policy.ts";
 import { findCountedKeys, recognizeQueue } from "./coordination.ts";
 import type { FindingItem, Observations } from "./findings.ts";
+import { readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
+import { listIndexedColumns } from "../sqlite/catalog/row_matcher.ts";
 
 /** The settings to assume for a database on which Marmot has never run. */
 export interface TableSettings extends TablePatterns {
@@ -28,7 +30,9 @@ export interface TableSettings extends TablePatterns {
  */
 export function checkSchema(db: Database, settings: TableSettings, excluded: readonly SkippedTable[]): Observations {
   const patterns = readEffectiveFilter(db, settings);
-  const schema = readSchema(db, settings.rowidTables);
+  // A database on which Marmot has never run is assumed to start a new cluster.
+  const byContent = hasInternalTables(db) ? readKeylessMode(db) === "content" : !settings.rowidTables;
+  const schema = readSchema(db, settings.rowidTables, byContent);
   // Tables that the operator or a built-in rule excludes are meant to be local.
   const isWanted = ({ name }: { readonly name: string }) => getExclusionReason(name, patterns) === undefined;
   const captured = hasInternalTables(db) ? readCapturedTables(db).tables : [];
@@ -45,6 +49,10 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
     unreplicated_tables: omitDerivedTables(unreplicated, objects).sort((a, b) => a.name < b.name ? -1 : 1)
       .map(({ name, reason }) => ({ table: name, detail: reason })),
     contended_unique: describe(tables, (t) => findCountedKeys(t, foreignKeys.get(fold(t.name)) ?? []).join("; ")),
+    unindexed_tables: tables.filter(({ identity, name }) =>
+      identity === "whole row" && listIndexedColumns(db, name).length === 0
+    )
+      .map(({ name }) => ({ table: name })),
     queue_tables: describe(tables, recognizeQueue),
     application_functions: checkFunctions(db, schema, objects, replicated),
   };

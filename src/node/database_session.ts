@@ -67,6 +67,7 @@ export class DatabaseSession {
     };
     // The constructor prepares statements, which reads the schema and can therefore hit a lock.
     const replication = this.replication = await this.retry(() => new Replication(options));
+    replication.engine.keylessTables = membership.keylessTables;
     const installBatch = () => {
       membership.beforeCapture(db);
       const isComplete = membership.allowsBatches(db) ? replication.installBatch() : replication.install();

@@ -58,7 +58,7 @@ export interface NodeOptions extends Partial<TablePatterns> {
   readonly wal?: boolean;
   /** Publish the existing rows on the first start. */
   readonly backfill?: boolean;
-  /** Replicate tables without a primary key by their rowid. */
+  /** Identify the rows of tables without a primary key by rowid instead of by content. */
   readonly rowidTables?: boolean;
   /** The number of shards, which must equal the broker's number of streams. */
   readonly shards?: number;

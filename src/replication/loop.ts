@@ -155,6 +155,14 @@ export class Replication {
     return this.between(() => this.engine.useIdPartition(...args));
   }
 
+  /** Schedules an installation that captures the tables without a primary key. */
+  replicateKeylessTables(): void {
+    this.engine.keylessTables = true;
+    this.engine.capture.setSchemaVersion(-1);
+    this.capture.requestScan();
+    this.alarm.ring();
+  }
+
   /** Starts publishing to and subscribing to the broker's streams. */
   connect(broker: Broker): void {
     if (this.ended.signal.aborted) return;

@@ -10,9 +10,11 @@ import { dumpDatabase } from "../harness/database_dump.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
+import { HIDDEN_ROWID } from "../harness/unreplicated_table.ts";
 
 const SALE = "CREATE TABLE sale(id TEXT PRIMARY KEY, cents)";
-const SCHEMA = `PRAGMA journal_mode = WAL; ${SALE}; CREATE TABLE tile(data); INSERT INTO tile VALUES (1), (1)`;
+const SCHEMA = `PRAGMA journal_mode = WAL; ${SALE}; CREATE TABLE tile(data, ${HIDDEN_ROWID});
+  INSERT INTO tile VALUES (1), (1)`;
 const INSERT = "INSERT INTO sale(id, cents) VALUES (hex(randomblob(8)), 1)";
 
 const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args]);

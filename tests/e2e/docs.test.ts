@@ -103,6 +103,7 @@ test("the command-line reference's commands and exit codes match the help", asyn
     "ids",
     "invite",
     "join-command",
+    "keyless",
     "nodes",
     "restore",
     "run",

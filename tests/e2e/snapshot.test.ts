@@ -20,6 +20,7 @@ import { App } from "../harness/app.ts";
 import { type Cluster, clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { HIDDEN_ROWID } from "../harness/unreplicated_table.ts";
 
 const EXIT_FAILURE = 1;
 const EXIT_USAGE = 2;
@@ -30,7 +31,7 @@ const SECRET = "what was deleted is not to be found";
 const SCHEMA = `PRAGMA journal_mode = WAL;
   CREATE TABLE page(id INTEGER PRIMARY KEY AUTOINCREMENT, title UNIQUE, body);
   CREATE TABLE cache_page(id INTEGER PRIMARY KEY, body);
-  CREATE TABLE seen(what);
+  CREATE TABLE seen(what, ${HIDDEN_ROWID});
   CREATE TABLE django_migrations(id INTEGER PRIMARY KEY, name);
   CREATE VIRTUAL TABLE page_search USING fts5(title, content='page', content_rowid='id');
   CREATE VIRTUAL TABLE cache_search USING fts5(body, content='cache_page', content_rowid='id');

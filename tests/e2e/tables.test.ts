@@ -1,6 +1,7 @@
 /** Tests replication of tables with unusual columns, constraints, names and sizes. */
 import assert from "node:assert/strict";
 import { clusterTests, waitUntil } from "../harness/cluster.ts";
+import { HIDDEN_ROWID } from "../harness/unreplicated_table.ts";
 
 const WIDE_TABLE_COLUMNS = 200;
 const TABLE_COUNT = 500;
@@ -153,13 +154,13 @@ test("preserves AUTOINCREMENT IDs and assigns different IDs on each node", async
   assert.deepEqual(counted, await b.app.run("SELECT * FROM counted ORDER BY id"));
 });
 
-test("logs a table without a primary key and does not replicate it", async ({ a, b, schema, converged }) => {
-  await schema("CREATE TABLE keyless(v); CREATE TABLE keyed(id INTEGER PRIMARY KEY)", { uncaptured: ["keyless"] });
-  await a.app.script("INSERT INTO keyless VALUES (1); INSERT INTO keyed VALUES (1)");
+test("replicates a table without a key, and logs one whose rows cannot be addressed", async ({ a, b, schema, converged }) => {
+  await schema(`CREATE TABLE keyless(v, ${HIDDEN_ROWID}); CREATE TABLE repeated(v)`, { uncaptured: ["keyless"] });
+  await a.app.script("INSERT INTO keyless VALUES (1); INSERT INTO repeated VALUES (1), (1)");
   await waitUntil("the log mentions the table", () => Promise.resolve(/keyless/.test(a.log)), { nodes: [a] });
   await converged({ except: ["keyless"] });
   assert.equal(await b.app.value("SELECT count(*) FROM keyless"), 0);
-  assert.equal(await b.app.value("SELECT count(*) FROM keyed"), 1);
+  assert.equal(await b.app.value("SELECT count(*) FROM repeated"), 2);
   await a.app.script("DROP TABLE keyless");
   await b.app.script("DROP TABLE keyless");
 });

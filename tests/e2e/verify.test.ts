@@ -4,6 +4,7 @@ import { sqliteShell } from "../harness/app.ts";
 import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { HIDDEN_ROWID } from "../harness/unreplicated_table.ts";
 
 const EXIT_DIFFERENT = 1;
 /** A generous timeout, because digest requests queue behind application writes on a busy machine. */
@@ -104,7 +105,8 @@ testWithThreeNodes(
 );
 
 const testWithExcludedTables = isolatedClusterTests({
-  prepare: `PRAGMA journal_mode = WAL; CREATE TABLE page(name TEXT PRIMARY KEY); CREATE TABLE keyless(v);
+  prepare: `PRAGMA journal_mode = WAL; CREATE TABLE page(name TEXT PRIMARY KEY);
+    CREATE TABLE keyless(v, ${HIDDEN_ROWID});
     CREATE TABLE cache(name TEXT PRIMARY KEY); CREATE VIRTUAL TABLE search USING fts5(body)`,
   args: ["--exclude", "cache"],
 });

@@ -22,7 +22,7 @@ const ROUNDS = 4;
 /** A restore may lag by a few seconds, so each recovery point follows its writes by at least this long. */
 const ALLOWED_LAG_MS = 2_500;
 const COLUMNS = "(id TEXT PRIMARY KEY, body)";
-const UNREPLICATED = ["audit", "temporary_pass", "search"];
+const UNREPLICATED = ["temporary_pass", "search"];
 const SCHEMA = `PRAGMA journal_mode = WAL; CREATE TABLE stable${COLUMNS}; CREATE TABLE item${COLUMNS};
   CREATE TABLE tariff${COLUMNS}; CREATE TABLE audit(id, body); CREATE TABLE temporary_pass${COLUMNS};
   CREATE VIRTUAL TABLE search USING fts5(id, body)`;
@@ -37,7 +37,7 @@ const MIGRATIONS: readonly ((name: string) => string)[] = [
 ];
 
 async function writeRandomly(cluster: Cluster, random: Random): Promise<void> {
-  for (const table of ["stable", "item", "tariff", random.pick(UNREPLICATED)]) {
+  for (const table of ["stable", "item", "tariff", "audit", random.pick(UNREPLICATED)]) {
     const { app } = random.pick(cluster.nodes);
     await app.run(`INSERT INTO ${table}(id, body) VALUES (?, 1), (?, 2)`, random.hex(8), random.hex(8));
     const statement = random.pick([`DELETE FROM ${table}`, `UPDATE ${table} SET body = '${random.hex(4)}'`]);

@@ -14,7 +14,7 @@ const HISTORIES = 60;
 const WRITES = 12;
 const TABLES = ["a", "b", "c"];
 
-/** `c` has a UNIQUE column; audit and note have no primary key, so they are not replicated. */
+/** `c` has a UNIQUE column; audit and note have no primary key, which these nodes skip. */
 const SCHEMA = `
   CREATE TABLE a(id INTEGER PRIMARY KEY, n, s);
   CREATE TABLE b(id INTEGER PRIMARY KEY, n, s);

@@ -12,6 +12,7 @@ export const COMMAND_USAGE: Readonly<Record<string, string>> = {
   config: "[options]",
   clone: "--db-path FILE --to FILE [options]",
   forget: "NODE --db-path FILE [options]",
+  keyless: "--db-path FILE [options] [replicate]",
   schema: "--db-path FILE [options] [replicated|local]",
   cluster: "shrink|grow|take-over --db-path FILE [options]",
   version: "[options]",
@@ -27,7 +28,7 @@ export const SHORT_HELP = `Usage: marmot ${USAGE}
 
 ${DESCRIPTION.split("\n")[0]}
 
-  marmot doctor my.db                find what can lose data; also \`ids\`
+  marmot doctor my.db                find what can lose data; also \`ids\`, \`keyless\`
   marmot my.db                       replicate until Ctrl-C; --create creates it
   marmot run my.db -- COMMAND        replicate and run an application
   marmot invite my.db                print an invitation for another machine
@@ -150,6 +151,15 @@ exits, Marmot publishes the remaining changes and exits with the application's e
 
 Example, for a container:
   marmot run --db-path /data/my.db --join /run/secrets/invitation -- node server.js
+`;
+
+export const KEYLESS_HELP = `${COMMAND_HELP}
+New clusters replicate tables without a primary key. In a cluster created by an older version, \`replicate\` turns this
+on permanently: every node publishes its rows, and each table becomes the union of all nodes' rows.
+
+Examples:
+  marmot keyless my.db                 show the setting, and what identifies the rows of each table
+  marmot keyless my.db replicate       replicate these tables on all nodes
 `;
 
 export const SCHEMA_HELP = `${COMMAND_HELP}

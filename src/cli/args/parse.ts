@@ -19,6 +19,7 @@ import {
   DOCTOR_HELP,
   FORGET_HELP,
   INVITE_HELP,
+  KEYLESS_HELP,
   PROGRAM_HELP,
   RESTORE_HELP,
   RUN_HELP,
@@ -65,6 +66,7 @@ export type Invocation =
   | { readonly command: "diagnose"; readonly flags: Flags; readonly to: string | undefined }
   | ({ readonly command: "wait"; readonly flags: Flags } & WaitRequest)
   | ({ readonly command: "restore"; readonly flags: Flags } & RestoreRequest)
+  | { readonly command: "keyless"; readonly flags: Flags; readonly replicate: boolean; readonly json: boolean }
   | ({ readonly command: "schema"; readonly flags: Flags } & SchemaRequest)
   | ({ readonly command: "cluster"; readonly flags: Flags } & ClusterRequest)
   | { readonly command: "cleanup"; readonly flags: Flags; readonly force: boolean }
@@ -115,6 +117,7 @@ interface SelectedCommand {
     | "invite"
     | "nodes"
     | "forget"
+    | "keyless"
     | "schema"
     | "cluster"
     | "cleanup"
@@ -188,6 +191,8 @@ class Parser {
         "drop a table on all nodes after one node has dropped it",
       )
       .option("--decide", "resolve schema differences in favor of this node").addHelpText("after", SCHEMA_HELP);
+    this.#addCommand("keyless", "list the tables without a primary key, or start replicating them")
+      .option("--json", "print JSON").addHelpText("after", KEYLESS_HELP);
     this.#addCommand("cluster", "shrink, grow or take over the broker cluster")
       .option("--brokers <N>", "with grow: number of brokers, 3 or 5").addHelpText("after", CLUSTER_HELP);
     this.#addCommand("cleanup", "remove everything Marmot added to the database").addHelpText("after", COMMAND_HELP);
@@ -268,7 +273,7 @@ class Parser {
     const hasDatabase = globalOptions.dbPath === undefined && isPath(operands[0]) &&
       operands.length > (requiresOperand ? 1 : 0);
     const database = hasDatabase ? operands.shift() : undefined;
-    const takesOperand = ["forget", "schema", "wait", "cluster"].includes(command) ||
+    const takesOperand = ["forget", "keyless", "schema", "wait", "cluster"].includes(command) ||
       (command === "clone" && isPath(operands[0]));
     const operand = takesOperand ? operands.shift() : undefined;
     if (operands[0] !== undefined) throw this.#extraArgumentError(operands[0], isNamed && command === "run");
@@ -349,6 +354,11 @@ function createInvocation(command: SelectedCommand["command"], args: CommandArgu
         throw usage("Cannot forget a node: none was specified. Run `marmot nodes` to list them.");
       }
       return { command, flags, node: operand, force };
+    case "keyless":
+      if (operand !== undefined && operand !== "replicate") {
+        throw usage(`Unknown action ${JSON.stringify(operand)}: use \`marmot keyless replicate\`.`);
+      }
+      return { command, flags, json, replicate: operand !== undefined };
     case "schema":
       return { command, flags, ...parseSchemaRequest(operand, commandOptions) };
     case "cluster":

@@ -213,8 +213,7 @@ function findSkipReason(
 function findKeyProblem(row: TableRow, identity: RowIdentity, rowidTables: boolean): string | undefined {
   if (identity === "primary key" || identity === "unique index") return undefined;
   if (identity === "rowid" && !rowidTables) {
-    return "it has no primary key (--rowid-tables captures it by rowid, but rows inserted on different nodes " +
-      "can then overwrite each other)";
+    return "it has no primary key (run `marmot keyless replicate` to replicate such tables in this cluster)";
   }
   if (rowidName(row) === undefined) return "it has no primary key, and its column names hide all rowid aliases";
   const isTooWide = identity === "whole row" && row.columns.length > MAX_COUNTED_COLUMNS;

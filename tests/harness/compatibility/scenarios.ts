@@ -10,6 +10,7 @@ import { recordJoin, recordRejoin } from "./join_protocol.ts";
 import { untilBrokersCurrent, VersionedNode } from "./node.ts";
 import * as recorders from "./recorders.ts";
 import { Samples, type SamplesByFormat } from "./samples.ts";
+import { HIDDEN_ROWID } from "../unreplicated_table.ts";
 
 /** The maximum retention, so that the messages in a fixture do not expire. */
 export const RETENTION_FLAGS = ["--retention-age", "3650d"];
@@ -23,6 +24,7 @@ export const SCHEMA = `PRAGMA journal_mode = WAL;
   CREATE TABLE note(id TEXT PRIMARY KEY, body);
   CREATE TABLE account(id INTEGER PRIMARY KEY AUTOINCREMENT, email TEXT UNIQUE);
   CREATE TABLE keyless(body);
+  CREATE TABLE never_captured(body, ${HIDDEN_ROWID});
   INSERT INTO note VALUES ('first', 'Grüße'), ('contested', 'original');
   INSERT INTO account(email) VALUES ('first@example.org')`;
 

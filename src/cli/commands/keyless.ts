@@ -1,0 +1,85 @@
+/** `marmot keyless`: lists the tables without a primary key, and starts replicating them in an existing cluster. */
+import { enableKeylessTables, replicatesKeylessTables } from "../../cluster/membership.ts";
+import { listNodes } from "../../cluster/node_directory.ts";
+import type { Broker } from "../../core/broker_interface.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { getExclusionReason } from "../../core/table_filter.ts";
+import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
+import { openDatabase } from "../../sqlite/driver/connection.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { readEffectiveFilter } from "../../sqlite/metadata/backup_metadata.ts";
+import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
+import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
+import { findDatabase } from "../../state/data_directory.ts";
+import { type CommandContext, withBroker } from "./nodes.ts";
+
+interface KeylessTable {
+  readonly table: string;
+  /** What identifies its rows on this node, or would once it is replicated. */
+  readonly identity: Table["identity"];
+  readonly key: readonly string[];
+  readonly replicated: boolean;
+}
+
+/**
+ * Returns the text to print.
+ * @throws MarmotError (refused) if `replicate` is set and a node's version does not support it
+ */
+export async function keyless(
+  context: CommandContext,
+  replicate: boolean,
+  toJson: ((value: unknown) => string) | undefined,
+): Promise<string> {
+  const isEnabled = await withBroker(context, async (broker) => {
+    if (replicate && !await replicatesKeylessTables(broker.registry)) {
+      await requireSupport(context, broker);
+      await enableKeylessTables(broker.registry);
+    }
+    return await replicatesKeylessTables(broker.registry);
+  });
+  const tables = listKeylessTables(context);
+  if (toJson !== undefined) return toJson({ replicated: isEnabled, tables });
+  const summary = isEnabled ? "This cluster replicates tables without a primary key." : [
+    "This cluster does not replicate tables without a primary key. To start, run `marmot keyless replicate`.",
+    "Every node then publishes its rows, so first delete the rows that should not spread. This cannot be undone.",
+  ].join("\n");
+  const width = Math.max(0, ...tables.map(({ table }) => table.length));
+  const lines = tables.map((table) => `${table.table.padEnd(width)}  ${describeIdentity(table)}`);
+  return [summary, "", ...lines.length > 0 ? lines : ["This database has no such tables."]].join("\n");
+}
+
+async function requireSupport({ runtime, signal }: CommandContext, broker: Broker): Promise<void> {
+  const nodes = await listNodes(broker, runtime, signal);
+  const outdated = nodes.filter(({ features }) => !features?.includes("keyless")).map(({ name }) => name);
+  if (outdated.length === 0) return;
+  throw new MarmotError(
+    `Cannot replicate tables without a primary key: these nodes last ran an older version of Marmot: ${
+      outdated.join(", ")
+    }. ` +
+      "Upgrade and start them, or remove them with `marmot forget`.",
+    EXIT.refused,
+  );
+}
+
+function listKeylessTables({ dbPath, effective }: CommandContext): KeylessTable[] {
+  const db = openDatabase(findDatabase(dbPath, false).dbPath, { readOnly: true, busyTimeoutMs: 5_000 });
+  try {
+    const patterns = readEffectiveFilter(db, effective.config);
+    const installed = hasInternalTables(db) ? readCapturedTables(db).tables : [];
+    const captured = new Map(installed.map((table) => [fold(table.name), table]));
+    return [...readSchema(db, false, true).tables]
+      .filter(([name, { identity }]) => identity !== "primary key" && getExclusionReason(name, patterns) === undefined)
+      .sort(([a], [b]) => a < b ? -1 : 1)
+      .map(([name, table]) => {
+        const { identity, key } = captured.get(name) ?? table;
+        return { table: table.name, identity, key, replicated: captured.has(name) };
+      });
+  } finally {
+    db.close();
+  }
+}
+
+function describeIdentity({ identity, key }: KeylessTable): string {
+  if (identity === "rowid") return "by rowid (--rowid-tables)";
+  return identity === "unique index" ? `by UNIQUE (${key.join(", ")})` : "by whole row, with a count of duplicates";
+}
