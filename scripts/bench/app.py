@@ -109,15 +109,21 @@ class App:
         return summary(times)
 
     def connect(self, request):
-        """Measures opening a connection, running one query and closing it, on each database in turn."""
-        times = {path: [] for path in request["paths"]}
-        for _ in range(request["count"]):
-            for path, durations in times.items():
-                before = clock()
-                with contextlib.closing(sqlite3.connect(path, timeout=BUSY_TIMEOUT_S)) as db:
-                    db.execute(request["sql"]).fetchall()
-                durations.append(clock() - before)
-        return [summary(durations) for durations in times.values()]
+        """Measures the CPU time to open a connection, run one query and close it."""
+
+        def query():
+            db = sqlite3.connect(request["path"], timeout=BUSY_TIMEOUT_S)
+            db.execute(request["sql"]).fetchall()
+            return db
+
+        times = []
+        # A process's first connection also maps the WAL index, which would hide part of the schema's cost.
+        with contextlib.closing(query()):
+            for _ in range(request["count"]):
+                before = time.thread_time_ns()
+                query().close()
+                times.append(time.thread_time_ns() - before)
+        return summary(times)
 
     def script(self, request):
         self.db.executescript(request["sql"])

@@ -86,9 +86,9 @@ export class Application implements AsyncDisposable {
     return await this.#request("sync", { path, count }) as LatencyDistribution;
   }
 
-  /** Returns, for each database, the time to open a connection, run the query and close the connection. */
-  async measureConnect(paths: readonly string[], sql: string, count: number): Promise<LatencyDistribution[]> {
-    return await this.#request("connect", { paths, sql, count }) as LatencyDistribution[];
+  /** Measures the CPU time to open a connection, run the query and close the connection. */
+  async measureConnect(path: string, sql: string, count: number): Promise<LatencyDistribution> {
+    return await this.#request("connect", { path, sql, count }) as LatencyDistribution;
   }
 
   async script(sql: string): Promise<void> {

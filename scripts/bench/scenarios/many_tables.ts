@@ -7,8 +7,10 @@ import { computeDelays, createWorkload, measureSystems, NS_PER_MS, NS_PER_SECOND
 import type { System } from "../systems.ts";
 
 const CONNECT_TABLES = 100;
-const CONNECTIONS = 200;
-const QUICK_CONNECTIONS = 50;
+const CONNECT_SERIES = 9;
+/** The number of connections in each series. */
+const CONNECTIONS = 25;
+const QUICK_CONNECTIONS = 7;
 const CONNECT_QUERY = "SELECT * FROM more_0 WHERE id = 1";
 const CONNECT_VARIANTS = [
   { name: "AUTOINCREMENT keys", key: "INTEGER PRIMARY KEY AUTOINCREMENT", flags: [] },
@@ -106,11 +108,14 @@ async function measureConnect(
   await using cluster = await createCluster({ system, schema, flags, nodes: 1 });
   const node = cluster.node(0);
   await startNodes(cluster);
-  // Both databases have another open connection, so neither pays for creating and deleting the WAL.
   await using bare = await Database.create(`${node.database.path}.bare`, schema);
-  const times = await node.app.measureConnect([bare.path, node.database.path], CONNECT_QUERY, connections);
-  const [bareConnect, connect] = times.map(({ p50 }) => p50 / NS_PER_MS) as [number, number];
-  result.add({ bareConnect, connect, connectFactor: connect / bareConnect });
+  const measure = async (path: string) =>
+    (await node.app.measureConnect(path, CONNECT_QUERY, connections)).p50 / NS_PER_MS;
+  // Alternate in series. Within a series, the median excludes the cost of memory that the other database has freed.
+  const pairs: (readonly [bare: number, replicated: number])[] = [];
+  while (pairs.length < CONNECT_SERIES) pairs.push([await measure(bare.path), await measure(node.database.path)]);
+  const [bareConnect, connect] = [median(pairs.map(([ms]) => ms)), median(pairs.map(([, ms]) => ms))];
+  result.add({ bareConnect, connect, connectFactor: median(pairs.map(([bareMs, ms]) => ms / bareMs)) });
   return `${connect.toFixed(2)} ms, ${bareConnect.toFixed(2)} ms without Marmot`;
 }
 
