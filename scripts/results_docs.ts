@@ -59,10 +59,15 @@ function simulationRow({ histories, firstSeed, failedSeeds }: SimulationRun): st
   return ["Simulation", `${count(histories)} histories from seed ${firstSeed}`, `${count(failedSeeds.length)} failed`];
 }
 
-function mutationRow({ total, firstSeed, historiesToDetect }: MutationRun): string[] {
-  const tested = Object.values(historiesToDetect);
-  const detected = tested.filter((histories) => histories !== null);
-  return ["Mutation", `${tested.length} of ${total} mutants from seed ${firstSeed}`, `${detected.length} detected`];
+function mutationRow({ total, firstSeed, detectedBy }: MutationRun): string[] {
+  const tested = Object.values(detectedBy);
+  const bySeed = tested.filter((by) => typeof by === "number").length;
+  const byTest = tested.filter((by) => typeof by === "string").length;
+  return [
+    "Mutation",
+    `${tested.length} of ${total} mutants from seed ${firstSeed}`,
+    `${bySeed} detected by histories, ${byTest} by unit tests`,
+  ];
 }
 
 function tortureRow({ seed, seconds, nodes, commits, faults, lost, violations }: TortureRun): string[] {

@@ -121,15 +121,15 @@ async function testMutants(
     for (let mutant = queue.shift(); mutant !== undefined; mutant = queue.shift()) {
       const result = await testMutant(mutant, first, seeds);
       found.push(result);
-      print(`${result.name}: ${result.histories ?? "NOT FOUND"} (${result.seconds} s) ${result.summary}`);
+      print(`${result.name}: ${result.detectedBy ?? "NOT FOUND"} (${result.seconds} s) ${result.summary}`);
     }
   };
   await Promise.all(Array.from({ length: Number(jobs ?? cpus().length) }, worker));
   if (json !== undefined) {
-    const historiesToDetect = Object.fromEntries(found.map(({ name, histories }) => [name, histories]));
-    saveRun(json, { commit, firstSeed: first, total: MUTANTS.length, historiesToDetect });
+    const detectedBy = Object.fromEntries(found.map(({ name, detectedBy }) => [name, detectedBy]));
+    saveRun(json, { commit, firstSeed: first, total: MUTANTS.length, detectedBy });
   }
-  const missed = found.filter(({ histories }) => histories === null);
+  const missed = found.filter(({ detectedBy }) => detectedBy === null);
   print(`${found.length - missed.length} of ${found.length} mutants were found`);
   return missed.length === 0 ? 0 : 1;
 }

@@ -6,7 +6,7 @@ import { readSavedRuns, renderResults, TESTING_PAGE } from "../../scripts/result
 
 const PAGE = "<!-- results -->\n<!-- end -->";
 const simulation = { commit: "abc1234", firstSeed: 7, histories: 2_000, failedSeeds: [9] };
-const mutants = { commit: "abc1234", firstSeed: 1, total: 3, historiesToDetect: { detected: 4, survived: null } };
+const mutants = { commit: "abc1234", firstSeed: 1, total: 3, detectedBy: { detected: 4, survived: null } };
 const torture = {
   commit: "abc1234",
   seed: 5,
@@ -29,16 +29,16 @@ test("the testing page matches the saved runs", () => {
 });
 
 test("a saved mutation run covers and detects every mutant of its commit", () => {
-  const { total = 0, historiesToDetect = {} } = readSavedRuns().mutants ?? {};
-  assert.equal(Object.keys(historiesToDetect).length, total);
-  for (const [name, histories] of Object.entries(historiesToDetect)) assert.notEqual(histories, null, name);
+  const { total = 0, detectedBy = {} } = readSavedRuns().mutants ?? {};
+  assert.equal(Object.keys(detectedBy).length, total);
+  for (const [name, histories] of Object.entries(detectedBy)) assert.notEqual(histories, null, name);
 });
 
 test("the results table reports the commit and all failures", () => {
   const page = renderResults(PAGE, { simulation, mutants, torture });
   assert.match(page, /on commit abc1234:/);
   assert.match(page, /2,000 histories from seed 7 \| 1 failed/);
-  assert.match(page, /2 of 3 mutants from seed 1 \| 1 detected/);
+  assert.match(page, /2 of 3 mutants from seed 1 \| 1 detected by histories, 0 by unit tests/);
   assert.match(page, /3 nodes, 40,000 commits, 3 faults \| 6 rows lost, 1 violations/);
 });
 

@@ -80,3 +80,19 @@ test("a clone waits for a starting node to create its internal tables, and fails
   assert.deepEqual(clone.prepare("SELECT count(*) FROM t").get(), [0n]);
   for (const db of [clone, app, node!]) db.close();
 });
+
+test("a clone is not released until its source has read back the pending entries", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  await using folder = await tempFolder();
+  const { a, b } = pair;
+  await pair.converged();
+  a.run("INSERT INTO t VALUES (1, 'pending')");
+  const [from, to] = [a.node.db.path, folder.file("clone.db")];
+  const paths = findDatabase(from, false);
+  mkdirSync(paths.folder);
+  const lock = tryLockNode(paths)!;
+  const clock = { now: () => 0, sleep: () => pair.converged() };
+  await cloneDatabase({ from, to, log: createRecordingLog(), clock, signal: new AbortController().signal });
+  lock.release();
+  assert.deepEqual(b.rows("SELECT v FROM t"), [["pending"]]);
+});

@@ -39,3 +39,14 @@ for (const [what, migration, row] of MIGRATIONS) {
     assert.deepEqual(b.rows("SELECT n FROM t WHERE id = 3"), [[3]]);
   });
 }
+
+test("a node that has dropped a UNIQUE index applies changes from a node that still has it", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE UNIQUE INDEX t_v ON t(v)");
+  const { a, b } = pair;
+  await pair.converged();
+  b.run("DROP INDEX t_v");
+  await pair.converged();
+  a.run("INSERT INTO t VALUES (1, 'one')");
+  await pair.converged("t");
+  assert.deepEqual(b.node.notices, []);
+});

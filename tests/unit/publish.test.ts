@@ -168,3 +168,19 @@ test("exactly one of two processes that publish with the same node ID stops", as
   }
   assert.deepEqual(processes.flatMap(({ conflicts }) => conflicts).length, 1);
 });
+
+test("restarts with a new epoch when a message is dropped because an earlier one is missing", async () => {
+  const stream = new MemoryStream("changes-1");
+  const { publisher, round } = createProcess(stream);
+  for (let rounds = 0; rounds < 4; rounds++) await round();
+  const { epoch } = decodeMessage(stream.messages.at(-1)!.data);
+  // The broker stores two messages in the wrong order and acknowledges both.
+  stream.autoDeliver = false;
+  await round([10, 10]);
+  stream.deliver(1);
+  stream.flush();
+  stream.autoDeliver = true;
+  for (let rounds = 0; rounds < 4; rounds++) await round();
+  assert.equal(publisher.kind, "ready");
+  assert.equal(decodeMessage(stream.messages.at(-1)!.data).epoch, epoch + 1);
+});

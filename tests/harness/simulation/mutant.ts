@@ -11,6 +11,8 @@ export interface Mutant {
   readonly to: string;
   /** Restricts the search to the histories that exercise the rule. */
   readonly focus?: Focus;
+  /** The unit test, such as "unit/publish", that must detect the mutant because random histories rarely do. */
+  readonly test?: string;
 }
 
 export function mutant(name: string, rule: string, file: string, from: string, to: string): Mutant {

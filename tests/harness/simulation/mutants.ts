@@ -50,25 +50,36 @@ const RESTORES: readonly Mutant[] = [
 
 /** The mutants of the mixed groups that only one class of histories can detect. */
 const FOCUS_BY_NAME: Readonly<Record<string, Focus>> = {
-  "lost message ignored": "lost messages",
   "cursor not verified": "truncation",
-  "message time not compared": "truncation",
   "acknowledgement ignores the stamp": "rollback",
   "file rollback not detected": "rollback",
   "replaced file not detected": "rollback",
-  "clone skips the read-back": "rollback of a clone's source",
-  "transient error parks a table": "full disk",
   "pending index out of date": "interleaved writes",
   "only one conflicting row displaced": "two UNIQUE columns",
-  "displaced parent not logged": "triggers",
   "stale row image after a cascade": "triggers",
   "stale row images not recaptured": "triggers",
   "validation triggers repeated": "triggers",
-  "incomplete guard treated as complete": "triggers",
+};
+
+/** The mutants that need conditions which random histories rarely produce. */
+const TEST_BY_NAME: Readonly<Record<string, string>> = {
+  "lost message ignored": "unit/publish",
+  "displaced parent not logged": "unit/displaced_parent",
+  "clone skips the read-back": "unit/clone",
+  "transient error parks a table": "unit/transient_errors",
+  "incomplete guard treated as complete": "unit/transient_errors",
+  "startup does not wait for a lock": "unit/transient_errors",
+  "message time not compared": "unit/subscribe",
+  "earlier fingerprints ignored": "unit/late_constraints",
+  "column types not compared": "unit/types",
+  "rename moves rows between shards": "unit/migrations",
+  "backfilled value supersedes remote changes": "unit/migrations",
+  "changes overtake parked changes": "unit/parked",
+  "local changes bypass parked changes": "unit/parked",
 };
 
 export const MUTANTS: readonly Mutant[] = [
   ...[...PUBLISH, ...APPLY, ...SCHEMA, ...REGRESSIONS].map((one) => ({ ...one, focus: FOCUS_BY_NAME[one.name] })),
   ...MIGRATIONS.map((one): Mutant => ({ ...one, focus: "schema" })),
   ...RESTORES.map((one): Mutant => ({ ...one, focus: "restore" })),
-];
+].map((one) => ({ ...one, test: TEST_BY_NAME[one.name] }));

@@ -1,4 +1,4 @@
-/** Runs histories against a mutated copy of src/ until one of them fails. */
+/** Runs histories or a unit test against a mutated copy of src/ until one of them fails. */
 import { spawn } from "node:child_process";
 import { cpSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -9,15 +9,8 @@ import { SIMULATION_ERROR } from "./history.ts";
 import type { Mutant } from "./mutant.ts";
 
 const PROJECT = fileURLToPath(new URL("../../../", import.meta.url));
-const COPIED = [
-  "package.json",
-  "src",
-  "tests/harness/simulation",
-  "tests/harness/commit.ts",
-  "tests/harness/memory_registry.ts",
-  "tests/harness/random.ts",
-  "scripts/simulate.ts",
-];
+const COPIED = ["package.json", "src", "tests/harness", "scripts/simulate.ts"];
+const TEST_TIMEOUT_MS = 60_000;
 
 /** The maximum length of a failure summary. */
 const MAX_SUMMARY_LENGTH = 120;
@@ -28,9 +21,8 @@ const FOLDER = /\S*marmot-sim-\w+\//g;
 export interface MutantResult {
   readonly name: string;
   readonly rule: string;
-  readonly firstSeed: number;
-  /** The number of seeds until the mutant was detected, including those outside its focus, or null if it survived. */
-  readonly histories: number | null;
+  /** The first seed or the test that detected the mutant, or null if it survived. */
+  readonly detectedBy: number | string | null;
   readonly seconds: number;
   /** The first line of the failure. */
   readonly summary: string;
@@ -59,13 +51,16 @@ export async function testMutant(mutant: Mutant, firstSeed: number, maxSeeds: nu
   const started = performance.now();
   try {
     copyMutated(folder, mutant);
-    const detection = await findFirstFailure(folder, mutant, firstSeed, maxSeeds);
+    const testFailure = mutant.test === undefined ? undefined : await findTestFailure(folder, mutant.test);
+    const detection = mutant.test === undefined
+      ? await findFirstFailure(folder, mutant, firstSeed, maxSeeds)
+      : undefined;
     if (detection?.failure.startsWith(SIMULATION_ERROR)) throw new Error(`${mutant.name}: ${detection.failure}`);
     const seconds = Math.round((performance.now() - started) / 1000);
-    const histories = detection === undefined ? null : detection.seed - firstSeed + 1;
-    const [line = ""] = detection?.failure.split("\n") ?? [];
+    const detectedBy = testFailure === undefined ? detection?.seed ?? null : mutant.test!;
+    const [line = ""] = (testFailure ?? detection?.failure)?.split("\n") ?? [];
     const first = line.replaceAll(FOLDER, "").slice(0, MAX_SUMMARY_LENGTH);
-    return { name: mutant.name, rule: mutant.rule, firstSeed, histories, seconds, summary: first };
+    return { name: mutant.name, rule: mutant.rule, detectedBy, seconds, summary: first };
   } finally {
     rmSync(folder, { recursive: true, force: true });
   }
@@ -81,7 +76,34 @@ async function findFirstFailure(
   const script = join(folder, "scripts/simulate.ts");
   const args = [...options, script, "--seed", `${firstSeed}`, "--seeds", `${maxSeeds}`, "--first-failure"];
   if (focus !== undefined) args.push("--focus", focus);
-  const child = spawn(execPath, args, { stdio: ["ignore", "pipe", "pipe"] });
+  const { code, output } = await runRuntime(args, folder);
+  if (code === 0) return undefined;
+  if (code === null) throw new Error("The simulation was killed by a signal.");
+  const line = output.split("\n").find((text) => text.startsWith("{"));
+  if (line === undefined) throw new Error(`The simulation exited without a result: ${output.slice(0, 300)}`);
+  return JSON.parse(line);
+}
+
+/** Runs the mutant's unit test. Returns the line that reports the failure, or undefined if all tests pass. */
+async function findTestFailure(folder: string, test: string): Promise<string | undefined> {
+  const file = `./tests/${test}.test.ts`;
+  cpSync(join(PROJECT, file), join(folder, file));
+  const options = process.versions.bun === undefined
+    ? ["--allow-all", "--no-check", "--fail-fast"]
+    : ["--bail", `--timeout=${TEST_TIMEOUT_MS}`];
+  const { code, output } = await runRuntime(["test", ...options, file], folder);
+  if (code === 0) return undefined;
+  const line = /^\(fail\) .*|^.* \.\.\. FAILED/m.exec(output)?.[0];
+  if (line === undefined) throw new Error(`${file} exited without a failing test: ${output.slice(0, 300)}`);
+  return line;
+}
+
+async function runRuntime(args: readonly string[], cwd: string): Promise<{ code: number | null; output: string }> {
+  const child = spawn(execPath, args, {
+    cwd,
+    env: { ...process.env, NO_COLOR: "1" },
+    stdio: ["ignore", "pipe", "pipe"],
+  });
   let output = "";
   child.stdout.on("data", (data) => output += data);
   child.stderr.on("data", (data) => output += data);
@@ -89,9 +111,5 @@ async function findFirstFailure(
     child.once("error", reject);
     child.once("close", resolve);
   });
-  if (code === 0) return undefined;
-  if (code === null) throw new Error("The simulation was killed by a signal.");
-  const line = output.split("\n").find((text) => text.startsWith("{"));
-  if (line === undefined) throw new Error(`The simulation exited without a result: ${output.slice(0, 300)}`);
-  return JSON.parse(line);
+  return { code, output };
 }

@@ -25,8 +25,8 @@ export interface MutationRun {
   readonly firstSeed: number;
   /** The number of mutants at that commit, including any that --only excluded. */
   readonly total: number;
-  /** For each tested mutant, the number of histories until it was detected, or null if it survived. */
-  readonly historiesToDetect: Readonly<Record<string, number | null>>;
+  /** For each tested mutant, the first seed or the test that detected it, or null if it survived. */
+  readonly detectedBy: Readonly<Record<string, number | string | null>>;
 }
 
 /** Writes a run to `path`, replacing any previous run. */
