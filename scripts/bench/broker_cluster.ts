@@ -5,7 +5,7 @@ import { connect, createInbox, type NatsConnection } from "@nats-io/transport-no
 import { waitUntil } from "../../tests/harness/cluster.ts";
 import { freePort, type NatsServer, startNatsServer } from "../../tests/harness/nats.ts";
 import { tempFolder } from "../../tests/harness/tmp.ts";
-import { startCpuMeter } from "./processes.ts";
+import { measureCoreShare, startCpuMeter } from "./processes.ts";
 
 const BROKERS = 3;
 const STREAM = "alone";
@@ -18,6 +18,8 @@ export interface BrokerClusterResult {
   readonly delays: readonly number[];
   /** The CPU time of all brokers. It excludes the clients. */
   readonly cpuSeconds: number;
+  /** The share of a core that one broker uses without messages. */
+  readonly idleCpu: number;
 }
 
 /**
@@ -25,7 +27,11 @@ export interface BrokerClusterResult {
  * that consumes the stream. The brokers are connected directly, without TLS.
  * @param pauseMs The average pause between publishes.
  */
-export async function measureBrokerCluster(count: number, pauseMs: number): Promise<BrokerClusterResult> {
+export async function measureBrokerCluster(
+  count: number,
+  pauseMs: number,
+  idleMs: number,
+): Promise<BrokerClusterResult> {
   await using resources = new AsyncDisposableStack();
   const folder = resources.use(await tempFolder());
   const ports = await Promise.all(Array.from({ length: BROKERS }, freePort));
@@ -47,7 +53,8 @@ export async function measureBrokerCluster(count: number, pauseMs: number): Prom
     await consume(client, () => client === clients[1] && delivered.resolve(performance.now()));
   }
   const stream = manager.jetstream();
-  const stopMeter = await startCpuMeter(servers.map(({ pid }) => pid));
+  const pids = servers.map(({ pid }) => pid);
+  const stopMeter = await startCpuMeter(pids);
   const delays: number[] = [];
   while (delays.length < count) {
     await sleep(2 * pauseMs * Math.random());
@@ -58,7 +65,8 @@ export async function measureBrokerCluster(count: number, pauseMs: number): Prom
     const [deliveredAt] = await Promise.all([promise, published]).finally(() => clearTimeout(timer));
     delays.push(deliveredAt - before);
   }
-  return { delays, cpuSeconds: await stopMeter() };
+  const cpuSeconds = await stopMeter();
+  return { delays, cpuSeconds, idleCpu: await measureCoreShare(pids, idleMs) / BROKERS };
 }
 
 function renderConfig(port: number, ports: readonly number[], store: string): string {

@@ -1,9 +1,11 @@
 /** Reads the CPU time and memory usage of processes, and the machine's total CPU time, from /proc. */
 import { readdir, readFile } from "node:fs/promises";
+import { setTimeout as sleep } from "node:timers/promises";
 
 /** USER_HZ, the unit of /proc/PID/stat and /proc/stat. It is 100 on every Linux that Deno and Bun support. */
 const TICKS_PER_SECOND = 100;
 const NS_PER_SECOND = 1e9;
+const MS_PER_SECOND = 1_000;
 const KB_PER_MB = 1024;
 /** Field indexes in /proc/PID/stat, counted after the process name because the name may contain spaces. */
 const UTIME = 11;
@@ -42,6 +44,13 @@ export async function startCpuMeter(pids: readonly number[]): Promise<() => Prom
     new Map((await Promise.all(pids.map(readThreadCpuSeconds))).flatMap((tasks) => [...tasks]));
   const before = await sample();
   return async () => diffCpuSeconds(before, await sample());
+}
+
+/** Waits for `ms` and returns the average number of cores that the processes used meanwhile. */
+export async function measureCoreShare(pids: readonly number[], ms: number): Promise<number> {
+  const [stopMeter, start] = [await startCpuMeter(pids), performance.now()];
+  await sleep(ms);
+  return await stopMeter() * MS_PER_SECOND / (performance.now() - start);
 }
 
 /** Returns the IDs of a process and its descendants, parents first. */

@@ -6,6 +6,7 @@ import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { renderHeadline } from "./headline.ts";
+import { CLUSTER_VARIANTS } from "./cluster_variants.ts";
 import type { FigureName, Result } from "./results.ts";
 import type { BenchmarkEnvironment } from "./environment.ts";
 import { type Column, cpuColumn, figureColumn, markdownTable, nodeMemoryColumn, rateColumn } from "./tables.ts";
@@ -32,6 +33,8 @@ interface Table {
   readonly scenarios: readonly string[];
   /** The heading of the first column, which names the result. */
   readonly heading: string;
+  /** Selects the results to show. Defaults to all. */
+  readonly variants?: readonly string[];
   readonly columns: readonly Column[];
 }
 
@@ -49,6 +52,43 @@ const TABLES: Readonly<Record<string, Table>> = {
     columns: [
       figureColumn("Bare SQLite", "bare"),
       figureColumn("Capture only", "capturedRatio"),
+      rateColumn("Replicating", "replicated", "replicatedRatio"),
+      ...figures({ endToEnd: "End to end", lag: "Lag" }),
+    ],
+  },
+  sustained: {
+    scenarios: ["sustained"],
+    heading: "Duration",
+    columns: [
+      rateColumn("Replicating", "replicated", "replicatedRatio"),
+      ...figures({ endToEnd: "End to end", lag: "Lag", waitMax: "Longest lock wait" }),
+      nodeMemoryColumn("Peak node memory"),
+    ],
+  },
+  "cluster-idle": {
+    scenarios: ["cluster"],
+    variants: [CLUSTER_VARIANTS.idle],
+    heading: "Load",
+    columns: figures({ idleCpu: "Share of one core", brokerIdleCpu: "Broker alone", resident: "Memory" }),
+  },
+  "cluster-latency": {
+    scenarios: ["cluster"],
+    variants: [CLUSTER_VARIANTS.paced, CLUSTER_VARIANTS.pacedWithReaders],
+    heading: "Load",
+    columns: figures({
+      visibleP50: "Median",
+      deliveryFactor: "Of brokers alone",
+      visibleP99: "p99",
+      cpuPerRow: "CPU per row",
+      cpuFactor: "Of brokers alone",
+    }),
+  },
+  "cluster-throughput": {
+    scenarios: ["cluster"],
+    variants: [CLUSTER_VARIANTS.bulk, CLUSTER_VARIANTS.single],
+    heading: "Inserts",
+    columns: [
+      figureColumn("Bare SQLite", "bare"),
       rateColumn("Replicating", "replicated", "replicatedRatio"),
       ...figures({ endToEnd: "End to end", lag: "Lag" }),
     ],
@@ -175,8 +215,9 @@ function renderBlock(name: string, reports: readonly Report[]): string | undefin
   return renderTable(table, reports);
 }
 
-function renderTable({ scenarios, heading, columns }: Table, reports: readonly Report[]): string | undefined {
-  const results = scenarios.flatMap((name) => reports.find(({ scenario }) => scenario === name)?.results ?? []);
+function renderTable({ scenarios, variants, heading, columns }: Table, reports: readonly Report[]): string | undefined {
+  const results = scenarios.flatMap((name) => reports.find(({ scenario }) => scenario === name)?.results ?? [])
+    .filter(({ variant }) => variants?.includes(variant) ?? true);
   if (results.length === 0) return undefined;
   const hasSeveralSystems = new Set(results.map(({ system }) => system)).size > 1;
   const rows = results.map((result) => {

@@ -39,6 +39,7 @@ export const FIGURES = {
   start: { title: "start to first change", unit: "ms" },
   all: { title: "start to last change", unit: "ms" },
   idleCpu: { title: "idle CPU per node", unit: "share of a core" },
+  brokerIdleCpu: { title: "a broker alone", unit: "share of a core" },
   resident: { title: "resident memory per node", unit: "MB" },
   fewTablesResident: { title: "… with 3 tables", unit: "MB" },
   tablesLatencyFactor: { title: "p50 relative to 3 tables", unit: "times" },

@@ -2,8 +2,9 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { measureBrokerCluster } from "../broker_cluster.ts";
 import { type NodeGroup, TABLE } from "../cluster.ts";
+import { CLUSTER_VARIANTS } from "../cluster_variants.ts";
 import { startDefaultCluster } from "../default_cluster.ts";
-import { listProcessTree, readMemoryUsage, startCpuMeter } from "../processes.ts";
+import { listProcessTree, measureCoreShare, readMemoryUsage, startCpuMeter } from "../processes.ts";
 import { Measurement, quantile } from "../results.ts";
 import {
   createWorkload,
@@ -24,16 +25,11 @@ const PAUSE_S = 1 / 30;
 /** The time allowed for background work to finish after the cluster has formed. */
 const SETTLE_MS = 20_000;
 
+/** A node needs about 2 seconds to detect that its application only reads. */
+const READER_WARM_UP_ROWS = 100;
+
 const SIZES = { idleMs: 30_000, pacedRows: 1_000, bulkRows: 200_000, singleRows: 40_000 };
 const QUICK_SIZES = { idleMs: 10_000, pacedRows: 250, bulkRows: 60_000, singleRows: 12_000 };
-
-export const CLUSTER_VARIANTS = {
-  idle: "Idle",
-  paced: "30 rows a second",
-  pacedWithReaders: "30 rows a second, with readers",
-  bulk: "Transactions of 100, with readers",
-  single: "Single rows, with readers",
-} as const;
 
 type Results = Readonly<Record<keyof typeof CLUSTER_VARIANTS, Measurement>>;
 
@@ -67,12 +63,12 @@ function createResults({ name }: System, { pacedRows, bulkRows, singleRows }: ty
 
 async function measureRound(results: Results, system: System, idleMs: number): Promise<string> {
   const { rows } = results.paced;
-  const bare = await measureBrokerCluster(rows, PAUSE_S * MS_PER_SECOND);
+  const bare = await measureBrokerCluster(rows, PAUSE_S * MS_PER_SECOND, idleMs / 2);
   const [deliveryP50, brokerCpuPerRow] = [quantile(bare.delays, 0.5), bare.cpuSeconds * MS_PER_SECOND / rows];
   await using cluster = await startDefaultCluster(system);
   const pids = (await Promise.all(cluster.nodes.map(({ pid }) => listProcessTree(pid)))).flat();
   const idle = await measureIdle(pids, cluster.nodes.length, idleMs);
-  results.idle.add(idle);
+  results.idle.add({ ...idle, brokerIdleCpu: bare.idleCpu });
   await warmUp(cluster);
 
   const measurePaced = async (result: Measurement) => {
@@ -85,6 +81,7 @@ async function measureRound(results: Results, system: System, idleMs: number): P
   };
   const quietP50 = await measurePaced(results.paced);
   await using _readers = await startReaders(cluster.node(1));
+  await measureDelays(cluster, READER_WARM_UP_ROWS, PAUSE_S);
   const readersP50 = await measurePaced(results.pacedWithReaders);
   // The paced rows have high IDs, so start above them in order to append, as bare SQLite does.
   const [[highestId]] = await cluster.node(0).app.rows(`SELECT max(id) FROM ${TABLE}`) as [[number]];
@@ -97,9 +94,7 @@ async function measureRound(results: Results, system: System, idleMs: number): P
 /** Returns the average usage of a node together with its broker. */
 async function measureIdle(pids: readonly number[], nodes: number, idleMs: number) {
   await sleep(SETTLE_MS);
-  const [stopMeter, start] = [await startCpuMeter(pids), performance.now()];
-  await sleep(idleMs);
-  const idleCpu = await stopMeter() * MS_PER_SECOND / (performance.now() - start) / nodes;
+  const idleCpu = await measureCoreShare(pids, idleMs) / nodes;
   const usages = await Promise.all(pids.map(readMemoryUsage));
   return { idleCpu, resident: usages.reduce((sum, { resident }) => sum + resident, 0) / nodes };
 }
