@@ -5,7 +5,14 @@ import type { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
 import type { MetadataBackup } from "../state/metadata_backup.ts";
 import type { CommitWindows } from "./apply/commit_windows.ts";
 import { rotateQueues, type ShardQueues } from "./apply/shard_queues.ts";
-import { AckBatcher, chooseLimits, computeNextStart, LagEstimator, OVERDUE_LIMITS } from "./apply/throttle.ts";
+import {
+  AckBatcher,
+  AgeEstimator,
+  chooseLimits,
+  computeNextStart,
+  LagEstimator,
+  OVERDUE_LIMITS,
+} from "./apply/throttle.ts";
 import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { type CaptureScheduler, OLDER_COPY_REASON } from "./capture_scheduler.ts";
 import type { Engine } from "./engine.ts";
@@ -28,6 +35,7 @@ export interface ApplySchedulerOptions {
 export class ApplyScheduler {
   private readonly ackBatcher = new AckBatcher();
   private readonly lag = new LagEstimator();
+  private readonly age = new AgeEstimator();
   private applyAfter = 0;
   /** The shard that comes first in the next transaction, in round-robin order. */
   private nextShard = 0;
@@ -47,7 +55,8 @@ export class ApplyScheduler {
     const delay = this.delayMs(queues, start);
     if (delay > 0) return delay;
     this.nextShard = first + 1;
-    const lagMs = this.lag.measureLagMs(start, queues, subscribers.some(({ isQueueFull }) => isQueueFull));
+    const isFull = subscribers.some(({ isQueueFull }) => isQueueFull);
+    const lagMs = Math.max(this.lag.measureLagMs(start, queues, isFull), this.age.measureAgeMs(start, queues));
     const limits = chooseLimits(commits.isWriting(start), lagMs);
     const result = windows.tryRun((isUnthrottled) => engine.applyNext(queues, isUnthrottled ? OVERDUE_LIMITS : limits));
     if (result === undefined) return windows.retryDelayMs;

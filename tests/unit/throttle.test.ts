@@ -5,7 +5,13 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Delivery } from "../../src/wire/acceptance.ts";
 import { ReadThrottle } from "../../src/replication/capture/read_throttle.ts";
-import { AckBatcher, chooseLimits, computeNextStart, LagEstimator } from "../../src/replication/apply/throttle.ts";
+import {
+  AckBatcher,
+  AgeEstimator,
+  chooseLimits,
+  computeNextStart,
+  LagEstimator,
+} from "../../src/replication/apply/throttle.ts";
 import type { ShardQueues } from "../../src/replication/apply/shard_queues.ts";
 
 const OWN_BYTES = 100;
@@ -126,4 +132,16 @@ test("makes up for a long wait for the lock with a bounded burst, but only while
   const burstMs = measureBurstMs(60_000);
   assert.ok(burstMs > 100 && burstMs < 500, `${burstMs} ms`);
   assert.ok(computeNextStart(chooseLimits(true, 60_000), 1_000, 1_010, true, 0) > 1_110, "a split batch must pause");
+});
+
+test("counts a delay before the queue as lag, whatever the broker's clock shows", () => {
+  for (const skewMs of [-3_600_000, 0, 3_600_000]) {
+    const estimator = new AgeEstimator();
+    const measure = (now: number, delayMs: number) =>
+      estimator.measureAgeMs(now, new Map([[0, []], [1, [{ time: now + skewMs - delayMs } as Delivery]]]));
+    assert.equal(measure(1_000, 5), 0);
+    assert.ok(measure(5_000, 3_000) > 2_500);
+    assert.equal(measure(6_000, 5), 0);
+    assert.equal(measure(600_000, 3_000), 0, "a lasting offset is forgotten");
+  }
 });

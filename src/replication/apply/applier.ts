@@ -156,10 +156,11 @@ export class Applier {
   private tryApplyMessages(queues: ShardQueues, limits: ApplyLimits): ApplyResult {
     const start = this.options.clock.now();
     const prepared = this.preparer.prepare(queues, limits);
-    // Acknowledgements are not urgent, so they do not compete for the lock.
-    const isUrgent = ({ needsDecoding, delivery }: PreparedMessage) =>
-      needsDecoding || delivery.message.origin !== this.options.nodeId;
-    const lockAttempts = prepared.some(isUrgent) ? limits.lockAttempts : 1;
+    // Acknowledgements do not compete for the lock, unless remote changes are queued behind them.
+    const isRemote = ({ message }: Delivery) => message.origin !== this.options.nodeId;
+    const isUrgent = prepared.some(({ needsDecoding }) => needsDecoding) ||
+      queues.values().some((deliveries) => deliveries.some(isRemote));
+    const lockAttempts = isUrgent ? limits.lockAttempts : 1;
     const undoParked = this.parkedTables.createRollback();
     let tx: ApplyTransaction | AbortReason;
     try {

@@ -95,7 +95,7 @@ export function computeNextStart(
 
 /**
  * Returns the limits for the next transaction.
- * @param lagMs see `LagEstimator`
+ * @param lagMs see `LagEstimator` and `AgeEstimator`
  */
 export function chooseLimits(isWriting: boolean, lagMs: number): ApplyLimits {
   if (!isWriting) return IDLE_LIMITS;
@@ -136,6 +136,31 @@ export class LagEstimator {
       since = Math.min(since, samples[0]?.since ?? now);
     }
     return now - since;
+  }
+}
+
+/** The rate at which the clock offset is forgotten, so that a step of the broker's clock does not count as lag forever. */
+const OFFSET_DRIFT = 0.02;
+
+/**
+ * Estimates the age of queued messages, which includes their wait in the broker and the network. The broker's clock may
+ * differ from this node's, so ages are relative to the message that arrived fastest.
+ */
+export class AgeEstimator {
+  private offsetMs = Infinity;
+  private measuredAt = 0;
+
+  /** Returns the age of the oldest queued message, in milliseconds. */
+  measureAgeMs(now: number, queues: ShardQueues): number {
+    this.offsetMs += OFFSET_DRIFT * (now - this.measuredAt);
+    this.measuredAt = now;
+    let oldestTime = Infinity;
+    for (const deliveries of queues.values()) {
+      if (deliveries.length === 0) continue;
+      this.offsetMs = Math.min(this.offsetMs, now - deliveries.at(-1)!.time);
+      oldestTime = Math.min(oldestTime, deliveries[0]!.time);
+    }
+    return Math.max(0, now - oldestTime - this.offsetMs);
   }
 }
 
