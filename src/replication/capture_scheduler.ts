@@ -92,6 +92,7 @@ export class CaptureScheduler {
     if (!this.isFileChecked && !engine.applier.isSameFile()) throw new ReplacedError(OLDER_COPY_REASON);
     this.isFileChecked = true;
     if (engine.hasUnloadedSchema) this.install();
+    this.isScanRequested ||= engine.hasUnscannedEntries;
     if (!this.isScanRequested) return commits.getRecheckDelayMs(now);
     if (now < commits.nextScanAt) return commits.nextScanAt - now;
     const start = runtime.clock.now();

@@ -42,6 +42,7 @@ import type { LastAccepted } from "../wire/acceptance.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeFrame } from "../wire/message_codec.ts";
 import type { TablePatterns } from "../core/table_filter.ts";
+import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 
 /** Determines which tables are replicated, and how. */
 export interface TableOptions extends TablePatterns {
@@ -74,6 +75,8 @@ export interface EngineOptions {
   readonly wake: () => void;
   /** Returns true if foreign keys to displaced rows may be repaired. Without this option they never are. */
   readonly mayRepairForeignKeys?: () => boolean;
+  /** True for a copy that only replays messages. Apply then adds no entries, because they would never be published. */
+  readonly isReplaying?: boolean;
 }
 
 const EMPTIED_TABLE_PROBLEM = {
@@ -111,6 +114,10 @@ export class Engine {
   foreignKeyRepair: ForeignKeyRepair | undefined;
   /** If true, the next installation starts replicating tables without a primary key. */
   keylessTables = false;
+  /** If set, the next installation adopts this policy. */
+  mergePolicy: MergePolicy | undefined;
+  /** True if apply has added entries since the last scan. The commit watcher ignores this connection's commits. */
+  hasUnscannedEntries = false;
   /** Set by the first installation, which creates the tables that the applier reads. */
   private loaded: LoadedSchema | undefined;
   private readonly repairContext: EngineRepairContext;
@@ -235,6 +242,7 @@ export class Engine {
       patterns: tables,
       rowidTables: tables.rowidTables,
       keylessTables: this.keylessTables,
+      mergePolicy: this.mergePolicy,
       backfill: tables.backfill,
       shards,
       newId: (digits) => bytesToHex(random.bytes(digits / 2)),
@@ -309,7 +317,9 @@ export class Engine {
   /** Finds the entries that were committed since the last scan and makes them available for publishing. */
   scan(): ScanResult {
     this.applier.conflictRecorder.requestPoll();
-    return this.capture.scan();
+    const result = this.capture.scan();
+    if (result.kind === "scanned") this.hasUnscannedEntries = false;
+    return result;
   }
 
   /**
@@ -459,6 +469,10 @@ export class Engine {
       onAcknowledged: (table, lowest) => {
         this.capture.discardAcknowledgedMarks(table, lowest);
         this.ackWaiters.onAcknowledged(table, lowest);
+      },
+      onLogged: this.options.isReplaying ? undefined : () => {
+        this.hasUnscannedEntries = true;
+        this.options.wake();
       },
       betweenSteps: () => this.capture.scanIfDue(),
       onNotApplied,

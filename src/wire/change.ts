@@ -29,6 +29,19 @@ export function toDisplayValue(value: SqlValue): unknown {
   return typeof value === "bigint" && Number.isSafeInteger(Number(value)) ? Number(value) : value;
 }
 
+/** Returns true if two values have the same storage class and the same bytes. */
+export function isIdenticalValue(a: SqlValue, b: SqlValue): boolean {
+  if (a instanceof SqlText) return b instanceof SqlText && sameBytes(a.bytes, b.bytes);
+  if (a instanceof Uint8Array) return b instanceof Uint8Array && sameBytes(a, b);
+  return Object.is(a, b);
+}
+
+function sameBytes(a: Uint8Array, b: Uint8Array): boolean {
+  if (a.length !== b.length) return false;
+  for (let i = 0; i < a.length; i++) if (a[i] !== b[i]) return false;
+  return true;
+}
+
 /** Estimates the memory used by the values, in bytes. */
 export function estimateBytes(values: readonly SqlValue[]): number {
   let bytes = 8 * values.length;
@@ -54,6 +67,18 @@ export interface Change {
   readonly stamp: bigint;
   /** One value per entry of the shape's `columns`. For OP_DELETE, one value per key column, in key order. */
   readonly values: readonly SqlValue[];
+  /** Restricts an update to some columns of a row that exists; see patch.ts. `values` still has the whole row. */
+  readonly patch?: string;
+  /**
+   * Marks a whole-row update that a concurrent delete has overridden. It does not write its row. It still displaces
+   * the other rows that have its UNIQUE values, because it may already have displaced them on its origin.
+   */
+  readonly isWithdrawn?: true;
+}
+
+/** Returns true if a change leaves its row in a state that does not depend on earlier changes. */
+export function replacesRow({ patch, isWithdrawn }: Pick<Change, "patch" | "isWithdrawn">): boolean {
+  return patch === undefined && isWithdrawn === undefined;
 }
 
 /**
@@ -108,6 +133,8 @@ export interface MessageHeader {
   readonly last: boolean;
   /** True if the frame exceeded the message size limit and its next fragment is in the next part. */
   readonly continues: boolean;
+  /** Set if the frame contains a patch or a withdrawn update, which needs message version 4. */
+  readonly hasPatches?: true;
 }
 
 /**

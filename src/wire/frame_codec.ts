@@ -8,6 +8,9 @@
  * change, it holds the op and the seq delta (usually 1 byte together) and the stamp (8 bytes). This section is separate
  * so that acknowledgements need not read the values. It is never compressed, because stamps are random.
  *
+ * Frames that contain patches or withdrawn updates have kind 3 (raw) or 4 (zstd). Such a change has op 0, and its stamp
+ * is followed by one byte: 0 for a withdrawn update, 1 for the table's previous patch, or 2 and a new patch (patch.ts).
+ *
  * The values section holds the values of all changes in the same order (value_codec.ts). The layout is row-oriented
  * because both ends work with rows, and a columnar layout saves little after zstd compression.
  */
@@ -17,12 +20,13 @@ import {
   type Change,
   type Op,
   OP_DELETE,
-  OP_INSERT,
   OP_UPDATE,
+  replacesRow,
   type SqlValue,
   type TableChanges,
   type TableShape,
 } from "./change.ts";
+import { readPatch, writePatch } from "./patch.ts";
 import { readShape, writeShape } from "./table_shape_codec.ts";
 import { readValue, writeValue } from "./value_codec.ts";
 
@@ -47,6 +51,13 @@ const DECOMPRESS_CHUNK_BYTES = 1024 * 1024;
 const MAX_FRAME_HEADER_BYTES = 25;
 const KIND_RAW = 1;
 const KIND_ZSTD = 2;
+/** Added to the kind of a frame that contains a patch or a withdrawn update. */
+const KIND_PATCHES_OFFSET = 2;
+/** The op of a patch or a withdrawn update, and the values of the byte that tells them apart. */
+const OP_EXTENDED = 0;
+const EXTENSION_WITHDRAWN = 0;
+const EXTENSION_SAME_PATCH = 1;
+const EXTENSION_NEW_PATCH = 2;
 /** Starts a table in a version 1 message, which has no affinities. */
 const TABLE_WITHOUT_AFFINITIES = 1;
 const TABLE_WITH_AFFINITIES = 2;
@@ -63,7 +74,14 @@ export interface TableSeqs {
   readonly fingerprint: string;
   readonly seqs: number[];
   readonly stamps: bigint[];
+  /** The numbers of the withdrawn updates, if there are any. */
+  readonly withdrawn?: number[];
 }
+
+/** The properties that distinguish a patch or a withdrawn update from a whole-row update. */
+type Extension = Pick<Change, "patch" | "isWithdrawn">;
+
+const WITHDRAWN: Extension = { isWithdrawn: true };
 
 /**
  * Builds frames one at a time in reusable buffers.
@@ -81,6 +99,8 @@ export class FrameEncoder {
   private count = 0;
   private countOffset = 0;
   private previousSeq = 0;
+  private previousPatch: string | undefined;
+  private hasPatches = false;
 
   /** The uncompressed size so far, in bytes. It excludes a few bytes of framing. */
   get size(): number {
@@ -101,11 +121,12 @@ export class FrameEncoder {
     this.shape = shape;
     this.count = 0;
     this.previousSeq = 0;
+    this.previousPatch = undefined;
     this.isValid = isValid;
   }
 
   /** Appends a change to the current table. `values` is laid out as in Change and is copied. */
-  add(op: Op, seq: number, stamp: bigint, values: readonly SqlValue[]): void {
+  add(op: Op, seq: number, stamp: bigint, values: readonly SqlValue[], extension?: Extension): void {
     const { shape } = this;
     const isValid = this.isValid;
     this.isValid = false;
@@ -118,7 +139,9 @@ export class FrameEncoder {
       throw new RangeError(`Cannot encode seq ${seq}: not an integer from 0 to 2^53 - 1`);
     }
     if (BigInt.asIntN(64, stamp) !== stamp) throw new RangeError(`Cannot encode stamp ${stamp}: more than 64 bits`);
-    writeEntry(this.entries, op, seq - this.previousSeq, stamp);
+    const isExtended = extension !== undefined && !replacesRow(extension);
+    writeEntry(this.entries, isExtended ? OP_EXTENDED : op, seq - this.previousSeq, stamp);
+    if (isExtended) this.writeExtension(extension, op, shape);
     this.previousSeq = seq;
     for (let i = 0; i < width; i++) writeValue(this.values, values[i] as SqlValue);
     this.count++;
@@ -135,7 +158,7 @@ export class FrameEncoder {
       if (this.shape === undefined) return new Uint8Array(0);
       this.endTable();
       this.entries.byte(TABLES_END);
-      return assembleFrame(this.header, this.entries, this.values, mayCompress);
+      return assembleFrame(this.header, this.entries, this.values, mayCompress, this.hasPatches);
     } finally {
       this.reset();
     }
@@ -144,9 +167,21 @@ export class FrameEncoder {
   /** Discards the current frame. */
   reset(): void {
     this.shape = undefined;
+    this.hasPatches = false;
     this.isValid = true;
     this.entries.clear();
     this.values.clear();
+  }
+
+  private writeExtension({ patch }: Extension, op: Op, { table, columns }: TableShape): void {
+    if (op !== OP_UPDATE || (patch !== undefined && patch.length !== columns.length)) {
+      throw new RangeError(`Cannot encode a change of ${table}: a patch must be an update with one action per column`);
+    }
+    this.hasPatches = true;
+    if (patch === undefined) return this.entries.byte(EXTENSION_WITHDRAWN);
+    if (patch === this.previousPatch) return this.entries.byte(EXTENSION_SAME_PATCH);
+    this.entries.byte(EXTENSION_NEW_PATCH);
+    writePatch(this.entries, this.previousPatch = patch);
   }
 
   private endTable(): void {
@@ -162,7 +197,7 @@ function countValues(shape: TableShape, op: Op): number {
  * Writes a change's op, seq delta and stamp. From the high bit down, the first byte holds a continuation flag, the
  * delta's sign, the op (2 bits) and the low 4 bits of the delta's magnitude. Any higher bits follow as a varint.
  */
-function writeEntry(writer: ByteWriter, op: Op, delta: number, stamp: bigint): void {
+function writeEntry(writer: ByteWriter, op: number, delta: number, stamp: bigint): void {
   const magnitude = Math.abs(delta);
   const firstByte = (op << 4) | (delta < 0 ? 0x40 : 0);
   if (magnitude < 16) writer.byte(firstByte | magnitude);
@@ -173,11 +208,17 @@ function writeEntry(writer: ByteWriter, op: Op, delta: number, stamp: bigint): v
   writer.int64(stamp);
 }
 
-function assembleFrame(header: ByteWriter, entries: ByteWriter, values: ByteWriter, mayCompress: boolean): Uint8Array {
+function assembleFrame(
+  header: ByteWriter,
+  entries: ByteWriter,
+  values: ByteWriter,
+  mayCompress: boolean,
+  hasPatches: boolean,
+): Uint8Array {
   const rows = values.written;
   const packed = mayCompress ? compress(rows) : undefined;
   header.clear();
-  header.byte(packed === undefined ? KIND_RAW : KIND_ZSTD);
+  header.byte((packed === undefined ? KIND_RAW : KIND_ZSTD) + (hasPatches ? KIND_PATCHES_OFFSET : 0));
   header.varint(entries.length);
   header.varint(rows.length);
   if (packed !== undefined) header.varint(packed.length);
@@ -204,7 +245,7 @@ export function encodeFrame(tables: readonly TableChanges[]): Uint8Array {
   const encoder = new FrameEncoder();
   for (const table of tables) {
     encoder.begin(table);
-    for (const { op, seq, stamp, values } of table.changes) encoder.add(op, seq, stamp, values);
+    for (const change of table.changes) encoder.add(change.op, change.seq, change.stamp, change.values, change);
   }
   return encoder.finish();
 }
@@ -218,13 +259,16 @@ export function decodeFrame(frame: Uint8Array): TableChanges[] {
   if (frame.length === 0) return [];
   const { entries, values } = splitSections(frame);
   const reader = new ByteReader(decompressValues(values));
-  const tables = readTables(entries, (shape, ops, seqs, stamps) => {
-    const changes = ops.map((op, index): Change => ({
-      op,
-      seq: seqs[index] as number,
-      stamp: stamps[index] as bigint,
-      values: readValues(reader, countValues(shape, op)),
-    }));
+  const tables = readTables(entries, (shape, ops, seqs, stamps, extensions) => {
+    const changes = ops.map((op, index): Change => {
+      const seq = seqs[index] as number;
+      const stamp = stamps[index] as bigint;
+      const values = readValues(reader, countValues(shape, op));
+      const extension = extensions[index];
+      if (extension === undefined) return { op, seq, stamp, values };
+      const { patch } = extension;
+      return patch === undefined ? { op, seq, stamp, values, isWithdrawn: true } : { op, seq, stamp, values, patch };
+    });
     return { ...shape, changes };
   });
   if (reader.remaining > 0) throw malformedMessage("the values section has trailing bytes");
@@ -237,9 +281,15 @@ export function decodeFrame(frame: Uint8Array): TableChanges[] {
  */
 export function readFrameSeqs(frame: Uint8Array): TableSeqs[] {
   if (frame.length === 0) return [];
-  return readTables(splitSections(frame).entries, ({ table, fingerprint }, _ops, seqs, stamps) => {
-    return { table, fingerprint, seqs, stamps };
+  return readTables(splitSections(frame).entries, ({ table, fingerprint }, _ops, seqs, stamps, extensions) => {
+    if (!extensions.includes(WITHDRAWN)) return { table, fingerprint, seqs, stamps };
+    return { table, fingerprint, seqs, stamps, withdrawn: seqs.filter((_, index) => extensions[index] === WITHDRAWN) };
   });
+}
+
+/** Returns true if a complete frame contains a patch or a withdrawn update. */
+export function hasPatches(frame: Uint8Array): boolean {
+  return frame.length > 0 && frame[0]! > KIND_ZSTD;
 }
 
 /** Returns the frame without its values section. The result is sufficient for readFrameSeqs. */
@@ -248,7 +298,7 @@ export function stripFrameValues(frame: Uint8Array): Uint8Array {
   const { entries } = splitSections(frame);
   const section = entries.raw(entries.remaining);
   const header = new ByteWriter(MAX_FRAME_HEADER_BYTES);
-  header.byte(KIND_RAW);
+  header.byte(KIND_RAW + (hasPatches(frame) ? KIND_PATCHES_OFFSET : 0));
   header.varint(section.length);
   header.varint(0);
   const stripped = new Uint8Array(header.length + section.length);
@@ -285,8 +335,10 @@ interface PackedValues {
 
 function splitSections(frame: Uint8Array): Sections {
   const reader = new ByteReader(frame);
-  const kind = reader.byte();
-  if (kind !== KIND_RAW && kind !== KIND_ZSTD) throw malformedMessage(`unknown frame kind ${kind}. Upgrade this node.`);
+  const kind = reader.byte() - (hasPatches(frame) ? KIND_PATCHES_OFFSET : 0);
+  if (kind !== KIND_RAW && kind !== KIND_ZSTD) {
+    throw malformedMessage(`unknown frame kind ${frame[0]}. Upgrade this node.`);
+  }
   const entriesSize = reader.varint();
   const size = reader.varint();
   if (size > (kind === KIND_RAW ? MAX_SECTION_BYTES : COMPRESS_MAX_BYTES)) {
@@ -313,7 +365,8 @@ function decompressValues({ kind, size, packed }: PackedValues): Uint8Array {
   return values;
 }
 
-type TableReader<T> = (shape: TableShape, ops: Op[], seqs: number[], stamps: bigint[]) => T;
+/** `extensions` is sparse. It has an element only for a patch or a withdrawn update. */
+type TableReader<T> = (shape: TableShape, ops: Op[], seqs: number[], stamps: bigint[], extensions: Extension[]) => T;
 
 function readTables<T>(reader: ByteReader, readTable: TableReader<T>): T[] {
   const tables: T[] = [];
@@ -329,22 +382,31 @@ function readTables<T>(reader: ByteReader, readTable: TableReader<T>): T[] {
     const ops: Op[] = [];
     const seqs: number[] = [];
     const stamps: bigint[] = [];
+    const extensions: Extension[] = [];
+    let previousPatch: Extension | undefined;
     let seq = 0;
     for (let i = 0; i < count; i++) {
       const firstByte = reader.byte();
       const magnitude = (firstByte & 0x0f) + (firstByte & 0x80 ? reader.varint() * 16 : 0);
       seq += firstByte & 0x40 ? -magnitude : magnitude;
       if (!(seq >= 0 && seq <= Number.MAX_SAFE_INTEGER)) throw malformedMessage("a seq is out of range");
-      ops.push(readOp(firstByte >> 4 & 3));
+      const op = firstByte >> 4 & 3;
+      ops.push(op === OP_EXTENDED ? OP_UPDATE : op as Op);
       seqs.push(seq);
       stamps.push(reader.int64());
+      if (op !== OP_EXTENDED) continue;
+      const extension = extensions[i] = readExtension(reader, shape, previousPatch);
+      if (extension !== WITHDRAWN) previousPatch = extension;
     }
-    tables.push(readTable(shape, ops, seqs, stamps));
+    tables.push(readTable(shape, ops, seqs, stamps, extensions));
   }
 }
 
-function readOp(code: number): Op {
-  if (code === OP_INSERT || code === OP_UPDATE || code === OP_DELETE) return code;
+function readExtension(reader: ByteReader, { columns }: TableShape, previousPatch: Extension | undefined): Extension {
+  const code = reader.byte();
+  if (code === EXTENSION_WITHDRAWN) return WITHDRAWN;
+  if (code === EXTENSION_NEW_PATCH) return { patch: readPatch(reader, columns.length) };
+  if (code === EXTENSION_SAME_PATCH && previousPatch !== undefined) return previousPatch;
   throw malformedMessage("unknown op");
 }
 

@@ -1,5 +1,6 @@
 /**
- * Encodes and decodes stream messages. Row changes use version 2, and all other message types use version 3:
+ * Encodes and decodes stream messages. Row changes use version 2, or version 4 if they include patches. All other
+ * message types use version 3:
  *
  *     version (1 byte) · CRC-32 of all following bytes (4) · flags (1) · origin (16) · nonce (8) ·
  *     epoch, number, base, part (varints) · frame or frame fragment
@@ -17,6 +18,7 @@ export {
   decodeFrame,
   encodeFrame,
   FrameEncoder,
+  hasPatches,
   readFrameSeqs,
   readFrameShapes,
   readUncompressedSize as unpackedSize,
@@ -31,6 +33,8 @@ export const CHANGES_VERSION = 2;
  * it is upgraded.
  */
 export const MESSAGE_VERSION = 3;
+/** The version of messages with patches or withdrawn updates. Only tables that merge columns produce them. */
+export const PATCHES_VERSION = 4;
 const MIN_VERSION = 1;
 /** The maximum size of a message, excluding its frame. */
 export const MAX_HEADER_BYTES = 62;
@@ -48,7 +52,7 @@ const KIND_MULTIPLIER = 4;
 export function encodeMessage(message: Message): Uint8Array {
   const header = new ByteWriter(MAX_HEADER_BYTES);
   const kind = MESSAGE_KINDS.indexOf(message.kind);
-  header.byte(kind === 0 ? CHANGES_VERSION : MESSAGE_VERSION);
+  header.byte(kind > 0 ? MESSAGE_VERSION : message.hasPatches ? PATCHES_VERSION : CHANGES_VERSION);
   header.length = CHECKSUMMED_OFFSET;
   header.byte((message.last ? FLAG_LAST : 0) | (message.continues ? FLAG_CONTINUES : 0) | kind * KIND_MULTIPLIER);
   header.raw(fromHex(message.origin, ORIGIN_BYTES));
@@ -80,9 +84,9 @@ export function hasValidChecksum(bytes: Uint8Array): boolean {
 export function decodeMessage(bytes: Uint8Array): Message {
   const reader = new ByteReader(bytes);
   const version = reader.byte();
-  if (version < MIN_VERSION || version > MESSAGE_VERSION) {
+  if (version < MIN_VERSION || version > PATCHES_VERSION) {
     throw new MessageFormatError(
-      `Cannot read a message: it has version ${version}, and this Marmot reads versions ${MIN_VERSION} to ${MESSAGE_VERSION}. ` +
+      `Cannot read a message: it has version ${version}, and this Marmot reads versions ${MIN_VERSION} to ${PATCHES_VERSION}. ` +
         `Upgrade this node.`,
     );
   }
@@ -92,7 +96,7 @@ export function decodeMessage(bytes: Uint8Array): Message {
   }
   const flags = reader.byte();
   const kind = MESSAGE_KINDS[Math.floor(flags / KIND_MULTIPLIER)];
-  if (kind === undefined || (kind === "changes") !== (version < MESSAGE_VERSION)) {
+  if (kind === undefined || (kind === "changes") !== (version !== MESSAGE_VERSION)) {
     throw malformedMessage(`unknown flags ${flags}`);
   }
   const origin = toHex(reader.raw(ORIGIN_BYTES));
@@ -103,7 +107,9 @@ export function decodeMessage(bytes: Uint8Array): Message {
   const part = reader.varint();
   const last = (flags & FLAG_LAST) !== 0;
   const continues = (flags & FLAG_CONTINUES) !== 0;
-  return { kind, origin, nonce, epoch, number, base, part, last, continues, frame: reader.raw(reader.remaining) };
+  const frame = reader.raw(reader.remaining);
+  const message = { kind, origin, nonce, epoch, number, base, part, last, continues, frame };
+  return version === PATCHES_VERSION ? { ...message, hasPatches: true } : message;
 }
 
 function fromHex(hex: string, size: number): Uint8Array {

@@ -16,6 +16,7 @@ import type { TablePatterns } from "../../src/core/table_filter.ts";
 import { decodeMessage } from "../../src/wire/message_codec.ts";
 import { createProblems } from "./recording_log.ts";
 import type { MemoryStream } from "./memory_stream.ts";
+import type { MergePolicy } from "../../src/sqlite/metadata/merge_policy.ts";
 
 const SILENT: Log = { debug() {}, info() {}, warn() {}, error() {} };
 
@@ -30,6 +31,7 @@ export interface CoreNodeOptions {
   readonly rowidTables?: boolean;
   /** Whether tables without a primary key are replicated, as in a new cluster. */
   readonly keylessTables?: boolean;
+  readonly mergePolicy?: MergePolicy | undefined;
   readonly backfill?: boolean;
   readonly maxLockMs?: number | undefined;
   readonly frameBytes?: number;
@@ -88,6 +90,7 @@ export class CoreNode {
       mayRepairForeignKeys: () => true,
     });
     this.engine.keylessTables = options.keylessTables ?? false;
+    this.engine.mergePolicy = options.mergePolicy;
     this.install();
     this.engine.connect(options.streams, (other) => this.conflict = other);
     this.shards = options.streams.map((_, shard) => {

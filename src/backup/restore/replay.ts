@@ -86,6 +86,7 @@ class Replayer {
       agreements: () => new Map(),
       onNotApplied: () => {},
       receives: () => false,
+      isReplaying: true,
       wake: () => {},
     });
     this.install();

@@ -40,11 +40,13 @@ export class LocalEntries {
   isAckOnly = true;
   /** The number of entries in the frame, whether pending or not. */
   count = 0;
+  /** The numbers of the frame's withdrawn updates, by change log. */
+  readonly withdrawn = new Map<ChangeLog, readonly number[]>();
   /** The frame's newest entry for each table. */
   private readonly newest: { readonly table: string; readonly seq: number; readonly stamp: bigint }[] = [];
 
   constructor(private readonly mapping: TableMapping, frame: Uint8Array) {
-    for (const { table, seqs, stamps } of readFrameSeqs(frame)) {
+    for (const { table, seqs, stamps, withdrawn } of readFrameSeqs(frame)) {
       this.count += seqs.length;
       if (seqs.length > 0) this.newest.push({ table, ...findNewestEntry(seqs, stamps) });
       let unmatched = seqs.length;
@@ -52,6 +54,7 @@ export class LocalEntries {
         const pendingSeqs = unmatched > 0 ? log.filterPending(seqs, stamps) : [];
         unmatched -= pendingSeqs.length;
         if (pendingSeqs.length > 0) this.add(log, pendingSeqs);
+        if (withdrawn !== undefined) this.withdrawn.set(log, [...this.withdrawn.get(log) ?? [], ...withdrawn]);
         if (log.mayDifferFromRows(pendingSeqs)) this.differing.add(log);
       }
       if (unmatched > 0 || this.differing.size > 0) this.isAckOnly = false;

@@ -26,6 +26,7 @@ import type { TableMapping } from "./table_mapping.ts";
 import { RowCounters } from "./row_counters.ts";
 import { ApplyTransaction, ShardProgress } from "./transaction.ts";
 import { type NotAppliedListener, ParkedTables } from "./parked_tables.ts";
+import { PendingUpdates } from "./pending_updates.ts";
 
 export interface ApplierOptions {
   readonly db: Database;
@@ -45,6 +46,8 @@ export interface ApplierOptions {
   /** Called periodically during long preparations, outside any transaction. */
   readonly betweenSteps: () => void;
   readonly onNotApplied: NotAppliedListener;
+  /** Called after a commit that added entries. Undefined for a copy that only replays messages, which adds none. */
+  readonly onLogged: (() => void) | undefined;
 }
 
 /** Why a transaction changed nothing. */
@@ -250,7 +253,10 @@ export class Applier {
   ): void {
     const { repairs, mapping } = this;
     const { message, sequence } = delivery;
-    for (const [log, { seqs }] of localEntries?.logs ?? []) tx.acknowledge(log, seqs);
+    for (const [log, { seqs }] of localEntries?.logs ?? []) {
+      tx.updates.checkAcknowledged(log, seqs, localEntries!.withdrawn.get(log) ?? []);
+      tx.acknowledge(log, seqs);
+    }
     if (!needsDecoding && !this.preparer.mustDecodeAll(shard)) return;
     const items = decoded ?? decodeItems(message.kind, payload);
     for (const item of items) {
@@ -259,7 +265,7 @@ export class Applier {
     for (const item of items) {
       switch (item.kind) {
         case "rows":
-          this.applyTable(item.changes, localEntries, delivery, tx);
+          this.applyTable(item.changes, localEntries, shard, delivery, tx);
           break;
         case "conflicts":
           this.conflictRecorder.storeReceived(item.changes, message);
@@ -275,7 +281,7 @@ export class Applier {
           break;
         case "repair range":
           for (const changes of repairs.resolveRange(shard, delivery, item, mapping, tx)) {
-            this.applyTable(changes, undefined, delivery, tx);
+            this.applyTable(changes, undefined, shard, delivery, tx);
           }
       }
     }
@@ -284,7 +290,8 @@ export class Applier {
   private applyTable(
     changes: TableChanges,
     localEntries: LocalEntries | undefined,
-    { message: { origin }, time }: Delivery,
+    shard: number,
+    { message: { origin }, sequence, time }: Delivery,
     tx: ApplyTransaction,
   ): void {
     this.mapping.installed.ids?.observeIds(changes);
@@ -295,7 +302,8 @@ export class Applier {
     if (target.kind === "skip") this.parkedTables.reportSkipped(changes.table, target.reason);
     else if (target.kind === "write") {
       // A node's changes never conflict with its own later changes.
-      const source = origin === this.options.nodeId ? undefined : { origin, time };
+      const precedesRows = sequence <= (this.cursors.ahead.get(shard)?.sequence ?? 0);
+      const source = origin === this.options.nodeId ? undefined : { origin, time, precedesRows };
       tx.applyChanges(
         localEntries?.getChangesToApply(changes) ?? changes.changes,
         target.local,
@@ -315,7 +323,8 @@ export class Applier {
     body: (tx: ApplyTransaction) => AbortReason | void,
   ): ApplyTransaction | AbortReason {
     const { db, changeFeed } = this.options;
-    const tx = new ApplyTransaction(this.shards.length, this.conflictRecorder);
+    const updates = new PendingUpdates(db, this.mapping.installed, this.options.onLogged !== undefined);
+    const tx = new ApplyTransaction(this.shards.length, this.conflictRecorder, updates);
     const write = changeFeed.withRecording(() => {
       if (schemaVersion(db) !== this.mapping.installed.version) return "schema changed";
       if (!this.isSameFile()) return "replaced";
@@ -349,7 +358,9 @@ export class Applier {
   }
 
   /** Updates the in-memory state after a commit. */
-  private recordCommit({ shards, acknowledged, split, rowCounters }: ApplyTransaction): void {
+  private recordCommit({ shards, acknowledged, split, rowCounters, updates }: ApplyTransaction): void {
+    if (updates.hasWithdrawn) this.preparer.discardMatches();
+    if (updates.hasNewEntries) this.options.onLogged?.();
     this.rowCounters.add(rowCounters);
     if (split !== undefined) this.partialShards.add(split.shard);
     for (const [shard, { cursor, lastAccepted }] of shards) {

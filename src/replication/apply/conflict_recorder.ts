@@ -45,6 +45,8 @@ interface ConflictRows {
   readonly source: ChangeSource;
   readonly winner: readonly SqlValue[] | undefined;
   readonly loser: readonly SqlValue[] | undefined;
+  /** True if the remote change won, which only a delete can do. */
+  readonly isLocalLoser?: boolean;
 }
 
 /** The room left in the conflict log during one transaction. It bounds the cost of a very large conflicting batch. */
@@ -174,9 +176,8 @@ export class ConflictRecorder {
   ): void {
     let kind = classifyConflict(remoteOp, localOp);
     if (kind === undefined || winner !== undefined && matchesRow(change, winner, mapping)) return;
-    const budget = this.budget ??= { ...this.store.getRemainingCapacity(), recorded: new Map<string, number>() };
     const id = this.makeConflictId(key, localOp === undefined ? undefined : seq, local);
-    const hasRoom = !isRowOmitted && (budget.recorded.size < budget.entries || budget.recorded.has(id));
+    const hasRoom = !isRowOmitted && this.hasRoomFor(id);
     // Refine the kind only for recorded conflicts, because the lookup can cost as much as applying a hundred rows.
     if (hasRoom && remoteOp === OP_INSERT && localOp === OP_UPDATE && local.log.hasRecentInsert(seq!)) {
       kind = "insert/insert";
@@ -187,8 +188,27 @@ export class ConflictRecorder {
       ? undefined
       : local.writer.mergeRow(undefined, mapping.carried, change.values);
     const loser = mergedRow?.map((value) => value ?? null);
+    this.writeWithinBudget(kind, { id, source, winner, loser }, local);
+  }
+
+  /** Records that a remote delete has overridden the pending updates, up to entry `seq`, that produced `row`. */
+  recordWithdrawn(row: readonly SqlValue[] | undefined, seq: number, source: ChangeSource, local: LocalTable): void {
+    if (row === undefined) return;
+    const [kind, id] = ["update/delete", `${this.makeConflictId([], seq, local)}d`] as const;
+    this.counts.set(kind, (this.counts.get(kind) ?? 0) + 1);
+    if (!this.hasRoomFor(id)) return this.countDropped(source);
+    this.writeWithinBudget(kind, { id, source, winner: undefined, loser: row, isLocalLoser: true }, local);
+  }
+
+  private hasRoomFor(id: string): boolean {
+    const budget = this.budget ??= { ...this.store.getRemainingCapacity(), recorded: new Map<string, number>() };
+    return budget.recorded.size < budget.entries || budget.recorded.has(id);
+  }
+
+  private writeWithinBudget(kind: ConflictKind, rows: ConflictRows, local: LocalTable): void {
+    const [{ id, source }, budget] = [rows, this.budget!];
     const maxBytes = budget.bytes + (budget.recorded.get(id) ?? 0);
-    const bytes = this.writeRecord(kind, { id, source, winner, loser }, local, maxBytes);
+    const bytes = this.writeRecord(kind, rows, local, maxBytes);
     if (bytes === undefined) return this.countDropped(source);
     budget.recorded.set(id, bytes);
     budget.bytes = maxBytes - bytes;
@@ -211,7 +231,7 @@ export class ConflictRecorder {
   /** Writes a record. Returns its size in bytes, or undefined if it exceeds `maxBytes` and was not written. */
   private writeRecord(
     kind: ConflictKind,
-    { id, source, winner, loser }: ConflictRows,
+    { id, source, winner, loser, isLocalLoser }: ConflictRows,
     { table, log }: LocalTable,
     maxBytes?: number,
   ): number | undefined {
@@ -226,8 +246,8 @@ export class ConflictRecorder {
       time: source.time,
       table: table.name,
       kind,
-      winnerNode: this.nodeId,
-      loserNode: source.origin,
+      winnerNode: isLocalLoser ? source.origin : this.nodeId,
+      loserNode: isLocalLoser ? this.nodeId : source.origin,
       winner: toChanges(winner),
       loser: toChanges(loser),
     }, maxBytes);

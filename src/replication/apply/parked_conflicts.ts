@@ -8,12 +8,17 @@ import { type Change, copyValue, type Op, OP_DELETE, OP_INSERT, OP_UPDATE, type 
 import { serializeKey } from "../../wire/row_key.ts";
 import { CHANGES_PER_STEP, computePosition } from "./parked_lookahead.ts";
 import { type ColumnMapping, extractKey, type LocalTable, type TableMapping } from "./table_mapping.ts";
+import { ASSIGN } from "../../wire/patch.ts";
 
 /** The origin and time of a remote change. */
 export interface ChangeSource {
   readonly origin: string;
   /** Milliseconds since the Unix epoch. */
   readonly time: number;
+  /** True if the tables may already contain later changes, as in a new clone. Local updates may then follow those. */
+  readonly precedesRows?: boolean;
+  /** True for the rows of another node's snapshot, whose origins are unknown. */
+  readonly isSnapshot?: boolean;
 }
 
 /** The local change that superseded a remote change. */
@@ -44,6 +49,8 @@ interface RemoteChange {
   readonly op: Op;
   /** The row's UNIQUE values after the change, in canonical form. */
   readonly uniques: readonly string[];
+  /** The local columns that the change assigns, if it is a patch. */
+  readonly assigned?: readonly number[] | undefined;
 }
 
 export class ParkedConflicts {
@@ -127,6 +134,7 @@ export class ParkedConflicts {
       }
       const { local, mapping } = target;
       for (const [index, change] of changes.entries()) {
+        if (change.isWithdrawn) continue;
         const row = serializeKey(extractKey(change, mapping), local.table.collations);
         if (batch.origin !== this.mapping.installed.nodeId) {
           this.indexRemoteChange(change, row, computePosition(batch, index, changes.length), local, mapping);
@@ -145,6 +153,13 @@ export class ParkedConflicts {
     mapping: ColumnMapping,
   ): void {
     const previous = this.remoteChanges.get(row);
+    if (change.patch !== undefined) {
+      // The row keeps its UNIQUE values, and still counts as inserted or deleted if an earlier parked change did that.
+      const isWhole = previous !== undefined && previous.assigned === undefined;
+      const assigned = listAssignedColumns(change, mapping);
+      if (!isWhole) this.remoteChanges.set(row, { position, op: OP_UPDATE, uniques: [], assigned });
+      return;
+    }
     const winner = previous && this.winners.get(previous.position);
     // This change brings a displaced row back, so its displacement is no longer a conflict.
     if (winner !== undefined && winner.localOp === undefined) this.winners.delete(previous!.position);
@@ -167,6 +182,8 @@ export class ParkedConflicts {
     const { op, seq } = change;
     const previous = this.remoteChanges.get(row);
     if (previous === undefined && local.table.uniques.length === 0) return;
+    const assigned = listAssignedColumns(change, mapping);
+    if (assigned !== undefined && !assigned.some((column) => previous?.assigned?.includes(column))) return;
     const newRow = computeRow(change, local, mapping);
     const displaced = local.pending.encodeUniqueValues(newRow, mapping.displaces)
       .flatMap((name) => [...this.holders.get(name) ?? []])
@@ -199,6 +216,11 @@ export class ParkedConflicts {
   private releaseUniqueValues(row: string, remoteChange: RemoteChange | undefined): void {
     for (const name of remoteChange?.uniques ?? []) this.holders.get(name)?.delete(row);
   }
+}
+
+/** Returns the local columns that a patch assigns, or undefined for any other change. */
+function listAssignedColumns({ patch }: Change, { carried }: ColumnMapping): number[] | undefined {
+  return patch === undefined ? undefined : carried.columns.filter((_, i) => patch[carried.valueIndexes[i]!] === ASSIGN);
 }
 
 /** Returns the combined operation of two consecutive changes to a row by one node. */

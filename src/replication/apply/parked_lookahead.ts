@@ -3,12 +3,13 @@
  * being applied. This serves two purposes. A row that the table rejects may have been corrected by a later change, and
  * this node's own parked changes are already in the table and must not be overwritten.
  */
-import { isUniqueViolation } from "../../sqlite/writer/row_writer.ts";
+import { type CarriedColumns, isUniqueViolation } from "../../sqlite/writer/row_writer.ts";
 import type { ParkedBatch, ParkedChangeStore } from "../../sqlite/metadata/parked_changes.ts";
-import { copyValue, OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import { type Change, copyValue, OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
-import type { DeferredRow, NewerChanges } from "./row_applier.ts";
-import { extractKey, type LocalTable, type TableMapping } from "./table_mapping.ts";
+import { composePatches, type DeferredRow, type NewerChanges, type PatchedColumns } from "./row_applier.ts";
+import { type ApplyTarget, extractKey, type LocalTable, type TableMapping } from "./table_mapping.ts";
+import { KEEP, larger, RAISE } from "../../wire/patch.ts";
 
 /** The number of changes indexed per step. A step takes 60 ms if each change arrived in its own message. */
 export const CHANGES_PER_STEP = 1_000;
@@ -30,7 +31,19 @@ interface LastChange extends ParkedRow {
   readonly unsetColumns: readonly number[];
 }
 
+/** The effect on a column of the patches that follow a row's last whole change. */
+interface ParkedColumn {
+  readonly value: SqlValue;
+  /** The positions of the last patch and of the last one that assigns the column, or 0 if all of them raise it. */
+  readonly position: number;
+  readonly assignedAt: number;
+}
+
+/** The position of a row that has only patches. No change precedes it, so it supersedes none. */
+const NO_POSITION = -1;
+
 export class ParkedLookahead {
+  private readonly patches = new Map<string, Map<number, ParkedColumn>>();
   private readonly rows = new Map<string, LastChange>();
   /** Maps a canonical UNIQUE value to the position of the last change that writes it. */
   private readonly uniques = new Map<string, number>();
@@ -95,13 +108,20 @@ export class ParkedLookahead {
         local.writer.read(key) === undefined;
       return isRowMissing ? undefined : last;
     };
+    const patchedColumns = (key: readonly SqlValue[]): PatchedColumns | undefined => {
+      const columns = [...this.patches.get(serializeKey(key, local.table.collations)) ?? []]
+        .filter(([, parked]) => parked.position >= position)
+        .map(([column, { value, assignedAt }]) => [column, { value, isRaised: assignedAt < position }] as const);
+      return columns.length === 0 ? undefined : new Map(columns);
+    };
     return {
       openColumns: (key) => findLast(key)?.unsetColumns,
+      patchedColumns: this.patches.size > 0 ? patchedColumns : undefined,
       hasUniqueValueOf: (row) =>
         local.pending.encodeUniqueValues(row).some((name) => (this.uniques.get(name) ?? 0) >= position),
       applyEarly: (key) => {
-        const last = findLast(key);
-        return last && this.applyEarly(key, last, local);
+        const [last, patched] = [findLast(key), patchedColumns(key)];
+        return (last ?? patched) && this.applyEarly(key, last, patched, local);
       },
     };
   }
@@ -119,7 +139,17 @@ export class ParkedLookahead {
         const { op, values } = change;
         const position = computePosition(batch, index, changes.length);
         const key = extractKey(change, target.mapping).map(copyValue);
-        this.rows.set(serializeKey(key, table.collations), {
+        const name = serializeKey(key, table.collations);
+        if (change.isWithdrawn) continue;
+        if (change.patch !== undefined) {
+          if (!this.rows.has(name)) {
+            this.rows.set(name, { key, isDeleted: false, position: NO_POSITION, unsetColumns: [] });
+          }
+          this.indexPatch(name, change, carried, position);
+          continue;
+        }
+        this.patches.delete(name);
+        this.rows.set(name, {
           key,
           isDeleted: op === OP_DELETE,
           position,
@@ -136,31 +166,58 @@ export class ParkedLookahead {
     return count;
   }
 
+  private indexPatch(row: string, { patch, values }: Change, carried: CarriedColumns, position: number): void {
+    const columns = this.patches.get(row) ?? new Map<number, ParkedColumn>();
+    this.patches.set(row, columns);
+    for (const [i, index] of carried.valueIndexes.entries()) {
+      if (patch![index] === KEEP) continue;
+      const [older, isRaised] = [columns.get(carried.columns[i]!), patch![index] === RAISE];
+      const newer = { value: copyValue(values[index]!), isRaised };
+      const { value } = composePatches(older && { value: older.value, isRaised: false }, newer);
+      columns.set(carried.columns[i]!, { value, position, assignedAt: isRaised ? older?.assignedAt ?? 0 : position });
+    }
+  }
+
   /** See `NewerChanges.applyEarly`. */
   private applyEarly(
     key: readonly SqlValue[],
-    { position }: LastChange,
-    { writer }: LocalTable,
+    last: LastChange | undefined,
+    patched: PatchedColumns | undefined,
+    { writer, table }: LocalTable,
   ): DeferredRow | undefined {
-    const id = BigInt(Math.floor(position));
-    const batch = this.cachedBatch?.id === id ? this.cachedBatch : this.store.read(id, this.name)!;
-    this.cachedBatch = batch;
-    const [{ changes, ...shape }] = batch.tables as [ParkedBatch["tables"][number]];
-    const { op, values } = changes[Math.round((position - Math.floor(position)) * changes.length)]!;
-    const target = this.mapping.resolve(shape, batch.originSchemaKnown);
-    if (target.kind !== "write" || op === OP_DELETE) {
-      writer.remove(key);
-      return undefined;
+    let row: (SqlValue | undefined)[] | undefined = writer.read(key);
+    // A patch changes a UNIQUE value only if its origin lacks the constraint, so it displaces nothing.
+    let byConstraint: readonly boolean[] = table.uniques.map(() => false);
+    if (last !== undefined) {
+      const { change: { op, values }, target } = this.readChange(last.position);
+      if (target.kind !== "write" || op === OP_DELETE) {
+        writer.remove(key);
+        return undefined;
+      }
+      row = writer.mergeRow(row as SqlValue[] | undefined, target.mapping.carried, values);
+      byConstraint = target.mapping.displaces;
     }
-    const { carried, displaces } = target.mapping;
-    const row = writer.mergeRow(writer.read(key), carried, values);
+    if (row === undefined) return undefined;
+    for (const [column, { value, isRaised }] of patched ?? []) {
+      row[column] = isRaised ? larger(row[column] ?? null, value) : value;
+    }
+    const columns = row.flatMap((value, column) => value === undefined ? [] : [column]);
     try {
-      writer.updateExisting(carried, values, key);
+      writer.updateExisting({ columns, valueIndexes: columns }, row as SqlValue[], key);
       return undefined;
     } catch (error) {
       if (!isUniqueViolation(error)) throw error;
     }
     writer.remove(key);
-    return { row, byConstraint: displaces };
+    return { row, byConstraint };
+  }
+
+  private readChange(position: number): { change: Change; target: ApplyTarget } {
+    const id = BigInt(Math.floor(position));
+    const batch = this.cachedBatch?.id === id ? this.cachedBatch : this.store.read(id, this.name)!;
+    this.cachedBatch = batch;
+    const [{ changes, ...shape }] = batch.tables as [ParkedBatch["tables"][number]];
+    const change = changes[Math.round((position - Math.floor(position)) * changes.length)]!;
+    return { change, target: this.mapping.resolve(shape, batch.originSchemaKnown) };
   }
 }

@@ -74,6 +74,11 @@ export class MessagePreparer {
     this.matchCache = new WeakMap();
   }
 
+  /** Discards the cached matches. Call this after entries have left a log without being read back. */
+  discardMatches(): void {
+    this.matchCache = new WeakMap();
+  }
+
   /**
    * Prepares the messages for one transaction. A repair message gets a transaction to itself. The last part of a
    * multipart batch always comes first, because its other parts must already be stored.

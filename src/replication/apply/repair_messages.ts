@@ -13,7 +13,7 @@ import {
 } from "../../sqlite/metadata/repair_requests.ts";
 import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
-import { type Change, OP_DELETE, type TableChanges } from "../../wire/change.ts";
+import { type Change, OP_DELETE, replacesRow, type TableChanges } from "../../wire/change.ts";
 import { NO_GAP, NO_GAP_REQUEST_PREFIX } from "../../wire/gap_repair_codec.ts";
 import type { RestoreBarrierMessage, VerifyMessage } from "../../wire/verify_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
@@ -74,7 +74,11 @@ export class RepairMessageHandler {
     if (tableRequests.length === 0) return;
     const rowChanges = describeRows(this.useLocalTableName(changes, shard, mapping), origin, mapping);
     for (const request of tableRequests) {
-      for (const rowChange of rowChanges) this.requests.recordChange(request, rowChange);
+      // A patch leaves the uncaptured writes in other columns unrepaired, so it must not supersede the range of a gap.
+      const hasGap = !request.id.startsWith(NO_GAP_REQUEST_PREFIX);
+      for (const [index, rowChange] of rowChanges.entries()) {
+        if (!hasGap || replacesRow(changes.changes[index]!)) this.requests.recordChange(request, rowChange);
+      }
     }
   }
 

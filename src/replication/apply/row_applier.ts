@@ -12,6 +12,7 @@ import {
   type OpenColumns,
 } from "../../sqlite/writer/row_writer.ts";
 import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
+import { larger } from "../../wire/patch.ts";
 
 /** Thrown when a table rejects a change. The transaction is rolled back and retried with the table parked. */
 export class RowRejectedError extends Error {
@@ -20,10 +21,30 @@ export class RowRejectedError extends Error {
   }
 }
 
+/** The combined effect of patches on a column. If `isRaised`, a larger existing value stays. */
+export interface PatchedColumn {
+  readonly value: SqlValue;
+  readonly isRaised: boolean;
+}
+
+/** The effect of a row's patches, by column index. */
+export type PatchedColumns = ReadonlyMap<number, PatchedColumn>;
+
+/** Returns the effect of two consecutive patches on one column. */
+export function composePatches(older: PatchedColumn | undefined, newer: PatchedColumn): PatchedColumn {
+  if (older === undefined || !newer.isRaised) return newer;
+  return { value: larger(older.value, newer.value), isRaised: older.isRaised };
+}
+
 /** Newer changes that take precedence over the changes being applied: pending entries or later parked changes. */
 export interface NewerChanges {
-  /** Returns the columns that the newest change to a row does not set, or undefined if the row has no newer change. */
+  /**
+   * Returns the columns that the newest change to a row does not set, or undefined if no newer change replaces or
+   * deletes the row.
+   */
   readonly openColumns: OpenColumns;
+  /** Returns what the patches after that change set. Undefined if there are no newer updates of merged tables. */
+  readonly patchedColumns?: ((key: readonly SqlValue[]) => PatchedColumns | undefined) | undefined;
   /** Returns true if a newer upsert has one of the UNIQUE values of `row`, which is in table column order. */
   hasUniqueValueOf(row: readonly (SqlValue | undefined)[]): boolean;
   /**
@@ -51,6 +72,12 @@ export function combineNewer(
   if (first === undefined || second === undefined) return first ?? second;
   return {
     openColumns: (key) => first.openColumns(key) ?? second.openColumns(key),
+    patchedColumns: (first.patchedColumns ?? second.patchedColumns) && ((key) => {
+      const [newer, older] = [first.patchedColumns?.(key), second.patchedColumns?.(key)];
+      if (newer === undefined || older === undefined) return newer ?? older;
+      const composed = [...newer].map(([column, patch]) => [column, composePatches(older.get(column), patch)] as const);
+      return new Map([...older, ...composed]);
+    }),
     hasUniqueValueOf: (row) => first.hasUniqueValueOf(row) || second.hasUniqueValueOf(row),
   };
 }
@@ -59,7 +86,7 @@ export function combineNewer(
 export type SupersededListener = (change: Change, key: readonly SqlValue[]) => void;
 
 /**
- * Applies changes in order, giving precedence to `pending` and `laterParked`.
+ * Applies whole rows and deletes in order, giving precedence to `pending` and `laterParked`.
  * @param laterParked the parked changes that follow `changes`
  * @throws RowRejectedError if the table rejects a row
  */
@@ -71,9 +98,16 @@ export function applyChanges(
   onSuperseded: SupersededListener,
   laterParked?: NewerChanges,
 ): void {
-  try {
+  rejectRowErrors(local, () => {
     const applier = new RowApplier(local, mapping, pending, onSuperseded, laterParked);
     local.writer.withKeys(() => changes.map((change) => extractKey(change, mapping)), () => applier.applyRows(changes));
+  });
+}
+
+/** Runs `write`, and turns an error that a row causes into a RowRejectedError. */
+export function rejectRowErrors(local: LocalTable, write: () => void): void {
+  try {
+    write();
   } catch (error) {
     if (!isRowError(error)) throw error;
     throw new RowRejectedError(local.table.name, describeWriteError(error as Error));

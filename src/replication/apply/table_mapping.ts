@@ -24,6 +24,7 @@ import { CopyCounter } from "../../sqlite/changelog/copy_counter.ts";
 import { CountedRowWriter } from "../../sqlite/writer/counted_row_writer.ts";
 import { KeyTranslator } from "../../sqlite/writer/key_translator.ts";
 import { compareKeys, UNMATCHED_ROWS_REASON } from "./key_changes.ts";
+import { findUniqueInputs } from "../../sqlite/catalog/merge_rules.ts";
 
 export const MISSING_TABLE_REASON = "the table does not exist on this node";
 
@@ -35,6 +36,8 @@ export interface LocalTable {
   readonly pending: PendingIndex;
   /** True if application triggers fire on the table, in which case each row is read before it is written. */
   readonly hasTriggers: boolean;
+  /** The indexes of the columns on which a UNIQUE value depends. */
+  readonly uniqueInputs: ReadonlySet<number>;
 }
 
 /** Maps the values in an origin's changes to the columns of the local table. */
@@ -58,7 +61,9 @@ export function translateChanges(
   if (mapping.translator === undefined) return [changes, mapping];
   const { translator, ...rest } = mapping;
   const { columns } = translator;
-  return [translator.translate(changes), { ...rest, carried: { columns, valueIndexes: [...columns.keys()] } }];
+  // Under another key, a patch cannot be matched with the columns that it leaves alone, so it replaces the row.
+  const rows = changes.filter(({ isWithdrawn }) => !isWithdrawn).map(({ patch: _, ...change }) => change);
+  return [translator.translate(rows), { ...rest, carried: { columns, valueIndexes: [...columns.keys()] } }];
 }
 
 /** Returns the primary key of the changed row, in local key column order. */
@@ -106,6 +111,7 @@ export class TableMapping {
         key: table.keyIndexes,
         fingerprint: table.fingerprint,
         affinities: this.getAffinityHistories(name, table.columns),
+        merge: names.tables.get(name)?.shape?.merge,
       };
       this.logs.set(
         name,
@@ -286,8 +292,9 @@ export class TableMapping {
         encoding,
         this.changeFeed,
       );
-      const pending = new PendingIndex(this.db, table, encoding, writer.uniqueValues);
-      return { table, writer, log, pending, hasTriggers: policy.hasTriggers };
+      const pending = new PendingIndex(this.db, table, encoding, writer.uniqueValues, log);
+      const uniqueInputs = new Set(findUniqueInputs(table).map((name) => table.columns.map(fold).indexOf(name)));
+      return { table, writer, log, pending, hasTriggers: policy.hasTriggers, uniqueInputs };
     } catch (error) {
       if (sqliteProblem(error) !== "other") throw error;
       return errorMessage(error);

@@ -1,14 +1,16 @@
 /** Holds the state of one apply transaction, which may span several shards. It is discarded on rollback. */
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
-import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import { type Change, OP_DELETE, replacesRow, type SqlValue } from "../../wire/change.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import type { Cursor } from "../../sqlite/metadata/cursors.ts";
 import type { ConflictRecorder } from "./conflict_recorder.ts";
 import type { ControlEvent } from "./control_events.ts";
-import { applyChanges, type NewerChanges, type SupersededListener } from "./row_applier.ts";
+import type { NewerChanges } from "./row_applier.ts";
 import { type ColumnMapping, extractKey, type LocalTable, translateChanges } from "./table_mapping.ts";
 import type { BatchConflicts, ChangeSource } from "./parked_conflicts.ts";
 import { RowCounters } from "./row_counters.ts";
+import { mergeChanges, type MergeContext } from "./column_merger.ts";
+import type { PendingUpdates } from "./pending_updates.ts";
 
 /**
  * The number of acknowledged entries that are collected and deleted together. Deleting one takes 0.4 µs, or about 20 µs
@@ -41,7 +43,10 @@ export class ApplyTransaction {
   changes = 0;
   readonly rowCounters = new RowCounters();
   readonly events: ControlEvent[] = [];
-  /** Set by a verification request. Tables are read at its stream position, so no later message may join the transaction. */
+  /**
+   * Keeps later messages out of the transaction. Set by a verification request, because tables are read at its stream
+   * position, and by a withdrawal, because later messages were matched against the entries before it.
+   */
   mustCommit = false;
   /** The progress of each shard whose cursor moves. */
   readonly shards = new Map<number, ShardProgress>();
@@ -62,7 +67,7 @@ export class ApplyTransaction {
   /** Caches each table's pending entries. The value is undefined for a table without any. */
   private readonly pending = new Map<LocalTable, NewerChanges | undefined>();
 
-  constructor(shardCount: number, readonly conflictRecorder: ConflictRecorder) {
+  constructor(shardCount: number, readonly conflictRecorder: ConflictRecorder, readonly updates: PendingUpdates) {
     this.deleteBatchSize = shardCount > 1 ? SHARDED_DELETE_BATCH_ENTRIES : DELETE_BATCH_ENTRIES;
     conflictRecorder.begin();
   }
@@ -92,10 +97,24 @@ export class ApplyTransaction {
    */
   applyChanges(changes: readonly Change[], local: LocalTable, mapping: ColumnMapping, source?: ChangeSource): void {
     [changes, mapping] = translateChanges(changes, mapping);
-    this.applyWithPrecedence(changes, local, mapping, (change, key) => {
-      if (source !== undefined) {
-        this.conflictRecorder.recordSuperseded(change, key, this.findNewestPending(key, local), source, local, mapping);
-      }
+    const record = (change: Change, key: readonly SqlValue[], seq: number | undefined) => {
+      if (source !== undefined) this.conflictRecorder.recordSuperseded(change, key, seq, source, local, mapping);
+    };
+    this.applyWithPrecedence(changes, local, mapping, {
+      laterParked: undefined,
+      onSuperseded: (change, key) => {
+        const seq = this.findNewestPending(key, local);
+        if (source === undefined) return;
+        if (seq !== undefined) this.updates.raise(local, mapping, change, key, seq);
+        // A snapshot does not show whether its row was changed concurrently or is only older.
+        if (!source.isSnapshot) record(change, key, seq);
+      },
+      onOverridden: (change, key, cells) => {
+        const seq = this.updates.findOverridingEntry(local, change, key, cells, () => this.findOldestPending(local));
+        if (seq !== undefined) record(change, key, seq);
+      },
+      prepareWithdrawal: (key) =>
+        source && !source.precedesRows ? this.prepareWithdrawal(key, local, source) : undefined,
     });
     this.rowCounters.count("in", local.table.name, changes.length);
   }
@@ -113,12 +132,25 @@ export class ApplyTransaction {
     laterParked?: NewerChanges,
   ): void {
     const [translated, translatedMapping] = translateChanges(changes, mapping);
-    this.applyWithPrecedence(translated, local, translatedMapping, () => {}, laterParked);
+    this.applyWithPrecedence(translated, local, translatedMapping, {
+      laterParked,
+      onSuperseded: () => {},
+      onOverridden: (change, key, cells) => {
+        const seq = this.updates.findOverridingEntry(local, change, key, cells, () => this.findOldestPending(local));
+        if (seq === undefined || source === undefined) return;
+        this.deferredConflicts.push(() =>
+          this.conflictRecorder.recordSuperseded(change, key, seq, source, local, translatedMapping)
+        );
+      },
+      // A pending update may belong to a row that a later parked change inserts again.
+      prepareWithdrawal: () => undefined,
+    });
     // This node's own parked changes were counted as outgoing when they were acknowledged.
     if (source === undefined) return;
     this.rowCounters.count("in", local.table.name, changes.length);
     if (superseded.size === 0 && this.getPendingChanges(local) === undefined) return;
     for (const change of changes) {
+      if (change.isWithdrawn) continue;
       const [key, winner] = [extractKey(change, mapping), superseded.get(change)];
       const seq = this.findNewestPending(key, local);
       if (seq === undefined && winner !== undefined) {
@@ -129,7 +161,7 @@ export class ApplyTransaction {
       }
       // A later parked change to the same row is recorded instead of this one.
       if (winner === undefined && laterParked?.openColumns(key) !== undefined) continue;
-      if (seq !== undefined || this.isDisplaced(change, local, mapping)) {
+      if (seq !== undefined || replacesRow(change) && this.isDisplaced(change, local, mapping)) {
         this.deferredConflicts.push(() =>
           this.conflictRecorder.recordSuperseded(change, key, seq, source, local, mapping)
         );
@@ -155,18 +187,44 @@ export class ApplyTransaction {
     changes: readonly Change[],
     local: LocalTable,
     mapping: ColumnMapping,
-    onSuperseded: SupersededListener,
-    laterParked?: NewerChanges,
+    context: Omit<MergeContext, "pending" | "lacksRows" | "republish">,
   ): void {
+    const { updates } = this;
     this.lastLookup = undefined;
-    applyChanges(changes, local, mapping, this.getPendingChanges(local), onSuperseded, laterParked);
+    mergeChanges(changes, local, mapping, {
+      ...context,
+      pending: this.getPendingChanges(local),
+      lacksRows: () => updates.isEmptied(local.table),
+      republish: updates.publishes ? (key) => updates.republish(local.table, key) : undefined,
+    });
     this.changes += changes.length;
+  }
+
+  /**
+   * Returns a function that withdraws a row's pending updates in favor of a remote delete. Patches are deleted, so that
+   * they cannot reach a new row with the same key. Returns undefined if the row has no pending update, or if this node
+   * has itself inserted or deleted it.
+   */
+  private prepareWithdrawal(key: readonly SqlValue[], local: LocalTable, source: ChangeSource) {
+    const { pending, log, writer } = local;
+    const flushAcks = () => this.findOldestPending(local);
+    const { patches, wholeRows } = pending.listUpdates(key, flushAcks);
+    if (patches.size + wholeRows.size === 0 || pending.findNewestUnconditional(key, flushAcks) !== undefined) return;
+    return () => {
+      const newest = [...patches, ...wholeRows].reduce((a, b) => Math.max(a, b));
+      this.conflictRecorder.recordWithdrawn(writer.read(key), newest, source, local);
+      for (const seq of wholeRows) log.withdraw(seq);
+      this.acknowledge(log, [...patches]);
+      this.lastLookup = undefined;
+      this.mustCommit = this.updates.hasWithdrawn = true;
+    };
   }
 
   /** Completes deferred writes and reads each log's oldest remaining entry. Must be called just before the commit. */
   finish(): void {
     this.conflictRecorder.finish();
     this.flushDeletions();
+    this.updates.finish();
     for (const log of this.acknowledged.keys()) this.acknowledged.set(log, log.lowest());
   }
 
@@ -182,11 +240,18 @@ export class ApplyTransaction {
   }
 
   private createPendingView(local: LocalTable): NewerChanges {
+    const patchedColumns = (key: readonly SqlValue[]) => {
+      const after = this.findNewestPending(key, local) ?? 0;
+      return this.updates.findPatchedColumns(local, key, after, () => this.findOldestPending(local));
+    };
     return {
       openColumns: (key) => {
         const seq = this.findNewestPending(key, local);
-        return seq === undefined ? undefined : local.log.columnsAddedAfter(seq);
+        const added = seq === undefined ? undefined : local.log.columnsAddedAfter(seq);
+        const patched = added !== undefined && added.length > 0 ? patchedColumns(key) : undefined;
+        return patched === undefined ? added : added!.filter((column) => patched.get(column)?.isRaised !== false);
       },
+      patchedColumns: local.pending.mayHaveUpdates ? patchedColumns : undefined,
       hasUniqueValueOf: (row) => local.pending.holdsUniqueOf(row, () => this.findOldestPending(local)),
     };
   }

@@ -365,7 +365,7 @@ export class Capture {
         }
         if (!begun) this.encoder.begin(source.log.shape);
         begun = true;
-        this.encoder.add(change.op, change.seq, change.stamp, change.values);
+        this.encoder.add(change.op, change.seq, change.stamp, change.values, change);
         newest = change;
         changes++;
         full = this.encoder.size >= this.frameBytes;

@@ -70,10 +70,12 @@ export interface RepairContext {
   hasSent(shard: number, table: string, seq: number): boolean;
   /**
    * Reads rows by key in one snapshot. Yields "pending" for a row with a pending entry and undefined for a missing row.
+   * @param ignoresPatches if true, a row whose pending entries are all patches is read like any other
    */
   readRows(
     table: string,
     keys: readonly (readonly SqlValue[])[],
+    ignoresPatches?: boolean,
   ): readonly (readonly SqlValue[] | undefined | "pending")[];
   /** Returns a repair request that has been applied from the stream and is still open. */
   findRequest(shard: number, id: string): OpenRepairRequest | undefined;

@@ -434,7 +434,7 @@ function serializeColumns(row: Row, columns: readonly number[]): string {
 
 /** Reads a row. Returns undefined if it is missing or has a pending entry. */
 function readRow({ pending, writer }: LocalTable, key: Row): Row | undefined {
-  return pending.findNewestEntry(key) === undefined ? writer.read(key) : undefined;
+  return pending.hasEntry(key) ? undefined : writer.read(key);
 }
 
 function formatRowId({ name, local }: Pick<ChildTable, "name" | "local">, key: Row): string {

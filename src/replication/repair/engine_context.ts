@@ -135,7 +135,11 @@ export class EngineRepairContext implements RepairContext {
     return isOpen && this.components.capture.hasRead(shard, table, seq);
   }
 
-  readRows(table: string, keys: readonly (readonly SqlValue[])[]): (readonly SqlValue[] | undefined | "pending")[] {
+  readRows(
+    table: string,
+    keys: readonly (readonly SqlValue[])[],
+    ignoresPatches = false,
+  ): (readonly SqlValue[] | undefined | "pending")[] {
     const { mapping } = this.components;
     const target = mapping.resolve(this.getShape(table)!);
     if (target.kind !== "write") return keys.map(() => "pending");
@@ -143,7 +147,9 @@ export class EngineRepairContext implements RepairContext {
     return this.withCurrentSchema(() => {
       while (!pending.indexNextBatch());
       const read = (key: readonly SqlValue[]) =>
-        pending.findNewestEntry(key) === undefined ? writer.read(key) : "pending";
+        (ignoresPatches ? pending.findNewestEntry(key) !== undefined : pending.hasEntry(key))
+          ? "pending"
+          : writer.read(key);
       return writer.withKeys(() => keys, () => keys.map(read));
     });
   }

@@ -324,7 +324,7 @@ export class GapRepair {
 
   /**
    * Builds the changes for a range. Rows that are pending or have changed since the request are skipped, because that
-   * change carries the whole row.
+   * change carries the whole row. Patches do not, so they count as neither.
    */
   private buildChanges(
     shape: TableShape,
@@ -332,7 +332,7 @@ export class GapRepair {
     keys: readonly (readonly SqlValue[])[],
   ): Change[] {
     const { collations } = this.node.resolveTable(shape)!.table;
-    const rows = this.node.readRows(this.gap.table, keys);
+    const rows = this.node.readRows(this.gap.table, keys, true);
     return keys.flatMap((key, index): Change[] => {
       const row = rows[index];
       if (row === "pending" || this.node.hasRowChanged(request, serializeKey(key, collations))) return [];

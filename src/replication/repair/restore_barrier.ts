@@ -92,7 +92,8 @@ export class RestoreBarrier {
   }
 
   /**
-   * Logs the current state of the rows that a late message affects, except for rows that already have a pending entry.
+   * Logs the current state of the rows that a late message affects, except for rows that a pending entry replaces
+   * unconditionally.
    */
   preserveRows({ shard, message, restores }: LateMessage): void {
     const { applier, mapping, installed, capture } = this.node;
@@ -113,7 +114,7 @@ export class RestoreBarrier {
       for (const [{ table, pending }, keys] of touched) {
         // Update the pending index before logging. Otherwise it would retain the new entries after a rollback.
         while (!pending.indexNextBatch());
-        const unprotected = [...keys.values()].filter((key) => pending.findNewestEntry(key) === undefined);
+        const unprotected = [...keys.values()].filter((key) => pending.findNewestUnconditional(key) === undefined);
         recaptureRows(this.db, table, unprotected, installed.schema.encoding);
       }
     });

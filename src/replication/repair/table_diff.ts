@@ -13,9 +13,12 @@ import { RowFinder, TableReader } from "../../sqlite/catalog/table_reader.ts";
 import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
+import { readPositions } from "../../sqlite/metadata/cursors.ts";
 
 /** The number of rows compared at a time. */
 const CHUNK_ROWS = 500;
+/** Stands for the node that wrote a snapshot's row, in the conflict log. */
+const UNKNOWN_ORIGIN = "unknown";
 
 /** Applies the differences of one chunk in a transaction. It is undefined if the chunk has none. */
 export type ChunkUpdate = ((work: ApplyTransaction) => void) | undefined;
@@ -74,7 +77,9 @@ export class TableDiff {
     const target = this.mapping.resolve(this.mapping.logs.get(fold(table.name))!.shape);
     if (target.kind !== "write") throw new Error(`Cannot write to table ${table.name}: ${target.reason}`);
     while (!target.local.pending.indexNextBatch()) { /* Index all pending entries. */ }
-    return (work) => work.applyChanges(changes, target.local, target.mapping);
+    const time = Math.max(0, ...readPositions(this.snapshot).values().map((cursor) => cursor.time));
+    const source = { origin: UNKNOWN_ORIGIN, time, isSnapshot: true };
+    return (work) => work.applyChanges(changes, target.local, target.mapping, source);
   }
 }
 

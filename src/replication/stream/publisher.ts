@@ -12,7 +12,7 @@
  */
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { MessageHeader, MessageKind } from "../../wire/change.ts";
-import { encodeMessage, MAX_HEADER_BYTES } from "../../wire/message_codec.ts";
+import { encodeMessage, hasPatches, MAX_HEADER_BYTES } from "../../wire/message_codec.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
@@ -166,6 +166,7 @@ export class Publisher {
     if (this.state.kind !== "ready") throw new Error("Cannot publish: the publisher has not started");
     const allowed = Math.min(this.options.stream.maxPayload, this.windowBytes / 2) - MAX_HEADER_BYTES;
     const maxFragmentBytes = Math.max(1, Math.floor(allowed));
+    const version = part.kind === undefined && hasPatches(part.frame) ? { hasPatches: true as const } : {};
     for (let offset = 0; offset === 0 || offset < part.frame.length; offset += maxFragmentBytes) {
       const frame = part.frame.subarray(offset, offset + maxFragmentBytes);
       const continues = offset + maxFragmentBytes < part.frame.length;
@@ -176,7 +177,7 @@ export class Publisher {
       const { kind = "changes", base } = part;
       const header = { ...this.sender, kind, epoch, number, base, part: this.part, last, continues };
       if (last) this.part = 0;
-      this.unsent.push([header, encodeMessage({ ...header, frame })]);
+      this.unsent.push([header, encodeMessage({ ...header, ...version, frame })]);
     }
     const { epoch, number } = this.state;
     if (part.kind === undefined) {

@@ -42,7 +42,7 @@ function mayBeReferenced(definitions: readonly string[], column: string): boolea
 }
 
 /** Splits a CREATE TABLE statement into its case-folded column and constraint definitions. */
-function splitDefinitions(sql: string): string[] {
+export function splitDefinitions(sql: string): string[] {
   const plain = fold(stripComments(sql));
   const found: string[] = [];
   for (let from = findTopLevel(plain, 0, (char) => char === "(") + 1;;) {

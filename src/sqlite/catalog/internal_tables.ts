@@ -6,8 +6,11 @@ import { PREFIX } from "./introspect.ts";
 /**
  * The version of the internal storage format. Increase it when an older Marmot could not read what this version writes.
  * Since version 3, the newest row of a change log may be a bookmark, and triggers log a marker for dropped columns.
+ * Version 4 adds before-images and the entries of merged updates.
  */
-export const FORMAT_VERSION = 3;
+export const FORMAT_VERSION = 4;
+/** The version of a database that has never merged columns. It stays readable by earlier releases. */
+export const ROW_FORMAT_VERSION = 3;
 
 const TABLE_DEFINITIONS: Record<string, string> = {
   /** Key-value metadata about this node, such as the format version, node ID and shard count. */

@@ -5,6 +5,7 @@ import {
   type Op,
   OP_DELETE,
   OP_INSERT,
+  OP_UPDATE,
   type SqlValue,
   type TableShape,
 } from "../../wire/change.ts";
@@ -20,6 +21,8 @@ import { logName, parseLogName, valueColumn } from "./triggers.ts";
 import type { TextEncoding } from "../driver/values.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import type { CopyCounter } from "./copy_counter.ts";
+import type { MergeRules } from "../catalog/merge_rules.ts";
+import { isPatch, OP_BEFORE_IMAGE, OP_MERGED_UPDATE, OP_WITHDRAWN, UpdateClassifier } from "./update_classifier.ts";
 
 /**
  * Entries are read in chunks. The first chunk has at most this many rows, and fewer if recent entries were large. Later
@@ -46,10 +49,19 @@ export interface LogShape extends TableShape {
   readonly backfilledThrough: ReadonlyMap<number, number>;
   /** True if the key can contain NULL. Rows that share such a key are replicated as a single row. */
   readonly nullableKey: boolean;
+  /** Undefined if the log cannot contain before-images. */
+  readonly merge?: MergeRules | undefined;
+}
+
+export interface ClassifiedEntry extends StoredEntry {
+  /** The row before an update, if it was logged. */
+  readonly before?: readonly SqlValue[] | undefined;
+  /** For OP_MERGED_UPDATE, the result of `UpdateClassifier.classify`. */
+  readonly classification?: string;
 }
 
 /**
- * An SQL condition that excludes bookmarks from a change log query.
+ * An SQL condition that excludes bookmarks and before-images from a change log query.
  *
  * Sequence numbers must never decrease, but SQLite assigns the highest existing number plus one. When the newest entry
  * is acknowledged, it is therefore replaced by a bookmark: an empty row with the same number and `op` 0, which remains
@@ -73,6 +85,11 @@ export class ChangeLog {
   private readonly deleteListed: Statement;
   private readonly addBookmark: Statement;
   private readonly removeBookmark: Statement;
+  private readonly deleteBeforeImages: Statement;
+  private readonly countRange: Statement;
+  private readonly selectWithdrawn: Statement;
+  private readonly markWithdrawn: Statement;
+  private readonly classifier: UpdateClassifier;
   /** Entries up to this sequence number were logged before the table had all of its current columns. */
   private readonly lastBackfilledSeq: number;
   private firstChunkRows = FIRST_CHUNK_ROWS;
@@ -114,6 +131,13 @@ export class ChangeLog {
     this.deleteListed = prepare(`DELETE FROM ${log} WHERE seq IN (SELECT value FROM json_each(?))`);
     this.addBookmark = prepare(`INSERT INTO ${log}(seq, op, stamp) VALUES (?, 0, 0)`);
     this.removeBookmark = prepare(`DELETE FROM ${log} WHERE seq = ? AND op = 0`);
+    this.deleteBeforeImages = prepare(
+      `DELETE FROM ${log} WHERE seq IN (SELECT value - 1 FROM json_each(?)) AND op = ${OP_BEFORE_IMAGE}`,
+    );
+    this.countRange = prepare(`SELECT count(*) FROM ${log} WHERE seq BETWEEN ? AND ? AND ${IS_ENTRY}`);
+    this.selectWithdrawn = prepare(`SELECT seq FROM ${log} WHERE seq BETWEEN ? AND ? AND op = ${OP_WITHDRAWN}`);
+    this.markWithdrawn = prepare(`UPDATE ${log} SET op = ${OP_WITHDRAWN} WHERE seq = ?`);
+    this.classifier = new UpdateClassifier(shape.columns, shape.key, shape.merge);
   }
 
   /**
@@ -127,9 +151,25 @@ export class ChangeLog {
     limit: number,
     runRead: ReadRunner = (snapshot) => snapshot(),
   ): Generator<Change> {
+    for (const entry of this.readEntries(after, to, limit, runRead)) {
+      this.blobs?.fill(entry, this, runRead);
+      yield this.toChange(this.copies?.complete(entry, this.entries, runRead) ?? entry);
+    }
+  }
+
+  /** Like `read`, but yields the entries as they are stored, and reads nothing from the table. */
+  *readEntries(
+    after: number,
+    to: number,
+    limit = Infinity,
+    runRead: ReadRunner = (snapshot) => snapshot(),
+  ): Generator<ClassifiedEntry> {
     let chunkRows = this.firstChunkRows;
-    for (let position = after, remaining = limit; remaining > 0;) {
-      const wanted = Math.min(chunkRows, remaining);
+    let beforeImage: StoredEntry | undefined;
+    // The first entry's before-image may have the number `after`.
+    const imagesPerEntry = this.shape.merge === undefined ? 0 : 1;
+    for (let position = after - imagesPerEntry, remaining = limit; remaining > 0;) {
+      const wanted = Math.min(chunkRows, remaining + imagesPerEntry);
       const entries = this.entries.read(position, to, wanted, runRead);
       if (entries.length === 0) return;
       let bytes = 0;
@@ -138,14 +178,37 @@ export class ChangeLog {
       // With large rows, the caller fills a frame with one entry and calls again, so reading ahead would be wasted.
       this.firstChunkRows = Math.min(FIRST_CHUNK_ROWS, rowsWithinTarget);
       for (const entry of entries) {
-        this.blobs?.fill(entry, this, runRead);
-        yield this.toChange(this.copies?.complete(entry, this.entries, runRead) ?? entry);
+        if (entry.op === OP_BEFORE_IMAGE) beforeImage = entry;
+        else if (entry.seq > after && remaining-- > 0) yield this.classify(entry, beforeImage);
       }
       if (entries.length < wanted) return;
       position = entries.at(-1)!.seq;
-      remaining -= entries.length;
       chunkRows = Math.min(MAX_CHUNK_ROWS, 4 * chunkRows, rowsWithinTarget);
     }
+  }
+
+  private classify(entry: StoredEntry, beforeImage: StoredEntry | undefined): ClassifiedEntry {
+    if (entry.op !== OP_MERGED_UPDATE) return entry;
+    const { seq, op, stamp, values } = entry;
+    const before = beforeImage?.seq === seq - 1 ? beforeImage.values : undefined;
+    return { seq, op, stamp, values, before, classification: this.classifier.classify(before, values) };
+  }
+
+  /** The indexes of the columns in which the larger of two concurrent values wins. */
+  get maxColumns(): readonly number[] {
+    return this.classifier.max;
+  }
+
+  /** Turns a pending whole-row update into a withdrawn one. */
+  withdraw(seq: number): void {
+    this.markWithdrawn.run(BigInt(seq));
+  }
+
+  /** Returns the withdrawn entries between the lowest and the highest of `seqs`. */
+  listWithdrawn(seqs: readonly number[]): number[] {
+    if (this.shape.merge === undefined) return [];
+    const [lowest, highest] = [seqs.reduce((a, b) => Math.min(a, b)), seqs.reduce((a, b) => Math.max(a, b))];
+    return this.selectWithdrawn.all(BigInt(lowest), BigInt(highest)).map(([seq]) => Number(seq));
   }
 
   /** Yields the key of every pending entry. Unlike `read`, this can be called inside a transaction. */
@@ -173,8 +236,14 @@ export class ChangeLog {
 
   /** Returns the entry's operation, or undefined if the entry does not exist. */
   readOp(seq: number): Op | undefined {
+    const op = this.readStoredOp(seq);
+    return op === OP_MERGED_UPDATE || op === OP_WITHDRAWN ? OP_UPDATE : op as Op | undefined;
+  }
+
+  /** Like `readOp`, but distinguishes the kinds of update. */
+  readStoredOp(seq: number): number | undefined {
     const row = this.op.get(BigInt(seq));
-    return row === undefined ? undefined : Number(row[0]) as Op;
+    return row === undefined ? undefined : Number(row[0]);
   }
 
   /**
@@ -227,13 +296,14 @@ export class ChangeLog {
   }
 
   /**
-   * Returns true if `seqs` is a consecutive ascending run and all of its entries are pending. Comparing the sum of the
+   * Returns true if `seqs` is an ascending run of all entries in its range, and all of its entries are pending. Comparing the sum of the
    * stamps takes a fifth of the time of reading them. Stamps are random, so the chance of a false match is 1 in 10^13.
    */
   private isRunPending(seqs: readonly number[], stamps: readonly bigint[]): boolean {
     const [first, last] = [seqs[0], seqs.at(-1)];
     if (first === undefined || last === undefined || seqs.length > MAX_SUMMED_STAMPS) return false;
-    if (last - first !== seqs.length - 1 || seqs.some((seq, index) => seq !== first + index)) return false;
+    const maxStep = this.shape.merge === undefined ? 1 : 2;
+    if (seqs.some((seq, i) => i > 0 && (seq <= seqs[i - 1]! || seq > seqs[i - 1]! + maxStep))) return false;
     const [count, sum] = this.selectStampSum.get(BigInt(first), BigInt(last))!;
     if (Number(count) !== seqs.length) return false;
     let expected = 0n;
@@ -246,19 +316,38 @@ export class ChangeLog {
     const sorted = seqs.toSorted((a, b) => a - b);
     const newest = sorted.at(-1);
     if (newest === undefined) return;
-    const runs = groupIntoRuns(sorted);
-    if (runs.length > 1 && runs.length * MIN_AVERAGE_RUN_LENGTH > seqs.length) {
-      this.deleteListed.run(JSON.stringify(seqs));
-    } else for (const [from, to] of runs) this.deleteRange.run(BigInt(from), BigInt(to));
+    if (this.shape.merge === undefined) this.deleteRuns(sorted);
+    else this.deleteWithBeforeImages(sorted);
     if (this.highest() < newest) this.addBookmark.run(BigInt(newest));
     if (newest <= this.bookmark) return;
     this.removeBookmark.run(BigInt(this.bookmark));
     this.bookmark = newest;
   }
 
-  private toChange(entry: StoredEntry): Change {
-    if (entry.op !== OP_DELETE) return entry;
-    return { ...entry, values: this.shape.key.map((index) => entry.values[index]!) };
+  /** Returns the first number of each run. */
+  private deleteRuns(sorted: readonly number[]): number[] {
+    const runs = groupIntoRuns(sorted);
+    if (runs.length > 1 && runs.length * MIN_AVERAGE_RUN_LENGTH > sorted.length) {
+      this.deleteListed.run(JSON.stringify(sorted));
+    } else for (const [from, to] of runs) this.deleteRange.run(BigInt(from), BigInt(to));
+    return runs.map(([from]) => from);
+  }
+
+  private deleteWithBeforeImages(sorted: readonly number[]): void {
+    const [first, last] = [sorted[0]!, sorted.at(-1)!];
+    // Usually the range contains no other entry, so that one statement deletes the entries and their before-images.
+    const isWholeRange = last - first < 2 * sorted.length &&
+      Number(this.countRange.get(BigInt(first), BigInt(last))![0]) === sorted.length;
+    if (isWholeRange) this.deleteRange.run(BigInt(first), BigInt(last));
+    this.deleteBeforeImages.run(JSON.stringify(isWholeRange ? [first] : this.deleteRuns(sorted)));
+  }
+
+  private toChange(entry: ClassifiedEntry): Change {
+    if (entry.op < OP_DELETE) return entry as Change;
+    const { op, seq, stamp, values, classification: patch } = entry;
+    if (op === OP_DELETE) return { op, seq, stamp, values: this.shape.key.map((index) => values[index]!) };
+    if (op === OP_WITHDRAWN) return { op: OP_UPDATE, seq, stamp, values, isWithdrawn: true };
+    return isPatch(patch!) ? { op: OP_UPDATE, seq, stamp, values, patch } : { op: OP_UPDATE, seq, stamp, values };
   }
 }
 

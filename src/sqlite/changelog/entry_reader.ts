@@ -5,7 +5,7 @@
  * string together with its length in bytes. A string whose UTF-8 length differs was truncated at a NUL, and a string
  * that contains U+FFFD may not have been valid UTF-8. In both cases the entry is read again as bytes.
  */
-import { type Op, SqlText, type SqlValue } from "../../wire/change.ts";
+import { SqlText, type SqlValue } from "../../wire/change.ts";
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { LIMIT } from "../driver/quote.ts";
@@ -22,10 +22,10 @@ const REPLACEMENT_CHARACTER = "\ufffd";
 
 const encoder = new TextEncoder();
 
-/** An entry as stored in the change log, with a value for every column. */
+/** An entry or a before-image as stored in the change log, with a value for every column. */
 export interface StoredEntry {
   readonly seq: number;
-  readonly op: Op;
+  readonly op: number;
   readonly stamp: bigint;
   readonly values: SqlValue[];
 }
@@ -61,7 +61,7 @@ export class EntryReader {
   }
 
   /**
-   * Returns the first `limit` entries with `after` < seq ≤ `to`, in order.
+   * Returns the first `limit` entries and before-images with `after` < seq ≤ `to`, in order.
    * @param runRead Wraps each query of the range.
    */
   read(after: number, to: number, limit: number, runRead: ReadRunner): StoredEntry[] {
@@ -89,7 +89,7 @@ export class EntryReader {
   }
 
   private buildQuery(values: string): string {
-    return `SELECT seq, op, stamp, ${values} FROM ${this.log} AS l WHERE seq > ? AND seq <= ? AND op > 0 ORDER BY seq ${LIMIT}`;
+    return `SELECT seq, op, stamp, ${values} FROM ${this.log} AS l WHERE seq > ? AND seq <= ? AND op <> 0 ORDER BY seq ${LIMIT}`;
   }
 
   private decodeStringRow(row: Row): StoredEntry {
@@ -148,5 +148,5 @@ export class EntryReader {
 }
 
 function toEntry(row: Row, values: SqlValue[]): StoredEntry {
-  return { seq: Number(row[0]), op: Number(row[1]) as Op, stamp: row[2] as bigint, values };
+  return { seq: Number(row[0]), op: Number(row[1]), stamp: row[2] as bigint, values };
 }

@@ -1,6 +1,6 @@
 /** Appends change log entries for rows that were written without firing the capture triggers. */
 import type { Database, Statement } from "../../core/database_interface.ts";
-import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import { OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import { id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "./triggers.ts";
@@ -12,7 +12,7 @@ export class EntryWriter {
   constructor(private readonly db: Database, private readonly table: Table, private readonly encoding: TextEncoding) {}
 
   /** Appends one entry. `values` holds the key for a delete, and all columns otherwise. */
-  add({ op, values }: Pick<Change, "op" | "values">): void {
+  add({ op, values }: { readonly op: number; readonly values: readonly SqlValue[] }): void {
     const { columns, key } = this.table;
     const placeholders = values.map((value: SqlValue) => placeholder(value, this.encoding));
     const cacheKey = `${op === OP_DELETE}${placeholders.join()}`;

@@ -12,11 +12,16 @@ import {
   DROPPED_COLUMN_MARKER,
   logName,
   type TriggerDefinition,
+  type UpdateCapture,
   valueColumn,
 } from "./triggers.ts";
 
 /** Returns the capture triggers of a table with a derived key, in creation order. */
-export function buildKeylessTriggers(table: Table, droppable: ReadonlySet<string>): TriggerDefinition[] {
+export function buildKeylessTriggers(
+  table: Table,
+  droppable: ReadonlySet<string>,
+  updates: UpdateCapture = "upsert",
+): TriggerDefinition[] {
   const columns = listStoredColumns(table);
   const fallbacks = columns.filter((column) => droppable.has(column)).map((column) =>
     `${DROPPED_COLUMN_MARKER} AS ${id(column)}`
@@ -42,7 +47,7 @@ export function buildKeylessTriggers(table: Table, droppable: ReadonlySet<string
   ).join(" OR ");
   const setsKey = `UPDATE OF ${table.key.map(id).join(", ")}`;
   const replacements = [trigger("key", setsKey, logOld, ` WHEN (SELECT ${keyChanged}${from("OLD", "NEW")})`), onDelete];
-  return buildCaptureTriggers(table, droppable).map((standard) =>
+  return buildCaptureTriggers(table, droppable, updates).map((standard) =>
     replacements.find(({ name }) => name === standard.name) ?? standard
   );
 }

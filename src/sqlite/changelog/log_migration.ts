@@ -1,5 +1,5 @@
 /** Migrates change logs and their pending entries when the schema of their tables changes. */
-import { OP_DELETE, OP_INSERT, OP_UPDATE } from "../../wire/change.ts";
+import { OP_DELETE, OP_UPDATE } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { sqliteProblem } from "../driver/connection.ts";
 import { fold, id, knownCollate } from "../driver/quote.ts";
@@ -8,12 +8,15 @@ import { DROPPED_COLUMN_MARKER, logName, valueColumn } from "./triggers.ts";
 import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
 import { rowValueSql } from "../catalog/keyless_tables.ts";
 import { recaptureLoggedCopies } from "./recapture_copies.ts";
+import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "./update_classifier.ts";
 
 /** The old and new name of a column or table. */
 export type ColumnRename = readonly [oldName: string, newName: string];
 
 /** Temporary names that cannot collide with a change log or one of its columns. */
 const TEMP_NAME_PREFIX = `${PREFIX}moving_`;
+/** An SQL condition that selects the entries that hold a whole row. */
+const IS_UPSERT = `op > 0 AND op <> ${OP_DELETE}`;
 const TEMP_COPY_TABLE = "marmot_log_copy";
 
 /** Returns SQL for a key column of the row aliased `t`, with the primary key's collation. */
@@ -105,7 +108,16 @@ export class ChangeLogMigrator {
     });
     // In a counted table, the new values are part of the key. See install/identity_change.ts.
     if (values.length > 0 && !isCounted(table)) {
-      this.db.exec(`UPDATE ${log} SET ${values.join(", ")} WHERE op IN (${OP_INSERT}, ${OP_UPDATE})`);
+      this.db.exec(`UPDATE ${log} SET ${values.join(", ")} WHERE ${IS_UPSERT}`);
+      // A patch includes a new column if the application has given it a value, which the old triggers did not log.
+      const previous = addedIndexes.map((index) => {
+        const [column, initial] = [table.columns[index]!, `(${table.defaults[index]})`];
+        const isUnchanged = `(SELECT t.${id(column)} COLLATE BINARY IS ${initial} ${rows})`;
+        return `${id(valueColumn(column))} = CASE WHEN ${isUnchanged} THEN (SELECT t.${
+          id(column)
+        } ${rows}) ELSE ${initial} END`;
+      });
+      this.db.exec(`UPDATE ${log} SET ${previous.join(", ")} WHERE op = ${OP_BEFORE_IMAGE}`);
     }
     for (const column of logColumns) {
       if (column.startsWith("val_") && !wanted.has(fold(column))) this.dropColumn(loggedTable, column);
@@ -161,13 +173,17 @@ export class ChangeLogMigrator {
    *
    * If the table has UNIQUE constraints, an earlier stale image may have displaced a row on a replica. In that case all
    * affected rows are logged, along with the rows that now hold one of the logged UNIQUE values.
+   * @param merged Given for a table that merges columns: whether to log all affected rows or only the stale ones. After
+   * patches in the wrong order, an accurate last entry proves nothing.
    */
-  recaptureStaleRows(table: Table, since: number): void {
+  recaptureStaleRows(table: Table, since: number, merged?: "all" | "stale"): void {
     if (isCounted(table)) return recaptureLoggedCopies(this.db, table, since);
     const log = id(logName(table.name));
     const keys = table.key.map((column) => id(valueColumn(column)));
     const images = table.columns.map((column) => `${id(valueColumn(column))} AS ${id(column)}`).join(", ");
-    const entries = table.uniques.length > 0 ? `op > 0 AND seq > ${since}` : this.staleEntriesSql(table, since);
+    const entries = table.uniques.length > 0 || merged === "all"
+      ? `op > 0 AND seq > ${since}`
+      : this.staleEntriesSql(table, since);
     this.db.exec(`CREATE TEMP TABLE marmot_refresh AS SELECT ${images} FROM ${log} AS e WHERE ${entries}`);
     const sameKey = table.key.map((key) => `${keyColumnSql(table, key)} IS r.${id(key)}`).join(" AND ");
     const keyNames = table.key.map((key) => `r.${id(key)}`).join(", ");
@@ -189,7 +205,7 @@ export class ChangeLogMigrator {
     const direct = table.nullableKey
       ? `EXISTS (SELECT 1 FROM temp.marmot_refresh AS r WHERE ${sameKey})`
       : `${keyRow} IN (SELECT ${table.key.map((key) => id(key)).join(", ")} FROM temp.marmot_refresh)`;
-    this.logRows(table, `AS t WHERE ${[direct, ...touched].join(" OR ")}`);
+    this.logRows(table, `AS t WHERE ${[direct, ...touched].join(" OR ")}`, merged ? OP_MERGED_UPDATE : OP_UPDATE);
     this.db.exec("DROP TABLE temp.marmot_refresh");
   }
 
@@ -197,10 +213,10 @@ export class ChangeLogMigrator {
    * Logs rows again that have a pending entry and were written while the table had no triggers. Otherwise the stale entry
    * would overwrite the row when it is read back. An emptied table is skipped, because it must not delete rows elsewhere.
    */
-  recaptureAfterGap(table: Table): void {
+  recaptureAfterGap(table: Table, isMerged = false): void {
     if (this.isEmpty(table.name)) return;
     if (this.db.prepare(`SELECT 1 FROM main.${id(table.name)} LIMIT 1`).get() !== undefined) {
-      this.recaptureStaleRows(table, 0);
+      this.recaptureStaleRows(table, 0, isMerged ? "stale" : undefined);
     }
   }
 
@@ -229,7 +245,7 @@ export class ChangeLogMigrator {
       // CROSS JOIN makes SQLite scan the entries and find the rows through the constraint's index.
       this.db.exec(
         `INSERT INTO ${log}(op, ${names}) SELECT DISTINCT ${OP_UPDATE}, ${values} FROM ${log} AS e CROSS JOIN ` +
-          `main.${id(table.name)} AS t WHERE e.op IN (${OP_INSERT}, ${OP_UPDATE}) AND ${sameValue.join(" AND ")} ` +
+          `main.${id(table.name)} AS t WHERE e.op > 0 AND e.op <> ${OP_DELETE} AND ${sameValue.join(" AND ")} ` +
           `AND NOT (${sameRow})`,
       );
     }
@@ -257,11 +273,11 @@ export class ChangeLogMigrator {
    * @param clause SQL that follows the table name and selects the rows. By default all rows are logged.
    * @returns The number of logged rows.
    */
-  logRows(table: Table, clause = ""): number {
+  logRows(table: Table, clause = "", op: number = OP_UPDATE): number {
     const names = table.columns.map((column) => id(valueColumn(column))).join(", ");
     const values = table.columns.map((column) => column === COUNT_COLUMN ? "1" : id(column)).join(", ");
     const into = `INSERT INTO ${id(logName(table.name))}(op, ${names})`;
-    return this.db.prepare(`${into} SELECT ${OP_UPDATE}, ${values} FROM main.${id(table.name)} ${clause}`).run();
+    return this.db.prepare(`${into} SELECT ${op}, ${values} FROM main.${id(table.name)} ${clause}`).run();
   }
 
   private columns(table: string): string[] {

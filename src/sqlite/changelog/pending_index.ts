@@ -9,6 +9,8 @@ import { id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "./triggers.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
+import { ASSIGN, KEEP } from "../../wire/patch.ts";
+import { isPatch, NEW_ROW, OP_MERGED_UPDATE, OP_WITHDRAWN } from "./update_classifier.ts";
 
 /** The number of entries that `indexNextBatch` reads. */
 const BATCH_ENTRIES = 5_000;
@@ -20,6 +22,24 @@ const MAX_RECENT_KEYS = 1_000;
 const NO_SLOT = -1;
 /** Each index key has a kind: 0 for the primary key, and n for the nth UNIQUE constraint. */
 const PRIMARY_KEY_KIND = 0;
+/**
+ * Updates that a delete can withdraw are indexed by primary key too, under negative kinds: one for whole rows, and two
+ * per column for patches. Each has its own slot, so that all of a row's updates can be found.
+ */
+const WHOLE_ROW_KIND = -1;
+const toPatchKind = (column: number, isRaised: boolean) => -2 - 2 * column - Number(isRaised);
+
+/** The methods of ChangeLog that are needed here. */
+export interface ClassifyingLog {
+  readEntries(after: number, to: number): Iterable<{ readonly seq: number; readonly classification?: string }>;
+}
+
+/** The newest pending patch of a row's column. `isRaised` is true if no pending patch assigns the column. */
+export interface PendingColumn {
+  readonly column: number;
+  readonly seq: number;
+  readonly isRaised: boolean;
+}
 
 /**
  * Evaluates each UNIQUE constraint's terms for a row in SQLite. Yields undefined for a partial index that excludes it.
@@ -64,12 +84,15 @@ export class PendingIndex {
   private readonly selectBatch: Statement;
   private readonly selectEntry: Statement;
   private readonly columns: readonly number[];
+  /** The negative kinds that have been indexed. */
+  private readonly updateKinds = new Set<number>();
 
   constructor(
     db: Database,
     private readonly table: Table,
     private readonly encoding: TextEncoding,
     private readonly uniqueValues: UniqueValues,
+    private readonly log?: ClassifyingLog,
   ) {
     this.uniques = table.uniques.map(({ terms }) => ({
       columns: terms.map((term) => table.columns.findIndex((column) => id(column) === term.sql)),
@@ -91,8 +114,15 @@ export class PendingIndex {
    */
   indexNextBatch(): boolean {
     const rows = this.selectBatch.all(BigInt(this.position));
+    const classifications = this.classifyUpdates(rows);
     for (const row of rows) {
       const seq = Number(row[0]);
+      const classification = classifications.get(seq) ?? NEW_ROW;
+      if (classification !== NEW_ROW || Number(row[1]) === OP_WITHDRAWN) {
+        this.indexUpdate(this.computeEntryKeys(row), seq, classification);
+        this.position = seq;
+        continue;
+      }
       if (this.uniques.length === 0) {
         const read = readExact(row, 2, this.columns.length, this.encoding);
         this.append(hashIndexKey(PRIMARY_KEY_KIND, { values: read, collations: this.table.collations }), seq);
@@ -107,6 +137,79 @@ export class PendingIndex {
     return rows.length < BATCH_ENTRIES;
   }
 
+  private classifyUpdates(rows: readonly Row[]): ReadonlyMap<number, string | undefined> {
+    const updates = rows.filter(([, op]) => Number(op) === OP_MERGED_UPDATE).map(([seq]) => Number(seq));
+    const classifications = new Map<number, string | undefined>();
+    if (updates.length === 0) return classifications;
+    for (const { seq, classification } of this.log?.readEntries(updates[0]! - 1, updates.at(-1)!) ?? []) {
+      classifications.set(seq, classification);
+    }
+    return classifications;
+  }
+
+  /** Indexes a patch, a whole-row update or a withdrawn update. A patch claims no UNIQUE values. */
+  private indexUpdate(indexKeys: readonly (IndexKey | undefined)[], seq: number, classification: string): void {
+    const append = (kind: number, indexKey: IndexKey) => {
+      if (kind < 0) this.updateKinds.add(kind);
+      this.append(hashIndexKey(kind, indexKey), seq);
+    };
+    if (!isPatch(classification)) {
+      indexKeys.forEach((indexKey, kind) => indexKey && append(kind === 0 ? WHOLE_ROW_KIND : kind, indexKey));
+      return;
+    }
+    for (let column = 0; column < classification.length; column++) {
+      const action = classification[column];
+      if (action !== KEEP) append(toPatchKind(column, action !== ASSIGN), indexKeys[0]!);
+    }
+  }
+
+  /** False if no update that a delete can withdraw is pending. */
+  get mayHaveUpdates(): boolean {
+    return this.updateKinds.size > 0;
+  }
+
+  /** Returns the columns that a row's pending patches change. */
+  findPatchedColumns(key: readonly SqlValue[], flushAcks?: FlushAcks): PendingColumn[] {
+    const indexKey = { values: key, collations: this.table.collations };
+    const found = new Map<number, PendingColumn>();
+    for (const kind of this.updateKinds) {
+      const seq = kind === WHOLE_ROW_KIND ? undefined : this.find(kind, indexKey, flushAcks);
+      if (seq === undefined) continue;
+      const column = (-2 - kind) >> 1;
+      const other = found.get(column);
+      const isRaised = other === undefined && kind === toPatchKind(column, true);
+      found.set(column, { column, seq: Math.max(seq, other?.seq ?? 0), isRaised });
+    }
+    return [...found.values()];
+  }
+
+  /** Returns the first patch from entry `oldest` on that probably assigns a row's column, or 0 if there is none. */
+  findOldestAssignment(key: readonly SqlValue[], column: number, oldest: number): number {
+    const hash = hashIndexKey(toPatchKind(column, false), { values: key, collations: this.table.collations });
+    let found = 0;
+    for (let slot = this.buckets[hash & (this.buckets.length - 1)]!; slot !== NO_SLOT; slot = this.next[slot]!) {
+      if (this.hashes[slot] === hash && this.seqs[slot]! >= oldest) found = this.seqs[slot]!;
+    }
+    return found;
+  }
+
+  /** Returns all of a row's pending updates that a delete can withdraw. */
+  listUpdates(key: readonly SqlValue[], flushAcks?: FlushAcks): { patches: Set<number>; wholeRows: Set<number> } {
+    const [patches, wholeRows] = [new Set<number>(), new Set<number>()];
+    for (const kind of this.updateKinds) {
+      this.find(kind, { values: key, collations: this.table.collations }, flushAcks, (seq) => {
+        (kind === WHOLE_ROW_KIND ? wholeRows : patches).add(seq);
+        return false;
+      });
+    }
+    return { patches, wholeRows };
+  }
+
+  /** Returns true if the row has any pending entry that changes it, including a patch. */
+  hasEntry(key: readonly SqlValue[]): boolean {
+    return this.findNewestEntry(key) !== undefined || this.findPatchedColumns(key).length > 0;
+  }
+
   /**
    * Records that entries were acknowledged, and clears the index if it is mostly stale.
    * @param lowest The oldest remaining sequence number, or undefined if the log is empty.
@@ -114,22 +217,37 @@ export class PendingIndex {
   discardBefore(lowest: number | undefined): void {
     this.lowest = lowest ?? this.position + 1;
     const remaining = this.position + 1 - this.lowest;
-    if (remaining === 0 || this.size > MAX_STALE_KEYS + 4 * remaining * (1 + this.uniques.length)) this.clear();
+    const keysPerEntry = 1 + this.uniques.length + this.updateKinds.size;
+    if (remaining === 0 || this.size > MAX_STALE_KEYS + 4 * remaining * keysPerEntry) this.clear();
   }
 
   /**
-   * Returns the sequence number of the row's newest pending entry, or undefined if it has none.
+   * Returns the sequence number of the row's newest pending entry that replaces or deletes it, or undefined if it has
+   * none.
    * @param flushAcks Called before the change log is queried, so that acknowledged entries are not found.
    */
   findNewestEntry(key: readonly SqlValue[], flushAcks?: FlushAcks): number | undefined {
+    const seq = this.findNewestUnconditional(key, flushAcks);
+    if (!this.updateKinds.has(WHOLE_ROW_KIND)) return seq;
+    const update = this.find(WHOLE_ROW_KIND, { values: key, collations: this.table.collations }, flushAcks);
+    return update === undefined ? seq : Math.max(update, seq ?? 0);
+  }
+
+  /** Like `findNewestEntry`, but ignores the updates that a delete can withdraw. */
+  findNewestUnconditional(key: readonly SqlValue[], flushAcks?: FlushAcks): number | undefined {
     return this.find(PRIMARY_KEY_KIND, { values: key, collations: this.table.collations }, flushAcks);
   }
 
   /** Returns true if a pending upsert holds one of the row's UNIQUE values. `row` is in table column order. */
   holdsUniqueOf(row: readonly (SqlValue | undefined)[], flushAcks?: FlushAcks): boolean {
     if (this.size === 0 || this.uniques.length === 0) return false;
-    const [, ...uniques] = this.computeRowKeys(row, false);
-    return uniques.some((indexKey, i) => indexKey !== undefined && this.find(i + 1, indexKey, flushAcks) !== undefined);
+    const [key, ...uniques] = this.computeRowKeys(row, false);
+    // A withdrawn update does not displace a new row that has its key.
+    const displaces = (_seq: number, entry: Row) =>
+      Number(entry[1]) !== OP_WITHDRAWN || encodeIndexKey(this.computeEntryKeys(entry)[0]!) !== encodeIndexKey(key!);
+    return uniques.some((indexKey, i) => {
+      return indexKey !== undefined && this.find(i + 1, indexKey, flushAcks, displaces) !== undefined;
+    });
   }
 
   /**
@@ -145,7 +263,12 @@ export class PendingIndex {
     });
   }
 
-  private find(kind: number, indexKey: IndexKey, flushAcks?: FlushAcks): number | undefined {
+  private find(
+    kind: number,
+    indexKey: IndexKey,
+    flushAcks?: FlushAcks,
+    accepts?: (seq: number, entry: Row) => boolean,
+  ): number | undefined {
     const hash = hashIndexKey(kind, indexKey);
     let [text, oldest] = [undefined as string | undefined, this.lowest];
     for (let slot = this.buckets[hash & (this.buckets.length - 1)]!; slot !== NO_SLOT; slot = this.next[slot]!) {
@@ -160,9 +283,9 @@ export class PendingIndex {
         if (seq < oldest) continue;
       }
       const entry = this.selectEntry.get(BigInt(seq));
-      if (entry === undefined) continue;
-      const found = this.computeEntryKeys(entry)[kind];
-      if (found !== undefined && encodeIndexKey(found) === text) return seq;
+      if (entry === undefined || (kind === WHOLE_ROW_KIND && Number(entry[1]) === OP_WITHDRAWN)) continue;
+      const found = this.computeEntryKeys(entry)[Math.max(kind, PRIMARY_KEY_KIND)];
+      if (found !== undefined && encodeIndexKey(found) === text && accepts?.(seq, entry) !== false) return seq;
     }
     return undefined;
   }
@@ -237,6 +360,7 @@ export class PendingIndex {
   private clear(): void {
     this.recent.clear();
     this.previousRecent.clear();
+    this.updateKinds.clear();
     this.position = this.lowest - 1;
     if (this.size === 0) return;
     this.size = 0;

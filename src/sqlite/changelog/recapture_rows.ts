@@ -14,6 +14,7 @@ export function recaptureRows(
   table: Table,
   keys: readonly (readonly SqlValue[])[],
   encoding: TextEncoding,
+  updateOp: number = OP_UPDATE,
 ): void {
   if (isCounted(table)) return recaptureCopies(db, table, keys, encoding);
   const log = id(logName(table.name));
@@ -24,7 +25,7 @@ export function recaptureRows(
     const sameKey = table.key.map((column, i) => `t.${id(column)}${table.keyCollates[i]!} IS ${placeholders[i]}`).join(
       " AND ",
     );
-    const row = `SELECT ${OP_UPDATE}, ${table.columns.map((column) => `t.${id(column)}`).join(", ")}`;
+    const row = `SELECT ${updateOp}, ${table.columns.map((column) => `t.${id(column)}`).join(", ")}`;
     const logged = db.prepare(
       `INSERT INTO ${log}(op, ${logColumnList(table.columns)}) ${row} FROM main.${
         id(table.name)

@@ -10,14 +10,14 @@ import { LazyStatement } from "../driver/lazy_statement.ts";
 import { id, knownCollate } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
 import type { ReadRunner, StoredEntry } from "./entry_reader.ts";
-import { PendingIndex } from "./pending_index.ts";
+import { type ClassifyingLog, PendingIndex } from "./pending_index.ts";
 import { logName, valueColumn } from "./triggers.ts";
 
 /** Only the end of a blob is examined. That takes constant time, and also finds a blob that was logged half written. */
 const ZERO_TAIL_BYTES = 16;
 
 /** The methods of ChangeLog that are needed here. */
-interface Log {
+interface Log extends ClassifyingLog {
   lowest(): number | undefined;
   columnsAddedAfter(seq: number): readonly number[];
 }
@@ -51,7 +51,7 @@ export class StreamedBlobs {
       if (contents === undefined) continue;
       // This check follows the read, so that it detects a concurrent update of the row.
       const key = keyIndexes.map((index) => values[index]!);
-      if (this.newestEntry(key, log, runRead) === seq) values[column] = contents;
+      if (this.newestEntry(key, column, log, runRead) === seq) values[column] = contents;
     }
   }
 
@@ -70,11 +70,19 @@ export class StreamedBlobs {
     if (schemaVersion(this.db) !== this.installedVersion()) throw new BusyError("the schema is changing");
   }
 
-  private newestEntry(key: readonly SqlValue[], log: Log, runRead: ReadRunner): number | undefined {
-    const pending = this.pending ??= new PendingIndex(this.db, { ...this.table, uniques: [] }, this.encoding, () => []);
+  /** Returns the newest entry that publishes a row's column. */
+  private newestEntry(key: readonly SqlValue[], column: number, log: Log, runRead: ReadRunner): number {
+    const pending = this.pending ??= new PendingIndex(
+      this.db,
+      { ...this.table, uniques: [] },
+      this.encoding,
+      () => [],
+      log,
+    );
     pending.discardBefore(log.lowest());
     while (!runRead(() => pending.indexNextBatch()));
-    return pending.findNewestEntry(key);
+    const patch = pending.findPatchedColumns(key).find((patched) => patched.column === column);
+    return Math.max(pending.findNewestEntry(key) ?? 0, patch?.seq ?? 0);
   }
 }
 

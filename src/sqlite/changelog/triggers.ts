@@ -12,6 +12,7 @@ import { OP_DELETE, OP_INSERT, OP_UPDATE } from "../../wire/change.ts";
 import { findTopLevel } from "../catalog/sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
 import { PREFIX, type Table, type UniqueConstraint } from "../catalog/introspect.ts";
+import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "./update_classifier.ts";
 
 const LOG_SUFFIX = "_change_log";
 const DISPLACEMENT_SUFFIX = "_displaced";
@@ -89,11 +90,32 @@ export interface TriggerDefinition {
 }
 
 /**
+ * What the update trigger logs: an unconditional upsert, a whole row that a concurrent delete overrides, or both row
+ * images, from which a patch can be computed.
+ */
+export type UpdateCapture = "upsert" | "whole row" | "patch";
+
+/** Returns SQL that logs the row before an update. It needs no stamp, because it is never published. */
+function logBeforeImageSql(table: Table, fallbackColumns: readonly string[]): string {
+  const names = table.columns.map((column) => `, ${id(valueColumn(column))}`).join("");
+  const into = `INSERT INTO ${id(logName(table.name))}(op, stamp${names})`;
+  const value = (column: string) => fallbackColumns.length > 0 ? `, (SELECT OLD.${id(column)})` : `, OLD.${id(column)}`;
+  const values = `${OP_BEFORE_IMAGE}, 0${table.columns.map(value).join("")}`;
+  return fallbackColumns.length === 0
+    ? `${into} VALUES (${values});`
+    : `${into} SELECT ${values} FROM ${fallbackRowSql(fallbackColumns, DROPPED_COLUMN_MARKER, "old")};`;
+}
+
+/**
  * Returns a table's capture triggers in creation order. SQLite fires the newest trigger first, so a key change logs its
  * delete before its upsert.
  * @param droppable The columns, including generated columns, that the triggers must not prevent from being dropped.
  */
-export function buildCaptureTriggers(table: Table, droppable: ReadonlySet<string>): TriggerDefinition[] {
+export function buildCaptureTriggers(
+  table: Table,
+  droppable: ReadonlySet<string>,
+  updates: UpdateCapture = "upsert",
+): TriggerDefinition[] {
   const fallbackColumns = table.columns.filter((column) => droppable.has(column));
   const upsert = (op: number) => {
     const names = table.columns.map((column) => `, ${id(valueColumn(column))}`).join("");
@@ -115,11 +137,13 @@ export function buildCaptureTriggers(table: Table, droppable: ReadonlySet<string
   // SQLite skips this trigger when an UPDATE sets only other columns, which saves a fifth of the overhead on updates.
   const setsKey = `UPDATE OF ${[...table.key.map(id), ...ROWID_NAMES].join(", ")}`;
   const cascadesWithKey = table.cascadesOnUpdate === "of the key";
+  const updateOp = updates === "upsert" ? OP_UPDATE : OP_MERGED_UPDATE;
+  const update = (updates === "patch" ? `${logBeforeImageSql(table, fallbackColumns)} ` : "") + upsert(updateOp);
   const texts = [
     trigger("insert", "INSERT", upsert(OP_INSERT)),
     table.cascadesOnUpdate === "any"
-      ? trigger("update", "UPDATE", logStoredRowSql(table, fallbackColumns))
-      : trigger("update", "UPDATE", upsert(OP_UPDATE), cascadesWithKey ? ` WHEN NOT (${keyChanged})` : ""),
+      ? trigger("update", "UPDATE", logStoredRowSql(table, fallbackColumns, updateOp))
+      : trigger("update", "UPDATE", update, cascadesWithKey ? ` WHEN NOT (${keyChanged})` : ""),
     trigger(
       "key",
       setsKey,
@@ -236,7 +260,7 @@ function logDeleteSql(table: Table): string {
  * Returns SQL that logs an update from the stored row. Foreign key actions run before AFTER triggers, so NEW may be
  * stale.
  */
-function logStoredRowSql(table: Table, fallbackColumns: readonly string[]): string {
+function logStoredRowSql(table: Table, fallbackColumns: readonly string[], op: number = OP_UPDATE): string {
   const names = table.columns.map((column) => `, ${id(valueColumn(column))}`).join("");
   const is = (row: string) =>
     table.key.map((column, i) => `${row}.${id(column)}${table.keyCollates[i]!} IS NEW.${id(column)}`).join(" AND ");
@@ -249,9 +273,7 @@ function logStoredRowSql(table: Table, fallbackColumns: readonly string[]): stri
     `${id(table.name)} AS t`,
     ...fallbackColumns.length === 0 ? [] : [fallbackRowSql(fallbackColumns, DROPPED_COLUMN_MARKER, "now")],
   ].join(", ");
-  return `INSERT INTO ${id(logName(table.name))}(op${names}) SELECT ${OP_UPDATE}${values} FROM ${rows} WHERE ${
-    is("t")
-  };`;
+  return `INSERT INTO ${id(logName(table.name))}(op${names}) SELECT ${op}${values} FROM ${rows} WHERE ${is("t")};`;
 }
 
 /** Matches a reference to a column of NEW in a capture insert trigger. */

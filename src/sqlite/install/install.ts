@@ -20,6 +20,7 @@ import {
   hasInternalTables,
   NODE_TABLE,
   readMetadata,
+  ROW_FORMAT_VERSION,
   writeMetadata,
 } from "../catalog/internal_tables.ts";
 import { renameParkedTables } from "../metadata/parked_changes.ts";
@@ -51,6 +52,8 @@ import { hasDerivedKey, KEYLESS_METADATA_KEY, readKeylessMode } from "../catalog
 import { buildKeylessTriggers } from "../changelog/keyless_triggers.ts";
 import { migrateRowIdentity } from "./identity_change.ts";
 import { installRowidIndexes } from "./rowid_indexes.ts";
+import { type MergePolicy, mergesColumns, readMergePolicy, writeMergePolicy } from "../metadata/merge_policy.ts";
+import { chooseMergeRules, chooseUpdateCapture, recaptureReclassifiedRows } from "./table_merge.ts";
 
 /** Lengths of node IDs and capture gap IDs, in hexadecimal digits. */
 const NODE_ID_DIGITS = 32;
@@ -61,6 +64,8 @@ export interface InstallRequest {
   readonly rowidTables: boolean;
   /** Starts replicating tables without a primary key. The database remembers this for all later installations. */
   readonly keylessTables?: boolean | undefined;
+  /** A merge policy to adopt. The database remembers it for all later installations. */
+  readonly mergePolicy?: MergePolicy | undefined;
   /** Whether the first installation queues the existing rows for publishing. */
   readonly backfill: boolean;
   readonly shards: number;
@@ -125,6 +130,7 @@ class Installation {
   /** Triggers by case-folded table name, in the order of sqlite_schema. */
   private triggers: ReadonlyMap<string, TableTriggers>;
   private names!: SchemaHistory;
+  private mergePolicy!: MergePolicy;
   private readonly logs: ChangeLogMigrator;
   /**
    * Staging copies that replaced a table, by the table's case-folded name. Each value holds the name under which the
@@ -154,7 +160,9 @@ class Installation {
   run(maxStatements: number): InstalledState | PartialInstall {
     const isFirstInstall = !hasInternalTables(this.db) || isPartlyInstalled(this.db);
     createInternalTables(this.db, this.schema.internalTables);
+    this.mergePolicy = this.request.mergePolicy ?? readMergePolicy(this.db);
     const nodeId = this.initializeIdentity();
+    writeMergePolicy(this.db, this.mergePolicy);
     writeTableFilter(this.db, this.request.patterns);
     const keylessMode = chooseKeylessMode(this.db, this.request);
     if (keylessMode !== readKeylessMode(this.db)) writeMetadata(this.db, KEYLESS_METADATA_KEY, keylessMode!);
@@ -235,7 +243,8 @@ class Installation {
         `its internal tables have format version ${format}, but this version of Marmot supports only up to ${FORMAT_VERSION}`;
       throw new MarmotError(`Cannot use this database: ${formats}. Upgrade Marmot.`, EXIT.refused);
     }
-    if (Number(format) !== FORMAT_VERSION) writeMetadata(this.db, "format", String(FORMAT_VERSION));
+    const required = mergesColumns(this.mergePolicy) ? FORMAT_VERSION : ROW_FORMAT_VERSION;
+    if (Number(format ?? 0) < required) writeMetadata(this.db, "format", String(required));
     const storedId = readMetadata(this.db, "id");
     if (storedId !== undefined) return storedId;
     const generatedId = this.request.newId(NODE_ID_DIGITS);
@@ -380,7 +389,8 @@ class Installation {
     const droppable = hasFixedColumns(table.name, this.request.patterns)
       ? new Set<string>()
       : findDroppableColumns(table);
-    const expected = (hasDerivedKey(table) ? buildKeylessTriggers : buildCaptureTriggers)(table, droppable);
+    const updates = chooseUpdateCapture(this.mergePolicy, table, this.names, triggers.applicationTriggers);
+    const expected = (hasDerivedKey(table) ? buildKeylessTriggers : buildCaptureTriggers)(table, droppable, updates);
     const isUpToDate = captureTriggers.length === expected.length &&
       captureTriggers.every((t, i) => t.name === expected[i]!.name && t.sql === expected[i]!.sql);
     const isMisordered = this.misorderedTables.has(fold(table.name)) ||
@@ -397,8 +407,10 @@ class Installation {
     }
     const copy = this.stagingCopies.get(fold(table.name));
     if (copy !== undefined) this.logs.mergeLog(table, copy.log, this.request.lastScannedSeq(copy.oldName));
+    const merge = chooseMergeRules(this.db, this.mergePolicy, table, this.names, known?.shape?.merge);
+    recaptureReclassifiedRows(this.db, table, this.schema.encoding, known?.shape?.merge, merge);
     if (isMisordered) {
-      this.logs.recaptureStaleRows(table, since);
+      this.logs.recaptureStaleRows(table, since, merge && "all");
       this.addNote("triggersReordered", table.name, "an application trigger was created after the capture triggers");
     }
     const previousFingerprint = known?.shape?.fingerprint ?? table.fingerprint;
@@ -412,9 +424,9 @@ class Installation {
     if (isFirstInstall ? this.request.backfill && isNew : isNew && hadNoTriggers) {
       this.logAllRows(table, isFirstInstall);
     }
-    if (isRebuilt && hadNoTriggers) this.logs.recaptureAfterGap(table);
+    if (isRebuilt && hadNoTriggers) this.logs.recaptureAfterGap(table, merge !== undefined);
     if (!isNew && (hadNoTriggers || !hasLog)) this.resumeCapture(table.name, known.state === "excluded");
-    this.names.recordCapturedTable(table);
+    this.names.recordCapturedTable(table, merge);
     const previous = hasLog && !isNew ? known.shape : null;
     if (previous !== null && migrateRowIdentity(this.db, table, this.names, { previous, added, since })) {
       this.openGap(table.name, "the columns that identify its rows have changed");

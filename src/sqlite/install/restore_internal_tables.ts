@@ -136,6 +136,7 @@ class ChangeLogRestorer {
   private insertEntries(table: string, { columns, key, changes }: TableChanges): void {
     const log = logName(table);
     const logColumns = new Set(this.db.prepare("SELECT name FROM pragma_table_info(?)").all(log).map(([name]) => name));
+    // Patches become whole rows, because their before-images are lost. `recaptureStaleRows` corrects the difference.
     for (const { op, seq, stamp, values } of changes) {
       const indexes = op === OP_DELETE ? key : columns.map((_, index) => index);
       const cells = indexes.map((index, i) => [valueColumn(columns[index]!), values[i]!] as const)
@@ -156,6 +157,6 @@ class ChangeLogRestorer {
     const table = this.schema.tables.get(fold(name));
     // If the table's columns have changed, capture gap repair recovers these rows instead.
     if (table === undefined || table.columns.join("\n") !== shape.columns.join("\n")) return;
-    this.migrator.recaptureStaleRows(table, 0);
+    this.migrator.recaptureStaleRows(table, 0, shape.merge && "all");
   }
 }

@@ -11,6 +11,7 @@ import { fold, id, knownCollate, quoteString } from "../driver/quote.ts";
 import { constraintName, type Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 import { hasDerivedKey } from "../catalog/keyless_tables.ts";
+import type { MergeRules } from "../catalog/merge_rules.ts";
 
 /** The number of rows sampled to infer a new column's fill value. It is limited because the write lock is held. */
 const FILL_SAMPLE_ROWS = 1_000;
@@ -33,7 +34,7 @@ export interface KnownTable {
   readonly state: TableState;
   readonly renamedTo: string | null;
   /** The shape of the table's change log, or null if it has none. Stored as JSON. */
-  readonly shape: (Omit<TableShape, "affinities"> & { collations: string[] }) | null;
+  readonly shape: (Omit<TableShape, "affinities"> & { collations: string[]; merge?: MergeRules | undefined }) | null;
   /** The table's original name, before any rename. Its rows are assigned to shards under this name. */
   readonly home: string;
 }
@@ -172,13 +173,14 @@ export class SchemaHistory {
   }
 
   /** Records the current schema of a captured table. Only differences are written. */
-  recordCapturedTable(table: Table): void {
+  recordCapturedTable(table: Table, merge?: MergeRules): void {
     const shape = {
       table: table.name,
       columns: [...table.columns],
       key: [...table.keyIndexes],
       fingerprint: table.fingerprint,
       collations: [...table.collations],
+      merge,
     };
     const before = this.tables.get(fold(table.name));
     const home = before?.state === "renamed" ? table.name : this.getHomeName(table.name);

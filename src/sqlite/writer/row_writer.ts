@@ -1,7 +1,7 @@
 /**
  * Writes replicated rows to one table: upserts, deletes, and the removal of rows displaced through a UNIQUE constraint.
  */
-import { type Change, OP_DELETE, SqlText, type SqlValue } from "../../wire/change.ts";
+import { type Change, isIdenticalValue, OP_DELETE, SqlText, type SqlValue } from "../../wire/change.ts";
 import type { Database, DriverValue, Statement } from "../../core/database_interface.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
 import type { UniqueValues } from "../changelog/pending_index.ts";
@@ -10,6 +10,8 @@ import type { Table } from "../catalog/introspect.ts";
 import type { TriggerPolicy } from "./trigger_policy.ts";
 import { buildFillValues, UniqueProbe } from "./unique_probe.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
+
+export { isIdenticalValue };
 
 /** The limit of the per-table statement cache. Real combinations of operation and value types stay far below it. */
 const MAX_CACHED_STATEMENTS = 256;
@@ -133,6 +135,12 @@ export class RowWriter {
     );
     if (set.length === 0) return this.read(key) !== undefined;
     return this.update(set.map((i) => carried.columns[i]!), set.map((i) => values[carried.valueIndexes[i]!]!), key) > 0;
+  }
+
+  /** Assigns the same columns in several rows, in order. Missing rows are skipped. No UNIQUE value may change. */
+  patchRun(carried: CarriedColumns, changes: readonly Change[], keys: readonly (readonly SqlValue[])[]): void {
+    if (carried.columns.length === 0) return;
+    changes.forEach(({ values }, index) => this.updateExisting(carried, values, keys[index]!));
   }
 
   /**
@@ -424,19 +432,6 @@ export class RowWriter {
   private bind(values: readonly SqlValue[]): DriverValue[] {
     return values.map((value) => toDriver(value, this.encoding));
   }
-}
-
-/** Returns true if two values have the same storage class and the same bytes. */
-export function isIdenticalValue(a: SqlValue, b: SqlValue): boolean {
-  if (a instanceof SqlText) return b instanceof SqlText && sameBytes(a.bytes, b.bytes);
-  if (a instanceof Uint8Array) return b instanceof Uint8Array && sameBytes(a, b);
-  return Object.is(a, b);
-}
-
-function sameBytes(a: Uint8Array, b: Uint8Array): boolean {
-  if (a.length !== b.length) return false;
-  for (let i = 0; i < a.length; i++) if (a[i] !== b[i]) return false;
-  return true;
 }
 
 export function isUniqueViolation(error: unknown): boolean {

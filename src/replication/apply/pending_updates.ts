@@ -1,0 +1,138 @@
+/**
+ * Reconciles this node's pending updates with the changes that precede them in the stream, for one apply transaction.
+ * Only an update's origin can do this, because only it sees which changes were concurrent with the update.
+ */
+import type { Database } from "../../core/database_interface.ts";
+import type { Table } from "../../sqlite/catalog/introspect.ts";
+import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
+import { EntryWriter } from "../../sqlite/changelog/entry_writer.ts";
+import type { FlushAcks } from "../../sqlite/changelog/pending_index.ts";
+import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
+import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import type { InstalledState } from "../../sqlite/install/installed_state.ts";
+import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
+import { type Change, copyValue, isIdenticalValue, OP_DELETE, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
+import { isLarger, KEEP } from "../../wire/patch.ts";
+import { serializeKey } from "../../wire/row_key.ts";
+import type { PatchedColumns } from "./row_applier.ts";
+import type { ColumnMapping, LocalTable } from "./table_mapping.ts";
+
+type Key = readonly SqlValue[];
+
+/** A row whose `--max` columns were raised, and their values before. */
+interface RaisedRow {
+  readonly local: LocalTable;
+  readonly key: Key;
+  readonly before: Map<number, SqlValue>;
+}
+
+export class PendingUpdates {
+  /** True if the transaction adds entries, which capture must then scan for. */
+  hasNewEntries = false;
+  /** True if entries were withdrawn, so that messages must be matched against the change logs again. */
+  hasWithdrawn = false;
+  private readonly republished = new Map<Table, Map<string, Key>>();
+  private readonly raised = new Map<string, RaisedRow>();
+  private emptiedTables: ReadonlySet<string> | undefined;
+
+  /** @param publishes false for a copy that only replays messages and must never have pending entries */
+  constructor(private readonly db: Database, private readonly installed: InstalledState, readonly publishes: boolean) {}
+
+  /** Returns the values that a row's patches after entry `after` set, or undefined if there are none. */
+  findPatchedColumns({ pending, log }: LocalTable, key: Key, after: number, flushAcks: FlushAcks) {
+    let patched: Map<number, { value: SqlValue; isRaised: boolean }> | undefined;
+    for (const { column, seq, isRaised } of pending.findPatchedColumns(key, flushAcks)) {
+      // The entry may have been published before the column was added. It is applied again when it is read back.
+      if (seq <= after || log.columnsAddedAfter(seq).includes(column)) continue;
+      const [entry] = log.read(seq - 1, seq, 1);
+      (patched ??= new Map()).set(column, { value: entry!.values[column]!, isRaised });
+    }
+    return patched as PatchedColumns | undefined;
+  }
+
+  /**
+   * Returns the newest pending patch that overrides one of a change's values, or undefined if nothing is lost. A whole
+   * row loses nothing in a column that still has the value that this node replaced.
+   */
+  findOverridingEntry(
+    { pending, log }: LocalTable,
+    { patch }: Change,
+    key: Key,
+    cells: ReadonlyMap<number, SqlValue>,
+    flushAcks: FlushAcks,
+  ): number | undefined {
+    const seqs = pending.findPatchedColumns(key, flushAcks).filter(({ column }) => {
+      if (patch !== undefined || !cells.has(column)) return cells.has(column);
+      const oldest = pending.findOldestAssignment(key, column, flushAcks());
+      const [entry] = log.readEntries(oldest - 1, oldest);
+      return entry?.before === undefined || !isIdenticalValue(entry.before[column]!, cells.get(column)!);
+    }).map(({ seq }) => seq);
+    return seqs.length === 0 ? undefined : Math.max(...seqs);
+  }
+
+  /**
+   * Keeps the larger `--max` values of a change that the pending whole row `seq` supersedes. They are published again
+   * after that row. Rows from a restore or repair are exempt, because they are meant to override concurrent values.
+   */
+  raise(local: LocalTable, { carried }: ColumnMapping, { op, values, patch }: Change, key: Key, seq: number): void {
+    const { log, writer, table } = local;
+    if (log.maxColumns.length === 0 || op === OP_DELETE || log.readStoredOp(seq) === OP_UPDATE) return;
+    const row = writer.read(key);
+    for (const column of row === undefined ? [] : log.maxColumns) {
+      const index = carried.valueIndexes[carried.columns.indexOf(column)];
+      if (index === undefined || patch?.[index] === KEEP || !isLarger(values[index]!, row![column]!)) continue;
+      writer.updateExisting({ columns: [column], valueIndexes: [index] }, values, key);
+      const name = `${table.name}\n${serializeKey(key, table.collations)}`;
+      const raised = this.raised.get(name) ?? { local, key: key.map(copyValue), before: new Map() };
+      if (!raised.before.has(column)) raised.before.set(column, row![column]!);
+      this.raised.set(name, raised);
+    }
+  }
+
+  /**
+   * Publishes a row again if its update was withdrawn too late: the stream has the whole row, which brings the row back
+   * on other nodes. The reverse can happen after the database was rolled back.
+   * @param seqs the entries that a message acknowledges
+   * @param sentWithdrawn the entries that the message contains as withdrawn
+   */
+  checkAcknowledged(log: ChangeLog, seqs: readonly number[], sentWithdrawn: readonly number[]): void {
+    const table = this.installed.captured.get(fold(log.shape.table));
+    const withdrawn = log.listWithdrawn(seqs);
+    if (table === undefined || withdrawn.length + sentWithdrawn.length === 0) return;
+    const differing = new Set(withdrawn).symmetricDifference(new Set(sentWithdrawn)).intersection(new Set(seqs));
+    for (const seq of differing) {
+      for (const { values } of log.readEntries(seq - 1, seq)) {
+        this.republish(table, table.keyIndexes.map((column) => values[column]!));
+      }
+    }
+  }
+
+  republish(table: Table, key: Key): void {
+    const keys = this.republished.get(table) ?? new Map<string, Key>();
+    this.republished.set(table, keys.set(serializeKey(key, table.collations), key.map(copyValue)));
+  }
+
+  /** Returns true if the table was recreated empty, so that updating its rows on another node must bring them back. */
+  isEmptied({ name }: Table): boolean {
+    this.emptiedTables ??= new Set(readGaps(this.db).filter(({ isEmptied }) => isEmptied).map(({ table }) => table));
+    return this.emptiedTables.has(fold(name));
+  }
+
+  /** Writes the new entries. This happens last, so that no index of pending entries sees them before the commit. */
+  finish(): void {
+    const { encoding } = this.installed.schema;
+    for (const { local: { writer, table }, key, before } of this.raised.values()) {
+      const values = writer.read(key);
+      if (values === undefined) continue;
+      const entries = new EntryWriter(this.db, table, encoding);
+      entries.add({ op: OP_BEFORE_IMAGE, values: values.map((value, i) => before.has(i) ? before.get(i)! : value) });
+      entries.add({ op: OP_MERGED_UPDATE, values });
+    }
+    for (const [table, keys] of this.republished) {
+      const isMerged = this.installed.names.tables.get(fold(table.name))?.shape?.merge !== undefined;
+      recaptureRows(this.db, table, [...keys.values()], encoding, isMerged ? OP_MERGED_UPDATE : OP_UPDATE);
+    }
+    this.hasNewEntries = this.raised.size + this.republished.size > 0;
+  }
+}

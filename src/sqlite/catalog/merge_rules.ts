@@ -1,0 +1,97 @@
+/** Derives from a table's constraints which of its columns can be merged independently. */
+import { fold, unquote } from "../driver/quote.ts";
+import { splitDefinitions } from "./droppable_columns.ts";
+import type { Table, Trigger } from "./introspect.ts";
+import { findTopLevel, skipQuoted, stripComments } from "./sql_scanner.ts";
+
+/** Determines how a table's updates become patches. Column names are case-folded. Stored as JSON. */
+export interface MergeRules {
+  /** The columns on which the key or a UNIQUE value depends. An update that changes one replaces the whole row. */
+  readonly whole: readonly string[];
+  /** Disjoint sets of columns that share a constraint. A patch assigns all columns of a set or none. */
+  readonly groups: readonly (readonly string[])[];
+  /** The columns in which the larger of two concurrent values wins. */
+  readonly max: readonly string[];
+}
+
+const WORD = /[\w$\u0080-\uffff]+/y;
+const WRITING_KEYWORDS = ["insert", "update", "delete", "replace"];
+
+/** @param max The requested `--max` columns. Those that are bound to other columns or rows are omitted. */
+export function deriveMergeRules(table: Table, max: readonly string[]): MergeRules {
+  const whole = [...new Set([...table.key.map(fold), ...findUniqueInputs(table)])];
+  const groups = findGroups(table);
+  const bound = new Set([...whole, ...groups.flat()]);
+  return { whole, groups, max: table.columns.map(fold).filter((column) => max.includes(column) && !bound.has(column)) };
+}
+
+/** Returns the case-folded columns on which a UNIQUE value depends, including through expressions and conditions. */
+export function findUniqueInputs(table: Table): string[] {
+  const texts = table.uniques.flatMap(({ terms, where }) => [...terms.map(({ sql }) => sql), where ?? ""]);
+  return findInputs(table, texts.join(" "));
+}
+
+/**
+ * Returns true if a BEFORE UPDATE trigger writes to the database. It may modify the row that is being updated, in which
+ * case OLD is not the row that the update replaces.
+ */
+export function hasWritingBeforeTrigger(triggers: readonly Trigger[]): boolean {
+  return triggers.some(({ sql }) => {
+    const words = listTokens(stripComments(sql)).map(({ text }) => fold(text));
+    const header = words.slice(0, words.indexOf("on"));
+    const body = words.slice(words.indexOf("begin"));
+    return header.includes("update") && !header.includes("after") && WRITING_KEYWORDS.some((w) => body.includes(w));
+  });
+}
+
+/** Groups the columns of each CHECK constraint and foreign key, and joins groups that overlap. */
+function findGroups(table: Table): string[][] {
+  const sql = stripComments(table.sql);
+  const tokens = listTokens(sql);
+  let groups: string[][] = [];
+  for (const [index, { text, end }] of tokens.entries()) {
+    const isForeignKey = fold(text) === "key" && fold(tokens[index - 1]?.text ?? "") === "foreign";
+    if (fold(text) !== "check" && !isForeignKey) continue;
+    const start = sql.indexOf("(", end) + 1;
+    const columns = findInputs(table, sql.slice(start, findTopLevel(sql, start, (char) => char === ")")));
+    if (columns.length < 2) continue;
+    const overlapping = groups.filter((group) => group.some((column) => columns.includes(column)));
+    groups = [...groups.filter((group) => !overlapping.includes(group)), [
+      ...new Set([columns, ...overlapping].flat()),
+    ]];
+  }
+  return groups;
+}
+
+/** Returns the stored columns that an expression may read. A generated column stands for its inputs. */
+function findInputs(table: Table, sql: string): string[] {
+  const names = new Set(listNames(sql));
+  const generated = new Set(table.generated.map(fold));
+  const definitions = generated.size === 0 ? [] : splitDefinitions(table.sql).map(listNames);
+  // Iteration over a Set also visits the elements that are added during the iteration.
+  for (const name of names) {
+    if (!generated.has(name)) continue;
+    for (const input of definitions.filter(([defined]) => defined === name).flat()) names.add(input);
+  }
+  return table.columns.map(fold).filter((column) => names.has(column));
+}
+
+/** Returns everything that may be an identifier, case-folded. A string is one only at the start of a definition. */
+function listNames(sql: string): string[] {
+  return listTokens(sql).flatMap(({ text }, index) => {
+    if (!text.startsWith("'")) return [fold(unquote(text))];
+    return index === 0 ? [fold(text.slice(1, -1).replaceAll("''", "'"))] : [];
+  });
+}
+
+/** Returns the words and quoted tokens of SQL text without comments, each with the position after it. */
+function listTokens(sql: string): { text: string; end: number }[] {
+  const tokens: { text: string; end: number }[] = [];
+  for (let start = 0; start < sql.length;) {
+    WORD.lastIndex = start;
+    const end = WORD.test(sql) ? WORD.lastIndex : skipQuoted(sql, start);
+    if (end > start) tokens.push({ text: sql.slice(start, end), end });
+    start = Math.max(end, start + 1);
+  }
+  return tokens;
+}

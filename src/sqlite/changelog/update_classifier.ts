@@ -1,0 +1,65 @@
+/**
+ * Decides whether a logged update is published as a patch or as a whole row.
+ *
+ * With column merge, the update trigger logs two adjacent rows: the before-image, which is not an entry, and the entry.
+ */
+import { isIdenticalValue, type SqlValue } from "../../wire/change.ts";
+import { ASSIGN, isLarger, KEEP, RAISE } from "../../wire/patch.ts";
+import type { MergeRules } from "../catalog/merge_rules.ts";
+import { fold } from "../driver/quote.ts";
+
+/** The `op` of a before-image. Queries for entries exclude it, because it is not positive. */
+export const OP_BEFORE_IMAGE = -1;
+/** The `op` of an update that a concurrent delete overrides. Without a before-image, it replaces the whole row. */
+export const OP_MERGED_UPDATE = 4;
+/** The `op` of a whole-row update that a concurrent delete has overridden. See `Change.isWithdrawn`. */
+export const OP_WITHDRAWN = 5;
+
+/** An update that replaces the whole row, unless the row was concurrently deleted. */
+export const WHOLE_ROW = "whole row";
+/** An update that replaces the row like an insert, because it changes the key or the key contains NULL. */
+export const NEW_ROW = "new row";
+
+export class UpdateClassifier {
+  private readonly whole: readonly number[];
+  private readonly groups: readonly (readonly number[])[];
+  /** The indexes of the `--max` columns. */
+  readonly max: readonly number[];
+  /** The previous result. Consecutive updates usually change the same columns and can share one string. */
+  private previous = "";
+  private readonly actions: string[];
+
+  constructor(columns: readonly string[], private readonly key: readonly number[], rules: MergeRules | undefined) {
+    const folded = columns.map(fold);
+    const toIndexes = (names: readonly string[] = []) =>
+      names.map((name) => folded.indexOf(name)).filter((i) => i >= 0);
+    this.whole = toIndexes(rules?.whole);
+    this.groups = rules?.groups.map((group) => toIndexes(group)) ?? [];
+    this.max = toIndexes(rules?.max);
+    this.actions = columns.map(() => KEEP);
+  }
+
+  /** Returns the update's patch, WHOLE_ROW or NEW_ROW. */
+  classify(before: readonly SqlValue[] | undefined, after: readonly SqlValue[]): string {
+    for (const column of this.key) if (after[column] === null) return NEW_ROW;
+    if (before === undefined) return WHOLE_ROW;
+    const { actions } = this;
+    for (let i = 0; i < actions.length; i++) actions[i] = isIdenticalValue(before[i]!, after[i]!) ? KEEP : ASSIGN;
+    for (const column of this.key) if (actions[column] !== KEEP) return NEW_ROW;
+    for (const column of this.whole) if (actions[column] !== KEEP) return WHOLE_ROW;
+    for (const group of this.groups) {
+      if (group.some((column) => actions[column] !== KEEP)) { for (const column of group) actions[column] = ASSIGN; }
+    }
+    // A decrease is deliberate, so it is an assignment.
+    for (const column of this.max) if (isLarger(after[column]!, before[column]!)) actions[column] = RAISE;
+    for (let i = 0; i < actions.length; i++) {
+      if (actions[i] !== this.previous[i]) return this.previous = actions.join("");
+    }
+    return this.previous;
+  }
+}
+
+/** Returns true if a result of `classify` is a patch. */
+export function isPatch(classification: string): boolean {
+  return classification !== WHOLE_ROW && classification !== NEW_ROW;
+}

@@ -1,0 +1,69 @@
+/** Applies the merge policy to one table during an installation. */
+import type { Database } from "../../core/database_interface.ts";
+import type { SqlValue } from "../../wire/change.ts";
+import { serializeKey } from "../../wire/row_key.ts";
+import type { Table, Trigger } from "../catalog/introspect.ts";
+import { deriveMergeRules, hasWritingBeforeTrigger, type MergeRules } from "../catalog/merge_rules.ts";
+import { ChangeLog } from "../changelog/change_log.ts";
+import { recaptureRows } from "../changelog/recapture_rows.ts";
+import { logName, type UpdateCapture } from "../changelog/triggers.ts";
+import { OP_MERGED_UPDATE, UpdateClassifier } from "../changelog/update_classifier.ts";
+import { id } from "../driver/quote.ts";
+import type { TextEncoding } from "../driver/values.ts";
+import { type MergePolicy, resolveTablePolicy } from "../metadata/merge_policy.ts";
+import type { SchemaHistory } from "../metadata/schema_history.ts";
+
+/** Returns what a table's update trigger must log. */
+export function chooseUpdateCapture(
+  policy: MergePolicy,
+  table: Table,
+  names: SchemaHistory,
+  applicationTriggers: readonly Trigger[],
+): UpdateCapture {
+  if (resolveTablePolicy(policy, table, names).mode === "row") return "upsert";
+  // In both cases the row can change between OLD and NEW in ways that the update itself does not show.
+  return table.cascadesOnUpdate === "any" || hasWritingBeforeTrigger(applicationTriggers) ? "whole row" : "patch";
+}
+
+/**
+ * Returns the rules for a table's change log. After a switch to whole rows, they remain until the updates that were
+ * logged under them have left the log.
+ */
+export function chooseMergeRules(
+  db: Database,
+  policy: MergePolicy,
+  table: Table,
+  names: SchemaHistory,
+  previous: MergeRules | undefined,
+): MergeRules | undefined {
+  const { mode, max } = resolveTablePolicy(policy, table, names);
+  if (mode === "column") return deriveMergeRules(table, max);
+  if (previous === undefined) return undefined;
+  const hasUpdates = db.prepare(`SELECT 1 FROM ${id(logName(table.name))} WHERE op >= ${OP_MERGED_UPDATE} LIMIT 1`);
+  return hasUpdates.get() === undefined ? undefined : deriveMergeRules(table, previous.max);
+}
+
+/**
+ * Logs the rows again whose pending updates have a different meaning under new rules. Such an update may already be
+ * published, or merged with remote changes, under the previous rules. The new entry settles the row on every node.
+ */
+export function recaptureReclassifiedRows(
+  db: Database,
+  table: Table,
+  encoding: TextEncoding,
+  previous: MergeRules | undefined,
+  merge: MergeRules | undefined,
+): void {
+  if (previous === undefined || merge === undefined || JSON.stringify(previous) === JSON.stringify(merge)) return;
+  const { name, columns, keyIndexes, collations, fingerprint, nullableKey } = table;
+  const shape = { table: name, columns, key: keyIndexes, collations, fingerprint, nullableKey, merge, affinities: [] };
+  const log = new ChangeLog(db, { ...shape, backfilledThrough: new Map() }, encoding);
+  const previousClassifier = new UpdateClassifier(columns, keyIndexes, previous);
+  const keys = new Map<string, SqlValue[]>();
+  for (const { before, values, classification } of log.readEntries(0, log.highest())) {
+    if (classification === undefined || previousClassifier.classify(before, values) === classification) continue;
+    const key = keyIndexes.map((column) => values[column]!);
+    keys.set(serializeKey(key, collations), key);
+  }
+  recaptureRows(db, table, [...keys.values()], encoding, OP_MERGED_UPDATE);
+}

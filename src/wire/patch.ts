@@ -1,0 +1,69 @@
+/**
+ * Defines patches, which describe the columns that an update changes, and the order of values under `--max`.
+ *
+ * A patch has one character per column of its table's shape. It is a string so that it can serve as a cache key.
+ */
+import { Buffer } from "node:buffer";
+import { type ByteReader, type ByteWriter, malformedMessage } from "./bytes.ts";
+import { SqlText, type SqlValue } from "./change.ts";
+
+/** The column keeps its value. */
+export const KEEP = ".";
+/** The column takes the update's value. */
+export const ASSIGN = "=";
+/** The column takes the update's value only if that is larger. */
+export const RAISE = ">";
+
+/** Messages encode an action as its index in this string. */
+const ACTIONS = KEEP + ASSIGN + RAISE;
+const ACTIONS_PER_BYTE = 4;
+
+/** Writes a patch with two bits per column, from the low bits up. Throws RangeError if it is invalid. */
+export function writePatch(writer: ByteWriter, patch: string): void {
+  for (let offset = 0; offset < patch.length; offset += ACTIONS_PER_BYTE) {
+    let byte = 0;
+    for (let i = 0; i < ACTIONS_PER_BYTE && offset + i < patch.length; i++) {
+      const code = ACTIONS.indexOf(patch[offset + i]!);
+      if (code < 0) throw new RangeError(`Cannot encode the patch ${patch}: unknown action`);
+      byte |= code << 2 * i;
+    }
+    writer.byte(byte);
+  }
+}
+
+export function readPatch(reader: ByteReader, columns: number): string {
+  const bytes = reader.raw(Math.ceil(columns / ACTIONS_PER_BYTE));
+  let patch = "";
+  for (let column = 0; column < columns; column++) {
+    const action = ACTIONS[bytes[column >> 2]! >> 2 * (column & 3) & 3];
+    if (action === undefined) throw malformedMessage("a patch has an unknown action");
+    patch += action;
+  }
+  return patch;
+}
+
+/** Returns the rank of a value's type in SQLite's sort order: NULL, numbers, text, blobs. */
+export function rankType(value: SqlValue): number {
+  if (value === null) return 0;
+  if (value instanceof SqlText) return 2;
+  return value instanceof Uint8Array ? 3 : 1;
+}
+
+/**
+ * Returns true if `a` sorts after `b` under the BINARY collation. Equal numbers are ordered too (0, then -0.0, then
+ * 0.0), so that the largest of several values does not depend on the order in which they arrive.
+ */
+export function isLarger(a: SqlValue, b: SqlValue): boolean {
+  if (a === null || b === null || rankType(a) !== rankType(b)) return rankType(a) > rankType(b);
+  if (typeof a === "object" || typeof b === "object") return Buffer.compare(toBytes(a), toBytes(b)) > 0;
+  if (a > b || a < b) return a > b;
+  return typeof a === "number" && (typeof b === "bigint" || Object.is(a, 0) && Object.is(b, -0));
+}
+
+function toBytes(value: SqlValue): Uint8Array {
+  return value instanceof SqlText ? value.bytes : value as Uint8Array;
+}
+
+export function larger(a: SqlValue, b: SqlValue): SqlValue {
+  return isLarger(b, a) ? b : a;
+}
