@@ -146,6 +146,11 @@ async function runClusterCommand(
       print(await keyless(createContext(), invocation.replicate, selectFormatter(invocation)));
       return EXIT.ok;
     }
+    case "merge": {
+      const { merge } = await import("./src/cli/commands/merge.ts");
+      print(await merge(createContext(), invocation, selectFormatter(invocation)));
+      return EXIT.ok;
+    }
     case "schema": {
       const { schema } = await import("./src/cli/commands/schema.ts");
       print(await schema(createContext(), invocation, selectFormatter(invocation)));

@@ -94,6 +94,7 @@ function buildNodeSettings(config: Config): Partial<NodeOptions> {
     shards: config.shards,
     idBlock: config.idBlock,
     schema: config.schema,
+    merge: config.merge,
     maxLockMs: config.maxLock,
     maxApplyDelayMs: config.maxApplyDelay,
     conflictLimit: config.conflictLimit,

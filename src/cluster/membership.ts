@@ -22,6 +22,7 @@ import { jsonKey, runWatchLoop, supportsKeys } from "../core/registry_client.ts"
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
 import { readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
+import { MERGE_POLICY_KEY, type MergeMode, type MergePolicy, ROW_POLICY } from "../sqlite/metadata/merge_policy.ts";
 
 const CLUSTER_KEY = jsonKey<ClusterEntry | undefined>("cluster", undefined);
 /** Metadata key of the cluster ID in a database. */
@@ -62,6 +63,8 @@ interface ClusterEntry {
   readonly schema?: SchemaMode | undefined;
   /** True if tables without a primary key are replicated. Clusters created by older versions lack it. */
   readonly keyless?: true | undefined;
+  /** The merge mode that the cluster was created with. Older versions omit it, which means "row". */
+  readonly merge?: MergeMode | undefined;
 }
 
 /** The operations that joining needs from the local node. */
@@ -76,6 +79,7 @@ export interface MembershipOptions extends TablePatterns {
   readonly backfill: boolean;
   readonly idBlock?: number | undefined;
   readonly schema?: SchemaMode | undefined;
+  readonly merge?: MergeMode | undefined;
 }
 
 /** Returns the cluster ID in the registry, or undefined if no node has joined or the registry cannot store keys. */
@@ -107,6 +111,8 @@ export class Membership {
   /** True once the cluster is known to replicate tables without a primary key, or is expected to be new. */
   keylessTables = false;
   private settingWatch: AbortController | undefined;
+  /** The cluster's merge policy when this database was admitted, so that its first triggers already follow it. */
+  mergePolicy: MergePolicy | undefined;
   private reader: ContentDigestReader | undefined;
   /** True if this node created the cluster. The initial digests that it stored may need correcting. */
   private isSeed = false;
@@ -177,10 +183,12 @@ export class Membership {
     readOwnDigests: () => Promise<TableDigests | null>,
   ): Promise<void> {
     const { options } = this;
+    this.mergePolicy = options.merge && { mode: options.merge, tables: [] };
     if (!supportsKeys(registry)) return;
     const streamStates = await Promise.all(streams.map((stream) => queryStream(() => stream.state())));
     const cluster = await CLUSTER_KEY.get(registry) ??
       await this.createCluster(registry, streamStates, readSeedDigests);
+    this.mergePolicy = await agreeMergePolicy(registry, cluster);
     this.isSeed = cluster.id === this.proposedEntry?.id;
     if (this.isSeed) return;
     const hasFullHistory = streamStates.every(({ firstSequence }) => firstSequence <= 1);
@@ -241,6 +249,7 @@ export class Membership {
     await this.agreeSchemaMode(registry, cluster.schema);
     this.settingWatch?.abort();
     if (!hasKeylessSetting) this.followKeylessSetting(registry, cluster, node);
+    if (this.options.merge !== undefined) this.warnIfMergeDiffers(await agreeMergePolicy(registry, cluster));
     await this.idAllocator.acquirePartition(registry, node);
   }
 
@@ -291,13 +300,14 @@ export class Membership {
   }
 
   private async buildClusterEntry(readSeedDigests: () => Promise<TableDigests | null>): Promise<ClusterEntry> {
-    const { backfill, schema } = this.options;
+    const { backfill, schema, merge } = this.options;
     const rows = await readSeedDigests();
     return {
       id: this.newId(),
       rows,
       inStreams: backfill || isEmpty(rows),
       schema,
+      merge,
       keyless: this.keylessTables || undefined,
     };
   }
@@ -315,6 +325,15 @@ export class Membership {
     this.runtime.log.warn(`ignoring --schema ${schema}; the cluster uses a different schema mode`, {
       schema: agreed,
       change: `marmot schema ${schema}`,
+    });
+  }
+
+  private warnIfMergeDiffers({ mode }: MergePolicy = ROW_POLICY): void {
+    const { merge } = this.options;
+    if (merge === mode) return;
+    this.runtime.log.warn(`ignoring --merge ${merge}; the cluster uses a different merge mode`, {
+      merge: mode,
+      change: `marmot merge --by ${merge}`,
     });
   }
 
@@ -370,6 +389,12 @@ export class Membership {
       return null;
     }
   }
+}
+
+/** Stores the first node's merge mode if the cluster has no policy yet, and returns the policy, if any. */
+function agreeMergePolicy(registry: Registry, { merge }: ClusterEntry): Promise<MergePolicy | undefined> {
+  if (merge !== "column") return MERGE_POLICY_KEY.get(registry);
+  return MERGE_POLICY_KEY.setIfAbsent(registry, { mode: merge, tables: [] });
 }
 
 /** Rejects a change in the number of shards, because published changes are already assigned to shards. */

@@ -30,7 +30,7 @@ const RESULT_CHECK_INTERVAL_MS = 100;
 /** `listNodesCached` reuses a shared result up to this age. */
 const MAX_RESULT_AGE_MS = 10_000;
 /** Commands check these names before they enable a feature for the whole cluster. */
-const FEATURES = ["keyless"];
+const FEATURES = ["keyless", "merge"];
 /** Caches the schema digest of each node in this process. */
 const digests = new WeakMap<NodePlace, SchemaDigestCache>();
 

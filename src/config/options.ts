@@ -132,6 +132,12 @@ export const configSchema = v.object({
     unset: "the first node's setting, or local",
     example: "replicated",
   }),
+  merge: option(optionalChoice("MODE", ["column", "row"]), {
+    group: TABLES,
+    help: "whether an update replicates only the columns that it changes (column) or replaces the whole row (row)",
+    unset: "the first node's setting, or row",
+    example: "column",
+  }),
   rowidTables: option(boolean(), {
     group: TABLES,
     shared: true,

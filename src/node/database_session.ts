@@ -9,13 +9,14 @@ import { DEFAULT_CONFLICT_BYTES, DEFAULT_CONFLICT_LIMIT } from "../core/defaults
 import { errorMessage } from "../core/errors.ts";
 import { pollUntil } from "../core/retry.ts";
 import { Replication, type ReplicationOptions } from "../replication/loop.ts";
-import { readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
+import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { BATCH_PAUSE_MS, retryDatabase } from "../sqlite/driver/retry.ts";
 import { readConflictLimits, writeConflictLimits } from "../sqlite/metadata/conflict_limits.ts";
 import { configureJournal } from "../state/data_directory.ts";
 import { isDatabaseRolledBack, readStatusFile } from "../state/status.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import type { Settings } from "./options.ts";
+import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 
 /** Maximum wait for the broker's acknowledgements during shutdown, which must complete within two seconds. */
 const DRAIN_TIMEOUT_MS = 800;
@@ -27,6 +28,8 @@ export interface DatabaseSessionContext
   extends Pick<ReplicationOptions, "place" | "problems" | "frameBytes" | "conflict" | "replaced" | "leftBehind"> {
   readonly settings: Settings;
   readonly membership: Membership;
+  /** The merge policy for a database that has never been replicated. */
+  readonly initialMergePolicy: () => MergePolicy | undefined;
   /** Aborted when the node stops. */
   readonly nodeSignal: AbortSignal;
 }
@@ -49,7 +52,7 @@ export class DatabaseSession {
    */
   async install(previous: DatabaseSession | undefined): Promise<void> {
     const { db } = this;
-    const { settings, membership, nodeSignal, ...shared } = this.context;
+    const { settings, membership, nodeSignal, initialMergePolicy, ...shared } = this.context;
     const { place, problems } = shared;
     const { runtime, shards, maxLockMs, maxApplyDelayMs } = settings;
     await this.retry(() => requireShards(db, shards));
@@ -70,6 +73,7 @@ export class DatabaseSession {
     replication.engine.keylessTables = membership.keylessTables;
     const installBatch = () => {
       membership.beforeCapture(db);
+      if (!hasInternalTables(db)) replication.engine.mergePolicy = initialMergePolicy();
       const isComplete = membership.allowsBatches(db) ? replication.installBatch() : replication.install();
       membership.storeInitialDigests(db);
       return isComplete;

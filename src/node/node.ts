@@ -34,6 +34,7 @@ import { ReplacedError } from "../sqlite/driver/connection.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import type { NodeStatus } from "../state/status.ts";
 import { retry, retryBroker, type RetryPolicy } from "../core/retry.ts";
+import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 
 export type { NodePlace } from "../state/data_directory.ts";
 export type { Node, NodeOptions } from "./options.ts";
@@ -153,12 +154,17 @@ export class RunningNode implements Node {
     return openForReplication(this.place);
   }
 
+  protected getInitialMergePolicy(): MergePolicy | undefined {
+    return this.membership.mergePolicy;
+  }
+
   private openSession(): DatabaseSession {
     return this.opened = new DatabaseSession(this.open(), {
       place: this.place,
       settings: this.options,
       problems: this.problems,
       membership: this.membership,
+      initialMergePolicy: () => this.getInitialMergePolicy(),
       nodeSignal: this.shutdown.signal,
       frameBytes: this.frameBytes,
       conflict: (reason) => this.failWithIdConflict(reason),

@@ -10,6 +10,7 @@ import type { SchemaMode } from "../schema/cluster_schema.ts";
 import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import type { NodeStatus } from "../state/status.ts";
 import type { TablePatterns } from "../core/table_filter.ts";
+import type { MergeMode } from "../sqlite/metadata/merge_policy.ts";
 
 export const DEFAULTS = {
   create: false,
@@ -66,6 +67,8 @@ export interface NodeOptions extends Partial<TablePatterns> {
   readonly idBlock?: number | undefined;
   /** Whether schema changes are replicated. The first node sets it for the cluster. Defaults to "local". */
   readonly schema?: SchemaMode | undefined;
+  /** Whether an update replicates its changed columns or its whole row. The first node sets it for the cluster. */
+  readonly merge?: MergeMode | undefined;
   /**
    * Split an incoming batch that would hold the write lock longer than this. By default, a batch is one transaction.
    */
@@ -103,6 +106,7 @@ export type Settings =
       | "signal"
       | "idBlock"
       | "schema"
+      | "merge"
       | "maxLockMs"
       | "maxApplyDelayMs"
       | "snapshots"

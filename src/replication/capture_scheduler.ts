@@ -11,6 +11,7 @@ import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { MigrationHold } from "./capture/migration_hold.ts";
 import type { TablePlacements } from "./capture/table_placement.ts";
 import { DDL_BATCH_STATEMENTS, type Engine } from "./engine.ts";
+import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 
 /** Polling interval for a publisher that is not ready. */
 const PUBLISHER_POLL_MS = 250;
@@ -44,6 +45,7 @@ export class CaptureScheduler {
   /** False from a commit of another connection until the database is confirmed to be the same file. */
   private isFileChecked = true;
   private workSinceScanMs = 0;
+  private hasNewMergePolicy = false;
 
   constructor(private readonly options: CaptureSchedulerOptions) {}
 
@@ -56,6 +58,13 @@ export class CaptureScheduler {
     this.isScanRequested = true;
   }
 
+  /** Schedules an installation with another merge policy. Like a schema change, it waits for a migration to end. */
+  useMergePolicy(policy: MergePolicy): void {
+    this.options.engine.mergePolicy = policy;
+    this.hasNewMergePolicy = this.isScanRequested = true;
+    this.options.wake();
+  }
+
   /** Adds to the loop's working time, which determines the delay before the next scan. */
   recordWork(ms: number): void {
     this.workSinceScanMs += ms;
@@ -65,6 +74,7 @@ export class CaptureScheduler {
   install(change?: SchemaChange, maxStatements?: number): boolean {
     if (!this.options.engine.install(change, maxStatements)) return false;
     this.hold = undefined;
+    this.hasNewMergePolicy = false;
     this.options.onInstalled();
     return true;
   }
@@ -97,7 +107,7 @@ export class CaptureScheduler {
     if (now < commits.nextScanAt) return commits.nextScanAt - now;
     const start = runtime.clock.now();
     const scan = engine.scan();
-    if (scan.kind === "schema changed") {
+    if (scan.kind === "schema changed" || this.hasNewMergePolicy) {
       if (!engine.capture.areLogsIntact()) throw new ReplacedError(OLDER_COPY_REASON);
       return this.installAfterMigration(now);
     }

@@ -25,6 +25,8 @@ import { DDL_BATCH_STATEMENTS, Engine, type TableOptions } from "./engine.ts";
 import { ConflictLogger } from "./event_logging.ts";
 import { StatusReporter } from "./status_reporter.ts";
 import { StepErrorHandler } from "./step_errors.ts";
+import { MergePolicySync } from "./merge_policy_sync.ts";
+import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 
 /** The interval at which tables without enough sample rows are sampled again. */
 const SAMPLE_INTERVAL_MS = 60_000;
@@ -67,6 +69,7 @@ export class Replication {
   private readonly capture: CaptureScheduler;
   private readonly apply: ApplyScheduler;
   private readonly autoincrement: AutoincrementSync;
+  private readonly mergePolicy: MergePolicySync;
   private readonly reporter: StatusReporter;
   private readonly agreement: TablePlacements;
   private readonly commits: CommitWatcher;
@@ -123,6 +126,7 @@ export class Replication {
     });
     const shared = { db, runtime, problems, engine, schema, link, commits };
     this.autoincrement = new AutoincrementSync({ db, log, between, wake, rescan: () => this.capture.requestScan() });
+    this.mergePolicy = new MergePolicySync({ db, log, wake, adopt: (policy) => this.useMergePolicy(policy) });
     const onInstalled = () => {
       this.parkedRetry.requestRetry();
       this.autoincrement.requestCheck();
@@ -163,12 +167,17 @@ export class Replication {
     this.alarm.ring();
   }
 
+  useMergePolicy(policy: MergePolicy): void {
+    this.capture.useMergePolicy(policy);
+  }
+
   /** Starts publishing to and subscribing to the broker's streams. */
   connect(broker: Broker): void {
     if (this.ended.signal.aborted) return;
     this.engine.connect(broker.streams, (other) => this.options.conflict(`process ${other}`));
     this.schema.connect(broker.registry);
     this.autoincrement.connect(broker.registry, this.ended.signal);
+    this.mergePolicy.connect(broker.registry, this.ended.signal);
     this.link.start(broker, this.engine, this.ended.signal);
   }
 
@@ -278,6 +287,7 @@ export class Replication {
     return Math.min(
       idleMs,
       maintenanceDelayMs,
+      this.mergePolicy.step(now),
       this.wal.step(this.commits.lastCommits, idleMs === 0 || maintenanceDelayMs === 0),
     );
   }

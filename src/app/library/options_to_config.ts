@@ -13,7 +13,7 @@ const CLUSTER_OPTION_PATTERN =
   /^(join|nats|listen$|cluster|leaf|tls|stream|subject|replicas|retention|updateStreams|store|snapshot\w)/;
 const NODE_OPTION_NAMES = [
   ...["dbPath", "create", "wal", "backfill", "rowidTables", "include", "exclude", "fixedColumns", "shards", "idBlock"],
-  ...["schema", "maxLockMs", "heal", "snapshots", "verifyEveryMs", "connect", "runtime", "log", "signal"],
+  ...["schema", "merge", "maxLockMs", "heal", "snapshots", "verifyEveryMs", "connect", "runtime", "log", "signal"],
   ...["http", "httpTokenFile", "startOver", "conflictLimit", "conflictBytes", "snapshotEveryMs", "maxApplyDelayMs"],
 ];
 

@@ -13,6 +13,7 @@ export const COMMAND_USAGE: Readonly<Record<string, string>> = {
   clone: "--db-path FILE --to FILE [options]",
   forget: "NODE --db-path FILE [options]",
   keyless: "--db-path FILE [options] [replicate]",
+  merge: "--db-path FILE [options] [TABLE]",
   schema: "--db-path FILE [options] [replicated|local]",
   cluster: "shrink|grow|take-over --db-path FILE [options]",
   version: "[options]",
@@ -38,7 +39,7 @@ ${DESCRIPTION.split("\n")[0]}
   marmot status my.db                show replication status and active problems
   marmot nodes my.db                 list nodes; also \`forget\`, \`schema\`, \`cluster\`
   marmot wait my.db                  wait until local writes reach the cluster
-  marmot conflicts my.db             list changes that lost a conflict
+  marmot conflicts my.db             list changes that lost a conflict; also \`merge\`
   marmot snapshot my.db --store DIR  back up; also \`snapshots\`, \`restore\`, \`verify\`
   marmot config                      print the effective configuration
   marmot diagnose my.db              write a diagnostics file for a bug report
@@ -160,6 +161,17 @@ on permanently: every node publishes its rows, and each table becomes the union 
 Examples:
   marmot keyless my.db                 show the setting, and what identifies the rows of each table
   marmot keyless my.db replicate       replicate these tables on all nodes
+`;
+
+export const MERGE_HELP = `${COMMAND_HELP}
+By column, concurrent updates of different columns both survive, and an update does not bring back a deleted row. By row,
+the last published update replaces the whole row. The policy applies to all nodes.
+
+Examples:
+  marmot merge my.db                       show the policy of each table
+  marmot merge my.db --by column           switch the cluster to column merge
+  marmot merge my.db orders --by row       replace whole rows in one table
+  marmot merge my.db counter --max last    keep the larger of two concurrent values
 `;
 
 export const SCHEMA_HELP = `${COMMAND_HELP}

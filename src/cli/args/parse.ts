@@ -20,6 +20,7 @@ import {
   FORGET_HELP,
   INVITE_HELP,
   KEYLESS_HELP,
+  MERGE_HELP,
   PROGRAM_HELP,
   RESTORE_HELP,
   RUN_HELP,
@@ -40,6 +41,7 @@ import type {
   WaitRequest,
 } from "./requests.ts";
 import { parseInviteRequest } from "./invite.ts";
+import { type MergeRequest, parseMergeRequest } from "./merge.ts";
 
 /** A parsed command line: the command, its arguments and the configuration flags. */
 export type Invocation =
@@ -67,6 +69,7 @@ export type Invocation =
   | ({ readonly command: "wait"; readonly flags: Flags } & WaitRequest)
   | ({ readonly command: "restore"; readonly flags: Flags } & RestoreRequest)
   | { readonly command: "keyless"; readonly flags: Flags; readonly replicate: boolean; readonly json: boolean }
+  | ({ readonly command: "merge"; readonly flags: Flags } & MergeRequest)
   | ({ readonly command: "schema"; readonly flags: Flags } & SchemaRequest)
   | ({ readonly command: "cluster"; readonly flags: Flags } & ClusterRequest)
   | { readonly command: "cleanup"; readonly flags: Flags; readonly force: boolean }
@@ -118,6 +121,7 @@ interface SelectedCommand {
     | "nodes"
     | "forget"
     | "keyless"
+    | "merge"
     | "schema"
     | "cluster"
     | "cleanup"
@@ -193,6 +197,11 @@ class Parser {
       .option("--decide", "resolve schema differences in favor of this node").addHelpText("after", SCHEMA_HELP);
     this.#addCommand("keyless", "list the tables without a primary key, or start replicating them")
       .option("--json", "print JSON").addHelpText("after", KEYLESS_HELP);
+    this.#addCommand("merge", "show or set how concurrent updates are merged")
+      .option("--by <MODE>", "merge by column or by row, in the table or in the whole cluster")
+      .option("--max <COLUMN>", "let the larger of two concurrent values win in this column of the table")
+      .option("--reset", "make the table follow the cluster's mode, without --max columns")
+      .option("--json", "print JSON").addHelpText("after", MERGE_HELP);
     this.#addCommand("cluster", "shrink, grow or take over the broker cluster")
       .option("--brokers <N>", "with grow: number of brokers, 3 or 5").addHelpText("after", CLUSTER_HELP);
     this.#addCommand("cleanup", "remove everything Marmot added to the database").addHelpText("after", COMMAND_HELP);
@@ -273,7 +282,7 @@ class Parser {
     const hasDatabase = globalOptions.dbPath === undefined && isPath(operands[0]) &&
       operands.length > (requiresOperand ? 1 : 0);
     const database = hasDatabase ? operands.shift() : undefined;
-    const takesOperand = ["forget", "keyless", "schema", "wait", "cluster"].includes(command) ||
+    const takesOperand = ["forget", "keyless", "merge", "schema", "wait", "cluster"].includes(command) ||
       (command === "clone" && isPath(operands[0]));
     const operand = takesOperand ? operands.shift() : undefined;
     if (operands[0] !== undefined) throw this.#extraArgumentError(operands[0], isNamed && command === "run");
@@ -359,6 +368,8 @@ function createInvocation(command: SelectedCommand["command"], args: CommandArgu
         throw usage(`Unknown action ${JSON.stringify(operand)}: use \`marmot keyless replicate\`.`);
       }
       return { command, flags, json, replicate: operand !== undefined };
+    case "merge":
+      return { command, flags, ...parseMergeRequest(operand, commandOptions) };
     case "schema":
       return { command, flags, ...parseSchemaRequest(operand, commandOptions) };
     case "cluster":

@@ -58,6 +58,7 @@ export function mergeChanges(
 class ColumnMerger {
   private readonly newer: NewerChanges | undefined;
   private readonly patches = new Map<string, LocalPatch>();
+  private lacksRows: boolean | undefined;
   /** Changes that have been examined but not yet written, so that they can share statements. */
   private plain: Change[] = [];
   private run: { readonly patch: LocalPatch; readonly changes: Change[]; readonly keys: Key[] } | undefined;
@@ -113,7 +114,7 @@ class ColumnMerger {
     const patched = this.newer?.patchedColumns?.(key);
     const isPinned = this.newer?.openColumns(key) !== undefined;
     const needsRow = patched !== undefined || isPinned || patch.raised.size > 0 || patch.changesUnique ||
-      this.local.hasTriggers || this.context.lacksRows();
+      this.local.hasTriggers || (this.lacksRows ??= this.context.lacksRows());
     if (needsRow || this.run?.patch !== patch) this.flush();
     if (needsRow) return this.applyPatch(change, key, patch, patched, isPinned);
     const run = this.run ??= { patch, changes: [], keys: [] };

@@ -176,7 +176,11 @@ export class ConflictRecorder {
   ): void {
     let kind = classifyConflict(remoteOp, localOp);
     if (kind === undefined || winner !== undefined && matchesRow(change, winner, mapping)) return;
-    const id = this.makeConflictId(key, localOp === undefined ? undefined : seq, local);
+    // A later change replaces the record of an earlier one, unless it is a patch of other columns.
+    const columns = change.patch === undefined || winner === undefined
+      ? ""
+      : `p${hashKey(change.patch, [], []).toString(16)}`;
+    const id = this.makeConflictId(key, localOp === undefined ? undefined : seq, local) + columns;
     const hasRoom = !isRowOmitted && this.hasRoomFor(id);
     // Refine the kind only for recorded conflicts, because the lookup can cost as much as applying a hundred rows.
     if (hasRoom && remoteOp === OP_INSERT && localOp === OP_UPDATE && local.log.hasRecentInsert(seq!)) {

@@ -12,11 +12,19 @@ import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../../sqlite/changelog/update
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
-import { type Change, copyValue, isIdenticalValue, OP_DELETE, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
+import {
+  type Change,
+  copyValue,
+  isIdenticalValue,
+  OP_DELETE,
+  OP_UPDATE,
+  replacesRow,
+  type SqlValue,
+} from "../../wire/change.ts";
 import { isLarger, KEEP } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { PatchedColumns } from "./row_applier.ts";
-import type { ColumnMapping, LocalTable } from "./table_mapping.ts";
+import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
 
 type Key = readonly SqlValue[];
 
@@ -105,6 +113,18 @@ export class PendingUpdates {
       for (const { values } of log.readEntries(seq - 1, seq)) {
         this.republish(table, table.keyIndexes.map((column) => values[column]!));
       }
+    }
+  }
+
+  /**
+   * Publishes the rows again that this node's parked whole-row updates wrote before a column was added. On other nodes,
+   * such a row may have been displaced under its earlier UNIQUE value and lost that column.
+   */
+  checkReapplied(changes: readonly Change[], { table, log }: LocalTable, mapping: ColumnMapping): void {
+    const lacksColumns = mapping.carried.columns.length < table.columns.length;
+    if (!this.publishes || !lacksColumns || table.uniques.length === 0 || log.shape.merge === undefined) return;
+    for (const change of changes) {
+      if (change.op === OP_UPDATE && replacesRow(change)) this.republish(table, extractKey(change, mapping));
     }
   }
 

@@ -146,7 +146,7 @@ export class ApplyTransaction {
       prepareWithdrawal: () => undefined,
     });
     // This node's own parked changes were counted as outgoing when they were acknowledged.
-    if (source === undefined) return;
+    if (source === undefined) return this.updates.checkReapplied(translated, local, translatedMapping);
     this.rowCounters.count("in", local.table.name, changes.length);
     if (superseded.size === 0 && this.getPendingChanges(local) === undefined) return;
     for (const change of changes) {

@@ -173,8 +173,7 @@ export class ChangeLogMigrator {
    *
    * If the table has UNIQUE constraints, an earlier stale image may have displaced a row on a replica. In that case all
    * affected rows are logged, along with the rows that now hold one of the logged UNIQUE values.
-   * @param merged Given for a table that merges columns: whether to log all affected rows or only the stale ones. After
-   * patches in the wrong order, an accurate last entry proves nothing.
+   * @param merged Given for a table that merges columns: whether to log all affected rows or only the stale ones.
    */
   recaptureStaleRows(table: Table, since: number, merged?: "all" | "stale"): void {
     if (isCounted(table)) return recaptureLoggedCopies(this.db, table, since);

@@ -53,7 +53,12 @@ import { buildKeylessTriggers } from "../changelog/keyless_triggers.ts";
 import { migrateRowIdentity } from "./identity_change.ts";
 import { installRowidIndexes } from "./rowid_indexes.ts";
 import { type MergePolicy, mergesColumns, readMergePolicy, writeMergePolicy } from "../metadata/merge_policy.ts";
-import { chooseMergeRules, chooseUpdateCapture, recaptureReclassifiedRows } from "./table_merge.ts";
+import {
+  chooseMergeRules,
+  chooseUpdateCapture,
+  recaptureMisorderedPatches,
+  recaptureReclassifiedRows,
+} from "./table_merge.ts";
 
 /** Lengths of node IDs and capture gap IDs, in hexadecimal digits. */
 const NODE_ID_DIGITS = 32;
@@ -410,7 +415,8 @@ class Installation {
     const merge = chooseMergeRules(this.db, this.mergePolicy, table, this.names, known?.shape?.merge);
     recaptureReclassifiedRows(this.db, table, this.schema.encoding, known?.shape?.merge, merge);
     if (isMisordered) {
-      this.logs.recaptureStaleRows(table, since, merge && "all");
+      recaptureMisorderedPatches(this.db, table, this.schema.encoding, merge, since);
+      this.logs.recaptureStaleRows(table, since, merge && "stale");
       this.addNote("triggersReordered", table.name, "an application trigger was created after the capture triggers");
     }
     const previousFingerprint = known?.shape?.fingerprint ?? table.fingerprint;

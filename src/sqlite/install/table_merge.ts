@@ -4,7 +4,7 @@ import type { SqlValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { Table, Trigger } from "../catalog/introspect.ts";
 import { deriveMergeRules, hasWritingBeforeTrigger, type MergeRules } from "../catalog/merge_rules.ts";
-import { ChangeLog } from "../changelog/change_log.ts";
+import { ChangeLog, type ClassifiedEntry } from "../changelog/change_log.ts";
 import { recaptureRows } from "../changelog/recapture_rows.ts";
 import { logName, type UpdateCapture } from "../changelog/triggers.ts";
 import { OP_MERGED_UPDATE, UpdateClassifier } from "../changelog/update_classifier.ts";
@@ -12,6 +12,7 @@ import { id } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
 import { type MergePolicy, resolveTablePolicy } from "../metadata/merge_policy.ts";
 import type { SchemaHistory } from "../metadata/schema_history.ts";
+import { computeRowDigest } from "../../wire/row_digest.ts";
 
 /** Returns what a table's update trigger must log. */
 export function chooseUpdateCapture(
@@ -55,15 +56,49 @@ export function recaptureReclassifiedRows(
   merge: MergeRules | undefined,
 ): void {
   if (previous === undefined || merge === undefined || JSON.stringify(previous) === JSON.stringify(merge)) return;
+  const previousClassifier = new UpdateClassifier(table.columns, table.keyIndexes, previous);
+  recaptureMatching(db, table, encoding, merge, 0, ({ before, values, classification }) => {
+    return classification !== undefined && previousClassifier.classify(before, values) !== classification;
+  });
+}
+
+/**
+ * Logs the rows again whose patches after entry `since` do not continue the row's previous entry. A trigger that is
+ * newer than the capture triggers reverses entries, and a later patch would not correct the other columns.
+ */
+export function recaptureMisorderedPatches(
+  db: Database,
+  table: Table,
+  encoding: TextEncoding,
+  merge: MergeRules | undefined,
+  since: number,
+): void {
+  if (merge === undefined) return;
+  const digests = new Map<string, bigint>();
+  recaptureMatching(db, table, encoding, merge, since, ({ before, values }, row) => {
+    const previous = digests.get(row);
+    digests.set(row, computeRowDigest(values));
+    return before !== undefined && previous !== undefined && previous !== computeRowDigest(before);
+  });
+}
+
+/** Logs the current state of each row that has a matching entry after `since`. */
+function recaptureMatching(
+  db: Database,
+  table: Table,
+  encoding: TextEncoding,
+  merge: MergeRules,
+  since: number,
+  matches: (entry: ClassifiedEntry, row: string) => boolean,
+): void {
   const { name, columns, keyIndexes, collations, fingerprint, nullableKey } = table;
   const shape = { table: name, columns, key: keyIndexes, collations, fingerprint, nullableKey, merge, affinities: [] };
   const log = new ChangeLog(db, { ...shape, backfilledThrough: new Map() }, encoding);
-  const previousClassifier = new UpdateClassifier(columns, keyIndexes, previous);
   const keys = new Map<string, SqlValue[]>();
-  for (const { before, values, classification } of log.readEntries(0, log.highest())) {
-    if (classification === undefined || previousClassifier.classify(before, values) === classification) continue;
-    const key = keyIndexes.map((column) => values[column]!);
-    keys.set(serializeKey(key, collations), key);
+  for (const entry of log.readEntries(since, log.highest())) {
+    const key = keyIndexes.map((column) => entry.values[column]!);
+    const row = serializeKey(key, collations);
+    if (matches(entry, row)) keys.set(row, key);
   }
   recaptureRows(db, table, [...keys.values()], encoding, OP_MERGED_UPDATE);
 }

@@ -5,6 +5,7 @@ import type { Table } from "../catalog/introspect.ts";
 import { fold } from "../driver/quote.ts";
 import type { SchemaHistory } from "./schema_history.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
+import { jsonKey } from "../../core/registry_client.ts";
 
 /** With "column", an update replicates the columns that it changes. With "row", it replaces the whole row. */
 export type MergeMode = "column" | "row";
@@ -27,6 +28,7 @@ export interface MergePolicy {
 /** The policy of a cluster that has never had one. */
 export const ROW_POLICY: MergePolicy = { mode: "row", tables: [] };
 
+export const MERGE_POLICY_KEY = jsonKey<MergePolicy | undefined>("merge", undefined);
 const METADATA_KEY = "merge";
 
 export function readMergePolicy(db: Database): MergePolicy {

@@ -36,6 +36,11 @@ export class ChangeFeedWriter extends RowWriter {
     return existed;
   }
 
+  protected override patchRows(carried: CarriedColumns, changes: readonly Change[], keys: readonly Key[]): void {
+    super.patchRows(carried, changes, keys);
+    this.feed.trackKeys(this.table, keys);
+  }
+
   override upsert(carried: CarriedColumns, values: readonly SqlValue[], key: Key, rules: DisplacementRules): void {
     super.upsert(carried, values, key, rules);
     this.feed.trackKeys(this.table, [key]);

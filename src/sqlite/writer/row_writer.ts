@@ -140,7 +140,55 @@ export class RowWriter {
   /** Assigns the same columns in several rows, in order. Missing rows are skipped. No UNIQUE value may change. */
   patchRun(carried: CarriedColumns, changes: readonly Change[], keys: readonly (readonly SqlValue[])[]): void {
     if (carried.columns.length === 0) return;
-    changes.forEach(({ values }, index) => this.updateExisting(carried, values, keys[index]!));
+    for (let offset = 0; offset < changes.length;) {
+      const end = offset + this.getPatchRunLength(carried, changes, keys, offset);
+      if (end > offset) this.patchRows(carried, changes.slice(offset, end), keys.slice(offset, end));
+      else this.updateExisting(carried, changes[offset]!.values, keys[offset]!);
+      offset = Math.max(end, offset + 1);
+    }
+  }
+
+  /** Returns how many patches, starting at `from`, have distinct integer keys and text in the same columns, or 0. */
+  private getPatchRunLength(
+    { valueIndexes }: CarriedColumns,
+    changes: readonly Change[],
+    keys: readonly (readonly SqlValue[])[],
+    from: number,
+  ): number {
+    if (!this.table.assignedKey || !this.supportsRuns) return 0;
+    const limit = Math.min(BULK_ROW_COUNTS[0], MAX_BULK_VALUES / (valueIndexes.length + 1), changes.length - from);
+    const first = changes[from]!.values;
+    const ids: bigint[] = [];
+    while (ids.length < limit) {
+      const [{ values }, [id]] = [changes[from + ids.length]!, keys[from + ids.length]!];
+      if (typeof id !== "bigint" || ids.includes(id)) break;
+      if (valueIndexes.some((index) => values[index] instanceof SqlText !== first[index] instanceof SqlText)) break;
+      ids.push(id);
+    }
+    return BULK_ROW_COUNTS.find((size) => size > 2 && size <= ids.length) ?? 0;
+  }
+
+  /** Writes a run found by `getPatchRunLength` with one statement. */
+  protected patchRows(
+    carried: CarriedColumns,
+    changes: readonly Change[],
+    keys: readonly (readonly SqlValue[])[],
+  ): void {
+    const row = [keys[0]![0]!, ...carried.valueIndexes.map((index) => changes[0]!.values[index]!)];
+    const statement = this.statement(`patch ${changes.length} ${carried.columns.join()}`, row, (placeholders) => {
+      const set = carried.columns.map((column, i) => `${id(this.table.columns[column]!)} = patch.column${i + 2}`);
+      const rows = changes.map(() => `(${placeholders.join(", ")})`);
+      return `UPDATE${this.orAbort} ${this.name} AS r SET ${set.join(", ")} FROM (VALUES ${
+        rows.join(", ")
+      }) AS patch ` +
+        `WHERE r.${this.keyTerms[0]} = patch.column1`;
+    });
+    const bound: DriverValue[] = [];
+    changes.forEach(({ values }, i) => {
+      bound.push(keys[i]![0] as bigint);
+      for (const index of carried.valueIndexes) bound.push(toDriver(values[index]!, this.encoding));
+    });
+    statement.run(...bound);
   }
 
   /**

@@ -7,6 +7,7 @@ import { readClusterSchemaVersion } from "./operator.ts";
 import { saveOrRestore } from "./restoring.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
+import { buildPolicy } from "./merging.ts";
 
 const MAX_NODES = 8;
 /** The upper bounds from which a pause between actions is drawn. */
@@ -33,6 +34,7 @@ type Action = (world: World, node: SimulatedNode) => void | Promise<void>;
  * - `busy` and `full` make an upcoming statement fail with a lock error or a full disk.
  * - `save` copies a database file, and `travel` rolls the file back to such a copy.
  * - `change` runs the node's next schema change.
+ * - `switch` changes the node's merge mode.
  * - `twin` starts Marmot on a plain copy of a running node's file.
  */
 const ACTIONS: Readonly<Record<string, Action>> = {
@@ -113,6 +115,11 @@ const ACTIONS: Readonly<Record<string, Action>> = {
     const path = world.path(`twin${world.next()}.db`);
     node.file.copyTo(path);
     world.addDuplicate(path, node.changes);
+  },
+  switch({ random, scenario, counters }, { alive }) {
+    if (!alive?.started) return;
+    counters.add("merge policy switches");
+    alive.running["active"]!.replication.useMergePolicy(buildPolicy(scenario, random.pick(["row", "column"] as const)));
   },
   travel: rollBackFile,
   clone,

@@ -4,6 +4,7 @@ import { migratingStatement, type Migrations, rebuiltTable } from "./migrations.
 import type { SimulatedNode } from "./node.ts";
 import { mayChangeClusterSchema, mayMigrate } from "./operator.ts";
 import type { TableSpec } from "./tables.ts";
+import { drawIntentStatement, INTENT } from "./intent.ts";
 
 /** An error to inject into one of Marmot's statements. */
 export interface StatementFault {
@@ -180,15 +181,25 @@ export class Application {
     return migratingStatement(tables[changes]!, renames ? own : row, world.random);
   }
 
+  /** With column merge, concurrent updates of existing rows matter most, and random keys rarely produce them. */
+  private drawRowStatement(table: TableSpec): string {
+    const { random, scenario } = this.node.world;
+    if (scenario.merging === "row" || random.below(3) > 0) return drawStatement(table, random);
+    const { name, columns, key, value } = table;
+    const column = random.pick(columns.filter((column) => !key.includes(column)));
+    const first = `SELECT ${key} FROM ${name} ORDER BY ${key} LIMIT ${1 + random.below(2)}`;
+    return `UPDATE OR REPLACE ${name} SET ${column} = ${value(column, random)} WHERE (${key}) IN (${first})`;
+  }
+
   private drawStatements(): string[] {
     const { world } = this.node;
     const { random, scenario } = world;
-    const own = scenario.tables.filter(({ name }) => name !== "pair" && name !== "ledger");
+    const own = scenario.tables.filter(({ name }) => name !== "pair" && name !== "ledger" && name !== INTENT.name);
     const drawStatements = Array.from(
       { length: 1 + random.below(random.below(6) === 0 ? 10 : 3) },
       () =>
         scenario.migrations === undefined
-          ? drawStatement(random.pick(own), random)
+          ? this.drawRowStatement(random.pick(own))
           : this.drawMigratingStatement(scenario.migrations),
     );
     if (random.below(3) === 0) {
@@ -198,6 +209,9 @@ export class Application {
     }
     if (random.below(3) === 0) {
       drawStatements.push(`INSERT INTO ledger VALUES ('${this.node.name}-${world.next()}', 1)`);
+    }
+    if (scenario.merging !== "row" && random.below(3) > 0) {
+      drawStatements.push(drawIntentStatement(random, world.next()));
     }
     if (random.below(6) > 0) return drawStatements;
     const index = random.below(drawStatements.length);

@@ -1,6 +1,6 @@
 /** Checks the invariants after every event, by reading each node's file through a separate connection. */
 import type { StoredMessage } from "./cluster_broker.ts";
-import type { Entry } from "./entries.ts";
+import { type Entry, WITHDRAWN_SUFFIX } from "./entries.ts";
 import { type FileSummary, type NodeFile, PARTIALLY_APPLIED_SQL } from "./file.ts";
 import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
@@ -88,7 +88,8 @@ function checkAgainstModel(
  * (I5).
  * @returns the pending entries of the tables that do not migrate, with their original values
  */
-function checkNoEcho(world: World, node: SimulatedNode, { stamps }: FileSummary): Entry[] {
+function checkNoEcho(world: World, node: SimulatedNode, { stamps: effects }: FileSummary): Entry[] {
+  const stamps = effects.map((effect) => effect.replace(WITHDRAWN_SUFFIX, ""));
   const others = node.file.migratingPending();
   const isNew = (stamp: string) => !world.entries.has(stamp);
   const entries = [...stamps.some(isNew) ? node.file.pending() : [], ...others];
@@ -100,7 +101,9 @@ function checkNoEcho(world: World, node: SimulatedNode, { stamps }: FileSummary)
     world.entries.record(entry);
     node.requiredStamps.add(entry.stamp);
   }
-  return stamps.map((stamp) => world.entries.get(stamp));
+  return stamps.map((stamp, index) =>
+    stamp === effects[index] ? world.entries.get(stamp) : { ...world.entries.get(stamp), isWithdrawn: true }
+  );
 }
 
 /** Returns true if an application trigger is newer than the capture triggers, so entries may be out of order. */

@@ -75,6 +75,7 @@ export async function clonePeer(node: SimulatedNode, to: string): Promise<void> 
   const { ahead, aheadTo } = await result;
   node.ahead = new Set([...node.ahead, ...ahead]);
   node.aheadTo = new Map(aheadTo);
+  node.wasResynced = true;
   world.entries.copyUncaptured(other.migrationModel, node.migrationModel);
   world.counters.add("resync copies");
 }

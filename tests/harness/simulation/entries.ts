@@ -10,6 +10,14 @@ export interface Entry {
   readonly columns: readonly string[];
   /** The values as SQL literals. For a table that migrates, they are empty until a message supplies them. */
   readonly values: readonly string[];
+  /** Maps the columns that a patch changes to "=" or ">". For a table that migrates, a message supplies it. */
+  readonly patch?: ReadonlyMap<string, string> | undefined;
+  /** The columns in which an update differs from its before-image, if it has one. */
+  readonly changed?: readonly string[] | undefined;
+  /** True if a concurrent delete has overridden the update, so that it only displaces other rows. */
+  readonly isWithdrawn?: boolean | undefined;
+  /** For a table that migrates, the row's ID if the entry has a before-image. */
+  readonly updatedId?: string | undefined;
   /** The transaction that created the entry, or 0 if Marmot logged it. */
   readonly transaction: number;
   /** The entry's index among all entries of the history. */
@@ -66,16 +74,33 @@ export class Entries {
   }
 
   /** Returns the entry for a change in a message, and checks that the message carries its original values. */
-  matchPublished(stamp: string, op: number, columns: readonly string[], values: readonly string[]): Entry {
+  matchPublished(
+    stamp: string,
+    op: number,
+    columns: readonly string[],
+    values: readonly string[],
+    { patch, isWithdrawn }: Pick<Entry, "patch" | "isWithdrawn">,
+  ): Entry {
     const entry = this.byStamp.get(stamp);
     if (entry === undefined) throw new Violation("I5: a message contains an entry that no application created");
-    if (entry.values.length === 0) return { ...entry, op, columns, values };
+    if (entry.values.length === 0) return { ...entry, op, columns, values, patch, isWithdrawn };
     const formatColumns = (names: readonly string[], literals: readonly string[]) =>
       names.map((name, i) => `${name}=${literals[i]}`).sort();
     const [sent, original] = [formatColumns(columns, values).join(), formatColumns(entry.columns, entry.values).join()];
     if (entry.op !== op || sent !== original) {
       throw new Violation(`a change was published as ${sent} instead of ${original}`);
     }
-    return entry;
+    const [sentPatch, expectedPatch] = [patch, entry.patch].map((actions) => actions && [...actions].flat().join());
+    if (sentPatch !== expectedPatch) {
+      throw new Violation(`an update was published as ${sentPatch}, not ${expectedPatch}`);
+    }
+    return isWithdrawn ? { ...entry, isWithdrawn } : entry;
   }
 }
+
+/** Identifies an entry's effect. Withdrawing an entry changes its effect but not its stamp. */
+export function describeEffect({ stamp, isWithdrawn }: Entry): string {
+  return isWithdrawn ? `${stamp}${WITHDRAWN_SUFFIX}` : stamp;
+}
+
+export const WITHDRAWN_SUFFIX = "w";

@@ -1,11 +1,12 @@
 /** Manages a node's database file: the application's connection, a reader for the checks, and the expected contents. */
 import { copyFileSync, renameSync, rmSync } from "node:fs";
 import { backup, DatabaseSync, type StatementSync } from "node:sqlite";
-import type { Entry } from "./entries.ts";
+import { type Entry, WITHDRAWN_SUFFIX } from "./entries.ts";
 import { ShadowDatabase, type StreamModel } from "./oracle.ts";
 import type { Position, StoredMessage } from "./cluster_broker.ts";
 import { literalSql } from "./literals.ts";
 import type { TableSpec } from "./tables.ts";
+import { classifyLogged, isLargerSql } from "./merging.ts";
 
 export interface FileOptions {
   readonly path: string;
@@ -26,7 +27,7 @@ export interface PendingEntry extends Entry {
 
 /** The state that is checked after every commit, read at a single point in time. */
 export interface FileSummary {
-  /** The stamps of the pending entries, oldest first within each table. */
+  /** The stamps of the pending entries, oldest first within each table. See `describeEffect`. */
   readonly stamps: readonly string[];
   /** The cursors, by shard. */
   readonly cursors: ReadonlyMap<number, Position>;
@@ -155,15 +156,17 @@ export class NodeFile {
   pending(): PendingEntry[] {
     const { tables } = this.options;
     const byName = new Map(tables.map((table) => [table.name, table]));
-    const entries = this.rows(pendingSql(tables)).map(([name, seq, op, stamp, row]) => {
-      const { columns, key } = byName.get(String(name))!;
+    const entries = this.rows(pendingSql(tables)).map(([name, seq, op, stamp, row, beforeImage, isRaised]) => {
+      const table = byName.get(String(name))!;
+      const { columns, key } = table;
       const values = String(row).split(SEPARATOR);
+      const before = beforeImage === null ? undefined : String(beforeImage).split(SEPARATOR);
       const indexes = Number(op) === 3
         ? key.map((column) => columns.indexOf(column))
         : columns.map((_, index) => index);
       return {
         seq: Number(seq),
-        op: Number(op),
+        ...classifyLogged(table, { op: Number(op), values, before, isRaised: isRaised === 1n }),
         stamp: String(stamp),
         table: String(name),
         columns: indexes.map((index) => columns[index]!),
@@ -201,8 +204,12 @@ export class NodeFile {
     if (!hasMigrations) return [];
     const known = new Set(tables.map(({ name }) => `__marmot__${name}_change_log`));
     return [...this.cachePerSchema(readChangeLogs)].filter(([log]) => !known.has(log)).flatMap(([log, columns]) => {
-      const entries = this.rows(`SELECT seq, op, CAST(stamp AS TEXT) FROM "${log}" WHERE op > 0 ORDER BY seq`);
-      return entries.map(([seq, op, stamp]) => ({
+      const updatedId = `SELECT val_id FROM "${log}" AS b WHERE b.seq = l.seq - 1 AND b.op < 0`;
+      const entries = this.rows(
+        `SELECT seq, op, CAST(stamp AS TEXT), (${updatedId}) FROM "${log}" AS l WHERE op > 0 ORDER BY seq`,
+      );
+      return entries.map(([seq, op, stamp, id]) => ({
+        updatedId: id === null ? undefined : String(id),
         seq: Number(seq),
         op: Number(op),
         stamp: String(stamp),
@@ -316,9 +323,13 @@ const pendingSqls = new WeakMap<readonly TableSpec[], string>();
 function pendingSql(tables: readonly TableSpec[]): string {
   let sql = pendingSqls.get(tables);
   if (sql === undefined) {
-    const selects = tables.map(({ name, columns }) => {
-      const values = columns.map((column) => literalSql(`"val_${column}"`)).join(` || '${SEPARATOR}' || `);
-      return `SELECT '${name}', seq, op, CAST(stamp AS TEXT), ${values} FROM "__marmot__${name}_change_log" WHERE op > 0`;
+    const selects = tables.map(({ name, columns, max }) => {
+      const log = `"__marmot__${name}_change_log"`;
+      const values = (row: string) =>
+        columns.map((column) => literalSql(`${row}."val_${column}"`)).join(` || '${SEPARATOR}' || `);
+      const isRaised = max === undefined ? "0" : isLargerSql(`l.val_${max}`, `b.val_${max}`);
+      return `SELECT '${name}', l.seq, l.op, CAST(l.stamp AS TEXT), ${values("l")}, iif(b.op, ${values("b")}, NULL), ` +
+        `${isRaised} FROM ${log} AS l LEFT JOIN ${log} AS b ON b.seq = l.seq - 1 AND b.op < 0 WHERE l.op > 0`;
     });
     pendingSqls.set(tables, sql = selects.join(" UNION ALL "));
   }
@@ -341,7 +352,7 @@ function summarySql(tables: readonly TableSpec[]): string {
       "SELECT group_concat(id) FROM (SELECT id FROM ledger ORDER BY id)",
       PARTIALLY_APPLIED_SQL,
       ...tables.map(({ name }) =>
-        `SELECT group_concat(stamp) FROM (SELECT stamp FROM "__marmot__${name}_change_log" WHERE op > 0 ORDER BY seq)`
+        `SELECT group_concat(stamp || iif(op = 5, '${WITHDRAWN_SUFFIX}', '')) FROM (SELECT stamp, op FROM "__marmot__${name}_change_log" WHERE op > 0 ORDER BY seq)`
       ),
     ];
     summarySqls.set(tables, sql = `SELECT ${parts.map((part) => `(${part})`).join(", ")}`);

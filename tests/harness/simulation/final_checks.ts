@@ -5,6 +5,8 @@ import { diffLines, hasNewerTrigger } from "./checks.ts";
 import { RANGE_STAMP_PREFIX } from "./oracle.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
+import type { Entry } from "./entries.ts";
+import { checkIntent } from "./intent.ts";
 
 /** Returns the reason why the cluster has not yet settled. Once it has, runs the final checks and returns undefined. */
 export function checkSettled(world: World): string | undefined {
@@ -18,7 +20,9 @@ export function checkSettled(world: World): string | undefined {
   world.counters.add("nodes stopped with a reported reason", stopped);
   checkNodesEqual(healthy);
   for (const node of healthy) checkFullTextIndex(world, node);
-  checkNoWriteLost(world, healthy);
+  const accepted = listAccepted(world);
+  checkNoWriteLost(world, healthy, accepted);
+  checkIntent(world, healthy, accepted);
   checkOriginOrder(world);
   return undefined;
 }
@@ -138,15 +142,40 @@ function checkNodesEqual([first, ...others]: readonly SimulatedNode[]): void {
   }
 }
 
-/** Checks that every committed write is an accepted change in a stream, unless a file rollback undid it. */
-function checkNoWriteLost(world: World, nodes: readonly SimulatedNode[]): void {
-  const accepted = new Set<string>();
-  forEachAccepted(world, (_origin, stamp) => accepted.add(stamp));
-  for (const { name, requiredStamps } of nodes) {
-    for (const stamp of requiredStamps) {
-      if (!accepted.has(stamp)) throw new Violation(`a write on ${name} was lost: ${stamp}`);
+/** Returns all accepted entries, including the rows of repair ranges, in the order of their streams. */
+function listAccepted({ broker, model }: World): Entry[] {
+  return broker.streams.flatMap((stream) => {
+    const messages = [];
+    for (let stored = stream.tip; stored !== undefined; stored = stored.previous) messages.push(stored);
+    return messages.reverse().flatMap((stored) => model.getOutcome(stored).entries);
+  });
+}
+
+/**
+ * Checks that every committed write is an accepted change in a stream, unless a file rollback undid it or it is a patch
+ * whose row another node deleted. In a resync, a displaced row counts as deleted too.
+ */
+function checkNoWriteLost(world: World, nodes: readonly SimulatedNode[], entries: readonly Entry[]): void {
+  const accepted = new Set(entries.map(({ stamp }) => stamp));
+  for (const { name, requiredStamps, wasResynced } of nodes) {
+    const remoteDeletes = entries.filter(({ op, stamp }) => op === 3 && !requiredStamps.has(stamp));
+    for (const stamp of requiredStamps.difference(accepted)) {
+      const lost = world.entries.get(stamp);
+      const isPatch = lost.patch !== undefined || lost.updatedId !== undefined;
+      if (!isPatch || !(wasResynced || remoteDeletes.some((deleted) => mayDeleteRow(deleted, lost)))) {
+        throw new Violation(`a write on ${name} was lost: ${stamp}`);
+      }
+      world.counters.add("patches withdrawn");
     }
   }
+}
+
+/** Compares keys loosely, because collations and numeric types make different literals equal. */
+function mayDeleteRow({ table, columns, values }: Entry, patch: Entry): boolean {
+  if (patch.updatedId !== undefined) return values[0] === patch.updatedId;
+  const normalize = (literal: string) => literal.replace(/X'4/, "X'6").replace(/\.0$/, "");
+  return table === patch.table &&
+    columns.every((column, i) => normalize(values[i]!) === normalize(patch.values[patch.columns.indexOf(column)]!));
 }
 
 /**

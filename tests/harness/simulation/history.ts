@@ -18,6 +18,7 @@ import { drawScenario, type Scenario } from "./scenario.ts";
 import { Violation } from "./violation.ts";
 import { settled } from "./virtual_time.ts";
 import { type Trace, World } from "./world.ts";
+import { chooseMerging, withMerging } from "./merging.ts";
 
 /** The time limit for the first start of all nodes. */
 const START_TIMEOUT_MS = 60_000;
@@ -81,7 +82,7 @@ export function hasFocus(seed: number, focus: Focus): boolean {
 }
 
 function drawSetting(seed: number, random: Random, resyncs: boolean): Scenario {
-  const drawn = drawScenario(random, seed % REPLICATED_SCHEMA_SEED_INTERVAL === 0);
+  const drawn = withMerging(drawScenario(random, seed % REPLICATED_SCHEMA_SEED_INTERVAL === 0), chooseMerging(seed));
   // Triggers and schema changes alter the result of a restore. The end-to-end tests cover those cases.
   const isRestored = seed % RESTORE_SEED_INTERVAL === 1 && (drawn.kind === "rows" || drawn.kind === "stream");
   const weights = {

@@ -15,6 +15,8 @@ import { isSchemaLoaded } from "./operator.ts";
 import { Violation } from "./violation.ts";
 
 const DELETES = 3;
+const BEFORE_IMAGE = "-1";
+const WITHDRAWN = "5";
 const id = (name: string) => `"${name}"`;
 
 /** Maps a key to a row, which maps original column names to literals. */
@@ -150,7 +152,7 @@ export class MigrationModel {
     return at === from ? messages.reverse() : undefined;
   }
 
-  private applyEntry({ table, op, columns, values }: Entry, tables: Map<string, Rows>): void {
+  private applyEntry({ table, op, columns, values, patch, isWithdrawn }: Entry, tables: Map<string, Rows>): void {
     const name = parseLogName(table);
     if (name === undefined) return;
     const original = this.names.table(name);
@@ -161,9 +163,12 @@ export class MigrationModel {
       rows.delete(key);
       return;
     }
+    if (isWithdrawn || patch !== undefined && !rows.has(key)) return;
     const row = rows.get(key) ?? new Map<string, string>();
     rows.set(key, row);
-    columns.forEach((column, index) => row.set(this.names.column(column), values[index]!));
+    for (const [index, column] of columns.entries()) {
+      if (patch?.has(column) !== false) row.set(this.names.column(column), values[index]!);
+    }
   }
 
   private compare(file: NodeFile, table: string, columns: ReadonlyMap<string, Column>): void {
@@ -205,21 +210,25 @@ export class MigrationModel {
     const columnsSql = `SELECT name FROM pragma_table_info('${log.replaceAll("'", "''")}') WHERE cid > 2`;
     const columns = file.rows(columnsSql).map(([name]) => String(name));
     const select = columns.map((column) => `, ${literalSql(id(column))}`).join("");
-    const pending = file.rows(`SELECT op, CAST(stamp AS TEXT)${select} FROM ${id(log)} WHERE op > 0 ORDER BY seq`);
+    const pending = file.rows(`SELECT op, CAST(stamp AS TEXT)${select} FROM ${id(log)} WHERE op <> 0 ORDER BY seq`);
     const names = columns.map((column) => column.slice("val_".length));
     const original = this.names.table(table);
     const rows: Rows = new Map([...this.tables.get(original) ?? []].map(([key, row]) => [key, new Map(row)]));
-    for (const entry of pending) {
+    for (const [index, entry] of pending.entries()) {
       const [op, stamp, ...values] = entry.map(String);
+      if (op === BEFORE_IMAGE || op === WITHDRAWN) continue;
+      const [previousOp, , ...before] = pending[index - 1]?.map(String) ?? [];
+      const changed = names.filter((_, column) => values[column] !== before[column]);
+      const patch = previousOp === BEFORE_IMAGE ? new Map(changed.map((column) => [column, "="])) : undefined;
       this.applyEntry(
-        { ...this.entries.get(stamp!), table: log, op: Number(op), columns: names, values },
+        { ...this.entries.get(stamp!), table: log, op: Number(op), columns: names, values, patch },
         new Map([[original, rows]]),
       );
       if (Number(op) === DELETES) continue;
       const originalColumns = new Set(this.entries.get(stamp!).columns.map((column) => this.names.column(column)));
-      const row = rows.get(values[names.indexOf("id")]!)!;
+      const row = rows.get(values[names.indexOf("id")]!);
       for (const column of names) {
-        if (!originalColumns.has(this.names.column(column))) row.delete(this.names.column(column));
+        if (!originalColumns.has(this.names.column(column))) row?.delete(this.names.column(column));
       }
     }
     return rows;

@@ -41,7 +41,7 @@ export const SCHEMA: readonly Mutant[] = [
     "stale row images not recaptured",
     "rows that were logged while the triggers were out of order are captured again",
     "sqlite/install/install",
-    'this.logs.recaptureStaleRows(table, since, merge && "all");',
+    'this.logs.recaptureStaleRows(table, since, merge && "stale");',
     "",
   ),
   mutant(

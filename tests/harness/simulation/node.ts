@@ -38,6 +38,7 @@ export class SimulatedNode {
   /** True if Marmot or the application has committed since the last check. */
   changed = false;
   wasRolledBack = false;
+  wasResynced = false;
   /** Aborts the clones of this file that are in progress. */
   cloneAbort = new AbortController();
   /** True during an application write that is interleaved with Marmot's statements. */

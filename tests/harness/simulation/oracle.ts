@@ -12,9 +12,10 @@ import { decodePayload, isRepairRange, isRepairRequest } from "../../../src/wire
 import { decodeFrame, decodeMessage } from "../../../src/wire/message_codec.ts";
 import { VERIFY_SHAPE } from "../../../src/wire/verify_codec.ts";
 import type { StoredMessage } from "./cluster_broker.ts";
-import type { Entries, Entry } from "./entries.ts";
+import { describeEffect, type Entries, type Entry } from "./entries.ts";
 import { literal } from "./literals.ts";
 import { Violation } from "./violation.ts";
+import { isLargerSql } from "./merging.ts";
 
 interface LastAccepted {
   readonly nonce: string;
@@ -82,8 +83,8 @@ export class StreamModel {
    * Returns the ID of the table state that results from applying an entry. Nodes that apply the same entries get the
    * same ID.
    */
-  stateAfter(state: number, { stamp }: Entry): number {
-    const transition = `${state} ${stamp}`;
+  stateAfter(state: number, entry: Entry): number {
+    const transition = `${state} ${describeEffect(entry)}`;
     let after = this.states.get(transition);
     if (after === undefined) this.states.set(transition, after = this.states.size + 1);
     return after;
@@ -141,6 +142,7 @@ export class StreamModel {
         return rows.filter((row) => (lastWriters.get(this.identifyRow(row)) ?? origin) === origin);
       }
       for (const entry of entries) {
+        if (entry.patch !== undefined || entry.isWithdrawn) continue;
         if (!lastWriters.has(this.identifyRow(entry))) lastWriters.set(this.identifyRow(entry), writer);
       }
     }
@@ -155,9 +157,14 @@ export class StreamModel {
   /** Checks that a transaction's writes on a shard are in a single batch (I4). */
   private requireSingleBatch(shard: number, entries: readonly Entry[]): void {
     const batches = new Map<number, Map<string, string>>();
-    for (const { transaction, table, stamp } of entries) {
+    for (const { transaction, table, stamp, patch } of entries) {
       if (transaction === 0) continue;
       const tables = batches.get(transaction) ?? new Map<string, string>();
+      // A delete may have withdrawn a patch before its batch is published again.
+      if (patch !== undefined) {
+        batches.set(transaction, tables);
+        continue;
+      }
       batches.set(transaction, tables.set(table, `${tables.get(table) ?? ""} ${stamp}`));
     }
     for (const [transaction, tables] of batches) {
@@ -187,9 +194,13 @@ export class StreamModel {
     return decodeFrame(frame).filter(({ table }) => !PSEUDO_TABLES.includes(table)).flatMap((
       { columns, key, changes },
     ) =>
-      changes.map(({ op, stamp, values }) => {
+      changes.map(({ op, stamp, values, patch, isWithdrawn }) => {
         const names = op === 3 ? key.map((index) => columns[index]!) : columns;
-        return this.entries.matchPublished(String(stamp), op, names, values.map(literal));
+        const actions = names.map((name, i) => [name, patch?.[i] ?? "."] as const).filter(([, action]) =>
+          action !== "."
+        );
+        const effect = { patch: patch === undefined ? undefined : new Map(actions), isWithdrawn };
+        return this.entries.matchPublished(String(stamp), op, names, values.map(literal), effect);
       })
     );
   }
@@ -236,6 +247,7 @@ export class ShadowDatabase {
     private readonly model: StreamModel,
   ) {
     this.db.exec(sql.join(";\n"));
+    for (const { name, columns } of tables) this.db.exec(`CREATE TEMP TABLE saved_${name}(${columns})`);
     this.tables = new Map(tables.map((table) => [table.name, { table, state: 0, waiting: [] }]));
     this.at = new Array(shards).fill(undefined);
   }
@@ -268,9 +280,7 @@ export class ShadowDatabase {
     return [...sqls].map(([name, sql]) => {
       const shadow = this.tables.get(name)!;
       const overlay = pending.filter(({ table }) => table === name);
-      const cacheKey = overlay.length === 0
-        ? `${shadow.state}`
-        : `${shadow.state} ${overlay.map(({ stamp }) => stamp)}`;
+      const cacheKey = overlay.length === 0 ? `${shadow.state}` : `${shadow.state} ${overlay.map(describeEffect)}`;
       const texts = this.model.getDumpCache(sql);
       let text = texts.get(cacheKey);
       if (text === undefined) texts.set(cacheKey, text = this.read(shadow, overlay, sql));
@@ -315,15 +325,36 @@ interface BoundSql {
 /** Caches the statements for each entry, which is applied for several nodes and whenever the pending entries change. */
 const entryStatements = new WeakMap<Entry, readonly BoundSql[]>();
 
-function buildStatements({ name, key, keyCollate }: ModelTable, { op, columns, values }: Entry): BoundSql[] {
+function buildStatements({ name, key, keyCollate }: ModelTable, entry: Entry): BoundSql[] {
+  const { op, columns, values, patch, isWithdrawn } = entry;
   const bound = new Map(columns.map((column, index) => [column, bindLiteral(values[index]!)]));
   const same = key.map((column) => `${column}${keyCollate} IS ${bound.get(column)!.sql}`).join(" AND ");
   const valuesOf = (names: readonly string[]) => names.flatMap((column) => bound.get(column)!.values);
   const remove = { sql: `DELETE FROM ${name} WHERE ${same}`, values: valuesOf(key) };
   if (op === 3) return [remove];
+  if (patch !== undefined) {
+    return [...patch].map(([column, action]) => {
+      const { sql } = bound.get(column)!;
+      const condition = action === ">" ? ` AND ${isLargerSql(values[columns.indexOf(column)]!, column)}` : "";
+      return {
+        sql: `UPDATE ${name} SET ${column} = ${sql} WHERE ${same}${condition}`,
+        values: valuesOf([column, ...key]),
+      };
+    });
+  }
   const terms = columns.map((column) => bound.get(column)!.sql);
   const insert = { sql: `INSERT OR REPLACE INTO ${name}(${columns}) VALUES (${terms})`, values: valuesOf(columns) };
-  return [remove, insert];
+  if (!isWithdrawn) return [remove, insert];
+  // The row displaces others as usual, and is then replaced by the row that had its key before, if there was one.
+  const save = {
+    sql: `INSERT INTO temp.saved_${name} SELECT ${columns} FROM ${name} WHERE ${same}`,
+    values: valuesOf(key),
+  };
+  const restore = [
+    `INSERT INTO ${name}(${columns}) SELECT * FROM temp.saved_${name}`,
+    `DELETE FROM temp.saved_${name}`,
+  ];
+  return [save, remove, insert, remove, ...restore.map((sql) => ({ sql, values: [] }))];
 }
 
 /**

@@ -12,6 +12,8 @@ import { Link, type NetworkFaults } from "./link.ts";
 import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
 import { never } from "./virtual_time.ts";
+import type { MergePolicy } from "../../../src/sqlite/metadata/merge_policy.ts";
+import { buildPolicy } from "./merging.ts";
 
 /** The time until a connection attempt to an unreachable broker fails. */
 const UNREACHABLE_MS = 2_000;
@@ -48,6 +50,11 @@ class InstrumentedNode extends RunningNode {
   constructor(nodeOptions: NodeOptions, place: NodePlace, lock: NodeLock, private readonly process: SimulatedProcess) {
     super(nodeOptions, place, lock);
     this.frameBytes = process.options.frameBytes;
+  }
+
+  protected override getInitialMergePolicy(): MergePolicy | undefined {
+    const { scenario } = this.process.options.node.world;
+    return scenario.merging === "row" ? undefined : buildPolicy(scenario, "column");
   }
 
   protected override canResync(): boolean {
@@ -104,6 +111,8 @@ export class SimulatedProcess {
       dbPath: node.path,
       shards: node.world.shards,
       maxLockMs,
+      // Without a policy in the registry, the nodes store the one from `getInitialMergePolicy`.
+      merge: "row" as const,
       runtime,
       connect: () => this.connect(),
     };

@@ -13,6 +13,7 @@ import type { SimulatedNode } from "./node.ts";
 import { LEDGER } from "./tables.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
+import { INTENT } from "./intent.ts";
 
 /** The time limit for all nodes to apply a restore and settle. */
 const SETTLE_TIMEOUT_MS = 600_000;
@@ -47,7 +48,7 @@ async function restoreCluster(world: World, node: SimulatedNode, path: string): 
   };
   // The restore never reads messages, because no events run while it is in progress.
   const streams = world.broker.streams as unknown as readonly ChangeStream[];
-  const only = world.scenario.tables.filter((table) => table !== LEDGER).map(({ name }) => name);
+  const only = world.scenario.tables.filter((table) => table !== LEDGER && table !== INTENT).map(({ name }) => name);
   try {
     const { signal } = new AbortController();
     await new ClusterRestore({ id: `${world.next()}`, db, past, streams, only, clock, signal }).run();
@@ -152,5 +153,6 @@ function purgeApplied({ broker, counters }: World, { file }: SimulatedNode): voi
 }
 
 function dumpRestoredTables({ file }: SimulatedNode): string {
-  return file.dump(true).split("\n").filter((row) => row !== "" && !row.startsWith(`${LEDGER.name} `)).join("\n");
+  const isRestored = (row: string) => row !== "" && ![LEDGER, INTENT].some(({ name }) => row.startsWith(`${name} `));
+  return file.dump(true).split("\n").filter(isRestored).join("\n");
 }

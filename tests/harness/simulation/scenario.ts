@@ -4,11 +4,13 @@ import type { NetworkFaults } from "./link.ts";
 import { drawTriggerSchema, type TriggerSchema } from "./trigger_tables.ts";
 import { drawMigrations, type Migrations } from "./migrations.ts";
 import { AUDIT, drawTable, LEDGER, PAIR, type TableSpec } from "./tables.ts";
+import type { Merging } from "./merging.ts";
 
 export type Kind = "rows" | "stream" | "triggers" | "schema";
 
 export interface Scenario {
   readonly kind: Kind;
+  readonly merging: Merging;
   readonly nodes: number;
   readonly shards: number;
   readonly steps: number;
@@ -106,6 +108,7 @@ export function drawScenario(random: Random, mayReplicateSchema: boolean): Scena
     (schema.tables.some(({ name }) => name === "notes") || random.below(4) === 0);
   return {
     kind,
+    merging: "row",
     nodes: random.pick(size.nodes),
     shards,
     steps: size.minSteps + random.below(size.extraSteps),

@@ -10,6 +10,8 @@ export interface TableSpec {
   readonly key: readonly string[];
   /** The key's COLLATE clause, if it differs from the collation of its columns. */
   readonly keyCollate: string;
+  /** The column in which the larger of two concurrent values wins. */
+  readonly max?: string;
   /** Returns a random value for a column, as SQL. */
   readonly value: (column: string, random: Random) => string;
 }

@@ -21,7 +21,7 @@ import { VirtualTime } from "./virtual_time.ts";
 function formatForDigest(data: Uint8Array): string {
   const { frame, ...header } = decodeMessage(data);
   if (header.kind !== "changes") return JSON.stringify(header);
-  const compressed = header.part === 1 && !header.continues && frame[0] === ZSTD;
+  const compressed = header.part === 1 && !header.continues && ZSTD_KINDS.includes(frame[0]!);
   const text = (_: string, value: unknown) => typeof value === "bigint" ? `${value}` : value;
   return `${JSON.stringify(header)} ${compressed ? JSON.stringify(decodeFrame(frame), text) : bytesToHex(frame)}`;
 }
@@ -33,14 +33,16 @@ function formatForTrace(data: Uint8Array): string {
   if (kind !== "changes") return `${kind} ${header}`;
   if (frame.length === 0 || part > 1 || continues) return header;
   const tables = decodeFrame(frame).map(({ table, columns, changes }) => {
-    const rows = changes.map(({ op, seq, values }) => `${seq}: ${op} ${values.map(literal)}`);
+    const rows = changes.map(({ op, seq, values, patch, isWithdrawn }) =>
+      `${seq}: ${isWithdrawn ? "withdrawn" : patch ?? op} ${values.map(literal)}`
+    );
     return `${table}(${columns}) ${rows.join("; ")}`;
   });
   return `${header}: ${tables.join(" | ")}`;
 }
 
-/** The type byte of a compressed frame. See src/wire/frame_codec.ts. */
-const ZSTD = 2;
+/** The type bytes of compressed frames. See src/wire/frame_codec.ts. */
+const ZSTD_KINDS = [2, 4];
 
 export type Trace = (line: string) => void;
 

@@ -1,0 +1,188 @@
+/** `marmot merge`: shows and sets how concurrent updates are merged, for the cluster and for each table. */
+import { listNodes } from "../../cluster/node_directory.ts";
+import type { Broker } from "../../core/broker_interface.ts";
+import type { Database } from "../../core/database_interface.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
+import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
+import { deriveMergeRules } from "../../sqlite/catalog/merge_rules.ts";
+import { openDatabase } from "../../sqlite/driver/connection.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { chooseUpdateCapture } from "../../sqlite/install/table_merge.ts";
+import { groupTriggersByTable } from "../../sqlite/install/trigger_order.ts";
+import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
+import {
+  isPolicyOf,
+  isSamePolicy,
+  MERGE_POLICY_KEY,
+  type MergeMode,
+  type MergePolicy,
+  mergesColumns,
+  readMergePolicy,
+  resolveTablePolicy,
+} from "../../sqlite/metadata/merge_policy.ts";
+import type { SchemaHistory } from "../../sqlite/metadata/schema_history.ts";
+import { findDatabase, isRunning } from "../../state/data_directory.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
+import type { MergeRequest } from "../args/merge.ts";
+import { type CommandContext, withBroker } from "./nodes.ts";
+
+/** How long to wait for the local node to adopt a new policy. */
+const ADOPTION_TIMEOUT_MS = 10_000;
+const ADOPTION_POLL_MS = 50;
+
+interface TableReport {
+  readonly table: string;
+  readonly merge: MergeMode;
+  readonly max: readonly string[];
+  /** The columns other than the key whose updates replace the whole row. */
+  readonly whole: readonly string[];
+  /** The sets of columns that are merged as one. */
+  readonly groups: readonly (readonly string[])[];
+  /** Why the table cannot merge columns, although the policy asks for it. */
+  readonly reason?: string;
+}
+
+/**
+ * Changes the policy if requested, and returns the text to print.
+ * @throws MarmotError (usage) for an unknown table or an unsuitable column, or (refused) if a node is too old
+ */
+export async function merge(
+  context: CommandContext,
+  request: MergeRequest,
+  toJson: ((value: unknown) => string) | undefined,
+): Promise<string> {
+  const db = openDatabase(findDatabase(context.dbPath, false).dbPath, { readOnly: true, busyTimeoutMs: 5_000 });
+  try {
+    if (!hasInternalTables(db)) {
+      throw new MarmotError(
+        "Cannot read the merge policy: the database is not replicated. Start Marmot first.",
+        EXIT.usage,
+      );
+    }
+    const { names, tables } = readCapturedTables(db);
+    const table = request.table === undefined ? undefined : findTable(tables, request.table);
+    if (request.max !== undefined) requireMaxColumn(db, table!, names, request.max);
+    const isChange = request.by !== undefined || request.max !== undefined || request.reset;
+    const policy = await withBroker(context, async (broker) => {
+      const current = await MERGE_POLICY_KEY.get(broker.registry) ?? readMergePolicy(db);
+      if (!isChange) return current;
+      const change = (stored: MergePolicy | undefined) => changePolicy(stored ?? current, request, table, names);
+      if (request.by !== "row" && mergesColumns(change(current))) await requireSupport(context, broker);
+      return (await MERGE_POLICY_KEY.update(broker.registry, change))!;
+    });
+    if (isChange) await waitForAdoption(context, db, policy);
+    const reports = reportTables(db, policy, table === undefined ? tables : [table], names);
+    const isAdopted = isSamePolicy(readMergePolicy(db), policy);
+    return toJson?.({ merge: policy.mode, adopted: isAdopted, tables: reports }) ?? format(policy, reports, isAdopted);
+  } finally {
+    db.close();
+  }
+}
+
+function findTable(tables: readonly Table[], name: string): Table {
+  const table = tables.find((table) => fold(table.name) === fold(name));
+  if (table !== undefined) return table;
+  const advice = name === "column" || name === "row"
+    ? `To set the mode of the cluster, use \`marmot merge --by ${name}\`.`
+    : "Run `marmot merge` to list the tables.";
+  throw new MarmotError(`Cannot find the merge policy of ${name}: it is not a replicated table. ${advice}`, EXIT.usage);
+}
+
+function requireMaxColumn(db: Database, table: Table, names: SchemaHistory, column: string): void {
+  const policy: MergePolicy = { mode: "column", tables: [{ table: table.name, mode: "column", max: [column] }] };
+  const [{ max, reason }] = reportTables(db, policy, [table], names) as [TableReport];
+  if (max.length > 0) return;
+  const cause = !table.columns.map(fold).includes(fold(column))
+    ? "the table has no such stored column"
+    : reason ?? "it is part of the key, a UNIQUE constraint, or a constraint on several columns";
+  throw new MarmotError(`Cannot use --max for ${table.name}.${column}: ${cause}. Choose another column.`, EXIT.usage);
+}
+
+function changePolicy(
+  policy: MergePolicy,
+  { by, max, reset }: MergeRequest,
+  table: Table | undefined,
+  names: SchemaHistory,
+): MergePolicy {
+  if (table === undefined) return { ...policy, mode: by! };
+  const others = policy.tables.filter((entry) => !isPolicyOf(entry, table.name, names));
+  if (reset) return { ...policy, tables: others };
+  const columns = new Set([...resolveTablePolicy(policy, table, names).max, ...max === undefined ? [] : [fold(max)]]);
+  const entry = { table: table.name, mode: by ?? "column", max: by === "row" ? [] : [...columns] };
+  return { ...policy, tables: [...others, entry] };
+}
+
+/** An older node would stop at the first patch. */
+async function requireSupport({ runtime, signal }: CommandContext, broker: Broker): Promise<void> {
+  const nodes = await listNodes(broker, runtime, signal);
+  const outdated = nodes.filter(({ features }) => !features?.includes("merge")).map(({ name }) => name);
+  if (outdated.length === 0) return;
+  throw new MarmotError(
+    `Cannot merge by column: these nodes last ran an older version of Marmot: ${outdated.join(", ")}. ` +
+      "Upgrade and start them, or remove them with `marmot forget`.",
+    EXIT.refused,
+  );
+}
+
+async function waitForAdoption(
+  { dbPath, runtime: { clock }, signal }: CommandContext,
+  db: Database,
+  policy: MergePolicy,
+) {
+  const place = findDatabase(dbPath, false);
+  const deadline = clock.now() + ADOPTION_TIMEOUT_MS;
+  while (!isSamePolicy(readMergePolicy(db), policy) && isRunning(place) && clock.now() < deadline) {
+    await clock.sleep(ADOPTION_POLL_MS, signal);
+  }
+}
+
+function reportTables(
+  db: Database,
+  policy: MergePolicy,
+  tables: readonly Table[],
+  names: SchemaHistory,
+): TableReport[] {
+  const triggers = groupTriggersByTable(readSchema(db, true));
+  return tables.toSorted((a, b) => fold(a.name) < fold(b.name) ? -1 : 1).map((table): TableReport => {
+    const wholeRows = { table: table.name, merge: "row" as const, max: [], whole: [], groups: [] };
+    if (isCounted(table)) return { ...wholeRows, reason: "its rows are identified by all of their columns" };
+    const updates = chooseUpdateCapture(
+      policy,
+      table,
+      names,
+      triggers.get(fold(table.name))?.applicationTriggers ?? [],
+    );
+    if (updates === "upsert") return wholeRows;
+    if (updates === "whole row") {
+      return {
+        ...wholeRows,
+        reason: "a BEFORE UPDATE trigger or an ON UPDATE action can change a row during its update",
+      };
+    }
+    const rules = deriveMergeRules(table, resolveTablePolicy(policy, table, names).max);
+    const spell = (columns: readonly string[]) => table.columns.filter((column) => columns.includes(fold(column)));
+    const whole = spell(rules.whole).filter((column) => !table.key.includes(column));
+    return { table: table.name, merge: "column", max: spell(rules.max), whole, groups: rules.groups.map(spell) };
+  });
+}
+
+function format({ mode }: MergePolicy, reports: readonly TableReport[], isAdopted: boolean): string {
+  const summary = mode === "column"
+    ? "By default, concurrent updates are merged by column."
+    : "By default, an update replaces the whole row. To merge by column, run `marmot merge --by column`.";
+  const width = Math.max(0, ...reports.map(({ table }) => table.length));
+  const lines = reports.map(({ table, merge, max, whole, groups, reason }) => {
+    const notes = [
+      ...reason === undefined ? [] : [reason],
+      ...max.length > 0 ? [`larger value wins: ${max.join(", ")}`] : [],
+      ...groups.map((group) => `merged together: ${group.join(", ")}`),
+      ...whole.length > 0 ? [`whole row if changed: ${whole.join(", ")}`] : [],
+    ];
+    return `${table.padEnd(width)}  ${merge.padEnd("column".length)}  ${notes.join("; ")}`.trimEnd();
+  });
+  const adoption = isAdopted
+    ? []
+    : ["", "This node has not adopted the policy yet. It does so once it runs and is connected."];
+  return [summary, "", ...lines, ...adoption].join("\n");
+}

@@ -1,0 +1,76 @@
+/**
+ * Checks that column merge preserves what the applications meant, which convergence alone does not show. The rows of
+ * the intent table exist from the start and are never inserted again, so their final state follows from the updates.
+ */
+import type { Random } from "../random.ts";
+import type { Entry } from "./entries.ts";
+import type { SimulatedNode } from "./node.ts";
+import type { TableSpec } from "./tables.ts";
+import { Violation } from "./violation.ts";
+import type { World } from "./world.ts";
+
+/** Row 0 is never deleted and keeps its UNIQUE value. Row 1 is never deleted. */
+const ROWS = 5;
+const FIRST_DELETABLE_ROW = 2;
+const EDITED_COLUMNS = ["a", "b", "c"];
+
+export const INTENT: TableSpec = {
+  name: "intent",
+  sql: [
+    "CREATE TABLE intent(id INTEGER PRIMARY KEY, u UNIQUE, top DEFAULT 0, a DEFAULT 0, b DEFAULT 0, c DEFAULT 0)",
+    `INSERT INTO intent(id) VALUES ${Array.from({ length: ROWS }, (_, id) => `(${id})`)}`,
+  ],
+  columns: ["id", "u", "top", ...EDITED_COLUMNS],
+  key: ["id"],
+  keyCollate: "",
+  max: "top",
+  value: () => "0",
+};
+
+/** Returns a statement on the intent table. `fresh` is a number that no other statement uses. */
+export function drawIntentStatement(random: Random, fresh: number): string {
+  const row = random.below(2) === 0 ? 0 : 1 + random.below(ROWS - 1);
+  const x = random.below(6);
+  if (x === 0 && row >= FIRST_DELETABLE_ROW) return `DELETE FROM intent WHERE id = ${row}`;
+  if (x < 3 && row > 0) return `UPDATE intent SET u = ${fresh} WHERE id = ${row}`;
+  if (x === 3 || x === 4 && row === 1) return `UPDATE intent SET top = top + ${1 + random.below(9)} WHERE id = ${row}`;
+  return `UPDATE intent SET ${random.pick(EDITED_COLUMNS)} = ${fresh} WHERE id = ${row}`;
+}
+
+const valueOf = ({ columns, values }: Entry, column: string) => values[columns.indexOf(column)]!;
+
+/** @param accepted all accepted entries, in the order of their streams */
+export function checkIntent(world: World, healthy: readonly SimulatedNode[], accepted: readonly Entry[]): void {
+  const [node] = healthy;
+  if (world.scenario.merging !== "column" || node === undefined || world.hasInjectedDifference) return;
+  // A whole row that reaches the stream is corrected by its origin, provided that the origin reads it back.
+  const areWholeRowsCorrected = healthy.length === world.nodes.length &&
+    world.nodes.every(({ wasRolledBack, wasResynced, aheadTo }) =>
+      !wasRolledBack && !wasResynced && aheadTo.size === 0
+    );
+  for (let id = 0; id < ROWS; id++) {
+    const all = accepted.filter((entry) => entry.table === INTENT.name && valueOf(entry, "id") === `${id}`);
+    const writes = all.filter(({ transaction }) => transaction > 0);
+    const hasWholeRow = all.some(({ op, patch, isWithdrawn }) => op !== 3 && patch === undefined && !isWithdrawn);
+    if (hasWholeRow && !areWholeRowsCorrected && id > 0) continue;
+    const [row] = node.file.rows(`SELECT top, ${EDITED_COLUMNS} FROM intent WHERE id = ${id}`);
+    if (writes.some(({ op }) => op === 3)) {
+      if (row !== undefined) throw new Violation(`intent: the deleted row ${id} was resurrected`);
+      world.counters.add("deletes verified");
+    } else if (row === undefined) throw new Violation(`intent: row ${id} is missing, although it was never deleted`);
+    else checkColumns(world, id, row, writes);
+  }
+}
+
+function checkColumns(world: World, id: number, [top, ...edited]: readonly unknown[], writes: readonly Entry[]): void {
+  const largest = Math.max(0, ...writes.map((entry) => Number(valueOf(entry, "top"))));
+  if (Number(top) !== largest) throw new Violation(`intent: top of row ${id} is ${top}, not the largest, ${largest}`);
+  // A change of the UNIQUE column replaces the whole row.
+  if (id > 0) return;
+  for (const [index, column] of EDITED_COLUMNS.entries()) {
+    const last = writes.findLast(({ changed }) => changed?.includes(column));
+    const expected = last === undefined ? "0" : valueOf(last, column);
+    if (`${edited[index]}` === expected) world.counters.add("merged columns verified");
+    else throw new Violation(`intent: an edit was lost: ${column} is ${edited[index]}, not ${expected}`);
+  }
+}

@@ -1,0 +1,92 @@
+/** Defines the mutants for column merge. */
+import { type Mutant, mutant } from "./mutant.ts";
+
+export const MERGE: readonly Mutant[] = [
+  mutant(
+    "patch applied as a whole row",
+    "a patch changes only its columns, and leaves a missing row missing",
+    "replication/apply/column_merger",
+    "if (change.patch !== undefined) this.addPatch(",
+    "if (change.patch?.length === 0) this.addPatch(",
+  ),
+  mutant(
+    "pending patch overwritten",
+    "a column keeps the value of its pending patch",
+    "replication/apply/column_merger",
+    "for (const [column, { value, isRaised }] of patched ?? []) {",
+    "for (const [column, { value, isRaised }] of [...patched ?? []].slice(0, 0)) {",
+  ),
+  mutant(
+    "UNIQUE change published as a patch",
+    "an update of a UNIQUE column replaces the whole row",
+    "sqlite/changelog/update_classifier",
+    "for (const column of this.whole) if (actions[column] !== KEEP) return WHOLE_ROW;",
+    "",
+  ),
+  mutant(
+    "smaller value wins",
+    "a patch raises a --max column only if its value is larger",
+    "replication/apply/column_merger",
+    "cells.set(column, larger(stored, value));",
+    "",
+  ),
+  mutant(
+    "pending maximum hides a larger value",
+    "a pending patch of a --max column yields to a larger remote value",
+    "replication/apply/column_merger",
+    "isRaised ? larger(base ?? null, value) : value",
+    "value",
+  ),
+  mutant(
+    "whole row lowers a maximum",
+    "the origin of a whole row raises the --max columns that it would lower",
+    "replication/apply/transaction",
+    "if (seq !== undefined) this.updates.raise(local, mapping, change, key, seq);",
+    "",
+  ),
+  mutant(
+    "update not withdrawn",
+    "a delete withdraws the pending whole-row updates of its row",
+    "replication/apply/transaction",
+    "for (const seq of wholeRows) log.withdraw(seq);",
+    "",
+  ),
+  mutant(
+    "late withdrawal not corrected",
+    "a row is published again if its withdrawn update was already in the stream",
+    "replication/apply/applier",
+    "tx.updates.checkAcknowledged(log, seqs, localEntries!.withdrawn.get(log) ?? []);",
+    "",
+  ),
+  mutant(
+    "withdrawn update writes its row",
+    "a withdrawn update only displaces other rows",
+    "replication/apply/column_merger",
+    "else if (change.isWithdrawn) {",
+    "else if (change.isWithdrawn && change.seq < 0) {",
+  ),
+  mutant(
+    "before-image missed at a batch boundary",
+    "an update is read together with the row that precedes it in the log",
+    "sqlite/changelog/change_log",
+    "let position = after - imagesPerEntry,",
+    "let position = after,",
+  ),
+];
+
+export const MERGE_MIGRATIONS: readonly Mutant[] = [
+  mutant(
+    "patch supersedes a repair range",
+    "a patch does not count as a change since a repair request",
+    "replication/apply/repair_messages",
+    "if (!hasGap || replacesRow(changes.changes[index]!)) this",
+    "this",
+  ),
+  mutant(
+    "new column missing from a patch",
+    "a patch includes a new column that the application wrote before the triggers knew it",
+    "sqlite/changelog/log_migration",
+    "CASE WHEN ${isUnchanged} THEN",
+    "CASE WHEN 1 THEN",
+  ),
+];

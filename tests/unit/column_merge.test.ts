@@ -1,0 +1,297 @@
+/** Tests how concurrent updates are merged by column. Node a always publishes before node b. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { readMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
+import { deriveMergeRules } from "../../src/sqlite/catalog/merge_rules.ts";
+import { type MergePolicy, ROW_POLICY } from "../../src/sqlite/metadata/merge_policy.ts";
+import { TableDiff } from "../../src/replication/repair/table_diff.ts";
+import { SqlText } from "../../src/wire/change.ts";
+import { decodeFrame, decodeMessage } from "../../src/wire/message_codec.ts";
+import { isLarger } from "../../src/wire/patch.ts";
+import { type CoreMember, type CorePair, corePair } from "../harness/core_pair.ts";
+
+const COLUMNS: MergePolicy = { mode: "column", tables: [] };
+const MAX: MergePolicy = { mode: "column", tables: [{ table: "t", mode: "column", max: ["n"] }] };
+const TABLE = "CREATE TABLE t(id INTEGER PRIMARY KEY, a, b, n, u UNIQUE)";
+const ROW = "INSERT INTO t VALUES (1, 'a', 'b', 0, 'u')";
+
+async function startPair(schema = `${TABLE}; ${ROW}`, mergePolicy = COLUMNS): Promise<CorePair> {
+  const prepare = (app: CoreMember["app"]) => app.exec("PRAGMA synchronous = OFF; PRAGMA journal_mode = MEMORY");
+  const pair = await corePair(schema, { mergePolicy, prepare });
+  await pair.converged();
+  return pair;
+}
+
+/** Makes concurrent writes. Node b applies the write of node a before it publishes its own, as after an outage. */
+async function writeOffline(pair: CorePair, onA: string, onB: string): Promise<void> {
+  const { a, b, stream } = pair;
+  b.run(onB);
+  a.run(onA);
+  a.node.publish(0);
+  stream.flush();
+  b.node.receive(0, Infinity);
+  while (b.node.apply(0) !== undefined);
+  b.node.engine.publishControlMessages();
+  await pair.converged("t");
+}
+
+/** Makes concurrent writes that are both published before either node sees the other's. */
+async function writeInFlight(pair: CorePair, onA: string, onB: string): Promise<void> {
+  pair.a.run(onA);
+  pair.b.run(onB);
+  await pair.converged("t");
+}
+
+const rows = ({ a }: CorePair) => a.rows("SELECT * FROM t ORDER BY id");
+const conflicts = ({ a }: CorePair) => a.rows("SELECT kind FROM __marmot__conflicts").flat();
+const versions = ({ stream }: CorePair) => new Set(stream.messages.map(({ data }) => data[0]));
+
+function adopt({ node }: CoreMember, policy: MergePolicy): void {
+  node.engine.mergePolicy = policy;
+  node.install();
+}
+
+for (const [when, write] of [["after an outage", writeOffline], ["in flight", writeInFlight]] as const) {
+  test(`keeps updates of different columns ${when}`, async () => {
+    await using pair = await startPair();
+    await write(pair, "UPDATE t SET a = 'of a'", "UPDATE t SET a = a, b = 'of b'");
+    assert.deepEqual([rows(pair), conflicts(pair)], [[[1, "of a", "of b", 0, "u"]], []]);
+  });
+
+  test(`logs the earlier update of the same column ${when}`, async () => {
+    await using pair = await startPair();
+    await write(pair, "UPDATE t SET a = 'of a', n = 1", "UPDATE t SET a = 'of b'");
+    assert.deepEqual([rows(pair), conflicts(pair)], [[[1, "of b", "b", 1, "u"]], ["update/update"]]);
+    const [[loser]] = pair.a.rows("SELECT loser FROM __marmot__conflicts") as [[Uint8Array]];
+    assert.deepEqual(decodeFrame(loser)[0]!.changes[0]!.values[1], new SqlText(new TextEncoder().encode("of a")));
+  });
+
+  for (const column of ["a", "u"]) {
+    test(`does not resurrect a row through an update of ${column} ${when}`, async () => {
+      await using pair = await startPair();
+      await write(pair, "DELETE FROM t", `UPDATE t SET ${column} = 'of b'`);
+      assert.deepEqual([rows(pair), conflicts(pair)], [[], ["update/delete"]]);
+      assert.deepEqual(pair.a.rows("SELECT winner_node FROM __marmot__conflicts"), [[pair.a.node.id]]);
+      assert.deepEqual(pair.b.rows("SELECT op FROM __marmot__t_change_log WHERE op <> 0"), []);
+    });
+  }
+
+  test(`keeps the larger value of a --max column ${when}`, async () => {
+    await using pair = await startPair(undefined, MAX);
+    await write(pair, "UPDATE t SET n = 5", "UPDATE t SET n = 1");
+    assert.deepEqual([rows(pair)[0]![3], conflicts(pair)], [5, []]);
+    await write(pair, "UPDATE t SET n = 9", "UPDATE t SET n = 6, u = 'whole row'");
+    assert.deepEqual(rows(pair), [[1, "a", "b", 9, "whole row"]]);
+    await write(pair, "INSERT INTO t(id, n) VALUES (2, 5)", "INSERT INTO t(id, n) VALUES (2, 1)");
+    assert.equal(rows(pair)[1]![3], 5);
+    await write(pair, "UPDATE t SET n = 0", "SELECT 1");
+    assert.deepEqual(pair.b.rows("SELECT n FROM t"), [[0], [0]]);
+  });
+}
+
+for (const column of ["a", "u"]) {
+  test(`does not apply an update of ${column} to a new row that reuses the key`, async () => {
+    await using pair = await startPair();
+    await writeOffline(pair, "DELETE FROM t; INSERT INTO t(a, u) VALUES ('new', 'x')", `UPDATE t SET ${column} = 'x'`);
+    assert.deepEqual(rows(pair), [[1, "new", null, null, "x"]]);
+  });
+}
+
+test("logs each column that loses to one update", async () => {
+  await using pair = await startPair();
+  await writeOffline(pair, "UPDATE t SET a = 1; UPDATE t SET b = 1; UPDATE t SET a = 2", "UPDATE t SET a = 3, b = 3");
+  const losers = pair.a.rows("SELECT loser FROM __marmot__conflicts").flat() as Uint8Array[];
+  const values = losers.map((loser) => decodeFrame(loser)[0]!.changes[0]!.values.slice(1, 3).join());
+  assert.deepEqual(values.sort(), ["2,3", "3,1"]);
+});
+
+test("a withdrawn update still displaces the row that it replaced on its origin", async () => {
+  await using pair = await startPair(`${TABLE}; ${ROW}; INSERT INTO t(id, u) VALUES (2, 'taken')`);
+  await writeOffline(pair, "DELETE FROM t WHERE id = 1", "UPDATE OR REPLACE t SET u = 'taken' WHERE id = 1");
+  assert.deepEqual(rows(pair), []);
+});
+
+test("merges the columns of a CHECK constraint together", async () => {
+  await using pair = await startPair(
+    "CREATE TABLE t(id INTEGER PRIMARY KEY, low, high, note, CHECK (low <= high)); INSERT INTO t VALUES (1, 0, 9, '')",
+  );
+  await writeOffline(pair, "UPDATE t SET low = 8, note = 'of a'", "UPDATE t SET high = 2");
+  assert.deepEqual([rows(pair), conflicts(pair)], [[[1, 0, 2, "of a"]], ["update/update"]]);
+});
+
+test("derives the rules from expressions, conditions, generated columns and foreign keys", async () => {
+  await using pair = await startPair(`
+    CREATE TABLE t(id INTEGER PRIMARY KEY, "E mail", gone, part, whole AS (part || 'n'), n CHECK (n > 0), x, y, z,
+      "check" DEFAULT 'check (n, x)', FOREIGN KEY (x, y) REFERENCES other, CHECK ([y] < z /* n */));
+    CREATE UNIQUE INDEX one ON t(lower("E mail")) WHERE gone ISNULL;
+    CREATE UNIQUE INDEX two ON t(whole)`);
+  assert.deepEqual(deriveMergeRules(pair.a.node.installed.captured.get("t")!, ["n", "x", "gone"]), {
+    whole: ["id", "e mail", "gone", "part"],
+    groups: [["y", "z", "x"]],
+    max: ["n"],
+  });
+});
+
+test("publishes changes of type and sign that SQL comparisons miss", async () => {
+  await using pair = await startPair(`${TABLE}; INSERT INTO t VALUES (1, 1, 0.0, 0, 0)`);
+  await writeOffline(pair, "UPDATE t SET a = 1.0, b = -0.0", "UPDATE t SET n = 1");
+  assert.deepEqual(pair.b.rows("SELECT typeof(a), b, n FROM t"), [["real", -0, 1]]);
+});
+
+test("applies a bulk update with repeated rows, missing rows and values of mixed types", async () => {
+  const ids = "WITH ids(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids WHERE id < 100)";
+  await using pair = await startPair(`${TABLE}; ${ids} INSERT INTO t(id, a) SELECT id, 0 FROM ids`);
+  const mixed = "CASE id % 3 WHEN 0 THEN 1.0 WHEN 1 THEN x'31' ELSE 1 END";
+  await writeInFlight(
+    pair,
+    "DELETE FROM t WHERE id % 10 = 0; UPDATE t SET n = id",
+    `UPDATE t SET a = iif(id > 50, '1', ${mixed}); ${"UPDATE t SET b = coalesce(b, 0) + 1 WHERE id < 4;".repeat(9)}`,
+  );
+  const summary = "SELECT typeof(a), count(*), sum(n = id), total(b) FROM t GROUP BY 1";
+  assert.deepEqual(pair.a.rows(summary), [["blob", 15, 15, 9], ["integer", 15, 15, 9], ["real", 15, 15, 9], [
+    "text",
+    45,
+    45,
+    0,
+  ]]);
+});
+
+test("merges a table whose key is a UNIQUE index", async () => {
+  const schema = "CREATE TABLE t(name NOT NULL UNIQUE, a, b); INSERT INTO t VALUES ('x', 0, 0)";
+  await using pair = await corePair(schema, { mergePolicy: COLUMNS, keylessTables: true });
+  await pair.converged("t");
+  await writeOffline(pair, "UPDATE t SET a = 1", "UPDATE t SET b = 2");
+  assert.deepEqual(pair.a.rows("SELECT * FROM t"), [["x", 1, 2]]);
+});
+
+test("publishes a value that was written to a new column before the triggers knew it", async () => {
+  await using pair = await startPair();
+  const migration = "ALTER TABLE t ADD COLUMN c DEFAULT 0; ALTER TABLE t ADD COLUMN d INTEGER DEFAULT '0'";
+  await writeInFlight(pair, `${migration}; UPDATE t SET d = 1`, `${migration}; UPDATE t SET c = 2`);
+  assert.deepEqual(pair.a.rows("SELECT c, d FROM t"), [[2, 1]]);
+});
+
+test("merges pending updates across a dropped and a renamed column", async () => {
+  await using pair = await startPair(undefined, MAX);
+  const migration = "ALTER TABLE t DROP COLUMN a; ALTER TABLE t RENAME n TO top";
+  pair.a.run(migration);
+  pair.b.run(`UPDATE t SET a = 'dropped', b = 'of b'; ${migration}`);
+  await pair.converged("t");
+  await writeOffline(pair, "UPDATE t SET top = 5", "UPDATE t SET top = 1");
+  assert.deepEqual(rows(pair), [[1, "of b", 5, "u"]]);
+});
+
+test("a patch corrects a parked row that violates an index its origin lacks", async () => {
+  for (const corrected of [1, 2]) {
+    await using pair = await startPair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'x')");
+    pair.b.run("CREATE UNIQUE INDEX t_v ON t(v)");
+    pair.a.run("INSERT INTO t VALUES (2, 'x')");
+    await pair.converged();
+    assert.equal(pair.b.node.engine.parkedTables.length, 1);
+    pair.a.run(`UPDATE t SET v = 'y' WHERE id = ${corrected}`);
+    await pair.converged("t");
+    assert.deepEqual([rows(pair).length, pair.b.node.engine.parkedTables], [2, []]);
+  }
+});
+
+test("brings back a row that only a new local index displaced", async () => {
+  await using pair = await startPair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'x')");
+  pair.b.run("CREATE UNIQUE INDEX t_v ON t(v)");
+  await pair.converged();
+  pair.b.run("REPLACE INTO t VALUES (2, 'x')");
+  pair.a.run("UPDATE t SET v = 'y'");
+  await pair.converged();
+  pair.a.run("CREATE UNIQUE INDEX t_v ON t(v)");
+  await pair.converged("t");
+  assert.deepEqual(rows(pair), [[1, "y"], [2, "x"]]);
+});
+
+test("converges on a new column of a row that was displaced elsewhere and rewritten without it", async () => {
+  await using pair = await startPair();
+  const { a, b } = pair;
+  const migration = "ALTER TABLE t ADD COLUMN c DEFAULT 'none'";
+  a.run(`${migration}; UPDATE t SET c = 'of a'; REPLACE INTO t(id, u) VALUES (2, 'u')`);
+  await pair.converged();
+  b.run("UPDATE t SET u = 'moved' WHERE id = 1");
+  await pair.converged();
+  b.run(migration);
+  await pair.converged();
+  await pair.converged("t");
+  assert.equal(rows(pair).length, 2);
+});
+
+test("corrects patches that a newer application trigger has reversed", async () => {
+  await using pair = await startPair();
+  pair.a.run(`CREATE TRIGGER twice AFTER UPDATE OF n ON t WHEN NEW.n = 1 BEGIN UPDATE t SET n = 2; END;
+    UPDATE t SET n = 1; UPDATE t SET a = 'later'`);
+  await pair.converged("t");
+  assert.deepEqual(rows(pair), [[1, "later", "b", 2, "u"]]);
+});
+
+test("converges if the rules change while a patch is in flight", async () => {
+  await using pair = await startPair();
+  const { a, b } = pair;
+  a.run("UPDATE t SET n = 5");
+  b.run("UPDATE t SET n = 1");
+  for (const { node } of [a, b]) node.publish(0);
+  adopt(b, MAX);
+  await pair.converged("t");
+});
+
+test("sends the rows back to an emptied table when they are updated without a change", async () => {
+  await using pair = await startPair();
+  pair.b.run(`DROP TABLE t; ${TABLE}`);
+  await pair.converged();
+  pair.a.run("UPDATE t SET id = id");
+  await pair.converged("t");
+  assert.deepEqual([rows(pair).length, pair.b.rows("SELECT * FROM __marmot__gaps")], [1, []]);
+});
+
+test("a resync keeps pending patches, logs the values that they override and withdraws updates of deleted rows", async () => {
+  await using pair = await startPair(`${TABLE}; INSERT INTO t(id, a, b) VALUES (1, 0, 0), (2, 0, 0), (3, 0, 0)`);
+  const { a, b } = pair;
+  a.run("UPDATE t SET a = 'of a' WHERE id = 1; UPDATE t SET b = 'of a' WHERE id = 2; DELETE FROM t WHERE id = 3");
+  b.run("UPDATE t SET b = 'first'; UPDATE t SET b = 'of b'; UPDATE t SET u = 'whole row' WHERE id = 3");
+  for (const update of new TableDiff(b.node.db, a.node.db, b.node.mapping).differences()) {
+    if (update !== undefined) b.node.applier.applyOutOfBand(update);
+  }
+  assert.deepEqual(b.rows("SELECT id, a, b FROM t"), [[1, "of a", "of b"], [2, 0, "of b"]]);
+  assert.deepEqual(b.rows("SELECT kind FROM __marmot__conflicts ORDER BY 1"), [["update/delete"], ["update/update"]]);
+});
+
+test("uses the earlier formats until a table merges columns, and switches back with updates pending", async () => {
+  await using pair = await startPair(undefined, ROW_POLICY);
+  const { a, b } = pair;
+  await writeOffline(pair, "UPDATE t SET a = 'of a'", "UPDATE t SET b = 'of b'");
+  assert.deepEqual(rows(pair), [[1, "a", "of b", 0, "u"]]);
+  assert.deepEqual([versions(pair), readMetadata(a.node.db, "format")], [new Set([2]), "3"]);
+  adopt(b, COLUMNS);
+  b.run("UPDATE t SET n = 1");
+  adopt(b, ROW_POLICY);
+  await writeOffline(pair, "UPDATE t SET a = 'of a'", "SELECT 1");
+  assert.deepEqual(rows(pair), [[1, "of a", "of b", 1, "u"]]);
+  assert.deepEqual([versions(pair), readMetadata(b.node.db, "format")], [new Set([2, 4]), "4"]);
+  const patches = pair.stream.messages.map(({ data }) => decodeMessage(data)).filter(({ hasPatches }) => hasPatches);
+  assert.deepEqual(patches.map(({ frame }) => decodeFrame(frame)[0]!.changes[0]!.patch), ["...=."]);
+});
+
+test("orders all values totally", () => {
+  const text = (value: string) => new SqlText(new TextEncoder().encode(value));
+  const ascending = [
+    null,
+    -1.5,
+    0n,
+    -0,
+    0,
+    2n ** 53n,
+    2 ** 53,
+    2n ** 53n + 1n,
+    text(""),
+    text("B"),
+    text("a"),
+    Uint8Array.of(),
+  ];
+  for (const [i, a] of ascending.entries()) {
+    for (const [j, b] of ascending.entries()) assert.equal(isLarger(a, b), i > j, `${i} and ${j}`);
+  }
+});
