@@ -14,6 +14,7 @@ import { computeRowDigest } from "../../wire/row_digest.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { BucketSums, computeBucket, STEP_ROWS } from "./bucket_digests.ts";
 import { type ComparedTable, type RepairContext, SchemaChangedError } from "./context.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
 
 /** The number of buckets per chunk. Each holds few enough rows to list individually if its sums differ. */
 export const CHUNK_BUCKETS = 32;
@@ -86,11 +87,13 @@ function digestChunk(
   const keyDigests: KeyDigest[] = [];
   let [count, rowsRead, bytes, isCut] = [0, 0, 0, false];
   let lastKey: readonly SqlValue[] = [];
-  const start = node.now();
+  let start = node.now();
   const range = { after: before > 0 ? rows[0]!.key : undefined, upTo: rows[before]?.key };
   const end = range.upTo && serializeKey(range.upTo, table.collations);
   node.readChunk(table, range, (next) => {
     for (let batch = next(STEP_ROWS); batch.length > 0; batch = next(STEP_ROWS)) {
+      // The first read of a counted table scans all of it. A smaller chunk would only need more such scans.
+      if (rowsRead === 0 && isCounted(table)) start = node.now();
       rowsRead += batch.length;
       for (const row of batch) {
         bytes += estimateBytes(row);
