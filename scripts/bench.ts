@@ -37,6 +37,7 @@ import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
 import { SUSTAINED } from "./bench/scenarios/sustained.ts";
 import { PENDING_CHANGES, TABLE_SIZE } from "./bench/scenarios/tables.ts";
 import { TOGETHER } from "./bench/scenarios/together.ts";
+import { MERGE } from "./bench/scenarios/merge.ts";
 import { WRITES } from "./bench/scenarios/writes.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 import {
@@ -54,6 +55,7 @@ const ROUNDS = 5;
 const QUICK_ROUNDS = 2;
 const SCENARIOS: readonly Scenario[] = [
   ...WRITES,
+  MERGE,
   LATENCY,
   OVERLAPPING_READERS,
   CATCH_UP,

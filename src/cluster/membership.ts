@@ -300,7 +300,7 @@ export class Membership {
   }
 
   private async buildClusterEntry(readSeedDigests: () => Promise<TableDigests | null>): Promise<ClusterEntry> {
-    const { backfill, schema, merge } = this.options;
+    const { backfill, schema, merge = "column" } = this.options;
     const rows = await readSeedDigests();
     return {
       id: this.newId(),

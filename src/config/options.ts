@@ -135,8 +135,8 @@ export const configSchema = v.object({
   merge: option(optionalChoice("MODE", ["column", "row"]), {
     group: TABLES,
     help: "whether an update replicates only the columns that it changes (column) or replaces the whole row (row)",
-    unset: "the first node's setting, or row",
-    example: "column",
+    unset: "the first node's setting, or column for a new cluster",
+    example: "row",
   }),
   rowidTables: option(boolean(), {
     group: TABLES,

@@ -238,6 +238,19 @@ test("converges if the rules change while a patch is in flight", async () => {
   await pair.converged("t");
 });
 
+test("repairs an uncaptured write to a row that is patched during the comparison", async () => {
+  await using pair = await startPair();
+  const { a, b, stream } = pair;
+  b.run(`${["insert", "update", "key", "delete"].map((name) => `DROP TRIGGER __marmot__t_${name};`).join("")}
+    UPDATE t SET b = 'uncaptured'`);
+  b.node.install();
+  for (let step = 0; step < 100 && stream.inFlight.length === 0; step++) b.node.engine.advanceRepairs();
+  assert.equal(decodeMessage(stream.inFlight[0]!.data).kind, "question");
+  a.run("UPDATE t SET a = 'of a'");
+  await pair.converged("t");
+  assert.deepEqual(rows(pair), [[1, "of a", "uncaptured", 0, "u"]]);
+});
+
 test("sends the rows back to an emptied table when they are updated without a change", async () => {
   await using pair = await startPair();
   pair.b.run(`DROP TABLE t; ${TABLE}`);

@@ -9,9 +9,9 @@ import type { TableSpec } from "./tables.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
 
-/** Row 0 is never deleted and keeps its UNIQUE value. Row 1 is never deleted. */
-const ROWS = 5;
-const FIRST_DELETABLE_ROW = 2;
+/** Row 0 is never deleted and keeps its UNIQUE value. Row 1 is never deleted. Few rows make conflicts likely. */
+const ROWS = 3;
+const DELETABLE_ROW = 2;
 const EDITED_COLUMNS = ["a", "b", "c"];
 
 export const INTENT: TableSpec = {
@@ -29,11 +29,11 @@ export const INTENT: TableSpec = {
 
 /** Returns a statement on the intent table. `fresh` is a number that no other statement uses. */
 export function drawIntentStatement(random: Random, fresh: number): string {
-  const row = random.below(2) === 0 ? 0 : 1 + random.below(ROWS - 1);
+  const row = random.below(ROWS);
   const x = random.below(6);
-  if (x === 0 && row >= FIRST_DELETABLE_ROW) return `DELETE FROM intent WHERE id = ${row}`;
-  if (x < 3 && row > 0) return `UPDATE intent SET u = ${fresh} WHERE id = ${row}`;
-  if (x === 3 || x === 4 && row === 1) return `UPDATE intent SET top = top + ${1 + random.below(9)} WHERE id = ${row}`;
+  if (x < 2 && row === DELETABLE_ROW) return `DELETE FROM intent WHERE id = ${row}`;
+  if (row === 1 ? x < 3 : row === DELETABLE_ROW && x < 5) return `UPDATE intent SET u = ${fresh} WHERE id = ${row}`;
+  if (row === 1 || row === 0 && x < 2) return `UPDATE intent SET top = top + ${1 + random.below(9)} WHERE id = ${row}`;
   return `UPDATE intent SET ${random.pick(EDITED_COLUMNS)} = ${fresh} WHERE id = ${row}`;
 }
 

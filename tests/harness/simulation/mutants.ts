@@ -5,6 +5,7 @@ import { APPLY } from "./mutants_apply.ts";
 import { MIGRATIONS } from "./mutants_migrations.ts";
 import { PUBLISH } from "./mutants_publish.ts";
 import { SCHEMA } from "./mutants_schema.ts";
+import { MERGE, MERGE_MIGRATIONS } from "./mutants_merge.ts";
 
 /** Reintroduces bugs that were found while writing or running the simulation. */
 const REGRESSIONS: readonly Mutant[] = [
@@ -76,10 +77,16 @@ const TEST_BY_NAME: Readonly<Record<string, string>> = {
   "backfilled value supersedes remote changes": "unit/migrations",
   "changes overtake parked changes": "unit/parked",
   "local changes bypass parked changes": "unit/parked",
+  "late withdrawal not corrected": "unit/column_merge",
+  "patch supersedes a repair range": "unit/column_merge",
+  "new column missing from a patch": "unit/column_merge",
 };
 
 export const MUTANTS: readonly Mutant[] = [
-  ...[...PUBLISH, ...APPLY, ...SCHEMA, ...REGRESSIONS].map((one) => ({ ...one, focus: FOCUS_BY_NAME[one.name] })),
-  ...MIGRATIONS.map((one): Mutant => ({ ...one, focus: "schema" })),
+  ...[...PUBLISH, ...APPLY, ...SCHEMA, ...MERGE, ...REGRESSIONS].map((one) => ({
+    ...one,
+    focus: FOCUS_BY_NAME[one.name],
+  })),
+  ...[...MIGRATIONS, ...MERGE_MIGRATIONS].map((one): Mutant => ({ ...one, focus: "schema" })),
   ...RESTORES.map((one): Mutant => ({ ...one, focus: "restore" })),
 ].map((one) => ({ ...one, test: TEST_BY_NAME[one.name] }));
