@@ -94,7 +94,7 @@ async function backUp({ samples, a, b, http, store }: Pair): Promise<void> {
   });
   await b.stop();
   // An offline write makes the node record which of its changes precede the restore.
-  b.exec("UPDATE note SET body = 'written offline' WHERE id = 'mistake'");
+  b.exec("REPLACE INTO note VALUES ('mistake', 'written offline')");
   await a.run(["restore", "--cluster", "--force", "--store", store, "--snapshot", snapshot.id]);
   recorders.recordDatabase(samples, a);
 }
