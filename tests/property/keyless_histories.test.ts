@@ -51,7 +51,13 @@ async function runHistory(seed: number, { schema, migration }: { schema: string;
   await using folder = await tempFolder();
   const [random, stream] = [new Random(seed), new MemoryStream("changes-1")];
   let time = 0;
-  const options = { hex: (digits: number) => random.hex(digits), now: () => time += 50, streams: [stream] };
+  const mergePolicy = { mode: seed % 2 === 0 ? "row" : "column", tables: [] } as const;
+  const options = {
+    mergePolicy,
+    hex: (digits: number) => random.hex(digits),
+    now: () => time += 50,
+    streams: [stream],
+  };
   const members = ["a", "b", "c"].map((name) =>
     new CoreMember({ ...options, keylessTables: true, path: folder.file(name) }, schema, (app) => {
       app.exec("PRAGMA synchronous = OFF; PRAGMA journal_mode = MEMORY");

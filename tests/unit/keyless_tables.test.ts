@@ -12,7 +12,8 @@ import { type CoreMember, type CorePair, corePair, type CorePairOptions } from "
 const series = (count: number) => `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${count})`;
 
 async function keylessPair(schema: string, options: CorePairOptions = {}): Promise<CorePair> {
-  const pair = await corePair(`PRAGMA synchronous = OFF; ${schema}`, { keylessTables: true, ...options });
+  const mergePolicy = { mode: "column", tables: [] } as const;
+  const pair = await corePair(`PRAGMA synchronous = OFF; ${schema}`, { keylessTables: true, mergePolicy, ...options });
   await pair.converged();
   return pair;
 }

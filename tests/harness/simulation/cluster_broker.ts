@@ -128,8 +128,6 @@ export class ClusterBroker {
   constructor(shards: number, replicatesSchema: boolean) {
     this.registry = replicatesSchema ? new MemoryKeyValueStore() : undefined;
     this.registry?.values.set(SCHEMA_MODE_KEY.name, "replicated");
-    // A cluster created by an older version, so that the `audit` table, which has no primary key, stays local.
-    this.registry?.values.set("cluster", JSON.stringify({ id: "0".repeat(32), rows: {}, inStreams: true }));
     this.streams = Array.from({ length: shards }, (_, shard) => new ClusterStream(`changes-${shard + 1}`, shard));
   }
 

@@ -1,5 +1,6 @@
 /** Generates random table definitions and the values for their columns. */
 import type { Random } from "../random.ts";
+import { HIDDEN_ROWID } from "../unreplicated_table.ts";
 
 export interface TableSpec {
   readonly name: string;
@@ -156,6 +157,6 @@ export const PAIR = twoColumnTable("pair", "INTEGER PRIMARY KEY");
 export const LEDGER = twoColumnTable("ledger", "TEXT PRIMARY KEY NOT NULL");
 
 export const AUDIT = [
-  "CREATE TABLE audit(what)",
+  `CREATE TABLE audit(what, ${HIDDEN_ROWID})`,
   "CREATE TRIGGER ledger_audit AFTER INSERT ON ledger BEGIN INSERT INTO audit VALUES (NEW.id); END",
 ];
