@@ -63,6 +63,12 @@ export function findCountedKeys(table: Table, foreignKeys: readonly ForeignKey[]
     .map(({ label, columns }) => `${label} (${columns.join(", ")})`);
 }
 
+/** Describes a number that a known application counts up without a UNIQUE constraint, so that duplicates persist. */
+export function recognizeUnguardedNumber({ name, columns }: Table): string | undefined {
+  const isOptuna = name === "trials" && ["study_id", "number"].every((column) => columns.includes(column));
+  return isOptuna ? "Optuna numbers the trials of a study, and shows only one trial for each number" : undefined;
+}
+
 function toSnakeCase(name: string): string {
   return name.replace(/([a-z\d])([A-Z])/g, "$1_$2").toLowerCase();
 }

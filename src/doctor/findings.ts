@@ -82,6 +82,12 @@ const ADVICE = {
     consequence: "If the application takes the next free number on two nodes at once, one of the two rows is deleted.",
     remedy: () => "Send the requests that create these rows to one node.",
   },
+  duplicate_numbers: {
+    severity: "warning",
+    title: (count) => `Two nodes can give different rows the same number in ${tables(count)}`,
+    consequence: "Both rows are kept, but the application treats them as one.",
+    remedy: () => "Create the rows that share a numbering, such as the trials of one study, on one node.",
+  },
   queue_tables: {
     severity: "warning",
     title: (count) => `Job queues or locks in ${tables(count)}`,

@@ -1,7 +1,7 @@
 /** Finds the risks that follow from a database's schema. It reads no rows. */
 import type { Database } from "../core/database_interface.ts";
 import { getExclusionReason, type TablePatterns } from "../core/table_filter.ts";
-import { canAddAutoincrement } from "../sqlite/catalog/autoincrement.ts";
+import { canAddAutoincrement, withAutoincrement } from "../sqlite/catalog/autoincrement.ts";
 import { readForeignKeys } from "../sqlite/catalog/foreign_keys.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { readSchema, type Schema, type SkippedTable, type Table } from "../sqlite/catalog/introspect.ts";
@@ -13,10 +13,13 @@ import { findCollidingTables } from "../sqlite/metadata/autoincrement_policy.ts"
 import { readEffectiveFilter } from "../sqlite/metadata/backup_metadata.ts";
 import { readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
 import { TriggerPolicy } from "../sqlite/writer/trigger_policy.ts";
-import { findCountedKeys, recognizeQueue } from "./coordination.ts";
+import { findCountedKeys, recognizeQueue, recognizeUnguardedNumber } from "./coordination.ts";
 import type { FindingItem, Observations } from "./findings.ts";
 import { readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
 import { listIndexedColumns } from "../sqlite/catalog/row_matcher.ts";
+
+/** A trial edit takes a millisecond and rarely fails. Further tables are only parsed, and `--fix` still tries each. */
+const MAX_TRIAL_EDITS = 50;
 
 /** The settings to assume for a database on which Marmot has never run. */
 export interface TableSettings extends TablePatterns {
@@ -53,6 +56,7 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
       identity === "whole row" && listIndexedColumns(db, name).length === 0
     )
       .map(({ name }) => ({ table: name })),
+    duplicate_numbers: describe(tables, recognizeUnguardedNumber),
     queue_tables: describe(tables, recognizeQueue),
     application_functions: checkFunctions(db, schema, objects, replicated),
   };
@@ -67,7 +71,9 @@ function describe(tables: Iterable<Table>, getDetail: (table: Table) => string |
 }
 
 function checkKeys(tables: readonly Table[], colliding: readonly Table[]): Observations {
-  const isFixable = new Map(colliding.map((table) => [table.name, canAddAutoincrement(table)]));
+  const canFix = (table: Table, index: number) =>
+    index < MAX_TRIAL_EDITS ? canAddAutoincrement(table) : withAutoincrement(table.sql) !== undefined;
+  const isFixable = new Map(colliding.map((table, index) => [table.name, canFix(table, index)]));
   const explainUnfixable = ({ name, key, rowid }: Table) => {
     if (isFixable.get(name) === false) return "its definition cannot be edited safely";
     return key[0] === rowid ? "it has no primary key and is replicated by rowid" : undefined;

@@ -101,6 +101,7 @@ plainTest("the dashboard shows nodes and conflicts, and escapes HTML in row valu
   ]);
   assert.match(stdout, /<title>Marmot<\/title>/, stderr);
   assert.match(stdout, />replicating</);
+  assert.match(stdout, /Data at risk.*IDs can collide in 1 table.*marmot doctor \S+ --fix/);
   assert.match(stdout, /a\.db \(this node\)[\s\S]*b\.db/);
   // Either write may win, so accept the value in any cell.
   assert.match(stdout, /<td[^>]*>&lt;img src=x/);

@@ -70,6 +70,13 @@ test("reports a table whose definition cannot be edited separately from those th
   assert.deepEqual(listTables(await runDoctor(a), "colliding_keys"), ["odd"]);
 });
 
+test("warns that Optuna's trial numbers can repeat even if the IDs cannot", async () => {
+  await using cluster = await memoryCluster();
+  const a = cluster.add("CREATE TABLE trials(trial_id INTEGER PRIMARY KEY AUTOINCREMENT, number INT, study_id INT)");
+  const report = await runDoctor(a);
+  assert.deepEqual([report.errors, listTables(report, "duplicate_numbers")], [0, ["trials"]]);
+});
+
 const FOREIGN_KEYS = `CREATE TABLE p(id INTEGER PRIMARY KEY, code TEXT COLLATE NOCASE, n INT, UNIQUE (code, n));
   INSERT INTO p VALUES (1, 'a', 1);
   CREATE TABLE deleted(id INTEGER PRIMARY KEY, parent TEXT REFERENCES p ON DELETE CASCADE);
