@@ -17,7 +17,8 @@ const TRIAL = "CREATE TABLE trial(id INTEGER NOT NULL, label TEXT, PRIMARY KEY (
 const REBUILD = `BEGIN; CREATE TABLE _alembic_tmp_trial(id INTEGER NOT NULL, label TEXT NOT NULL, PRIMARY KEY (id));
   INSERT INTO _alembic_tmp_trial SELECT * FROM trial; DROP TABLE trial;
   ALTER TABLE _alembic_tmp_trial RENAME TO trial; COMMIT`;
-const CONVERTED = "SELECT group_concat(name ORDER BY name) FROM sqlite_schema WHERE sql LIKE '% AUTOINCREMENT%'";
+const CONVERTED =
+  "SELECT group_concat(name ORDER BY name) FROM sqlite_schema WHERE sql LIKE '% AUTOINCREMENT%' AND name NOT GLOB '__marmot__*'";
 
 function waitForConverted(member: MemoryMember, tables: string): Promise<void> {
   return waitUntil(`${tables} have AUTOINCREMENT`, () => Promise.resolve(member.value(CONVERTED) === tables));
