@@ -86,6 +86,7 @@ function buildNodeSettings(config: Config): Partial<NodeOptions> {
     create: config.create,
     wal: config.wal,
     heal: config.heal,
+    readOnly: config.readOnly,
     backfill: config.backfill,
     rowidTables: config.rowidTables,
     include: config.include,

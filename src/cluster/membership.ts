@@ -77,6 +77,7 @@ export interface JoiningNode extends PartitionHolder {
 export interface MembershipOptions extends TablePatterns {
   readonly rowidTables: boolean;
   readonly backfill: boolean;
+  readonly readOnly?: boolean | undefined;
   readonly idBlock?: number | undefined;
   readonly schema?: SchemaMode | undefined;
   readonly merge?: MergeMode | undefined;
@@ -250,7 +251,7 @@ export class Membership {
     this.settingWatch?.abort();
     if (!hasKeylessSetting) this.followKeylessSetting(registry, cluster, node);
     if (this.options.merge !== undefined) this.warnIfMergeDiffers(await agreeMergePolicy(registry, cluster));
-    await this.idAllocator.acquirePartition(registry, node);
+    if (this.options.readOnly !== true) await this.idAllocator.acquirePartition(registry, node);
   }
 
   /** Tells the node when the cluster replicates tables without a primary key, which an operator can enable later. */

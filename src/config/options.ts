@@ -115,6 +115,10 @@ export const configSchema = v.object({
     group: DATABASE,
     help: "interval at which one node compares all tables across the cluster; skipped if nothing was written",
   }),
+  readOnly: option(boolean(), {
+    group: DATABASE,
+    help: "make local writes to replicated tables fail, until Marmot is started without this option",
+  }),
   backfill: option(boolean(), {
     group: DATABASE,
     help: "publish the database's existing rows; use only for the first start of the first node",

@@ -61,6 +61,13 @@ export function findConflicts(effective: EffectiveConfig): string[] {
   if (config.store !== undefined && URL.parse(config.store)?.password) {
     found.push(`Cannot use ${name("store")} with a password in the URL: it would be printed. Use --store-secret-file.`);
   }
+  if (config.readOnly && config.backfill) {
+    found.push(
+      `Cannot use ${name("backfill")} with ${
+        name("readOnly")
+      }: a read-only replica publishes no rows. Remove one of them.`,
+    );
+  }
   for (const [key, needed] of DEPENDENCIES) {
     if (!isSet(key) || isSet(needed)) continue;
     // Name the missing option by its flag, which the library translates to its own option name.

@@ -34,6 +34,11 @@ export const EVENTS = {
     level: "warn",
     message: "node is behind the stream's retention window; resyncing from another node",
   },
+  replicaResyncStarted: {
+    name: "read-only replica is resyncing",
+    level: "info",
+    message: "tables of this read-only replica were changed locally; resyncing from another node",
+  },
   resyncCompleted: {
     name: "the streams had left this node behind: it has got its state from another one",
     level: "warn",

@@ -138,7 +138,10 @@ export class BackgroundTasks {
     const node = this.nodeContext;
     await Promise.all([
       monitorRetention(broker, context),
-      serveSnapshotRequests(broker, node),
+      serveSnapshotRequests(broker, {
+        ...node,
+        needsResync: () => context.replication().engine.tablesToResync.length > 0,
+      }),
       respondToStatusPolls(broker.registry, { ...node, server: broker.server, previousId: this.previousNodeId }),
       snapshots === undefined
         ? runBrokerCacheScheduler(broker, node, snapshotEveryMs)

@@ -95,7 +95,12 @@ export class DatabaseSession {
     const { settings, place, nodeSignal } = this.context;
     const { nodeId, engine } = this.replication;
     this.state = "replicating";
-    settings.runtime.log.info("capturing", { node: nodeId, db: place.dbPath, tables: engine.installed.captured.size });
+    settings.runtime.log.info("capturing", {
+      node: nodeId,
+      db: place.dbPath,
+      tables: engine.installed.captured.size,
+      ...settings.readOnly ? { readOnly: true } : {},
+    });
     return this.replication.run(nodeSignal);
   }
 

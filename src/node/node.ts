@@ -117,6 +117,7 @@ export class RunningNode implements Node {
     this.resync = new Resync({
       ...context,
       retryDatabase: (action) => this.withDatabaseRetry(action),
+      readOnly: options.readOnly,
       copy: fetchPeerCopy,
       restart,
     });

@@ -18,6 +18,7 @@ export const DEFAULTS = {
   wal: false,
   backfill: false,
   rowidTables: false,
+  readOnly: false,
   include: [],
   exclude: [],
   fixedColumns: [],
@@ -61,6 +62,8 @@ export interface NodeOptions extends Partial<TablePatterns> {
   readonly backfill?: boolean;
   /** Identify the rows of tables without a primary key by rowid instead of by content. */
   readonly rowidTables?: boolean;
+  /** Make local writes to replicated tables fail, until the node is started without this option. */
+  readonly readOnly?: boolean;
   /** The number of shards, which must equal the broker's number of streams. */
   readonly shards?: number;
   /** The number of row IDs in a block, which must be even. The first node sets it for the cluster. */

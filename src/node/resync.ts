@@ -49,6 +49,8 @@ export interface ResyncOptions {
   readonly runtime: Runtime;
   readonly problems: Problems;
   readonly signal: AbortSignal;
+  /** True on a read-only replica, where a resync may discard rows that were written without triggers. */
+  readonly readOnly: boolean;
   /** Fetches a copy of another node's database that has no pending changes and has reached the given sequences. */
   readonly copy: (broker: Broker, path: string, minSequences: readonly number[]) => Promise<unknown>;
   /** Reopens the database, after which the node calls `isDue`. */
@@ -83,12 +85,17 @@ export class Resync {
    * which of them reinitializes it.
    * @returns the reason why recovery is not yet possible, if known
    */
-  requestRecovery(broker: Broker, reason: string, isTruncated: boolean): string | undefined {
+  requestRecovery(
+    broker: Broker,
+    reason: string,
+    isTruncated: boolean,
+    event: EventCode = "resyncStarted",
+  ): string | undefined {
     const { restart, runtime, signal } = this.options;
     if (this.requestedMode !== undefined || runtime.clock.now() < this.notBefore) return this.blockedReason;
     if (!isTruncated) {
       this.requestedMode = "follow";
-      restart("resyncStarted", reason);
+      restart(event, reason);
     } else {
       this.deciding ??= this.handleTruncation(broker, reason).catch((error) => {
         if (!signal.aborted) runtime.log.debug("failed to check for truncated streams", { error: String(error) });
@@ -162,7 +169,7 @@ export class Resync {
       return void problems.recordEvent("streamReinitialized", { streams: reinitialized.join(", ") });
     }
     if (await skipToReinitializedStart({ db, broker, write })) return void problems.recordEvent("streamResumed", {});
-    if (readGaps(db).length > 0 && !isResyncInProgress(db)) {
+    if (readGaps(db).length > 0 && !isResyncInProgress(db) && !this.options.readOnly) {
       return "this node has rows that were written without capture triggers and have not been replicated";
     }
     const minSequences = await findRequiredSequences(db, broker);
@@ -211,7 +218,9 @@ export class Resync {
     const gapTables = readGaps(db).map(({ table }) => table);
     await apply(() => adoptSnapshotMetadata(db, copy));
     // Uncaptured writes cannot be preserved, because they are indistinguishable from rows that were not yet resynced.
-    if (gapTables.length > 0) problems.recordEvent("uncapturedWritesLost", { tables: gapTables.join(", ") });
+    if (gapTables.length > 0 && !this.options.readOnly) {
+      problems.recordEvent("uncapturedWritesLost", { tables: gapTables.join(", ") });
+    }
     problems.recordEvent("resyncCompleted", {});
   }
 

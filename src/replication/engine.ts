@@ -48,6 +48,8 @@ import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 export interface TableOptions extends TablePatterns {
   readonly rowidTables: boolean;
   readonly backfill: boolean;
+  /** Rejects the application's writes, and never publishes the rows of a capture gap. */
+  readonly readOnly?: boolean | undefined;
 }
 
 export interface EngineOptions {
@@ -168,6 +170,11 @@ export class Engine {
     return this.applier.parkedTables.all;
   }
 
+  /** The tables of a read-only replica that have a capture gap. */
+  get tablesToResync(): readonly string[] {
+    return this.repair.tablesToResync;
+  }
+
   /** Rows received and published since this engine was created, by table. */
   get rowCounts(): RowCounters["all"] {
     return this.applier.rowCounters.all;
@@ -243,6 +250,7 @@ export class Engine {
       rowidTables: tables.rowidTables,
       keylessTables: this.keylessTables,
       mergePolicy: this.mergePolicy,
+      readOnly: tables.readOnly,
       backfill: tables.backfill,
       shards,
       newId: (digits) => bytesToHex(random.bytes(digits / 2)),

@@ -27,6 +27,8 @@ import { StatusReporter } from "./status_reporter.ts";
 import { StepErrorHandler } from "./step_errors.ts";
 import { MergePolicySync } from "./merge_policy_sync.ts";
 import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
+import type { EventCode } from "../core/events.ts";
+import { ReplicaResync } from "./replica_resync.ts";
 
 /** The interval at which tables without enough sample rows are sampled again. */
 const SAMPLE_INTERVAL_MS = 60_000;
@@ -55,9 +57,10 @@ export interface ReplicationOptions {
   /**
    * Called when a stream no longer holds the messages that this node needs or, if `isTruncated`, messages that it has
    * already applied.
+   * @param event the event to record instead of the usual one, if the resync has another cause
    * @returns the reason why the node cannot recover yet, if there is one
    */
-  readonly leftBehind: (reason: string, isTruncated: boolean) => string | undefined;
+  readonly leftBehind: (reason: string, isTruncated: boolean, event?: EventCode) => string | undefined;
 }
 
 export class Replication {
@@ -77,6 +80,7 @@ export class Replication {
   private readonly parkedRetry: ParkedRetry;
   private readonly conflictLogger: ConflictLogger;
   private readonly metadataBackup: MetadataBackup;
+  private readonly replicaResync: ReplicaResync;
   private readonly stepErrors: StepErrorHandler;
   private readonly ended = new AbortController();
   private readonly alarm = new Alarm();
@@ -87,23 +91,27 @@ export class Replication {
   constructor(private readonly options: ReplicationOptions) {
     const { db, place, runtime, problems, shards, leftBehind } = options;
     const { clock, log, random } = runtime;
+    const readOnly = options.tables.readOnly === true;
     const wake = () => this.alarm.ring();
     const agreement = this.agreement = new TablePlacements(shards, problems);
     const commits = this.commits = new CommitWatcher(db);
     const windows = new CommitWindows(db, runtime, {
-      maxDelayMs: options.maxApplyDelayMs,
+      // Waiting protects transactions that read and then write, which a replica does not have.
+      maxDelayMs: readOnly ? 0 : options.maxApplyDelayMs,
       lastAppCommitAt: () => commits.lastCommits.external,
     });
     const between = this.between = <T>(action: () => T) => windows.run(action);
     const wal = this.wal = new WalCheckpointer(db, runtime);
     const file = new StatusFile(place, problems);
     this.conflictLogger = new ConflictLogger(log);
+    this.replicaResync = new ReplicaResync(problems, (reason) => leftBehind(reason, false, "replicaResyncStarted"));
     this.stepErrors = new StepErrorHandler(problems);
     this.parkedRetry = new ParkedRetry(problems, clock, () => this.schema.isReplicated);
     const link = this.link = new BrokerLink({ runtime, problems, wake, leftBehind });
     const metadataBackup = this.metadataBackup = new MetadataBackup(db, place, runtime);
     const schema = this.schema = new SchemaReplicator({
       ...options,
+      readOnly,
       installed: () => this.engine.installed,
       install: (change) => this.capture.install(change),
       between,
@@ -122,7 +130,7 @@ export class Replication {
       },
       receives: (shard) => link.subscribers[shard]?.stopped.reason === undefined,
       wake,
-      mayRepairForeignKeys: () => schema.isReplicated,
+      mayRepairForeignKeys: () => schema.isReplicated && !readOnly,
     });
     const shared = { db, runtime, problems, engine, schema, link, commits };
     this.autoincrement = new AutoincrementSync({ db, log, between, wake, rescan: () => this.capture.requestScan() });
@@ -299,6 +307,6 @@ export class Replication {
       this.nextSampleAt = now + SAMPLE_INTERVAL_MS;
     }
     this.engine.publishControlMessages();
-    return this.engine.advanceRepairs(this.between);
+    return Math.min(this.engine.advanceRepairs(this.between), this.replicaResync.step(now, this.engine.tablesToResync));
   }
 }

@@ -86,11 +86,14 @@ const CONCURRENT_MIGRATION_HINT =
   "Use `marmot run --once -- COMMAND` to run migrations on one node while the others wait";
 const SCHEMA_CONFLICT_ADVICE =
   "Fix the schema on this node, or run `marmot schema --decide` on the node that has the correct schema";
+const READ_ONLY_REASON = "a read-only replica does not publish schema changes. Make these changes on a writable node";
 
 export interface SchemaReplicatorOptions {
   readonly db: Database;
   readonly runtime: Pick<Runtime, "clock" | "log" | "random" | "openings">;
   readonly problems: Problems;
+  /** If true, local schema changes are reported instead of proposed. */
+  readonly readOnly?: boolean;
   readonly installed: () => InstalledState;
   /**
    * Makes a schema change and updates the triggers in one transaction.
@@ -416,6 +419,7 @@ export class SchemaReplicator {
   }
 
   private propose(now: number): void {
+    if (this.options.readOnly) return this.mismatch.raise(`${READ_ONLY_REASON}: ${this.localChanges.join(", ")}`);
     if (this.isProposing) return;
     const { options: { db, between, runtime: { clock, log }, wake }, agreed, registry } = this;
     // Store the stable IDs first, so that a later rename keeps the ID that other nodes know.

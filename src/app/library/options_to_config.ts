@@ -14,6 +14,7 @@ const CLUSTER_OPTION_PATTERN =
 const NODE_OPTION_NAMES = [
   ...["dbPath", "create", "wal", "backfill", "rowidTables", "include", "exclude", "fixedColumns", "shards", "idBlock"],
   ...["schema", "merge", "maxLockMs", "heal", "snapshots", "verifyEveryMs", "connect", "runtime", "log", "signal"],
+  "readOnly",
   ...["http", "httpTokenFile", "startOver", "conflictLimit", "conflictBytes", "snapshotEveryMs", "maxApplyDelayMs"],
 ];
 

@@ -25,6 +25,7 @@ import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import { readSchema, schemaVersion, type Table } from "../../sqlite/catalog/introspect.ts";
 import { type Change, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
+import { isReadOnlyReplica } from "../../sqlite/changelog/read_only_triggers.ts";
 
 /** How often to check for a batch boundary, or for the restore barriers to be read back. */
 const POLL_INTERVAL_MS = 50;
@@ -75,6 +76,9 @@ export class ClusterRestore {
   /** @throws MarmotError (refused) if a table is not replicated, cannot be written or has a different schema. */
   constructor(private readonly options: ClusterRestoreOptions) {
     const { db, past, only } = options;
+    if (isReadOnlyReplica(db)) {
+      throw restoreError("this node is a read-only replica. Run the command on a writable node");
+    }
     const installed = readInstalledState(db);
     const include = ["*", ...[...installed.captured.values()].map(({ name }) => name)];
     this.changeFeed = new ChangeFeedTable(db);

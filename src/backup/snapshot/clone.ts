@@ -41,6 +41,7 @@ import {
 import { isPartlyInstalled } from "../../sqlite/install/installed_state.ts";
 import { configureTemporaryCopy, journalMode } from "../../sqlite/driver/pragmas.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
+import { installReadOnlyTriggers } from "../../sqlite/changelog/read_only_triggers.ts";
 
 const POLL_INTERVAL_MS = 100;
 const WAIT_LOG_INTERVAL_MS = 5_000;
@@ -190,6 +191,7 @@ function prepareCopy(path: string, version: number, { isStep }: CloneOptions): P
       const marks = readPendingMarks(copy, version);
       clearChangeLogs(copy);
       clearNodeIdentity(copy);
+      installReadOnlyTriggers(copy, []);
       return marks;
     });
   } finally {

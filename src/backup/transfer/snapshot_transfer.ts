@@ -28,7 +28,7 @@ const POLL_INTERVAL_MS = 250;
 export const BROKER_TIMEOUT_MS = 120_000;
 /** A request that has not changed for this long is posted again. */
 const REQUEST_TIMEOUT_MS = 4 * HEARTBEAT_INTERVAL_MS;
-/** A node waits this long for a better donor if it has parked changes or if copying would block its applications. */
+/** A node waits this long for a better donor if its rows are outdated or if copying would block its applications. */
 const DONOR_DELAY_MS = 2_000;
 /** A donor releases the request after lagging for this many consecutive heartbeats. */
 const MAX_LAGGING_HEARTBEATS = 4;
@@ -59,6 +59,8 @@ export interface DonorContext {
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
   status(): Pick<NodeStatus, "id" | "connected" | "shards" | "parked">;
+  /** Returns true on a read-only replica that needs a resync itself. */
+  needsResync?(): boolean;
 }
 
 /** Serves snapshot requests. Resolves once the signal is aborted and any request in progress has ended. */
@@ -94,7 +96,8 @@ async function handleRequest(
   }
   if (request === undefined || request.giver !== undefined || isStalled(donor)) return;
   const { id: nodeId, parked } = donor.status();
-  if (parked.length > 0 || copyBlocksWriters(donor.dbPath)) await clock.sleep(DONOR_DELAY_MS, signal);
+  const isPoorDonor = parked.length > 0 || donor.needsResync?.() === true || copyBlocksWriters(donor.dbPath);
+  if (isPoorDonor) await clock.sleep(DONOR_DELAY_MS, signal);
   // A new snapshot also satisfies requests made while it was being created. Other responses apply to one request ID.
   const updateRequest = (changes: Partial<TransferRequest>, requestId?: string) =>
     KEY.update(registry, (current) => {

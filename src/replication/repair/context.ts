@@ -43,6 +43,8 @@ export interface RepairContext {
   /** Returns a random ID of 16 hex digits. */
   newId(): string;
   readonly nodeId: string;
+  /** True on a read-only replica, whose own rows never take precedence. */
+  readonly isReadOnly: boolean;
   /** Returns the unrepaired capture gaps of all captured tables. */
   listGaps(): readonly CaptureGap[];
   /** Returns the IDs of the other nodes that have ever published on the shard. */

@@ -8,6 +8,8 @@ import type { CommitWindowRunner, RepairContext } from "./context.ts";
 import { Verification, type VerificationPlan } from "./verification.ts";
 
 export class RepairCoordinator {
+  /** On a read-only replica, the tables that have a capture gap. They are resynced instead of repaired. */
+  tablesToResync: readonly string[] = [];
   private readonly exchange: ChunkExchange;
   private repairs: readonly GapRepair[] = [];
   private readonly responder: GapResponder;
@@ -23,7 +25,9 @@ export class RepairCoordinator {
 
   /** Restarts the gap repairs and the response in progress. Call this after a schema change or a new capture gap. */
   restart(): void {
-    this.repairs = this.node.listGaps().map((gap) => new GapRepair(gap, this.node));
+    const gaps = this.node.listGaps();
+    if (this.node.isReadOnly) this.tablesToResync = [...new Set(gaps.map(({ table }) => table))];
+    else this.repairs = gaps.map((gap) => new GapRepair(gap, this.node));
     this.responder.restart();
   }
 

@@ -42,6 +42,7 @@ export class EngineRepairContext implements RepairContext {
     private readonly components: EngineComponents,
     private readonly options: {
       readonly db: Database;
+      readonly tables: { readonly readOnly?: boolean | undefined };
       readonly clock: Clock;
       readonly random: Random;
       readonly receives: (shard: number) => boolean;
@@ -51,6 +52,10 @@ export class EngineRepairContext implements RepairContext {
 
   get nodeId(): string {
     return this.components.installed.nodeId;
+  }
+
+  get isReadOnly(): boolean {
+    return this.options.tables.readOnly === true;
   }
 
   now(): number {

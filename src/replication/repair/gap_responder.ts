@@ -100,7 +100,8 @@ class ResponseBuilder {
       id: header.id,
       buckets: this.buckets,
       until: this.endBucket,
-      isSure: this.isAuthoritative,
+      // A replica never publishes its uncaptured rows, so the requester must not wait for them.
+      isSure: this.isAuthoritative || this.node.isReadOnly,
     };
     const frame = encodeFrame([{ ...header.shape, changes: this.rows }]);
     this.node.send(request.shard, {

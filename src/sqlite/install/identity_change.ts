@@ -8,6 +8,7 @@ import { recaptureLoggedCopies } from "../changelog/recapture_copies.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 import { fold, id } from "../driver/quote.ts";
 import { fillValueSql, type KnownTable, type SchemaHistory } from "../metadata/schema_history.ts";
+import { hasRows } from "../metadata/capture_gaps.ts";
 
 export interface Migration {
   /** The shape of the change log before the migration. */
@@ -42,6 +43,5 @@ export function migrateRowIdentity(db: Database, table: Table, names: SchemaHist
   // For example, deleting one of two duplicates must not delete the other under the new key.
   logs.recaptureAfterGap(table);
   // A migration often creates a table first and its UNIQUE index in a later step.
-  const isEmpty = db.prepare(`SELECT 1 FROM main.${id(table.name)} LIMIT 1`).get() === undefined;
-  return !isEmpty || logs.highest(table.name) > 0;
+  return hasRows(db, table.name) || logs.highest(table.name) > 0;
 }

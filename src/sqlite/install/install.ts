@@ -9,7 +9,7 @@ import { transaction, tryInSavepoint } from "../driver/connection.ts";
 import { findDroppableColumns } from "../catalog/droppable_columns.ts";
 import { enforceAutoincrementPolicy, storeRequestedPolicy } from "../metadata/autoincrement_policy.ts";
 import { advanceCaptureGeneration, writeTableFilter } from "../metadata/backup_metadata.ts";
-import { deleteTableGaps, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
+import { deleteTableGaps, hasRows, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
 import { findIdCollisionTables, type IdSequences } from "../metadata/id_partitions.ts";
 import { FIRST_INSTALL_KEY, type InstalledState, type InstallNote, isPartlyInstalled } from "./installed_state.ts";
 import { ChangeLogMigrator, type ColumnRename, findRecreatedColumns } from "../changelog/log_migration.ts";
@@ -59,6 +59,7 @@ import {
   recaptureMisorderedPatches,
   recaptureReclassifiedRows,
 } from "./table_merge.ts";
+import { installReadOnlyTriggers } from "../changelog/read_only_triggers.ts";
 
 /** Lengths of node IDs and capture gap IDs, in hexadecimal digits. */
 const NODE_ID_DIGITS = 32;
@@ -71,6 +72,8 @@ export interface InstallRequest {
   readonly keylessTables?: boolean | undefined;
   /** A merge policy to adopt. The database remembers it for all later installations. */
   readonly mergePolicy?: MergePolicy | undefined;
+  /** Makes the application's writes to captured tables fail. */
+  readonly readOnly?: boolean | undefined;
   /** Whether the first installation queues the existing rows for publishing. */
   readonly backfill: boolean;
   readonly shards: number;
@@ -195,6 +198,8 @@ class Installation {
     }
     const budget = this.canSplit ? maxStatements - this.statements : Infinity;
     if (this.request.ids?.installTriggers(captured.values(), budget) === false) return this.endBatch(isFirstInstall);
+    const readOnlyTables = this.request.readOnly ? captured.values() : [];
+    if (!installReadOnlyTriggers(this.db, readOnlyTables, budget)) return this.endBatch(isFirstInstall);
     if (isFirstInstall) this.db.prepare(`DELETE FROM ${NODE_TABLE} WHERE name = ?`).run(FIRST_INSTALL_KEY);
     this.markSkipped(rejected);
     for (const { name } of this.schema.skipped) this.dropTriggers(name);
@@ -463,6 +468,10 @@ class Installation {
   }
 
   private logAllRows(table: Table, isFirstInstall: boolean): void {
+    if (this.request.readOnly) {
+      if (hasRows(this.db, table.name)) this.openGap(table.name, "its rows were written on a read-only replica");
+      return;
+    }
     const rows = this.logs.logRows(table);
     this.addNote(isFirstInstall ? "backfillQueued" : "tableAdded", table.name, `${rows} rows`);
   }

@@ -22,9 +22,13 @@ export interface CaptureGap {
   readonly isEmptied: boolean;
 }
 
+export function hasRows(db: Database, table: string): boolean {
+  return db.prepare(`SELECT 1 FROM main.${id(table)} LIMIT 1`).get() !== undefined;
+}
+
 /** Records on every shard that a table's capture gap has ended. An unrepaired earlier gap is merged into it. */
 export function recordGap(db: Database, gap: Omit<CaptureGap, "shard" | "isEmptied">, shards: number): void {
-  const isEmptied = db.prepare(`SELECT 1 FROM main.${id(gap.table)} LIMIT 1`).get() === undefined;
+  const isEmptied = !hasRows(db, gap.table);
   const find = db.prepare(`SELECT id FROM ${GAPS_TABLE} WHERE table_name = ? AND shard = ?`);
   const insert = db.prepare(`INSERT OR REPLACE INTO ${GAPS_TABLE} VALUES (?, ?, ?, ?, ?)`);
   for (let shard = 0; shard < shards; shard++) {

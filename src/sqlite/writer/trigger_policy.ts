@@ -23,6 +23,7 @@ import {
   type TriggerParts,
 } from "./trigger_selects.ts";
 import { listStoredColumns } from "../catalog/keyless_tables.ts";
+import { isReadOnlyTrigger } from "../changelog/read_only_triggers.ts";
 
 const { SQLITE_OK, SQLITE_IGNORE, SQLITE_INSERT, SQLITE_DELETE, SQLITE_UPDATE, SQLITE_SELECT, SQLITE_FUNCTION } =
   constants;
@@ -126,6 +127,7 @@ export class TriggerPolicy {
     if (action === SQLITE_INSERT && isPartitionTrigger(trigger)) return SQLITE_IGNORE;
     if (action === SQLITE_INSERT && (this.isReplicated(first) || this.silenced.has(trigger))) return SQLITE_IGNORE;
     if (action !== SQLITE_SELECT) return SQLITE_OK;
+    if (isReadOnlyTrigger(trigger)) return SQLITE_IGNORE;
     const omittedSelects = this.omittedSelects.get(trigger);
     return omittedSelects === "all" || omittedSelects?.shouldOmitNext() ? SQLITE_IGNORE : SQLITE_OK;
   }
