@@ -63,8 +63,10 @@ export function findCountedKeys(table: Table, foreignKeys: readonly ForeignKey[]
     .map(({ label, columns }) => `${label} (${columns.join(", ")})`);
 }
 
-/** Describes a number that a known application counts up without a UNIQUE constraint, so that duplicates persist. */
+/** Describes a number that an application counts up without a UNIQUE constraint, so that duplicates persist. */
 export function recognizeUnguardedNumber({ name, columns }: Table): string | undefined {
+  const hasColumn = (pattern: RegExp) => columns.some((column) => pattern.test(column));
+  if (hasColumn(/^_?lft$/i) && hasColumn(/^_?rgh?t$/i)) return "positions in a nested set tree";
   const isOptuna = name === "trials" && ["study_id", "number"].every((column) => columns.includes(column));
   return isOptuna ? "Optuna numbers the trials of a study, and shows only one trial for each number" : undefined;
 }

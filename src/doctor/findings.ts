@@ -85,8 +85,8 @@ const ADVICE = {
   duplicate_numbers: {
     severity: "warning",
     title: (count) => `Two nodes can give different rows the same number in ${tables(count)}`,
-    consequence: "Both rows are kept, but the application treats them as one.",
-    remedy: () => "Create the rows that share a numbering, such as the trials of one study, on one node.",
+    consequence: "Both rows are kept, but the application confuses them.",
+    remedy: () => "Write the rows that share a numbering, such as one tree or the trials of one study, on one node.",
   },
   queue_tables: {
     severity: "warning",

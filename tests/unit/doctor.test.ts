@@ -70,6 +70,13 @@ test("reports a table whose definition cannot be edited separately from those th
   assert.deepEqual(listTables(await runDoctor(a), "colliding_keys"), ["odd"]);
 });
 
+test("warns that positions in a nested set tree can repeat", async () => {
+  await using cluster = await memoryCluster();
+  const a = cluster.add(`CREATE TABLE projects(id TEXT PRIMARY KEY, lft INT, rgt INT);
+    CREATE TABLE pages(id TEXT PRIMARY KEY, LFT INT, RGHT INT); CREATE TABLE margins(id TEXT PRIMARY KEY, lft INT)`);
+  assert.deepEqual(listTables(await runDoctor(a), "duplicate_numbers"), ["pages", "projects"]);
+});
+
 test("warns that Optuna's trial numbers can repeat even if the IDs cannot", async () => {
   await using cluster = await memoryCluster();
   const a = cluster.add("CREATE TABLE trials(trial_id INTEGER PRIMARY KEY AUTOINCREMENT, number INT, study_id INT)");
