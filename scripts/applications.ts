@@ -44,7 +44,7 @@ const run = promisify(execFile);
  * @throws Error if Python or a package is unavailable.
  */
 export async function ensurePython(
-  name: "django" | "alembic" | "linters",
+  name: "django" | "alembic" | "linters" | "optuna" | "huey",
   log: (line: string) => void,
 ): Promise<Installed> {
   const pins = fileURLToPath(new URL(`../tests/applications/${name}/requirements.txt`, import.meta.url));
@@ -139,7 +139,7 @@ async function readNodeMajorVersion(): Promise<number> {
  * Returns the cache directory for an application and its pinned versions, installing it if necessary. `install` writes
  * to a temporary directory that is renamed on success, so a partial installation is never used.
  */
-async function installOnce(
+export async function installOnce(
   name: string,
   pins: readonly string[],
   log: (line: string) => void,
@@ -174,9 +174,9 @@ function exists(path: string): Promise<boolean> {
   return access(path).then(() => true, () => false);
 }
 
-async function runInstaller([program = "", ...args]: readonly string[]): Promise<void> {
+export async function runInstaller([program = "", ...args]: readonly string[], cwd?: string): Promise<void> {
   // On Windows, npm is a script and requires a shell.
-  const options = { env, timeout: INSTALL_TIMEOUT_MS, shell: platform === "win32" };
+  const options = { cwd, env, timeout: INSTALL_TIMEOUT_MS, shell: platform === "win32" };
   await run(program, args, options).catch((error: { stderr?: string; message: string }) => {
     const errorLines = error.stderr?.split("\n").filter((line) => /^(ERROR:|npm error) ?\S/.test(line)).slice(0, 3)
       .join(" ");

@@ -1,0 +1,111 @@
+/**
+ * Installs Gitea, Redmine and HAProxy into the user's cache. Debian packages are only unpacked, so the installation needs
+ * no root privileges, runs no package scripts and starts no service.
+ */
+import { existsSync } from "node:fs";
+import { copyFile, mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
+import { join, relative } from "node:path";
+import { arch } from "node:process";
+import { type Installed, installOnce, runInstaller } from "../../../scripts/applications.ts";
+import { runInstalled } from "../applications.ts";
+import { runProgram } from "../process.ts";
+import { PROJECT } from "../runtime.ts";
+import { tempFolder } from "../tmp.ts";
+
+type Log = (line: string) => void;
+
+const MIGRATE_TIMEOUT_MS = 600_000;
+const MULTIARCH = arch === "arm64" ? "aarch64-linux-gnu" : "x86_64-linux-gnu";
+
+/** Returns the path of a file in tests/applications/. */
+export function applicationFile(name: string): string {
+  return join(PROJECT, "tests", "applications", name);
+}
+
+/** Returns the path of the Gitea executable. It uses the `git` in PATH. */
+export async function ensureGitea(log: Log): Promise<string> {
+  const pins = applicationFile("gitea/packages.txt");
+  const folder = await installOnce("gitea", [pins], log, async (target) => {
+    const options = ["--quiet", "--yes", "--no-deps", "--override-channels", "--channel", "conda-forge"];
+    await runInstaller(["micromamba", "create", ...options, "--prefix", join(target, "env"), "--file", pins]);
+  });
+  return join(folder, "env", "bin", "gitea");
+}
+
+export async function ensureHaproxy(log: Log): Promise<Installed> {
+  const pins = applicationFile("haproxy/packages.txt");
+  const root = await installOnce("haproxy", [pins], log, (target) => unpackDebianPackages(pins, target));
+  return { program: findUnpacked(root, "/usr/sbin/haproxy"), env: { LD_LIBRARY_PATH: `${root}/usr/lib/${MULTIARCH}` } };
+}
+
+export interface RedmineInstallation {
+  /** The working directory for Ruby. */
+  readonly home: string;
+  /** A migrated database with Redmine's default data. */
+  readonly template: string;
+  /** Returns Ruby, configured for a Redmine instance that keeps its logs and temporary files in `folder`. */
+  createInstance(folder: string, database: string): Promise<Installed>;
+}
+
+export async function ensureRedmine(log: Log): Promise<RedmineInstallation> {
+  const [pins, setup] = [applicationFile("redmine/packages.txt"), applicationFile("redmine/setup.rb")];
+  const root = await installOnce("redmine", [pins, setup], log, async (target) => {
+    await unpackDebianPackages(pins, target);
+    const { home, template, createInstance } = describeRedmine(target);
+    // These are links into /etc and /var, whose targets the package's scripts would create.
+    for (const link of ["Gemfile.lock", "config/database.yml", "instances"]) await rm(join(home, link));
+    await mkdir(join(home, "instances"));
+    await writeFile(join(home, "Gemfile.local"), 'gem "sqlite3"\ngem "webrick"\n');
+    await using folder = await tempFolder();
+    const { program, env } = await createInstance(folder.path, template);
+    const { code, stderr } = await runProgram([program, setup], { cwd: home, env, timeoutMs: MIGRATE_TIMEOUT_MS });
+    if (code !== 0) throw new Error(`Cannot create Redmine's database: ${stderr}`);
+  });
+  return describeRedmine(root);
+}
+
+function describeRedmine(root: string): RedmineInstallation {
+  const home = join(root, "usr/share/redmine");
+  const libraries = ["ruby/vendor_ruby/3.1.0", `${MULTIARCH}/ruby/vendor_ruby/3.1.0`, "ruby/vendor_ruby", "ruby/3.1.0"];
+  const gems = [
+    "/usr/share/rubygems-integration/all",
+    "/usr/share/rubygems-integration/3.1.0",
+    `/usr/lib/${MULTIARCH}/rubygems-integration/3.1.0`,
+    "/usr/lib/ruby/gems/3.1.0",
+  ];
+  const createInstance = async (folder: string, database: string): Promise<Installed> => {
+    await mkdir(join(folder, "config"), { recursive: true });
+    await copyFile(applicationFile("redmine/database.yml"), join(folder, "config", "database.yml"));
+    const env = {
+      LD_LIBRARY_PATH: `${root}/usr/lib/${MULTIARCH}`,
+      RUBYLIB: [...libraries, `${MULTIARCH}/ruby/3.1.0`].map((path) => `${root}/usr/lib/${path}`).join(":"),
+      GEM_PATH: gems.flatMap((path) => [root + path, path]).join(":"),
+      RAILS_ENV: "production",
+      SECRET_KEY_BASE: "used-only-by-tests",
+      REDMINE_INSTANCE: relative(join(home, "instances"), folder),
+      REDMINE_DATABASE: database,
+    };
+    return { program: findUnpacked(root, "/usr/bin/ruby3.1"), env };
+  };
+  return { home, template: join(root, "template.db"), createInstance };
+}
+
+/** Unpacks the pinned packages, and those of their dependencies that this machine lacks, into `root`. */
+async function unpackDebianPackages(pins: string, root: string): Promise<void> {
+  const wanted = (await readFile(pins, "utf8")).trim().split("\n");
+  const plan = await runInstalled(
+    { program: "apt-get", env: { LC_ALL: "C" } },
+    ["install", "--simulate", "--reinstall", "--no-install-recommends", ...wanted],
+  );
+  const packages = [...plan.matchAll(/^Inst (\S+) (?:\[\S+\] )?\((\S+)/gm)].map(([, name, v]) => `${name}=${v}`);
+  await using downloads = await tempFolder();
+  await runInstaller(["apt-get", "download", "--quiet", ...packages], downloads.path);
+  for (const file of await readdir(downloads.path)) {
+    await runInstaller(["dpkg-deb", "--extract", downloads.file(file), root]);
+  }
+}
+
+/** A dependency that the machine already has is not unpacked. */
+function findUnpacked(root: string, path: string): string {
+  return existsSync(root + path) ? root + path : path;
+}

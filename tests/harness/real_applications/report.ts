@@ -1,0 +1,44 @@
+/** Reads the saved results of the real applications and renders their compatibility table. */
+import { existsSync, readFileSync } from "node:fs";
+import { join } from "node:path";
+import { PROJECT } from "../runtime.ts";
+import { describeAnomalies, type ScenarioResult } from "./scenario.ts";
+
+export const RESULTS_FILE = join(PROJECT, "docs", "test-results", "applications.json");
+export const APPLICATIONS_PAGE = join(PROJECT, "docs", "guides", "applications.md");
+const BLOCK = /<!-- results -->\n.*?<!-- end -->/s;
+
+export function readSavedResults(): ScenarioResult[] {
+  return existsSync(RESULTS_FILE) ? JSON.parse(readFileSync(RESULTS_FILE, "utf8")) : [];
+}
+
+/**
+ * Returns the page with its results block rendered from `results`.
+ * @throws Error if the page has no results block.
+ */
+export function renderCompatibility(page: string, results: readonly ScenarioResult[]): string {
+  if (!BLOCK.test(page)) throw new Error("Cannot generate the table: the page has no <!-- results --> block.");
+  const commits = [...new Set(results.map(({ commit }) => commit))];
+  const parts = [
+    `With the recipes on this page (one run each, on commit ${commits.join(", ")}):`,
+    renderTable(results.filter(({ supported }) => supported)),
+    "Outside the recipes, the same applications lose or damage data:",
+    renderTable(results.filter(({ supported }) => !supported)),
+  ];
+  return page.replace(BLOCK, () => `<!-- results -->\n\n${parts.join("\n\n")}\n\n<!-- end -->`);
+}
+
+function renderTable(results: readonly ScenarioResult[]): string {
+  const header = ["Application", "Setup", "Acknowledged writes", "Lost", "Other damage"];
+  const rows = results.map(({ application, version, setup, acknowledged, lost, anomalies }) => [
+    `[${application}](#${application.toLowerCase()}) ${version}`,
+    setup,
+    String(acknowledged),
+    String(lost.length),
+    describeAnomalies(anomalies).join(", ") || "None found",
+  ]);
+  // The columns are padded as `deno fmt` would pad them.
+  const widths = header.map((_, column) => Math.max(...[header, ...rows].map((row) => row[column]!.length)));
+  return [header, widths.map((width) => "-".repeat(width)), ...rows]
+    .map((row) => `| ${row.map((cell, column) => cell.padEnd(widths[column]!)).join(" | ")} |`).join("\n");
+}
