@@ -104,6 +104,7 @@ test("the command-line reference's commands and exit codes match the help", asyn
     "invite",
     "join-command",
     "keyless",
+    "merge",
     "nodes",
     "restore",
     "run",
