@@ -27,7 +27,7 @@ test("grows to five brokers during writes, survives the loss of two, and returns
   await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROW_TIMEOUT_MS });
   const d = await joinNode(cluster, "d");
   const e = await joinNode(cluster, "e", b);
-  const writers = cluster.nodes.map(startWriting);
+  const writers = cluster.nodes.map((node) => startWriting(node));
   assert.match(await marmot("cluster", "grow", "--brokers", "5"), /tolerates the loss of any two/);
   await waitUntil("five brokers have complete replicas", hasCompleteBrokers(5), { timeoutMs: GROW_TIMEOUT_MS });
   await Promise.all([a.kill(), d.kill()]);
