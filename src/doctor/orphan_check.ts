@@ -4,10 +4,12 @@
  */
 import type { Database } from "../core/database_interface.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { buildRepairSql, listReferences, readOrphanChunk, type Reference } from "../sqlite/catalog/orphans.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
+import { SchemaHistory } from "../sqlite/metadata/schema_history.ts";
 import type { NodeStatus } from "../state/status.ts";
 import type { OrphanedRows } from "../state/verify_report.ts";
 import type { SqlValue } from "../wire/change.ts";
@@ -57,13 +59,23 @@ export async function findOrphans(check: OrphanCheck): Promise<OrphanedRows[]> {
       for await (const [parent, count] of scan(db, reference, check)) {
         if (parents.has(parent) || parents.size >= MAX_REMEMBERED_PARENTS) rows += count;
       }
+      if (rows === 0) continue;
       const { table, columns, parent } = reference;
-      if (rows > 0) found.push({ table: table.name, columns, parent, rows, sql: buildRepairSql(reference) });
+      const isParentLocal = await retryDatabase(() => hasLocalParent(db, reference), dbPath, runtime, signal);
+      found.push({ table: table.name, columns, parent, rows, sql: buildRepairSql(reference, isParentLocal) });
     }
     return found.sort((a, b) => b.rows - a.rows);
   } finally {
     db.close();
   }
+}
+
+/** Returns true if the child table is replicated and the parent table is not. */
+function hasLocalParent(db: Database, { table, parent }: Reference): boolean {
+  if (!hasInternalTables(db)) return false;
+  const { tables } = SchemaHistory.read(db);
+  const isReplicated = (name: string) => tables.get(fold(name))?.state === "captured";
+  return isReplicated(table.name) && !isReplicated(parent);
 }
 
 /** Yields each missing parent key of each chunk with its number of orphans. */

@@ -136,6 +136,15 @@ test("orphans are an error on a node that has caught up, and only a warning with
   assert.deepEqual([errors, first?.kind, first?.items[0]?.sql], [0, "possible_orphans", undefined]);
 });
 
+test("suggests no repair that would delete replicated rows whose parents are local to another node", async () => {
+  await using cluster = await memoryCluster();
+  const a = cluster.add(`${PROJECTS}; INSERT INTO item VALUES ('first', 'on another node')`);
+  await a.start({ exclude: ["project"] });
+  const [orphans] = await findOrphans({ dbPath: a.path, runtime, signal, rest: 0 });
+  assert.match(orphans!.sql, /^SELECT .*; -- The parent table is not replicated/);
+  assert.equal(a.value(orphans!.sql), "first");
+});
+
 test("the metrics follow schema changes and use the node's own table filter", async () => {
   await using cluster = await memoryCluster();
   const a = cluster.add("CREATE TABLE cache(id INTEGER PRIMARY KEY)");

@@ -95,10 +95,15 @@ export function readOrphanChunk(
 /**
  * Returns SQL that performs the declared ON DELETE action on the orphans. If there is no such action, the statement
  * only selects them, because the right repair depends on the application.
+ * @param isParentLocal true if only the child table is replicated. A repair would then also change the rows on the
+ * nodes that have their parents.
  */
-export function buildRepairSql(reference: Reference): string {
+export function buildRepairSql(reference: Reference, isParentLocal: boolean): string {
   const { table, columns, onDelete } = reference;
   const [name, where] = [id(table.name), `WHERE ${buildOrphanCondition(reference)};`];
+  if (isParentLocal) {
+    return `SELECT * FROM ${name} ${where} -- The parent table is not replicated, so another node may have the rows.`;
+  }
   if (onDelete === "CASCADE") return `PRAGMA foreign_keys = ON; DELETE FROM ${name} ${where}`;
   if (onDelete !== "SET NULL" && onDelete !== "SET DEFAULT") return `SELECT * FROM ${name} ${where}`;
   const getDefault = (column: string) => table.defaults[table.columns.map(fold).indexOf(fold(column))] ?? "NULL";
