@@ -145,8 +145,8 @@ function conflictCard({ id, table, kind, time, winner, loser }, database) {
     element("h3", [element("span", table), element("span", ago(time), "soft")]),
     element("span", CONFLICT_DESCRIPTIONS[kind] ?? kind, "soft"),
     element("table", [head, ...rows]),
-    ...loser.row === null ? [] : [element("p", ["To restore the losing row: ", element("code", "marmot conflicts " + shellQuote(database) + " --restore " + id)])],
-    element("p", ["To keep the winner: ", element("code", "marmot conflicts " + shellQuote(database) + " --dismiss " + id)]),
+    ...loser.row === null ? [] : [element("p", ["To restore the losing row: ", element("code", "marmot conflicts " + shellQuote(database) + " --restore " + shellQuote(id))])],
+    element("p", ["To keep the winner: ", element("code", "marmot conflicts " + shellQuote(database) + " --dismiss " + shellQuote(id))]),
   ], "card");
 }
 function tableCard(titles, rows) {

@@ -66,6 +66,21 @@ test("dismissing resolves the selected conflicts on all nodes, and they can stil
   assert.match(await restoreConflict(b, id), /new row/);
 });
 
+test("quotes a conflict ID, which contains the table name, in a suggested command", async () => {
+  await using pair = await corePair(
+    `CREATE TABLE "my notes"(id PRIMARY KEY, body); INSERT INTO "my notes" VALUES (1, '')`,
+  );
+  const { a, b, stream } = pair;
+  a.run(`DELETE FROM "my notes"`);
+  b.run(`UPDATE "my notes" SET body = 'b'`);
+  a.node.publish(0);
+  stream.flush();
+  await pair.converged();
+  const { path } = b.node.db;
+  const { id } = (await listConflicts(path, {}))[0]!;
+  await assert.rejects(restoreConflict(path, id), /marmot conflicts \S+b\.db'? --dismiss '\w+-my notes-\d+'/);
+});
+
 test("resolutions are removed with the conflicts that the log drops", async () => {
   await using pair = await createPair();
   const { db } = pair.a.node;

@@ -1,6 +1,7 @@
 /** Implements `marmot conflicts`, which lists rows that lost a conflict, and restores or dismisses them. */
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { formatCommand, quoteShellWord } from "../../core/format.ts";
 import { findDatabase, toCommandError } from "../../state/data_directory.ts";
 import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
 import {
@@ -123,7 +124,8 @@ function restoreOne(db: Database, id: string): string {
   }
   if (conflict.loser === undefined) {
     throw new MarmotError(
-      `Cannot restore ${id}: the losing change was a deletion. To repeat it, delete the row yourself. Then run \`marmot conflicts --dismiss ${id}\`.`,
+      `Cannot restore ${id}: the losing change was a deletion. To repeat it, delete the row yourself. ` +
+        `Then run \`${formatCommand("conflicts", db.path)} --dismiss ${quoteShellWord(id)}\`.`,
       EXIT.refused,
     );
   }
