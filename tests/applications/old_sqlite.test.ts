@@ -50,6 +50,20 @@ for (const version of OLD_SQLITE_VERSIONS) {
     assert.equal((await runShell(shell, a, "PRAGMA integrity_check")).trim(), "ok");
   });
 
+  test(`replicates tables without a primary key by content with SQLite ${version}`, async (context) => {
+    const shell = await haveSqlite(context, version);
+    if (shell === undefined) return;
+    const schema = "CREATE TABLE counted(a, b); CREATE TABLE named(a NOT NULL UNIQUE, b)";
+    await using pair = await corePair(schema, { keylessTables: true, mergePolicy: { mode: "column", tables: [] } });
+    for (const table of ["counted", "named"]) {
+      const insert = `INSERT INTO ${table} VALUES (1, 2), (3, 4), (5, 6)`;
+      const updates = `UPDATE ${table} SET b = a; UPDATE ${table} SET a = 7 WHERE a = 5`;
+      await runShell(shell, pair.a, `${insert}; ${updates}; DELETE FROM ${table} WHERE a = 1`);
+      await pair.converged(table);
+      assert.deepEqual(pair.b.rows(`SELECT * FROM ${table} ORDER BY a`), [[3, 3], [7, 5]]);
+    }
+  });
+
   test(`SQLite ${version} assigns AUTOINCREMENT IDs from the node's partition`, async (context) => {
     const shell = await haveSqlite(context, version);
     if (shell === undefined) return;
