@@ -8,6 +8,7 @@ import { TableDiff } from "../../src/replication/repair/table_diff.ts";
 import { SqlText } from "../../src/wire/change.ts";
 import { decodeFrame, decodeMessage } from "../../src/wire/message_codec.ts";
 import { isLarger } from "../../src/wire/patch.ts";
+import { settle } from "../harness/core_node.ts";
 import { type CoreMember, type CorePair, corePair } from "../harness/core_pair.ts";
 
 const COLUMNS: MergePolicy = { mode: "column", tables: [] };
@@ -249,6 +250,80 @@ test("repairs an uncaptured write to a row that is patched during the comparison
   a.run("UPDATE t SET a = 'of a'");
   await pair.converged("t");
   assert.deepEqual(rows(pair), [[1, "of a", "uncaptured", 0, "u"]]);
+});
+
+/** Runs `sql` on node b without triggers, and compares the table until node b only has its range left to send. */
+async function compareAfterGap(pair: CorePair, sql: string): Promise<void> {
+  pair.b.run(
+    `${["insert", "update", "key", "delete"].map((name) => `DROP TRIGGER __marmot__t_${name};`).join("")}${sql}`,
+  );
+  pair.b.node.install();
+  await advanceUntilSent(pair, pair.b, "question");
+  await deliver(pair);
+  await advanceUntilSent(pair, pair.a, "answer");
+  await deliver(pair);
+}
+
+async function advanceUntilSent({ stream }: CorePair, { node }: CoreMember, kind: string): Promise<void> {
+  for (let step = 0; !stream.inFlight.some(({ data }) => decodeMessage(data).kind === kind); step++) {
+    assert.ok(step < 100, `no ${kind} was sent`);
+    node.engine.advanceRepairs();
+    await settle();
+  }
+}
+
+async function deliver({ a, b, stream }: CorePair): Promise<void> {
+  stream.flush();
+  await settle();
+  for (const { node } of [a, b]) {
+    node.receive(0, Infinity);
+    while (node.apply(0) !== undefined);
+  }
+}
+
+/** Publishes a write of node a just ahead of a range that node b builds without it. */
+async function writeBeforeRange(pair: CorePair, sql: string): Promise<void> {
+  pair.a.run(sql);
+  pair.a.node.publish(0);
+  await advanceUntilSent(pair, pair.b, "range");
+  assert.deepEqual(pair.stream.inFlight.map(({ data }) => decodeMessage(data).kind), ["changes", "range"]);
+}
+
+test("keeps a patch that is published just before a repair range, and the uncaptured writes", async () => {
+  await using pair = await startPair(`${TABLE}; ${ROW}; INSERT INTO t(id) VALUES (2)`);
+  await compareAfterGap(pair, "UPDATE t SET b = 'uncaptured'; DELETE FROM t WHERE id = 2");
+  await writeBeforeRange(pair, "UPDATE t SET a = 'first', n = 1.5; UPDATE t SET a = 'of a'");
+  await pair.converged("t");
+  assert.deepEqual(rows(pair), [[1, "of a", "uncaptured", 1.5, "u"]]);
+});
+
+test("applies the patches of all nodes to a repair range in stream order, also after a restart", async () => {
+  await using pair = await startPair();
+  const { a, b, stream } = pair;
+  await compareAfterGap(pair, "UPDATE t SET b = 'uncaptured'");
+  for (const [member, value] of [[a, "of a"], [b, "of b"]] as const) {
+    member.run(`UPDATE t SET a = '${value}'`);
+    member.node.publish(0);
+    await deliver(pair);
+  }
+  await writeBeforeRange(pair, "UPDATE t SET n = 7");
+  const range = stream.inFlight.pop()!;
+  await deliver(pair);
+  a.restart();
+  stream.inFlight.push(range);
+  await pair.converged("t");
+  assert.deepEqual(rows(pair), [[1, "of b", "uncaptured", 7, "u"]]);
+});
+
+test("keeps the larger --max value of a repair range and the patches before it", async () => {
+  await using pair = await startPair(`${TABLE}; INSERT INTO t(id, n) VALUES (1, 0), (2, 0), (3, 0)`, MAX);
+  await compareAfterGap(pair, "UPDATE t SET n = 5");
+  await writeBeforeRange(
+    pair,
+    "UPDATE t SET n = 9 WHERE id = 1; UPDATE t SET n = -1 WHERE id = 3; UPDATE t SET n = 2 WHERE id > 1",
+  );
+  await pair.converged("t");
+  assert.deepEqual(pair.a.rows("SELECT n FROM t ORDER BY id").flat(), [9, 5, 2]);
 });
 
 test("sends the rows back to an emptied table when they are updated without a change", async () => {

@@ -19,6 +19,7 @@ import type { RestoreBarrierMessage, VerifyMessage } from "../../wire/verify_cod
 import { serializeKey } from "../../wire/row_key.ts";
 import type { ConflictRecorder } from "./conflict_recorder.ts";
 import type { RepairRangeItem, RepairRequestItem } from "./frame_items.ts";
+import { combinePatches, patchRangeChange } from "./range_patches.ts";
 import type { TableMapping } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
 
@@ -75,11 +76,28 @@ export class RepairMessageHandler {
     const rowChanges = describeRows(this.useLocalTableName(changes, shard, mapping), origin, mapping);
     for (const request of tableRequests) {
       // A patch leaves the uncaptured writes in other columns unrepaired, so it must not supersede the range of a gap.
+      // Its values are applied on top of the range instead.
       const hasGap = !request.id.startsWith(NO_GAP_REQUEST_PREFIX);
       for (const [index, rowChange] of rowChanges.entries()) {
-        if (!hasGap || replacesRow(changes.changes[index]!)) this.requests.recordChange(request, rowChange);
+        const change = changes.changes[index]!;
+        if (!hasGap || replacesRow(change)) this.requests.recordChange(request, rowChange);
+        else if (change.patch !== undefined) this.trackPatch(request, rowChange.row, changes.columns, change);
       }
     }
+  }
+
+  private trackPatch(request: OpenRepairRequest, row: string, columns: readonly string[], change: Change): void {
+    const earlier = this.requests.readPatchedValues(request, row);
+    this.requests.writePatchedValues(request, row, combinePatches(earlier, columns, change));
+  }
+
+  /** Returns the changes of a range with the patches since its request applied. */
+  private applyTrackedPatches(request: OpenRepairRequest, range: TableChanges, mapping: TableMapping): TableChanges {
+    const rows = describeRows(this.useLocalTableName(range, request.shard, mapping), "", mapping);
+    const changes = range.changes.map((change, index) =>
+      patchRangeChange(change, range.columns, this.requests.readPatchedValues(request, rows[index]!.row))
+    );
+    return { ...range, changes };
   }
 
   /**
@@ -142,7 +160,8 @@ export class RepairMessageHandler {
     if (request === undefined) return [];
     const remoteChanges = this.requests.getRemoteChanges(request);
     const isLocal = message.origin === this.nodeId;
-    const tables = received.map((changes) => {
+    const tables = received.map((range) => {
+      const changes = this.applyTrackedPatches(request, range, mapping);
       const rangeRows = describeRows(this.useLocalTableName(changes, shard, mapping), "", mapping);
       return filterSuperseded(changes, rangeRows, remoteChanges, (change) => {
         const target = mapping.resolve(changes);

@@ -324,7 +324,7 @@ export class GapRepair {
 
   /**
    * Builds the changes for a range. Rows that are pending or have changed since the request are skipped, because that
-   * change carries the whole row. Patches do not, so they count as neither.
+   * change carries the whole row. Patches do not, so they count as neither. Every node applies them on top of the range.
    */
   private buildChanges(
     shape: TableShape,

@@ -3,7 +3,11 @@
  * in a repair range. Every node must reach the same result, so this state is committed in the same transaction as the
  * rows.
  */
+import { Buffer } from "node:buffer";
 import type { Database, Statement } from "../../core/database_interface.ts";
+import { ByteReader, ByteWriter } from "../../wire/bytes.ts";
+import type { SqlValue } from "../../wire/change.ts";
+import { readValue, writeValue } from "../../wire/value_codec.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { LAST_WRITES_TABLE, REPAIR_REQUESTS_TABLE } from "../catalog/internal_tables.ts";
 
@@ -25,6 +29,17 @@ export interface LatestRowChange {
   /** The row's UNIQUE values in canonical form. Empty for a deleted row. */
   readonly uniques: readonly string[];
 }
+
+/** The values that a row's patches have set since a repair request, by case-folded column name. */
+export type PatchedValues = ReadonlyMap<string, { readonly value: SqlValue; readonly isRaised: boolean }>;
+
+/**
+ * Patched values share the table of changes, so that snapshots and resync carry them. Their `row` has this prefix, with
+ * which no serialized key starts. Their `origin` is the requester, so they are not read as remote changes, and
+ * `uniques` holds the values as JSON.
+ */
+const PATCHED_ROW_PREFIX = "patched ";
+type StoredPatchedValue = readonly [column: string, base64: string, isRaised: boolean];
 
 export class RepairRequestStore {
   private open: OpenRepairRequest[] = [];
@@ -49,7 +64,7 @@ export class RepairRequestStore {
     this.selectRemoteChanges = lazy(
       `SELECT row, origin, uniques FROM ${LAST_WRITES_TABLE} WHERE ${whereRequest} AND origin <> asker`,
     );
-    this.selectChange = lazy(`SELECT 1 FROM ${LAST_WRITES_TABLE} WHERE ${whereRequest} AND row = ?`);
+    this.selectChange = lazy(`SELECT uniques FROM ${LAST_WRITES_TABLE} WHERE ${whereRequest} AND row = ?`);
     this.load();
   }
 
@@ -111,6 +126,26 @@ export class RepairRequestStore {
     const remoteChanges = this.remoteChanges.get(request.id);
     if (origin === request.origin) remoteChanges?.delete(row);
     else remoteChanges?.set(row, change);
+  }
+
+  /** Replaces the patched values of a row of the request's table. */
+  writePatchedValues({ shard, origin, table }: OpenRepairRequest, row: string, values: PatchedValues): void {
+    const writer = new ByteWriter(Infinity);
+    const stored = [...values].map(([column, { value, isRaised }]): StoredPatchedValue => {
+      writer.clear();
+      writeValue(writer, value);
+      return [column, Buffer.from(writer.written).toString("base64"), isRaised];
+    });
+    this.insertChange.run(BigInt(shard), origin, table, PATCHED_ROW_PREFIX + row, origin, JSON.stringify(stored));
+  }
+
+  readPatchedValues({ shard, origin, table }: OpenRepairRequest, row: string): PatchedValues {
+    const found = this.selectChange.get(BigInt(shard), origin, table, PATCHED_ROW_PREFIX + row);
+    const stored: StoredPatchedValue[] = found === undefined ? [] : JSON.parse(String(found[0]));
+    return new Map(stored.map(([column, base64, isRaised]) => {
+      const value = readValue(new ByteReader(new Uint8Array(Buffer.from(base64, "base64"))));
+      return [column, { value, isRaised }];
+    }));
   }
 
   /** Returns true if any node has changed the row since the request. */

@@ -79,8 +79,15 @@ export const MERGE_MIGRATIONS: readonly Mutant[] = [
     "patch supersedes a repair range",
     "a patch does not count as a change since a repair request",
     "replication/apply/repair_messages",
-    "if (!hasGap || replacesRow(changes.changes[index]!)) this",
-    "this",
+    "if (!hasGap || replacesRow(change)) this",
+    "if (true) this",
+  ),
+  mutant(
+    "repair range overwrites a patch",
+    "the patches since a repair request are applied on top of its ranges",
+    "replication/apply/repair_messages",
+    "this.applyTrackedPatches(request, range, mapping);",
+    "range;",
   ),
   mutant(
     "new column missing from a patch",

@@ -121,6 +121,7 @@ export class StreamModel {
 
   /**
    * Returns the rows of a repair range, except those that another node was the last to change since the repair request.
+   * The patches since the request are applied on top.
    */
   private decodeRange({ previous, sequence }: StoredMessage, origin: string, payload: Uint8Array): Entry[] {
     const { head, body } = decodePayload(payload, isRepairRange);
@@ -136,11 +137,15 @@ export class StreamModel {
       })
     );
     const lastWriters = new Map<string, string>();
+    const patches: Entry[] = [];
     for (let at = previous; at !== undefined; at = at.previous) {
       const { entries, request, origin: writer } = this.getOutcome(at);
       if (request?.id === head.id) {
-        return rows.filter((row) => (lastWriters.get(this.identifyRow(row)) ?? origin) === origin);
+        return rows.filter((row) => (lastWriters.get(this.identifyRow(row)) ?? origin) === origin).map((row) =>
+          patches.filter((patch) => this.identifyRow(patch) === this.identifyRow(row)).reduce(applyPatch, row)
+        );
       }
+      patches.unshift(...entries.filter(({ patch }) => patch !== undefined));
       for (const entry of entries) {
         if (entry.patch !== undefined || entry.isWithdrawn) continue;
         if (!lastWriters.has(this.identifyRow(entry))) lastWriters.set(this.identifyRow(entry), writer);
@@ -204,6 +209,17 @@ export class StreamModel {
       })
     );
   }
+}
+
+/** Returns a row of a repair range with a patch applied. Columns are matched by name, and a delete stays a delete. */
+function applyPatch(row: Entry, { patch, columns, values }: Entry): Entry {
+  if (row.op === 3) return row;
+  const patched = row.columns.map((column, index) => {
+    const [action, current, value] = [patch!.get(column), row.values[index]!, values[columns.indexOf(column)]!];
+    if (action === undefined) return current;
+    return action === "=" ? value : `iif(${isLargerSql(value, current)}, ${value}, ${current})`;
+  });
+  return { ...row, values: patched };
 }
 
 function concatBytes(batchParts: readonly Uint8Array[]): Uint8Array {
