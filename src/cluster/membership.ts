@@ -22,7 +22,14 @@ import { jsonKey, runWatchLoop, supportsKeys } from "../core/registry_client.ts"
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
 import { readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
-import { MERGE_POLICY_KEY, type MergeMode, type MergePolicy, ROW_POLICY } from "../sqlite/metadata/merge_policy.ts";
+import {
+  isSamePolicy,
+  MERGE_POLICY_KEY,
+  type MergeMode,
+  type MergePolicy,
+  ROW_POLICY,
+} from "../sqlite/metadata/merge_policy.ts";
+import { DEFAULT_SETTINGS, readInitialSettings } from "../sqlite/metadata/restored_settings.ts";
 
 const CLUSTER_KEY = jsonKey<ClusterEntry | undefined>("cluster", undefined);
 /** Metadata key of the cluster ID in a database. */
@@ -65,6 +72,8 @@ interface ClusterEntry {
   readonly keyless?: true | undefined;
   /** The merge mode that the cluster was created with. Older versions omit it, which means "row". */
   readonly merge?: MergeMode | undefined;
+  /** The exceptions to that mode, if the cluster was created from a backup that had any. */
+  readonly mergeTables?: MergePolicy["tables"] | undefined;
 }
 
 /** The operations that joining needs from the local node. */
@@ -114,6 +123,8 @@ export class Membership {
   private settingWatch: AbortController | undefined;
   /** The cluster's merge policy when this database was admitted, so that its first triggers already follow it. */
   mergePolicy: MergePolicy | undefined;
+  /** The settings with which this node would create the cluster, unless its options override them. */
+  private initialSettings = DEFAULT_SETTINGS;
   private reader: ContentDigestReader | undefined;
   /** True if this node created the cluster. The initial digests that it stored may need correcting. */
   private isSeed = false;
@@ -142,10 +153,11 @@ export class Membership {
    * @throws MarmotError (refused) if its rows differ from the cluster's initial rows
    */
   async checkAdmission(db: Database, broker: Broker): Promise<void> {
+    const { keyless } = this.initialSettings = await this.retryDatabase(() => readInitialSettings(db));
     // The setting determines which tables are compared.
     const isKeyless = async () => {
       const cluster = await CLUSTER_KEY.get(broker.registry);
-      return supportsKeys(broker.registry) && (cluster === undefined || cluster.keyless === true);
+      return supportsKeys(broker.registry) && (cluster === undefined ? keyless : cluster.keyless === true);
     };
     this.keylessTables = await retryBroker(isKeyless, this.runtime.clock, this.signal, BROKER_TIMEOUT_MS);
     const reader = this.reader = await this.newReader(db);
@@ -161,7 +173,7 @@ export class Membership {
   async deferAdmission(db: Database, error: unknown): Promise<undefined> {
     if (!(error instanceof ClusterNotFormedError)) throw error;
     this.runtime.log.warn(error.message);
-    this.keylessTables = true;
+    this.keylessTables = (await this.retryDatabase(() => readInitialSettings(db))).keyless;
     this.initialDigests = await this.readWithTimeout(await this.newReader(db));
   }
 
@@ -234,7 +246,7 @@ export class Membership {
     const hasKeylessSetting = await retryDatabase(() => readKeylessMode(db)) !== undefined;
     // A cluster whose registry was lost keeps its setting.
     this.keylessTables ||= hasKeylessSetting;
-    if (initialDigests !== undefined) await this.runDeferredAdmission(JSON.parse(initialDigests), broker);
+    if (initialDigests !== undefined) await this.runDeferredAdmission(db, JSON.parse(initialDigests), broker);
     const fallbackEntry = {
       id: localId ?? this.newId(),
       rows: null,
@@ -279,7 +291,8 @@ export class Membership {
    * Runs a deferred admission check.
    * @throws AdmissionError if the database may not join. The changes that it has captured are then of no use.
    */
-  private async runDeferredAdmission(rows: TableDigests | null, broker: Broker): Promise<void> {
+  private async runDeferredAdmission(db: Database, rows: TableDigests | null, broker: Broker): Promise<void> {
+    this.initialSettings = await this.retryDatabase(() => readInitialSettings(db));
     const readDigests = () => Promise.resolve(rows);
     await this.admit(broker, readDigests, readDigests).catch((error) => {
       if (error instanceof BrokerUnreachableError || !(error instanceof MarmotError)) throw error;
@@ -301,7 +314,8 @@ export class Membership {
   }
 
   private async buildClusterEntry(readSeedDigests: () => Promise<TableDigests | null>): Promise<ClusterEntry> {
-    const { backfill, schema, merge = "column" } = this.options;
+    const { mode, tables } = this.initialSettings.merge;
+    const { backfill, schema, merge = mode } = this.options;
     const rows = await readSeedDigests();
     return {
       id: this.newId(),
@@ -309,6 +323,7 @@ export class Membership {
       inStreams: backfill || isEmpty(rows),
       schema,
       merge,
+      mergeTables: tables.length > 0 ? tables : undefined,
       keyless: this.keylessTables || undefined,
     };
   }
@@ -392,10 +407,11 @@ export class Membership {
   }
 }
 
-/** Stores the first node's merge mode if the cluster has no policy yet, and returns the policy, if any. */
-function agreeMergePolicy(registry: Registry, { merge }: ClusterEntry): Promise<MergePolicy | undefined> {
-  if (merge !== "column") return MERGE_POLICY_KEY.get(registry);
-  return MERGE_POLICY_KEY.setIfAbsent(registry, { mode: merge, tables: [] });
+/** Stores the first node's merge policy if the cluster has none yet, and returns the policy, if any. */
+function agreeMergePolicy(registry: Registry, cluster: ClusterEntry): Promise<MergePolicy | undefined> {
+  const initial = { mode: cluster.merge ?? "row", tables: cluster.mergeTables ?? [] };
+  if (isSamePolicy(initial, ROW_POLICY)) return MERGE_POLICY_KEY.get(registry);
+  return MERGE_POLICY_KEY.setIfAbsent(registry, initial);
 }
 
 /** Rejects a change in the number of shards, because published changes are already assigned to shards. */

@@ -57,6 +57,8 @@ for (const release of RELEASES) {
       assert.deepEqual(queryDatabase(folder.file("snapshot.db"), SELECT_NOTES), snapshotRows);
       await marmot("restore", "--to", folder.file("latest.db"));
       assert.deepEqual(queryDatabase(folder.file("latest.db"), SELECT_NOTES), latestRows);
+      const [restored] = queryDatabase(folder.file("latest.db"), "SELECT settings FROM __marmot__restored_settings");
+      assert.deepEqual(JSON.parse(String(restored!.settings)), { merge: { mode: "row", tables: [] }, keyless: false });
     });
   }
 

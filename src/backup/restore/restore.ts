@@ -63,7 +63,8 @@ export interface RestoreResult extends RecoveryPoint {
 }
 
 /**
- * Restores a recovery point as a plain SQLite database. Starting Marmot on it creates a new cluster.
+ * Restores a recovery point as a plain SQLite database. Starting Marmot on it creates a new cluster, with the
+ * settings of the old one.
  * @throws MarmotError. On failure, the database at `to` is unchanged.
  */
 export async function restoreToFile(options: RestoreOptions): Promise<RestoreResult> {

@@ -1,8 +1,10 @@
 /** Checks and cleans a restored database, and prepares the existing database to be replaced by it. */
 import type { Database } from "../../core/database_interface.ts";
 import { transaction } from "../driver/connection.ts";
-import { dropInternalObjects } from "../catalog/internal_tables.ts";
+import { dropInternalObjects, hasInternalTables } from "../catalog/internal_tables.ts";
 import { runInThread } from "../driver/worker_thread.ts";
+import { readAutoincrementPolicy, requestAutoincrementPolicy } from "../metadata/autoincrement_policy.ts";
+import { readClusterSettings, readInitialSettings, writeRestoredSettings } from "../metadata/restored_settings.ts";
 
 /**
  * Runs an integrity check, which reads the whole file. Rejects with the SQLite error if the check cannot run, for
@@ -25,10 +27,19 @@ function integrityOfFile(path: string): string[] {
   }
 }
 
-/** Drops Marmot's tables and triggers with secure_delete, because the tables may contain values of deleted rows. */
+/**
+ * Drops Marmot's tables and triggers with secure_delete, because the tables may contain values of deleted rows. Settings
+ * that differ from those of a new cluster remain as views.
+ */
 export function eraseInternalTables(db: Database): void {
   db.exec("PRAGMA secure_delete = ON");
-  transaction(db, "IMMEDIATE", () => dropInternalObjects(db));
+  transaction(db, "IMMEDIATE", () => {
+    const settings = hasInternalTables(db) ? readClusterSettings(db) : readInitialSettings(db);
+    const autoincrement = readAutoincrementPolicy(db);
+    dropInternalObjects(db);
+    writeRestoredSettings(db, settings);
+    if (autoincrement.all || autoincrement.tables.length > 0) requestAutoincrementPolicy(db, autoincrement);
+  });
 }
 
 /**

@@ -53,6 +53,7 @@ import { buildKeylessTriggers } from "../changelog/keyless_triggers.ts";
 import { migrateRowIdentity } from "./identity_change.ts";
 import { installRowidIndexes } from "./rowid_indexes.ts";
 import { type MergePolicy, mergesColumns, readMergePolicy, writeMergePolicy } from "../metadata/merge_policy.ts";
+import { storeRestoredSettings } from "../metadata/restored_settings.ts";
 import {
   chooseMergeRules,
   chooseUpdateCapture,
@@ -175,6 +176,7 @@ class Installation {
     const keylessMode = chooseKeylessMode(this.db, this.request);
     if (keylessMode !== readKeylessMode(this.db)) writeMetadata(this.db, KEYLESS_METADATA_KEY, keylessMode!);
     storeRequestedPolicy(this.db, this.schema);
+    storeRestoredSettings(this.db, this.schema);
     this.hasSchemaChanged = readMetadata(this.db, "schema") !== String(schemaVersion(this.db));
     this.names = SchemaHistory.read(this.db);
     this.migrateRenamedTables();
