@@ -22,7 +22,7 @@ export function renderCompatibility(page: string, results: readonly ScenarioResu
   const parts = [
     `With the recipes on this page (one run each, on commit ${commits.join(", ")}):`,
     renderTable(results.filter(({ supported }) => supported)),
-    "Outside the recipes, the same applications lose or damage data:",
+    "The test also shows what goes wrong without a recipe, and in a failover that comes too early:",
     renderTable(results.filter(({ supported }) => !supported)),
   ];
   return page.replace(BLOCK, () => `<!-- results -->\n\n${parts.join("\n\n")}\n\n<!-- end -->`);

@@ -1,0 +1,58 @@
+/** Tests the compatibility table in docs/guides/applications.md, and how `deno task test:applications` counts losses. */
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { test } from "node:test";
+import { Ledger } from "../harness/real_applications/ledger.ts";
+import { APPLICATIONS_PAGE, readSavedResults, renderCompatibility } from "../harness/real_applications/report.ts";
+import { listFailures, type ScenarioResult } from "../harness/real_applications/scenario.ts";
+
+const CLEAN: ScenarioResult = {
+  name: "shop",
+  application: "Shop",
+  version: "1.0",
+  setup: "Both nodes write",
+  supported: true,
+  commit: "abc1234",
+  acknowledged: 9,
+  rejected: 0,
+  lost: [],
+  anomalies: { "jobs ran more than once": 0 },
+  doctorErrors: [],
+};
+
+/** Removes the padding that `deno fmt` adds to tables. */
+function unpadded(page: string): string {
+  return page.replace(/-{3,}/g, "---").replace(/\s+/g, " ");
+}
+
+test("the compatibility table matches the saved run", () => {
+  const page = readFileSync(APPLICATIONS_PAGE, "utf8");
+  const rendered = renderCompatibility(page, readSavedResults());
+  assert.equal(unpadded(rendered), unpadded(page), "run deno task test:applications --save");
+});
+
+test("the saved run supports the README's claim about each application", () => {
+  const results = readSavedResults();
+  const supported = results.filter((result) => result.supported).map(({ application }) => application);
+  assert.deepEqual(supported, ["Gitea", "Redmine", "Optuna", "huey"]);
+  for (const result of results) assert.deepEqual(listFailures(result), [], result.name);
+});
+
+test("a write is lost once if any node lacks any of its facts", () => {
+  const ledger = new Ledger();
+  ledger.acknowledge("kept");
+  ledger.acknowledge("only on a");
+  ledger.acknowledge("kept", "second fact", "third fact");
+  assert.deepEqual(ledger.findLost([["kept", "only on a"], ["kept"]]), ["only on a", "second fact"]);
+});
+
+test("a supported setup fails on any damage, and an unsupported one fails without damage", () => {
+  assert.deepEqual(listFailures(CLEAN), []);
+  assert.equal(listFailures({ ...CLEAN, supported: false }).length, 1);
+  assert.equal(listFailures({ ...CLEAN, acknowledged: 0 }).length, 1);
+  assert.equal(listFailures({ ...CLEAN, doctorErrors: ["lost_records"] }).length, 1);
+  for (const damage of [{ lost: ["order 1"] }, { anomalies: { "jobs ran more than once": 2 } }]) {
+    assert.equal(listFailures({ ...CLEAN, ...damage }).length, 1);
+    assert.deepEqual(listFailures({ ...CLEAN, ...damage, supported: false }), []);
+  }
+});
