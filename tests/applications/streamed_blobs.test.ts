@@ -43,7 +43,7 @@ test("replicates blobs that are filled in the transaction that reserves them", a
   assert.deepEqual(pair.b.rows(CONTENTS), [["x", "yz"], ["b".repeat(100), "half"]]);
 });
 
-test("with column merge, replicates a reserved blob, and a blob written in place if its table merges by row", async (context) => {
+test("with column merge, replicates a reserved blob, and a blob written in place that is assigned to itself", async (context) => {
   if (!await haveProgram(context, PYTHON)) return;
   await using pair = await corePair(SCHEMA, { mergePolicy: { mode: "column", tables: [] } });
   await commit(pair.a, [...UPLOAD, `sql("UPDATE t SET extra = 'done'")`]);
@@ -51,6 +51,9 @@ test("with column merge, replicates a reserved blob, and a blob written in place
   await commit(pair.a, [`sql("UPDATE t SET content = zeroblob(3)")`, `write("content", 1, b"two")`]);
   await pair.converged("t");
   assert.deepEqual(pair.b.rows(CONTENTS), [["two", "done"]]);
+  await commit(pair.a, [`write("content", 1, b"ten")`, `sql("UPDATE t SET content = content")`]);
+  await pair.converged("t");
+  assert.deepEqual(pair.b.rows(CONTENTS), [["ten", "done"]]);
   pair.a.node.engine.mergePolicy = { mode: "column", tables: [{ table: "t", mode: "row", max: [] }] };
   pair.a.node.install();
   await commit(pair.a, [`write("content", 1, b"six")`, `sql("UPDATE t SET content = content")`]);

@@ -59,6 +59,22 @@ for (const [when, write] of [["after an outage", writeOffline], ["in flight", wr
     assert.deepEqual([rows(pair), conflicts(pair)], [[[1, "of a", "of b", 0, "u"]], []]);
   });
 
+  test(`assigns only non-empty blobs in an update that changes nothing ${when}`, async () => {
+    await using pair = await startPair(`${TABLE}; INSERT INTO t VALUES (1, x'01', x'', x'02', x'03')`, MAX);
+    const select = "SELECT quote(a), quote(b), quote(n) FROM t";
+    await write(pair, "UPDATE t SET a = 'of a', b = 'of a', n = x'09'", "UPDATE t SET a = a, b = b, n = n, u = u");
+    assert.deepEqual(pair.a.rows(select), [["X'01'", "'of a'", "X'09'"]]);
+    await write(pair, "UPDATE t SET a = x'04'", "UPDATE t SET a = a, b = 'of b'");
+    assert.deepEqual(pair.a.rows(select), [["X'04'", "'of b'", "X'09'"]]);
+  });
+
+  test(`assigns the columns that share a constraint with an unchanged blob ${when}`, async () => {
+    await using pair = await startPair(`CREATE TABLE t(id BLOB PRIMARY KEY, data, size, name,
+      CHECK (length(data) = size)); INSERT INTO t VALUES (x'01', x'01', 1, 'old')`);
+    await write(pair, "UPDATE t SET data = x'0202', size = 2, name = 'of a'", "UPDATE t SET data = data");
+    assert.deepEqual(pair.a.rows("SELECT hex(data), size, name FROM t"), [["01", 1, "of a"]]);
+  });
+
   test(`logs the earlier update of the same column ${when}`, async () => {
     await using pair = await startPair();
     await write(pair, "UPDATE t SET a = 'of a', n = 1", "UPDATE t SET a = 'of b'");
@@ -382,4 +398,18 @@ test("orders all values totally", () => {
   for (const [i, a] of ascending.entries()) {
     for (const [j, b] of ascending.entries()) assert.equal(isLarger(a, b), i > j, `${i} and ${j}`);
   }
+});
+
+test("publishes a row with a blob again if the only column that its update changed is dropped", async () => {
+  await using pair = await startPair(`${TABLE}; INSERT INTO t VALUES (1, x'01', 'b', 0, 'u')`);
+  const { a, b } = pair;
+  a.run("UPDATE t SET a = x'02'");
+  b.run("UPDATE t SET b = 'of b'");
+  for (const { node } of [a, b]) node.publish(0);
+  for (const member of [a, b]) {
+    member.run("ALTER TABLE t DROP b");
+    member.node.install();
+  }
+  await pair.converged("t");
+  assert.deepEqual([a, b].map((member) => member.rows("SELECT hex(a) FROM t")), [[["01"]], [["01"]]]);
 });

@@ -25,6 +25,8 @@ export class UpdateClassifier {
   private readonly groups: readonly (readonly number[])[];
   /** The indexes of the `--max` columns. */
   readonly max: readonly number[];
+  /** The columns whose blobs an update without changes assigns. SQLite cannot write an indexed blob in place. */
+  private readonly resendable: readonly number[];
   /** The previous result. Consecutive updates usually change the same columns and can share one string. */
   private previous = "";
   private readonly actions: string[];
@@ -36,6 +38,8 @@ export class UpdateClassifier {
     this.whole = toIndexes(rules?.whole);
     this.groups = rules?.groups.map((group) => toIndexes(group)) ?? [];
     this.max = toIndexes(rules?.max);
+    const bound = new Set([...key, ...this.whole, ...this.max]);
+    this.resendable = [...columns.keys()].filter((column) => !bound.has(column));
     this.actions = columns.map(() => KEEP);
   }
 
@@ -47,6 +51,8 @@ export class UpdateClassifier {
     for (let i = 0; i < actions.length; i++) actions[i] = isIdenticalValue(before[i]!, after[i]!) ? KEEP : ASSIGN;
     for (const column of this.key) if (actions[column] !== KEEP) return NEW_ROW;
     for (const column of this.whole) if (actions[column] !== KEEP) return WHOLE_ROW;
+    // Incremental blob I/O fires no trigger. Applications announce it with an update that changes nothing.
+    if (!actions.includes(ASSIGN)) { for (const column of this.findResendableBlobs(after)) actions[column] = ASSIGN; }
     for (const group of this.groups) {
       if (group.some((column) => actions[column] !== KEEP)) { for (const column of group) actions[column] = ASSIGN; }
     }
@@ -56,6 +62,14 @@ export class UpdateClassifier {
       if (actions[i] !== this.previous[i]) return this.previous = actions.join("");
     }
     return this.previous;
+  }
+
+  /** Returns the columns of a row that an update assigns if it changes no value. */
+  findResendableBlobs(row: readonly SqlValue[]): number[] {
+    return this.resendable.filter((column) => {
+      const value = row[column];
+      return value instanceof Uint8Array && value.length > 0;
+    });
   }
 }
 

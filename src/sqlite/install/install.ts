@@ -59,6 +59,7 @@ import {
   chooseUpdateCapture,
   recaptureMisorderedPatches,
   recaptureReclassifiedRows,
+  recaptureResentBlobs,
 } from "./table_merge.ts";
 import { installReadOnlyTriggers } from "../changelog/read_only_triggers.ts";
 
@@ -421,6 +422,8 @@ class Installation {
     if (copy !== undefined) this.logs.mergeLog(table, copy.log, this.request.lastScannedSeq(copy.oldName));
     const merge = chooseMergeRules(this.db, this.mergePolicy, table, this.names, known?.shape?.merge);
     recaptureReclassifiedRows(this.db, table, this.schema.encoding, known?.shape?.merge, merge);
+    const hasOtherColumns = added.length > 0 || known?.shape?.columns.length !== table.columns.length;
+    if (hasLog && hasOtherColumns) recaptureResentBlobs(this.db, table, this.schema.encoding, merge, added);
     if (isMisordered) {
       recaptureMisorderedPatches(this.db, table, this.schema.encoding, merge, since);
       this.logs.recaptureStaleRows(table, since, merge && "stale");

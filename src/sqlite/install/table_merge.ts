@@ -1,6 +1,6 @@
 /** Applies the merge policy to one table during an installation. */
 import type { Database } from "../../core/database_interface.ts";
-import type { SqlValue } from "../../wire/change.ts";
+import { isIdenticalValue, type SqlValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { Table, Trigger } from "../catalog/introspect.ts";
 import { deriveMergeRules, hasWritingBeforeTrigger, type MergeRules } from "../catalog/merge_rules.ts";
@@ -59,6 +59,25 @@ export function recaptureReclassifiedRows(
   const previousClassifier = new UpdateClassifier(table.columns, table.keyIndexes, previous);
   recaptureMatching(db, table, encoding, merge, 0, ({ before, values, classification }) => {
     return classification !== undefined && previousClassifier.classify(before, values) !== classification;
+  });
+}
+
+/**
+ * Logs the rows again whose pending updates may have started or ceased to assign unchanged blobs, because columns were
+ * added or dropped. Such an update may already be published with its previous meaning.
+ */
+export function recaptureResentBlobs(
+  db: Database,
+  table: Table,
+  encoding: TextEncoding,
+  merge: MergeRules | undefined,
+  added: readonly string[],
+): void {
+  if (merge === undefined) return;
+  const classifier = new UpdateClassifier(table.columns, table.keyIndexes, merge);
+  recaptureMatching(db, table, encoding, merge, 0, ({ before, values }) => {
+    return before !== undefined && classifier.findResendableBlobs(values).length > 0 &&
+      table.columns.every((column, i) => added.includes(column) || isIdenticalValue(before[i]!, values[i]!));
   });
 }
 

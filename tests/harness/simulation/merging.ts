@@ -50,6 +50,11 @@ export function isLargerSql(a: string, b: string): string {
   return `(${a} NOTNULL AND (${b} ISNULL OR ${a} > ${b} OR ${a} = ${b} AND typeof(${a}) > typeof(${b})))`;
 }
 
+/** An update that changes no column assigns the values for which this returns true. */
+export function isNonEmptyBlob(literal: string): boolean {
+  return /^X'[0-9A-F]/i.test(literal);
+}
+
 /** A row of a change log, with its values as literals. */
 export interface LoggedRow {
   readonly op: number;
@@ -68,9 +73,13 @@ export function classifyLogged(table: TableSpec, row: LoggedRow): Pick<Entry, "o
   const isWhole = changed.some((column) => table.key.includes(column) || isUniqueColumn(table, column)) ||
     table.key.some((column) => values[table.columns.indexOf(column)] === "NULL");
   if (isWhole) return { op: 2, changed };
+  const isResent = (column: string, index: number) =>
+    isNonEmptyBlob(values[index]!) && !table.key.includes(column) && !isUniqueColumn(table, column) &&
+    column !== table.max;
+  const assigned = changed.length > 0 ? changed : table.columns.filter(isResent);
   return {
     op: 2,
     changed,
-    patch: new Map(changed.map((column) => [column, column === table.max && isRaised ? ">" : "="])),
+    patch: new Map(assigned.map((column) => [column, column === table.max && isRaised ? ">" : "="])),
   };
 }

@@ -10,6 +10,7 @@ import type { Entries, Entry, UncapturedChange } from "./entries.ts";
 import type { NodeFile } from "./file.ts";
 import type { StreamModel } from "./oracle.ts";
 import { literalSql } from "./literals.ts";
+import { isNonEmptyBlob } from "./merging.ts";
 import type { Column, Migrations } from "./migrations.ts";
 import { isSchemaLoaded } from "./operator.ts";
 import { Violation } from "./violation.ts";
@@ -219,7 +220,8 @@ export class MigrationModel {
       if (op === BEFORE_IMAGE || op === WITHDRAWN) continue;
       const [previousOp, , ...before] = pending[index - 1]?.map(String) ?? [];
       const changed = names.filter((_, column) => values[column] !== before[column]);
-      const patch = previousOp === BEFORE_IMAGE ? new Map(changed.map((column) => [column, "="])) : undefined;
+      const assigned = changed.length > 0 ? changed : names.filter((_, column) => isNonEmptyBlob(values[column]!));
+      const patch = previousOp === BEFORE_IMAGE ? new Map(assigned.map((column) => [column, "="])) : undefined;
       this.applyEntry(
         { ...this.entries.get(stamp!), table: log, op: Number(op), columns: names, values, patch },
         new Map([[original, rows]]),
