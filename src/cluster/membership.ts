@@ -21,7 +21,8 @@ import { retryBroker } from "../core/retry.ts";
 import { jsonKey, runWatchLoop, supportsKeys } from "../core/registry_client.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
-import { readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
+import { readSchema } from "../sqlite/catalog/introspect.ts";
+import { hasDerivedKey, readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
 import {
   isSamePolicy,
   MERGE_POLICY_KEY,
@@ -80,6 +81,8 @@ interface ClusterEntry {
 export interface JoiningNode extends PartitionHolder {
   /** Starts replicating tables without a primary key. */
   replicateKeylessTables(): void;
+  /** Stops capturing tables without a primary key and discards their entries. Nothing may have been published. */
+  discardKeylessTables(): void;
 }
 
 /** The node options that determine what is replicated. */
@@ -173,6 +176,7 @@ export class Membership {
   async deferAdmission(db: Database, error: unknown): Promise<undefined> {
     if (!(error instanceof ClusterNotFormedError)) throw error;
     this.runtime.log.warn(error.message);
+    // This is provisional. `joinCluster` undoes it if the cluster turns out to exist without the setting.
     this.keylessTables = (await this.retryDatabase(() => readInitialSettings(db))).keyless;
     this.initialDigests = await this.readWithTimeout(await this.newReader(db));
   }
@@ -193,7 +197,7 @@ export class Membership {
   private async admit(
     { registry, streams }: Broker,
     readSeedDigests: () => Promise<TableDigests | null>,
-    readOwnDigests: () => Promise<TableDigests | null>,
+    readOwnDigests: (cluster: ClusterEntry) => Promise<TableDigests | null>,
   ): Promise<void> {
     const { options } = this;
     this.mergePolicy = options.merge && { mode: options.merge, tables: [] };
@@ -206,7 +210,7 @@ export class Membership {
     if (this.isSeed) return;
     const hasFullHistory = streamStates.every(({ firstSequence }) => firstSequence <= 1);
     const isUnused = options.backfill && isEmpty(cluster.rows) && !await hasChanges(streams);
-    const rows = await readOwnDigests();
+    const rows = await readOwnDigests(cluster);
     const isIncluded = cluster.inStreams && isEmpty(rows);
     const reasons = isIncluded || isUnused ? [] : describeDifferences(rows, cluster.rows, options);
     if (!hasFullHistory) reasons.push("the streams no longer contain all changes since the cluster was created");
@@ -243,7 +247,7 @@ export class Membership {
     const initialDigests = localId === undefined
       ? await retryDatabase(() => readMetadata(db, INITIAL_DIGESTS_METADATA_KEY))
       : undefined;
-    const hasKeylessSetting = await retryDatabase(() => readKeylessMode(db)) !== undefined;
+    let hasKeylessSetting = await retryDatabase(() => readKeylessMode(db)) !== undefined;
     // A cluster whose registry was lost keeps its setting.
     this.keylessTables ||= hasKeylessSetting;
     if (initialDigests !== undefined) await this.runDeferredAdmission(db, JSON.parse(initialDigests), broker);
@@ -256,6 +260,11 @@ export class Membership {
     const cluster = (await CLUSTER_KEY.setIfAbsent(registry, fallbackEntry))!;
     const { id } = cluster;
     if (localId === undefined) {
+      if (this.keylessTables && !cluster.keyless) {
+        // The node expected to create the cluster, but only the operator may change an existing one.
+        await retryDatabase(() => node.discardKeylessTables());
+        this.keylessTables = hasKeylessSetting = false;
+      }
       await retryDatabase(() => node.between(() => writeMetadata(db, CLUSTER_ID_METADATA_KEY, id)));
     } else if (localId !== id) throw wrongClusterError();
     if (this.isOutdated) await this.updateInitialDigests(db, registry);
@@ -294,7 +303,11 @@ export class Membership {
   private async runDeferredAdmission(db: Database, rows: TableDigests | null, broker: Broker): Promise<void> {
     this.initialSettings = await this.retryDatabase(() => readInitialSettings(db));
     const readDigests = () => Promise.resolve(rows);
-    await this.admit(broker, readDigests, readDigests).catch((error) => {
+    const readOwnDigests = async ({ keyless }: ClusterEntry) =>
+      keyless || rows === null || this.options.rowidTables
+        ? rows
+        : await this.retryDatabase(() => omitKeylessTables(db, rows));
+    await this.admit(broker, readDigests, readOwnDigests).catch((error) => {
       if (error instanceof BrokerUnreachableError || !(error instanceof MarmotError)) throw error;
       throw new AdmissionError(`${error.message} ${CLEANUP_ADVICE}`, error.exitCode, { cause: error });
     });
@@ -432,6 +445,12 @@ export async function requireStreams(broker: Broker, shards: number): Promise<Br
     `Cannot start with ${shards} shards: the broker is configured with ${broker.streams.length}. Use the same number for both.`,
     EXIT.usage,
   );
+}
+
+function omitKeylessTables(db: Database, rows: TableDigests): TableDigests {
+  const keyless = [...readSchema(db, false, true).tables].filter(([, table]) => hasDerivedKey(table));
+  const names = new Set(keyless.map(([name]) => name));
+  return Object.fromEntries(Object.entries(rows).filter(([name]) => !names.has(name)));
 }
 
 function isEmpty(rows: TableDigests | null): boolean {

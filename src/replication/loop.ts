@@ -26,6 +26,7 @@ import { ConflictLogger } from "./event_logging.ts";
 import { StatusReporter } from "./status_reporter.ts";
 import { StepErrorHandler } from "./step_errors.ts";
 import { MergePolicySync } from "./merge_policy_sync.ts";
+import { discardKeylessCapture } from "../sqlite/install/discard_keyless.ts";
 import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 import type { EventCode } from "../core/events.ts";
 import { ReplicaResync } from "./replica_resync.ts";
@@ -173,6 +174,16 @@ export class Replication {
     this.engine.capture.setSchemaVersion(-1);
     this.capture.requestScan();
     this.alarm.ring();
+  }
+
+  /** Stops capturing the tables without a primary key and discards their entries. Call it before `connect`. */
+  discardKeylessTables(): void {
+    if (this.capture.isHoldingForMigration) throw new BusyError("the schema is changing");
+    this.between(() => {
+      discardKeylessCapture(this.options.db);
+      this.engine.keylessTables = false;
+      this.install();
+    });
   }
 
   useMergePolicy(policy: MergePolicy): void {
