@@ -70,8 +70,9 @@ export interface Change {
   /** Restricts an update to some columns of a row that exists; see patch.ts. `values` still has the whole row. */
   readonly patch?: string;
   /**
-   * Marks a whole-row update that a concurrent delete has overridden. It does not write its row. It still displaces
-   * the other rows that have its UNIQUE values, because it may already have displaced them on its origin.
+   * Marks an update that a concurrent delete or insert has overridden. It does not write its row. A whole row still
+   * displaces the other rows that have its UNIQUE values, because it may already have displaced them on its origin.
+   * A withdrawn patch keeps every column and has no effect.
    */
   readonly isWithdrawn?: true;
 }

@@ -9,7 +9,8 @@
  * so that acknowledgements need not read the values. It is never compressed, because stamps are random.
  *
  * Frames that contain patches or withdrawn updates have kind 3 (raw) or 4 (zstd). Such a change has op 0, and its stamp
- * is followed by one byte: 0 for a withdrawn update, 1 for the table's previous patch, or 2 and a new patch (patch.ts).
+ * is followed by one byte: 0 for a withdrawn whole row, 1 for the table's previous patch, 2 and a new patch (patch.ts),
+ * or 3 for a withdrawn patch.
  *
  * The values section holds the values of all changes in the same order (value_codec.ts). The layout is row-oriented
  * because both ends work with rows, and a columnar layout saves little after zstd compression.
@@ -26,7 +27,7 @@ import {
   type TableChanges,
   type TableShape,
 } from "./change.ts";
-import { readPatch, writePatch } from "./patch.ts";
+import { KEEP, readPatch, writePatch } from "./patch.ts";
 import { readShape, writeShape } from "./table_shape_codec.ts";
 import { readValue, writeValue } from "./value_codec.ts";
 
@@ -58,6 +59,7 @@ const OP_EXTENDED = 0;
 const EXTENSION_WITHDRAWN = 0;
 const EXTENSION_SAME_PATCH = 1;
 const EXTENSION_NEW_PATCH = 2;
+const EXTENSION_WITHDRAWN_PATCH = 3;
 /** Starts a table in a version 1 message, which has no affinities. */
 const TABLE_WITHOUT_AFFINITIES = 1;
 const TABLE_WITH_AFFINITIES = 2;
@@ -173,12 +175,13 @@ export class FrameEncoder {
     this.values.clear();
   }
 
-  private writeExtension({ patch }: Extension, op: Op, { table, columns }: TableShape): void {
+  private writeExtension({ patch, isWithdrawn }: Extension, op: Op, { table, columns }: TableShape): void {
     if (op !== OP_UPDATE || (patch !== undefined && patch.length !== columns.length)) {
       throw new RangeError(`Cannot encode a change of ${table}: a patch must be an update with one action per column`);
     }
     this.hasPatches = true;
     if (patch === undefined) return this.entries.byte(EXTENSION_WITHDRAWN);
+    if (isWithdrawn) return this.entries.byte(EXTENSION_WITHDRAWN_PATCH);
     if (patch === this.previousPatch) return this.entries.byte(EXTENSION_SAME_PATCH);
     this.entries.byte(EXTENSION_NEW_PATCH);
     writePatch(this.entries, this.previousPatch = patch);
@@ -266,8 +269,8 @@ export function decodeFrame(frame: Uint8Array): TableChanges[] {
       const values = readValues(reader, countValues(shape, op));
       const extension = extensions[index];
       if (extension === undefined) return { op, seq, stamp, values };
-      const { patch } = extension;
-      return patch === undefined ? { op, seq, stamp, values, isWithdrawn: true } : { op, seq, stamp, values, patch };
+      const { patch, isWithdrawn } = extension;
+      return isWithdrawn ? { op, seq, stamp, values, ...extension } : { op, seq, stamp, values, patch: patch! };
     });
     return { ...shape, changes };
   });
@@ -282,8 +285,8 @@ export function decodeFrame(frame: Uint8Array): TableChanges[] {
 export function readFrameSeqs(frame: Uint8Array): TableSeqs[] {
   if (frame.length === 0) return [];
   return readTables(splitSections(frame).entries, ({ table, fingerprint }, _ops, seqs, stamps, extensions) => {
-    if (!extensions.includes(WITHDRAWN)) return { table, fingerprint, seqs, stamps };
-    return { table, fingerprint, seqs, stamps, withdrawn: seqs.filter((_, index) => extensions[index] === WITHDRAWN) };
+    if (!extensions.some(({ isWithdrawn }) => isWithdrawn)) return { table, fingerprint, seqs, stamps };
+    return { table, fingerprint, seqs, stamps, withdrawn: seqs.filter((_, index) => extensions[index]?.isWithdrawn) };
   });
 }
 
@@ -396,7 +399,7 @@ function readTables<T>(reader: ByteReader, readTable: TableReader<T>): T[] {
       stamps.push(reader.int64());
       if (op !== OP_EXTENDED) continue;
       const extension = extensions[i] = readExtension(reader, shape, previousPatch);
-      if (extension !== WITHDRAWN) previousPatch = extension;
+      if (!extension.isWithdrawn) previousPatch = extension;
     }
     tables.push(readTable(shape, ops, seqs, stamps, extensions));
   }
@@ -405,6 +408,7 @@ function readTables<T>(reader: ByteReader, readTable: TableReader<T>): T[] {
 function readExtension(reader: ByteReader, { columns }: TableShape, previousPatch: Extension | undefined): Extension {
   const code = reader.byte();
   if (code === EXTENSION_WITHDRAWN) return WITHDRAWN;
+  if (code === EXTENSION_WITHDRAWN_PATCH) return { patch: KEEP.repeat(columns.length), isWithdrawn: true };
   if (code === EXTENSION_NEW_PATCH) return { patch: readPatch(reader, columns.length) };
   if (code === EXTENSION_SAME_PATCH && previousPatch !== undefined) return previousPatch;
   throw malformedMessage("unknown op");

@@ -3,7 +3,7 @@
  * are passed on to row_applier.ts. See docs/internals/merge.md.
  */
 import { type CarriedColumns, isIdenticalValue } from "../../sqlite/writer/row_writer.ts";
-import { type Change, NO_AFFINITY, OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import { type Change, NO_AFFINITY, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import { ASSIGN, KEEP, larger, RAISE, rankType } from "../../wire/patch.ts";
 import {
   applyChanges,
@@ -26,8 +26,8 @@ export interface MergeContext {
   readonly onSuperseded: SupersededListener;
   /** Called if a newer patch overrides some of a change's values. `loser` has the row with those values. */
   onOverridden(loser: Change, key: Key, cells: Cells): void;
-  /** Returns a function that withdraws the row's pending updates, if a delete of the row overrides them. */
-  prepareWithdrawal(key: Key): (() => void) | undefined;
+  /** Returns a function that withdraws the row's pending updates, if a delete or insert overrides them. */
+  prepareWithdrawal(change: Change, key: Key): (() => void) | undefined;
   /** Returns true if this node may lack rows that other nodes have, so that patches must create them. */
   lacksRows(): boolean;
   /** Publishes the row as it will be at the end of the transaction. Undefined if this database publishes nothing. */
@@ -90,16 +90,20 @@ class ColumnMerger {
   }
 
   private addDelete(change: Change): void {
-    const withdraw = this.context.prepareWithdrawal(extractKey(change, this.mapping));
-    if (withdraw !== undefined) {
-      this.flush();
-      withdraw();
-    }
+    this.withdrawUpdates(change, extractKey(change, this.mapping));
     this.addPlain(change);
+  }
+
+  private withdrawUpdates(change: Change, key: Key): void {
+    const withdraw = this.context.prepareWithdrawal(change, key);
+    if (withdraw === undefined) return;
+    this.flush();
+    withdraw();
   }
 
   private addWholeRow(change: Change): void {
     const key = extractKey(change, this.mapping);
+    if (change.op === OP_INSERT) this.withdrawUpdates(change, key);
     const patched = this.newer?.patchedColumns?.(key);
     if (patched === undefined) return this.addPlain(change);
     this.flush();
@@ -110,16 +114,26 @@ class ColumnMerger {
   }
 
   private addPatch(change: Change, patch: LocalPatch): void {
+    if (change.isWithdrawn) return;
     const key = extractKey(change, this.mapping);
     const patched = this.newer?.patchedColumns?.(key);
     const isPinned = this.newer?.openColumns(key) !== undefined;
     const needsRow = patched !== undefined || isPinned || patch.raised.size > 0 || patch.changesUnique ||
-      this.local.hasTriggers || (this.lacksRows ??= this.context.lacksRows());
+      this.local.hasTriggers || this.isDisplaced(change) || (this.lacksRows ??= this.context.lacksRows());
     if (needsRow || this.run?.patch !== patch) this.flush();
     if (needsRow) return this.applyPatch(change, key, patch, patched, isPinned);
     const run = this.run ??= { patch, changes: [], keys: [] };
     run.changes.push(change);
     run.keys.push(key);
+  }
+
+  /** Returns true if a pending whole row has one of the UNIQUE values that the patched row had on its origin. */
+  private isDisplaced({ values }: Change): boolean {
+    const { local: { table, writer }, mapping: { carried }, context: { pending } } = this;
+    if (pending === undefined || table.uniques.length === 0 || carried.columns.length < table.columns.length) {
+      return false;
+    }
+    return pending.hasUniqueValueOf(writer.mergeRow(undefined, carried, values));
   }
 
   private flush(): void {
@@ -167,7 +181,10 @@ class ColumnMerger {
    */
   private applyToMissingRow(change: Change, key: Key, patch: LocalPatch, patched: PatchedColumns | undefined): void {
     const { republish, lacksRows } = this.context;
-    if (republish === undefined || !(patch.changesUnique || lacksRows())) return;
+    if (republish === undefined || !(patch.changesUnique || lacksRows())) {
+      if (patch.carried.columns.length > 0 && this.isDisplaced(change)) this.context.onSuperseded(change, key);
+      return;
+    }
     this.write(change, key, toCells(this.mapping.carried, change.values), patched);
     republish(key);
   }
@@ -202,7 +219,11 @@ class ColumnMerger {
     const { local: { writer, table }, mapping, context: { pending } } = this;
     if (table.uniques.length === 0) return;
     const row = writer.mergeRow(writer.read(extractKey(change, mapping)), mapping.carried, change.values);
-    writer.displaceOthers(row, { newer: pending?.openColumns ?? (() => undefined), byConstraint: mapping.displaces });
+    writer.displaceOthers(row, {
+      newer: pending?.openColumns ?? (() => undefined),
+      byConstraint: mapping.displaces,
+      onDisplace: pending?.onDisplace,
+    });
   }
 
   private translate(actions: string): LocalPatch {

@@ -45,8 +45,15 @@ interface ConflictRows {
   readonly source: ChangeSource;
   readonly winner: readonly SqlValue[] | undefined;
   readonly loser: readonly SqlValue[] | undefined;
-  /** True if the remote change won, which only a delete can do. */
+  /** True if the remote change won, which it can only do against an update. */
   readonly isLocalLoser?: boolean;
+}
+
+/** A local row whose pending updates, up to entry `seq`, lose to a remote row, or to a delete if there is no `winner`. */
+export interface LostUpdates {
+  readonly winner: readonly (SqlValue | undefined)[] | undefined;
+  readonly loser: readonly SqlValue[] | undefined;
+  readonly seq: number;
 }
 
 /** The room left in the conflict log during one transaction. It bounds the cost of a very large conflicting batch. */
@@ -195,13 +202,26 @@ export class ConflictRecorder {
     this.writeWithinBudget(kind, { id, source, winner, loser }, local);
   }
 
-  /** Records that a remote delete has overridden the pending updates, up to entry `seq`, that produced `row`. */
-  recordWithdrawn(row: readonly SqlValue[] | undefined, seq: number, source: ChangeSource, local: LocalTable): void {
-    if (row === undefined) return;
-    const [kind, id] = ["update/delete", `${this.makeConflictId([], seq, local)}d`] as const;
+  /**
+   * Records that a remote change has overridden the pending updates, up to entry `seq`, that produced `loser`.
+   */
+  recordLostUpdates(
+    kind: ConflictKind,
+    { winner, loser, seq }: LostUpdates,
+    source: ChangeSource,
+    local: LocalTable,
+  ): void {
+    if (loser === undefined || winner?.every((value, i) => isIdenticalValue(value ?? null, loser[i]!))) return;
+    const id = `${this.makeConflictId([], seq, local)}d`;
     this.counts.set(kind, (this.counts.get(kind) ?? 0) + 1);
     if (!this.hasRoomFor(id)) return this.countDropped(source);
-    this.writeWithinBudget(kind, { id, source, winner: undefined, loser: row, isLocalLoser: true }, local);
+    this.writeWithinBudget(kind, {
+      id,
+      source,
+      winner: winner?.map((value) => value ?? null),
+      loser,
+      isLocalLoser: true,
+    }, local);
   }
 
   private hasRoomFor(id: string): boolean {

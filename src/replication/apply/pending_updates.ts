@@ -23,6 +23,7 @@ import {
 } from "../../wire/change.ts";
 import { isLarger, KEEP } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
+import type { LostUpdates } from "./conflict_recorder.ts";
 import type { PatchedColumns } from "./row_applier.ts";
 import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
 
@@ -99,8 +100,22 @@ export class PendingUpdates {
   }
 
   /**
-   * Publishes a row again if its update was withdrawn too late: the stream has the whole row, which brings the row back
-   * on other nodes. The reverse can happen after the database was rolled back.
+   * Completes the withdrawal of a row's updates after the insert has been applied. Larger `--max` values are kept. If
+   * the insert lacks columns, they may still hold withdrawn values, so the row is published again.
+   */
+  settleReplaced(local: LocalTable, mapping: ColumnMapping, { loser: values, seq }: LostUpdates): void {
+    if (values === undefined) return;
+    const key = local.writer.extractKey(values);
+    if (mapping.carried.columns.length < values.length) this.republish(local.table, key);
+    const columns = [...values.keys()];
+    const change: Change = { op: OP_UPDATE, seq, stamp: 0n, values };
+    const carried = { columns, valueIndexes: columns };
+    this.raise(local, { ...mapping, carried }, change, key, seq);
+  }
+
+  /**
+   * Publishes a row again if its update was withdrawn too late: on other nodes, it brings a deleted row back or changes
+   * an inserted one. The reverse can happen after the database was rolled back.
    * @param seqs the entries that a message acknowledges
    * @param sentWithdrawn the entries that the message contains as withdrawn
    */

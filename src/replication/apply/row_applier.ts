@@ -7,6 +7,7 @@ import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/cha
 import { describeWriteError, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import {
   type CarriedColumns,
+  type DisplacementListener,
   type DisplacementRules,
   isUniqueViolation,
   type OpenColumns,
@@ -45,6 +46,8 @@ export interface NewerChanges {
   readonly openColumns: OpenColumns;
   /** Returns what the patches after that change set. Undefined if there are no newer updates of merged tables. */
   readonly patchedColumns?: ((key: readonly SqlValue[]) => PatchedColumns | undefined) | undefined;
+  /** Patches do not protect their row from displacement, so they are lost with it. Only for pending entries. */
+  readonly onDisplace?: DisplacementListener | undefined;
   /** Returns true if a newer upsert has one of the UNIQUE values of `row`, which is in table column order. */
   hasUniqueValueOf(row: readonly (SqlValue | undefined)[]): boolean;
   /**
@@ -128,7 +131,11 @@ class RowApplier {
   ) {
     this.newer = combineNewer(pending, laterParked);
     this.openColumns = this.newer?.openColumns ?? (() => undefined);
-    this.displacing = { newer: pending?.openColumns ?? (() => undefined), byConstraint: mapping.displaces };
+    this.displacing = {
+      newer: pending?.openColumns ?? (() => undefined),
+      byConstraint: mapping.displaces,
+      onDisplace: pending?.onDisplace,
+    };
   }
 
   /** Writes each run of upserts or deletes with one statement where possible, and all other changes one at a time. */

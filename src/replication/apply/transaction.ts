@@ -3,9 +3,10 @@ import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import { type Change, OP_DELETE, replacesRow, type SqlValue } from "../../wire/change.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import type { Cursor } from "../../sqlite/metadata/cursors.ts";
-import type { ConflictRecorder } from "./conflict_recorder.ts";
+import { isAutoincrement } from "../../sqlite/metadata/id_partitions.ts";
+import type { ConflictRecorder, LostUpdates } from "./conflict_recorder.ts";
 import type { ControlEvent } from "./control_events.ts";
-import type { NewerChanges } from "./row_applier.ts";
+import { type NewerChanges, rejectRowErrors } from "./row_applier.ts";
 import { type ColumnMapping, extractKey, type LocalTable, translateChanges } from "./table_mapping.ts";
 import type { BatchConflicts, ChangeSource } from "./parked_conflicts.ts";
 import { RowCounters } from "./row_counters.ts";
@@ -35,6 +36,17 @@ export interface SplitBatch {
   /** The batch's last message. */
   readonly delivery: Delivery;
   readonly part: bigint;
+}
+
+interface ApplyCallbacks extends Omit<MergeContext, "pending" | "lacksRows" | "republish"> {
+  /** Called before a change displaces a row that has pending patches. */
+  readonly onPatchesDisplaced: (lost: LostUpdates) => void;
+}
+
+/** A remote insert that withdraws pending updates. */
+interface WinningInsert {
+  readonly row: readonly (SqlValue | undefined)[];
+  readonly onWithdrawn: (lost: LostUpdates) => void;
 }
 
 export class ApplyTransaction {
@@ -100,6 +112,7 @@ export class ApplyTransaction {
     const record = (change: Change, key: readonly SqlValue[], seq: number | undefined) => {
       if (source !== undefined) this.conflictRecorder.recordSuperseded(change, key, seq, source, local, mapping);
     };
+    const replaced: LostUpdates[] = [];
     this.applyWithPrecedence(changes, local, mapping, {
       laterParked: undefined,
       onSuperseded: (change, key) => {
@@ -113,9 +126,19 @@ export class ApplyTransaction {
         const seq = this.updates.findOverridingEntry(local, change, key, cells, () => this.findOldestPending(local));
         if (seq !== undefined) record(change, key, seq);
       },
-      prepareWithdrawal: (key) =>
-        source && !source.precedesRows ? this.prepareWithdrawal(key, local, source) : undefined,
+      prepareWithdrawal: (change, key) => {
+        if (source === undefined || source.precedesRows) return undefined;
+        if (change.op === OP_DELETE) return this.prepareWithdrawal(key, local, source);
+        if (source.isSnapshot || !this.mayBeOtherRecord(key, local)) return undefined;
+        const row = local.writer.mergeRow(undefined, mapping.carried, change.values);
+        return this.prepareWithdrawal(key, local, source, { row, onWithdrawn: (lost) => replaced.push(lost) });
+      },
+      onPatchesDisplaced: (lost) => {
+        if (source === undefined || source.isSnapshot || source.precedesRows) return;
+        this.conflictRecorder.recordLostUpdates("displaced", lost, source, local);
+      },
     });
+    for (const lost of replaced) rejectRowErrors(local, () => this.updates.settleReplaced(local, mapping, lost));
     this.rowCounters.count("in", local.table.name, changes.length);
   }
 
@@ -144,6 +167,10 @@ export class ApplyTransaction {
       },
       // A pending update may belong to a row that a later parked change inserts again.
       prepareWithdrawal: () => undefined,
+      onPatchesDisplaced: (lost) => {
+        if (source === undefined) return;
+        this.deferredConflicts.push(() => this.conflictRecorder.recordLostUpdates("displaced", lost, source, local));
+      },
     });
     // This node's own parked changes were counted as outgoing when they were acknowledged.
     if (source === undefined) return this.updates.checkReapplied(translated, local, translatedMapping);
@@ -161,7 +188,9 @@ export class ApplyTransaction {
       }
       // A later parked change to the same row is recorded instead of this one.
       if (winner === undefined && laterParked?.openColumns(key) !== undefined) continue;
-      if (seq !== undefined || replacesRow(change) && this.isDisplaced(change, local, mapping)) {
+      const isDisplaced = () =>
+        this.isDisplaced(change, local, mapping) && (replacesRow(change) || local.writer.read(key) === undefined);
+      if (seq !== undefined || isDisplaced()) {
         this.deferredConflicts.push(() =>
           this.conflictRecorder.recordSuperseded(change, key, seq, source, local, mapping)
         );
@@ -187,13 +216,18 @@ export class ApplyTransaction {
     changes: readonly Change[],
     local: LocalTable,
     mapping: ColumnMapping,
-    context: Omit<MergeContext, "pending" | "lacksRows" | "republish">,
+    { onPatchesDisplaced, ...context }: ApplyCallbacks,
   ): void {
     const { updates } = this;
+    const pending = this.getPendingChanges(local);
+    const onDisplace: NewerChanges["onDisplace"] = (key, winner) => {
+      const seqs = local.pending.findPatchedColumns(key, () => this.findOldestPending(local)).map(({ seq }) => seq);
+      if (seqs.length > 0) onPatchesDisplaced({ winner, loser: local.writer.read(key), seq: Math.max(...seqs) });
+    };
     this.lastLookup = undefined;
     mergeChanges(changes, local, mapping, {
       ...context,
-      pending: this.getPendingChanges(local),
+      pending: pending && { ...pending, onDisplace },
       lacksRows: () => updates.isEmptied(local.table),
       republish: updates.publishes ? (key) => updates.republish(local.table, key) : undefined,
     });
@@ -201,20 +235,35 @@ export class ApplyTransaction {
   }
 
   /**
-   * Returns a function that withdraws a row's pending updates in favor of a remote delete. Patches are deleted, so that
-   * they cannot reach a new row with the same key. Returns undefined if the row has no pending update, or if this node
-   * has itself inserted or deleted it.
+   * Returns true if a row's pending updates may belong to another record than a remote insert of its key, because nodes
+   * can assign the same ID. Updates that only raise `--max` columns are exempt: the larger value wins in any case.
    */
-  private prepareWithdrawal(key: readonly SqlValue[], local: LocalTable, source: ChangeSource) {
+  private mayBeOtherRecord(key: readonly SqlValue[], local: LocalTable): boolean {
+    if (!local.table.assignedKey) return false;
+    const patched = local.pending.findPatchedColumns(key, () => this.findOldestPending(local));
+    const assigns = patched.some(({ isRaised }) => !isRaised) || this.findNewestPending(key, local) !== undefined;
+    return assigns && !isAutoincrement(local.table);
+  }
+
+  /**
+   * Returns a function that withdraws a row's pending updates in favor of a remote delete or `insert`. A delete removes
+   * patches, so that they cannot reach a new row with the same key. An insert only marks them, because the new row must
+   * be restored if they are already in flight. Returns undefined if the row has no pending update, or if this node has
+   * itself inserted or deleted it.
+   */
+  private prepareWithdrawal(key: readonly SqlValue[], local: LocalTable, source: ChangeSource, insert?: WinningInsert) {
     const { pending, log, writer } = local;
     const flushAcks = () => this.findOldestPending(local);
     const { patches, wholeRows } = pending.listUpdates(key, flushAcks);
     if (patches.size + wholeRows.size === 0 || pending.findNewestUnconditional(key, flushAcks) !== undefined) return;
     return () => {
       const newest = [...patches, ...wholeRows].reduce((a, b) => Math.max(a, b));
-      this.conflictRecorder.recordWithdrawn(writer.read(key), newest, source, local);
+      const lost = { winner: insert?.row, loser: writer.read(key), seq: newest };
+      this.conflictRecorder.recordLostUpdates(insert ? "update/update" : "update/delete", lost, source, local);
       for (const seq of wholeRows) log.withdraw(seq);
-      this.acknowledge(log, [...patches]);
+      if (insert === undefined) this.acknowledge(log, [...patches]);
+      else for (const seq of patches) log.withdrawPatch(seq);
+      insert?.onWithdrawn(lost);
       this.lastLookup = undefined;
       this.mustCommit = this.updates.hasWithdrawn = true;
     };

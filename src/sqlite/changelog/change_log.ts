@@ -20,9 +20,17 @@ import type { StreamedBlobs } from "./streamed_blobs.ts";
 import { logName, parseLogName, valueColumn } from "./triggers.ts";
 import type { TextEncoding } from "../driver/values.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
+import { KEEP } from "../../wire/patch.ts";
 import type { CopyCounter } from "./copy_counter.ts";
 import type { MergeRules } from "../catalog/merge_rules.ts";
-import { isPatch, OP_BEFORE_IMAGE, OP_MERGED_UPDATE, OP_WITHDRAWN, UpdateClassifier } from "./update_classifier.ts";
+import {
+  isPatch,
+  OP_BEFORE_IMAGE,
+  OP_MERGED_UPDATE,
+  OP_WITHDRAWN,
+  OP_WITHDRAWN_PATCH,
+  UpdateClassifier,
+} from "./update_classifier.ts";
 
 /**
  * Entries are read in chunks. The first chunk has at most this many rows, and fewer if recent entries were large. Later
@@ -135,8 +143,8 @@ export class ChangeLog {
       `DELETE FROM ${log} WHERE seq IN (SELECT value - 1 FROM json_each(?)) AND op = ${OP_BEFORE_IMAGE}`,
     );
     this.countRange = prepare(`SELECT count(*) FROM ${log} WHERE seq BETWEEN ? AND ? AND ${IS_ENTRY}`);
-    this.selectWithdrawn = prepare(`SELECT seq FROM ${log} WHERE seq BETWEEN ? AND ? AND op = ${OP_WITHDRAWN}`);
-    this.markWithdrawn = prepare(`UPDATE ${log} SET op = ${OP_WITHDRAWN} WHERE seq = ?`);
+    this.selectWithdrawn = prepare(`SELECT seq FROM ${log} WHERE seq BETWEEN ? AND ? AND op >= ${OP_WITHDRAWN}`);
+    this.markWithdrawn = prepare(`UPDATE ${log} SET op = ? WHERE seq = ?`);
     this.classifier = new UpdateClassifier(shape.columns, shape.key, shape.merge);
   }
 
@@ -201,7 +209,12 @@ export class ChangeLog {
 
   /** Turns a pending whole-row update into a withdrawn one. */
   withdraw(seq: number): void {
-    this.markWithdrawn.run(BigInt(seq));
+    this.markWithdrawn.run(BigInt(OP_WITHDRAWN), BigInt(seq));
+  }
+
+  /** Turns a pending patch into a withdrawn one. */
+  withdrawPatch(seq: number): void {
+    this.markWithdrawn.run(BigInt(OP_WITHDRAWN_PATCH), BigInt(seq));
   }
 
   /** Returns the withdrawn entries between the lowest and the highest of `seqs`. */
@@ -237,7 +250,7 @@ export class ChangeLog {
   /** Returns the entry's operation, or undefined if the entry does not exist. */
   readOp(seq: number): Op | undefined {
     const op = this.readStoredOp(seq);
-    return op === OP_MERGED_UPDATE || op === OP_WITHDRAWN ? OP_UPDATE : op as Op | undefined;
+    return op !== undefined && op >= OP_MERGED_UPDATE ? OP_UPDATE : op as Op | undefined;
   }
 
   /** Like `readOp`, but distinguishes the kinds of update. */
@@ -347,6 +360,9 @@ export class ChangeLog {
     const { op, seq, stamp, values, classification: patch } = entry;
     if (op === OP_DELETE) return { op, seq, stamp, values: this.shape.key.map((index) => values[index]!) };
     if (op === OP_WITHDRAWN) return { op: OP_UPDATE, seq, stamp, values, isWithdrawn: true };
+    if (op === OP_WITHDRAWN_PATCH) {
+      return { op: OP_UPDATE, seq, stamp, values, patch: KEEP.repeat(values.length), isWithdrawn: true };
+    }
     return isPatch(patch!) ? { op: OP_UPDATE, seq, stamp, values, patch } : { op: OP_UPDATE, seq, stamp, values };
   }
 }

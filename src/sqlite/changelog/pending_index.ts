@@ -10,7 +10,7 @@ import type { Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "./triggers.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 import { ASSIGN, KEEP } from "../../wire/patch.ts";
-import { isPatch, NEW_ROW, OP_MERGED_UPDATE, OP_WITHDRAWN } from "./update_classifier.ts";
+import { isPatch, NEW_ROW, OP_MERGED_UPDATE, OP_WITHDRAWN, OP_WITHDRAWN_PATCH } from "./update_classifier.ts";
 
 /** The number of entries that `indexNextBatch` reads. */
 const BATCH_ENTRIES = 5_000;
@@ -117,6 +117,10 @@ export class PendingIndex {
     const classifications = this.classifyUpdates(rows);
     for (const row of rows) {
       const seq = Number(row[0]);
+      if (Number(row[1]) === OP_WITHDRAWN_PATCH) {
+        this.position = seq;
+        continue;
+      }
       const classification = classifications.get(seq) ?? NEW_ROW;
       if (classification !== NEW_ROW || Number(row[1]) === OP_WITHDRAWN) {
         this.indexUpdate(this.computeEntryKeys(row), seq, classification);
@@ -283,7 +287,7 @@ export class PendingIndex {
         if (seq < oldest) continue;
       }
       const entry = this.selectEntry.get(BigInt(seq));
-      if (entry === undefined || (kind === WHOLE_ROW_KIND && Number(entry[1]) === OP_WITHDRAWN)) continue;
+      if (entry === undefined || (kind < 0 && Number(entry[1]) >= OP_WITHDRAWN)) continue;
       const found = this.computeEntryKeys(entry)[Math.max(kind, PRIMARY_KEY_KIND)];
       if (found !== undefined && encodeIndexKey(found) === text && accepts?.(seq, entry) !== false) return seq;
     }

@@ -12,8 +12,10 @@ import { fold } from "../driver/quote.ts";
 export const OP_BEFORE_IMAGE = -1;
 /** The `op` of an update that a concurrent delete overrides. Without a before-image, it replaces the whole row. */
 export const OP_MERGED_UPDATE = 4;
-/** The `op` of a whole-row update that a concurrent delete has overridden. See `Change.isWithdrawn`. */
+/** The `op` of a whole-row update that a concurrent delete or insert has overridden. See `Change.isWithdrawn`. */
 export const OP_WITHDRAWN = 5;
+/** The `op` of a patch that a concurrent insert has overridden. The entry stays in case it was already published. */
+export const OP_WITHDRAWN_PATCH = 6;
 
 /** An update that replaces the whole row, unless the row was concurrently deleted. */
 export const WHOLE_ROW = "whole row";

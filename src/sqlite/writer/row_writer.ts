@@ -45,7 +45,11 @@ export interface DisplacementRules {
   readonly newer: OpenColumns;
   /** For each UNIQUE constraint of the table, true if it may displace rows because the origin also has it. */
   readonly byConstraint: readonly boolean[];
+  readonly onDisplace?: DisplacementListener | undefined;
 }
+
+/** Called before the row with the key `key` is deleted because `row` has one of its UNIQUE values. */
+export type DisplacementListener = (key: readonly SqlValue[], row: readonly (SqlValue | undefined)[]) => void;
 
 export class RowWriter {
   private readonly statements = new Map<string, Statement>();
@@ -236,7 +240,8 @@ export class RowWriter {
    * @returns true if `row` can be written, false if a newer change holds one of its UNIQUE values, or an error message
    * if it conflicts with a row that it may not displace.
    */
-  displaceOthers(row: readonly (SqlValue | undefined)[], { newer, byConstraint }: DisplacementRules): boolean | string {
+  displaceOthers(row: readonly (SqlValue | undefined)[], rules: DisplacementRules): boolean | string {
+    const { newer, byConstraint, onDisplace } = rules;
     if (this.probe === undefined) return true;
     const own = this.canonicalizeKey(this.extractKey(row));
     let isClear = true;
@@ -249,8 +254,11 @@ export class RowWriter {
         else this.resetColumns(key, open);
       } else if (!constraints.some((constraint) => byConstraint[constraint])) {
         uniqueViolationMessage = this.uniqueViolationMessage(constraints[0]!);
-      } else if (!this.remove(key) && this.read(key) !== undefined) {
-        throw new Error("a row with the same UNIQUE value cannot be deleted");
+      } else {
+        onDisplace?.(key, row);
+        if (!this.remove(key) && this.read(key) !== undefined) {
+          throw new Error("a row with the same UNIQUE value cannot be deleted");
+        }
       }
     }
     return uniqueViolationMessage ?? isClear;

@@ -1,6 +1,6 @@
 /** Checks the invariants after every event, by reading each node's file through a separate connection. */
 import type { StoredMessage } from "./cluster_broker.ts";
-import { type Entry, WITHDRAWN_SUFFIX } from "./entries.ts";
+import { type Entry, toWithdrawn, WITHDRAWN_SUFFIX } from "./entries.ts";
 import { type FileSummary, type NodeFile, PARTIALLY_APPLIED_SQL } from "./file.ts";
 import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
@@ -102,7 +102,7 @@ function checkNoEcho(world: World, node: SimulatedNode, { stamps: effects }: Fil
     node.requiredStamps.add(entry.stamp);
   }
   return stamps.map((stamp, index) =>
-    stamp === effects[index] ? world.entries.get(stamp) : { ...world.entries.get(stamp), isWithdrawn: true }
+    stamp === effects[index] ? world.entries.get(stamp) : toWithdrawn(world.entries.get(stamp))
   );
 }
 

@@ -14,7 +14,7 @@ export interface Entry {
   readonly patch?: ReadonlyMap<string, string> | undefined;
   /** The columns in which an update differs from its before-image, if it has one. */
   readonly changed?: readonly string[] | undefined;
-  /** True if a concurrent delete has overridden the update, so that it only displaces other rows. */
+  /** True if a concurrent delete or insert has overridden the update. A whole row then only displaces other rows. */
   readonly isWithdrawn?: boolean | undefined;
   /** For a table that migrates, the row's ID if the entry has a before-image. */
   readonly updatedId?: string | undefined;
@@ -90,12 +90,18 @@ export class Entries {
     if (entry.op !== op || sent !== original) {
       throw new Violation(`a change was published as ${sent} instead of ${original}`);
     }
-    const [sentPatch, expectedPatch] = [patch, entry.patch].map((actions) => actions && [...actions].flat().join());
+    const originalPatch = isWithdrawn ? entry.patch && new Map() : entry.patch;
+    const [sentPatch, expectedPatch] = [patch, originalPatch].map((actions) => actions && [...actions].flat().join());
     if (sentPatch !== expectedPatch) {
       throw new Violation(`an update was published as ${sentPatch}, not ${expectedPatch}`);
     }
-    return isWithdrawn ? { ...entry, isWithdrawn } : entry;
+    return isWithdrawn ? toWithdrawn(entry) : entry;
   }
+}
+
+/** Returns an update as it is after its withdrawal. A withdrawn patch changes no column. */
+export function toWithdrawn(entry: Entry): Entry {
+  return { ...entry, isWithdrawn: true, patch: entry.patch && new Map() };
 }
 
 /** Identifies an entry's effect. Withdrawing an entry changes its effect but not its stamp. */

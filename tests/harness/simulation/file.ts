@@ -352,7 +352,7 @@ function summarySql(tables: readonly TableSpec[]): string {
       "SELECT group_concat(id) FROM (SELECT id FROM ledger ORDER BY id)",
       PARTIALLY_APPLIED_SQL,
       ...tables.map(({ name }) =>
-        `SELECT group_concat(stamp || iif(op = 5, '${WITHDRAWN_SUFFIX}', '')) FROM (SELECT stamp, op FROM "__marmot__${name}_change_log" WHERE op > 0 ORDER BY seq)`
+        `SELECT group_concat(stamp || iif(op >= 5, '${WITHDRAWN_SUFFIX}', '')) FROM (SELECT stamp, op FROM "__marmot__${name}_change_log" WHERE op > 0 ORDER BY seq)`
       ),
     ];
     summarySqls.set(tables, sql = `SELECT ${parts.map((part) => `(${part})`).join(", ")}`);

@@ -17,7 +17,7 @@ import { Violation } from "./violation.ts";
 
 const DELETES = 3;
 const BEFORE_IMAGE = "-1";
-const WITHDRAWN = "5";
+const WITHDRAWN = ["5", "6"];
 const id = (name: string) => `"${name}"`;
 
 /** Maps a key to a row, which maps original column names to literals. */
@@ -217,7 +217,7 @@ export class MigrationModel {
     const rows: Rows = new Map([...this.tables.get(original) ?? []].map(([key, row]) => [key, new Map(row)]));
     for (const [index, entry] of pending.entries()) {
       const [op, stamp, ...values] = entry.map(String);
-      if (op === BEFORE_IMAGE || op === WITHDRAWN) continue;
+      if (op === BEFORE_IMAGE || WITHDRAWN.includes(op!)) continue;
       const [previousOp, , ...before] = pending[index - 1]?.map(String) ?? [];
       const changed = names.filter((_, column) => values[column] !== before[column]);
       const assigned = changed.length > 0 ? changed : names.filter((_, column) => isNonEmptyBlob(values[column]!));
