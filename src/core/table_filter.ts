@@ -53,6 +53,17 @@ export function isMigrationHistoryTable(table: string): boolean {
 }
 
 /**
+ * Migration history tables that their frameworks create without a primary key. With a primary key, a table of the same
+ * name may be the application's own, and is replicated.
+ */
+const KEYLESS_MIGRATION_HISTORY_PATTERNS = ["schema_info", "VersionInfo", "ragtime_migrations", "__migrant_migrations"];
+
+/** Returns true if a table of this name is a migration history table, provided that it has no primary key. */
+export function isKeylessMigrationHistoryTable(table: string): boolean {
+  return KEYLESS_MIGRATION_HISTORY_PATTERNS.some((pattern) => matches(table, pattern));
+}
+
+/**
  * Litestream's per-node bookkeeping. If it were replicated, a backup on one node would trigger backups on the others.
  */
 const BACKUP_TOOL_PATTERNS = ["_litestream_*"];
@@ -81,11 +92,12 @@ export function isBackupToolTable(table: string): boolean {
 /**
  * Returns the reason why a table is excluded, or undefined if it is replicated. An exact name in `include` overrides
  * the built-in exclusions.
+ * @param isKeyless true if the table's rows would be identified by their content, because it has no primary key
  */
-export function getExclusionReason(table: string, patterns: TablePatterns): string | undefined {
+export function getExclusionReason(table: string, patterns: TablePatterns, isKeyless = false): string | undefined {
   if (patterns.exclude.some((pattern) => matches(table, pattern))) return "excluded by --exclude";
   if (patterns.include.some((pattern) => pattern.toLowerCase() === table.toLowerCase())) return undefined;
-  if (isMigrationHistoryTable(table)) {
+  if (isMigrationHistoryTable(table) || (isKeyless && isKeylessMigrationHistoryTable(table))) {
     return "migration history table, which is managed with the schema";
   }
   if (BACKUP_TOOL_PATTERNS.some((pattern) => matches(table, pattern))) {

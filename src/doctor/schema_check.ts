@@ -15,7 +15,7 @@ import { readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
 import { TriggerPolicy } from "../sqlite/writer/trigger_policy.ts";
 import { findCountedKeys, recognizeQueue, recognizeUnguardedNumber } from "./coordination.ts";
 import type { FindingItem, Observations } from "./findings.ts";
-import { readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
+import { hasDerivedKey, readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
 import { listIndexedColumns } from "../sqlite/catalog/row_matcher.ts";
 
 /** A trial edit takes a millisecond and rarely fails. Further tables are only parsed, and `--fix` still tries each. */
@@ -37,7 +37,10 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
   const byContent = hasInternalTables(db) ? readKeylessMode(db) === "content" : !settings.rowidTables;
   const schema = readSchema(db, settings.rowidTables, byContent);
   // Tables that the operator or a built-in rule excludes are meant to be local.
-  const isWanted = ({ name }: { readonly name: string }) => getExclusionReason(name, patterns) === undefined;
+  const isWanted = ({ name }: { readonly name: string }) => {
+    const table = schema.tables.get(fold(name));
+    return getExclusionReason(name, patterns, table !== undefined && hasDerivedKey(table)) === undefined;
+  };
   const captured = hasInternalTables(db) ? readCapturedTables(db).tables : [];
   const rejected = excluded.filter(({ name }) => schema.tables.has(fold(name)));
   const replicated = new Map([...schema.tables.values(), ...captured].filter(isWanted).map((t) => [fold(t.name), t]));

@@ -68,7 +68,9 @@ function listKeylessTables({ dbPath, effective }: CommandContext): KeylessTable[
     const installed = hasInternalTables(db) ? readCapturedTables(db).tables : [];
     const captured = new Map(installed.map((table) => [fold(table.name), table]));
     return [...readSchema(db, false, true).tables]
-      .filter(([name, { identity }]) => identity !== "primary key" && getExclusionReason(name, patterns) === undefined)
+      .filter(([name, { identity }]) =>
+        identity !== "primary key" && (captured.has(name) || getExclusionReason(name, patterns, true) === undefined)
+      )
       .sort(([a], [b]) => a < b ? -1 : 1)
       .map(([name, table]) => {
         const { identity, key } = captured.get(name) ?? table;

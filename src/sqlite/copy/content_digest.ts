@@ -17,7 +17,7 @@ import { fold, id } from "../driver/quote.ts";
 import { diffMigrationHistories, listMigrations, readMigrationHistories } from "../ddl/migration_tables.ts";
 import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
-import { listStoredColumns } from "../catalog/keyless_tables.ts";
+import { hasDerivedKey, listStoredColumns } from "../catalog/keyless_tables.ts";
 
 /** The number of rows read per statement. No snapshot is held between statements. */
 const BATCH_ROWS = 2_000;
@@ -58,7 +58,7 @@ export class ContentDigestReader {
     const { tables, encoding } = await runRead(() => readSchema(this.db, this.rowidTables, this.byContent));
     const contents: Record<string, TableDigest> = {};
     for (const [name, table] of tables) {
-      if (getExclusionReason(table.name, this.patterns) !== undefined) continue;
+      if (getExclusionReason(table.name, this.patterns, hasDerivedKey(table)) !== undefined) continue;
       const columns = [...listStoredColumns(table)].sort((a, b) => fold(a) < fold(b) ? -1 : 1).map(id);
       const next = this.createBatchReader(table, exactColumns(columns));
       let [rows, digest] = [0, 0];

@@ -4,7 +4,8 @@
  * twice or skip it.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { isMigrationHistoryTable } from "../../core/table_filter.ts";
+import { isKeylessMigrationHistoryTable, isMigrationHistoryTable } from "../../core/table_filter.ts";
+import { readKeylessMode } from "../catalog/keyless_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 
 /** Matches migration lock tables. A lock that a framework holds on one node is meaningless on other nodes. */
@@ -13,7 +14,7 @@ const LOCK_TABLE_PATTERN = /lock$/i;
 const MAX_HISTORY_ROWS = 10_000;
 /** Matches columns that record when, how or in which order a migration ran, and so do not identify it. */
 const RUN_DETAIL_COLUMN_PATTERN =
-  /^(id|uuid|guid|batch|applied|success|logs)$|_(at|on|by)$|time|date|stamp|executed|duration|steps|rank|order|is_applied/i;
+  /^(id|uuid|guid|batch|applied(on)?|success|logs)$|_(at|on|by)$|time|date|stamp|executed|duration|steps|rank|order|is_applied/i;
 
 /** The contents of a migration history table. Values are SQL literals. */
 export interface MigrationHistory {
@@ -42,7 +43,7 @@ export function readMigrationHistories(
   isCaptured: (table: string) => boolean,
 ): MigrationHistories {
   const historyTables = tables.filter((name) =>
-    isMigrationHistoryTable(name) && !LOCK_TABLE_PATTERN.test(name) && !isCaptured(name)
+    (isMigrationHistoryTable(name) || isKeylessHistory(db, name)) && !LOCK_TABLE_PATTERN.test(name) && !isCaptured(name)
   );
   return Object.fromEntries(historyTables.map((name) => {
     const info = db.prepare("SELECT name FROM pragma_table_info(?, 'main')").all(name);
@@ -51,6 +52,12 @@ export function readMigrationHistories(
     const rows = db.prepare(`SELECT ${values} FROM main.${id(name)} ORDER BY 1 LIMIT ${MAX_HISTORY_ROWS}`).all();
     return [fold(name), { columns, rows: rows.map((row) => row.map(String)) }];
   }));
+}
+
+/** Older versions do not know these tables. They cannot be members once tables without a primary key are replicated. */
+function isKeylessHistory(db: Database, table: string): boolean {
+  return isKeylessMigrationHistoryTable(table) && readKeylessMode(db) === "content" &&
+    db.prepare("SELECT 1 FROM pragma_table_info(?, 'main') WHERE pk > 0").get(table) === undefined;
 }
 
 /** Returns the indexes of the columns that identify a migration across nodes. */

@@ -188,7 +188,7 @@ class Installation {
     const captured = new Map<string, Table>();
     const rejected: SkippedTable[] = [];
     for (const [folded, table] of this.schema.tables) {
-      const reason = getExclusionReason(table.name, this.request.patterns);
+      const reason = getExclusionReason(table.name, this.request.patterns, hasDerivedKey(table));
       if (reason !== undefined) {
         excluded.push({ name: table.name, reason });
         this.excludeTable(table.name);
