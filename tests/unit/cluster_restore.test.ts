@@ -120,3 +120,26 @@ test("a restore waits for its node to catch up, and changes nothing if it does n
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT v FROM t"), [["past"]]);
 });
+
+test("a restore distinguishes a table that was not replicated from one that did not exist", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE TABLE keyless(v)");
+  await using folder = await tempFolder();
+  const { a, stream } = pair;
+  await pair.converged("t");
+  copyFileSync(a.node.db.path, folder.file("past.db"));
+  a.run("CREATE TABLE added(id INTEGER PRIMARY KEY)");
+  a.node.engine.keylessTables = true;
+  a.node.install();
+  const [db, past] = [openDatabase(a.node.db.path), openDatabase(folder.file("past.db"))];
+  const clock = { now: () => 0, sleep: () => Promise.resolve() };
+  const { signal } = new AbortController();
+  const restore = (table: string) =>
+    new ClusterRestore({ id: "1", db, past, streams: [stream], only: [table], clock, signal });
+  try {
+    assert.throws(() => restore("keyless"), /table keyless was not yet replicated at the recovery point/);
+    assert.throws(() => restore("added"), /table added did not exist at the recovery point/);
+  } finally {
+    past.close();
+    db.close();
+  }
+});

@@ -95,7 +95,7 @@ export class ClusterRestore {
     for (const [name, table] of installed.captured) {
       if (selected.size > 0 && !selected.has(name)) continue;
       const pastTable = pastTables.get(name);
-      if (pastTable === undefined) throw restoreError(`table ${table.name} did not exist at the recovery point`);
+      if (pastTable === undefined) throw missingTableError(past, table.name);
       if (!haveSameSchema(table, pastTable)) {
         throw restoreError(`the columns or constraints of table ${table.name} have changed since the recovery point`);
       }
@@ -296,4 +296,16 @@ function markForRecheck({ liveTable, rows }: TablePair, key: readonly SqlValue[]
 
 function restoreError(reason: string): MarmotError {
   return new MarmotError(`Cannot restore the cluster: ${reason}.`, EXIT.refused);
+}
+
+/** Explains why a replicated table is not among those that were replicated at the recovery point. */
+function missingTableError(past: Database, table: string): MarmotError {
+  const { tables, skipped } = readSchema(past, true);
+  if (![...tables.values(), ...skipped].some(({ name }) => fold(name) === fold(table))) {
+    return restoreError(`table ${table} did not exist at the recovery point`);
+  }
+  return restoreError(
+    `table ${table} was not yet replicated at the recovery point, so the backup lacks its changes. ` +
+      "Choose a later time with --at, or other tables with --table",
+  );
 }

@@ -8,6 +8,7 @@ import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
 import { BATCH_PAUSE_MS } from "../../sqlite/driver/retry.ts";
 import {
   findCollidingTables,
+  hasParentKey,
   readAutoincrementPolicy,
   requestAutoincrementPolicy,
 } from "../../sqlite/metadata/autoincrement_policy.ts";
@@ -51,7 +52,8 @@ export function readIdReport(dbPath: string): TableIdReport[] {
     const classify = (table: Table) => {
       if (captured?.has(fold(table.name)) === false) return "local";
       if (!table.assignedKey) return "given";
-      return isAutoincrement(table) ? "apart" : "colliding";
+      if (isAutoincrement(table)) return "apart";
+      return hasParentKey(db, table) ? "given" : "colliding";
     };
     const reports = [...tables.values()].map((table): TableIdReport => {
       const kind = classify(table);

@@ -7,10 +7,14 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { getExclusionReason, hasFixedColumns, type TablePatterns } from "../../core/table_filter.ts";
 import { transaction, tryInSavepoint } from "../driver/connection.ts";
 import { findDroppableColumns } from "../catalog/droppable_columns.ts";
-import { enforceAutoincrementPolicy, storeRequestedPolicy } from "../metadata/autoincrement_policy.ts";
+import {
+  enforceAutoincrementPolicy,
+  findCollidingTables,
+  storeRequestedPolicy,
+} from "../metadata/autoincrement_policy.ts";
 import { advanceCaptureGeneration, writeTableFilter } from "../metadata/backup_metadata.ts";
 import { deleteTableGaps, hasRows, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
-import { findIdCollisionTables, type IdSequences } from "../metadata/id_partitions.ts";
+import type { IdSequences } from "../metadata/id_partitions.ts";
 import { FIRST_INSTALL_KEY, type InstalledState, type InstallNote, isPartlyInstalled } from "./installed_state.ts";
 import { ChangeLogMigrator, type ColumnRename, findRecreatedColumns } from "../changelog/log_migration.ts";
 import { type KnownTable, SchemaHistory } from "../metadata/schema_history.ts";
@@ -212,7 +216,7 @@ class Installation {
     for (const { name, reason } of excluded) this.addNote("notReplicated", name, reason);
     for (const { name, reason } of rejected) this.addNote("captureRejected", name, reason);
     excluded.push(...rejected);
-    const colliding = findIdCollisionTables(captured.values());
+    const colliding = findCollidingTables(this.db, this.schema, this.request.patterns).map(({ name }) => name);
     if (colliding.length > 0) this.addNote("idsMayCollide", colliding.join(", "));
     this.request.ids?.install(captured.values(), this.names);
     if (this.request.change === undefined) recordRenames(this.db, this.renames, this.renamedColumns);

@@ -54,15 +54,17 @@ function readRequest(db: Database): string {
   return String(db.prepare(`SELECT policy FROM main.${id(REQUEST_VIEW)}`).get()![0]);
 }
 
-/**
- * Returns the replicated tables in which SQLite assigns IDs without a partition. A key that references another table
- * is omitted, because the application copies it from the parent row.
- */
+/** Returns true if the table's first key column is a foreign key. The application copies it from the parent row. */
+export function hasParentKey(db: Database, table: Table): boolean {
+  const sql = `SELECT 1 FROM pragma_foreign_key_list(?, 'main') WHERE "from" = ? COLLATE NOCASE`;
+  return db.prepare(sql).get(table.name, table.key[0]!) !== undefined;
+}
+
+/** Returns the replicated tables in which SQLite assigns IDs without a partition. */
 export function findCollidingTables(db: Database, { tables }: Schema, patterns: TablePatterns): Table[] {
-  const reference = db.prepare(`SELECT 1 FROM pragma_foreign_key_list(?, 'main') WHERE "from" = ? COLLATE NOCASE`);
   return [...tables.values()].filter((table) =>
     table.assignedKey && !isAutoincrement(table) && getExclusionReason(table.name, patterns) === undefined &&
-    reference.get(table.name, table.key[0]!) === undefined
+    !hasParentKey(db, table)
   );
 }
 

@@ -62,11 +62,6 @@ export function readNextIds(db: Database): Map<string, bigint> {
   return new Map(rows.map(([name, seq]) => [String(name), typeof seq === "bigint" ? seq + 1n : 1n]));
 }
 
-/** Returns the names of the tables in which two nodes may assign the same ID. */
-export function findIdCollisionTables(captured: Iterable<Table>): string[] {
-  return [...captured].filter((table) => table.assignedKey && !isAutoincrement(table)).map(({ name }) => name);
-}
-
 function raiseHighestId(db: Database, table: string, highest: bigint): void {
   db.prepare(
     `INSERT INTO ${IDS_TABLE} VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET highest = excluded.highest WHERE excluded.highest > highest`,
