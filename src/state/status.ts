@@ -18,6 +18,7 @@ import {
 } from "../sqlite/metadata/conflicts.ts";
 import { readCursors } from "../sqlite/metadata/cursors.ts";
 import { countPending } from "../sqlite/changelog/change_log.ts";
+import { isReadOnlyReplica } from "../sqlite/changelog/read_only_triggers.ts";
 import { PendingCounts } from "../sqlite/changelog/pending_counts.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { findFullDisk } from "./full_disk.ts";
@@ -80,6 +81,8 @@ export interface StatusReport {
   readonly running: boolean;
   /** The node ID, or undefined if the database has never been replicated. */
   readonly node: string | undefined;
+  /** True if the database rejects local writes because of --read-only, which it also does while Marmot is stopped. */
+  readonly readOnly?: boolean;
   readonly connected: boolean;
   readonly broker: string | null;
   readonly shards: readonly ShardStatus[];
@@ -221,6 +224,7 @@ function buildReport<T>(
     db: place.dbPath,
     running,
     node: stored.node,
+    readOnly: stored.readOnly,
     connected: running && (last?.connected ?? false),
     broker: last?.broker ?? null,
     shards: last === undefined
@@ -266,7 +270,7 @@ export function readStatusFile(place: NodePlace): NodeStatus | undefined {
 }
 
 type StoredStatus =
-  & Required<Pick<StatusReport, "node" | "pending" | "parked" | "largeIds" | "conflicts" | "position">>
+  & Required<Pick<StatusReport, "node" | "readOnly" | "pending" | "parked" | "largeIds" | "conflicts" | "position">>
   & {
     readonly cursors: readonly number[];
     readonly restored?: string | undefined;
@@ -274,6 +278,7 @@ type StoredStatus =
 
 const NEVER_REPLICATED: StoredStatus = {
   node: undefined,
+  readOnly: false,
   cursors: [],
   pending: [],
   position: null,
@@ -302,7 +307,7 @@ function readStoredStatus<T>(
       const position = pending.length === 0 ? formatPosition(readPosition(db)) : null;
       const [node, restored] = [readMetadata(db, "id"), readMetadata(db, LAST_RESTORE_TEST_KEY)];
       const stored = { node, cursors: readCursors(db), pending, position, parked, largeIds, conflicts, restored };
-      return [stored, readExtra(db)];
+      return [{ ...stored, readOnly: isReadOnlyReplica(db) }, readExtra(db)];
     } finally {
       db.close();
     }
@@ -359,6 +364,7 @@ export function formatStatus(report: StatusReport): string {
   const lines = [
     `database   ${report.db}`,
     `node       ${report.node ?? "never replicated"}`,
+    ...report.readOnly ? ["mode       read-only replica"] : [],
     `marmot     ${report.running ? "running" : "not running"}`,
     `broker     ${report.broker ?? "unknown"}${
       report.running ? (report.connected ? " (connected)" : " (unreachable)") : ""
