@@ -32,7 +32,8 @@ const ADVICE = {
   lost_records: {
     severity: "error",
     title: (count) => `${formatCount(count, "record")} lost in conflicts`,
-    consequence: "Two nodes created rows with the same key or UNIQUE value, and only one row of each pair was kept.",
+    consequence: "Two nodes created rows with the same key or UNIQUE value, and only one row of each pair was kept, " +
+      "or a node skipped a change while a migration replaced the table's key.",
     remedy: (command) => `Restore or dismiss each lost row: ${command("conflicts")}`,
   },
   orphaned_rows: {

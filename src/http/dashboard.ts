@@ -132,6 +132,7 @@ const CONFLICT_DESCRIPTIONS = {
   "update/update": "two nodes updated the same row",
   "update/delete": "one node updated the row and another deleted it",
   "displaced": "another row has the same UNIQUE value",
+  "skipped": "a node whose table has another key skipped the change",
 };
 function conflictCard({ id, table, kind, time, winner, loser }, database) {
   const columns = [...new Set([...Object.keys(winner.row ?? {}), ...Object.keys(loser.row ?? {})])];

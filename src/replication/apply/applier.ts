@@ -299,8 +299,10 @@ export class Applier {
     if (
       this.parkedTables.parkIfNeeded(changes, target, origin, () => localEntries?.hasPendingChange(changes) === true)
     ) return;
-    if (target.kind === "skip") this.parkedTables.reportSkipped(changes.table, target.reason);
-    else if (target.kind === "write") {
+    if (target.kind === "skip") {
+      this.parkedTables.reportSkipped(changes.table, target.reason);
+      if (target.isConflict) this.conflictRecorder.recordSkipped(changes, { origin, time });
+    } else if (target.kind === "write") {
       // A node's changes never conflict with its own later changes.
       const precedesRows = sequence <= (this.cursors.ahead.get(shard)?.sequence ?? 0);
       const source = origin === this.options.nodeId ? undefined : { origin, time, precedesRows };

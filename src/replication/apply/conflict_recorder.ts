@@ -24,6 +24,7 @@ import { FrameEncoder } from "../../wire/message_codec.ts";
 import { hashKey } from "../../wire/row_key.ts";
 import type { ColumnMapping, LocalTable } from "./table_mapping.ts";
 import type { ChangeSource, Winner } from "./parked_conflicts.ts";
+import { describeSkippedChange } from "./skipped_changes.ts";
 
 /** The minimum interval between checks for a restore check row, which a command writes to the conflict log. */
 const POLL_INTERVAL_MS = 1_000;
@@ -224,15 +225,32 @@ export class ConflictRecorder {
     }, local);
   }
 
+  /** Records changes that do not identify local rows. This node's own changes are already in its table. */
+  recordSkipped(changes: TableChanges, source: ChangeSource): void {
+    if (source.origin === this.nodeId) return;
+    for (const change of changes.changes.filter(({ isWithdrawn }) => !isWithdrawn)) {
+      const conflict = describeSkippedChange(changes, change, source, this.nodeId);
+      this.counts.set(conflict.kind, (this.counts.get(conflict.kind) ?? 0) + 1);
+      this.mayHaveUnsent = true;
+      if (!this.hasRoomFor(conflict.id)) this.countDropped(source);
+      else this.spendBudget(conflict.id, source, (maxBytes) => this.store.record(conflict, maxBytes));
+    }
+  }
+
   private hasRoomFor(id: string): boolean {
     const budget = this.budget ??= { ...this.store.getRemainingCapacity(), recorded: new Map<string, number>() };
     return budget.recorded.size < budget.entries || budget.recorded.has(id);
   }
 
   private writeWithinBudget(kind: ConflictKind, rows: ConflictRows, local: LocalTable): void {
-    const [{ id, source }, budget] = [rows, this.budget!];
+    this.spendBudget(rows.id, rows.source, (maxBytes) => this.writeRecord(kind, rows, local, maxBytes));
+  }
+
+  /** @param write returns the size of the record in bytes, or undefined if it exceeds `maxBytes` and was not written */
+  private spendBudget(id: string, source: ChangeSource, write: (maxBytes: number) => number | undefined): void {
+    const budget = this.budget!;
     const maxBytes = budget.bytes + (budget.recorded.get(id) ?? 0);
-    const bytes = this.writeRecord(kind, rows, local, maxBytes);
+    const bytes = write(maxBytes);
     if (bytes === undefined) return this.countDropped(source);
     budget.recorded.set(id, bytes);
     budget.bytes = maxBytes - bytes;

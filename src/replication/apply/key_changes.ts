@@ -4,13 +4,13 @@ import type { CarriedColumns } from "../../sqlite/writer/row_writer.ts";
 import type { TableShape } from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 
-export const UNMATCHED_ROWS_REASON = "the origin node identifies the table's rows by different columns; its rows " +
-  "will be compared once it has the same schema";
+export const UNMATCHED_ROWS_REASON = "the origin node identifies the table's rows by different columns; run the " +
+  "same migration on every node, then review the skipped changes with `marmot conflicts`";
 
 /**
  * Compares the origin's key with the local key.
  * @returns "same" if changes apply as they are, "translatable" if a KeyTranslator can convert them, and "unrelated" if
- * they do not identify local rows. The origin then opens a capture gap when it migrates, which transfers its rows.
+ * they do not identify local rows. Such changes are skipped and recorded in the conflict log.
  */
 export function compareKeys(
   origin: TableShape,

@@ -282,6 +282,9 @@ export class ParkedTables {
       // The table may not have existed when these changes arrived, so their IDs may not have been recorded.
       this.mapping.installed.ids?.observeIds({ ...shape, changes });
       const target = this.mapping.resolve(shape, batch.originSchemaKnown);
+      if (target.kind === "skip" && target.isConflict && source !== undefined) {
+        tx.conflictRecorder.recordSkipped({ ...shape, changes }, source);
+      }
       if (target.kind !== "write") continue;
       const superseded = conflicts.findSuperseded(batch, changes);
       let applied = 0;

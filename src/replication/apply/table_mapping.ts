@@ -75,7 +75,8 @@ export function extractKey(change: Change, { deleteKey, upsertKey, translator }:
 
 export type ApplyTarget =
   | { readonly kind: "write"; readonly local: LocalTable; readonly mapping: ColumnMapping }
-  | { readonly kind: "skip"; readonly reason: string }
+  /** `isConflict` is true if the table is replicated, so that skipping a remote change may lose it. */
+  | { readonly kind: "skip"; readonly reason: string; readonly isConflict?: true }
   /** The changes cannot be applied under the local schema. They are parked under the name `table`. */
   | { readonly kind: "park"; readonly table: string; readonly reason: string; readonly code: ProblemCode | undefined };
 
@@ -198,7 +199,7 @@ export class TableMapping {
       return park("the primary key or UNIQUE constraints differ from those on the origin node", "schema_mismatch");
     }
     const mapping = this.mapColumns(shape, table);
-    if (mapping === undefined) return { kind: "skip", reason: UNMATCHED_ROWS_REASON };
+    if (mapping === undefined) return { kind: "skip", reason: UNMATCHED_ROWS_REASON, isConflict: true };
     if (typeof mapping === "string") return park(mapping, "schema_mismatch");
     const local = this.getLocalTable(table);
     return typeof local === "string" ? park(local) : { kind: "write", local, mapping };

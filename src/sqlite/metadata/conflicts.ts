@@ -37,11 +37,11 @@ const IS_COUNTER = `(id >= '${COUNTER_PREFIX}-' AND id < '${COUNTER_PREFIX}.')`;
 /** The kind and ID prefix of a restore check row, which is not a conflict. See writeRestoreCheck. */
 const CHECK = "check";
 
-export type ConflictKind = "insert/insert" | "update/update" | "update/delete" | "displaced";
+export type ConflictKind = "insert/insert" | "update/update" | "update/delete" | "displaced" | "skipped";
 
-/** Returns true if the loser of this kind of conflict was a separate record, which the table no longer contains. */
+/** Returns true if the loser of this kind of conflict was a separate record, which the table may no longer contain. */
 export function losesRecord(kind: ConflictKind): boolean {
-  return kind === "insert/insert" || kind === "displaced";
+  return kind === "insert/insert" || kind === "displaced" || kind === "skipped";
 }
 
 /** How an operator has resolved a conflict. */

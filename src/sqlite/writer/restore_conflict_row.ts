@@ -35,6 +35,7 @@ export function restoreRow(db: Database, row: TableChanges, conflictKind: Confli
   const needsNewId = conflictKind === "insert/insert" && hasAssignedId;
   const fullRow = mapToCurrentColumns(row, table, names);
   if (isCounted(table)) return restoreCopies(db, schema, table, fullRow);
+  if (conflictKind === "skipped") return restoreSkipped(db, schema, table, fullRow, row);
   const toWrite = needsNewId ? fullRow.filter(([column]) => !table.key.includes(column)) : fullRow;
   const replaces = conflictKind === "update/update";
   if (!replaces && !needsNewId) assertKeyUnused(db, schema, table, fullRow);
@@ -53,6 +54,18 @@ function restoreCopies(db: Database, schema: Schema, table: Table, row: Row): st
   const missing = decodeCount(values.get(COUNT_COLUMN)) - existing;
   const stored = row.filter(([column]) => column !== COUNT_COLUMN);
   for (let copy = 0; copy < missing; copy++) writeRow(db, schema, table, stored, false);
+  return missing > 0 ? `Restored the row in ${table.name}.` : `The row already exists in ${table.name}.`;
+}
+
+/** Inserts the missing copies of a row that lacks the table's key. Gap repair may have transferred them already. */
+function restoreSkipped(db: Database, schema: Schema, table: Table, row: Row, original: TableChanges): string {
+  const conditions = row.map(([column, value]) =>
+    `${id(column)} COLLATE BINARY IS ${placeholder(value, schema.encoding)}`
+  );
+  const [existing] = db.prepare(`SELECT count(*) FROM main.${id(table.name)} WHERE ${conditions.join(" AND ")}`)
+    .get(...row.map(([, value]) => toDriver(value, schema.encoding)))!;
+  const missing = (isCounted(original) ? decodeCount(original.changes[0]!.values[0]) : 1) - Number(existing);
+  for (let copy = 0; copy < missing; copy++) writeRow(db, schema, table, row, false);
   return missing > 0 ? `Restored the row in ${table.name}.` : `The row already exists in ${table.name}.`;
 }
 
