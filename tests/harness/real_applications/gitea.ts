@@ -140,43 +140,53 @@ class Workload {
     return repeat(ISSUES_PER_PHASE, async () => {
       const { number, title } = await this.createIssue(api);
       const body = `comment-${++this.#count}`;
-      await api.request("POST", `${REPOSITORY}/issues/${number}/comments`, { body });
+      await this.#write(api, "POST", `${REPOSITORY}/issues/${number}/comments`, { body });
       this.ledger.acknowledge(`issue ${number} has ${body}`);
-      await api.request("PATCH", `${REPOSITORY}/issues/${number}`, { state: "closed" });
+      await this.#write(api, "PATCH", `${REPOSITORY}/issues/${number}`, { state: "closed" });
       this.ledger.acknowledge(`${title} is closed`);
     });
   }
 
   async createIssue(api: HttpApi): Promise<{ number: number; title: string }> {
     const title = `title-${++this.#count}`;
-    const { number } = await api.request<{ number: number }>("POST", `${REPOSITORY}/issues`, { title });
+    const { number } = await this.#write<{ number: number }>(api, "POST", `${REPOSITORY}/issues`, { title });
     this.ledger.acknowledge(`issue ${number} has ${title}`);
     return { number, title };
   }
 
   createToken(api: HttpApi): Promise<Token> {
-    return api.request<Token>("POST", TOKENS, { name: "automation", scopes: ["read:user"] });
+    return this.#write<Token>(api, "POST", TOKENS, { name: "automation", scopes: ["read:user"] });
   }
 
   async revokeToken(api: HttpApi, { id }: Token): Promise<void> {
-    await api.request("DELETE", `${TOKENS}/${id}`);
+    await this.#write(api, "DELETE", `${TOKENS}/${id}`);
     this.ledger.acknowledge(`token ${id} gets status 401`);
   }
 
   async makePrivate(api: HttpApi): Promise<void> {
-    await api.request("PATCH", REPOSITORY, { private: true });
+    await this.#write(api, "PATCH", REPOSITORY, { private: true });
     this.ledger.acknowledge("the repository is private", "an anonymous request gets status 404");
   }
 
   async describeRepository(api: HttpApi): Promise<void> {
     const description = `description-${++this.#count}`;
-    await api.request("PATCH", REPOSITORY, { description });
+    await this.#write(api, "PATCH", REPOSITORY, { description });
     this.ledger.acknowledge(`the repository has ${description}`);
   }
 
   async star(api: HttpApi): Promise<void> {
-    await api.request("PUT", STAR);
+    await this.#write(api, "PUT", STAR);
     this.ledger.acknowledge("the star gets status 204");
+  }
+
+  /** Gitea's connections share one cache, and a write occasionally fails despite the busy timeout. */
+  async #write<T>(api: HttpApi, method: string, path: string, body?: unknown): Promise<T> {
+    let response: T | undefined;
+    await this.ledger.retry(
+      async () => response = await api.request<T>(method, path, body),
+      (error) => error instanceof HttpError && error.status === 500 && error.body.includes("database is locked"),
+    );
+    return response as T;
   }
 }
 
