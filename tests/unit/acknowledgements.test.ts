@@ -138,3 +138,14 @@ test("preserves two pending rows whose keys have the same hash", async () => {
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT DISTINCT v FROM t"), [["of a"]]);
 });
+
+test("a drained change log keeps a single bookmark across restarts", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const { a } = pair;
+  for (const id of [1, 2, 3]) {
+    a.restart();
+    a.run(`INSERT INTO t VALUES (${id}, 0)`);
+    await pair.converged("t");
+  }
+  assert.deepEqual(a.rows("SELECT seq, op FROM __marmot__t_change_log"), [[3, 0]]);
+});

@@ -138,7 +138,7 @@ export class ChangeLog {
     this.deleteRange = prepare(`DELETE FROM ${log} WHERE seq BETWEEN ? AND ?`);
     this.deleteListed = prepare(`DELETE FROM ${log} WHERE seq IN (SELECT value FROM json_each(?))`);
     this.addBookmark = prepare(`INSERT INTO ${log}(seq, op, stamp) VALUES (?, 0, 0)`);
-    this.removeBookmark = prepare(`DELETE FROM ${log} WHERE seq = ? AND op = 0`);
+    this.removeBookmark = prepare(`DELETE FROM ${log} WHERE seq >= ? AND seq < ? AND op = 0`);
     this.deleteBeforeImages = prepare(
       `DELETE FROM ${log} WHERE seq IN (SELECT value - 1 FROM json_each(?)) AND op = ${OP_BEFORE_IMAGE}`,
     );
@@ -333,7 +333,8 @@ export class ChangeLog {
     else this.deleteWithBeforeImages(sorted);
     if (this.highest() < newest) this.addBookmark.run(BigInt(newest));
     if (newest <= this.bookmark) return;
-    this.removeBookmark.run(BigInt(this.bookmark));
+    // The first call also removes the bookmark that an earlier instance left.
+    this.removeBookmark.run(BigInt(this.bookmark), BigInt(newest));
     this.bookmark = newest;
   }
 
