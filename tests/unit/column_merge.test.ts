@@ -1,9 +1,11 @@
 /** Tests how concurrent updates are merged by column. Node a always publishes before node b. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { inspect } from "node:util";
 import { readMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
 import { deriveMergeRules } from "../../src/sqlite/catalog/merge_rules.ts";
 import { type MergePolicy, ROW_POLICY } from "../../src/sqlite/metadata/merge_policy.ts";
+import { readConflicts } from "../../src/sqlite/metadata/conflicts.ts";
 import { TableDiff } from "../../src/replication/repair/table_diff.ts";
 import { SqlText } from "../../src/wire/change.ts";
 import { decodeFrame, decodeMessage } from "../../src/wire/message_codec.ts";
@@ -311,6 +313,37 @@ test("keeps a patch that is published just before a repair range, and the uncapt
   await writeBeforeRange(pair, "UPDATE t SET a = 'first', n = 1.5; UPDATE t SET a = 'of a'");
   await pair.converged("t");
   assert.deepEqual(rows(pair), [[1, "of a", "uncaptured", 1.5, "u"]]);
+});
+
+test("logs a patch that a repair range overrides by deleting its row", async () => {
+  await using pair = await startPair();
+  await compareAfterGap(
+    pair,
+    "UPDATE t SET b = 'uncaptured'; INSERT INTO t(id) VALUES (2); DELETE FROM t WHERE id = 1",
+  );
+  await writeBeforeRange(pair, "UPDATE t SET n = 77");
+  await pair.converged("t");
+  assert.deepEqual(pair.a.rows("SELECT id FROM t"), [[2]]);
+  const [conflict, ...others] = readConflicts(pair.b.node.db, {});
+  assert.deepEqual([conflict?.kind, others], ["update/delete", []]);
+  assert.match(inspect(conflict!.loser, { depth: null }), /\b77n/);
+});
+
+test("logs a patch that a repair range overrides because its column was renamed", async () => {
+  await using pair = await startPair();
+  await compareAfterGap(pair, "UPDATE t SET b = 'uncaptured'");
+  pair.a.run("ALTER TABLE t RENAME n TO m");
+  pair.a.node.install();
+  await writeBeforeRange(pair, "UPDATE t SET m = 77");
+  await deliver(pair);
+  pair.b.run("ALTER TABLE t RENAME n TO m");
+  await pair.converged("t");
+  assert.deepEqual(pair.a.rows("SELECT b, m FROM t"), [["uncaptured", 0]]);
+  // The conflict record follows in a later message.
+  await pair.converged();
+  const [conflict, ...others] = readConflicts(pair.b.node.db, {});
+  assert.deepEqual([conflict?.kind, others], ["update/update", []]);
+  assert.match(inspect(conflict!.loser, { depth: null }), /\b77n/);
 });
 
 test("applies the patches of all nodes to a repair range in stream order, also after a restart", async () => {

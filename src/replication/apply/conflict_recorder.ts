@@ -22,7 +22,7 @@ import {
 } from "../../wire/change.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
 import { hashKey } from "../../wire/row_key.ts";
-import type { ColumnMapping, LocalTable } from "./table_mapping.ts";
+import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
 import type { ChangeSource, Winner } from "./parked_conflicts.ts";
 import { describeSkippedChange } from "./skipped_changes.ts";
 
@@ -205,15 +205,16 @@ export class ConflictRecorder {
 
   /**
    * Records that a remote change has overridden the pending updates, up to entry `seq`, that produced `loser`.
+   * Without `seq`, the updates have already been read back.
    */
   recordLostUpdates(
     kind: ConflictKind,
-    { winner, loser, seq }: LostUpdates,
+    { winner, loser, seq }: Omit<LostUpdates, "seq"> & { readonly seq?: number },
     source: ChangeSource,
     local: LocalTable,
   ): void {
     if (loser === undefined || winner?.every((value, i) => isIdenticalValue(value ?? null, loser[i]!))) return;
-    const id = `${this.makeConflictId([], seq, local)}d`;
+    const id = `${this.makeConflictId(local.writer.extractKey(loser), seq, local)}d`;
     this.counts.set(kind, (this.counts.get(kind) ?? 0) + 1);
     if (!this.hasRoomFor(id)) return this.countDropped(source);
     this.writeWithinBudget(kind, {
@@ -223,6 +224,14 @@ export class ConflictRecorder {
       loser,
       isLocalLoser: true,
     }, local);
+  }
+
+  /** Records the local row before a repair range overrides its recent patches. Every node that has the row does so. */
+  recordOverriddenRow(change: Change, source: ChangeSource, local: LocalTable, mapping: ColumnMapping): void {
+    const loser = local.writer.read(extractKey(change, mapping));
+    const winner = change.op === OP_DELETE ? undefined : local.writer.mergeRow(loser, mapping.carried, change.values);
+    const kind = winner === undefined ? "update/delete" : "update/update";
+    this.recordLostUpdates(kind, { winner, loser }, source, local);
   }
 
   /** Records changes that do not identify local rows. This node's own changes are already in its table. */

@@ -33,3 +33,8 @@ export function patchRangeChange(change: Change, columns: readonly string[], pat
   });
   return { ...change, values };
 }
+
+/** Returns true if a change of a range cannot keep its row's patches: it deletes the row or lacks a patched column. */
+export function overridesPatches({ op }: Change, columns: readonly string[], patched: PatchedValues): boolean {
+  return [...patched.keys()].some((name) => op === OP_DELETE || !columns.some((column) => fold(column) === name));
+}

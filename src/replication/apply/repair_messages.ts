@@ -19,7 +19,8 @@ import type { RestoreBarrierMessage, VerifyMessage } from "../../wire/verify_cod
 import { serializeKey } from "../../wire/row_key.ts";
 import type { ConflictRecorder } from "./conflict_recorder.ts";
 import type { RepairRangeItem, RepairRequestItem } from "./frame_items.ts";
-import { combinePatches, patchRangeChange } from "./range_patches.ts";
+import type { ChangeSource } from "./parked_conflicts.ts";
+import { combinePatches, overridesPatches, patchRangeChange } from "./range_patches.ts";
 import type { TableMapping } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
 
@@ -91,12 +92,23 @@ export class RepairMessageHandler {
     this.requests.writePatchedValues(request, row, combinePatches(earlier, columns, change));
   }
 
-  /** Returns the changes of a range with the patches since its request applied. */
-  private applyTrackedPatches(request: OpenRepairRequest, range: TableChanges, mapping: TableMapping): TableChanges {
+  /** Returns the changes of a range with the patches since its request applied. Records those that cannot be kept. */
+  private applyTrackedPatches(
+    request: OpenRepairRequest,
+    range: TableChanges,
+    source: ChangeSource,
+    mapping: TableMapping,
+  ): TableChanges {
     const rows = describeRows(this.useLocalTableName(range, request.shard, mapping), "", mapping);
-    const changes = range.changes.map((change, index) =>
-      patchRangeChange(change, range.columns, this.requests.readPatchedValues(request, rows[index]!.row))
-    );
+    const changes = range.changes.map((change, index) => {
+      const patched = this.requests.readPatchedValues(request, rows[index]!.row);
+      const result = patchRangeChange(change, range.columns, patched);
+      const target = overridesPatches(change, range.columns, patched) ? mapping.resolve(range) : undefined;
+      if (target?.kind === "write") {
+        this.conflictRecorder.recordOverriddenRow(result, source, target.local, target.mapping);
+      }
+      return result;
+    });
     return { ...range, changes };
   }
 
@@ -161,7 +173,7 @@ export class RepairMessageHandler {
     const remoteChanges = this.requests.getRemoteChanges(request);
     const isLocal = message.origin === this.nodeId;
     const tables = received.map((range) => {
-      const changes = this.applyTrackedPatches(request, range, mapping);
+      const changes = this.applyTrackedPatches(request, range, { origin: message.origin, time }, mapping);
       const rangeRows = describeRows(this.useLocalTableName(changes, shard, mapping), "", mapping);
       return filterSuperseded(changes, rangeRows, remoteChanges, (change) => {
         const target = mapping.resolve(changes);
