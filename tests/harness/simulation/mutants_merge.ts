@@ -86,7 +86,7 @@ export const MERGE_MIGRATIONS: readonly Mutant[] = [
     "repair range overwrites a patch",
     "the patches since a repair request are applied on top of its ranges",
     "replication/apply/repair_messages",
-    "this.applyTrackedPatches(request, range, mapping);",
+    "this.applyTrackedPatches(request, range, { origin: message.origin, time }, mapping);",
     "range;",
   ),
   mutant(
