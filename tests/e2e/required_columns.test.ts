@@ -26,6 +26,9 @@ test("fills a missing NOT NULL column with the value that the migration gave to 
       nodes,
     },
   );
+  // If b migrated with its insert still pending, it would publish the row again and conflict with the update below.
+  const hasReadBack = async () => Object.keys((await b.app.replicationState()).pending).length === 0;
+  await waitUntil("b has read back its changes", hasReadBack, { nodes });
   await a.app.script("UPDATE required SET stock = 8 WHERE id = 3");
   await b.app.script(rebuild("required", "7"));
   await captured(["required"]);
