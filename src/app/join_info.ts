@@ -1,4 +1,5 @@
 /** Builds the commands that add another node, and saves the settings that they need in the data directory. */
+import { quoteShellWord } from "../core/format.ts";
 import { existsSync } from "node:fs";
 import { join, parse } from "node:path";
 import * as v from "valibot";
@@ -106,7 +107,7 @@ export function joinCommand(
   if (info !== undefined) return { commands: formatJoinCommands(dbPath, info), notes: buildJoinNotes(info) };
   throw new MarmotError(
     `Cannot print the join commands: Marmot has never run on ${dbPath}. ` +
-      `Start it first: marmot ${["--db-path", dbPath].map(quoteForShell).join(" ")}`,
+      `Start it first: marmot ${["--db-path", dbPath].map(quoteShellWord).join(" ")}`,
     EXIT.usage,
   );
 }
@@ -116,7 +117,7 @@ export function formatJoinCommands(dbPath: string, { flags }: JoinInfo): string 
   const { dir, name, ext } = parse(dbPath);
   const other = join(dir, `${name}-2${ext}`);
   const lines = [["marmot", "clone", "--db-path", dbPath, "--to", other], ["marmot", "--db-path", other, ...flags]];
-  return lines.map((words) => words.map(quoteForShell).join(" ")).join("\n");
+  return lines.map((words) => words.map(quoteShellWord).join(" ")).join("\n");
 }
 
 function buildJoinNotes({ flags, variables }: JoinInfo): string[] {
@@ -133,8 +134,4 @@ function buildJoinNotes({ flags, variables }: JoinInfo): string[] {
     notes.push(`For another machine, copy ${flags[index + 1]} to it and use the path of the copy.`);
   }
   return notes;
-}
-
-function quoteForShell(word: string): string {
-  return /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`;
 }

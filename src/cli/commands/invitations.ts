@@ -1,4 +1,5 @@
 /** `marmot invite --list` and `--revoke`: manages the invitations of all gateways. */
+import { alignColumns } from "../../core/format.ts";
 import {
   type Access,
   type IssuedInvitation,
@@ -12,7 +13,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
-import { alignColumns, type CommandContext, SHORT_ID_LENGTH, withBroker } from "./nodes.ts";
+import { type CommandContext, SHORT_ID_LENGTH, withBroker } from "./nodes.ts";
 
 const CONFIRMATION_TIMEOUT_MS = 15_000;
 const POLL_INTERVAL_MS = 100;

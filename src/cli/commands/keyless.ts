@@ -1,8 +1,6 @@
 /** `marmot keyless`: lists the tables without a primary key, and starts replicating them in an existing cluster. */
 import { enableKeylessTables, replicatesKeylessTables } from "../../cluster/membership.ts";
-import { listNodes } from "../../cluster/node_directory.ts";
-import type { Broker } from "../../core/broker_interface.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { alignColumns } from "../../core/format.ts";
 import { getExclusionReason } from "../../core/table_filter.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
@@ -11,7 +9,7 @@ import { readEffectiveFilter } from "../../sqlite/metadata/backup_metadata.ts";
 import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { findDatabase } from "../../state/data_directory.ts";
-import { type CommandContext, withBroker } from "./nodes.ts";
+import { type CommandContext, requireFeature, withBroker } from "./nodes.ts";
 
 interface KeylessTable {
   readonly table: string;
@@ -32,7 +30,7 @@ export async function keyless(
 ): Promise<string> {
   const isEnabled = await withBroker(context, async (broker) => {
     if (replicate && !await replicatesKeylessTables(broker.registry)) {
-      await requireSupport(context, broker);
+      await requireFeature(context, broker, "keyless", "replicate tables without a primary key");
       await enableKeylessTables(broker.registry);
     }
     return await replicatesKeylessTables(broker.registry);
@@ -43,22 +41,8 @@ export async function keyless(
     "This cluster does not replicate tables without a primary key. To start, run `marmot keyless replicate`.",
     "Every node then publishes its rows, so first delete the rows that should not spread. This cannot be undone.",
   ].join("\n");
-  const width = Math.max(0, ...tables.map(({ table }) => table.length));
-  const lines = tables.map((table) => `${table.table.padEnd(width)}  ${describeIdentity(table)}`);
+  const lines = alignColumns(tables.map((table) => [table.table, describeIdentity(table)]));
   return [summary, "", ...lines.length > 0 ? lines : ["This database has no such tables."]].join("\n");
-}
-
-async function requireSupport({ runtime, signal }: CommandContext, broker: Broker): Promise<void> {
-  const nodes = await listNodes(broker, runtime, signal);
-  const outdated = nodes.filter(({ features }) => !features?.includes("keyless")).map(({ name }) => name);
-  if (outdated.length === 0) return;
-  throw new MarmotError(
-    `Cannot replicate tables without a primary key: these nodes last ran an older version of Marmot: ${
-      outdated.join(", ")
-    }. ` +
-      "Upgrade and start them, or remove them with `marmot forget`.",
-    EXIT.refused,
-  );
 }
 
 function listKeylessTables({ dbPath, effective }: CommandContext): KeylessTable[] {

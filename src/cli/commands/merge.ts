@@ -1,8 +1,7 @@
 /** `marmot merge`: shows and sets how concurrent updates are merged, for the cluster and for each table. */
-import { listNodes } from "../../cluster/node_directory.ts";
-import type { Broker } from "../../core/broker_interface.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { pollUntil } from "../../core/retry.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import { deriveMergeRules } from "../../sqlite/catalog/merge_rules.ts";
@@ -25,7 +24,7 @@ import type { SchemaHistory } from "../../sqlite/metadata/schema_history.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import type { MergeRequest } from "../args/merge.ts";
-import { type CommandContext, withBroker } from "./nodes.ts";
+import { type CommandContext, requireFeature, withBroker } from "./nodes.ts";
 
 /** How long to wait for the local node to adopt a new policy. */
 const ADOPTION_TIMEOUT_MS = 10_000;
@@ -68,7 +67,10 @@ export async function merge(
       const current = await MERGE_POLICY_KEY.get(broker.registry) ?? readMergePolicy(db);
       if (!isChange) return current;
       const change = (stored: MergePolicy | undefined) => changePolicy(stored ?? current, request, table, names);
-      if (request.by !== "row" && mergesColumns(change(current))) await requireSupport(context, broker);
+      // An older node would stop at the first patch.
+      if (request.by !== "row" && mergesColumns(change(current))) {
+        await requireFeature(context, broker, "merge", "merge by column");
+      }
       return (await MERGE_POLICY_KEY.update(broker.registry, change))!;
     });
     if (isChange) await waitForAdoption(context, db, policy);
@@ -113,28 +115,14 @@ function changePolicy(
   return { ...policy, tables: [...others, entry] };
 }
 
-/** An older node would stop at the first patch. */
-async function requireSupport({ runtime, signal }: CommandContext, broker: Broker): Promise<void> {
-  const nodes = await listNodes(broker, runtime, signal);
-  const outdated = nodes.filter(({ features }) => !features?.includes("merge")).map(({ name }) => name);
-  if (outdated.length === 0) return;
-  throw new MarmotError(
-    `Cannot merge by column: these nodes last ran an older version of Marmot: ${outdated.join(", ")}. ` +
-      "Upgrade and start them, or remove them with `marmot forget`.",
-    EXIT.refused,
-  );
-}
-
 async function waitForAdoption(
   { dbPath, runtime: { clock }, signal }: CommandContext,
   db: Database,
   policy: MergePolicy,
 ) {
   const place = findDatabase(dbPath, false);
-  const deadline = clock.now() + ADOPTION_TIMEOUT_MS;
-  while (!isSamePolicy(readMergePolicy(db), policy) && isRunning(place) && clock.now() < deadline) {
-    await clock.sleep(ADOPTION_POLL_MS, signal);
-  }
+  const isOver = () => isSamePolicy(readMergePolicy(db), policy) || !isRunning(place);
+  await pollUntil(isOver, ADOPTION_POLL_MS, clock, signal, ADOPTION_TIMEOUT_MS);
 }
 
 function reportTables(

@@ -5,6 +5,7 @@ import { errors } from "@nats-io/transport-node";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
+import { alignColumns } from "../../core/format.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { retryBroker } from "../../core/retry.ts";
@@ -163,10 +164,25 @@ function formatBrokerTable(brokers: readonly ListedBroker[], nodes: readonly Lis
   return alignColumns([["broker", "node", "state", "leads", "streams", "replicas"], ...rows]).join("\n");
 }
 
-/** Pads the cells so that the columns line up, and returns one line per row. */
-export function alignColumns(rows: readonly (readonly string[])[]): string[] {
-  const widths = rows[0]!.map((_, column) => Math.max(...rows.map((row) => row[column]!.length)));
-  return rows.map((row) => row.map((text, column) => text.padEnd(widths[column]!)).join("  ").trimEnd());
+/**
+ * Checks that every node's version supports a feature, before a command enables it for the cluster.
+ * @param operation completes "Cannot …"
+ * @throws MarmotError (refused)
+ */
+export async function requireFeature(
+  { runtime, signal }: CommandContext,
+  broker: Broker,
+  feature: string,
+  operation: string,
+): Promise<void> {
+  const nodes = await listNodes(broker, runtime, signal);
+  const outdated = nodes.filter(({ features }) => !features?.includes(feature)).map(({ name }) => name);
+  if (outdated.length === 0) return;
+  throw new MarmotError(
+    `Cannot ${operation}: these nodes last ran an older version of Marmot: ${outdated.join(", ")}. ` +
+      "Upgrade and start them, or remove them with `marmot forget`.",
+    EXIT.refused,
+  );
 }
 
 function countNodesWithSchema(nodes: readonly ListedNode[], schema: string): number {

@@ -1,4 +1,5 @@
 /** `marmot schema`: compares the nodes' schemas, sets the schema mode and resolves differences. */
+import { alignColumns } from "../../core/format.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { textKey } from "../../core/registry_client.ts";
@@ -134,9 +135,7 @@ function buildReport(state: ClusterSchema, nodes: readonly ListedNode[]) {
 function formatTable(state: ClusterSchema, nodes: readonly ListedNode[]): string {
   const states = describeStates(state, nodes);
   const rows = nodes.map(({ id, name, state }, index) => [id.slice(0, SHORT_ID_LENGTH), name, state, states[index]!]);
-  const all = [["node", "location", "state", "schema"], ...rows];
-  const widths = all[0]!.map((_, column) => Math.max(...all.map((row) => row[column]!.length)));
-  const lines = all.map((row) => row.map((text, column) => text.padEnd(widths[column]!)).join("  ").trimEnd());
+  const lines = alignColumns([["node", "location", "state", "schema"], ...rows]);
   const dropped = state.mode === "local" ? [] : state.agreed.dropped.filter(({ isConfirmed }) => !isConfirmed);
   const dropHints = dropped.map(({ name }) =>
     `${name} was dropped on one node. To drop it on all nodes, run \`marmot schema --drop ${name}\`.`

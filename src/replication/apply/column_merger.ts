@@ -2,8 +2,8 @@
  * Applies patches, and keeps the columns that newer patches set when other changes are applied. Whole rows and deletes
  * are passed on to row_applier.ts. See docs/internals/merge.md.
  */
-import { type CarriedColumns, isIdenticalValue } from "../../sqlite/writer/row_writer.ts";
-import { type Change, NO_AFFINITY, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import type { CarriedColumns } from "../../sqlite/writer/row_writer.ts";
+import { type Change, isIdenticalValue, NO_AFFINITY, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import { ASSIGN, KEEP, larger, RAISE, rankType } from "../../wire/patch.ts";
 import {
   applyChanges,

@@ -10,9 +10,9 @@ import {
   ConflictStore,
   containsDisplacement,
 } from "../../sqlite/metadata/conflicts.ts";
-import { isIdenticalValue } from "../../sqlite/writer/row_writer.ts";
 import {
   type Change,
+  isIdenticalValue,
   type Op,
   OP_DELETE,
   OP_INSERT,

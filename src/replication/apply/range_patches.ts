@@ -6,6 +6,7 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import type { PatchedValues } from "../../sqlite/metadata/repair_requests.ts";
 import { type Change, OP_DELETE } from "../../wire/change.ts";
 import { KEEP, larger, RAISE } from "../../wire/patch.ts";
+import { composePatches } from "./row_applier.ts";
 
 /** Returns the combined effect of a row's earlier patches and one more. */
 export function combinePatches(
@@ -16,9 +17,8 @@ export function combinePatches(
   const combined = new Map(earlier);
   for (const [index, column] of columns.entries()) {
     if (patch![index] === KEEP) continue;
-    const [name, value, isRaised] = [fold(column), values[index]!, patch![index] === RAISE];
-    const previous = isRaised ? earlier.get(name) : undefined;
-    combined.set(name, previous ? { ...previous, value: larger(previous.value, value) } : { value, isRaised });
+    const name = fold(column);
+    combined.set(name, composePatches(earlier.get(name), { value: values[index]!, isRaised: patch![index] === RAISE }));
   }
   return combined;
 }

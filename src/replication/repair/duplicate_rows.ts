@@ -8,10 +8,10 @@ import type { Database } from "../../core/database_interface.ts";
 import type { Conflict } from "../../sqlite/metadata/conflicts.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { findRowsByValues, type ForeignKey, hasIndexOn, readForeignKeys } from "../../sqlite/catalog/foreign_keys.ts";
-import { isIdenticalValue } from "../../sqlite/writer/row_writer.ts";
 import {
   type Change,
   estimateBytes,
+  isIdenticalValue,
   OP_DELETE,
   OP_UPDATE,
   SqlText,

@@ -6,11 +6,10 @@
 import type { Database } from "../../core/database_interface.ts";
 import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { isIdenticalValue } from "../../sqlite/writer/row_writer.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import type { TextEncoding } from "../../sqlite/driver/values.ts";
 import { RowFinder, TableReader } from "../../sqlite/catalog/table_reader.ts";
-import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";

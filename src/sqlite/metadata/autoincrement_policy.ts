@@ -8,13 +8,12 @@
 import type { Database } from "../../core/database_interface.ts";
 import { getExclusionReason, type TablePatterns } from "../../core/table_filter.ts";
 import { addAutoincrement, canAddAutoincrement } from "../catalog/autoincrement.ts";
-import { hasInternalTables, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { PREFIX, type Schema, type Table } from "../catalog/introspect.ts";
-import { fold, id, quoteString } from "../driver/quote.ts";
+import { fold } from "../driver/quote.ts";
 import { isAutoincrement } from "./id_partitions.ts";
+import { StagedValue } from "./staged_value.ts";
 
-const POLICY_KEY = "autoincrement";
-const REQUEST_VIEW = `${PREFIX}autoincrement`;
+const POLICY = new StagedValue<AutoincrementPolicy>("autoincrement", `${PREFIX}autoincrement`, "policy");
 
 /** The part of the policy that all nodes share. Stored as JSON in the registry. */
 export interface SharedAutoincrementPolicy {
@@ -32,26 +31,17 @@ export interface AutoincrementPolicy extends SharedAutoincrementPolicy {
 
 /** Returns the policy, including a change that has not been installed yet. */
 export function readAutoincrementPolicy(db: Database): AutoincrementPolicy {
-  const isRequested = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(REQUEST_VIEW) !== undefined;
-  const text = isRequested ? readRequest(db) : hasInternalTables(db) ? readMetadata(db, POLICY_KEY) : undefined;
-  return text === undefined ? { all: false, version: 0, tables: [] } : JSON.parse(text);
+  return POLICY.read(db) ?? { all: false, version: 0, tables: [] };
 }
 
 /** Changes the policy. Must be called inside a transaction. */
 export function requestAutoincrementPolicy(db: Database, policy: AutoincrementPolicy): void {
-  db.exec(`DROP VIEW IF EXISTS main.${id(REQUEST_VIEW)}`);
-  db.exec(`CREATE VIEW main.${id(REQUEST_VIEW)} AS SELECT ${quoteString(JSON.stringify(policy))} AS policy`);
+  POLICY.stage(db, policy);
 }
 
 /** Moves a changed policy to the metadata table, which must exist. */
-export function storeRequestedPolicy(db: Database, { views }: Schema): void {
-  if (!views.has(REQUEST_VIEW)) return;
-  writeMetadata(db, POLICY_KEY, readRequest(db));
-  db.exec(`DROP VIEW main.${id(REQUEST_VIEW)}`);
-}
-
-function readRequest(db: Database): string {
-  return String(db.prepare(`SELECT policy FROM main.${id(REQUEST_VIEW)}`).get()![0]);
+export function storeRequestedPolicy(db: Database, schema: Schema): void {
+  POLICY.install(db, schema);
 }
 
 /** Returns true if the table's first key column is a foreign key. The application copies it from the parent row. */

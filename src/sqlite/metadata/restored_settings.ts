@@ -5,15 +5,14 @@
  * of a new cluster. The first installation moves them to the metadata table, because the cluster may form later.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { hasInternalTables, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { PREFIX, readSchema, type Schema } from "../catalog/introspect.ts";
 import { readKeylessMode } from "../catalog/keyless_tables.ts";
-import { fold, id, quoteString } from "../driver/quote.ts";
+import { fold } from "../driver/quote.ts";
 import { isSamePolicy, type MergePolicy, readMergePolicy, resolveTablePolicy } from "./merge_policy.ts";
 import { SchemaHistory } from "./schema_history.ts";
+import { StagedValue } from "./staged_value.ts";
 
-const METADATA_KEY = "restored settings";
-const VIEW = `${PREFIX}restored_settings`;
+const RESTORED = new StagedValue<ClusterSettings>("restored settings", `${PREFIX}restored_settings`, "settings");
 
 /** Stored as JSON. */
 export interface ClusterSettings {
@@ -44,23 +43,15 @@ function useCurrentNames(db: Database, policy: MergePolicy): MergePolicy {
 /** Writes the settings to a database without internal tables. */
 export function writeRestoredSettings(db: Database, settings: ClusterSettings): void {
   if (settings.keyless === DEFAULT_SETTINGS.keyless && isSamePolicy(settings.merge, DEFAULT_SETTINGS.merge)) return;
-  db.exec(`CREATE VIEW main.${id(VIEW)} AS SELECT ${quoteString(JSON.stringify(settings))} AS settings`);
+  RESTORED.stage(db, settings);
 }
 
 /** Returns the settings for a cluster that starts on this database: those of its backup, or the defaults. */
 export function readInitialSettings(db: Database): ClusterSettings {
-  const hasView = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(VIEW) !== undefined;
-  const text = hasView ? readView(db) : hasInternalTables(db) ? readMetadata(db, METADATA_KEY) : undefined;
-  return text === undefined ? DEFAULT_SETTINGS : JSON.parse(text);
+  return RESTORED.read(db) ?? DEFAULT_SETTINGS;
 }
 
 /** Moves restored settings to the metadata table, which must exist. */
-export function storeRestoredSettings(db: Database, { views }: Schema): void {
-  if (!views.has(VIEW)) return;
-  writeMetadata(db, METADATA_KEY, readView(db));
-  db.exec(`DROP VIEW main.${id(VIEW)}`);
-}
-
-function readView(db: Database): string {
-  return String(db.prepare(`SELECT settings FROM main.${id(VIEW)}`).get()![0]);
+export function storeRestoredSettings(db: Database, schema: Schema): void {
+  RESTORED.install(db, schema);
 }

@@ -11,8 +11,6 @@ import type { TriggerPolicy } from "./trigger_policy.ts";
 import { buildFillValues, UniqueProbe } from "./unique_probe.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 
-export { isIdenticalValue };
-
 /** The limit of the per-table statement cache. Real combinations of operation and value types stay far below it. */
 const MAX_CACHED_STATEMENTS = 256;
 
