@@ -102,6 +102,28 @@ test("scans immediately after each commit of a short burst, and throttles scans 
   db.close();
 });
 
+test("lengthens the scan interval only for sustained writes that would otherwise form small batches", async () => {
+  await using folder = await tempFolder();
+  const db = openDatabase(folder.file("app.db"));
+  /** Returns the intervals that the watcher schedules while the application writes at a constant rate. */
+  const listIntervals = (rowsPerMs: number) => {
+    const watcher = new CommitWatcher(db);
+    let [now, intervalMs] = [IDLE_MS, 10];
+    return Array.from({ length: DETECTION_COMMITS }, () => {
+      watcher.recordScan(now, intervalMs * rowsPerMs, 0);
+      intervalMs = watcher.nextScanAt - now;
+      now += intervalMs;
+      return intervalMs;
+    });
+  };
+  assert.deepEqual(listIntervals(10).slice(0, BURST_COMMITS), Array(BURST_COMMITS).fill(10));
+  assert.equal(listIntervals(10).at(-1), 20);
+  assert.equal(listIntervals(25).at(-1), 16);
+  assert.equal(listIntervals(45).at(-1), 10);
+  assert.equal(listIntervals(200).at(-1), 5);
+  db.close();
+});
+
 test("keeps checking for the commit behind a file event only while the write lock may be held", async () => {
   await using folder = await tempFolder();
   const db = openDatabase(folder.file("app.db"));

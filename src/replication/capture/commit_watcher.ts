@@ -32,14 +32,19 @@ const BUSY_CHANGES = 50;
  */
 const BULK_SCAN_INTERVAL_MS = 5;
 const BULK_CHANGES = 500;
+/** Under sustained load, the interval after a busy scan grows until this many changes accumulate, up to the maximum. */
+const TARGET_SCAN_CHANGES = 400;
+const MAX_SCAN_INTERVAL_MS = 20;
 /** Idle time earns up to this many immediate scans, so that a short burst of commits is not delayed. */
 const MAX_SCAN_CREDITS = 8;
 /**
- * A burst has at least this many changes and follows the previous write within this interval. Each burst scores 1 and
- * any other write scores -2. At the threshold, the load counts as sustained and polling replaces file events.
+ * A burst has at least this many changes and follows the previous write within this interval. Each burst scores 1, or
+ * BUSY_BURST_SCORE with more than BUSY_CHANGES, and any other write scores -2. At the threshold, the load counts as
+ * sustained and polling replaces file events.
  */
 const BURST_CHANGES = 8;
 const BURST_INTERVAL_MS = 50;
+const BUSY_BURST_SCORE = 4;
 const SUSTAINED_LOAD_SCORE = 20;
 /** A commit causes several file events. Events this soon after a known commit most likely belong to it. */
 const SAME_COMMIT_MS = 2;
@@ -70,7 +75,8 @@ class LoadDetector {
   /** Records a write of `changes` changes. */
   add(now: number, changes: number): void {
     const isBurst = changes >= BURST_CHANGES && now < this.lastWriteAt + BURST_INTERVAL_MS;
-    this.score = Math.max(0, Math.min(2 * SUSTAINED_LOAD_SCORE, this.score + (isBurst ? 1 : -2)));
+    const burstScore = changes > BUSY_CHANGES ? BUSY_BURST_SCORE : 1;
+    this.score = Math.max(0, Math.min(2 * SUSTAINED_LOAD_SCORE, this.score + (isBurst ? burstScore : -2)));
     this.lastWriteAt = now;
   }
 
@@ -192,13 +198,19 @@ export class CommitWatcher {
    */
   recordScan(start: number, changes: number, workMs: number): void {
     const busy = changes > BUSY_CHANGES;
-    const busyIntervalMs = changes > BULK_CHANGES ? BULK_SCAN_INTERVAL_MS : BUSY_SCAN_INTERVAL_MS;
     this.applicationLoad.add(start, changes);
+    const intervalMs = busy ? this.getBusyIntervalMs(start, changes) : Math.min(BUSY_SCAN_INTERVAL_MS, workMs);
     const earnedCredits = (start - this.scannedAt) / MIN_SCAN_INTERVAL_MS;
     this.scanCredits = Math.max(0, Math.min(MAX_SCAN_CREDITS, this.scanCredits + earnedCredits) - 1);
     this.scannedAt = start;
-    const intervalMs = busy ? busyIntervalMs : Math.min(BUSY_SCAN_INTERVAL_MS, workMs);
     this.nextScanAt = !busy && this.scanCredits > 0 ? start : start + Math.max(MIN_SCAN_INTERVAL_MS, intervalMs);
+  }
+
+  private getBusyIntervalMs(start: number, changes: number): number {
+    if (changes > BULK_CHANGES) return BULK_SCAN_INTERVAL_MS;
+    if (!this.applicationLoad.isSustained(start)) return BUSY_SCAN_INTERVAL_MS;
+    const fillMs = (start - this.scannedAt) * TARGET_SCAN_CHANGES / changes;
+    return Math.max(BUSY_SCAN_INTERVAL_MS, Math.min(MAX_SCAN_INTERVAL_MS, fillMs));
   }
 
   private isUnderSustainedLoad(now: number): boolean {
