@@ -486,3 +486,15 @@ test("converges on a new column that a patch protects although it was published 
   await pair.converged("t");
   assert.deepEqual([rows(pair), conflicts(pair)], [[[1, "a", "of b", 0, "u", "1.50"]], ["update/update"]]);
 });
+
+test("applies a run of patches in order if rows repeat or their keys exceed the precision of a number", async () => {
+  const first = 2n ** 53n;
+  const rows = Array.from(
+    { length: 40 },
+    (_, i) => `(${first + BigInt(i)}, 'a', 'b', 0, ${i}), (${i}, 'a', 'b', 0, NULL)`,
+  );
+  await using pair = await startPair(`${TABLE}; INSERT INTO t VALUES ${rows.join(", ")}`);
+  pair.a.run(`BEGIN; UPDATE t SET n = id % 100 + 1; ${"UPDATE t SET n = n + 100 WHERE id < 3;".repeat(10)} COMMIT`);
+  await pair.converged();
+  assert.deepEqual(pair.b.rows("SELECT count(*) FROM t WHERE n = id % 100 + 1 + iif(id < 3, 1000, 0)"), [[80]]);
+});

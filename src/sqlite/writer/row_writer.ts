@@ -115,9 +115,8 @@ export class RowWriter {
     };
     if (first.op === OP_DELETE) return countMatching(MAX_BULK_DELETES, ({ op }) => op === OP_DELETE);
     if (columns.length < this.table.columns.length) return 0;
-    const hasText = valueIndexes.map((index) => first.values[index] instanceof SqlText);
     const length = countMatching(Math.min(BULK_ROW_COUNTS[0], MAX_BULK_VALUES / columns.length), ({ op, values }) => {
-      return op !== OP_DELETE && valueIndexes.every((index, i) => values[index] instanceof SqlText === hasText[i]);
+      return op !== OP_DELETE && hasTextInSameColumns(values, first.values, valueIndexes);
     });
     return BULK_ROW_COUNTS.find((size) => size <= length) ?? 0;
   }
@@ -160,12 +159,13 @@ export class RowWriter {
     if (!this.table.assignedKey || !this.supportsRuns) return 0;
     const limit = Math.min(BULK_ROW_COUNTS[0], MAX_BULK_VALUES / (valueIndexes.length + 1), changes.length - from);
     const first = changes[from]!.values;
-    const ids: bigint[] = [];
+    // Numbers are much faster to search than bigints. Two large keys that round to one number only end the run early.
+    const ids: number[] = [];
     while (ids.length < limit) {
-      const [{ values }, [id]] = [changes[from + ids.length]!, keys[from + ids.length]!];
-      if (typeof id !== "bigint" || ids.includes(id)) break;
-      if (valueIndexes.some((index) => values[index] instanceof SqlText !== first[index] instanceof SqlText)) break;
-      ids.push(id);
+      const id = keys[from + ids.length]![0];
+      if (typeof id !== "bigint" || ids.includes(Number(id))) break;
+      if (!hasTextInSameColumns(changes[from + ids.length]!.values, first, valueIndexes)) break;
+      ids.push(Number(id));
     }
     return BULK_ROW_COUNTS.find((size) => size > 2 && size <= ids.length) ?? 0;
   }
@@ -489,6 +489,11 @@ export class RowWriter {
   private bind(values: readonly SqlValue[]): DriverValue[] {
     return values.map((value) => toDriver(value, this.encoding));
   }
+}
+
+function hasTextInSameColumns(a: readonly SqlValue[], b: readonly SqlValue[], indexes: readonly number[]): boolean {
+  for (const index of indexes) if (a[index] instanceof SqlText !== b[index] instanceof SqlText) return false;
+  return true;
 }
 
 export function isUniqueViolation(error: unknown): boolean {
