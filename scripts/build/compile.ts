@@ -101,9 +101,11 @@ export async function compile(
  * collections. V8's defaults use a third more memory with a large backlog. With a smaller young generation, batches
  * survive into the old one: at 2 MB, the receiver used 20 to 25% more CPU per row and up to 35 MB more memory.
  * Concurrent sweeping keeps freed buffers in the process longer, which costs about 15 MB at full speed.
+ * Pretenuring allocates decoded rows in the old generation once a backlog has outlived a collection. Parallel
+ * scavenging competes with the application for cores. Together they cost the receiver about 10% more CPU per row.
  */
-const V8_HEAP_FLAGS =
-  "--v8-flags=--max-semi-space-size=8,--heap-growing-percent=50,--no-concurrent-array-buffer-sweeping";
+const V8_HEAP_FLAGS = "--v8-flags=--max-semi-space-size=8,--heap-growing-percent=50," +
+  "--no-concurrent-array-buffer-sweeping,--no-allocation-site-pretenuring,--no-parallel-scavenge";
 
 function denoArguments(target: Target, executableName: string): string[] {
   if (target.deno === undefined) {
