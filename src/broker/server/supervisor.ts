@@ -399,8 +399,7 @@ class SupervisedServer implements EmbeddedServer {
         return { kind: "storage", reason: failure };
       }
       lines.splice(0, lines.length, ...[...lines, ...newLines].slice(-MAX_RECENT_LINES));
-      // `stop` may have ended the process during the checks above.
-      if (!run.running && !this.#stopping.signal.aborted) {
+      if (!run.running) {
         return { kind: "ended", how: (await run.exited).how, reason: findExitReason(lines, run.output) };
       }
     }
