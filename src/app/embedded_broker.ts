@@ -19,6 +19,8 @@ import { DEFAULT_LISTEN, type EmbeddedServer, type ServerOptions, startServer } 
 import type { Log } from "../core/runtime_interface.ts";
 import { supportsKeys } from "../core/registry_client.ts";
 import { formatNodeName, listAdvertisedAddresses } from "./local_addresses.ts";
+import { retry, type RetryPolicy } from "../core/retry.ts";
+import { systemClock } from "../runtime/system_runtime.ts";
 
 const RETRY_INTERVAL_MS = 1_000;
 
@@ -209,21 +211,21 @@ export class EmbeddedBroker {
     try {
       await move();
     } finally {
-      for (let failure = ""; !signal.aborted;) {
-        try {
-          this.#running = await this.#launch(folder, address);
-          if (signal.aborted) await this.#running.stop();
-          this.log.info("embedded broker restarted", { pausedMs: Math.round(performance.now() - started) });
-          break;
-        } catch (error) {
-          const reason = String(error);
-          if (reason !== failure) {
-            this.log.error("cannot restart the embedded broker; retrying", { reason });
-          }
-          failure = reason;
-          await new Promise((resolve) => setTimeout(resolve, RETRY_INTERVAL_MS));
-        }
-      }
+      let lastReason = "";
+      const restart = async () => {
+        if (signal.aborted) return;
+        this.#running = await this.#launch(folder, address);
+        if (signal.aborted) await this.#running.stop();
+        this.log.info("embedded broker restarted", { pausedMs: Math.round(performance.now() - started) });
+      };
+      const policy: RetryPolicy = (error) => {
+        const reason = String(error);
+        if (reason !== lastReason) this.log.error("cannot restart the embedded broker; retrying", { reason });
+        lastReason = reason;
+        return RETRY_INTERVAL_MS;
+      };
+      // An aborted signal ends the retries through `restart`, so that an error of `move` is not replaced.
+      await retry(restart, policy, systemClock);
     }
   }
 }

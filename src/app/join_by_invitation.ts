@@ -29,6 +29,7 @@ import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { connectServer } from "./broker_provider.ts";
 import { AUTHORITY_FILE, saveMembership } from "./known_gateways.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { retry, type RetryPolicy } from "../core/retry.ts";
 
 /** The file in the data directory that contains the member's private key. */
 export const KEY_FILE = "member.nkey";
@@ -275,18 +276,16 @@ async function connectNewMember(
   signal: AbortSignal,
 ): Promise<Broker> {
   const start = clock.now();
-  for (let nextWarningAt = start + WARN_AFTER_MS;;) {
-    try {
-      return await connectServer(effective, log, signal);
-    } catch (error) {
-      const isUnreachable = error instanceof BrokerUnreachableError;
-      const isRejected = error instanceof MarmotError && error.exitCode === EXIT.broker;
-      if (!isUnreachable && !(isRejected && clock.now() - start <= REJECTION_GRACE_MS)) throw error;
-      if (isUnreachable && clock.now() >= nextWarningAt) {
-        log.warn("waiting for a broker to download the database from", { reason: error.message });
-        nextWarningAt = clock.now() + WARN_INTERVAL_MS;
-      }
-      await clock.sleep(RETRY_INTERVAL_MS, signal);
+  let nextWarningAt = start + WARN_AFTER_MS;
+  const policy: RetryPolicy = (error) => {
+    const isUnreachable = error instanceof BrokerUnreachableError;
+    const isRejected = error instanceof MarmotError && error.exitCode === EXIT.broker;
+    if (!isUnreachable && !(isRejected && clock.now() - start <= REJECTION_GRACE_MS)) return undefined;
+    if (isUnreachable && clock.now() >= nextWarningAt) {
+      log.warn("waiting for a broker to download the database from", { reason: error.message });
+      nextWarningAt = clock.now() + WARN_INTERVAL_MS;
     }
-  }
+    return RETRY_INTERVAL_MS;
+  };
+  return await retry(() => connectServer(effective, log, signal), policy, clock, signal);
 }

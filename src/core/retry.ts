@@ -15,7 +15,7 @@ export async function retry<T>(
   action: () => T | Promise<T>,
   policy: RetryPolicy,
   clock: Pick<Clock, "sleep">,
-  signal: AbortSignal,
+  signal: AbortSignal = new AbortController().signal,
 ): Promise<T> {
   for (let attempt = 0;; attempt++) {
     try {

@@ -25,6 +25,8 @@ import { MIN_MESSAGE_BYTES } from "./stream_setup.ts";
 import { connectTransport } from "./transport.ts";
 import { CatchUpScheduler } from "./catch_up_scheduler.ts";
 import { LogThrottle } from "../core/log_throttle.ts";
+import { retry, type RetryPolicy } from "../core/retry.ts";
+import { systemClock } from "../runtime/system_runtime.ts";
 
 /** Leases need per-key TTLs, which this version introduced. Older servers silently ignore them. */
 export const MIN_SERVER_VERSION = "2.11.0";
@@ -316,20 +318,16 @@ function requirePayloadSize(bytes: number, server: string): void {
 }
 
 async function requireJetStream(connection: NatsConnection, server: string): Promise<void> {
-  const action = `use JetStream on the NATS server at ${server}`;
-  for (let attempt = 1;; attempt++) {
-    try {
-      await (await jetstreamManager(connection, { checkAPI: false })).getAccountInfo();
-      return;
-    } catch (error) {
-      if (findDeniedSubject(error) !== undefined) throw wrapJetStreamError(action, error);
-      if (attempt >= JETSTREAM_ATTEMPTS) {
-        throw isJetStreamMissing(error)
-          ? noJetStreamError(connection, server, error)
-          : wrapJetStreamError(action, error);
-      }
-      await new Promise((resolve) => setTimeout(resolve, JETSTREAM_RETRY_MS));
+  const request = async () => (await jetstreamManager(connection, { checkAPI: false })).getAccountInfo();
+  const policy: RetryPolicy = (error, attempt) =>
+    findDeniedSubject(error) === undefined && attempt + 1 < JETSTREAM_ATTEMPTS ? JETSTREAM_RETRY_MS : undefined;
+  try {
+    await retry(request, policy, systemClock);
+  } catch (error) {
+    if (findDeniedSubject(error) === undefined && isJetStreamMissing(error)) {
+      throw noJetStreamError(connection, server, error);
     }
+    throw wrapJetStreamError(`use JetStream on the NATS server at ${server}`, error);
   }
 }
 

@@ -8,6 +8,8 @@ import type { Store } from "../core/store_interface.ts";
 import type { NatsLink } from "./connection.ts";
 import { jetStreamCode, wrapJetStreamError } from "./errors.ts";
 import { downloadObject } from "./object_download.ts";
+import { retry, type RetryPolicy } from "../core/retry.ts";
+import { systemClock } from "../runtime/system_runtime.ts";
 
 /** Long enough to write an object of up to 4 MiB and to cover a leader election. */
 const WRITE_TIMEOUT_MS = 30_000;
@@ -139,17 +141,13 @@ export class NatsStore implements Store {
     signal: AbortSignal,
     action: (objects: ObjectStore) => Promise<T>,
   ): Promise<T | undefined> {
-    for (let attempt = 1;; attempt++) {
-      try {
-        return await this.attempt(verb, signal, async () => {
-          const objects = await this.open("read", () => this.find(this.client(READ_TIMEOUT_MS)));
-          return objects && await action(objects);
-        });
-      } catch (error) {
-        const retryable = error instanceof BrokerUnreachableError && this.link.connected;
-        if (!retryable || attempt === READ_ATTEMPTS) throw error;
-      }
-    }
+    const read = async () => {
+      const objects = await this.open("read", () => this.find(this.client(READ_TIMEOUT_MS)));
+      return objects && await action(objects);
+    };
+    const policy: RetryPolicy = (error, attempt) =>
+      error instanceof BrokerUnreachableError && this.link.connected && attempt + 1 < READ_ATTEMPTS ? 0 : undefined;
+    return await retry(() => this.attempt(verb, signal, read), policy, systemClock, signal);
   }
 
   private async attempt<T>(verb: string, signal: AbortSignal, action: () => Promise<T>): Promise<T> {

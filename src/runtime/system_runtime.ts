@@ -1,16 +1,18 @@
 /** Implements `Runtime` with the system's monotonic clock, random number generator and file system events. */
 import { randomBytes } from "node:crypto";
-import type { Log, Runtime } from "../core/runtime_interface.ts";
+import type { Clock, Log, Runtime } from "../core/runtime_interface.ts";
 import { watchDatabase } from "./file_watcher.ts";
 import { watchFileOpens } from "./file_open_watcher.ts";
 import { openTransactions } from "./open_transactions.ts";
+
+export const systemClock: Clock = { now: () => performance.now(), sleep };
 
 /** Returns the runtime for a real process, which logs to `log`. */
 export function systemRuntime(log: Log): Runtime {
   return {
     log,
     random: { bytes: (length) => randomBytes(length) },
-    clock: { now: () => performance.now(), sleep },
+    clock: systemClock,
     watch: watchDatabase,
     openTransactions,
     openings: watchFileOpens,

@@ -11,6 +11,8 @@ import {
   type Positions,
   type Segment,
 } from "../archive/segment.ts";
+import { retry, type RetryPolicy } from "../../core/retry.ts";
+import { systemClock } from "../../runtime/system_runtime.ts";
 
 /** The maximum number of attempts when segments are merged between listing and reading them. */
 const MAX_ATTEMPTS = 10;
@@ -287,14 +289,10 @@ function formatTime(time: number): string {
 }
 
 /** Retries `read` if a concurrent merge removes a segment that it needs. */
-async function retryIfMerged<T>(read: () => Promise<T>): Promise<T> {
-  for (let attempt = 1;; attempt++) {
-    try {
-      return await read();
-    } catch (error) {
-      if (!(error instanceof SegmentMissingError) || attempt === MAX_ATTEMPTS) throw error;
-    }
-  }
+function retryIfMerged<T>(read: () => Promise<T>): Promise<T> {
+  const policy: RetryPolicy = (error, attempt) =>
+    error instanceof SegmentMissingError && attempt + 1 < MAX_ATTEMPTS ? 0 : undefined;
+  return retry(read, policy, systemClock);
 }
 
 /**

@@ -12,7 +12,7 @@ import {
 } from "node:fs";
 import { dirname, resolve } from "node:path";
 import type { Database } from "../../core/database_interface.ts";
-import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
+import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { DATABASE_FILE_SUFFIXES, isRunning, toCommandError } from "../../state/data_directory.ts";
 import { withProgress } from "../../core/progress.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
@@ -193,7 +193,7 @@ async function requireIntegrity(
 ): Promise<void> {
   const found = await checkIntegrity(path, signal).catch((error) => {
     if (sqliteProblem(error) !== "other") throw error;
-    log.warn(UNCHECKED_WARNING, { reason: (error as Error).message });
+    log.warn(UNCHECKED_WARNING, { reason: errorMessage(error) });
     return [];
   });
   const damage = found.find((reason) => !TOLERATED_INTEGRITY_ERRORS.test(reason));

@@ -2,7 +2,6 @@
  * Copies all streams from one server to another server or cluster. Sequences and timestamps are preserved, because
  * nodes compare them. No client may publish to the streams during the copy.
  */
-import { setTimeout as sleep } from "node:timers/promises";
 import {
   type JetStreamManager,
   jetstreamManager,
@@ -16,6 +15,8 @@ import { isExpendable } from "../../nats/object_store.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
 import { findStream } from "../../nats/stream_setup.ts";
 import { connectTransport } from "../../nats/transport.ts";
+import { pollUntil, retry, type RetryPolicy } from "../../core/retry.ts";
+import { systemClock } from "../../runtime/system_runtime.ts";
 
 const API_TIMEOUT_MS = 10_000;
 const CHUNK_BYTES = 256 * 1024;
@@ -190,14 +191,11 @@ async function* receiveChunks(chunks: Subscription, name: string): AsyncGenerato
 }
 
 /** Repeats a request while it fails with a transient error, up to a time limit. */
-async function retryTransient<T>(request: () => Promise<T>, isTransient: (error: unknown) => boolean): Promise<T> {
-  for (const deadline = performance.now() + RETRY_TIMEOUT_MS;; await sleep(RETRY_DELAY_MS)) {
-    try {
-      return await request();
-    } catch (error) {
-      if (!isTransient(error) || performance.now() > deadline) throw error;
-    }
-  }
+function retryTransient<T>(request: () => Promise<T>, isTransient: (error: unknown) => boolean): Promise<T> {
+  const deadline = systemClock.now() + RETRY_TIMEOUT_MS;
+  const policy: RetryPolicy = (error) =>
+    isTransient(error) && systemClock.now() <= deadline ? RETRY_DELAY_MS : undefined;
+  return retry(request, policy, systemClock);
 }
 
 /** Detects nats-server's error for a backup that is still in progress, such as one from an abandoned attempt. */
@@ -212,12 +210,12 @@ function isNoResponders(error: unknown): boolean {
 
 /** Waits until the restored stream has reached the last sequence of its source. */
 async function waitForStream(manager: JetStreamManager, name: string, expected: StreamState): Promise<void> {
-  const deadline = performance.now() + LEADER_TIMEOUT_MS;
-  while (performance.now() < deadline) {
+  const isComplete = async () => {
     const found = await findStream(manager, name).catch(() => undefined);
     // Compare sequences rather than message counts, because some messages expire.
-    if (found !== undefined && found.state.last_seq >= expected.last_seq) return;
-    await sleep(LEADER_POLL_INTERVAL_MS);
-  }
+    return found !== undefined && found.state.last_seq >= expected.last_seq;
+  };
+  const { signal } = new AbortController();
+  if (await pollUntil(isComplete, LEADER_POLL_INTERVAL_MS, systemClock, signal, LEADER_TIMEOUT_MS)) return;
   throw new Error(`the stream ${name} was not copied completely`);
 }

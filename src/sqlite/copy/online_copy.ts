@@ -1,12 +1,13 @@
 /** Makes a consistent copy of a database while other processes write to it. */
 import { execFile } from "node:child_process";
 import { existsSync, rmSync, statSync, writeFileSync } from "node:fs";
-import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 import type { Database } from "../../core/database_interface.ts";
 import { sqliteProblem } from "../driver/connection.ts";
 import { journalMode } from "../driver/pragmas.ts";
 import { runInThread, WorkerThread } from "../driver/worker_thread.ts";
+import { retry, type RetryPolicy } from "../../core/retry.ts";
+import { systemClock } from "../../runtime/system_runtime.ts";
 
 const MEGABYTE = 1024 * 1024;
 /**
@@ -147,14 +148,11 @@ export async function overwriteDatabase(
   signal: AbortSignal,
 ): Promise<boolean> {
   const job: OverwriteJob = { from, to, seen, busyTimeoutMs: BUSY_TIMEOUT_MS };
-  for (;; await sleep(LOCKED_RETRY_MS, undefined, { signal })) {
-    try {
-      return await runInThread(fillPages, job, signal);
-    } catch (error) {
-      const isLocked = error instanceof Error && "errcode" in error && error.errcode === SQLITE_OK;
-      if (!isLocked && sqliteProblem(error) !== "busy") throw error;
-    }
-  }
+  const policy: RetryPolicy = (error) => {
+    const isLocked = error instanceof Error && "errcode" in error && error.errcode === SQLITE_OK;
+    return isLocked || sqliteProblem(error) === "busy" ? LOCKED_RETRY_MS : undefined;
+  };
+  return await retry(() => runInThread(fillPages, job, signal), policy, systemClock, signal);
 }
 
 /** Makes one attempt of `overwriteDatabase`. Runs in a worker thread, so it must be self-contained. */
