@@ -1,4 +1,4 @@
-/** Replaces small files atomically and durably. */
+/** Replaces files atomically and durably. */
 import { randomUUID } from "node:crypto";
 import { closeSync, fsyncSync, openSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
@@ -7,17 +7,17 @@ import process from "node:process";
 const FILE_MODE = 0o600;
 
 /**
- * Writes a file that only its owner can read. Readers see either the old or the new content, even if several processes
- * write concurrently. The new content survives a power failure unless `sync` is false.
+ * Writes a file that by default only its owner can read. Readers see either the old or the new content, even if several
+ * processes write concurrently. The new content survives a power failure unless `sync` is false.
  */
 export function writeFileAtomic(
   path: string,
   data: string | Uint8Array,
-  { sync = true }: { readonly sync?: boolean } = {},
+  { sync = true, mode = FILE_MODE }: { readonly sync?: boolean; readonly mode?: number } = {},
 ): void {
   const temporary = `${path}.${randomUUID()}.new`;
   try {
-    const file = openSync(temporary, "wx", FILE_MODE);
+    const file = openSync(temporary, "wx", mode);
     try {
       writeFileSync(file, data);
       if (sync) fsyncSync(file);

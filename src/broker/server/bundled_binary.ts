@@ -2,14 +2,15 @@
  * Extracts the nats-server binary that is bundled with a standalone Marmot executable. It is extracted once, into a
  * directory that only the current user can write, and its digest is verified at every start.
  */
-import { createHash, randomBytes } from "node:crypto";
+import { createHash } from "node:crypto";
 import { existsSync, readFileSync } from "node:fs";
-import { chmod, mkdir, readFile, rename, rm, stat, writeFile } from "node:fs/promises";
+import { chmod, mkdir, readFile, stat } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { BINARY_NAME, getCacheDirectory, type NatsServerBinary, readNatsServerVersion } from "./find_binary.ts";
+import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 /** scripts/build.ts places both files next to the bundle that contains this module. */
 const MANIFEST_URL = new URL("./nats-server.json", import.meta.url);
@@ -18,7 +19,6 @@ const BINARY_URL = new URL("./nats-server", import.meta.url);
 const PRIVATE_MODE = 0o700;
 const GROUP_OTHER_WRITE_BITS = 0o022;
 const DIGEST_PREFIX_LENGTH = 12;
-const TEMP_SUFFIX_BYTES = 6;
 
 const manifestSchema = v.object({ version: v.string(), sha256: v.string() });
 
@@ -94,14 +94,8 @@ async function writeBinary(path: string, binary: BundledBinary): Promise<void> {
   if (createHash("sha256").update(bytes).digest("hex") !== binary.sha256) {
     throw new Error("the bundled binary is corrupt; download Marmot again");
   }
-  const tempPath = `${path}.${randomBytes(TEMP_SUFFIX_BYTES).toString("hex")}`;
-  try {
-    await writeFile(tempPath, bytes, { mode: PRIVATE_MODE, flag: "wx" });
-    await rename(tempPath, path);
-  } catch (error) {
-    await rm(tempPath, { force: true });
-    throw error;
-  }
+  // Syncing is unnecessary, because the checksum is verified at every start.
+  writeFileAtomic(path, bytes, { mode: PRIVATE_MODE, sync: false });
 }
 
 function describeFailure(error: unknown): string {
