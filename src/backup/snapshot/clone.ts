@@ -51,7 +51,6 @@ const GROUP_PERMISSIONS = 0o070;
 const OTHER_PERMISSIONS = 0o007;
 /** The owner can always read and write the copy, even if the source is a read-only backup. */
 const OWNER_READ_WRITE = 0o600;
-export const CLONE_COMPLETED_MESSAGE = "clone completed";
 const COPY_RESTART_WARNING =
   "database uses a rollback journal, so the copy restarts at every application commit; if it takes too long, pause " +
   "the application or switch to WAL (marmot --wal)";
@@ -126,7 +125,7 @@ export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
       source.close();
     }
     renameSync(tempPath, to);
-    log.info(CLONE_COMPLETED_MESSAGE, { from: paths.dbPath, to });
+    log[options.isStep ? "debug" : "info"]("clone completed", { from: paths.dbPath, to });
     return isRebuilt;
   } catch (error) {
     removeDatabase(tempPath);

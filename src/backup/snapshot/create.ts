@@ -1,13 +1,13 @@
 /** Creates a snapshot of a live database and uploads it to a store. */
 import { readdirSync, rmSync, statSync } from "node:fs";
 import { basename, join } from "node:path";
-import { CLONE_COMPLETED_MESSAGE, cloneDatabase } from "./clone.ts";
+import { cloneDatabase } from "./clone.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { findDatabase, type NodePlace, removeDatabaseGradually, toCommandError } from "../../state/data_directory.ts";
 import { retryDatabase } from "../../sqlite/driver/retry.ts";
 import { ProgressReporter, redirectProgress } from "../../core/progress.ts";
-import type { Log, Runtime } from "../../core/runtime_interface.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { compact, listExcludedTables } from "../../sqlite/copy/compact.ts";
 import { computeMigrationDigest } from "../../sqlite/copy/content_digest.ts";
@@ -71,14 +71,7 @@ export async function createSnapshot(
     string,
   ];
   try {
-    const isRebuilt = await cloneDatabase({
-      from: paths.dbPath,
-      to: copy,
-      log: demoteCloneMessage(log),
-      clock,
-      signal,
-      isStep: true,
-    });
+    const isRebuilt = await cloneDatabase({ from: paths.dbPath, to: copy, log, clock, signal, isStep: true });
     const times = { startedAt: startedAt.toISOString(), time: new Date().toISOString() };
     const excluded = readStatusFile(paths)?.excluded ?? [];
     const { about: metadata, path } = await prepareUpload(copy, compacted, isRebuilt, excluded, {
@@ -183,13 +176,4 @@ function removeAbandonedTempFiles({ folder }: NodePlace): void {
     const modifiedAt = statSync(path, { throwIfNoEntry: false })?.mtimeMs ?? Infinity;
     if (modifiedAt < Date.now() - ABANDONED_AFTER_MS) rmSync(path, { force: true });
   }
-}
-
-/** Demotes the clone's completion message to debug level. Messages about waiting are still logged. */
-function demoteCloneMessage(log: Log): Log {
-  return {
-    ...redirectProgress(log, (report) => log.progress?.(report) ?? false),
-    info: (message, fields) =>
-      message === CLONE_COMPLETED_MESSAGE ? log.debug(message, fields) : log.info(message, fields),
-  };
 }

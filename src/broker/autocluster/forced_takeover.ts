@@ -42,8 +42,8 @@ export async function planTakeover(folder: string, memberKeyFile: string | undef
   return {
     peerNames: peers,
     findReachablePeers: async () => {
-      const unreachable = await findUnreachablePeers({ peers });
-      return peers.filter((peer) => !unreachable.some((text) => text.startsWith(peer)));
+      const unreachable = await Promise.all(peers.map((peer) => findUnreachablePeers({ peers: [peer] })));
+      return peers.filter((_, index) => unreachable[index]!.length === 0);
     },
     execute: () =>
       Promise.try(() => {
