@@ -26,7 +26,7 @@ export interface StartRequest {
   readonly reconfigure: (memberFlags: Flags) => EffectiveConfig | Promise<EffectiveConfig>;
   /** Node options that take precedence over the configuration. A configured store still replaces `snapshots`. */
   readonly overrides?: Partial<NodeOptions>;
-  /** The node exits too soon to run one of the cluster's brokers. */
+  /** True for a short-lived node (`marmot run --once`), which never runs one of the cluster's brokers. */
   readonly isTransient?: boolean;
   /** Fetch the database from the cluster if the file is missing but its data directory exists. */
   readonly recoverMissingDatabase?: boolean;

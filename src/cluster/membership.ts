@@ -171,7 +171,7 @@ export class Membership {
   /**
    * Defers the admission check until the cluster has formed. Reads the table digests now, so that capture can begin and
    * the check can later use the database's initial state.
-   * @param error the connection error, which is rethrown unless it is a ClusterAwaitedError
+   * @param error the connection error, which is rethrown unless it is a ClusterNotFormedError
    */
   async deferAdmission(db: Database, error: unknown): Promise<undefined> {
     if (!(error instanceof ClusterNotFormedError)) throw error;

@@ -78,7 +78,7 @@ export async function findGatewaysIfStale(
  * @param folder the absolute path of the data directory, `<database>-marmot`
  * @returns the responding node's name and the rejoin state, which is "too old" if that node's version cannot supply it;
  * undefined if no cluster was found
- * @throws ClusterAwaitedError if a cluster exists or probably exists, but the rejoin state is unavailable
+ * @throws ClusterNotFormedError if a cluster exists or probably exists, but the rejoin state is unavailable
  */
 export async function findClusterToRejoin(
   folder: string,

@@ -84,7 +84,7 @@ export class ClusterMonitor {
 
   /**
    * Checks that the cluster has a quorum and can therefore store messages.
-   * @throws ClusterAwaitedError that names the missing brokers
+   * @throws ClusterNotFormedError that names the missing brokers
    */
   async requireQuorum(): Promise<void> {
     const view = await this.#inspector.fetchView(false).catch(() => undefined);
@@ -99,7 +99,7 @@ export class ClusterMonitor {
     if (!(error instanceof BrokerUnreachableError)) return error;
     const unreachable = await findUnreachablePeers(this.cluster, this.server.certificate);
     const message = unreachable.length === 0
-      ? `${error.message} ${WRITES_QUEUED_NOTE}.`
+      ? `${error.message} Local writes are captured and queued until the broker is available.`
       : await this.#describeMissingBrokers();
     return new ClusterNotFormedError(message, { cause: error });
   }

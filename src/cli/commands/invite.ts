@@ -85,7 +85,8 @@ export async function invite(
   const findings = summary === undefined ? [] : [`Before you write on a second node: ${summary}`];
   const actual = formatHostPort(settings.listen);
   const ignored = config.brokerAddr === undefined || actual === formatHostPort(listen) ? [] : [
-    `The gateway listens on ${actual}, not on ${config.brokerAddr}. To move it, restart the node with --broker-addr.`,
+    `The gateway listens on ${actual}, not on ${config.brokerAddr}. To move it, restart the node with ` +
+    `--broker-addr ${actual}, and then again with --broker-addr ${config.brokerAddr}.`,
   ];
   const json = { invitation: line, id, uses, expires: new Date(expiresAt).toISOString(), addresses };
   return { line, json, note: [note, revocation, ...ignored, ...findings].join("\n") };

@@ -184,7 +184,9 @@ async function waitForRunningNodes(broker: Broker, runtime: Runtime, signal: Abo
     return behind.length === 0;
   };
   if (await pollUntil(haveAllApplied, POLL_INTERVAL_MS, clock, signal, APPLY_TIMEOUT_MS)) return;
-  log.warn("some nodes have not applied the restore yet", { nodes: behind.map(({ name }) => name).join(", ") });
+  log.warn("some nodes have not applied the restore yet; they will as they catch up, which `marmot nodes` shows", {
+    nodes: behind.map(({ name }) => name).join(", "),
+  });
 }
 
 /** Refuses to overwrite live rows with an incomplete copy. Unreplicated tables are never written, so they are ignored. */

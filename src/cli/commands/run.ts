@@ -163,7 +163,10 @@ async function waitForInitialSync(
     await waitUntilCaughtUp(node, broker()!, { clock, signal });
   } catch (error) {
     if (!stop.aborted) {
-      log.warn("starting the application before the database has caught up", { reason: String(error) });
+      log.warn(
+        "starting the application before the database has caught up; it may read stale rows, so check `marmot status`",
+        { reason: String(error) },
+      );
     }
   }
 }

@@ -4,7 +4,8 @@
  * The publisher starts, and recovers from any failure, in three steps:
  *
  * 1. Wait until apply reaches the end of the stream.
- * 2. Publish the marker, the empty first message of the next epoch, until it or a higher epoch is accepted.
+ * 2. Publish the marker, the empty first message of the next epoch, until it is accepted. If that epoch or a higher
+ *    one is already taken, use the epoch after it.
  * 3. Publish from the oldest pending entry.
  *
  * A delayed message from an earlier attempt either precedes the marker and is acknowledged before step 3, or follows
