@@ -65,6 +65,11 @@ const TABLES: Readonly<Record<string, Table>> = {
       nodeMemoryColumn("Peak node memory"),
     ],
   },
+  merge: {
+    scenarios: ["merge"],
+    heading: "Workload",
+    columns: figures({ wholeRows: "`--merge row`", endToEnd: "`--merge column`", mergeShare: "Of `--merge row`" }),
+  },
   "cluster-idle": {
     scenarios: ["cluster"],
     variants: [CLUSTER_VARIANTS.idle],
