@@ -52,11 +52,20 @@ for (const seed of [11, 12].slice(0, sized(1, 2))) {
 test("completes a large batch after the sender and the receiver are killed partway through", async ({ a, b, converged }) => {
   const big =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 4000) INSERT INTO t SELECT 'big' || i, i, randomblob(500) FROM n";
+  const countParts = async () => Number(await b.app.value("SELECT count(*) FROM __marmot__parts"));
+  // The receiver deletes the stored parts when it applies the batch, which can happen between two polls.
+  const isApplied = async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'big4000'") === 1;
+  const waitForMorePartsThan = (count: number) =>
+    waitUntil(
+      `b has received more than ${count} parts of the batch`,
+      async () => await countParts() > count || await isApplied(),
+      { nodes: [a, b] },
+    );
   await a.app.script(big);
-  await sleep(60);
+  await waitForMorePartsThan(0);
   await a.kill();
   await a.start();
-  await sleep(100);
+  await waitForMorePartsThan(await countParts());
   await b.kill();
   await b.start();
   await converged();
