@@ -3,7 +3,6 @@ import assert from "node:assert/strict";
 import { chmodSync, mkdirSync, readdirSync, renameSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { after, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import { openStore } from "../../src/backup/stores/open_store.ts";
 import type { Store } from "../../src/core/store_interface.ts";
 import { App } from "../harness/app.ts";
@@ -30,6 +29,7 @@ import { tempFolder } from "../harness/tmp.ts";
 const USAGE = 2;
 const TIMEOUT_MS = 120_000;
 const OBJECT_BYTES = 4 * 1024 * 1024 - 5;
+const BYTES_BEFORE_CUT = 1024 * 1024;
 const DISK_BYTES = 4 * 1024 * 1024;
 const BYTES_PER_SECOND = 8 * 1024 * 1024;
 
@@ -101,16 +101,15 @@ for (const kind of [SFTP, WEBDAV]) {
     const data = crypto.getRandomValues(new Uint8Array(OBJECT_BYTES / 64));
     const object = new Uint8Array(OBJECT_BYTES).map((_, index) => data[index % data.length]!);
     await store.list("large", signal());
-    // The slow link needs at least 500 ms for the object, so a cut after 200 ms interrupts the transfer.
     const cutOnce = async <T>(transfer: Promise<T>): Promise<T> => {
-      await sleep(200);
+      await link.waitForBytes(BYTES_BEFORE_CUT, transfer);
       assert.deepEqual(readdirSync(join(remote.folder, "cut")).filter((name) => name === "large"), []);
       link.cut();
       return await transfer;
     };
     await cutOnce(store.put("large", object, signal()));
     const reading = store.get("large", signal());
-    await sleep(200);
+    await link.waitForBytes(BYTES_BEFORE_CUT, reading);
     link.cut();
     assert.ok(Buffer.from(object).equals((await reading)!));
   });

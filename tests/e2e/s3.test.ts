@@ -1,7 +1,6 @@
 /** Tests the S3 snapshot store against a real server that verifies request signatures. */
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import { openStore } from "../../src/backup/stores/open_store.ts";
 import { App } from "../harness/app.ts";
 import { startCluster } from "../harness/cluster.ts";
@@ -66,8 +65,7 @@ test("retries an upload or download after the connection drops partway through",
   const data = crypto.getRandomValues(new Uint8Array(OBJECT_BYTES / 64));
   const object = new Uint8Array(OBJECT_BYTES).map((_, index) => data[index % data.length]!);
   const interruptOnce = async <T>(transfer: Promise<T>): Promise<T> => {
-    // The throttled transfer takes at least 500 ms, so this interrupts it partway through.
-    await sleep(200);
+    await link.waitForBytes(OBJECT_BYTES / 4, transfer);
     link.cut();
     return await transfer;
   };

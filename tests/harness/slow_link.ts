@@ -8,6 +8,8 @@ export class SlowLink implements AsyncDisposable {
   readonly #sockets = new Set<Socket>();
   readonly #server = createServer((client) => this.#forward(client, connect(this.target, "127.0.0.1")));
   #blackholed = new Set<Socket>();
+  #onForwarded: ((bytes: number) => void) | undefined;
+  #connectionCount = 0;
 
   private constructor(private readonly target: number, private readonly bytesPerSecond: number) {}
 
@@ -26,6 +28,30 @@ export class SlowLink implements AsyncDisposable {
     return `nats://127.0.0.1:${this.port}`;
   }
 
+  /** The number of connections accepted so far, including closed ones. */
+  get connectionCount(): number {
+    return this.#connectionCount;
+  }
+
+  /**
+   * Waits until the link has forwarded another `bytes`, counting both directions. Rejects if `transfer` settles first.
+   * Only one call may be pending at a time.
+   */
+  async waitForBytes(bytes: number, transfer: Promise<unknown>): Promise<void> {
+    let remaining = bytes;
+    try {
+      await new Promise<void>((resolve, reject) => {
+        this.#onForwarded = (forwarded) => {
+          remaining -= forwarded;
+          if (remaining <= 0) resolve();
+        };
+        transfer.then(() => reject(new Error(`The transfer ended before ${bytes} bytes were forwarded.`)), reject);
+      });
+    } finally {
+      this.#onForwarded = undefined;
+    }
+  }
+
   /** Closes all current connections. */
   cut(): void {
     for (const socket of this.#sockets) socket.destroy();
@@ -42,6 +68,7 @@ export class SlowLink implements AsyncDisposable {
   }
 
   #forward(one: Socket, other: Socket): void {
+    this.#connectionCount++;
     for (const [from, to] of [[one, other], [other, one]] as const) {
       this.#sockets.add(from);
       from.setNoDelay(true);
@@ -55,6 +82,7 @@ export class SlowLink implements AsyncDisposable {
         const chunk = buffered.subarray(0, this.bytesPerSecond * TICK_MS / 1_000);
         buffered = buffered.subarray(chunk.length);
         if (chunk.length > 0) to.write(chunk);
+        this.#onForwarded?.(chunk.length);
         if (buffered.length < MAX_BUFFERED_BYTES) from.resume();
       }, TICK_MS);
       from.on("error", () => {/* A "close" event follows. */});
