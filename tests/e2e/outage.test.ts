@@ -3,13 +3,16 @@ import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import process from "node:process";
+import { DatabaseSync } from "node:sqlite";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Cluster, clusterTests, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
-import { runProgram } from "../harness/process.ts";
+import { type Cluster, clusterTests, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { runProgram, WAIT_TIMEOUT_MS } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { SlowLink } from "../harness/slow_link.ts";
 
 const OUTAGE_MS = 6_000;
 const FROZEN_MS = 8_000;
+const LINK_BYTES_PER_SECOND = 8 * 1024 * 1024;
 const PREPARE =
   "PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, n INTEGER, v); CREATE TABLE u(id INTEGER PRIMARY KEY, v UNIQUE)";
 
@@ -29,14 +32,33 @@ while time.time() < end:
     time.sleep(0.004)
 result = i`;
 
-/** Writes on all nodes for `forMs` while injecting a fault, then asserts that every node has every row. */
+/** Counts each writer's rows on each node. Opens its own connections, because the applications are busy writing. */
+function countRowsByWriter(nodes: readonly TestNode[]): number[] {
+  return nodes.flatMap(({ path }) => {
+    const db = new DatabaseSync(path, { readOnly: true, timeout: WAIT_TIMEOUT_MS });
+    try {
+      const count = db.prepare("SELECT count(*) AS n FROM t WHERE id LIKE ?");
+      return nodes.map(({ name }) => Number(count.get(`${name}%`)!.n));
+    } finally {
+      db.close();
+    }
+  });
+}
+
+/**
+ * Writes on all nodes for `forMs` and injects a fault as soon as the writes are being replicated. Then asserts that
+ * every node has every row.
+ */
 async function duringWrites(
   { nodes, converged }: Cluster,
   forMs: number,
   injectFault: () => Promise<void>,
 ): Promise<void> {
   const before = await nodes[0]!.app.value("SELECT count(*) FROM t WHERE id <> 'same'");
+  const initialCounts = countRowsByWriter(nodes);
   const writing = Promise.all(nodes.map(({ app, name }) => app.python(writerScript(name, forMs))));
+  const hasNewRows = () => countRowsByWriter(nodes).every((count, index) => count > initialCounts[index]!);
+  await waitUntil("every node has new rows from every writer", () => Promise.resolve(hasNewRows()), { nodes });
   await injectFault();
   const written = (await writing).map(Number).reduce((sum, rows) => sum + rows, 0);
   await converged();
@@ -46,7 +68,6 @@ async function duringWrites(
 
 test("replicates rows written during a broker outage", async (cluster) => {
   await duringWrites(cluster, OUTAGE_MS + 2_000, async () => {
-    await sleep(500);
     await cluster.server!.kill();
     await sleep(OUTAGE_MS);
     await cluster.server!.restart();
@@ -65,7 +86,6 @@ test("neither loses nor duplicates rows when the broker is killed repeatedly", a
 
 test("resumes replication after the broker hangs with its connections open", async (cluster) => {
   await duringWrites(cluster, FROZEN_MS, async () => {
-    await sleep(500);
     cluster.server!.freeze();
     await sleep(FROZEN_MS - 2_000);
     cluster.server!.thaw();
@@ -104,14 +124,18 @@ test("keeps pending changes when Marmot is killed during a broker outage", async
 });
 
 test("a command retries when its connection to the broker times out", async ({ a, server }) => {
+  // The command does not log its retries, so a proxy counts its connection attempts.
+  await using link = await SlowLink.to(server!.port, LINK_BYTES_PER_SECOND);
   server!.freeze();
-  const command = runProgram([...marmotCommand(), "nodes", "--db-path", a.path]);
-  // Keep the broker frozen for longer than the 5-second connection timeout.
-  await sleep(6_500);
+  const command = runProgram([...marmotCommand(), "nodes", "--db-path", a.path, "--nats-url", link.url]);
+  let hasExited = false;
+  command.finally(() => hasExited = true).catch(() => {/* Awaited below. */});
+  await waitUntil("the command reconnects or exits", () => Promise.resolve(link.connectionCount > 1 || hasExited));
   server!.thaw();
   const { code, stdout, stderr } = await command;
   assert.equal(code, 0, stderr);
   assert.match(stdout, /a\.db .* runs /);
+  assert.ok(link.connectionCount > 1, "the command did not retry through the proxy");
 });
 
 isolatedClusterTests({ nodes: 1, prepare: PREPARE })(
@@ -155,9 +179,11 @@ const embeddedTest = clusterTests({ prepare: PREPARE, broker: "embedded" });
 
 embeddedTest("restarts a killed embedded broker without losing rows", async (cluster) => {
   await duringWrites(cluster, 6_000, async () => {
-    await sleep(500);
+    const marmot = cluster.a.marmot!;
+    const from = marmot.output.length;
     process.kill(await waitForBrokerPid(cluster), "SIGKILL");
-    await sleep(1_500);
+    await marmot.waitFor("embedded broker restarted", { from });
+    await marmot.waitFor("broker connection restored", { from });
     process.kill(await waitForBrokerPid(cluster), "SIGKILL");
   });
 });
@@ -165,11 +191,10 @@ embeddedTest("restarts a killed embedded broker without losing rows", async (clu
 embeddedTest("the embedded broker restarts with its node, after both a graceful stop and a kill", async (cluster) => {
   const { a } = cluster;
   await duringWrites(cluster, 7_000, async () => {
-    await sleep(500);
     assert.equal(await a.stop(), 0);
     await sleep(500);
     await a.start();
-    await sleep(1_000);
+    await a.marmot!.waitFor(/ connected broker=/);
     await a.kill();
     await a.start();
   });
