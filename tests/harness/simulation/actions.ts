@@ -30,7 +30,7 @@ type Action = (world: World, node: SimulatedNode) => void | Promise<void>;
 /**
  * The actions, by name. The names are part of a history's digest. The less obvious ones are:
  * - `fuse` kills the process after a random number of statements or broker calls.
- * - `part` disconnects nodes from the network, and `mend` reconnects them.
+ * - `partition` disconnects nodes from the network, and `reconnect` reconnects them.
  * - `busy` and `full` make an upcoming statement fail with a lock error or a full disk.
  * - `save` copies a database file, and `travel` rolls the file back to such a copy.
  * - `change` runs the node's next schema change.
@@ -53,12 +53,12 @@ const ACTIONS: Readonly<Record<string, Action>> = {
     world.counters.add("stops");
     node.alive.stop().catch((error) => world.reportViolation(error));
   },
-  part(world, node) {
+  partition(world, node) {
     world.counters.add("partitions");
     const isolated = world.random.below(3) === 0 ? world.nodes.filter(() => world.random.below(2) === 0) : [node];
     for (const one of isolated) one.setOffline(true);
   },
-  mend(world) {
+  reconnect(world) {
     for (const node of world.nodes) if (world.random.below(2) === 0) node.setOffline(false);
   },
   brokerRestart(world) {
