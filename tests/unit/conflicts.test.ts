@@ -112,7 +112,7 @@ const PARKED_CASES = {
     "INSERT INTO t(id, v) VALUES (2, 'a'); UPDATE t SET v = 'changed' WHERE id = 2",
     "INSERT INTO t VALUES (2, 'other'); UPDATE t SET v = 'b' WHERE id = 2",
   ],
-  "update/delete: b over deleted, and written anew": ["DELETE FROM t", "DELETE FROM t; INSERT INTO t VALUES (1, 'b')"],
+  "update/delete: b over deleted, after a reinsert": ["DELETE FROM t", "DELETE FROM t; INSERT INTO t VALUES (1, 'b')"],
 };
 
 for (const unique of ["", " UNIQUE"]) {
@@ -136,7 +136,7 @@ for (const unique of ["", " UNIQUE"]) {
         // The conflict records are replicated in a further round.
         await pair.converged("t");
         const found = describeConflicts(pair).map((description) => description.replace("b,0 over", "b over"));
-        assert.deepEqual(found, [conflict.replace(", and written anew", "")]);
+        assert.deepEqual(found, [conflict.replace(", after a reinsert", "")]);
       });
     }
   }

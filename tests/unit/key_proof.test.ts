@@ -6,12 +6,12 @@ import { createKeyProof, verifyKeyProof } from "../../src/broker/gateway/key_pro
 
 test("a key proof is valid only for its own key and gateway", () => {
   const [own, other] = [nkeys.createUser(), nkeys.createUser()];
-  const proof = createKeyProof(new TextDecoder().decode(own.getSeed()), "door");
-  assert.equal(verifyKeyProof(own.getPublicKey(), "door", proof), true);
-  assert.equal(verifyKeyProof(own.getPublicKey(), "another door", proof), false);
-  assert.equal(verifyKeyProof(other.getPublicKey(), "door", proof), false);
+  const proof = createKeyProof(new TextDecoder().decode(own.getSeed()), "gateway");
+  assert.equal(verifyKeyProof(own.getPublicKey(), "gateway", proof), true);
+  assert.equal(verifyKeyProof(own.getPublicKey(), "another gateway", proof), false);
+  assert.equal(verifyKeyProof(other.getPublicKey(), "gateway", proof), false);
   for (const damaged of ["", "?", proof.slice(1)]) {
-    assert.equal(verifyKeyProof(own.getPublicKey(), "door", damaged), false);
+    assert.equal(verifyKeyProof(own.getPublicKey(), "gateway", damaged), false);
   }
-  assert.equal(verifyKeyProof("no key", "door", proof), false);
+  assert.equal(verifyKeyProof("no key", "gateway", proof), false);
 });
