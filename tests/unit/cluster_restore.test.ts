@@ -172,3 +172,54 @@ test("a restored row that had been deleted does not keep a larger --max value fr
     db.close();
   }
 });
+
+test("a restore overrides the correction that a node publishes for a late update that was withdrawn", async () => {
+  const schema = "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE); INSERT INTO t VALUES (1, 'past')";
+  await using pair = await corePair(schema, { mergePolicy: { mode: "column", tables: [] } });
+  await using folder = await tempFolder();
+  const { a, b, stream } = pair;
+  await pair.converged("t");
+  copyFileSync(a.node.db.path, folder.file("past.db"));
+  const applyAll = () => {
+    for (const { node } of [a, b]) {
+      node.receive(0, Infinity);
+      while (node.apply(0) !== undefined);
+    }
+  };
+  /** Stores the messages of node a, while one earlier message of node b stays in flight. */
+  const overtake = async () => {
+    a.node.publish(0);
+    await settle();
+    a.node.engine.publishControlMessages();
+    while (stream.inFlight.length > 1) stream.deliver(1);
+    applyAll();
+  };
+  b.run("UPDATE t SET v = 'withdrawn'");
+  b.node.publish(0);
+  a.run("DELETE FROM t");
+  await overtake();
+  b.run("INSERT INTO t VALUES (1, 'late')");
+  const [db, past] = [openDatabase(a.node.db.path), openDatabase(folder.file("past.db"))];
+  const clock = { now: () => 0, sleep: (ms: number) => ms === 0 ? Promise.resolve() : overtake() };
+  try {
+    const { signal } = new AbortController();
+    const restore = new ClusterRestore({ id: "1", db, past, streams: [stream], only: [], clock, signal });
+    await restore.run();
+    await restore.waitForBarriers(() => Promise.resolve());
+  } finally {
+    past.close();
+    db.close();
+  }
+  b.node.publish(0);
+  // Node b reads its update back after the barrier, and therefore logs its current row as a correction.
+  stream.deliver();
+  applyAll();
+  b.node.publish(0);
+  // Node a overrides the late insert before the correction is stored.
+  stream.deliver();
+  applyAll();
+  assert.equal(stream.inFlight.length, 1);
+  await overtake();
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT v FROM t"), [["past"]]);
+});

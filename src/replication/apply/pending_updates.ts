@@ -12,6 +12,7 @@ import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../../sqlite/changelog/update
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
+import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import {
   type Change,
   copyValue,
@@ -176,8 +177,21 @@ export class PendingUpdates {
     return this.emptiedTables.has(fold(name));
   }
 
-  /** Writes the new entries. This happens last, so that no index of pending entries sees them before the commit. */
-  finish(): void {
+  /**
+   * Writes the new entries. This happens last, so that no index of pending entries sees them before the commit.
+   * @param acknowledged the logs whose entries the transaction has acknowledged
+   */
+  finish(acknowledged: Iterable<ChangeLog>): void {
+    this.hasNewEntries = this.newPatches.size + this.republished.size > 0;
+    if (!this.hasNewEntries) return;
+    const heads = [...acknowledged].map((log) => [log, log.highest()] as const);
+    this.writeEntries();
+    // If every entry predates a cluster restore, its correction must not override the restored row either.
+    const restores = new RestoreBarrierStore(this.db);
+    for (const [log, head] of heads) restores.extendOlderEntries(log.shape.table, head, log.highest());
+  }
+
+  private writeEntries(): void {
     const { encoding } = this.installed.schema;
     for (const { local: { writer, table }, key, before } of this.newPatches.values()) {
       const values = writer.read(key);
@@ -190,6 +204,5 @@ export class PendingUpdates {
       const isMerged = this.installed.names.tables.get(fold(table.name))?.shape?.merge !== undefined;
       recaptureRows(this.db, table, [...keys.values()], encoding, isMerged ? OP_MERGED_UPDATE : OP_UPDATE);
     }
-    this.hasNewEntries = this.newPatches.size + this.republished.size > 0;
   }
 }

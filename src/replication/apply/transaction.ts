@@ -335,7 +335,7 @@ export class ApplyTransaction {
   finish(): void {
     this.conflictRecorder.finish();
     this.flushDeletions();
-    this.updates.finish();
+    this.updates.finish(this.acknowledged.keys());
     for (const log of this.acknowledged.keys()) this.acknowledged.set(log, log.lowest());
   }
 

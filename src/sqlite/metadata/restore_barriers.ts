@@ -98,6 +98,20 @@ export class RestoreBarrierStore {
   }
 
   /**
+   * Counts a table's entries after `from` and up to `to` as older than the barriers that this node reached at `from`.
+   * Call this in the transaction that logs them.
+   */
+  extendOlderEntries(table: string, from: number, to: number): void {
+    const name = fold(table);
+    const { passed } = this;
+    if (!passed.some(({ ends }) => ends[name] === from)) return;
+    const extended = passed.map((barrier) =>
+      barrier.ends[name] === from ? { ...barrier, ends: { ...barrier.ends, [name]: to } } : barrier
+    );
+    writeMetadata(this.db, BEFORE_RESTORES_KEY, JSON.stringify(extended));
+  }
+
+  /**
    * Limits a batch that starts with entries that predate a restore to those entries, and gives it a `base` before the
    * barrier so that receivers recognize it as older.
    * @param ends The batch's last `seq` for each table.
