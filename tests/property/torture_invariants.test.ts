@@ -113,6 +113,20 @@ test("accepts a missing task only if its update on a restored copy follows a del
   assert.deepEqual(lastWrites.get("task/y")?.values, ["done"]);
 });
 
+test("requires published commits to survive a restore, including a delete that overrides a later update", async () => {
+  const before = toJsonLines(...committed("a-1-1", { "task/x": "new", "task/y": "new" }));
+  const generations = [
+    before + toJsonLines(...committed("a-1-2", { "task/x": null, "list/1": "1" })),
+    toJsonLines(...committed("a-2-1", { "task/x": "done", "task/y": "done" })),
+  ];
+  const windows = [{ copied: { generation: 1, bytes: before.length }, generation: 2, isPublished: true }];
+  const check = (state: Record<string, string>) =>
+    checkState({ "counter/a": "0", ...state }, { a: generations }, windows);
+  assert.equal((await check({ "list/1": "1", "task/y": "done" })).problems, 0);
+  assert.equal((await check({ "task/y": "done" })).lost, 1);
+  assert.equal((await check({ "list/1": "1" })).lost, 1);
+});
+
 test("distinguishes a kill during COMMIT from a kill before it or during a journal write", async () => {
   const { counts } = await createJournal([
     toJsonLines({ begin: "a-1-1" }),

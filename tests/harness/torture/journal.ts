@@ -22,6 +22,8 @@ export interface LossWindow {
   readonly copied: JournalPosition;
   /** The first generation that ran on the restored copy. */
   readonly generation: number;
+  /** True if all of these transactions were in the stream at the time of the restore, so that none may be lost. */
+  readonly isPublished?: boolean;
 }
 
 export interface JournalCounts {
@@ -61,7 +63,7 @@ export class Journal {
    * The tasks that were deleted in a loss window. A task is never inserted twice, so a later write is an update on the
    * restored copy. With column merge, it does not bring the row back if the delete had been published.
    */
-  readonly #lapsedTaskDeletes = new Set<string>();
+  readonly #undoneTaskDeletes = new Set<string>();
 
   /** Reads the journal files, which must be in generation order starting with generation 1. */
   static async read(files: readonly string[], lossWindows: readonly LossWindow[]): Promise<Journal> {
@@ -75,18 +77,19 @@ export class Journal {
   #addGeneration(generation: number, text: string, lossWindows: readonly LossWindow[]): void {
     for (const { writes, state, bytes } of this.#parseTransactions(text)) {
       if (state === "rolled back") continue;
-      const lapsed = lossWindows.some(({ copied, generation: restoredGeneration }) =>
+      const windows = lossWindows.filter(({ copied, generation: restoredGeneration }) =>
         generation < restoredGeneration &&
         (generation > copied.generation || (generation === copied.generation && bytes > copied.bytes))
       );
+      const lapsed = windows.some(({ isPublished }) => !isPublished);
       if (state === "unanswered") this.counts.unanswered++;
       else this.counts.commits++;
       if (lapsed) this.counts.lapsed++;
       this.counts.rows += Object.keys(writes).length;
       for (const [key, value] of Object.entries(writes)) {
         this.#recordWrite(key, value, state === "committed" && !lapsed);
-        if (this.#lapsedTaskDeletes.has(key)) this.#recordWrite(key, null, false);
-        if (lapsed && value === null && key.startsWith("task/")) this.#lapsedTaskDeletes.add(key);
+        if (this.#undoneTaskDeletes.has(key)) this.#recordWrite(key, null, false);
+        if (windows.length > 0 && value === null && key.startsWith("task/")) this.#undoneTaskDeletes.add(key);
       }
     }
   }

@@ -308,7 +308,7 @@ source.close()`);
       await rename(`${this.path}.restored`, this.path);
     }
     // Without pending changes, every commit is in the stream and none may be lost.
-    if (pending) this.lossWindows.push({ copied: copy.position, generation: this.generation + 1 });
+    this.lossWindows.push({ copied: copy.position, generation: this.generation + 1, isPublished: !pending });
     this.#transfersEnabled = false;
   }
 
