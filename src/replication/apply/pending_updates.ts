@@ -184,9 +184,10 @@ export class PendingUpdates {
   finish(acknowledged: Iterable<ChangeLog>): void {
     this.hasNewEntries = this.newPatches.size + this.republished.size > 0;
     if (!this.hasNewEntries) return;
-    const heads = [...acknowledged].map((log) => [log, log.highest()] as const);
+    const corrected = new Set([...acknowledged, ...this.newPatches.values().map(({ local }) => local.log)]);
+    const heads = [...corrected].map((log) => [log, log.highest()] as const);
     this.writeEntries();
-    // If every entry predates a cluster restore, its correction must not override the restored row either.
+    // If every entry predates a cluster restore, their corrections must not override the restored rows either.
     const restores = new RestoreBarrierStore(this.db);
     for (const [log, head] of heads) restores.extendOlderEntries(log.shape.table, head, log.highest());
   }
