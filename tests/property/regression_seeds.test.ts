@@ -64,6 +64,7 @@ const REGRESSIONS: readonly [seed: number, defect: string, coveredBy: string][] 
   [816196899, "a remote value replaced a new column of a row that was logged again", "unit/column_merge"],
   [838196313, "the correction of a late update overrode a cluster restore", "unit/cluster_restore"],
   [840314249, "a --max patch for a late row overrode a cluster restore", "property/simulation"],
+  [841601223, "simulation bug: a clone's surviving update counted as lost", "property/simulation"],
 ];
 
 /** Histories are identical on both runtimes, so the slower Deno runs only every fifth seed. */

@@ -80,6 +80,17 @@ function checkColumns(world: World, id: number, [top, ...edited]: readonly unkno
 }
 
 /**
+ * Returns true if a clone's update is in the table and a delete is logged as the loser instead. A clone that is
+ * catching up does not withdraw its updates.
+ */
+function hasOverriddenDelete({ aheadTo, file }: SimulatedNode, update: Entry): boolean {
+  const column = update.changed![0]!;
+  const [row] = file.rows(`SELECT ${column} FROM intent WHERE id = ${DELETABLE_ROW}`);
+  const lostDeletes = file.rows("SELECT 1 FROM __marmot__conflicts WHERE table_name = 'intent' AND loser ISNULL");
+  return aheadTo.size > 0 && `${row?.[0]}` === valueOf(update, column) && lostDeletes.length > 0;
+}
+
+/**
  * Checks that a node has logged its last update of a deleted row, and the unseen value that its last edit of each column
  * overwrote. The other change may be its own, from before a rollback. Earlier records may have been replaced.
  */
@@ -102,7 +113,7 @@ function checkLosersLogged(world: World, node: SimulatedNode, published: readonl
   const last = own.findLast((entry) => isInRow(entry, DELETABLE_ROW));
   if (last?.changed !== undefined) {
     const decisive = listPredecessors(last, DELETABLE_ROW).findLast(({ patch, isWithdrawn }) => !patch && !isWithdrawn);
-    if (decisive?.op === 3) requireLogged(last, last.changed[0]!);
+    if (decisive?.op === 3 && !hasOverriddenDelete(node, last)) requireLogged(last, last.changed[0]!);
   }
   for (const column of EDITED_COLUMNS) {
     const entry = own.findLast((entry) => isInRow(entry, 0) && entry.changed?.includes(column));
