@@ -7,6 +7,7 @@ import type { Broker } from "../core/broker_interface.ts";
 import { findEmbeddedOnlyOptions } from "../config/validate.ts";
 import { type EffectiveConfig, nameAsGiven } from "../config/effective.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
+import { PRIVATE_DIRECTORY_MODE, readIfExists } from "../runtime/files.ts";
 import { type MemberFile, readFormerInvitation, readMemberFile, retireMemberFile } from "../state/membership_file.ts";
 import {
   GatewayUnavailableError,
@@ -21,7 +22,7 @@ import {
   resemblesInvitation,
 } from "../broker/gateway/invitation.ts";
 import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
-import { isRunning, readIfExists, removeDatabase } from "../state/data_directory.ts";
+import { isRunning, removeDatabase } from "../state/data_directory.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { cloneFromCluster, isEmptyFile } from "../backup/transfer/clone_from_cluster.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
@@ -33,7 +34,6 @@ import { retry, type RetryPolicy } from "../core/retry.ts";
 
 /** The file in the data directory that contains the member's private key. */
 export const KEY_FILE = "member.nkey";
-const FOLDER_MODE = 0o700;
 const STANDARD_INPUT = 0;
 /** How long to retry a rejected connection. The broker rejects a new member until it has loaded the member's key. */
 const REJECTION_GRACE_MS = 10_000;
@@ -109,7 +109,7 @@ export async function resolveMembership(
   if (invitation === undefined || before?.invitation === invitationHash) return existing;
   requireNoBroker({ dbPath, folder });
   requireNoOtherCluster({ dbPath, folder }, invitation);
-  mkdirSync(folder, { recursive: true, mode: FOLDER_MODE });
+  mkdirSync(folder, { recursive: true, mode: PRIVATE_DIRECTORY_MODE });
   try {
     const { key, addresses, flags } = await redeemInvitation(invitation, { dbPath, folder }, log, signal);
     const undo = saveMembership(folder, invitation, { key, invitation: invitationHash, addresses, flags });

@@ -7,7 +7,8 @@ import { type Config, type ConfigOption, OPTIONS } from "../config/options.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { toDisplayValue } from "../config/print.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { findDatabase, readIfExists } from "../state/data_directory.ts";
+import { readIfExists } from "../runtime/files.ts";
+import { findDatabase } from "../state/data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 /** The file in the data directory that contains the join information. */

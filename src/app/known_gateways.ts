@@ -1,9 +1,9 @@
 /** Stores the addresses and CA certificates of a member's gateways in its data directory. */
 import { join } from "node:path";
+import { readIfExists } from "../runtime/files.ts";
 import { type MemberFile, readMemberFile, writeMemberFile } from "../state/membership_file.ts";
 import type { Invitation } from "../broker/gateway/invitation.ts";
 import type { KnownGateways } from "../broker/autocluster/peer.ts";
-import { readIfExists } from "../state/data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 /** The file in the data directory that contains the trusted CA certificates. */

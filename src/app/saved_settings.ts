@@ -13,7 +13,7 @@ import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
-import { readIfExists } from "../state/data_directory.ts";
+import { readIfExists } from "../runtime/files.ts";
 import { resolveDatabasePaths } from "./join_by_invitation.ts";
 import { openConfiguredStore, type ProcessEnvironment, readText } from "./resolve_config.ts";
 

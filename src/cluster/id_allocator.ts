@@ -57,7 +57,7 @@ export interface PartitionHolder {
    * Runs `action`, which makes one transaction.
    * @throws BusyError if the application has a transaction open
    */
-  between<T>(action: () => T): T;
+  inCommitWindow<T>(action: () => T): T;
   /**
    * Updates the ID triggers and counters for a partition.
    * @throws BusyError if the application has a transaction open or is changing the schema. The database is unchanged.

@@ -265,7 +265,7 @@ export class Membership {
         await retryDatabase(() => node.discardKeylessTables());
         this.keylessTables = hasKeylessSetting = false;
       }
-      await retryDatabase(() => node.between(() => writeMetadata(db, CLUSTER_ID_METADATA_KEY, id)));
+      await retryDatabase(() => node.inCommitWindow(() => writeMetadata(db, CLUSTER_ID_METADATA_KEY, id)));
     } else if (localId !== id) throw wrongClusterError();
     if (this.isOutdated) await this.updateInitialDigests(db, registry);
     await this.agreeSchemaMode(registry, cluster.schema);

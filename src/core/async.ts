@@ -1,4 +1,5 @@
 /** Helpers for waits that can be aborted or woken early. */
+import type { Clock } from "./runtime_interface.ts";
 
 /** Settles like `promise`, or rejects with the signal's reason if the signal is aborted first. */
 export function untilAborted<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
@@ -9,9 +10,18 @@ export function untilAborted<T>(promise: Promise<T>, signal: AbortSignal): Promi
   return Promise.race([promise, aborted]).finally(() => signal.removeEventListener("abort", abort));
 }
 
-/** Waits until `promise` settles or the signal is aborted. Never rejects. */
-export async function waitIgnoringErrors(promise: Promise<void>, signal: AbortSignal): Promise<void> {
-  if (!signal.aborted) await untilAborted(promise, signal).catch(() => {});
+/** Sleeps and returns true, or returns false as soon as the signal is aborted. */
+export async function sleepUnlessAborted(
+  clock: Pick<Clock, "sleep">,
+  ms: number,
+  signal: AbortSignal,
+): Promise<boolean> {
+  try {
+    await clock.sleep(ms, signal);
+  } catch (error) {
+    if (!signal.aborted) throw error;
+  }
+  return !signal.aborted;
 }
 
 /** Wakes a sleeping loop. */
@@ -35,7 +45,7 @@ const WOKEN = new Error("woken");
 /** Waits until `sleep` ends or `woken` resolves, and then cancels the sleep. */
 export async function sleepUntilWoken(
   woken: Promise<void>,
-  sleep: (signal: AbortSignal) => Promise<void>,
+  sleep: (signal: AbortSignal) => Promise<unknown>,
 ): Promise<void> {
   const stop = new AbortController();
   try {

@@ -2,7 +2,7 @@
  * Typed access to the cluster's registry. The public `Registry` interface stores text, has no read method, and may lack
  * `change` and `onChange`. Without them, every key reads as absent, writes are ignored and watchers are never called.
  */
-import { Alarm, sleepUntilWoken } from "./async.ts";
+import { Alarm, sleepUnlessAborted, sleepUntilWoken } from "./async.ts";
 import type { Registry } from "./broker_interface.ts";
 import type { Clock } from "./runtime_interface.ts";
 
@@ -96,7 +96,7 @@ export async function runWatchLoop(registry: KeyValueRegistry, loop: WatchLoop):
       if (!signal.aborted) loop.onError(error);
     }
     if (poll === undefined || signal.aborted) await woken;
-    else await sleepUntilWoken(woken, (stop) => poll.clock.sleep(poll.intervalMs, stop).catch(() => {/* woken */}));
+    else await sleepUntilWoken(woken, (stop) => sleepUnlessAborted(poll.clock, poll.intervalMs, stop));
   }
   for (const unsubscribe of subscriptions) unsubscribe();
 }

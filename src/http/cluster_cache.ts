@@ -1,9 +1,11 @@
 /** Caches the node list and snapshot list for the HTTP server, and estimates the age of pending changes. */
 import { setTimeout as sleep } from "node:timers/promises";
+import { sleepUnlessAborted } from "../core/async.ts";
 import type { Node } from "../node/node.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import { type Manifest, readManifests } from "../backup/snapshot/manifest.ts";
 import type { Store } from "../core/store_interface.ts";
+import { systemClock } from "../runtime/system_runtime.ts";
 
 /** How long a request waits for a refresh before it gets the previous value. */
 const REFRESH_WAIT_MS = 500;
@@ -93,7 +95,7 @@ export class ClusterCache {
       // `settled` rejects if the node reopens its database during the wait.
       const isPublished = await this.node.settled(signal).then(() => true, () => false);
       if (isPublished) this.publishedAt = start;
-      await sleep(PROBE_INTERVAL_MS, undefined, { signal }).catch(() => {/* aborted */});
+      await sleepUnlessAborted(systemClock, PROBE_INTERVAL_MS, signal);
     }
   }
 }

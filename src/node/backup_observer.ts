@@ -3,7 +3,7 @@
  * has stopped. The registry is read only after a notification.
  */
 import { SNAPSHOT_KEY, type SnapshotPlan, type SnapshotRecord } from "../backup/snapshot/scheduler.ts";
-import { Alarm, sleepUntilWoken } from "../core/async.ts";
+import { Alarm, sleepUnlessAborted, sleepUntilWoken } from "../core/async.ts";
 import type { Registry } from "../core/broker_interface.ts";
 import { supportsWatch } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -51,7 +51,7 @@ export async function observeBackup(
     }
     await sleepUntilWoken(
       woken,
-      (stop) => clock.sleep(delayMs, AbortSignal.any([stop, signal])).catch(() => {/* woken */}),
+      (stop) => sleepUnlessAborted(clock, delayMs, AbortSignal.any([stop, signal])),
     );
   }
   unsubscribe();

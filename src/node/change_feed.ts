@@ -57,7 +57,7 @@ export interface ChangeFeedSource {
     readonly nodeId: string;
     readonly engine: { readonly changeFeed: ChangeFeedTable };
     /** Runs one write transaction between the application's transactions. Throws BusyError if there is no gap. */
-    between<T>(action: () => T): T;
+    inCommitWindow<T>(action: () => T): T;
   };
 }
 
@@ -73,8 +73,8 @@ export function openChangeFeed(
 
 /** Enables recording, validates the options, and returns the entry number after which the feed starts. */
 async function resolveStart(source: ChangeFeedSource, { since, tables }: ChangesOptions): Promise<number> {
-  const newest = await withFeedTable(source, (arrivals) => {
-    return arrivals.isEnabled() ? arrivals.enable() : source.replication().between(() => arrivals.enable());
+  const newest = await withFeedTable(source, (table) => {
+    return table.isEnabled() ? table.enable() : source.replication().inCommitWindow(() => table.enable());
   });
   const unknown = tables?.find((table) => !source.replication().engine.changeFeed.includesTable(table));
   if (unknown !== undefined) {
@@ -95,7 +95,7 @@ async function resolveStart(source: ChangeFeedSource, { since, tables }: Changes
     );
   }
   if (node !== getNodePrefix(source)) throw cannotResumeError(since, "the ID belongs to another node");
-  if (!await withFeedTable(source, (arrivals) => arrivals.isCompleteAfter(Number(id)))) {
+  if (!await withFeedTable(source, (table) => table.isCompleteAfter(Number(id)))) {
     throw cannotResumeError(since, EXPIRED_REASON);
   }
   return Number(id);
@@ -108,7 +108,7 @@ function getNodePrefix({ replication }: ChangeFeedSource): string {
 /** Runs an operation on the feed table, retrying while the database is locked. */
 function withFeedTable<T>(
   { place, runtime, signal, replication }: ChangeFeedSource,
-  action: (arrivals: ChangeFeedTable) => T,
+  action: (table: ChangeFeedTable) => T,
 ): Promise<T> {
   return retryDatabase(() => action(replication().engine.changeFeed), place.dbPath, runtime, signal);
 }
@@ -130,7 +130,7 @@ async function* readFeed(
     const woken = alarm.next();
     const unsubscribe = source.replication().engine.changeFeed.subscribe(() => alarm.ring());
     try {
-      const entry = await withFeedTable(source, (arrivals) => arrivals.readAfter(position));
+      const entry = await withFeedTable(source, (table) => table.readAfter(position));
       if (entry === "gone") throw cannotResumeError(formatId(), EXPIRED_REASON);
       if (entry !== undefined) {
         position = entry.id;

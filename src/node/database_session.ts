@@ -78,10 +78,10 @@ export class DatabaseSession {
       membership.storeInitialDigests(db);
       return isComplete;
     };
-    const isInstalled = () => this.retry(() => replication.between(installBatch));
+    const isInstalled = () => this.retry(() => replication.inCommitWindow(installBatch));
     await pollUntil(isInstalled, BATCH_PAUSE_MS, runtime.clock, nodeSignal);
     if (await this.retry(() => readMetadata(db, "shards")) === undefined) {
-      await this.retry(() => replication.between(() => writeMetadata(db, "shards", String(shards))));
+      await this.retry(() => replication.inCommitWindow(() => writeMetadata(db, "shards", String(shards))));
     }
     await this.retry(() => this.storeConflictLimits());
     const last = previous?.replication.status() ?? readStatusFile(place);
@@ -148,7 +148,7 @@ export class DatabaseSession {
       this.context.settings;
     const stored = readConflictLimits(this.db);
     if (stored.entries === entries && stored.bytes === bytes) return;
-    this.replication.between(() => writeConflictLimits(this.db, { entries, bytes }));
+    this.replication.inCommitWindow(() => writeConflictLimits(this.db, { entries, bytes }));
   }
 
   private retry<T>(action: () => T): Promise<T> {

@@ -193,9 +193,12 @@ export class Resync {
   }
 
   /** Runs one apply transaction, retrying while the database is locked. */
-  private applyTransaction({ engine, between }: Replication, body: (work: ApplyTransaction) => void): Promise<void> {
+  private applyTransaction(
+    { engine, inCommitWindow }: Replication,
+    body: (work: ApplyTransaction) => void,
+  ): Promise<void> {
     return this.options.retryDatabase(() =>
-      between(() => {
+      inCommitWindow(() => {
         if (!engine.applier.applyOutOfBand(body)) {
           throw new OutdatedError("the database changed during the resync, which must start over");
         }

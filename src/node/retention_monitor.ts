@@ -1,4 +1,5 @@
 /** Watches the free space on the disk of this node's embedded broker and adjusts stream retention to it. */
+import { sleepUnlessAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -41,6 +42,6 @@ export async function monitorRetention(broker: Broker, { runtime, problems, sign
       if (++failures >= MAX_FAILURES) failing.raise(`${message}: ${String(error)}`);
       else log.debug(message, { error: String(error) });
     }
-    await clock.sleep(timeUntilTick(clock.now(), POLL_INTERVAL_MS), signal).catch(() => {/* aborted */});
+    await sleepUnlessAborted(clock, timeUntilTick(clock.now(), POLL_INTERVAL_MS), signal);
   }
 }

@@ -31,8 +31,8 @@ export interface CaptureSchedulerOptions {
   readonly schema: SchemaReplicator;
   readonly link: BrokerLink;
   readonly commits: CommitWatcher;
-  readonly agreement: TablePlacements;
-  readonly between: CommitWindowRunner;
+  readonly placements: TablePlacements;
+  readonly inCommitWindow: CommitWindowRunner;
   /** Wakes the replication loop. */
   readonly wake: () => void;
   /** Called after each complete installation of the schema. */
@@ -98,7 +98,7 @@ export class CaptureScheduler {
    * @throws ReplacedError if the database file was replaced
    */
   pollForCommits(now: number): number {
-    const { commits, engine, runtime, problems, between } = this.options;
+    const { commits, engine, runtime, problems, inCommitWindow } = this.options;
     if (commits.isReplaced(now)) throw new ReplacedError("the database file was replaced");
     // A commit is reported only once, so record it before any statement that can fail on a lock.
     if (commits.pollForCommit(now)) [this.isScanRequested, this.isFileChecked] = [true, false];
@@ -115,7 +115,7 @@ export class CaptureScheduler {
       return this.installAfterMigration(now);
     }
     this.hold = undefined;
-    this.isScanRequested = !engine.ids.checkCounters(between);
+    this.isScanRequested = !engine.ids.checkCounters(inCommitWindow);
     commits.recordScan(start, scan.changes, this.workSinceScanMs);
     this.workSinceScanMs = 0;
     this.scanned.ring();
@@ -155,9 +155,9 @@ export class CaptureScheduler {
   }
 
   private publishShards(readDelayMs: number): number {
-    const { engine, schema, agreement, runtime, link: { subscribers } } = this.options;
+    const { engine, schema, placements, runtime, link: { subscribers } } = this.options;
     if (schema.shouldHoldPublishing(runtime.clock.now())) return Infinity;
-    if (!agreement.canPublish(engine.installed)) {
+    if (!placements.canPublish(engine.installed)) {
       this.requestPlacements();
       return subscribers.length === 0 ? Infinity : AGREEMENT_RETRY_MS;
     }
@@ -174,7 +174,7 @@ export class CaptureScheduler {
 
   /** Installs a changed schema once the application's migration has ended. Returns the time to wait in milliseconds. */
   private installAfterMigration(now: number): number {
-    const { db, engine, between, runtime: { clock } } = this.options;
+    const { db, engine, inCommitWindow, runtime: { clock } } = this.options;
     const hold = this.hold ??= new MigrationHold(db, engine.installed, now);
     const pause = hold.remainingMs(clock.now(), this.isStopping);
     if (pause > 0) return pause;
@@ -182,14 +182,14 @@ export class CaptureScheduler {
       if (hold.confirmQuiet() && !this.install(undefined, DDL_BATCH_STATEMENTS)) hold.pauseAfterBatch(clock.now());
     };
     if (hold.isUrgent) install();
-    else between(install);
+    else inCommitWindow(install);
     return 0;
   }
 
   private requestPlacements(): void {
-    const { engine, agreement, runtime, wake, link: { broker, isConnected } } = this.options;
+    const { engine, placements, runtime, wake, link: { broker, isConnected } } = this.options;
     if (broker === undefined || !isConnected) return;
-    agreement.agreeMissing(broker.registry, engine.installed).then(
+    placements.agreeMissing(broker.registry, engine.installed).then(
       (isAgreed) => isAgreed && wake(),
       (error) => runtime.log.debug("table placement request failed; retrying", { error: String(error) }),
     );

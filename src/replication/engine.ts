@@ -15,9 +15,8 @@ import type { ChangeStream } from "../core/change_stream_interface.ts";
 import { RepairCoordinator } from "./repair/coordinator.ts";
 import { RestoreBarrier } from "./repair/restore_barrier.ts";
 import { ForeignKeyRepair } from "./repair/foreign_key_repair.ts";
-import { type CommitWindowRunner, SchemaChangedError } from "./repair/context.ts";
+import { type CommitWindowRunner, RepairContext, SchemaChangedError } from "./repair/context.ts";
 import type { Verification, VerificationPlan } from "./repair/verification.ts";
-import { EngineRepairContext } from "./repair/engine_context.ts";
 import type { Database } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Clock, Log, Random } from "../core/runtime_interface.ts";
@@ -68,7 +67,7 @@ export interface EngineOptions {
   /** See `ApplierOptions.maxLockMs`. */
   readonly maxLockMs?: number | undefined;
   /** Returns the table placements agreed so far, by folded table name. The map may gain entries later. */
-  readonly agreements: (installed: InstalledState) => ReadonlyMap<string, TablePlacement>;
+  readonly getPlacements: (installed: InstalledState) => ReadonlyMap<string, TablePlacement>;
   /** Called when changes to a table are skipped or parked. */
   readonly onNotApplied: (table: string, reason: string, parked: boolean) => void;
   /** Returns false if the shard is stopped, in which case nothing may be published to it either. */
@@ -122,7 +121,7 @@ export class Engine {
   hasUnscannedEntries = false;
   /** Set by the first installation, which creates the tables that the applier reads. */
   private loaded: LoadedSchema | undefined;
-  private readonly repairContext: EngineRepairContext;
+  private readonly repairContext: RepairContext;
   private readonly repair: RepairCoordinator;
   private readonly installLogger: InstallLogger;
   private readonly ackWaiters = new AckWaiters();
@@ -147,7 +146,7 @@ export class Engine {
     this.changeFeed = new ChangeFeedTable(options.db);
     this.restoreBarrier = new RestoreBarrier(options.db, this);
     this.capture = new Capture(options.db, options.shards, options.clock, options.frameBytes);
-    this.repairContext = new EngineRepairContext(this, options);
+    this.repairContext = new RepairContext(this, options);
     this.repair = new RepairCoordinator(this.repairContext, () => random.bytes(1)[0]! / 256, wake);
     this.installLogger = new InstallLogger(problems, log);
   }
@@ -276,7 +275,7 @@ export class Engine {
     // Set both together. A lock can fail either of the steps above, and the installation is then repeated.
     this.loaded = { applier, mapping };
     this.changeFeed.useSchema(installed);
-    this.capture.loadSchema(mapping.logs, this.options.agreements(installed), installed.version);
+    this.capture.loadSchema(mapping.logs, this.options.getPlacements(installed), installed.version);
     if (moved.size > 0) {
       this.restartPublishers("a table was renamed or dropped");
       this.ackWaiters.invalidate();
@@ -396,11 +395,14 @@ export class Engine {
    * Advances gap repair and foreign key repair.
    * @returns the time until the next call is due, in milliseconds
    */
-  advanceRepairs(between: CommitWindowRunner = (action) => action()): number {
+  advanceRepairs(inCommitWindow: CommitWindowRunner = (action) => action()): number {
     if (this.applier.isPartiallyApplied) return Infinity;
     try {
       const now = this.options.clock.now();
-      const pause = Math.min(this.repair.step(now, between), this.foreignKeyRepair?.step(now, between) ?? Infinity);
+      const pause = Math.min(
+        this.repair.step(now, inCommitWindow),
+        this.foreignKeyRepair?.step(now, inCommitWindow) ?? Infinity,
+      );
       const reason = "other nodes still have rows in this table. On one of them, run `DELETE FROM t` to delete the " +
         "rows everywhere, or `UPDATE t SET id = id` (with any column) to send them back to this node";
       this.options.problems.setTableProblems(

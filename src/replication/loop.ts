@@ -16,17 +16,15 @@ import { type NodeStatus, StatusFile } from "../state/status.ts";
 import { CommitWindows } from "./apply/commit_windows.ts";
 import { ParkedRetry } from "./apply/parked_retry.ts";
 import { ApplyScheduler } from "./apply_scheduler.ts";
-import { AutoincrementSync } from "./autoincrement_sync.ts";
 import { BrokerLink } from "./broker_link.ts";
 import { CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { TablePlacements } from "./capture/table_placement.ts";
 import { CaptureScheduler } from "./capture_scheduler.ts";
+import { AutoincrementSync, followMergePolicy, type KeyFollower } from "./cluster_settings.ts";
 import { DDL_BATCH_STATEMENTS, Engine, type TableOptions } from "./engine.ts";
 import { ConflictLogger } from "./event_logging.ts";
 import { StatusReporter } from "./status_reporter.ts";
 import { StepErrorHandler } from "./step_errors.ts";
-import type { KeyFollower } from "./key_follower.ts";
-import { followMergePolicy } from "./merge_policy_sync.ts";
 import { discardKeylessCapture } from "../sqlite/install/discard_keyless.ts";
 import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 import type { EventCode } from "../core/events.ts";
@@ -78,13 +76,13 @@ export class Replication {
   readonly schema: SchemaReplicator;
   readonly link: BrokerLink;
   /** Runs a write transaction between the application's transactions. Throws BusyError if there is no gap. */
-  readonly between: CommitWindows["run"];
+  readonly inCommitWindow: CommitWindows["run"];
   private readonly capture: CaptureScheduler;
   private readonly apply: ApplyScheduler;
   private readonly autoincrement: AutoincrementSync;
   private readonly mergePolicy: KeyFollower;
   private readonly reporter: StatusReporter;
-  private readonly agreement: TablePlacements;
+  private readonly placements: TablePlacements;
   private readonly commits: CommitWatcher;
   private readonly wal: WalCheckpointer;
   private readonly parkedRetry: ParkedRetry;
@@ -103,14 +101,14 @@ export class Replication {
     const { clock, log, random } = runtime;
     const readOnly = options.tables.readOnly === true;
     const wake = () => this.alarm.ring();
-    const agreement = this.agreement = new TablePlacements(shards, problems);
+    const placements = this.placements = new TablePlacements(shards, problems);
     const commits = this.commits = new CommitWatcher(db);
     const windows = new CommitWindows(db, runtime, {
       // The delay protects application transactions that read and then write. A read-only replica has none.
       maxDelayMs: readOnly ? 0 : options.maxApplyDelayMs,
       lastAppCommitAt: () => commits.lastCommits.external,
     });
-    const between = this.between = <T>(action: () => T) => windows.run(action);
+    const inCommitWindow = this.inCommitWindow = <T>(action: () => T) => windows.run(action);
     const wal = this.wal = new WalCheckpointer(db, runtime);
     const file = new StatusFile(place, problems);
     this.conflictLogger = new ConflictLogger(log);
@@ -124,7 +122,7 @@ export class Replication {
       readOnly,
       installed: () => this.engine.installed,
       install: (change) => this.capture.install(change),
-      between,
+      inCommitWindow,
       signal: this.ended.signal,
       wake,
     });
@@ -134,7 +132,7 @@ export class Replication {
       clock,
       log,
       random,
-      agreements: () => agreement.all,
+      getPlacements: () => placements.all,
       onNotApplied: (table, reason, isParked) => {
         if (!isParked) problems.recordEvent("changesSkipped", { table, reason });
       },
@@ -143,13 +141,19 @@ export class Replication {
       mayRepairForeignKeys: () => schema.isReplicated && !readOnly,
     });
     const shared = { db, runtime, problems, engine, schema, link, commits };
-    this.autoincrement = new AutoincrementSync({ db, log, between, wake, rescan: () => this.capture.requestScan() });
+    this.autoincrement = new AutoincrementSync({
+      db,
+      log,
+      inCommitWindow,
+      wake,
+      rescan: () => this.capture.requestScan(),
+    });
     this.mergePolicy = followMergePolicy({ db, log, wake, adopt: (policy) => this.useMergePolicy(policy) });
     const onInstalled = () => {
       this.parkedRetry.requestRetry();
       this.autoincrement.requestCheck();
     };
-    this.capture = new CaptureScheduler({ ...shared, agreement, between, wake, onInstalled });
+    this.capture = new CaptureScheduler({ ...shared, placements, inCommitWindow, wake, onInstalled });
     this.apply = new ApplyScheduler({ ...shared, windows, wal, metadataBackup, capture: this.capture });
     this.reporter = new StatusReporter({ ...shared, file, locks: this.stepErrors.locks });
   }
@@ -174,7 +178,7 @@ export class Replication {
 
   useIdPartition(...args: Parameters<Engine["useIdPartition"]>): void {
     if (this.capture.isHoldingForMigration) throw new BusyError("the schema is changing");
-    this.between(() => this.engine.useIdPartition(...args));
+    this.inCommitWindow(() => this.engine.useIdPartition(...args));
   }
 
   /** Schedules an installation that captures the tables without a primary key. */
@@ -188,7 +192,7 @@ export class Replication {
   /** Stops capturing the tables without a primary key and discards their entries. Call it before `connect`. */
   discardKeylessTables(): void {
     if (this.capture.isHoldingForMigration) throw new BusyError("the schema is changing");
-    this.between(() => {
+    this.inCommitWindow(() => {
       discardKeylessCapture(this.options.db);
       this.engine.keylessTables = false;
       this.install();
@@ -329,12 +333,15 @@ export class Replication {
   }
 
   private advanceRepairs(now: number): number {
-    if (this.link.subscribers.length === 0 || !this.agreement.canPublish(this.engine.installed)) return Infinity;
+    if (this.link.subscribers.length === 0 || !this.placements.canPublish(this.engine.installed)) return Infinity;
     if (now >= this.nextSampleAt && !this.commits.isWriting(now)) {
-      this.between(() => this.engine.updateSamples());
+      this.inCommitWindow(() => this.engine.updateSamples());
       this.nextSampleAt = now + SAMPLE_INTERVAL_MS;
     }
     this.engine.publishControlMessages();
-    return Math.min(this.engine.advanceRepairs(this.between), this.replicaResync.step(now, this.engine.tablesToResync));
+    return Math.min(
+      this.engine.advanceRepairs(this.inCommitWindow),
+      this.replicaResync.step(now, this.engine.tablesToResync),
+    );
   }
 }

@@ -3,8 +3,8 @@ import { randomUUID } from "node:crypto";
 import { closeSync, fsyncSync, openSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
 import process from "node:process";
-
-const FILE_MODE = 0o600;
+import { errorCode } from "../core/errors.ts";
+import { PRIVATE_FILE_MODE } from "./files.ts";
 
 /**
  * Writes a file that by default only its owner can read. Readers see either the old or the new content, even if several
@@ -13,7 +13,7 @@ const FILE_MODE = 0o600;
 export function writeFileAtomic(
   path: string,
   data: string | Uint8Array,
-  { sync = true, mode = FILE_MODE }: { readonly sync?: boolean; readonly mode?: number } = {},
+  { sync = true, mode = PRIVATE_FILE_MODE }: { readonly sync?: boolean; readonly mode?: number } = {},
 ): void {
   const temporary = `${path}.${randomUUID()}.new`;
   try {
@@ -42,8 +42,8 @@ export function syncDirectory(path: string): void {
   try {
     fsyncSync(directory);
   } catch (error) {
-    const isUnsupported = error instanceof Error && "code" in error && error.code === "EINVAL";
-    if (!isUnsupported) throw error;
+    // Some file systems do not support it.
+    if (errorCode(error) !== "EINVAL") throw error;
   } finally {
     closeSync(directory);
   }

@@ -3,6 +3,7 @@
  * schema or applying a backlog, because it can only shrink its heap from the end.
  */
 import process from "node:process";
+import { sleepUnlessAborted } from "../core/async.ts";
 import type { Clock } from "../core/runtime_interface.ts";
 import { timeUntilTick } from "../core/ticks.ts";
 import { loadHeapTrim } from "./libc.ts";
@@ -22,7 +23,7 @@ export async function runMemoryTrimmer(
   for (let isQuiet = true; !signal.aborted;) {
     if (isQuiet) trim();
     const [start, before] = [clock.now(), process.cpuUsage()];
-    await clock.sleep(timeUntilTick(start, TRIM_INTERVAL_MS), signal).catch(() => {/* aborted */});
+    await sleepUnlessAborted(clock, timeUntilTick(start, TRIM_INTERVAL_MS), signal);
     const { user, system } = process.cpuUsage(before);
     isQuiet = (user + system) / 1_000 < MAX_CPU_SHARE * (clock.now() - start);
   }

@@ -1,5 +1,6 @@
 /** Writes synchronously to standard output or standard error, so that no output is lost when the process exits. */
 import { writeSync } from "node:fs";
+import { errorCode } from "../core/errors.ts";
 
 export const STDOUT = 1;
 export const STDERR = 2;
@@ -16,7 +17,7 @@ export function writeStdio(target: typeof STDOUT | typeof STDERR, text: string):
       rest = rest.subarray(writeSync(target, rest));
       attempts = 0;
     } catch (error) {
-      if (!(error instanceof Error && "code" in error && error.code === "EAGAIN")) return;
+      if (errorCode(error) !== "EAGAIN") return;
       Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, PIPE_WAIT_MS);
     }
   }

@@ -104,7 +104,7 @@ export interface SchemaReplicatorOptions {
    * Runs `action`, which makes one transaction.
    * @throws BusyError if the application has a transaction open
    */
-  readonly between: (action: () => void) => void;
+  readonly inCommitWindow: (action: () => void) => void;
   readonly wake: () => void;
   readonly signal: AbortSignal;
 }
@@ -394,8 +394,8 @@ export class SchemaReplicator {
    * @throws BusyError if the application may be about to migrate. The transaction is rolled back.
    */
   private runUnlessMigrating(action: () => void): void {
-    const { db, between, runtime: { clock } } = this.options;
-    between(() => {
+    const { db, inCommitWindow, runtime: { clock } } = this.options;
+    inCommitWindow(() => {
       const previousHook = db.beforeCommit;
       db.beforeCommit = () => {
         previousHook?.();
@@ -412,22 +412,24 @@ export class SchemaReplicator {
 
   /** Imports the cluster's past tables and columns, because stream messages may still refer to them. */
   private importClusterHistory(): void {
-    const { base, options: { db, between, install } } = this;
+    const { base, options: { db, inCommitWindow, install } } = this;
     const missing = findMissingHistory(db, base.formerly, listBackfills(this.local!.names, base.fills));
-    if (missing !== undefined) between(() => install({ apply: () => importHistory(db, missing), rebuilt: new Map() }));
+    if (missing !== undefined) {
+      inCommitWindow(() => install({ apply: () => importHistory(db, missing), rebuilt: new Map() }));
+    }
     this.hasImportedHistory = true;
   }
 
   private propose(now: number): void {
     if (this.options.readOnly) return this.mismatch.raise(`${READ_ONLY_REASON}: ${this.localChanges.join(", ")}`);
     if (this.isProposing) return;
-    const { options: { db, between, runtime: { clock, log }, wake }, agreed, registry } = this;
+    const { options: { db, inCommitWindow, runtime: { clock, log }, wake }, agreed, registry } = this;
     // Store the stable IDs first, so that a later rename keeps the ID that other nodes know.
     const storeIds = () => {
       if (schemaVersion(db) !== this.version) throw new BusyError("the schema is changing");
       writeStableIds(db, this.local!.names);
     };
-    between(() => transaction(db, "IMMEDIATE", storeIds));
+    inCommitWindow(() => transaction(db, "IMMEDIATE", storeIds));
     const knownColumnIds = new Set(Object.values(agreed!.names).flatMap(({ columns }) => Object.values(columns)));
     const fills = readBackfills(db, this.local!.names, (id) => !knownColumnIds.has(id));
     const proposed = buildProposal(this.local!, agreed!, { fills, formerly: readFormerSchema(db) });

@@ -1,7 +1,8 @@
 /** Stores what the node knows about the cluster's backup in backup.json, so that commands need no broker to read it. */
 import { join } from "node:path";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
-import { type NodePlace, readIfExists } from "./data_directory.ts";
+import { readIfExists } from "../runtime/files.ts";
+import { type NodePlace } from "./data_directory.ts";
 
 /** The contents of backup.json. Times are in ISO 8601 format. */
 export interface BackupState {

@@ -7,7 +7,6 @@ import {
   ftruncateSync,
   mkdirSync,
   openSync,
-  readFileSync,
   realpathSync,
   rmSync,
   statSync,
@@ -18,6 +17,7 @@ import { dirname, join } from "node:path";
 import process from "node:process";
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "../runtime/files.ts";
 import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import {
@@ -29,8 +29,6 @@ import {
   syncAtCheckpoints,
 } from "../sqlite/driver/pragmas.ts";
 
-const DIRECTORY_MODE = 0o700;
-const FILE_MODE = 0o600;
 const GROUP_WRITE_BIT = 0o020;
 /** A large file is truncated in steps of this size, with a pause after each step so that commits can proceed. */
 const TRUNCATE_STEP_BYTES = 32 * 1024 * 1024;
@@ -141,8 +139,8 @@ export function removeIfEmpty({ dbPath }: NodePlace): void {
 
 export function createDataDirectory({ folder }: NodePlace): void {
   withErrorContext(`Cannot use the data directory ${folder}, which holds Marmot's lock and the broker's files`, () => {
-    mkdirSync(folder, { recursive: true, mode: DIRECTORY_MODE });
-    chmodSync(folder, DIRECTORY_MODE);
+    mkdirSync(folder, { recursive: true, mode: PRIVATE_DIRECTORY_MODE });
+    chmodSync(folder, PRIVATE_DIRECTORY_MODE);
   });
 }
 
@@ -163,7 +161,7 @@ export function tryLockNode(place: NodePlace, waitMs = 0): NodeLock | undefined 
   const path = lockFilePath(place);
   const lock = withErrorContext(`Cannot lock ${path}`, () => openDatabase(path, { busyTimeoutMs: waitMs }));
   try {
-    withErrorContext(`Cannot lock ${path}`, () => chmodSync(path, FILE_MODE));
+    withErrorContext(`Cannot lock ${path}`, () => chmodSync(path, PRIVATE_FILE_MODE));
     lockFile(lock);
     return { release: () => lock.close() };
   } catch (error) {
@@ -274,20 +272,6 @@ export function configureJournal(db: Database, wal: boolean, log: Log): void {
   syncAtCheckpoints(db);
   disableAutoCheckpoint(db);
   shareWithGroup(db, log);
-}
-
-export function readIfExists(path: string): string | undefined {
-  const bytes = readBytesIfExists(path);
-  return bytes === undefined ? undefined : new TextDecoder().decode(bytes);
-}
-
-export function readBytesIfExists(path: string): Uint8Array | undefined {
-  try {
-    return readFileSync(path);
-  } catch (error) {
-    if ((error as { code?: string }).code === "ENOENT") return undefined;
-    throw error;
-  }
 }
 
 function withErrorContext<T>(context: string, action: () => T): T {

@@ -1,8 +1,8 @@
 /** Reads and writes member.json, which records how a node joined its cluster with an invitation. */
 import { existsSync, renameSync, rmSync } from "node:fs";
 import { join } from "node:path";
-import { readIfExists } from "./data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { readIfExists } from "../runtime/files.ts";
 
 export interface MemberFile {
   /** The public key that identifies this node to the gateway. */

@@ -6,7 +6,8 @@ import { closeSync, existsSync, openSync, writeSync } from "node:fs";
 import { join } from "node:path";
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
-import { type NodePlace, readIfExists } from "./data_directory.ts";
+import { PRIVATE_FILE_MODE, readIfExists } from "../runtime/files.ts";
+import { type NodePlace } from "./data_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { isReplaced, type SqliteProblem, sqliteProblem } from "../sqlite/driver/connection.ts";
 import {
@@ -70,7 +71,7 @@ export class MetadataBackup {
   savePositions(id: string, shards: RecentState["shards"]): void {
     const text = JSON.stringify({ id, shards: shards?.map(({ cursor, seen }) => ({ cursor, seen: [...seen] })) });
     try {
-      this.positionsFile ??= openSync(positionsPath(this.place), "w", 0o600);
+      this.positionsFile ??= openSync(positionsPath(this.place), "w", PRIVATE_FILE_MODE);
       // Write bytes, because Deno ignores the position and appends when given a string.
       const bytes = Buffer.from(text.padEnd(this.positionsLength));
       writeSync(this.positionsFile, bytes, 0, bytes.length, 0);

@@ -5,7 +5,7 @@
  */
 import { closeSync, openSync, renameSync, rmSync, writeSync } from "node:fs";
 import { join } from "node:path";
-import { readBytesIfExists } from "./data_directory.ts";
+import { PRIVATE_FILE_MODE, readBytesIfExists } from "../runtime/files.ts";
 import { entriesOnly } from "../wire/message_codec.ts";
 
 /** The file is rotated at this size. The previous file is kept until the next rotation. */
@@ -69,7 +69,7 @@ export class SentLog {
     this.close();
     if (isNewEpoch) rmSync(this.path("old"), { force: true });
     else renameSync(this.path("log"), this.path("old"));
-    this.file = openSync(this.path("log"), "w", 0o600);
+    this.file = openSync(this.path("log"), "w", PRIVATE_FILE_MODE);
     [this.size, this.epoch] = [0, epoch];
   }
 

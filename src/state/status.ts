@@ -1,7 +1,8 @@
 /** Writes a running node's status file, and reads and formats the report that `marmot status` prints. */
 import { statSync } from "node:fs";
 import { join } from "node:path";
-import { findDatabase, isRunning, type NodePlace, readIfExists, toCommandError } from "./data_directory.ts";
+import { readIfExists } from "../runtime/files.ts";
+import { findDatabase, isRunning, type NodePlace, toCommandError } from "./data_directory.ts";
 import { type Condition, type EventCount, msSince, type Problem, type Problems } from "../core/problems.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";

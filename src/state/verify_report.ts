@@ -1,6 +1,7 @@
 /** Defines verification reports and stores the latest ones in verify.json in the data directory. */
 import { join } from "node:path";
-import { type NodePlace, readIfExists } from "./data_directory.ts";
+import { readIfExists } from "../runtime/files.ts";
+import { type NodePlace } from "./data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 /** A summary of the last completed verification, regardless of which node started it. */

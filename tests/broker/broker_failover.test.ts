@@ -11,7 +11,7 @@ import { eventually } from "../harness/embedded.ts";
 import { type TestBroker, ThreeBrokers } from "../harness/three_brokers.ts";
 
 /** Disables leader balancing, and gives a stopping broker ample time to transfer leadership. */
-const MONITOR_TIMINGS = { lookMs: 3_600_000, restMs: 3_600_000, handOverMs: 60_000 };
+const MONITOR_TIMINGS = { pollIntervalMs: 3_600_000, rebalanceAfterMs: 3_600_000, handoffTimeoutMs: 60_000 };
 const STREAM = "changes";
 const SUBSCRIPTIONS = 8;
 const TAKE_BYTES = 1_000_000;

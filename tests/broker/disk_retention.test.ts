@@ -54,7 +54,11 @@ test("keeps a configured limit, even on nodes that do not have the setting", asy
 });
 
 test("derives the limit from the smallest disk among the brokers that store a stream", async () => {
-  await using brokers = await ThreeBrokers.start({ lookMs: 3_600_000, restMs: 3_600_000, handOverMs: 1_000 });
+  await using brokers = await ThreeBrokers.start({
+    pollIntervalMs: 3_600_000,
+    rebalanceAfterMs: 3_600_000,
+    handoffTimeoutMs: 1_000,
+  });
   await using client = await brokers.all[0]!.client();
   const { manager } = client;
   const plan = { name: "changes", retentionBytes: 4096 * MIB };

@@ -5,7 +5,7 @@ import { eventually } from "../harness/embedded.ts";
 import { ThreeBrokers } from "../harness/three_brokers.ts";
 
 const STREAMS = 6;
-const FAST_TIMINGS = { lookMs: 100, restMs: 500, handOverMs: 400 };
+const FAST_TIMINGS = { pollIntervalMs: 100, rebalanceAfterMs: 500, handoffTimeoutMs: 400 };
 
 test("balances stream leaders across three brokers, and rebalances after a broker restarts", async () => {
   await using brokers = await ThreeBrokers.start(FAST_TIMINGS);

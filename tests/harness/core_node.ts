@@ -83,7 +83,7 @@ export class CoreNode {
       maxLockMs: options.maxLockMs,
       frameBytes: options.frameBytes,
       random: { bytes: (length) => Buffer.from(hex(2 * length), "hex") },
-      agreements: (installed) => buildPlacements(installed, options.whole === true ? "whole" : "rows"),
+      getPlacements: (installed) => buildPlacements(installed, options.whole === true ? "whole" : "rows"),
       onNotApplied: (table, reason) => this.notices.push(`${table}: ${reason}`),
       receives: () => true,
       wake: () => {},

@@ -66,7 +66,7 @@ export async function schemaPair(schema: string, options: SchemaPairOptions = {}
       problems: node.problems,
       installed: () => node.installed,
       install: (change) => node.engine.install(change),
-      between: (action) => action(),
+      inCommitWindow: (action) => action(),
       wake: () => {},
       signal,
     });

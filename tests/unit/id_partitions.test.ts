@@ -87,7 +87,7 @@ class SimulatedNode {
     void acquire();
   }
 
-  between<T>(action: () => T): T {
+  inCommitWindow<T>(action: () => T): T {
     return action();
   }
 

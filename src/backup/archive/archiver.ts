@@ -2,6 +2,7 @@
  * Copies stream messages to the store for point-in-time recovery. A registry lease selects one node as the archiver.
  * While the store is unreachable, the messages remain in the streams and are archived later.
  */
+import { sleepUnlessAborted } from "../../core/async.ts";
 import { errorMessage } from "../../core/errors.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
@@ -117,7 +118,7 @@ export async function runArchiver(
       delayMs = SEGMENT_INTERVAL_MS;
     }
     if (stopping?.aborted) return;
-    await clock.sleep(delayMs, sleepSignal).catch(() => {/* aborted */});
+    await sleepUnlessAborted(clock, delayMs, sleepSignal);
   }
 }
 

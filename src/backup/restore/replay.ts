@@ -83,7 +83,7 @@ class Replayer {
       random,
       tables: { include, exclude: [], rowidTables, backfill: false },
       shards: from.length,
-      agreements: () => new Map(),
+      getPlacements: () => new Map(),
       onNotApplied: () => {},
       receives: () => false,
       isReplaying: true,

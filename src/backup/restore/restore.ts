@@ -12,7 +12,8 @@ import {
 } from "node:fs";
 import { dirname, resolve } from "node:path";
 import type { Database } from "../../core/database_interface.ts";
-import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { BrokerUnreachableError, errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { DATABASE_FILE_SUFFIXES, isRunning, toCommandError } from "../../state/data_directory.ts";
 import { withProgress } from "../../core/progress.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
@@ -27,7 +28,6 @@ import { findStaleTables, mergeIncomplete } from "./completeness.ts";
 import { downloadChunks, type TransferContext } from "../snapshot/chunks.ts";
 
 const TEMP_SUFFIX = ".marmot-restore";
-const FILE_MODE = 0o600;
 const BUSY_TIMEOUT_MS = 1_000;
 const JOURNAL_SUFFIXES = DATABASE_FILE_SUFFIXES.slice(1);
 const UNCHECKED_WARNING = "cannot fully check the restored database without the application's functions or collations";
@@ -125,7 +125,7 @@ export async function downloadSnapshot(
   try {
     // SQLite would apply a journal left by a killed attempt to the new pages.
     for (const suffix of JOURNAL_SUFFIXES) rmSync(tempPath + suffix, { force: true });
-    writeFileSync(tempPath, "", { mode: FILE_MODE, flag: "a" });
+    writeFileSync(tempPath, "", { mode: PRIVATE_FILE_MODE, flag: "a" });
     await downloadChunks(tempPath, manifest, await readChunkList(context.store, manifest, context.signal), context);
     await finish(tempPath);
     if (manifest.journal === "wal") withDatabase(tempPath, switchToWal);
@@ -140,7 +140,7 @@ export async function downloadSnapshot(
 }
 
 function isDiskFull(error: unknown): boolean {
-  return error instanceof Error && "code" in error && error.code === "ENOSPC";
+  return errorCode(error) === "ENOSPC";
 }
 
 function diskFullError(to: string, cause: unknown): MarmotError {

@@ -8,6 +8,7 @@ import { resolve } from "node:path";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { installClonePartition, type PartitionAssignment } from "../../cluster/id_allocator.ts";
+import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import {
   DATABASE_FILE_SUFFIXES,
   findDatabase,
@@ -49,8 +50,6 @@ const WAIT_LOG_INTERVAL_MS = 5_000;
 const BUSY_TIMEOUT_MS = 5_000;
 const GROUP_PERMISSIONS = 0o070;
 const OTHER_PERMISSIONS = 0o007;
-/** The owner can always read and write the copy, even if the source is a read-only backup. */
-const OWNER_READ_WRITE = 0o600;
 const COPY_RESTART_WARNING =
   "database uses a rollback journal, so the copy restarts at every application commit; if it takes too long, pause " +
   "the application or switch to WAL (marmot --wal)";
@@ -168,9 +167,9 @@ function schemaChangedError(from: string): MarmotError {
 function createTempFile(path: string, source: Stats): void {
   try {
     removeDatabase(path);
-    writeFileSync(path, "", { mode: OWNER_READ_WRITE });
+    writeFileSync(path, "", { mode: PRIVATE_FILE_MODE });
     const groupMode = statSync(path).gid === source.gid ? source.mode : source.mode << 3;
-    chmodSync(path, OWNER_READ_WRITE | groupMode & GROUP_PERMISSIONS | source.mode & OTHER_PERMISSIONS);
+    chmodSync(path, PRIVATE_FILE_MODE | groupMode & GROUP_PERMISSIONS | source.mode & OTHER_PERMISSIONS);
   } catch (cause) {
     const reason = errorMessage(cause);
     throw new MarmotError(

@@ -1,4 +1,5 @@
 /** Schedules snapshots and removes expired ones. A registry lease selects the node that takes each snapshot. */
+import { sleepUnlessAborted } from "../../core/async.ts";
 import type { Registry } from "../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import type { Problems } from "../../core/problems.ts";
@@ -152,7 +153,7 @@ export class SnapshotScheduler {
     const { runtime: { clock }, signal, monitor } = this.context;
     const step = Math.min(this.checkIntervalMs, monitor === undefined ? Infinity : DEMAND_POLL_MS);
     for (let remainingMs = this.checkIntervalMs; remainingMs > 0 && !signal.aborted; remainingMs -= step) {
-      await clock.sleep(Math.min(step, remainingMs), signal).catch(() => {/* aborted */});
+      await sleepUnlessAborted(clock, Math.min(step, remainingMs), signal);
       if (this.isPromptDue()) return;
     }
   }

@@ -1,4 +1,5 @@
 /** Reports changes that the archive does not contain to the store, and tells the scheduler when they need a snapshot. */
+import { sleepUnlessAborted } from "../../core/async.ts";
 import { errorMessage } from "../../core/errors.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
@@ -68,7 +69,7 @@ export class TableMonitor {
   async run(): Promise<void> {
     const { runtime: { clock }, signal } = this.context;
     const repeat = async (step: () => Promise<number>) => {
-      while (!signal.aborted) await clock.sleep(await step(), signal).catch(() => {/* aborted */});
+      while (!signal.aborted) await sleepUnlessAborted(clock, await step(), signal);
     };
     await Promise.all([
       repeat(() => this.check().then(() => POLL_INTERVAL_MS)),

@@ -1,4 +1,5 @@
 /** A store that rejects every operation while another copy of the cluster, such as a cloned server, is its writer. */
+import { sleepUnlessAborted } from "../../core/async.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
@@ -64,7 +65,7 @@ export class FencedStore implements Store {
     while (!signal.aborted) {
       // The archiver and the snapshot scheduler get the same errors and report them as problems.
       await this.renew(signal).catch((error) => log.debug("writer record not renewed", { error: String(error) }));
-      await clock.sleep(RENEW_INTERVAL_MS, signal).catch(() => {/* the node is stopping */});
+      await sleepUnlessAborted(clock, RENEW_INTERVAL_MS, signal);
     }
   }
 

@@ -2,13 +2,10 @@
 import { constants } from "node:fs";
 import { access, mkdir, open, readdir, readFile, rename, rm, rmdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
-import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
+import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { DirectoryTracker, isTempFile, TEMP_SUFFIX } from "./directory_tracking.ts";
-
-/** Snapshots contain the database's data, so only their owner may read them. */
-const DIRECTORY_MODE = 0o700;
-const FILE_MODE = 0o600;
 
 export class FilesystemStore implements Store {
   readonly description: string;
@@ -22,8 +19,8 @@ export class FilesystemStore implements Store {
     const path = join(this.folder, name);
     await this.attempt("write to", signal, async () => {
       await this.requireRoot();
-      await mkdir(dirname(path), { recursive: true, mode: DIRECTORY_MODE });
-      const file = await open(path + TEMP_SUFFIX, "w", FILE_MODE);
+      await mkdir(dirname(path), { recursive: true, mode: PRIVATE_DIRECTORY_MODE });
+      const file = await open(path + TEMP_SUFFIX, "w", PRIVATE_FILE_MODE);
       try {
         await file.writeFile(data);
         // Without a sync, a power failure could leave an empty file under the final name.
@@ -82,7 +79,7 @@ export class FilesystemStore implements Store {
       return await action();
     } catch (cause) {
       const reason = errorMessage(cause);
-      const advice = isMissing(cause)
+      const advice = errorCode(cause) === "ENOENT"
         ? "Create the directory or mount its disk."
         : "Check its owner, permissions and free disk space.";
       throw new MarmotError(`Cannot ${verb} the store ${this.folder}: ${reason}. ${advice}`, EXIT.failure, { cause });
@@ -94,11 +91,7 @@ async function unlessMissing<T, Other>(reading: Promise<T>, fallback: Other): Pr
   try {
     return await reading;
   } catch (error) {
-    if (isMissing(error)) return fallback;
+    if (errorCode(error) === "ENOENT") return fallback;
     throw error;
   }
-}
-
-function isMissing(error: unknown): boolean {
-  return error instanceof Error && "code" in error && error.code === "ENOENT";
 }

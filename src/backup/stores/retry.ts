@@ -1,6 +1,7 @@
 /** Retries store requests after transient server and network errors. */
 import { errorMessage } from "../../core/errors.ts";
 import { retry } from "../../core/retry.ts";
+import { systemClock } from "../../runtime/system_runtime.ts";
 
 /** Delays before the second and later attempts. */
 const RETRY_DELAYS_MS = [500, 2_000, 5_000];
@@ -36,7 +37,7 @@ export function retryRequest<T>(
   return retry(
     action,
     (error, retries) => retryableErrors.has(error) ? RETRY_DELAYS_MS[retries] : undefined,
-    { sleep },
+    systemClock,
     signal,
   );
 }
@@ -46,15 +47,4 @@ export function rootCauseMessage(error: unknown): string {
   let deepest = error;
   while (deepest instanceof Error && deepest.cause instanceof Error) deepest = deepest.cause;
   return errorMessage(deepest);
-}
-
-function sleep(ms: number, signal: AbortSignal): Promise<void> {
-  const { promise, resolve, reject } = Promise.withResolvers<void>();
-  const timer = setTimeout(resolve, ms);
-  const abort = () => reject(signal.reason);
-  signal.addEventListener("abort", abort, { once: true });
-  return promise.finally(() => {
-    clearTimeout(timer);
-    signal.removeEventListener("abort", abort);
-  });
 }

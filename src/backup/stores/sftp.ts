@@ -1,7 +1,7 @@
 /** Implements a store in a directory on an SFTP server. */
 import { clearTimeout, setTimeout } from "node:timers";
 import { untilAborted } from "../../core/async.ts";
-import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { type AttemptResult, type RequestFailure, retryRequest } from "./retry.ts";
 import { DirectoryTracker, isTempFile, parentDirectory, TEMP_SUFFIX } from "./directory_tracking.ts";
@@ -193,7 +193,7 @@ function classifyStatusError(error: SftpStatusError, folder: string): RequestFai
 }
 
 function classifyConnectionError(error: unknown): RequestFailure {
-  if (error instanceof Error && "code" in error && error.code === "ENOENT") {
+  if (errorCode(error) === "ENOENT") {
     return { reason: "ssh is not installed on this machine", retryable: false, advice: "Install the OpenSSH client." };
   }
   const message = errorMessage(error);

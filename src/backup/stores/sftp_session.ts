@@ -3,12 +3,11 @@
  * program, which handles authentication and host verification using the user's keys, agent and configuration.
  */
 import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
+import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 
 const VERSION = 3;
 /** The largest read or write that every server accepts in one packet. */
 const CHUNK_BYTES = 32 * 1024;
-const DIRECTORY_MODE = 0o700;
-const FILE_MODE = 0o600;
 /** Size of a packet's length, type and request ID. */
 const HEADER_BYTES = 9;
 
@@ -115,7 +114,7 @@ export class SftpSession {
 
   async write(path: string, data: Uint8Array): Promise<void> {
     const flags = OPEN_FLAG.write | OPEN_FLAG.create | OPEN_FLAG.truncate;
-    await this.withHandle(PACKET_TYPE.open, [path, flags, ATTRIBUTE_FLAG.mode, FILE_MODE], async (handle) => {
+    await this.withHandle(PACKET_TYPE.open, [path, flags, ATTRIBUTE_FLAG.mode, PRIVATE_FILE_MODE], async (handle) => {
       const writes: Promise<SftpResponse>[] = [];
       for (let offset = 0; offset < data.length; offset += CHUNK_BYTES) {
         writes.push(
@@ -187,7 +186,7 @@ export class SftpSession {
   }
 
   async createDirectory(path: string): Promise<void> {
-    await this.request(PACKET_TYPE.mkdir, [path, ATTRIBUTE_FLAG.mode, DIRECTORY_MODE]);
+    await this.request(PACKET_TYPE.mkdir, [path, ATTRIBUTE_FLAG.mode, PRIVATE_DIRECTORY_MODE]);
   }
 
   /** Removes a directory. Fails if the directory is not empty. */

@@ -6,7 +6,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 import type { Registry } from "../../core/broker_interface.ts";
 import { type ClusterNotFormedError, errorMessage } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { Alarm, sleepUntilWoken } from "../../core/async.ts";
+import { Alarm, sleepUnlessAborted, sleepUntilWoken } from "../../core/async.ts";
+import { systemClock } from "../../runtime/system_runtime.ts";
 import type { GatewayEntry } from "../gateway/address_book.ts";
 import { AddressExchange, type StoredMembership } from "../gateway/address_exchange.ts";
 import { createGatewayCertificates } from "../gateway/certificate_authority.ts";
@@ -204,7 +205,10 @@ export class BrokerPeer {
         if (!signal.aborted) this.log.debug("cannot reconcile broker cluster topology", { error: String(error) });
         await this.#retireIfRemoved();
       }
-      await sleepUntilWoken(changed, (woken) => sleepUnlessAborted(POLL_INTERVAL_MS, AbortSignal.any([signal, woken])));
+      await sleepUntilWoken(
+        changed,
+        (woken) => sleepUnlessAborted(systemClock, POLL_INTERVAL_MS, AbortSignal.any([signal, woken])),
+      );
     }
   }
 
@@ -416,7 +420,10 @@ export class BrokerPeer {
   }
 
   async #waitForGateway(): Promise<void> {
-    await Promise.race([this.#gateway?.opened, sleepUnlessAborted(GATEWAY_OPEN_TIMEOUT_MS, this.#shutdown.signal)]);
+    await Promise.race([
+      this.#gateway?.opened,
+      sleepUnlessAborted(systemClock, GATEWAY_OPEN_TIMEOUT_MS, this.#shutdown.signal),
+    ]);
   }
 
   async #openGateway(): Promise<GatewaySettings> {
@@ -452,9 +459,4 @@ export class BrokerPeer {
     this.#followRevocations();
     return settings;
   }
-}
-
-/** Sleeps for `ms`, or until the signal is aborted. */
-async function sleepUnlessAborted(ms: number, signal: AbortSignal): Promise<void> {
-  await sleep(ms, undefined, { signal }).catch(() => {});
 }

@@ -7,9 +7,11 @@ import { randomBytes } from "node:crypto";
 import { copyFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
+import { sleepUnlessAborted } from "../../core/async.ts";
 import { errorMessage } from "../../core/errors.ts";
 import type { Registry } from "../../core/broker_interface.ts";
 import type { Log } from "../../core/runtime_interface.ts";
+import { systemClock } from "../../runtime/system_runtime.ts";
 import { GatewayStore } from "../gateway/store.ts";
 import type { HostPort } from "../server/server_config.ts";
 import { getBrokerFiles, loadOrCreatePublicKey } from "../server/files.ts";
@@ -120,7 +122,7 @@ export class ClusterSeed {
 
   async #run(): Promise<void> {
     const { signal } = this.#shutdown;
-    while (await sleep(POLL_INTERVAL_MS, true, { signal }).catch(() => false)) {
+    while (await sleepUnlessAborted(systemClock, POLL_INTERVAL_MS, signal)) {
       try {
         if (this.#plans.read()?.ready === true) await this.#maintainCluster();
         else if (!await this.#rejoinIfNeeded()) {

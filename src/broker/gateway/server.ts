@@ -1,8 +1,10 @@
 /** Runs the gateway, which admits invited nodes and forwards the connections of existing members to the broker. */
 import { setTimeout as sleep } from "node:timers/promises";
+import { sleepUnlessAborted } from "../../core/async.ts";
 import { errorMessage } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { timeUntilTick } from "../../core/ticks.ts";
+import { systemClock } from "../../runtime/system_runtime.ts";
 import { ClusterPlanStore } from "../server/cluster_topology.ts";
 import { formatHostPort, type HostPort } from "../server/server_config.ts";
 import { GatewayStore } from "./store.ts";
@@ -84,7 +86,7 @@ export class Gateway {
       } catch (error) {
         this.logFailure(error);
       }
-      await sleep(timeUntilTick(performance.now(), POLL_INTERVAL_MS), undefined, { signal }).catch(() => {});
+      await sleepUnlessAborted(systemClock, timeUntilTick(performance.now(), POLL_INTERVAL_MS), signal);
     }
   }
 

@@ -17,6 +17,8 @@ import {
 import { dirname, join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
+import { errorCode } from "../../core/errors.ts";
+import { PRIVATE_DIRECTORY_MODE } from "../../runtime/files.ts";
 import { formatHostPort, type HostPort } from "../server/server_config.ts";
 import type { GatewayCertificates } from "./certificate_authority.ts";
 import { syncDirectory, writeFileAtomic } from "../../runtime/atomic_file.ts";
@@ -29,7 +31,6 @@ import {
 } from "../server/authorized_keys.ts";
 import type { IssuedInvitation } from "./access_registry.ts";
 
-const FOLDER_MODE = 0o700;
 const SECRET_BYTES = 16;
 const FAILURE_RECORD = "failure";
 
@@ -174,7 +175,7 @@ export class GatewayStore {
         return invitation === undefined ? [] : [{ id, ...invitation }];
       } catch (error) {
         // Older versions left unreadable files when run as root. Such an invitation admits no node.
-        if (error instanceof Error && "code" in error && error.code === "EACCES") return [];
+        if (errorCode(error) === "EACCES") return [];
         throw error;
       }
     });
@@ -208,7 +209,7 @@ export class GatewayStore {
     try {
       return v.parse(schema, JSON.parse(readFileSync(join(this.folder, name + RECORD_SUFFIX), "utf8")));
     } catch (error) {
-      if (isMissing(error)) return undefined;
+      if (errorCode(error) === "ENOENT") return undefined;
       throw error;
     }
   }
@@ -217,7 +218,7 @@ export class GatewayStore {
     for (const folder of ["", "invitations", "members", "revoked"]) {
       const path = join(this.folder, folder);
       if (existsSync(path)) continue;
-      mkdirSync(path, { recursive: true, mode: FOLDER_MODE });
+      mkdirSync(path, { recursive: true, mode: PRIVATE_DIRECTORY_MODE });
       this.inheritOwner(path);
       syncDirectory(dirname(path));
     }
@@ -247,8 +248,4 @@ function getInvitationRecordName(secret: string): string {
 
 export function computeInvitationId(secret: string): string {
   return createHash("sha256").update(secret).digest("hex");
-}
-
-function isMissing(error: unknown): boolean {
-  return error instanceof Error && "code" in error && error.code === "ENOENT";
 }

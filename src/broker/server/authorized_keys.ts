@@ -1,6 +1,7 @@
 /** Reads the keys that the embedded broker accepts from the gateway's directory. */
 import { readdirSync } from "node:fs";
 import { join } from "node:path";
+import { errorCode } from "../../core/errors.ts";
 
 export const PUBLIC_KEY_PATTERN = /^U[A-Z2-7]{55}$/;
 export const RECORD_SUFFIX = ".json";
@@ -31,7 +32,7 @@ export function listRecords(nodeFolder: string, subdirectory: string): string[] 
       name.slice(0, -RECORD_SUFFIX.length)
     );
   } catch (error) {
-    if (error instanceof Error && "code" in error && error.code === "ENOENT") return [];
+    if (errorCode(error) === "ENOENT") return [];
     throw error;
   }
 }

@@ -8,7 +8,7 @@ import { chmod, mkdir, readFile, stat } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
-import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { BINARY_NAME, getCacheDirectory, type NatsServerBinary, readNatsServerVersion } from "./find_binary.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
@@ -106,6 +106,6 @@ function describeFailure(error: unknown): string {
     ENOSPC: "the disk is full",
     ENOTDIR: "a path component is not a directory",
   };
-  const code = error instanceof Error && "code" in error ? String(error.code) : "";
+  const code = errorCode(error) ?? "";
   return descriptions[code] ?? (errorMessage(error));
 }

@@ -1,12 +1,13 @@
 /** Validates the user-supplied TLS certificate of the embedded broker and reloads it when it is renewed. */
 import { createPrivateKey, createPublicKey } from "node:crypto";
 import { isIP } from "node:net";
-import { setTimeout as sleep } from "node:timers/promises";
 import type { X509Certificate } from "@peculiar/x509";
+import { sleepUnlessAborted } from "../../core/async.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { readPem } from "../../nats/credentials.ts";
 import type { NatsTls } from "../../nats/options.ts";
+import { systemClock } from "../../runtime/system_runtime.ts";
 
 /** How often the certificate files are checked for changes. */
 const POLL_INTERVAL_MS = 5_000;
@@ -79,7 +80,7 @@ export class BrokerCertificate implements CertificateFiles {
    */
   async follow(reload: () => Promise<void>, log: Log, signal: AbortSignal): Promise<void> {
     let lastLoggedReason = "";
-    while (await sleep(POLL_INTERVAL_MS, true, { signal }).catch(() => false)) {
+    while (await sleepUnlessAborted(systemClock, POLL_INTERVAL_MS, signal)) {
       try {
         if (readCertificateFiles(this.files) === this.validated.content) continue;
         const renewed = await validateCertificate(this.files, this.isMutual, Date.now());

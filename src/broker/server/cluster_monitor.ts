@@ -4,10 +4,12 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import { headers, type NatsConnection } from "@nats-io/transport-node";
+import { sleepUnlessAborted } from "../../core/async.ts";
 import { BrokerUnreachableError, ClusterNotFormedError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { createAuthenticator } from "../../nats/credentials.ts";
 import { connectTransport, LOCAL_REQUEST_OPTIONS } from "../../nats/transport.ts";
+import { systemClock } from "../../runtime/system_runtime.ts";
 import { type ClusterOptions, formatHostPort } from "./server_config.ts";
 import { chooseLeaderTransfer } from "./leader_balancing.ts";
 import {
@@ -21,17 +23,21 @@ import type { EmbeddedServer } from "./supervisor.ts";
 
 export interface MonitorTimings {
   /** How often the cluster's state is polled. */
-  readonly lookMs: number;
+  readonly pollIntervalMs: number;
   /** How long leadership must be stable before it is rebalanced. This allows a restart of all brokers to finish. */
-  readonly restMs: number;
+  readonly rebalanceAfterMs: number;
   /**
    * How long a stopping broker waits for its peers to take over leadership. The whole shutdown must fit in two seconds.
    * Peers detect any remaining loss of a leader a few seconds later.
    */
-  readonly handOverMs: number;
+  readonly handoffTimeoutMs: number;
 }
 
-export const DEFAULT_MONITOR_TIMINGS: MonitorTimings = { lookMs: 3_000, restMs: 15_000, handOverMs: 400 };
+export const DEFAULT_MONITOR_TIMINGS: MonitorTimings = {
+  pollIntervalMs: 3_000,
+  rebalanceAfterMs: 15_000,
+  handoffTimeoutMs: 400,
+};
 const WRITES_QUEUED_NOTE = "Local writes are captured and queued until then";
 const STEP_DOWN_SUBJECT = "$JS.API.STREAM.LEADER.STEPDOWN";
 const STEP_DOWN_TIMEOUT_MS = 3_000;
@@ -107,13 +113,13 @@ export class ClusterMonitor {
   /** Transfers leadership to other brokers and stops monitoring. Call this immediately before stopping the broker. */
   async close(): Promise<void> {
     this.#shutdown.abort();
-    const handoff = this.#transferLeadership(AbortSignal.timeout(this.timings.handOverMs)).catch((error) => {
+    const handoff = this.#transferLeadership(AbortSignal.timeout(this.timings.handoffTimeoutMs)).catch((error) => {
       this.log.debug("embedded broker is stopping before leadership transfer completed", { error: String(error) });
     });
     const closed = handoff.then(() =>
       Promise.all([this.#inspector.close(), this.#client?.then((client) => client.close(), () => {})])
     );
-    await Promise.race([closed, sleep(this.timings.handOverMs + CLOSE_GRACE_MS, undefined, { ref: false })]);
+    await Promise.race([closed, sleep(this.timings.handoffTimeoutMs + CLOSE_GRACE_MS, undefined, { ref: false })]);
   }
 
   async #transferLeadership(deadline: AbortSignal): Promise<void> {
@@ -153,7 +159,7 @@ export class ClusterMonitor {
     const { signal } = this.#shutdown;
     let failedPolls = 0;
     let wasLeader = false;
-    while (await sleep(this.timings.lookMs, true, { signal }).catch(() => false)) {
+    while (await sleepUnlessAborted(systemClock, this.timings.pollIntervalMs, signal)) {
       try {
         const view = await this.#inspector.fetchView(wasLeader);
         if (signal.aborted) return;
@@ -176,7 +182,7 @@ export class ClusterMonitor {
   async #rebalanceLeaders(view: ClusterView): Promise<void> {
     const leaders = serializeLeaders(view);
     if (leaders !== this.#leaders) [this.#leaders, this.#stableSince] = [leaders, performance.now()];
-    if (performance.now() - this.#stableSince < this.timings.restMs) return;
+    if (performance.now() - this.#stableSince < this.timings.rebalanceAfterMs) return;
     const move = chooseLeaderTransfer(view);
     if (move === undefined) return;
     const client = await (this.#client ??= this.#connect());

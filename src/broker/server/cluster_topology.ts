@@ -7,7 +7,9 @@ import { existsSync, mkdirSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
+import { errorCode } from "../../core/errors.ts";
 import { RegistryKey } from "../../core/registry_client.ts";
+import { PRIVATE_DIRECTORY_MODE } from "../../runtime/files.ts";
 import { findStablePort } from "./ports.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { BROKERS_KEY_NAME, CLUSTER_SIZE } from "../../nats/replica_count.ts";
@@ -17,7 +19,6 @@ export const CLUSTER_SIZES = [3, 5] as const;
 export const CLUSTER_QUORUM = 2;
 export type ClusterSize = (typeof CLUSTER_SIZES)[number];
 
-const FOLDER_MODE = 0o700;
 const LOOPBACK = "127.0.0.1";
 
 const addressSchema = v.object({ host: v.string(), port: v.number() });
@@ -278,7 +279,7 @@ export class ClusterPlanStore {
     try {
       return v.parse(schema, JSON.parse(readFileSync(join(this.path, name), "utf8")));
     } catch (error) {
-      if (error instanceof Error && "code" in error && error.code === "ENOENT") return undefined;
+      if (errorCode(error) === "ENOENT") return undefined;
       throw error;
     }
   }
@@ -289,7 +290,7 @@ export class ClusterPlanStore {
 
   /** Replaces a file atomically and durably. */
   #writeFile(name: string, text: string): void {
-    mkdirSync(this.path, { recursive: true, mode: FOLDER_MODE });
+    mkdirSync(this.path, { recursive: true, mode: PRIVATE_DIRECTORY_MODE });
     writeFileAtomic(join(this.path, name), text);
   }
 }

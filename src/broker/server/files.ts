@@ -1,14 +1,13 @@
 /** Manages the embedded broker's files in the data directory: its state, credentials and configuration. */
 import { randomBytes } from "node:crypto";
-import { chmod, mkdir, readdir, readFile } from "node:fs/promises";
+import { chmod, mkdir, readdir } from "node:fs/promises";
 import { join } from "node:path";
 import { nkeys } from "@nats-io/transport-node";
 import * as v from "valibot";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, readIfExists } from "../../runtime/files.ts";
 
-const FOLDER_MODE = 0o700;
-const FILE_MODE = 0o600;
 const SECRET_BYTES = 24;
 const NAME_BYTES = 4;
 const NKEY_SEED_PATTERN = /^SU[A-Z2-7]{56}$/m;
@@ -72,8 +71,8 @@ export function getBrokerFiles(folder: string): BrokerFiles {
 /** Creates the directories and restricts them to their owner. */
 export async function createBrokerDirectories(folder: string, files: BrokerFiles): Promise<void> {
   for (const path of [folder, files.folder]) {
-    await mkdir(path, { recursive: true, mode: FOLDER_MODE });
-    await chmod(path, FOLDER_MODE);
+    await mkdir(path, { recursive: true, mode: PRIVATE_DIRECTORY_MODE });
+    await chmod(path, PRIVATE_DIRECTORY_MODE);
   }
 }
 
@@ -82,7 +81,7 @@ export async function createBrokerDirectories(folder: string, files: BrokerFiles
  * @throws MarmotError (broker) if the file is corrupt
  */
 export async function readBrokerState(files: BrokerFiles): Promise<BrokerState | undefined> {
-  const text = await readIfExists(files.state);
+  const text = readIfExists(files.state);
   if (text === undefined) return undefined;
   try {
     return v.parse(stateSchema, JSON.parse(text));
@@ -116,13 +115,13 @@ export async function hasStreams(files: BrokerFiles): Promise<boolean> {
  * @throws MarmotError (broker) if the file does not contain an nkey user seed
  */
 export async function loadOrCreatePublicKey(file: string): Promise<string> {
-  const text = await readIfExists(file);
+  const text = readIfExists(file);
   if (text === undefined) {
     const user = nkeys.createUser();
     writeFileAtomic(file, `${new TextDecoder().decode(user.getSeed())}\n`);
     return user.getPublicKey();
   }
-  await chmod(file, FILE_MODE);
+  await chmod(file, PRIVATE_FILE_MODE);
   try {
     const seed = NKEY_SEED_PATTERN.exec(text)?.[0] ?? "";
     return nkeys.fromSeed(new TextEncoder().encode(seed)).getPublicKey();
@@ -141,13 +140,13 @@ export async function loadOrCreatePublicKey(file: string): Promise<string> {
  * @throws MarmotError (broker) if the file does not contain a valid secret
  */
 export async function clusterSecret(files: BrokerFiles): Promise<{ secret: string; isNew: boolean }> {
-  const text = await readIfExists(files.clusterSecret);
+  const text = readIfExists(files.clusterSecret);
   if (text === undefined) {
     const secret = randomBytes(SECRET_BYTES).toString("base64url");
     writeFileAtomic(files.clusterSecret, `${secret}\n`);
     return { secret, isNew: true };
   }
-  await chmod(files.clusterSecret, FILE_MODE);
+  await chmod(files.clusterSecret, PRIVATE_FILE_MODE);
   const secret = text.trim();
   if (SECRET_PATTERN.test(secret)) return { secret, isNew: false };
   throw new MarmotError(
@@ -159,13 +158,4 @@ export async function clusterSecret(files: BrokerFiles): Promise<{ secret: strin
 
 export function writeConfiguration(files: BrokerFiles, text: string): void {
   writeFileAtomic(files.configuration, text);
-}
-
-async function readIfExists(path: string): Promise<string | undefined> {
-  try {
-    return await readFile(path, "utf8");
-  } catch (error) {
-    if (error instanceof Error && "code" in error && error.code === "ENOENT") return undefined;
-    throw error;
-  }
 }

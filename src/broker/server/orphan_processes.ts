@@ -4,7 +4,7 @@ import { readFile } from "node:fs/promises";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorCode, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import type { BrokerFiles } from "./files.ts";
 import { SHELL } from "./process.ts";
@@ -47,8 +47,7 @@ function sendSignal(pid: number, signal: NodeJS.Signals): void {
   try {
     process.kill(pid, signal);
   } catch (error) {
-    const code = error instanceof Error && "code" in error ? error.code : undefined;
-    if (code === "EPERM") throw createStopError([pid]);
+    if (errorCode(error) === "EPERM") throw createStopError([pid]);
   }
 }
 

@@ -1,10 +1,11 @@
 /** Starts and supervises the embedded broker, a nats-server child process whose store is in the data directory. */
 import { resolve } from "node:path";
 import process from "node:process";
-import { setTimeout as sleep } from "node:timers/promises";
+import { sleepUnlessAborted } from "../../core/async.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import type { NatsTls } from "../../nats/options.ts";
+import { systemClock } from "../../runtime/system_runtime.ts";
 import { type NatsServerBinary, requireNatsServer } from "./find_binary.ts";
 import { BrokerCertificate, type CertificateFiles } from "./certificate.ts";
 import { extractNatsServer, findBundledNatsServer } from "./bundled_binary.ts";
@@ -113,7 +114,7 @@ export async function startServer(options: ServerOptions, log: Log): Promise<Emb
   const startPlan = await prepareStart(options, files, log).catch((error: unknown) => {
     if (error instanceof MarmotError) throw error;
     throw new MarmotError(
-      `Cannot start the embedded broker: ${files.folder} is not usable: ${describeError(error)}. ` +
+      `Cannot start the embedded broker: ${files.folder} is not usable: ${errorMessage(error)}. ` +
         "Make sure that this user can write to it and that its disk has free space.",
       EXIT.broker,
       { cause: error },
@@ -299,7 +300,7 @@ class SupervisedServer implements EmbeddedServer {
       this.#stopping.signal.throwIfAborted();
       const reason = findExitReason([...lines, ...await tail.read()], child.output);
       const { cluster } = this.startPlan.options;
-      throw createStartError(reason === "" ? describeError(error) : reason, this.files, this.#listen, cluster?.listen);
+      throw createStartError(reason === "" ? errorMessage(error) : reason, this.files, this.#listen, cluster?.listen);
     }
   }
 
@@ -363,7 +364,7 @@ class SupervisedServer implements EmbeddedServer {
   async #restart(firstDelay: number): Promise<number> {
     const downSince = performance.now();
     let delay = firstDelay;
-    while (await sleepUnlessAborted(delay, this.#stopping.signal)) {
+    while (await sleepUnlessAborted(systemClock, delay, this.#stopping.signal)) {
       delay = Math.min(delay * 2, MAX_RESTART_DELAY_MS);
       if (!await hasFreeSpace(this.files.folder)) continue;
       try {
@@ -376,7 +377,7 @@ class SupervisedServer implements EmbeddedServer {
       } catch (error) {
         if (this.#stopping.signal.aborted) break;
         this.log.warn("cannot restart the embedded broker; retrying", {
-          reason: describeError(error),
+          reason: errorMessage(error),
           waitMs: delay,
         });
       }
@@ -388,7 +389,7 @@ class SupervisedServer implements EmbeddedServer {
   async #watch(run: ServerProcess): Promise<RunOutcome | undefined> {
     const lines: ServerLogLine[] = [];
     for (;;) {
-      await sleepUnlessAborted(timeUntilTick(performance.now(), LOG_POLL_INTERVAL_MS), run.exitSignal);
+      await sleepUnlessAborted(systemClock, timeUntilTick(performance.now(), LOG_POLL_INTERVAL_MS), run.exitSignal);
       if (this.#stopping.signal.aborted) return undefined;
       const newLines = await this.#tail?.read().catch(() => []) ?? [];
       this.#forwardLogLines(newLines);
@@ -412,13 +413,4 @@ class SupervisedServer implements EmbeddedServer {
       this.log[entry.level](entry.message, { server: line.text });
     }
   }
-}
-
-/** Sleeps and returns true, or returns false as soon as the signal is aborted. */
-async function sleepUnlessAborted(ms: number, signal: AbortSignal): Promise<boolean> {
-  return await sleep(ms, true, { signal }).catch(() => false);
-}
-
-function describeError(error: unknown): string {
-  return errorMessage(error);
 }

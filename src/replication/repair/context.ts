@@ -1,9 +1,23 @@
-/** Defines the operations that gap repair and verification need from the local node. */
-import type { CaptureGap } from "../../sqlite/metadata/capture_gaps.ts";
+/** Provides the operations that gap repair and verification need from the local node. */
+import type { Applier } from "../apply/applier.ts";
+import type { TableMapping } from "../apply/table_mapping.ts";
+import type { TablePlacement } from "../../core/broker_interface.ts";
+import type { Capture } from "../capture/capture.ts";
+import type { Database } from "../../core/database_interface.ts";
+import type { Clock, Random } from "../../core/runtime_interface.ts";
+import { transaction } from "../../sqlite/driver/connection.ts";
+import { type CaptureGap, readGaps } from "../../sqlite/metadata/capture_gaps.ts";
+import type { InstalledState } from "../../sqlite/install/installed_state.ts";
+import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
 import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts";
-import type { Table } from "../../sqlite/catalog/introspect.ts";
-import type { KeyRange } from "../../sqlite/catalog/table_reader.ts";
+import { schemaVersion, type Table } from "../../sqlite/catalog/introspect.ts";
+import { findKeyAtOffset, type KeyRange, TableReader } from "../../sqlite/catalog/table_reader.ts";
+import type { Publisher } from "../stream/publisher.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
 import type { MessageKind, SqlValue, TableShape } from "../../wire/change.ts";
+
+const ID_BYTES = 8;
 
 /** The schema has changed since capture was last installed. Comparisons restart after the next installation. */
 export class SchemaChangedError extends Error {}
@@ -37,39 +51,134 @@ export interface RowSource {
   next(limit: number): SqlValue[][];
 }
 
+/** The engine components that repair uses. A schema change can replace them, so do not cache them. */
+export interface EngineComponents {
+  readonly capture: Capture;
+  readonly applier: Applier;
+  readonly installed: InstalledState;
+  readonly mapping: TableMapping;
+  readonly publishers: readonly Publisher[];
+}
+
 /** The local node as seen by repair and verification. Table names are case-folded unless they come from a shape. */
-export interface RepairContext {
-  now(): number;
-  /** Returns a random ID of 16 hex digits. */
-  newId(): string;
-  readonly nodeId: string;
+export class RepairContext {
+  constructor(
+    private readonly components: EngineComponents,
+    private readonly options: {
+      readonly db: Database;
+      readonly tables: { readonly readOnly?: boolean | undefined };
+      readonly clock: Clock;
+      readonly random: Random;
+      readonly receives: (shard: number) => boolean;
+      readonly getPlacements: (installed: InstalledState) => ReadonlyMap<string, TablePlacement>;
+    },
+  ) {}
+
+  get nodeId(): string {
+    return this.components.installed.nodeId;
+  }
+
   /** True on a read-only replica, whose own rows never take precedence. */
-  readonly isReadOnly: boolean;
+  get isReadOnly(): boolean {
+    return this.options.tables.readOnly === true;
+  }
+
+  now(): number {
+    return this.options.clock.now();
+  }
+
+  /** Returns a random ID of 16 hex digits. */
+  newId(): string {
+    return bytesToHex(this.options.random.bytes(ID_BYTES));
+  }
+
   /** Returns the unrepaired capture gaps of all captured tables. */
-  listGaps(): readonly CaptureGap[];
+  listGaps(): readonly CaptureGap[] {
+    const { captured } = this.components.installed;
+    return readGaps(this.options.db).filter(({ table }) => captured.has(table));
+  }
+
   /** Returns the IDs of the other nodes that have ever published on the shard. */
-  listPeers(shard: number): readonly string[];
+  listPeers(shard: number): readonly string[] {
+    return [...this.components.applier.getAcceptanceState(shard).keys()].filter((origin) => origin !== this.nodeId);
+  }
+
   /** Returns true if every peer has an open repair request for the table, so that none can respond authoritatively. */
-  haveAllPeersRequested(shard: number, table: string): boolean;
+  haveAllPeersRequested(shard: number, table: string): boolean {
+    const { applier } = this.components;
+    const requests = applier.repairs.requests.listForShard(shard).filter((request) => request.table === table);
+    const requesters = new Set(requests.map(({ origin }) => origin)).add(this.nodeId);
+    return applier.getAcceptanceState(shard).keys().every((origin) => requesters.has(origin));
+  }
+
   /** Returns the table's shape, or undefined if the table is not captured or is parked. */
-  getShape(table: string): TableShape | undefined;
+  getShape(table: string): TableShape | undefined {
+    const { installed, mapping } = this.components;
+    const captured = installed.captured.get(table);
+    if (captured === undefined) return undefined;
+    const { columns, key, fingerprint, affinities } = mapping.logs.get(table)!.shape;
+    const shape = { table: captured.name, columns, key, fingerprint, affinities };
+    return this.resolveTable(shape) === undefined ? undefined : shape;
+  }
+
   /** Returns the table's former names, newest first. */
-  formerNames(table: string): readonly string[];
+  formerNames(table: string): readonly string[] {
+    return this.components.installed.names.getFormerNames(table);
+  }
+
   /** Returns the local table for a shape, or undefined if the shape does not fit it or the table is parked. */
-  resolveTable(shape: TableShape): ComparedTable | undefined;
+  resolveTable(shape: TableShape): ComparedTable | undefined {
+    const resolved = this.matchShape(shape);
+    return resolved && !this.components.applier.parkedTables.has(resolved.table.name) ? resolved : undefined;
+  }
+
   /** Like `resolveTable`, but also returns a parked table once the rows that its parked changes affect are known. */
-  resolveTableWithParkedRows(shape: TableShape): TableWithParkedRows | undefined;
-  openReader(table: Table): RowSource;
-  getShard(table: string, key: readonly SqlValue[]): number;
+  resolveTableWithParkedRows(shape: TableShape): TableWithParkedRows | undefined {
+    const resolved = this.matchShape(shape);
+    const parkedRows = resolved && this.components.applier.parkedTables.getAffectedRows(resolved.table.name);
+    return parkedRows && { ...resolved, parkedRows };
+  }
+
+  /** Maps the shape's columns to a local table. Returns undefined unless the table accepts all of them. */
+  private matchShape(shape: TableShape): ComparedTable | undefined {
+    const target = this.components.mapping.resolve(shape);
+    if (target.kind !== "write" || target.mapping.translator !== undefined) return undefined;
+    const { columns, valueIndexes } = target.mapping.carried;
+    const columnAt = new Map(valueIndexes.map((shapeIndex, i) => [shapeIndex, columns[i]!]));
+    const mapped = shape.columns.map((_, shapeIndex) => columnAt.get(shapeIndex));
+    return mapped.includes(undefined) ? undefined : { table: target.local.table, columns: mapped as number[] };
+  }
+
+  openReader(table: Table): RowSource {
+    const { encoding } = this.components.installed.schema;
+    const reader = this.withCurrentSchema(() => new TableReader(this.options.db, table, encoding));
+    return { table, next: (limit) => this.withCurrentSchema(() => reader.next(limit)) };
+  }
+
+  getShard(table: string, key: readonly SqlValue[]): number {
+    const { collations } = this.components.installed.captured.get(fold(table))!;
+    return this.components.capture.getRowShard(fold(table), () => key, collations);
+  }
+
   /** Returns the highest sequence number assigned in the table's change log. */
-  newestSeq(table: string): number;
+  newestSeq(table: string): number {
+    return this.components.mapping.logs.get(table)?.highest() ?? 0;
+  }
+
   /** Returns the sequence number of the table's oldest pending entry, or 0 if there is none. */
-  oldestPendingSeq(table: string): number;
+  oldestPendingSeq(table: string): number {
+    return this.components.mapping.logs.get(table)?.lowest() ?? 0;
+  }
+
   /**
    * Returns true if a message can be sent on the shard now and would follow the table's entries up to `seq`. This
    * requires that no batch is partially sent. With a `seq` of 0, the table is irrelevant.
    */
-  hasSent(shard: number, table: string, seq: number): boolean;
+  hasSent(shard: number, table: string, seq: number): boolean {
+    const isOpen = this.components.publishers[shard]?.canSend === true && this.options.receives(shard);
+    return isOpen && this.components.capture.hasRead(shard, table, seq);
+  }
+
   /**
    * Reads rows by key in one snapshot. Yields "pending" for a row with a pending entry and undefined for a missing row.
    * @param ignoresPatches if true, a row whose pending entries are all patches is read like any other
@@ -77,32 +186,99 @@ export interface RepairContext {
   readRows(
     table: string,
     keys: readonly (readonly SqlValue[])[],
-    ignoresPatches?: boolean,
-  ): readonly (readonly SqlValue[] | undefined | "pending")[];
-  /** Returns a repair request that has been applied from the stream and is still open. */
-  findRequest(shard: number, id: string): OpenRepairRequest | undefined;
-  /** Returns true if any node has changed the row since the request. `row` is a serialized key. */
-  hasRowChanged(request: OpenRepairRequest, row: string): boolean;
-  /**
-   * Returns the publisher's epoch, or undefined if it is not ready. Once the epoch changes, a message that has not been
-   * read back is lost.
-   */
-  epoch(shard: number): number | undefined;
-  send(shard: number, message: RepairMessage): void;
+    ignoresPatches = false,
+  ): (readonly SqlValue[] | undefined | "pending")[] {
+    const { mapping } = this.components;
+    const target = mapping.resolve(this.getShape(table)!);
+    if (target.kind !== "write") return keys.map(() => "pending");
+    const { pending, writer } = target.local;
+    return this.withCurrentSchema(() => {
+      while (!pending.indexNextBatch());
+      const read = (key: readonly SqlValue[]) =>
+        (ignoresPatches ? pending.findNewestEntry(key) !== undefined : pending.hasEntry(key))
+          ? "pending"
+          : writer.read(key);
+      return writer.withKeys(() => keys, () => keys.map(read));
+    });
+  }
 
   /** Returns the case-folded names of all captured tables. */
-  listTables(): readonly string[];
+  listTables(): readonly string[] {
+    return [...this.components.installed.captured.keys()];
+  }
+
   /** Returns the shards that carry the table's rows. */
-  listShards(table: string): readonly number[];
+  listShards(table: string): readonly number[] {
+    const { capture, installed, publishers } = this.components;
+    const isSingleShard = this.options.getPlacements(installed).get(table)?.placement === "whole";
+    return isSingleShard ? [capture.getRowShard(table, () => [], [])] : publishers.map((_, shard) => shard);
+  }
+
   /** Reads a key range in one snapshot. `next` returns up to `limit` rows in key order, or none at the end. */
-  readChunk(table: Table, range: KeyRange, read: (next: (limit: number) => SqlValue[][]) => void): void;
+  readChunk(table: Table, range: KeyRange, read: (next: (limit: number) => SqlValue[][]) => void): void {
+    const { encoding } = this.components.installed.schema;
+    this.withCurrentSchema(() => {
+      const reader = new TableReader(this.options.db, table, encoding, range);
+      read((limit) => reader.next(limit));
+    });
+  }
+
   /** Returns the key `count` rows past `after` or the start of the table, or undefined if fewer rows remain. */
   findKeyAtOffset(
     table: Table,
     from: { after: readonly SqlValue[] | undefined; count: number },
-  ): SqlValue[] | undefined;
-  /** Publishes a verification message. Check `hasSent` first. */
-  sendVerifyMessage(shard: number, frame: Uint8Array): void;
+  ): SqlValue[] | undefined {
+    const { encoding } = this.components.installed.schema;
+    return this.withCurrentSchema(() => findKeyAtOffset(this.options.db, table, encoding, from));
+  }
+
   /** Publishes the current state of the rows as ordinary changes. Missing rows are published as deletes. */
-  publishRows(table: Table, keys: readonly (readonly SqlValue[])[], inCommitWindow: CommitWindowRunner): void;
+  publishRows(table: Table, keys: readonly (readonly SqlValue[])[], inCommitWindow: CommitWindowRunner): void {
+    const { encoding } = this.components.installed.schema;
+    inCommitWindow(() =>
+      this.withCurrentSchema(() => recaptureRows(this.options.db, table, keys, encoding), "IMMEDIATE")
+    );
+    // The commit watcher ignores this connection's commits, so scan explicitly.
+    this.components.capture.scan();
+  }
+
+  /**
+   * Runs `action` in a transaction, provided that the installed schema is still current.
+   * @throws SchemaChangedError if it is not.
+   */
+  withCurrentSchema<T>(action: () => T, kind: "DEFERRED" | "IMMEDIATE" = "DEFERRED"): T {
+    const { db } = this.options;
+    return transaction(db, kind, () => {
+      if (schemaVersion(db) !== this.components.installed.version) throw new SchemaChangedError();
+      return action();
+    });
+  }
+
+  /** Returns a repair request that has been applied from the stream and is still open. */
+  findRequest(shard: number, id: string): OpenRepairRequest | undefined {
+    return this.components.applier.repairs.requests.listForShard(shard).find((request) => request.id === id);
+  }
+
+  /** Returns true if any node has changed the row since the request. `row` is a serialized key. */
+  hasRowChanged(request: OpenRepairRequest, row: string): boolean {
+    return this.components.applier.repairs.requests.hasRowChanged(request, row);
+  }
+
+  /**
+   * Returns the publisher's epoch, or undefined if it is not ready. Once the epoch changes, a message that has not been
+   * read back is lost.
+   */
+  epoch(shard: number): number | undefined {
+    return this.components.publishers[shard]?.epoch;
+  }
+
+  send(shard: number, message: RepairMessage): void {
+    this.components.publishers[shard]!.send({ ...message, last: true });
+  }
+
+  /** Publishes a verification message. Check `hasSent` first. */
+  sendVerifyMessage(shard: number, frame: Uint8Array): void {
+    const base = this.components.applier.cursor(shard).sequence;
+    this.components.publishers[shard]!.send({ frame, base, last: true });
+  }
 }

@@ -3,7 +3,7 @@
  * that reference them and computes their new values. It does not write to the database.
  */
 import type { ApplyTarget, LocalTable } from "../apply/table_mapping.ts";
-import type { EngineComponents, EngineRepairContext } from "./engine_context.ts";
+import type { EngineComponents, RepairContext } from "./context.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { Conflict } from "../../sqlite/metadata/conflicts.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -154,7 +154,7 @@ export class DuplicateRows {
   constructor(
     private readonly db: Database,
     private readonly node: EngineComponents,
-    private readonly context: EngineRepairContext,
+    private readonly context: RepairContext,
     private readonly onUnrepairable: (table: string) => void,
   ) {}
 

@@ -7,13 +7,12 @@
  *
  * The node that recorded the conflict does the repair. Other nodes check much later, in case that node has failed.
  */
-import type { EngineComponents, EngineRepairContext } from "./engine_context.ts";
+import type { CommitWindowRunner, EngineComponents, RepairContext } from "./context.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { Problems } from "../../core/problems.ts";
 import { DuplicateRows, type RowRepair } from "./duplicate_rows.ts";
 import { findFirstRecentRowid, readDisplacements } from "../../sqlite/metadata/conflicts.ts";
 import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts";
-import type { CommitWindowRunner } from "./context.ts";
 import type { Change } from "../../wire/change.ts";
 import {
   encodePayload,
@@ -67,7 +66,7 @@ export class ForeignKeyRepair {
   constructor(
     private readonly db: Database,
     private readonly node: EngineComponents,
-    private readonly context: EngineRepairContext,
+    private readonly context: RepairContext,
     private readonly problems: Problems,
     private readonly isEnabled: () => boolean,
   ) {

@@ -7,7 +7,7 @@
  */
 import type { ShardQueues } from "../apply/shard_queues.ts";
 import { extractKey, type LocalTable } from "../apply/table_mapping.ts";
-import type { EngineComponents } from "./engine_context.ts";
+import type { EngineComponents } from "./context.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";

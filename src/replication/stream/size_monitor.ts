@@ -1,4 +1,5 @@
 /** Polls the state of each stream and warns when a stream approaches its size limit. */
+import { sleepUnlessAborted } from "../../core/async.ts";
 import type { ChangeStream, StreamState } from "../../core/change_stream_interface.ts";
 import type { Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
@@ -21,11 +22,10 @@ export async function monitorStreamSizes(
 ): Promise<void> {
   while (!signal.aborted) {
     for (const stream of streams) {
-      const says = "stream is nearly full";
       const condition = problems.condition({
         subject: "shard",
         name: stream.name,
-        message: says,
+        message: "stream is nearly full",
         level: "warn",
         warnsOnly: true,
       });
@@ -40,6 +40,6 @@ export async function monitorStreamSizes(
         log.debug("cannot read stream size", { stream: stream.name, error: String(error) });
       }
     }
-    await clock.sleep(POLL_INTERVAL_MS, signal).catch(() => {});
+    await sleepUnlessAborted(clock, POLL_INTERVAL_MS, signal);
   }
 }

@@ -13,7 +13,7 @@ import {
 import type { Condition, Problems } from "../../core/problems.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import type { Cursor } from "../../sqlite/metadata/cursors.ts";
-import { untilAborted } from "../../core/async.ts";
+import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
 
 /** The size limits for the apply queue and for one fetch from the subscription. */
 const MAX_QUEUE_BYTES = 4 * 1024 * 1024;
@@ -192,7 +192,7 @@ export class Subscriber {
       this.stopped.raise(reason);
       if (isNew) this.options.wake();
     }
-    await this.options.clock.sleep(reason === undefined ? RETRY_MS : STOPPED_RETRY_MS, signal).catch(() => {});
+    await sleepUnlessAborted(this.options.clock, reason === undefined ? RETRY_MS : STOPPED_RETRY_MS, signal);
   }
 
   private recordTransientFailure(error: string): void {

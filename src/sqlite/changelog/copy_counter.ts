@@ -11,6 +11,7 @@ import { CopyFinder, encodeTuple, RowMatcher, TUPLES_PER_SCAN } from "../catalog
 import { BusyError, transaction } from "../driver/connection.ts";
 import { id } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
+import { IS_ENTRY } from "./change_log.ts";
 import type { EntryReader, ReadRunner, StoredEntry } from "./entry_reader.ts";
 import { logName, valueColumn } from "./triggers.ts";
 
@@ -57,7 +58,11 @@ export class CopyCounter {
     if (schemaVersion(this.db) !== this.installedVersion()) throw new BusyError("the schema is changing");
     const window = readWindow(first, entries);
     const keys = window.map(({ values }) => this.table.keyIndexes.map((column) => values[column]!));
-    const logged = this.logged.find(keys, { sql: `t.seq, ${DELTA_SQL}`, width: 2 }, `t.seq >= ${first} AND t.op > 0`);
+    const logged = this.logged.find(
+      keys,
+      { sql: `t.seq, ${DELTA_SQL}`, width: 2 },
+      `t.seq >= ${first} AND t.${IS_ENTRY}`,
+    );
     const countsBySeq = new Map<number, number>();
     this.copies.withKeys(keys, () => {
       for (const [name, key] of new Map(keys.map((key) => [encodeTuple(key), key]))) {

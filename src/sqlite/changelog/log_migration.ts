@@ -4,6 +4,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { sqliteProblem } from "../driver/connection.ts";
 import { fold, id, knownCollate } from "../driver/quote.ts";
 import { constraintName, PREFIX, type Table } from "../catalog/introspect.ts";
+import { IS_ENTRY } from "./change_log.ts";
 import { DROPPED_COLUMN_MARKER, logName, valueColumn } from "./triggers.ts";
 import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
 import { rowValueSql } from "../catalog/keyless_tables.ts";
@@ -16,7 +17,7 @@ export type ColumnRename = readonly [oldName: string, newName: string];
 /** Temporary names that cannot collide with a change log or one of its columns. */
 const TEMP_NAME_PREFIX = `${PREFIX}moving_`;
 /** An SQL condition that selects the entries that hold a whole row. */
-const IS_UPSERT = `op > 0 AND op <> ${OP_DELETE}`;
+const IS_UPSERT = `${IS_ENTRY} AND op <> ${OP_DELETE}`;
 const TEMP_COPY_TABLE = "marmot_log_copy";
 
 /** Returns SQL for a key column of the row aliased `t`, with the primary key's collation. */
@@ -50,7 +51,7 @@ export class ChangeLogMigrator {
   }
 
   isEmpty(table: string): boolean {
-    return this.db.prepare(`SELECT 1 FROM ${id(logName(table))} WHERE op > 0 LIMIT 1`).get() === undefined;
+    return this.db.prepare(`SELECT 1 FROM ${id(logName(table))} WHERE ${IS_ENTRY} LIMIT 1`).get() === undefined;
   }
 
   /** Returns the highest sequence number assigned so far, or 0 if the log has never had an entry. */
@@ -148,7 +149,7 @@ export class ChangeLogMigrator {
     const missing = table.key.filter((column) => added.includes(column));
     if (missing.length === 0 || isCounted(table)) return 0;
     const isNull = missing.map((column) => `${id(valueColumn(column))} IS NULL`).join(" OR ");
-    return this.db.prepare(`DELETE FROM ${id(logName(table.name))} WHERE op > 0 AND (${isNull})`).run();
+    return this.db.prepare(`DELETE FROM ${id(logName(table.name))} WHERE ${IS_ENTRY} AND (${isNull})`).run();
   }
 
   /** Appends the entries after `since` in the change log of `from` to the log of `table`, and drops the old log. */
@@ -159,7 +160,7 @@ export class ChangeLogMigrator {
     this.db.exec(
       `INSERT INTO ${id(logName(table.name))}(op, stamp, ${names}) SELECT op, stamp, ${names} FROM ${
         id(logName(from))
-      } WHERE op > 0 AND seq > ${since} ORDER BY seq`,
+      } WHERE ${IS_ENTRY} AND seq > ${since} ORDER BY seq`,
     );
     this.drop(from);
   }
@@ -181,7 +182,7 @@ export class ChangeLogMigrator {
     const keys = table.key.map((column) => id(valueColumn(column)));
     const images = table.columns.map((column) => `${id(valueColumn(column))} AS ${id(column)}`).join(", ");
     const entries = table.uniques.length > 0 || merged === "all"
-      ? `op > 0 AND seq > ${since}`
+      ? `${IS_ENTRY} AND seq > ${since}`
       : this.staleEntriesSql(table, since);
     this.db.exec(`CREATE TEMP TABLE marmot_refresh AS SELECT ${images} FROM ${log} AS e WHERE ${entries}`);
     const sameKey = table.key.map((key) => `${keyColumnSql(table, key)} IS r.${id(key)}`).join(" AND ");
@@ -244,7 +245,7 @@ export class ChangeLogMigrator {
       // CROSS JOIN makes SQLite scan the entries and find the rows through the constraint's index.
       this.db.exec(
         `INSERT INTO ${log}(op, ${names}) SELECT DISTINCT ${OP_UPDATE}, ${values} FROM ${log} AS e CROSS JOIN ` +
-          `main.${id(table.name)} AS t WHERE e.op > 0 AND e.op <> ${OP_DELETE} AND ${sameValue.join(" AND ")} ` +
+          `main.${id(table.name)} AS t WHERE e.${IS_ENTRY} AND e.op <> ${OP_DELETE} AND ${sameValue.join(" AND ")} ` +
           `AND NOT (${sameRow})`,
       );
     }
@@ -254,7 +255,7 @@ export class ChangeLogMigrator {
   private staleEntriesSql(table: Table, since: number): string {
     const log = id(logName(table.name));
     const keys = table.key.map((column) => id(valueColumn(column))).join(", ");
-    const last = `SELECT max(seq) FROM ${log} WHERE op > 0 AND seq > ${since} GROUP BY ${keys}`;
+    const last = `SELECT max(seq) FROM ${log} WHERE ${IS_ENTRY} AND seq > ${since} GROUP BY ${keys}`;
     const sameKey = table.key.map((column) => `${keyColumnSql(table, column)} IS e.${id(valueColumn(column))}`).join(
       " AND ",
     );

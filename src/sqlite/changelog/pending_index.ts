@@ -7,6 +7,7 @@ import type { Database, Row, Statement } from "../../core/database_interface.ts"
 import { canonicalKey, hashKey, serializeKey } from "../../wire/row_key.ts";
 import { id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
+import { IS_ENTRY } from "./change_log.ts";
 import { logName, valueColumn } from "./triggers.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 import { ASSIGN, KEEP } from "../../wire/patch.ts";
@@ -103,7 +104,7 @@ export class PendingIndex {
     const indexedColumns = [...table.keyIndexes, ...this.uniques.flatMap((unique) => unique.columns)];
     this.columns = this.isComputed ? table.columns.map((_, column) => column) : [...new Set(indexedColumns)];
     const exact = exactColumns(this.columns.map((column) => `l.${id(valueColumn(table.columns[column]!))}`));
-    const select = `SELECT seq, op, ${exact} FROM ${id(logName(table.name))} AS l WHERE op > 0`;
+    const select = `SELECT seq, op, ${exact} FROM ${id(logName(table.name))} AS l WHERE ${IS_ENTRY}`;
     this.selectBatch = db.prepare(`${select} AND seq > ? ORDER BY seq LIMIT ${BATCH_ENTRIES}`);
     this.selectEntry = db.prepare(`${select} AND seq = ?`);
   }

@@ -5,6 +5,7 @@ import type { Table } from "../catalog/introspect.ts";
 import { buildCountedRow, CopyFinder, encodeTuple, RowMatcher, type Tuple } from "../catalog/row_matcher.ts";
 import { id } from "../driver/quote.ts";
 import { exactColumns, maskCount, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
+import { IS_ENTRY } from "./change_log.ts";
 import { logName, valueColumn } from "./triggers.ts";
 
 /** Logs an update for each key that has copies, and a delete for each key that has none. */
@@ -34,7 +35,7 @@ export function recaptureLoggedCopies(
   const encoding = String(db.prepare("PRAGMA main.encoding").get()![0]) as TextEncoding;
   const logged = exactColumns(table.key.map((column) => id(valueColumn(column))));
   const keys = db.prepare(
-    `SELECT ${logged} FROM ${id(logName(table.name))} WHERE op > 0 AND seq > ${since} ORDER BY seq`,
+    `SELECT ${logged} FROM ${id(logName(table.name))} WHERE ${IS_ENTRY} AND seq > ${since} ORDER BY seq`,
   )
     .all().map((row) => readExact(row, 0, table.key.length, encoding));
   const known = table.key.filter((column) => !unknown.includes(column));

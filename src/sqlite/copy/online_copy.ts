@@ -3,6 +3,7 @@ import { execFile } from "node:child_process";
 import { existsSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { promisify } from "node:util";
 import type { Database } from "../../core/database_interface.ts";
+import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { sqliteProblem } from "../driver/connection.ts";
 import { journalMode } from "../driver/pragmas.ts";
 import { runInThread, WorkerThread } from "../driver/worker_thread.ts";
@@ -118,7 +119,7 @@ async function tryFileCopy(from: string, to: string, signal: AbortSignal): Promi
     return false;
   }
   // Other users must not be able to read the copy.
-  writeFileSync(to, "", { mode: 0o600 });
+  writeFileSync(to, "", { mode: PRIVATE_FILE_MODE });
   // Applications wait for this thread, so it runs at normal priority.
   await using thread = new WorkerThread(copyFile, 0);
   return await thread.run(

@@ -3,6 +3,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { hasDerivedKey } from "../catalog/keyless_tables.ts";
+import { IS_ENTRY } from "../changelog/change_log.ts";
 import { ChangeLogMigrator } from "../changelog/log_migration.ts";
 import { recaptureLoggedCopies } from "../changelog/recapture_copies.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
@@ -36,7 +37,7 @@ export function migrateRowIdentity(db: Database, table: Table, names: SchemaHist
   const unknown = added.filter((column) => column !== COUNT_COLUMN);
   if (isCounted(table) && unknown.length > 0) {
     const fills = unknown.map((column) => `${id(valueColumn(column))} = ${fillValueSql(table, column)}`);
-    db.exec(`UPDATE ${id(logName(table.name))} SET ${fills.join(", ")} WHERE op > 0`);
+    db.exec(`UPDATE ${id(logName(table.name))} SET ${fills.join(", ")} WHERE ${IS_ENTRY}`);
     recaptureLoggedCopies(db, table, since, unknown);
   }
   if (isSameKey) return false;
