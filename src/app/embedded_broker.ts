@@ -178,7 +178,7 @@ export class EmbeddedBroker {
     if (plan?.ready === true) {
       const files = getBrokerFiles(folder);
       const key = await loadOrCreatePublicKey(files.credentials);
-      const state = await readBrokerState(files);
+      const state = readBrokerState(files);
       if (state !== undefined && state.mode !== "moved") writeBrokerState(files, { ...state, mode: "moved" });
       const previousAddress = { ...DEFAULT_LISTEN, port: state?.port ?? DEFAULT_LISTEN.port };
       const admitted = () => new GatewayStore(folder).members().map((member) => member.key);

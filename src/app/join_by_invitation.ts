@@ -184,12 +184,8 @@ function requireNoBroker({ dbPath, folder }: DatabasePaths): void {
     );
   }
   if (!existsSync(join(folder, "nats")) || isEmptyFile(dbPath)) return;
-  const db = openDatabase(dbPath, { readOnly: true });
-  try {
-    if (!hasInternalTables(db)) return;
-  } finally {
-    db.close();
-  }
+  using db = openDatabase(dbPath, { readOnly: true });
+  if (!hasInternalTables(db)) return;
   throw joinError(
     "this node already runs its own cluster's broker. Start it without --join, or first remove it from that cluster " +
       "with `marmot --cleanup`.",

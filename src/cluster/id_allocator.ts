@@ -268,23 +268,19 @@ export async function installClonePartition(
   reserve: () => Promise<PartitionAssignment | undefined>,
   log: Log,
 ): Promise<void> {
-  const db = openDatabase(path);
-  try {
-    const { names, tables } = readCapturedTables(db);
-    if (!tables.some(isAutoincrement)) return;
-    const assignment = await reserve();
-    if (assignment === undefined) {
-      log.warn("no ID partition reserved for the clone; do not write to it until Marmot has started on it", {});
-      return;
-    }
-    const ids = new IdSequences(db);
-    transaction(db, "IMMEDIATE", () => {
-      ids.adopt(assignment.lane, assignment.floor);
-      ids.install(tables, names);
-    });
-  } finally {
-    db.close();
+  using db = openDatabase(path);
+  const { names, tables } = readCapturedTables(db);
+  if (!tables.some(isAutoincrement)) return;
+  const assignment = await reserve();
+  if (assignment === undefined) {
+    log.warn("no ID partition reserved for the clone; do not write to it until Marmot has started on it", {});
+    return;
   }
+  const ids = new IdSequences(db);
+  transaction(db, "IMMEDIATE", () => {
+    ids.adopt(assignment.lane, assignment.floor);
+    ids.install(tables, names);
+  });
 }
 
 function getAssignment({ nodes, block }: PartitionMap, name: string): PartitionAssignment {

@@ -111,12 +111,8 @@ export async function enableKeylessTables(registry: Registry): Promise<void> {
 
 /** Returns the cluster ID in a database, or undefined if it has never joined a cluster. */
 export function readDatabaseClusterId(dbPath: string): string | undefined {
-  const db = openDatabase(dbPath, { readOnly: true });
-  try {
-    return readMetadata(db, CLUSTER_ID_METADATA_KEY);
-  } finally {
-    db.close();
-  }
+  using db = openDatabase(dbPath, { readOnly: true });
+  return readMetadata(db, CLUSTER_ID_METADATA_KEY);
 }
 
 /** Checks that a node's database belongs to the cluster, and creates the cluster if there is none. */

@@ -1,5 +1,8 @@
 /** Formats counts, sizes and aligned columns for reports that operators read. */
 
+/** How many characters of a node, cluster or invitation ID are shown. */
+export const SHORT_ID_LENGTH = 8;
+
 /** Returns a number with its noun, as in "1 row" or "1,200 rows". */
 export function formatCount(count: number, noun: string): string {
   return `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;

@@ -5,7 +5,7 @@ import { formatCount } from "../core/format.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
-import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
+import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { journalMode } from "../sqlite/driver/pragmas.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { findDatabase, toCommandError } from "../state/data_directory.ts";
@@ -14,8 +14,6 @@ import { checkBackup } from "./backup_check.ts";
 import { buildFindings, describeOrphans, type Findings, type Observations } from "./findings.ts";
 import { findOrphans, isCaughtUp } from "./orphan_check.ts";
 import { checkSchema, type TableSettings } from "./schema_check.ts";
-
-const BUSY_TIMEOUT_MS = 5_000;
 
 /** The settings to assume where the node has not recorded its own. */
 export interface DoctorSettings extends TableSettings {
@@ -109,13 +107,9 @@ function observe(
 
 function observeDatabase(report: StatusReport, settings: DoctorSettings, busyTimeoutMs: number): Observations {
   try {
-    const db = openDatabase(report.db, { busyTimeoutMs });
-    try {
-      const isWal = journalMode(db) === "wal" || (settings.wal === true && !report.running);
-      return { ...checkSchema(db, settings, report.excluded), rollback_journal: isWal ? [] : [{}] };
-    } finally {
-      db.close();
-    }
+    using db = openDatabase(report.db, { busyTimeoutMs });
+    const isWal = journalMode(db) === "wal" || (settings.wal === true && !report.running);
+    return { ...checkSchema(db, settings, report.excluded), rollback_journal: isWal ? [] : [{}] };
   } catch (error) {
     throw toCommandError(report.db, error);
   }

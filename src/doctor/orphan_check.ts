@@ -41,33 +41,29 @@ export function isCaughtUp(
 /** Returns the foreign keys that have orphans in two consecutive scans. */
 export async function findOrphans(check: OrphanCheck): Promise<OrphanedRows[]> {
   const { dbPath, runtime, signal } = check;
-  const db = openDatabase(dbPath, { readOnly: true });
-  try {
-    const suspects = new Map<Reference, Set<string>>();
-    for (const reference of await retryDatabase(() => listReferences(db), dbPath, runtime, signal)) {
-      if (check.table !== undefined && fold(check.table) !== fold(reference.table.name)) continue;
-      const parents = new Set<string>();
-      for await (const [parent] of scan(db, reference, check)) {
-        if (parents.add(parent).size >= MAX_REMEMBERED_PARENTS) break;
-      }
-      if (parents.size > 0) suspects.set(reference, parents);
+  using db = openDatabase(dbPath, { readOnly: true });
+  const suspects = new Map<Reference, Set<string>>();
+  for (const reference of await retryDatabase(() => listReferences(db), dbPath, runtime, signal)) {
+    if (check.table !== undefined && fold(check.table) !== fold(reference.table.name)) continue;
+    const parents = new Set<string>();
+    for await (const [parent] of scan(db, reference, check)) {
+      if (parents.add(parent).size >= MAX_REMEMBERED_PARENTS) break;
     }
-    if (suspects.size > 0) await runtime.clock.sleep(RECHECK_DELAY_MS, signal);
-    const found: OrphanedRows[] = [];
-    for (const [reference, parents] of suspects) {
-      let rows = 0;
-      for await (const [parent, count] of scan(db, reference, check)) {
-        if (parents.has(parent) || parents.size >= MAX_REMEMBERED_PARENTS) rows += count;
-      }
-      if (rows === 0) continue;
-      const { table, columns, parent } = reference;
-      const isParentLocal = await retryDatabase(() => hasLocalParent(db, reference), dbPath, runtime, signal);
-      found.push({ table: table.name, columns, parent, rows, sql: buildRepairSql(reference, isParentLocal) });
-    }
-    return found.sort((a, b) => b.rows - a.rows);
-  } finally {
-    db.close();
+    if (parents.size > 0) suspects.set(reference, parents);
   }
+  if (suspects.size > 0) await runtime.clock.sleep(RECHECK_DELAY_MS, signal);
+  const found: OrphanedRows[] = [];
+  for (const [reference, parents] of suspects) {
+    let rows = 0;
+    for await (const [parent, count] of scan(db, reference, check)) {
+      if (parents.has(parent) || parents.size >= MAX_REMEMBERED_PARENTS) rows += count;
+    }
+    if (rows === 0) continue;
+    const { table, columns, parent } = reference;
+    const isParentLocal = await retryDatabase(() => hasLocalParent(db, reference), dbPath, runtime, signal);
+    found.push({ table: table.name, columns, parent, rows, sql: buildRepairSql(reference, isParentLocal) });
+  }
+  return found.sort((a, b) => b.rows - a.rows);
 }
 
 /** Returns true if the child table is replicated and the parent table is not. */

@@ -6,7 +6,7 @@ import { readStatus } from "../state/status.ts";
 import { listNotReadyReasons } from "./dashboard_state.ts";
 
 /** Short, because the wait for a lock blocks this process. */
-const BUSY_TIMEOUT_MS = 500;
+const PROBE_BUSY_TIMEOUT_MS = 500;
 
 export interface StandbyDatabase {
   readonly dbPath: string;
@@ -26,7 +26,7 @@ export async function handleStandbyRoute(
   const options = { clock, timeoutMs, signal };
   switch (pathname) {
     case "/readyz": {
-      const report = await readStatus(dbPath, BUSY_TIMEOUT_MS);
+      const report = await readStatus(dbPath, PROBE_BUSY_TIMEOUT_MS);
       const reasons = listNotReadyReasons(report);
       if (reasons.length > 0) throw new MarmotError(reasons.join("\n"), EXIT.failure);
       if (!query.has("sync")) return "ok";

@@ -107,14 +107,10 @@ export class Resync {
   private async handleTruncation(broker: Broker, reason: string): Promise<void> {
     const { restart, place, runtime, signal } = this.options;
     await runtime.clock.sleep(RECONNECT_GRACE_MS, signal);
-    const db = openDatabase(place.dbPath, { readOnly: true });
-    try {
-      const decision = await decideRecovery({ db, broker, runtime, signal });
-      this.blockedReason = decision.kind === "wait" ? decision.reason : undefined;
-      if (decision.kind !== "begin" || this.requestedMode !== undefined || signal.aborted) return;
-    } finally {
-      db.close();
-    }
+    using db = openDatabase(place.dbPath, { readOnly: true });
+    const decision = await decideRecovery({ db, broker, runtime, signal });
+    this.blockedReason = decision.kind === "wait" ? decision.reason : undefined;
+    if (decision.kind !== "begin" || this.requestedMode !== undefined || signal.aborted) return;
     this.requestedMode = "begin";
     restart("streamTruncated", reason);
   }

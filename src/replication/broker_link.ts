@@ -73,6 +73,10 @@ export class BrokerLink {
 
   /** Resolves when the background tasks have ended. Abort the signal passed to `start` first. */
   finished(): Promise<unknown> {
-    return Promise.all(this.tasks.map((task) => task.catch(() => {})));
+    const report = (error: unknown) =>
+      this.options.runtime.log.error("internal error in a subscriber", {
+        error: error instanceof Error ? error.stack ?? error.message : String(error),
+      });
+    return Promise.all(this.tasks.map((task) => task.catch(report)));
   }
 }

@@ -18,7 +18,12 @@ import process from "node:process";
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "../runtime/files.ts";
-import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
+import {
+  COMMAND_BUSY_TIMEOUT_MS,
+  type ConnectionOptions,
+  openDatabase,
+  sqliteProblem,
+} from "../sqlite/driver/connection.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import {
   disableAutoCheckpoint,
@@ -120,12 +125,8 @@ export function findDatabase(path: string, create: boolean): NodePlace {
  */
 export function requireSqlite({ dbPath }: NodePlace): void {
   try {
-    const db = openDatabase(dbPath, { readOnly: true });
-    try {
-      journalMode(db);
-    } finally {
-      db.close();
-    }
+    using db = openDatabase(dbPath, { readOnly: true });
+    journalMode(db);
   } catch (error) {
     // Other errors may be transient.
     if (sqliteProblem(error) === "not a database") throw toDatabaseError(dbPath, error);
@@ -215,6 +216,20 @@ export function toCommandError(path: string, error: unknown): unknown {
   if (sqliteProblem(error) !== "busy") return toDatabaseError(path, error) ?? error;
   const reason = "another process holds the database lock. Try again after the lock is released, or stop that process.";
   return new MarmotError(`Cannot use ${path}: ${reason}`, EXIT.database, { cause: error });
+}
+
+/**
+ * Runs a command's synchronous `action` on an existing database.
+ * @throws MarmotError (database) if the file is missing, unusable or locked.
+ */
+export function withDatabase<T>(dbPath: string, options: ConnectionOptions, action: (db: Database) => T): T {
+  const { dbPath: path } = findDatabase(dbPath, false);
+  try {
+    using db = openDatabase(path, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS, ...options });
+    return action(db);
+  } catch (error) {
+    throw toCommandError(path, error);
+  }
 }
 
 /** Opens a database for applying changes, with CHECK constraints disabled. */

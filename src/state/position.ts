@@ -154,12 +154,8 @@ async function pollDatabase<T extends object>(
  */
 function checkOnce<T extends object>(path: string, check: (db: Database) => T | string): T | string {
   try {
-    const db = openDatabase(path, { readOnly: true });
-    try {
-      return hasInternalTables(db) ? check(db) : "the database has never been replicated";
-    } finally {
-      db.close();
-    }
+    using db = openDatabase(path, { readOnly: true });
+    return hasInternalTables(db) ? check(db) : "the database has never been replicated";
   } catch (error) {
     if (sqliteProblem(error) === "busy") return "another process holds the database lock";
     throw toCommandError(path, error);

@@ -7,7 +7,7 @@ import { type Condition, type EventCount, msSince, type Problem, type Problems }
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { describeEvent } from "../core/events.ts";
-import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
+import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readNextIds } from "../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables, LAST_RESTORE_TEST_KEY, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { type ParkedTable, readParkedTables } from "../sqlite/metadata/parked_changes.ts";
@@ -131,8 +131,6 @@ export interface ConflictCounts {
 /** Half of the positive range of a signed 32-bit integer. */
 const LARGE_ID_THRESHOLD = 2 ** 30;
 
-/** The default time to wait for another process's lock. */
-const BUSY_TIMEOUT_MS = 5_000;
 /** Cached pending counts for the databases that this process replicates, by path. */
 const pendingCountsByPath = new Map<string, PendingCounts>();
 
@@ -308,21 +306,17 @@ function readStoredStatus<T>(
 ): [StoredStatus, T | undefined] {
   const path = place.dbPath;
   try {
-    const db = openDatabase(path, { readOnly: true, busyTimeoutMs });
-    try {
-      if (!hasInternalTables(db)) return [NEVER_REPLICATED, undefined];
-      const largeIds = [...readNextIds(db)].map(([table, next]) => ({ table, next: Number(next) }))
-        .filter(({ next }) => next >= LARGE_ID_THRESHOLD && Number.isSafeInteger(next));
-      const { pending, parked } = count(db);
-      const conflicts = readConflictCounts(db);
-      // Read the position after the pending counts, so that it covers every change that is no longer pending.
-      const position = pending.length === 0 ? formatPosition(readPosition(db)) : null;
-      const [node, restored] = [readMetadata(db, "id"), readMetadata(db, LAST_RESTORE_TEST_KEY)];
-      const stored = { node, cursors: readCursors(db), pending, position, parked, largeIds, conflicts, restored };
-      return [{ ...stored, readOnly: isReadOnlyReplica(db) }, readExtra(db)];
-    } finally {
-      db.close();
-    }
+    using db = openDatabase(path, { readOnly: true, busyTimeoutMs });
+    if (!hasInternalTables(db)) return [NEVER_REPLICATED, undefined];
+    const largeIds = [...readNextIds(db)].map(([table, next]) => ({ table, next: Number(next) }))
+      .filter(({ next }) => next >= LARGE_ID_THRESHOLD && Number.isSafeInteger(next));
+    const { pending, parked } = count(db);
+    const conflicts = readConflictCounts(db);
+    // Read the position after the pending counts, so that it covers every change that is no longer pending.
+    const position = pending.length === 0 ? formatPosition(readPosition(db)) : null;
+    const [node, restored] = [readMetadata(db, "id"), readMetadata(db, LAST_RESTORE_TEST_KEY)];
+    const stored = { node, cursors: readCursors(db), pending, position, parked, largeIds, conflicts, restored };
+    return [{ ...stored, readOnly: isReadOnlyReplica(db) }, readExtra(db)];
   } catch (error) {
     // Opening a WAL database creates its shared-memory file, and SQLite reports a failure to do so without the cause.
     const diskFull = ["input/output", "cannot open"].includes(sqliteProblem(error)) ? findFullDisk(place) : undefined;

@@ -5,6 +5,8 @@ import { mkdir, readFile, rename, rm, symlink, writeFile } from "node:fs/promise
 import process from "node:process";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { getBrokerFiles } from "../../src/broker/server/files.ts";
+import { stopOrphanedServers } from "../../src/broker/server/orphan_processes.ts";
 import { startServer } from "../../src/broker/server/supervisor.ts";
 import { connectAs, eventually, reserveAddress, startEmbedded, WatchedLog } from "../harness/embedded.ts";
 import { natsServerProgram } from "../harness/nats.ts";
@@ -148,6 +150,18 @@ test("stops an orphaned broker before starting another on the same store", async
   );
   await orphan.exited;
   assertRunning(embedded.server.pid);
+});
+
+test("refuses to start if processes cannot be listed and the old broker's process ID is in use", async () => {
+  await using folder = await tempFolder();
+  const files = getBrokerFiles(folder.path);
+  const stopOrphans = () => stopOrphanedServers(files, new WatchedLog(), () => Promise.reject(new Error("no /proc")));
+  await stopOrphans();
+  await using unknown = await startProgram(["sleep", "1000"]);
+  await mkdir(files.folder, { recursive: true });
+  await writeFile(files.pid, String(unknown.pid));
+  await assert.rejects(stopOrphans(), new RegExp(`process ${unknown.pid} may be a broker .*no /proc.* Stop it`));
+  assertRunning(unknown.pid);
 });
 
 test("does not stop an unrelated process that has an old broker's process ID", async () => {

@@ -27,7 +27,7 @@ async function installOverOpenFile(
 ): Promise<string | undefined> {
   await using folder = await tempFolder();
   const [downloaded, to] = [folder.file("fetched.db"), folder.file("my.db")];
-  const [cluster, app] = [downloaded, to].map((path) => openDatabase(path, { busyTimeoutMs: 10_000 })) as [
+  const [cluster, app] = [downloaded, to].map((path): Database => openDatabase(path, { busyTimeoutMs: 10_000 })) as [
     Database,
     Database,
   ];

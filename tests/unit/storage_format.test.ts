@@ -22,7 +22,7 @@ test("a takeover accepts the store of the pinned nats-server and rejects an unte
     await (await planTakeover(folder.path, undefined))!.execute();
   };
   await assert.rejects(takeOver("2.140.0"), /written by nats-server 2\.140\.0/);
-  assert.equal((await readBrokerState(files))?.mode, "cluster");
+  assert.equal(readBrokerState(files)?.mode, "cluster");
   await takeOver(NATS_SERVER_VERSION);
-  assert.equal((await readBrokerState(files))?.mode, "single");
+  assert.equal(readBrokerState(files)?.mode, "single");
 });

@@ -1,10 +1,11 @@
 /** Determines and describes the tables that a restore cannot reproduce. */
+import { SHORT_ID_LENGTH } from "../../core/format.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { isUncapturedHistoryTable } from "../../core/table_filter.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { Manifest } from "../snapshot/manifest.ts";
 import { type IncompleteTable, TableReports } from "../snapshot/table_reports.ts";
-import { type RecoveryTarget, SHORT_ID_LENGTH } from "./recovery_points.ts";
+import type { RecoveryTarget } from "./recovery_points.ts";
 
 const EXPLANATIONS: Record<IncompleteTable["cause"], string> = {
   "schema": "created, altered or dropped after the snapshot",

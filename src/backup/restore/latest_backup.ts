@@ -1,9 +1,10 @@
 /** Selects the backup to restore automatically. A store can hold several, because every restore starts a new cluster. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { SHORT_ID_LENGTH } from "../../core/format.ts";
 import type { Store } from "../../core/store_interface.ts";
 import type { Manifest } from "../snapshot/manifest.ts";
 import { readWriter } from "../stores/writer_record.ts";
-import { type RecoveryTarget, SHORT_ID_LENGTH } from "./recovery_points.ts";
+import type { RecoveryTarget } from "./recovery_points.ts";
 
 const ADVICE = "To choose a backup, run `marmot restore --cluster-id ID --to FILE` before starting.";
 

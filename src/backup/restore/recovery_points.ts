@@ -1,5 +1,6 @@
 /** Finds the recovery points in a store: its snapshots, and every time reachable by replaying the archive onto one. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { SHORT_ID_LENGTH } from "../../core/format.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { Archive, isDamaged, type SegmentChain, SegmentDamagedError, SegmentMissingError } from "../archive/archive.ts";
 import { type Manifest, readManifests } from "../snapshot/manifest.ts";
@@ -16,8 +17,6 @@ import { systemClock } from "../../runtime/system_runtime.ts";
 
 /** The maximum number of attempts when segments are merged between listing and reading them. */
 const MAX_ATTEMPTS = 10;
-/** The number of digits of a cluster or node ID to display. */
-export const SHORT_ID_LENGTH = 8;
 
 /** Selects a recovery point. Defaults to the latest. */
 export interface RecoveryTarget {

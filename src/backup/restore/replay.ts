@@ -40,7 +40,7 @@ export async function replayArchive(
   messages: NonNullable<RecoveryPoint["messages"]>,
   runtime: Pick<Runtime, "clock" | "log" | "random">,
 ): Promise<string[]> {
-  const db = openDatabase(path);
+  using db = openDatabase(path);
   try {
     disableCheckConstraints(db);
     const cursors = readPositions(db);
@@ -53,8 +53,6 @@ export async function replayArchive(
     throw new MarmotError(`Cannot restore to that recovery point: ${error.message}. ${advice}`, EXIT.refused, {
       cause: error,
     });
-  } finally {
-    db.close();
   }
 }
 

@@ -11,7 +11,6 @@ import {
   writeFileSync,
 } from "node:fs";
 import { dirname, resolve } from "node:path";
-import type { Database } from "../../core/database_interface.ts";
 import { BrokerUnreachableError, errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { DATABASE_FILE_SUFFIXES, isRunning, toCommandError } from "../../state/data_directory.ts";
@@ -28,7 +27,7 @@ import { findStaleTables, mergeIncomplete } from "./completeness.ts";
 import { downloadChunks, type TransferContext } from "../snapshot/chunks.ts";
 
 const TEMP_SUFFIX = ".marmot-restore";
-const BUSY_TIMEOUT_MS = 1_000;
+const REPLACE_BUSY_TIMEOUT_MS = 1_000;
 const JOURNAL_SUFFIXES = DATABASE_FILE_SUFFIXES.slice(1);
 const UNCHECKED_WARNING = "cannot fully check the restored database without the application's functions or collations";
 const DIRECTORY_RENAMED_WARNING =
@@ -128,7 +127,10 @@ export async function downloadSnapshot(
     writeFileSync(tempPath, "", { mode: PRIVATE_FILE_MODE, flag: "a" });
     await downloadChunks(tempPath, manifest, await readChunkList(context.store, manifest, context.signal), context);
     await finish(tempPath);
-    if (manifest.journal === "wal") withDatabase(tempPath, switchToWal);
+    if (manifest.journal === "wal") {
+      using db = openDatabase(tempPath);
+      switchToWal(db);
+    }
     renameSync(tempPath, to);
   } catch (cause) {
     const error = isDiskFull(cause) ? diskFullError(to, cause) : cause;
@@ -172,16 +174,8 @@ export function checkDestination(to: string, force: boolean): void {
 }
 
 function removeInternalTables(path: string): void {
-  withDatabase(path, eraseInternalTables);
-}
-
-function withDatabase(path: string, action: (db: Database) => unknown): void {
-  const db = openDatabase(path);
-  try {
-    action(db);
-  } finally {
-    db.close();
-  }
+  using db = openDatabase(path);
+  eraseInternalTables(db);
 }
 
 async function requireIntegrity(
@@ -216,7 +210,7 @@ function prepareReplacement(to: string, id: string, log: Log): void {
     new MarmotError(`Cannot replace ${to}: ${reason}. Stop it first.`, EXIT.refused);
   if (isRunning(paths)) throw inUseError("Marmot is running on it");
   if (existsSync(to)) {
-    const old = openDatabase(to, { busyTimeoutMs: BUSY_TIMEOUT_MS });
+    const old = openDatabase(to, { busyTimeoutMs: REPLACE_BUSY_TIMEOUT_MS });
     try {
       disableWal(old);
     } catch (error) {

@@ -17,14 +17,16 @@ export async function waitForArchive(
   clock: Clock,
   signal: AbortSignal,
 ): Promise<boolean> {
-  const db = openDatabase(dbPath, { readOnly: true });
-  const cursors = readPositions(db);
-  const cluster = readMetadata(db, "cluster");
-  db.close();
+  const { cursors, cluster } = readAppliedState(dbPath);
   for (const deadline = clock.now() + TIMEOUT_MS; clock.now() < deadline;) {
     const archived = finalSequences(await findRecoveryPoint(store, { cluster }, signal));
     if ([...cursors].every(([shard, { sequence }]) => (archived[shard] ?? 0) >= sequence)) return true;
     await clock.sleep(POLL_INTERVAL_MS, signal);
   }
   return false;
+}
+
+function readAppliedState(dbPath: string) {
+  using db = openDatabase(dbPath, { readOnly: true });
+  return { cursors: readPositions(db), cluster: readMetadata(db, "cluster") };
 }

@@ -2,6 +2,9 @@
 import type { Broker } from "../../core/broker_interface.ts";
 import { readManifests } from "./manifest.ts";
 
+/** The broker retains the new snapshot and the previous one, which another node may still be downloading. */
+export const RETAINED_SNAPSHOTS = 2;
+
 export interface SnapshotRequirements {
   /** The ID of the node's cluster. */
   readonly cluster: string | undefined;

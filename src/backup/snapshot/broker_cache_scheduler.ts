@@ -7,11 +7,11 @@ import { type Broker, MAX_CACHED_DATABASE_BYTES } from "../../core/broker_interf
 import { BrokerUnreachableError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { jsonKey, supportsKeys } from "../../core/registry_client.ts";
+import { RETAINED_SNAPSHOTS } from "./broker_cache.ts";
 import { NO_SNAPSHOT, type SnapshotContext, type SnapshotRecord, SnapshotScheduler } from "./scheduler.ts";
 import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
 
 const KEY = jsonKey("newest-snapshots", NO_SNAPSHOT);
-const RETAINED_SNAPSHOTS = 2;
 const HOUR_MS = 60 * 60 * 1_000;
 const DAY_MS = 24 * HOUR_MS;
 /** The cache is emptied below this much free disk space, because all nodes stall if the streams cannot grow. */

@@ -19,7 +19,7 @@ import {
 } from "../../state/data_directory.ts";
 import { ProgressReporter } from "../../core/progress.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
-import { openDatabase, sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
+import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
 import { copyDatabase } from "../../sqlite/copy/online_copy.ts";
 import {
   clearChangeLogs,
@@ -47,7 +47,6 @@ import { installReadOnlyTriggers } from "../../sqlite/changelog/read_only_trigge
 
 const POLL_INTERVAL_MS = 100;
 const WAIT_LOG_INTERVAL_MS = 5_000;
-const BUSY_TIMEOUT_MS = 5_000;
 const GROUP_PERMISSIONS = 0o070;
 const OTHER_PERMISSIONS = 0o007;
 const COPY_RESTART_WARNING =

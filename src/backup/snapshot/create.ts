@@ -156,7 +156,7 @@ function describeClone(clone: Database, excluded: NodeStatus["excluded"]) {
 }
 
 function readSourceInfo({ dbPath }: NodePlace): Pick<Manifest, "node" | "journal"> {
-  const db = openDatabase(dbPath, { readOnly: true });
+  using db = openDatabase(dbPath, { readOnly: true });
   try {
     if (hasInternalTables(db)) return { node: readMetadata(db, "id") ?? "", journal: journalMode(db) };
     throw new MarmotError(
@@ -165,8 +165,6 @@ function readSourceInfo({ dbPath }: NodePlace): Pick<Manifest, "node" | "journal
     );
   } catch (error) {
     throw toCommandError(dbPath, error);
-  } finally {
-    db.close();
   }
 }
 

@@ -77,12 +77,8 @@ export class TableWatcher {
   private async ifModified(poll: "schema" | "rows", read: (db: Database) => Promise<void>): Promise<void> {
     const times = String(readModificationTimes(this.path));
     if (this.modified[poll].every((seen) => seen === times) || !existsSync(this.path)) return;
-    const db = openDatabase(this.path, { readOnly: true });
-    try {
-      await read(db);
-      this.modified[poll] = [this.modified[poll][1]!, times];
-    } finally {
-      db.close();
-    }
+    using db = openDatabase(this.path, { readOnly: true });
+    await read(db);
+    this.modified[poll] = [this.modified[poll][1]!, times];
   }
 }

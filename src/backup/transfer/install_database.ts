@@ -57,13 +57,9 @@ async function requireNoDataLoss(
   signal: AbortSignal,
 ): Promise<void> {
   const withRetry = <T>(read: () => T) => retryDatabase(read, to, runtime, signal);
-  const incoming = openDatabase(downloaded, { readOnly: true });
-  const existing = await withRetry(() => openDatabase(to, { readOnly: true }));
-  const lost = await findTablesLosingData(existing, incoming, withRetry, () => runtime.clock.sleep(0, signal)).finally(
-    () => {
-      for (const db of [existing, incoming]) db.close();
-    },
-  );
+  using incoming = openDatabase(downloaded, { readOnly: true });
+  using existing = await withRetry(() => openDatabase(to, { readOnly: true }));
+  const lost = await findTablesLosingData(existing, incoming, withRetry, () => runtime.clock.sleep(0, signal));
   if (lost.length === 0) return;
   throw new MarmotError(
     `Cannot install the cluster's database at ${to}: an application has written data there that the cluster does not ` +

@@ -6,10 +6,10 @@ import type { Broker, Registry } from "../../core/broker_interface.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { ProgressReporter, redirectProgress } from "../../core/progress.ts";
 import type { Progress, Runtime } from "../../core/runtime_interface.ts";
-import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { computeMigrationDigest } from "../../sqlite/copy/content_digest.ts";
 import { copyBlocksWriters } from "../../sqlite/copy/online_copy.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { withDatabase } from "../../state/data_directory.ts";
 import type { NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { retryBroker } from "../../core/retry.ts";
@@ -18,7 +18,7 @@ import { jsonKey, runWatchLoop, supportsWatch } from "../../core/registry_client
 import { bytesToHex } from "../../wire/bytes.ts";
 import { createSnapshot } from "../snapshot/create.ts";
 import { readManifests, removeSnapshot } from "../snapshot/manifest.ts";
-import { findCachedSnapshot } from "../snapshot/broker_cache.ts";
+import { findCachedSnapshot, RETAINED_SNAPSHOTS } from "../snapshot/broker_cache.ts";
 
 const KEY = jsonKey<TransferRequest | undefined>("handover", undefined);
 /** How often the donor updates the request while it creates a snapshot. */
@@ -35,8 +35,6 @@ const DONOR_DELAY_MS = 2_000;
 const MAX_LAGGING_HEARTBEATS = 4;
 /** How often a lagging node checks whether it has caught up. */
 const CATCH_UP_POLL_MS = 1_000;
-/** The broker retains the new snapshot and the previous one, which another node may still be downloading. */
-const RETAINED_SNAPSHOTS = 2;
 
 /** The registry entry for a transfer. The property names are part of the stored format. */
 interface TransferRequest {
@@ -170,9 +168,11 @@ async function findCompatibleSnapshot(
   { dbPath, runtime: { log }, signal }: DonorContext,
 ): Promise<string | undefined> {
   try {
-    const db = openDatabase(dbPath, { readOnly: true });
-    const local = { cluster: readMetadata(db, "cluster"), migrations: computeMigrationDigest(db) };
-    db.close();
+    const local = withDatabase(
+      dbPath,
+      { readOnly: true, busyTimeoutMs: 0 },
+      (db) => ({ cluster: readMetadata(db, "cluster"), migrations: computeMigrationDigest(db) }),
+    );
     return await findCachedSnapshot(broker, { from, ...local }, signal);
   } catch (error) {
     log.debug("cannot use cached snapshots; creating a new snapshot", { reason: errorMessage(error) });

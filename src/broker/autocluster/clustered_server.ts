@@ -144,13 +144,13 @@ export async function convertToStandaloneStore(nodeFolder: string, log: Log): Pr
     for (const { folder } of [standalone, clustered]) syncDirectory(folder);
   }
   // Only a shrink gets here with an untested format, and it has already set the replica counts through the API.
-  const corrupt = isStorageFormatSupported((await readBrokerState(clustered))?.serverVersion)
+  const corrupt = isStorageFormatSupported(readBrokerState(clustered)?.serverVersion)
     ? resetReplicaCounts(standalone.store)
     : [];
   if (corrupt.length > 0) {
     log.warn("embedded broker lost streams with corrupt metadata", { streams: corrupt.join(", ") });
   }
-  const state = await readBrokerState(standalone);
+  const state = readBrokerState(standalone);
   if (state !== undefined) writeBrokerState(standalone, { ...state, mode: "single" });
   plans.retire();
 }

@@ -36,7 +36,7 @@ export async function planTakeover(folder: string, memberKeyFile: string | undef
     return await planAutoClusterTakeover(folder, plan, memberKeyFile);
   }
   const files = getBrokerFiles(folder);
-  const state = await readBrokerState(files);
+  const state = readBrokerState(files);
   if (state?.mode !== "cluster") return undefined;
   const peers = parseRoutes(readFileSync(files.configuration, "utf8"));
   return {
@@ -69,7 +69,7 @@ async function planAutoClusterTakeover(
       return others.filter((_, index) => found[index]).map(({ name }) => name);
     },
     execute: async () => {
-      requireRewritableStore((await readBrokerState(getBrokerFiles(new ClusterPlanStore(folder).path)))?.serverVersion);
+      requireRewritableStore(readBrokerState(getBrokerFiles(new ClusterPlanStore(folder).path))?.serverVersion);
       if (memberKeyFile !== undefined) await copyFile(memberKeyFile, credentials);
       becomeSoleMember(folder, plan, key);
     },

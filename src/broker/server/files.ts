@@ -80,7 +80,7 @@ export async function createBrokerDirectories(folder: string, files: BrokerFiles
  * Returns the state that the previous start saved, if any.
  * @throws MarmotError (broker) if the file is corrupt
  */
-export async function readBrokerState(files: BrokerFiles): Promise<BrokerState | undefined> {
+export function readBrokerState(files: BrokerFiles): BrokerState | undefined {
   const text = readIfExists(files.state);
   if (text === undefined) return undefined;
   try {

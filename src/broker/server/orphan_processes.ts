@@ -1,42 +1,38 @@
 /** Stops nats-server processes that a killed Marmot process left running for this database. */
 import { execFile } from "node:child_process";
-import { readFile } from "node:fs/promises";
+import { readdir, readFile } from "node:fs/promises";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
-import { errorCode, EXIT, MarmotError } from "../../core/errors.ts";
+import { errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
+import { readIfExists } from "../../runtime/files.ts";
 import type { BrokerFiles } from "./files.ts";
-import { SHELL } from "./process.ts";
 
 const TERM_TIMEOUT_MS = 2_000;
 const KILL_TIMEOUT_MS = 2_000;
 const POLL_INTERVAL_MS = 20;
-
-/** Prints the PID and arguments of each process whose arguments contain $1. Processes may exit during the scan. */
-const LIST_PROCESSES_SCRIPT = `for file in $(grep -lsF -- "$1" /proc/[0-9]*/cmdline); do
-  pid=\${file#/proc/}
-  printf '%s ' "\${pid%/cmdline}"
-  tr '\\0' ' ' <"$file"
-  echo
-done 2>/dev/null`;
 
 const execFileAsync = promisify(execFile);
 
 /**
  * Stops all servers that use this broker's configuration file, because two servers would corrupt the store. The caller
  * must hold the database's lock, which proves that such servers are orphans.
- * @throws MarmotError (broker) if a process cannot be stopped
+ * @throws MarmotError (broker) if a process cannot be stopped, or may exist and cannot be identified
  */
-export async function stopOrphanedServers(files: BrokerFiles, log: Log): Promise<void> {
-  const found = await findServerPids(files);
+export async function stopOrphanedServers(
+  files: BrokerFiles,
+  log: Log,
+  list: typeof listProcesses = listProcesses,
+): Promise<void> {
+  const found = await findServerPids(files, list);
   if (found.length === 0) return;
   log.warn("stopping orphaned broker left by a previous Marmot process", { pids: found.join(" ") });
   for (const [signal, timeout] of [["SIGTERM", TERM_TIMEOUT_MS], ["SIGKILL", KILL_TIMEOUT_MS]] as const) {
-    for (const pid of await findServerPids(files)) sendSignal(pid, signal);
+    for (const pid of await findServerPids(files, list)) sendSignal(pid, signal);
     const deadline = performance.now() + timeout;
     while (performance.now() < deadline) {
-      if ((await findServerPids(files)).length === 0) return;
+      if ((await findServerPids(files, list)).length === 0) return;
       await sleep(POLL_INTERVAL_MS);
     }
   }
@@ -60,14 +56,20 @@ function createStopError(pids: readonly number[]): MarmotError {
 }
 
 /** Returns the PIDs of the processes whose arguments end with `-c` and this broker's configuration file. */
-async function findServerPids(files: BrokerFiles): Promise<number[]> {
-  const list = process.platform === "linux"
-    ? listLinuxProcesses
-    : process.platform === "win32"
-    ? listPidFileProcess
-    : listProcessesWithPs;
+async function findServerPids(files: BrokerFiles, list: typeof listProcesses): Promise<number[]> {
   const usesConfiguration = (arguments_: string) => arguments_.endsWith(` -c ${files.configuration}`);
-  const found = await list(files);
+  const found = await list(files).catch((error) => {
+    const pid = readLivePid(files);
+    if (pid === undefined) return [];
+    throw new MarmotError(
+      `Cannot start the embedded broker: process ${pid} may be a broker left by a previous Marmot process, and ` +
+        `processes cannot be listed (${
+          errorMessage(error)
+        }). Stop it, or delete ${files.pid} if it is another program.`,
+      EXIT.broker,
+      { cause: error },
+    );
+  });
   return found.filter(({ pid, command }) => pid !== process.pid && usesConfiguration(command)).map(({ pid }) => pid);
 }
 
@@ -77,13 +79,23 @@ interface ProcessEntry {
   readonly command: string;
 }
 
-/** Scans /proc with standard shell tools, because Deno needs --allow-all to read it directly. */
-async function listLinuxProcesses({ configuration }: BrokerFiles): Promise<ProcessEntry[]> {
-  const arguments_ = ["-c", LIST_PROCESSES_SCRIPT, "marmot", configuration];
-  const { stdout } = await execFileAsync(SHELL, arguments_, { env: { PATH: "/usr/bin:/bin" } }).catch(() => ({
-    stdout: "",
-  }));
-  return parseProcessList(stdout);
+function listProcesses(files: BrokerFiles): Promise<ProcessEntry[]> {
+  if (process.platform === "linux") return listLinuxProcesses();
+  return process.platform === "win32" ? listPidFileProcess(files) : listProcessesWithPs();
+}
+
+async function listLinuxProcesses(): Promise<ProcessEntry[]> {
+  const found: ProcessEntry[] = [];
+  for (const pid of (await readdir("/proc")).filter((name) => /^\d+$/.test(name))) {
+    try {
+      const command = await readFile(`/proc/${pid}/cmdline`, "utf8");
+      found.push({ pid: Number(pid), command: command.replaceAll("\0", " ").trimEnd() });
+    } catch (error) {
+      // The process has exited or belongs to another user.
+      if (!["ENOENT", "ESRCH", "EACCES", "EPERM"].includes(errorCode(error) ?? "")) throw error;
+    }
+  }
+  return found;
 }
 
 async function listProcessesWithPs(): Promise<ProcessEntry[]> {
@@ -101,11 +113,17 @@ function parseProcessList(text: string): ProcessEntry[] {
 
 /** Checks only the process in the PID file, because listing all processes takes a second on Windows. */
 async function listPidFileProcess(files: BrokerFiles): Promise<ProcessEntry[]> {
-  const pid = Number.parseInt(await readFile(files.pid, "utf8").catch(() => ""), 10);
-  if (!Number.isSafeInteger(pid) || !isAlive(pid)) return [];
+  const pid = readLivePid(files);
+  if (pid === undefined) return [];
   const query = `(Get-CimInstance Win32_Process -Filter 'ProcessId=${pid}').CommandLine`;
-  const { stdout } = await execFileAsync("powershell", ["-NoProfile", "-Command", query]).catch(() => ({ stdout: "" }));
+  const { stdout } = await execFileAsync("powershell", ["-NoProfile", "-Command", query]);
   return [{ pid, command: stdout.trim().replaceAll('"', "") }];
+}
+
+/** Returns the ID in the broker's PID file if another process has it. */
+function readLivePid(files: BrokerFiles): number | undefined {
+  const pid = Number.parseInt(readIfExists(files.pid) ?? "", 10);
+  return pid > 0 && pid !== process.pid && isAlive(pid) ? pid : undefined;
 }
 
 function isAlive(pid: number): boolean {

@@ -17,7 +17,7 @@ const STOP_TIMEOUT_MS = 600;
 const MAX_OUTPUT_LENGTH = 8_192;
 /** How long to wait for remaining output after the process exits. */
 const OUTPUT_TIMEOUT_MS = 200;
-export const SHELL = "/bin/sh";
+const SHELL = "/bin/sh";
 
 /**
  * Runs "$@" and stops it when standard input closes, which happens however Marmot exits, including SIGKILL. Exits with

@@ -158,7 +158,7 @@ interface StartPlan {
 async function prepareStart(options: ServerOptions, files: BrokerFiles, log: Log): Promise<StartPlan> {
   await createBrokerDirectories(options.folder, files);
   await stopOrphanedServers(files, log);
-  const state = await readBrokerState(files);
+  const state = readBrokerState(files);
   const mode = options.leaf !== undefined ? "leaf" : options.cluster !== undefined ? "cluster" : "single";
   if (state !== undefined && state.mode !== mode && (state.mode === "moved" || await hasStreams(files))) {
     throw createModeChangeError(files, state.mode, mode);

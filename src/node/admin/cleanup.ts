@@ -2,11 +2,8 @@
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { findDatabase, isRunning, toCommandError } from "../../state/data_directory.ts";
 import { countPending } from "../../sqlite/changelog/change_log.ts";
-import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
+import { COMMAND_BUSY_TIMEOUT_MS, openDatabase, transaction } from "../../sqlite/driver/connection.ts";
 import { dropInternalObjects } from "../../sqlite/catalog/internal_tables.ts";
-
-/** How long to wait for another process's lock. */
-const BUSY_TIMEOUT_MS = 10_000;
 
 export interface CleanUpOptions {
   readonly dbPath: string;
@@ -28,17 +25,13 @@ export function cleanUp({ dbPath, force }: CleanUpOptions): Promise<{ removed: s
     );
   }
   try {
-    const db = openDatabase(place.dbPath, { busyTimeoutMs: BUSY_TIMEOUT_MS });
-    try {
-      const removed = transaction(db, "IMMEDIATE", () => {
-        const pending = countPending(db);
-        if (pending.length > 0 && !force) throw pendingError(dbPath, pending);
-        return dropInternalObjects(db);
-      });
-      return Promise.resolve({ removed });
-    } finally {
-      db.close();
-    }
+    using db = openDatabase(place.dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS });
+    const removed = transaction(db, "IMMEDIATE", () => {
+      const pending = countPending(db);
+      if (pending.length > 0 && !force) throw pendingError(dbPath, pending);
+      return dropInternalObjects(db);
+    });
+    return Promise.resolve({ removed });
   } catch (error) {
     throw toCommandError(dbPath, error);
   }

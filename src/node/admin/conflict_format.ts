@@ -1,5 +1,5 @@
 /** Formats the text of `marmot conflicts`: a summary by table and kind, then the columns that differ in each entry. */
-import { alignColumns, formatCommand, formatCount, quoteShellWord } from "../../core/format.ts";
+import { alignColumns, formatCommand, formatCount, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { type ConflictKind, losesRecord } from "../../sqlite/metadata/conflicts.ts";
 import type { ConflictReport, ConflictSide } from "./conflicts.ts";
 
@@ -8,7 +8,6 @@ const MAX_LISTED_CONFLICTS = 10;
 const MAX_VALUE_LENGTH = 44;
 /** The number of equal characters shown before the first difference in a long value. */
 const CONTEXT_LENGTH = 12;
-const SHORT_ID_LENGTH = 8;
 
 const KIND_DESCRIPTIONS: Readonly<Record<ConflictKind, string>> = {
   "insert/insert": "two nodes inserted rows with the same ID; one row was overwritten",

@@ -2,8 +2,8 @@
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCommand, quoteShellWord } from "../../core/format.ts";
-import { findDatabase, toCommandError } from "../../state/data_directory.ts";
-import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
+import { withDatabase } from "../../state/data_directory.ts";
+import { transaction } from "../../sqlite/driver/connection.ts";
 import {
   type Conflict,
   type ConflictFilter,
@@ -18,9 +18,6 @@ import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { restoreRow } from "../../sqlite/writer/restore_conflict_row.ts";
 import { type TableChanges, toDisplayValue } from "../../wire/change.ts";
-
-/** How long to wait for another process's lock. */
-const BUSY_TIMEOUT_MS = 10_000;
 
 /** A conflict in the format of `marmot conflicts --json`. */
 export interface ConflictReport {
@@ -49,7 +46,7 @@ export interface ConflictSide {
  * @throws MarmotError if the database is missing, unreadable or locked, or (usage) if the table is not replicated
  */
 export function listConflicts(dbPath: string, filter: ConflictFilter): Promise<readonly ConflictReport[]> {
-  return Promise.resolve(withDatabase(dbPath, true, (db) => readFiltered(db, filter).map(toConflictReport)));
+  return Promise.resolve(withConflictLog(dbPath, true, (db) => readFiltered(db, filter).map(toConflictReport)));
 }
 
 function readFiltered(db: Database, filter: ConflictFilter): LoggedConflict[] {
@@ -61,7 +58,7 @@ function readFiltered(db: Database, filter: ConflictFilter): LoggedConflict[] {
 
 /** Returns how many conflicts, of all tables, are missing from the log because of its limits. */
 export function readDroppedConflictCount(dbPath: string): number {
-  return withDatabase(dbPath, true, countDroppedConflicts);
+  return withConflictLog(dbPath, true, countDroppedConflicts);
 }
 
 function requireReplicated(db: Database, table: string): void {
@@ -85,7 +82,11 @@ export async function restoreConflict(dbPath: string, id: string): Promise<strin
 export function restoreConflicts(dbPath: string, ids: readonly string[]): Promise<string[]> {
   const uniqueIds = [...new Set(ids)];
   return Promise.resolve(
-    withDatabase(dbPath, false, (db) => transaction(db, "IMMEDIATE", () => uniqueIds.map((id) => restoreOne(db, id)))),
+    withConflictLog(
+      dbPath,
+      false,
+      (db) => transaction(db, "IMMEDIATE", () => uniqueIds.map((id) => restoreOne(db, id))),
+    ),
   );
 }
 
@@ -104,7 +105,7 @@ export function dismissConflicts(dbPath: string, selection: readonly string[] | 
     for (const { id } of unresolved) writeResolution(db, id, "dismissed");
     return unresolved.length;
   };
-  return withDatabase(dbPath, false, (db) => transaction(db, "IMMEDIATE", () => dismiss(db)));
+  return withConflictLog(dbPath, false, (db) => transaction(db, "IMMEDIATE", () => dismiss(db)));
 }
 
 function requireConflict(db: Database, id: string, action: "restore" | "dismiss"): LoggedConflict {
@@ -134,21 +135,11 @@ function restoreOne(db: Database, id: string): string {
   return written;
 }
 
-function withDatabase<T>(dbPath: string, readOnly: boolean, action: (db: Database) => T): T {
-  const { dbPath: path } = findDatabase(dbPath, false);
-  try {
-    const db = openDatabase(path, { readOnly, busyTimeoutMs: BUSY_TIMEOUT_MS });
-    try {
-      if (!hasInternalTables(db)) {
-        throw new MarmotError(`Cannot read ${dbPath}: Marmot has never run on this database.`, EXIT.refused);
-      }
-      return action(db);
-    } finally {
-      db.close();
-    }
-  } catch (error) {
-    throw toCommandError(path, error);
-  }
+function withConflictLog<T>(dbPath: string, readOnly: boolean, action: (db: Database) => T): T {
+  return withDatabase(dbPath, { readOnly }, (db) => {
+    if (hasInternalTables(db)) return action(db);
+    throw new MarmotError(`Cannot read ${dbPath}: Marmot has never run on this database.`, EXIT.refused);
+  });
 }
 
 function toConflictReport(conflict: LoggedConflict): ConflictReport {

@@ -2,9 +2,9 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import type { TablePatterns } from "../../core/table_filter.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { findDatabase, toCommandError } from "../../state/data_directory.ts";
+import { withDatabase } from "../../state/data_directory.ts";
 import { addAutoincrement, canAddAutoincrement, runIntegrityCheck } from "../../sqlite/catalog/autoincrement.ts";
-import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
+import { transaction } from "../../sqlite/driver/connection.ts";
 import { BATCH_PAUSE_MS } from "../../sqlite/driver/retry.ts";
 import {
   findCollidingTables,
@@ -19,8 +19,6 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import type { Database } from "../../core/database_interface.ts";
 
-/** How long to wait for another process's lock. */
-const BUSY_TIMEOUT_MS = 10_000;
 /** Limits how long the write lock is held. Each table gets two triggers. */
 const TABLES_PER_TRANSACTION = 100;
 
@@ -139,24 +137,6 @@ function convertTables(db: Database, converted: readonly Table[]): void {
   if (converted.length === 0 || !hasInternalTables(db)) return;
   const { tables, names } = readCapturedTables(db);
   new IdSequences(db).install(tables, names);
-}
-
-function withDatabase<T>(
-  dbPath: string,
-  options: { readonly readOnly?: boolean },
-  action: (db: Database) => T,
-): T {
-  const place = findDatabase(dbPath, false);
-  try {
-    const db = openDatabase(place.dbPath, { busyTimeoutMs: BUSY_TIMEOUT_MS, ...options });
-    try {
-      return action(db);
-    } finally {
-      db.close();
-    }
-  } catch (error) {
-    throw toCommandError(dbPath, error);
-  }
 }
 
 function ineligibleTableError(table: string, reason: string): MarmotError {

@@ -44,19 +44,14 @@ function findKeywordPosition(sql: string): number | undefined {
  * in an empty database.
  */
 function describeTable(sql: string): { readonly columns: Row[]; readonly hasAutoincrement: boolean } {
-  const db = openDatabase(":memory:");
-  try {
-    db.exec(sql);
-    const columns = db.prepare(
-      `SELECT l.name, l.wr, l.strict, c.* FROM pragma_table_list AS l, pragma_table_xinfo(l.name) AS c
+  using db = openDatabase(":memory:");
+  db.exec(sql);
+  const columns = db.prepare(
+    `SELECT l.name, l.wr, l.strict, c.* FROM pragma_table_list AS l, pragma_table_xinfo(l.name) AS c
         WHERE l.schema = 'main' AND l.name NOT LIKE 'sqlite_%' ORDER BY c.cid`,
-    ).all();
-    const hasAutoincrement =
-      db.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
-    return { columns, hasAutoincrement };
-  } finally {
-    db.close();
-  }
+  ).all();
+  const hasAutoincrement = db.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
+  return { columns, hasAutoincrement };
 }
 
 /** Returns true if `addAutoincrement` can edit the table's definition without changing anything else. */

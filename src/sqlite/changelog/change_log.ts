@@ -17,7 +17,7 @@ import { COLUMNS_TABLE } from "../catalog/internal_tables.ts";
 import { id, LIMIT } from "../driver/quote.ts";
 import { schemaVersion } from "../catalog/introspect.ts";
 import type { StreamedBlobs } from "./streamed_blobs.ts";
-import { logName, parseLogName, valueColumn } from "./triggers.ts";
+import { IS_ENTRY, logName, parseLogName, valueColumn } from "./triggers.ts";
 import type { TextEncoding } from "../driver/values.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { KEEP } from "../../wire/patch.ts";
@@ -67,15 +67,6 @@ export interface ClassifiedEntry extends StoredEntry {
   /** For OP_MERGED_UPDATE, the result of `UpdateClassifier.classify`. */
   readonly classification?: string;
 }
-
-/**
- * An SQL condition that excludes bookmarks and before-images from a change log query.
- *
- * Sequence numbers must never decrease, but SQLite assigns the highest existing number plus one. When the newest entry
- * is acknowledged, it is therefore replaced by a bookmark: an empty row with the same number and `op` 0, which remains
- * until a newer entry exists.
- */
-export const IS_ENTRY = "op > 0";
 
 /** The change log of one table. Each entry has a sequence number (`seq`) and a random `stamp` that identifies it. */
 export class ChangeLog {

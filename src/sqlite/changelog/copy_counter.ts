@@ -11,9 +11,8 @@ import { CopyFinder, encodeTuple, RowMatcher, TUPLES_PER_SCAN } from "../catalog
 import { BusyError, transaction } from "../driver/connection.ts";
 import { id } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
-import { IS_ENTRY } from "./change_log.ts";
 import type { EntryReader, ReadRunner, StoredEntry } from "./entry_reader.ts";
-import { logName, valueColumn } from "./triggers.ts";
+import { IS_ENTRY, logName, valueColumn } from "./triggers.ts";
 
 /** Entries are counted ahead, up to this size, so that a backlog needs few scans. */
 const MAX_WINDOW_BYTES = 8 * 1024 * 1024;

@@ -1,11 +1,11 @@
 /** Migrates change logs and their pending entries when the schema of their tables changes. */
 import { OP_DELETE, OP_UPDATE } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
+import { renameAll } from "../catalog/renames.ts";
 import { sqliteProblem } from "../driver/connection.ts";
 import { fold, id, knownCollate } from "../driver/quote.ts";
-import { constraintName, PREFIX, type Table } from "../catalog/introspect.ts";
-import { IS_ENTRY } from "./change_log.ts";
-import { DROPPED_COLUMN_MARKER, logName, valueColumn } from "./triggers.ts";
+import { constraintName, type Table } from "../catalog/introspect.ts";
+import { DROPPED_COLUMN_MARKER, IS_ENTRY, logName, valueColumn } from "./triggers.ts";
 import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
 import { rowValueSql } from "../catalog/keyless_tables.ts";
 import { recaptureLoggedCopies } from "./recapture_copies.ts";
@@ -14,8 +14,6 @@ import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "./update_classifier.ts";
 /** The old and new name of a column or table. */
 export type ColumnRename = readonly [oldName: string, newName: string];
 
-/** Temporary names that cannot collide with a change log or one of its columns. */
-const TEMP_NAME_PREFIX = `${PREFIX}moving_`;
 /** An SQL condition that selects the entries that hold a whole row. */
 const IS_UPSERT = `${IS_ENTRY} AND op <> ${OP_DELETE}`;
 const TEMP_COPY_TABLE = "marmot_log_copy";
@@ -63,16 +61,14 @@ export class ChangeLogMigrator {
     this.db.exec(`DROP TABLE ${id(logName(table))}`);
   }
 
-  /** Renames change logs through temporary names, because tables may have swapped names. */
+  /** Renames change logs. The tables may have swapped names. */
   rename(tables: readonly ColumnRename[]): void {
-    tables.forEach(([oldName], i) => this.renameTable(logName(oldName), `${TEMP_NAME_PREFIX}${i}`));
-    tables.forEach(([, newName], i) => this.renameTable(`${TEMP_NAME_PREFIX}${i}`, logName(newName)));
+    renameAll(tables, logName, (from, to) => this.renameTable(from, to));
   }
 
-  /** Renames the columns of one change log through temporary names, because columns may have swapped names. */
+  /** Renames the columns of one change log. The columns may have swapped names. */
   renameColumns(table: string, columns: readonly ColumnRename[]): void {
-    columns.forEach(([oldName], i) => this.renameColumn(table, valueColumn(oldName), `${TEMP_NAME_PREFIX}${i}`));
-    columns.forEach(([, newName], i) => this.renameColumn(table, `${TEMP_NAME_PREFIX}${i}`, valueColumn(newName)));
+    renameAll(columns, valueColumn, (from, to) => this.renameColumn(table, from, to));
   }
 
   /**

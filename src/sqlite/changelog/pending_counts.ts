@@ -3,11 +3,11 @@
  * the process that deletes acknowledged entries can use this cache.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { IS_ENTRY, listLoggedTables } from "./change_log.ts";
+import { listLoggedTables } from "./change_log.ts";
 import { transaction } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
 import { schemaVersion } from "../catalog/introspect.ts";
-import { logName } from "./triggers.ts";
+import { IS_ENTRY, logName } from "./triggers.ts";
 
 /** A log with fewer entries is recounted in full every time. */
 const MIN_CACHED_ENTRIES = 1_000;

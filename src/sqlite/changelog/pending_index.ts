@@ -7,8 +7,7 @@ import type { Database, Row, Statement } from "../../core/database_interface.ts"
 import { canonicalKey, hashKey, serializeKey } from "../../wire/row_key.ts";
 import { id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
-import { IS_ENTRY } from "./change_log.ts";
-import { logName, valueColumn } from "./triggers.ts";
+import { IS_ENTRY, logName, valueColumn } from "./triggers.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 import { ASSIGN, KEEP } from "../../wire/patch.ts";
 import { isPatch, NEW_ROW, OP_MERGED_UPDATE, OP_WITHDRAWN, OP_WITHDRAWN_PATCH } from "./update_classifier.ts";

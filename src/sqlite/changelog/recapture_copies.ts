@@ -5,8 +5,7 @@ import type { Table } from "../catalog/introspect.ts";
 import { buildCountedRow, CopyFinder, encodeTuple, RowMatcher, type Tuple } from "../catalog/row_matcher.ts";
 import { id } from "../driver/quote.ts";
 import { exactColumns, maskCount, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
-import { IS_ENTRY } from "./change_log.ts";
-import { logName, valueColumn } from "./triggers.ts";
+import { IS_ENTRY, logName, valueColumn } from "./triggers.ts";
 
 /** Logs an update for each key that has copies, and a delete for each key that has none. */
 export function recaptureCopies(db: Database, table: Table, keys: readonly Tuple[], encoding: TextEncoding): void {

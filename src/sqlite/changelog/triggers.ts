@@ -21,6 +21,15 @@ export const DROPPED_COLUMN_MARKER = "x'afadb9e1064db269023f604c98e6278d'";
 /** An UPDATE can also set an INTEGER PRIMARY KEY through these aliases. */
 const ROWID_NAMES = ["rowid", "oid", "_rowid_"];
 
+/**
+ * An SQL condition that excludes bookmarks and before-images from a change log query.
+ *
+ * Sequence numbers must never decrease, but SQLite assigns the highest existing number plus one. When the newest entry
+ * is acknowledged, it is therefore replaced by a bookmark: an empty row with the same number and `op` 0, which remains
+ * until a newer entry exists.
+ */
+export const IS_ENTRY = "op > 0";
+
 export function logName(table: string): string {
   return `${PREFIX}${table}${LOG_SUFFIX}`;
 }

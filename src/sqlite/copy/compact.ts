@@ -4,6 +4,7 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import { isExcludedByUser } from "../../core/table_filter.ts";
+import { BUSY_TIMEOUT_MS } from "../driver/connection.ts";
 import { readTableFilter } from "../metadata/backup_metadata.ts";
 import { readCapturedTables } from "../metadata/id_partitions.ts";
 import { holdsMigrationHistory } from "../ddl/migration_tables.ts";
@@ -22,7 +23,6 @@ interface TableToEmpty {
 
 /** A snapshot with a larger fraction of free pages is rebuilt again, even if those pages have been erased. */
 const MAX_FREE_PAGE_RATIO = 0.02;
-const BUSY_TIMEOUT_MS = 5_000;
 
 export interface CompactionResult {
   /** The path of the result, which is either the clone or `to`. */

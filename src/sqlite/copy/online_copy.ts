@@ -4,7 +4,7 @@ import { existsSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { promisify } from "node:util";
 import type { Database } from "../../core/database_interface.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
-import { sqliteProblem } from "../driver/connection.ts";
+import { BUSY_TIMEOUT_MS, sqliteProblem } from "../driver/connection.ts";
 import { journalMode } from "../driver/pragmas.ts";
 import { runInThread, WorkerThread } from "../driver/worker_thread.ts";
 import { retry, type RetryPolicy } from "../../core/retry.ts";
@@ -30,7 +30,6 @@ const FILE_COPY_TIMEOUT_MS = 2_000;
 const MAX_FILE_COPY_ATTEMPTS = 3;
 /** No system can copy a larger file within FILE_COPY_TIMEOUT_MS. */
 const MAX_FILE_COPY_BYTES = 4_096 * MEGABYTE;
-const BUSY_TIMEOUT_MS = 5_000;
 const FILE_COPY_BUSY_TIMEOUT_MS = 60_000;
 /**
  * The copy is synced to disk after this many bytes. Otherwise the operating system could buffer gigabytes, and the

@@ -25,6 +25,11 @@ const SQLITE_READONLY = 8;
 const SQLITE_CANTOPEN = 14;
 const SQLITE_SCHEMA = 17;
 
+/** How long reports and copies wait for a lock. */
+export const BUSY_TIMEOUT_MS = 5_000;
+/** How long commands that may change the database wait for a lock. */
+export const COMMAND_BUSY_TIMEOUT_MS = 10_000;
+
 export interface ConnectionOptions {
   /**
    * Prevents writes through this connection. The file is still opened for writing if permissions allow, because rolling
@@ -39,7 +44,7 @@ export interface ConnectionOptions {
  * Opens a database file. Foreign keys are not enforced, because the origin of a change has already enforced them.
  * Errors from node:sqlite are passed through; classify them with `sqliteProblem`.
  */
-export function openDatabase(path: string, options: ConnectionOptions = {}): Database {
+export function openDatabase(path: string, options: ConnectionOptions = {}): Database & Disposable {
   // Read the inode before opening. If the file is replaced in between, the stale inode reveals the replacement.
   const inode = readInode(path);
   const db = new DatabaseSync(path, {
@@ -72,12 +77,8 @@ function readInode(path: string): bigint {
 
 /** Queries the SQLite library for its version. Deno reports a different version in `process.versions`. */
 export function sqliteVersion(): string {
-  const db = openDatabase(":memory:");
-  try {
-    return String(db.prepare("SELECT sqlite_version()").get()?.[0]);
-  } finally {
-    db.close();
-  }
+  using db = openDatabase(":memory:");
+  return String(db.prepare("SELECT sqlite_version()").get()?.[0]);
 }
 
 type Implementation = (...args: DriverValue[]) => DriverValue;
@@ -137,6 +138,10 @@ class NodeSqliteDatabase implements Database {
   close(): void {
     this.walGuard.closeConnections();
     this.functions.clear();
+  }
+
+  [Symbol.dispose](): void {
+    this.close();
   }
 }
 

@@ -5,6 +5,7 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import { GAPS_TABLE, LAST_WRITES_TABLE, REPAIR_REQUESTS_TABLE } from "../catalog/internal_tables.ts";
+import { type Rename, renameAll } from "../catalog/renames.ts";
 import { fold, id } from "../driver/quote.ts";
 
 export interface CaptureGap {
@@ -71,11 +72,10 @@ export function deleteTableGaps(db: Database, table: string): void {
 }
 
 /** Moves gaps and repair requests to the new names of renamed tables. The tables may have swapped names. */
-export function renameRepairState(db: Database, tables: readonly (readonly [then: string, now: string])[]): void {
+export function renameRepairState(db: Database, tables: readonly Rename[]): void {
   for (const internalTable of [GAPS_TABLE, REPAIR_REQUESTS_TABLE, LAST_WRITES_TABLE]) {
     // OR REPLACE discards rows left over from an earlier table with the new name.
     const update = db.prepare(`UPDATE OR REPLACE ${internalTable} SET table_name = ? WHERE table_name = ?`);
-    tables.forEach(([oldName], index) => update.run(`${index}`, fold(oldName)));
-    tables.forEach(([, newName], index) => update.run(fold(newName), `${index}`));
+    renameAll(tables, fold, (from, to) => update.run(to, from));
   }
 }

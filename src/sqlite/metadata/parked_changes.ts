@@ -3,8 +3,8 @@ import type { TableChanges } from "../../wire/change.ts";
 import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
 import { PARKED_TABLE } from "../catalog/internal_tables.ts";
+import { type Rename, renameAll } from "../catalog/renames.ts";
 import { fold, LIMIT } from "../driver/quote.ts";
-import { PREFIX } from "../catalog/introspect.ts";
 
 export interface ParkedTable {
   readonly table: string;
@@ -164,8 +164,7 @@ export function readParkedTables(db: Database): ParkedTable[] {
 }
 
 /** Moves parked changes to the new names of renamed tables. The tables may have swapped names. */
-export function renameParkedTables(db: Database, tables: readonly (readonly [then: string, now: string])[]): void {
+export function renameParkedTables(db: Database, tables: readonly Rename[]): void {
   const update = db.prepare(`UPDATE ${PARKED_TABLE} SET table_name = ? WHERE table_name = ?`);
-  tables.forEach(([oldName], index) => update.run(`${PREFIX}${index}`, fold(oldName)));
-  tables.forEach(([, newName], index) => update.run(fold(newName), `${PREFIX}${index}`));
+  renameAll(tables, fold, (from, to) => update.run(to, from));
 }
