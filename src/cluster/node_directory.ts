@@ -29,8 +29,10 @@ const RESULT_TIMEOUT_MS = RESPONSE_TIMEOUT_MS + 1_000;
 const RESULT_CHECK_INTERVAL_MS = 100;
 /** `listNodesCached` reuses a shared result up to this age. */
 const MAX_RESULT_AGE_MS = 10_000;
-/** Commands check these names before they enable a feature for the whole cluster. */
-const FEATURES = ["keyless", "merge"];
+/** The feature of the nodes that read message version 5. */
+export const VERSION_5_FEATURE = "messages-5";
+/** These names are checked before a feature is used in the whole cluster. */
+const FEATURES = ["keyless", "merge", VERSION_5_FEATURE];
 /** Caches the schema digest of each node in this process. */
 const digests = new WeakMap<NodePlace, SchemaDigestCache>();
 
@@ -293,6 +295,11 @@ export async function describeLaggingNodes(
     const hasReached = sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0));
     return hasReached ? [] : [`${name} is behind`];
   });
+}
+
+/** Returns the latest report of every node, without polling. */
+export function readNodeReports(registry: Registry): Promise<readonly NodeReport[]> {
+  return NODES_KEY.get(registry);
 }
 
 /** Returns the names of all nodes except the one named `ownName`. */

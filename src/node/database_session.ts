@@ -24,8 +24,11 @@ const DRAIN_TIMEOUT_MS = 800;
 /** States in the order in which they occur. A "stopped" session no longer replicates, but its connection is still open. */
 export type DatabaseSessionState = "opening" | "replicating" | "stopped" | "closed";
 
-export interface DatabaseSessionContext
-  extends Pick<ReplicationOptions, "place" | "problems" | "frameBytes" | "conflict" | "replaced" | "leftBehind"> {
+export interface DatabaseSessionContext extends
+  Pick<
+    ReplicationOptions,
+    "place" | "problems" | "frameBytes" | "maySendVersion5" | "conflict" | "replaced" | "leftBehind"
+  > {
   readonly settings: Settings;
   readonly membership: Membership;
   /** The merge policy for a database that has never been replicated. */

@@ -3,6 +3,7 @@ import { existsSync } from "node:fs";
 import { openChangeFeed } from "./change_feed.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { isPermanentJoinError, Membership, requireStreams } from "../cluster/membership.ts";
+import { MessageVersionCheck } from "../cluster/message_version.ts";
 import type { Database } from "../core/database_interface.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { EventCode } from "../core/events.ts";
@@ -86,6 +87,7 @@ export class RunningNode implements Node {
   private readonly membership: Membership;
   private readonly backgroundTasks: BackgroundTasks;
   private readonly resync: Resync;
+  private readonly messageVersion: MessageVersionCheck;
   private readonly log: Log;
   private readonly problems: Problems;
   /** The session that has the database open. It becomes `active` once it is installed. */
@@ -118,6 +120,12 @@ export class RunningNode implements Node {
     const context = { place, runtime: options.runtime, problems: this.problems, signal: this.shutdown.signal };
     this.backgroundTasks = new BackgroundTasks(options, { ...context, replication: () => this.replication });
     this.changes = (options) => openChangeFeed({ ...context, replication: () => this.replication }, options);
+    this.messageVersion = new MessageVersionCheck({
+      runtime: options.runtime,
+      registry: () => this.connection?.broker.registry,
+      nodeId: () => this.id,
+      origins: () => this.replication.engine.applier.getAcceptanceState(0),
+    });
     const fetchPeerCopy: ResyncOptions["copy"] = (broker, path, minSequences) =>
       this.fetchPeerCopy(broker, path, minSequences);
     const restart = (event: EventCode, reason: string) => this.restart(event, reason);
@@ -179,6 +187,7 @@ export class RunningNode implements Node {
       initialMergePolicy: () => this.getInitialMergePolicy(),
       nodeSignal: this.shutdown.signal,
       frameBytes: this.frameBytes,
+      maySendVersion5: () => this.messageVersion.isSupported(),
       conflict: (reason) => this.failWithIdConflict(reason),
       replaced: (reason) => this.restart("databaseReopened", reason),
       leftBehind: (...loss) => {

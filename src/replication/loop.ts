@@ -56,6 +56,8 @@ export interface ReplicationOptions {
   readonly shards: number;
   /** See `EngineOptions.frameBytes`. */
   readonly frameBytes: number | undefined;
+  /** Returns true if every node is known to read message version 5. It is cheap, and checks again if necessary. */
+  readonly maySendVersion5: () => boolean;
   readonly maxLockMs: number | undefined;
   readonly maxApplyDelayMs: number | undefined;
   /** Called when another process publishes with this node's ID. */

@@ -1,15 +1,19 @@
 /**
  * Implements the acceptance rule, which filters duplicate and out-of-order messages. As in Kafka's idempotent producer,
  * a message is accepted only if it is the next one from its origin's process and epoch, or the first one of a higher
- * epoch. The decision depends only on earlier messages in the stream, so all nodes reach the same result.
+ * epoch. A revocation of the write lease closes the holder's epoch, which then accepts nothing more. The decision
+ * depends only on earlier messages in the stream, so all nodes reach the same result.
  */
 import type { Message, MessageHeader } from "./change.ts";
+import { applyLeaseRecord, type LeaseState } from "./lease_records.ts";
 
 /** Identifies the last message accepted from an origin. Stored as JSON. */
 export interface LastAccepted {
   readonly nonce: string;
   readonly epoch: number;
   readonly number: number;
+  /** Absent if the origin has never requested the write lease. */
+  readonly lease?: LeaseState;
 }
 
 export interface Verdict {
@@ -18,6 +22,8 @@ export interface Verdict {
   readonly newEpoch: boolean;
   /** The last message accepted from the origin, which is this message if it was accepted. */
   readonly seen: LastAccepted | undefined;
+  /** Set if the message has revoked the write lease: the former holder and its new state. */
+  readonly revoked?: readonly [origin: string, seen: LastAccepted];
 }
 
 /** Tracks the last accepted message of each origin on one shard. Messages must be passed in stream order. */
@@ -32,16 +38,28 @@ export class Acceptance {
     return this.seen.get(origin);
   }
 
+  /** The last accepted message of each origin. */
+  get origins(): ReadonlyMap<string, LastAccepted> {
+    return this.seen;
+  }
+
   /** Applies the acceptance rule to a message and records the message if it is accepted. */
   accept(message: MessageHeader): Verdict {
     const last = this.seen.get(message.origin);
     const newEpoch = message.epoch > (last?.epoch ?? 0) && message.number === 1;
     const isNext = last !== undefined && message.epoch === last.epoch && message.nonce === last.nonce &&
-      message.number === last.number + 1;
+      message.number === last.number + 1 && last.lease?.fence?.epoch !== last.epoch;
     if (!newEpoch && !isNext) return { accepted: false, newEpoch: false, seen: last };
-    const seen = { nonce: message.nonce, epoch: message.epoch, number: message.number };
-    this.seen.set(message.origin, seen);
-    return { accepted: true, newEpoch, seen };
+    const { origin, nonce, epoch, number, lease: record } = message;
+    const seen = last?.lease === undefined ? { nonce, epoch, number } : { nonce, epoch, number, lease: last.lease };
+    this.seen.set(origin, seen);
+    const effect = record && applyLeaseRecord(this.seen, origin, record);
+    if (effect === undefined) return { accepted: true, newEpoch, seen };
+    const [owner, lease] = effect;
+    const changed = { ...this.seen.get(owner)!, lease };
+    this.seen.set(owner, changed);
+    const verdict = { accepted: true, newEpoch, seen: this.seen.get(origin) };
+    return record!.kind === "revoke" ? { ...verdict, revoked: [owner, changed] } : verdict;
   }
 }
 

@@ -1,4 +1,5 @@
 /** Defines the replicated data model: SQL values, row changes, table shapes and messages. */
+import type { LeaseRecord } from "./lease_records.ts";
 
 /**
  * A TEXT value, held as raw bytes (UTF-8 on the wire). Replication never decodes it, because SQLite allows text that
@@ -136,6 +137,10 @@ export interface MessageHeader {
   readonly continues: boolean;
   /** Set if the frame contains a patch or a withdrawn update, which needs message version 4. */
   readonly hasPatches?: true;
+  /** Set if the frame contains a patch that omits unchanged values, which needs message version 5. */
+  readonly omitsValues?: true;
+  /** A record of the write lease, which needs message version 5. The frame of such a message is empty. */
+  readonly lease?: LeaseRecord;
 }
 
 /**

@@ -1,9 +1,9 @@
 /**
- * Encodes and decodes stream messages. Row changes use version 2, or version 4 if they include patches. All other
- * message types use version 3:
+ * Encodes and decodes stream messages. Row changes use version 2, or version 4 if they include patches. Repair
+ * messages use version 3. Lease records, and patches that omit unchanged values, use version 5:
  *
  *     version (1 byte) · CRC-32 of all following bytes (4) · flags (1) · origin (16) · nonce (8) ·
- *     epoch, number, base, part (varints) · frame or frame fragment
+ *     epoch, number, base, part (varints) · lease record, frame or frame fragment
  *
  * Numbers must be below 2^53. A frame (frame_codec.ts, table_shape_codec.ts) allows names of 1,000,000 UTF-16 code
  * units, 32,767 columns, and 2^31 - 1 bytes per section, which is enough for any SQLite row.
@@ -12,6 +12,7 @@ import { Buffer } from "node:buffer";
 import { crc32 } from "node:zlib";
 import { ByteReader, ByteWriter, malformedMessage } from "./bytes.ts";
 import { type Message, MESSAGE_KINDS } from "./change.ts";
+import { readLeaseRecord, writeLeaseRecord } from "./lease_records.ts";
 import { MessageFormatError } from "../core/errors.ts";
 
 export {
@@ -35,26 +36,31 @@ export const CHANGES_VERSION = 2;
 export const MESSAGE_VERSION = 3;
 /** The version of messages with patches or withdrawn updates. Only tables that merge columns produce them. */
 export const PATCHES_VERSION = 4;
+/** The version of lease records and of patches that omit values. Send it only if every node can read it. */
+export const LATEST_VERSION = 5;
 const MIN_VERSION = 1;
-/** The maximum size of a message, excluding its frame. */
+/** The maximum size of a message, excluding its frame or lease record. */
 export const MAX_HEADER_BYTES = 62;
 
 const CRC_OFFSET = 1;
 const CHECKSUMMED_OFFSET = 5;
+const MAX_LEASE_RECORD_BYTES = 9;
 const ORIGIN_BYTES = 16;
 const NONCE_BYTES = 8;
 const FLAG_LAST = 1;
 const FLAG_CONTINUES = 2;
-/** The bits above the two flags hold the index into MESSAGE_KINDS, so the index is multiplied by this value. */
+const FLAG_LEASE = 64;
+/** The bits between the flags hold the index into MESSAGE_KINDS, so the index is multiplied by this value. */
 const KIND_MULTIPLIER = 4;
 
 /** Encodes a message. Throws RangeError if a header field is invalid. */
 export function encodeMessage(message: Message): Uint8Array {
-  const header = new ByteWriter(MAX_HEADER_BYTES);
+  const header = new ByteWriter(MAX_HEADER_BYTES + MAX_LEASE_RECORD_BYTES);
   const kind = MESSAGE_KINDS.indexOf(message.kind);
-  header.byte(kind > 0 ? MESSAGE_VERSION : message.hasPatches ? PATCHES_VERSION : CHANGES_VERSION);
+  header.byte(chooseVersion(message));
   header.length = CHECKSUMMED_OFFSET;
-  header.byte((message.last ? FLAG_LAST : 0) | (message.continues ? FLAG_CONTINUES : 0) | kind * KIND_MULTIPLIER);
+  const flags = (message.last ? FLAG_LAST : 0) | (message.continues ? FLAG_CONTINUES : 0);
+  header.byte(flags | kind * KIND_MULTIPLIER | (message.lease === undefined ? 0 : FLAG_LEASE));
   header.raw(fromHex(message.origin, ORIGIN_BYTES));
   header.raw(fromHex(message.nonce, NONCE_BYTES));
   for (const value of [message.epoch, message.number, message.base, message.part]) {
@@ -63,11 +69,19 @@ export function encodeMessage(message: Message): Uint8Array {
     }
     header.varint(value);
   }
+  if (message.lease !== undefined) writeLeaseRecord(header, message.lease);
   const bytes = new Uint8Array(header.length + message.frame.length);
   bytes.set(header.written);
   bytes.set(message.frame, header.length);
   new DataView(bytes.buffer).setUint32(CRC_OFFSET, crc32(bytes.subarray(CHECKSUMMED_OFFSET)), true);
   return bytes;
+}
+
+/** Returns the lowest version that can express the message, so that older nodes keep replicating. */
+function chooseVersion({ kind, lease, omitsValues, hasPatches }: Message): number {
+  if (kind !== "changes") return MESSAGE_VERSION;
+  if (lease !== undefined || omitsValues) return LATEST_VERSION;
+  return hasPatches ? PATCHES_VERSION : CHANGES_VERSION;
 }
 
 /** Returns true if the bytes have a valid message checksum, regardless of the message version. */
@@ -84,9 +98,9 @@ export function hasValidChecksum(bytes: Uint8Array): boolean {
 export function decodeMessage(bytes: Uint8Array): Message {
   const reader = new ByteReader(bytes);
   const version = reader.byte();
-  if (version < MIN_VERSION || version > PATCHES_VERSION) {
+  if (version < MIN_VERSION || version > LATEST_VERSION) {
     throw new MessageFormatError(
-      `Cannot read a message: it has version ${version}, and this Marmot reads versions ${MIN_VERSION} to ${PATCHES_VERSION}. ` +
+      `Cannot read a message: it has version ${version}, and this Marmot reads versions ${MIN_VERSION} to ${LATEST_VERSION}. ` +
         `Upgrade this node.`,
     );
   }
@@ -95,7 +109,8 @@ export function decodeMessage(bytes: Uint8Array): Message {
     throw malformedMessage("the data is corrupt (checksum mismatch)");
   }
   const flags = reader.byte();
-  const kind = MESSAGE_KINDS[Math.floor(flags / KIND_MULTIPLIER)];
+  const leaseFlag = version === LATEST_VERSION ? flags & FLAG_LEASE : 0;
+  const kind = MESSAGE_KINDS[Math.floor((flags - leaseFlag) / KIND_MULTIPLIER)];
   if (kind === undefined || (kind === "changes") !== (version !== MESSAGE_VERSION)) {
     throw malformedMessage(`unknown flags ${flags}`);
   }
@@ -107,8 +122,11 @@ export function decodeMessage(bytes: Uint8Array): Message {
   const part = reader.varint();
   const last = (flags & FLAG_LAST) !== 0;
   const continues = (flags & FLAG_CONTINUES) !== 0;
+  const lease = leaseFlag === 0 ? undefined : readLeaseRecord(reader);
   const frame = reader.raw(reader.remaining);
   const message = { kind, origin, nonce, epoch, number, base, part, last, continues, frame };
+  if (lease !== undefined) return { ...message, lease };
+  if (version === LATEST_VERSION) return { ...message, hasPatches: true, omitsValues: true };
   return version === PATCHES_VERSION ? { ...message, hasPatches: true } : message;
 }
 

@@ -220,6 +220,11 @@ export class Applier {
     const { message, verdict } = delivery;
     if (!verdict.accepted) return true;
     progress.lastAccepted.set(message.origin, verdict.seen!);
+    if (verdict.revoked !== undefined) {
+      progress.lastAccepted.set(...verdict.revoked);
+      // The former holder may have to rewind, and must not apply later changes under its pending entries.
+      tx.mustCommit = true;
+    }
     if (verdict.newEpoch) this.cursors.dropParts(shard, message.origin);
     if (!message.last) {
       this.cursors.storePart(shard, message.origin, message);

@@ -6,9 +6,12 @@ import { PREFIX } from "./introspect.ts";
 /**
  * The version of the internal storage format. Increase it when an older Marmot could not read what this version writes.
  * Since version 3, the newest row of a change log may be a bookmark, and triggers log a marker for dropped columns.
- * Version 4 adds before-images and the entries of merged updates.
+ * Version 4 adds before-images and the entries of merged updates. Version 5 adds the state of the write lease, without
+ * which a node would accept messages that the others reject.
  */
-export const FORMAT_VERSION = 4;
+export const FORMAT_VERSION = 5;
+/** The version of a database that merges columns, in a cluster that has never used the write lease. */
+export const MERGE_FORMAT_VERSION = 4;
 /** The version of a database that has never merged columns. It stays readable by earlier releases. */
 export const ROW_FORMAT_VERSION = 3;
 
@@ -143,6 +146,8 @@ export function readSchemaText(db: Database): string {
   return objects.all(`${PREFIX}*`).join("\n");
 }
 
+/** Followed by a node ID, the metadata key for that origin's write lease state. It moves with the cursor. */
+export const LEASE_KEY_PREFIX = "lease ";
 /** Metadata key for the time of the last successful restore test. */
 export const LAST_RESTORE_TEST_KEY = "restored";
 /** Metadata key for the cluster restores that started on this node. See metadata/restore_barriers.ts. */

@@ -22,6 +22,7 @@ import {
   createInternalTables,
   FORMAT_VERSION,
   hasInternalTables,
+  MERGE_FORMAT_VERSION,
   NODE_TABLE,
   readMetadata,
   ROW_FORMAT_VERSION,
@@ -292,7 +293,7 @@ class Installation {
         `its internal tables have format version ${format}, but this version of Marmot supports only up to ${FORMAT_VERSION}`;
       throw new MarmotError(`Cannot use this database: ${formats}. Upgrade Marmot.`, EXIT.refused);
     }
-    const required = mergesColumns(this.mergePolicy) ? FORMAT_VERSION : ROW_FORMAT_VERSION;
+    const required = mergesColumns(this.mergePolicy) ? MERGE_FORMAT_VERSION : ROW_FORMAT_VERSION;
     if (Number(format ?? 0) < required) writeMetadata(this.db, "format", String(required));
     const storedId = readMetadata(this.db, "id");
     if (storedId !== undefined) return storedId;

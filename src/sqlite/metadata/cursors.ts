@@ -1,12 +1,21 @@
 /**
  * Stores the replication progress that is committed in the same transaction as the applied rows: shard cursors, the
- * last accepted message of each origin, and the parts of incomplete batches.
+ * last accepted message and write lease state of each origin, and the parts of incomplete batches.
  */
 import type { LastAccepted } from "../../wire/acceptance.ts";
 import { concatBytes } from "../../wire/bytes.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import type { Message } from "../../wire/change.ts";
-import { CURSORS_TABLE, NODE_TABLE, ORIGINS_TABLE, PARTS_TABLE, writeMetadata } from "../catalog/internal_tables.ts";
+import {
+  CURSORS_TABLE,
+  FORMAT_VERSION,
+  LEASE_KEY_PREFIX,
+  NODE_TABLE,
+  ORIGINS_TABLE,
+  PARTS_TABLE,
+  writeMetadata,
+} from "../catalog/internal_tables.ts";
+import { LazyStatement } from "../driver/lazy_statement.ts";
 
 /**
  * A shard's stream position. `digest` and `time` identify the message at that position; `digest` is null before the
@@ -86,6 +95,7 @@ export class CursorStore {
   readonly ahead: ReadonlyMap<number, Cursor>;
   private readonly writeCursor: Statement;
   private readonly writeOrigin: Statement;
+  private readonly writeLease: Statement;
   private readonly writePart: Statement;
   private readonly readPart: Statement;
   private readonly deleteParts: Statement;
@@ -103,6 +113,12 @@ export class CursorStore {
     );
     this.writeOrigin = db.prepare(
       `INSERT INTO ${ORIGINS_TABLE} VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT (shard, origin) DO UPDATE SET nonce = ?3, epoch = ?4, number = ?5`,
+    );
+    this.writeLease = new LazyStatement(
+      db,
+      () =>
+        `INSERT INTO ${NODE_TABLE} VALUES (?, ?), ('format', '${FORMAT_VERSION}')
+      ON CONFLICT (name) DO UPDATE SET value = excluded.value WHERE value IS NOT excluded.value`,
     );
     this.writePart = db.prepare(`INSERT INTO ${PARTS_TABLE}(shard, origin, continues, frame) VALUES (?, ?, ?, ?)`);
     this.readPart = db.prepare(
@@ -133,16 +149,19 @@ export class CursorStore {
   }
 
   readOrigins(shard: number): Map<string, LastAccepted> {
-    const rows = this.db.prepare(`SELECT origin, nonce, epoch, number FROM ${ORIGINS_TABLE} WHERE shard = ?`).all(
-      BigInt(shard),
-    );
-    return new Map(rows.map(([origin, nonce, epoch, number]) => {
-      return [String(origin), { nonce: String(nonce), epoch: Number(epoch), number: Number(number) }];
+    const rows = this.db.prepare(
+      `SELECT origin, nonce, epoch, number, value FROM ${ORIGINS_TABLE}
+      LEFT JOIN ${NODE_TABLE} ON name = '${LEASE_KEY_PREFIX}' || origin WHERE shard = ?`,
+    ).all(BigInt(shard));
+    return new Map(rows.map(([origin, nonce, epoch, number, lease]) => {
+      const seen = { nonce: String(nonce), epoch: Number(epoch), number: Number(number) };
+      return [String(origin), lease === null ? seen : { ...seen, lease: JSON.parse(String(lease)) }];
     }));
   }
 
   writeLastAccepted(shard: number, origin: string, seen: LastAccepted): void {
     this.writeOrigin.run(BigInt(shard), origin, seen.nonce, BigInt(seen.epoch), BigInt(seen.number));
+    if (seen.lease !== undefined) this.writeLease.run(LEASE_KEY_PREFIX + origin, JSON.stringify(seen.lease));
   }
 
   /** True if, as far as this process knows, no parts of an incomplete batch are stored. */

@@ -1,6 +1,6 @@
 /** Tracks a resync in progress and copies replication metadata, such as cursors, from another node's snapshot. */
 import type { Database } from "../../core/database_interface.ts";
-import { readPartiallyAppliedShards, readPositions } from "./cursors.ts";
+import { CursorStore, readPartiallyAppliedShards, readPositions } from "./cursors.ts";
 import { readGaps } from "./capture_gaps.ts";
 import {
   CONFLICTS_TABLE,
@@ -8,6 +8,7 @@ import {
   GAPS_TABLE,
   IDS_TABLE,
   LAST_WRITES_TABLE,
+  LEASE_KEY_PREFIX,
   NODE_TABLE,
   ORIGINS_TABLE,
   PARKED_TABLE,
@@ -54,6 +55,9 @@ export function adoptSnapshotMetadata(db: Database, snapshot: Database): void {
     db.exec(`DELETE FROM ${table}`);
     copyRows(db, snapshot, table, "");
   }
+  db.exec(`DELETE FROM ${NODE_TABLE} WHERE name GLOB '${LEASE_KEY_PREFIX}*'`);
+  const cursors = new CursorStore(db);
+  for (const [origin, seen] of new CursorStore(snapshot).readOrigins(0)) cursors.writeLastAccepted(0, origin, seen);
   db.exec(`DELETE FROM ${PARKED_TABLE}; DELETE FROM ${GAPS_TABLE}`);
   db.exec(`DELETE FROM ${NODE_TABLE} WHERE name GLOB 'half *' OR name GLOB 'ahead *'`);
   copyRows(db, snapshot, NODE_TABLE, "WHERE name GLOB 'ahead *'");

@@ -1,0 +1,64 @@
+/**
+ * Finds out whether every node reads message version 5, at which an older node would stop. Each start of a node shows
+ * in the stream as a new nonce, so a positive answer is reused until the nonces change, and costs no messages.
+ */
+import type { Registry } from "../core/broker_interface.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
+import type { LastAccepted } from "../wire/acceptance.ts";
+import { readNodeReports, VERSION_5_FEATURE } from "./node_directory.ts";
+
+/** `isSupported` repeats a failed or negative check at most this often. */
+const RECHECK_INTERVAL_MS = 5_000;
+
+export interface MessageVersionOptions {
+  readonly runtime: Pick<Runtime, "clock" | "log">;
+  /** Returns the registry, or undefined before the first connection. */
+  readonly registry: () => Registry | undefined;
+  readonly nodeId: () => string;
+  /** Returns the last accepted message of each origin. */
+  readonly origins: () => ReadonlyMap<string, LastAccepted>;
+}
+
+export class MessageVersionCheck {
+  /** The processes for which the last check was positive. */
+  private checkedProcesses: string | undefined;
+  private lastAttempt = { processes: "", at: -Infinity };
+
+  constructor(private readonly options: MessageVersionOptions) {}
+
+  /** Returns true if every node is known to read version 5. Otherwise it checks again in the background. */
+  isSupported(): boolean {
+    const { clock, log } = this.options.runtime;
+    const processes = this.describeProcesses();
+    if (processes === this.checkedProcesses) return true;
+    if (processes !== this.lastAttempt.processes || clock.now() - this.lastAttempt.at >= RECHECK_INTERVAL_MS) {
+      this.lastAttempt = { processes, at: clock.now() };
+      this.listOldNodes().catch((error) => log.debug("failed to check node versions", { error: String(error) }));
+    }
+    return false;
+  }
+
+  /**
+   * Returns the names of the nodes that cannot read version 5, or undefined before the first connection.
+   * Rejects if the registry cannot be read.
+   */
+  async listOldNodes(): Promise<string[] | undefined> {
+    const [registry, processes, ownId] = [this.options.registry(), this.describeProcesses(), this.options.nodeId()];
+    if (processes === this.checkedProcesses) return [];
+    if (registry === undefined) return undefined;
+    const origins = [...this.options.origins().keys()];
+    const reports = (await readNodeReports(registry)).filter(({ id }) => id !== ownId);
+    const old = reports.filter(({ features }) => !features?.includes(VERSION_5_FEATURE)).map(({ name }) => name);
+    // Version 0.1 writes no report. A node that is only slow to write its first one passes a later check.
+    const unlisted = origins.filter((origin) => origin !== ownId && !reports.some(({ id }) => id === origin));
+    const isRunning = await Promise.all(unlisted.map((origin) => registry.isLeased?.(origin)));
+    old.push(...unlisted.filter((_, index) => isRunning[index]));
+    if (old.length === 0) this.checkedProcesses = processes;
+    return old;
+  }
+
+  private describeProcesses(): string {
+    const ownId = this.options.nodeId();
+    return [...this.options.origins()].filter(([origin]) => origin !== ownId).map(([, { nonce }]) => nonce).join();
+  }
+}

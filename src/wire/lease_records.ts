@@ -1,0 +1,86 @@
+/**
+ * Defines the write lease's records and the state that every node derives from them. See docs/internals/lease.md.
+ *
+ * A request draws the next ticket, and the origin with the lowest open ticket holds the lease. Each origin's ticket is
+ * part of its acceptance state, so everything that carries cursors, such as a clone or a snapshot, carries the lease.
+ */
+import { LEASE_USES, type LeaseUse } from "../core/write_lease_interface.ts";
+import { type ByteReader, type ByteWriter, malformedMessage } from "./bytes.ts";
+
+export type LeaseRecord =
+  /** Draws a ticket. If the origin's ticket is still open, it only changes the use. */
+  | { readonly kind: "request"; readonly use: LeaseUse }
+  /** Closes the origin's ticket, whether it holds the lease or waits for it. */
+  | { readonly kind: "release" }
+  /** Closes this ticket and its owner's epoch, if it holds the lease. */
+  | { readonly kind: "revoke"; readonly ticket: number };
+
+/** The lease state of an origin that has requested the lease at least once. Stored as JSON. */
+export interface LeaseState {
+  /** The origin's latest ticket. Tickets start at 1 and are never reused. */
+  readonly ticket: number;
+  /** What the ticket is for, or null once it is closed. */
+  readonly use: LeaseUse | null;
+  /** The origin's latest revoked ticket, and the epoch that the revocation closed. */
+  readonly fence?: { readonly ticket: number; readonly epoch: number };
+}
+
+export interface OpenTicket {
+  readonly origin: string;
+  readonly ticket: number;
+  readonly use: LeaseUse;
+}
+
+type Origins = ReadonlyMap<string, { readonly epoch: number; readonly lease?: LeaseState }>;
+
+/** Returns the open tickets in order. The first one holds the lease. */
+export function listOpenTickets(origins: Origins): OpenTicket[] {
+  const open: OpenTicket[] = [];
+  for (const [origin, { lease }] of origins) {
+    if (lease !== undefined && lease.use !== null) open.push({ origin, ticket: lease.ticket, use: lease.use });
+  }
+  return open.sort((a, b) => a.ticket - b.ticket);
+}
+
+/** Returns the origin whose state an accepted record changes and its new state, or undefined if it has no effect. */
+export function applyLeaseRecord(
+  origins: Origins,
+  sender: string,
+  record: LeaseRecord,
+): readonly [origin: string, state: LeaseState] | undefined {
+  const own = origins.get(sender)?.lease;
+  switch (record.kind) {
+    case "request": {
+      if (own !== undefined && own.use !== null) return [sender, { ...own, use: record.use }];
+      const highest = origins.values().reduce((highest, { lease }) => Math.max(highest, lease?.ticket ?? 0), 0);
+      return [sender, { ...own, ticket: highest + 1, use: record.use }];
+    }
+    case "release":
+      return own && [sender, { ...own, use: null }];
+    case "revoke": {
+      const [holder] = listOpenTickets(origins);
+      if (holder?.ticket !== record.ticket) return undefined;
+      const { origin, ticket } = holder;
+      return [origin, { ticket, use: null, fence: { ticket, epoch: origins.get(origin)!.epoch } }];
+    }
+  }
+}
+
+/** Messages encode a record's kind as its index in this array. */
+const RECORD_KINDS = ["request", "release", "revoke"] as const;
+
+export function writeLeaseRecord(writer: ByteWriter, record: LeaseRecord): void {
+  writer.byte(RECORD_KINDS.indexOf(record.kind));
+  if (record.kind === "request") writer.byte(LEASE_USES.indexOf(record.use));
+  if (record.kind === "revoke") writer.varint(record.ticket);
+}
+
+/** @throws MessageFormatError */
+export function readLeaseRecord(reader: ByteReader): LeaseRecord {
+  const kind = RECORD_KINDS[reader.byte()];
+  if (kind === "release") return { kind };
+  if (kind === "revoke") return { kind, ticket: reader.varint() };
+  const use = kind === undefined ? undefined : LEASE_USES[reader.byte()];
+  if (use === undefined) throw malformedMessage("unknown lease record");
+  return { kind: "request", use };
+}
