@@ -1,8 +1,9 @@
 /** Generates docs/config.toml and the command-line and configuration references. Run it with `deno task docs`. */
 import { mkdirSync, writeFileSync } from "node:fs";
 import type { Command, Option } from "commander";
-import { COMMAND_HELP, DEFAULT_COMMAND_USAGE, EXIT_DESCRIPTIONS } from "../src/cli/args/help.ts";
-import { createProgram } from "../src/cli/args/parse.ts";
+import { COMMANDS } from "../src/cli/command_table.ts";
+import { DEFAULT_COMMAND_USAGE, EXIT_DESCRIPTIONS } from "../src/cli/help.ts";
+import { createProgram } from "../src/cli/parse.ts";
 import { type ConfigOption, OPTIONS } from "../src/config/options.ts";
 import { printTemplate } from "../src/config/print.ts";
 import { EXIT } from "../src/core/errors.ts";
@@ -56,7 +57,7 @@ function renderCliPage(): string {
   const commands = program.commands.toSorted((a, b) => a.name() < b.name() ? -1 : 1);
   const configFlags = new Set(OPTIONS.map(({ flag }) => `--${flag}`));
   const globalOptions = program.options.filter(({ hidden, long = "" }) => !hidden && !configFlags.has(long));
-  const notes = commands.map(readHelpNotes);
+  const notes = commands.map((command) => COMMANDS[command.name()]!.notes?.trim() ?? "");
   const withoutJson = commands.filter(({ options }) => !options.some(({ long }) => long === JSON_FLAG))
     .map((command) => `\`${command.name()}\``);
   const exitCodes = Object.entries(EXIT).map(([name, code]) => [
@@ -94,13 +95,6 @@ function renderCommand(command: Command, notes: string): string[] {
     ...options.length > 0 ? [renderFlagTable(options)] : [],
     ...paragraphs.map(renderHelpParagraph),
   ];
-}
-
-/** Returns the text that `marmot COMMAND --help` prints after the options, without the line common to all commands. */
-function readHelpNotes(command: Command): string {
-  let text = "";
-  command.configureHelp({ formatHelp: () => "" }).configureOutput({ writeOut: (part) => text += part }).outputHelp();
-  return text.replace(COMMAND_HELP, "").trim();
 }
 
 /** Converts a paragraph of help text to Markdown. Indented lines under a heading are examples. */

@@ -1,6 +1,6 @@
 /** Implements `deno task start`: fetches nats-server if the embedded broker needs it, then runs Marmot from source. */
 import process from "node:process";
-import { parseArguments } from "../src/cli/args/parse.ts";
+import { parseArguments } from "../src/cli/parse.ts";
 import { readConfig } from "../src/app/resolve_config.ts";
 import { EXIT } from "../src/core/errors.ts";
 import { ensureNatsServer } from "./nats_server.ts";

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { test } from "node:test";
-import { createProgram } from "../../src/cli/args/parse.ts";
+import { createProgram } from "../../src/cli/parse.ts";
 import { type Cluster, startCluster, waitForLog } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";

@@ -2,9 +2,8 @@
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { readConfig } from "../../src/app/resolve_config.ts";
-import { SILENT_LOG } from "../../src/cli/commands/connect.ts";
+import { SILENT_LOG, withBroker } from "../../src/cli/commands/connect.ts";
 import { merge } from "../../src/cli/commands/merge.ts";
-import { withBroker } from "../../src/cli/commands/nodes.ts";
 import { parseStoredFlags } from "../../src/config/stored_flags.ts";
 import { EXIT } from "../../src/core/errors.ts";
 import { jsonKey } from "../../src/core/registry_client.ts";
@@ -36,12 +35,13 @@ async function assertRejectsOlderNode({ path: dbPath, args }: TestNode): Promise
         (nodes) => nodes.map((node) => node.call === null ? { ...node, features: undefined } : node),
       ),
   );
-  const request = { table: undefined, max: undefined, reset: false, json: false };
+  const request = { table: undefined, max: undefined, reset: false };
   await assert.rejects(
-    merge(context, { ...request, by: "column" }, undefined),
+    merge(context, { ...request, by: "column" }),
     /Cannot merge by column: .* older version/,
   );
-  assert.equal(JSON.parse(await merge(context, { ...request, by: undefined }, JSON.stringify)).merge, "row");
+  const { json } = await merge(context, { ...request, by: undefined });
+  assert.equal("merge" in json && json.merge, "row");
 }
 
 test("a cluster switches to column merge, which then holds for a node that was offline", async ({ a, b, converged }) => {

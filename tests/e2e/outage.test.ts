@@ -134,7 +134,7 @@ test("a command retries when its connection to the broker times out", async ({ a
   server!.thaw();
   const { code, stdout, stderr } = await command;
   assert.equal(code, 0, stderr);
-  assert.match(stdout, /a\.db .* runs /);
+  assert.match(stdout, /a\.db .* running /);
   assert.ok(link.connectionCount > 1, "the command did not retry through the proxy");
 });
 

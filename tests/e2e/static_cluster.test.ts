@@ -68,7 +68,7 @@ test("queues writes and reports the missing brokers after losing quorum, then re
   await cluster.converged();
   const listed = await marmot("nodes", a.path);
   assert.match(listed, /^broker +node +state +leads +streams +replicas$/m);
-  assert.equal(listed.match(/^marmot-\S+ +\w{8} +runs +\d +\d +complete$/gm)?.length, 3, listed);
+  assert.equal(listed.match(/^marmot-\S+ +\w{8} +running +\d +\d +complete$/gm)?.length, 3, listed);
 
   // Replication continues with two of three brokers.
   await c.stop();

@@ -34,7 +34,7 @@ const SUBLAYERS: Record<string, string[][]> = {
   backup: [["stores"], ["snapshot"], ["archive"], ["restore"], ["transfer"]],
   node: [[".", "admin"]],
   app: [["."], ["library"]],
-  cli: [["args"], ["commands"]],
+  cli: [["commands"], ["."]],
 };
 
 /** All other code uses the broker interface, which lets the simulation replace NATS. */
@@ -189,7 +189,7 @@ test("only the listed adapters use runtime-specific APIs, and no code tests for 
 const WALL_CLOCK_FILES = [
   "src/runtime/logger.ts",
   "src/node/admin/conflicts.ts",
-  "src/cli/args/timestamps.ts",
+  "src/cli/commands/timestamps.ts",
   "src/cli/commands/diagnose.ts",
   "src/cli/commands/verify_restore.ts",
   "src/cli/commands/invite.ts",

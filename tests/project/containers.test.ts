@@ -5,7 +5,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { parseArguments } from "../../src/cli/args/parse.ts";
+import { parseArguments } from "../../src/cli/parse.ts";
 import { VERSION } from "../../src/core/version.ts";
 import { haveLinters, runInstalled } from "../harness/applications.ts";
 import { PROJECT } from "../harness/runtime.ts";
@@ -33,7 +33,7 @@ test("every Marmot command in the container files is valid and uses the same dat
     assert.ok(found.length >= 2, name);
     for (const command of found) {
       const invocation = parseArguments(command);
-      assert.ok("flags" in invocation && invocation.flags.dbPath === DATABASE, `${name}: ${command.join(" ")}`);
+      assert.ok(invocation.flags.dbPath === DATABASE, `${name}: ${command.join(" ")}`);
     }
   }
 });

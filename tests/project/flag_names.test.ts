@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { type Command, Help } from "commander";
-import { createProgram } from "../../src/cli/args/parse.ts";
+import { createProgram } from "../../src/cli/parse.ts";
 import { sourceFiles } from "../harness/source.ts";
 
 const SOURCES = sourceFiles("src", "cli.ts");

@@ -1,12 +1,16 @@
 /** Tests command line parsing and its usage errors. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { parseArguments } from "../../src/cli/args/parse.ts";
+import { parseArguments } from "../../src/cli/parse.ts";
 import { OPTIONS } from "../../src/config/options.ts";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
 
-function parse(...argv: string[]) {
-  return parseArguments(argv);
+/** Returns the command, the flags and the parts of the request that the arguments set. */
+function parse(...argv: string[]): Record<string, unknown> {
+  const { command, flags, json, request } = parseArguments(argv);
+  const isSet = (value: unknown) => Array.isArray(value) ? value.length > 0 : value !== undefined && value !== false;
+  const given = Object.entries({ json, ...request as object }).filter(([, value]) => isSet(value));
+  return { command, flags, ...Object.fromEntries(given) };
 }
 
 function usageError(...argv: string[]): string {
@@ -26,7 +30,7 @@ test("accepts flags with one or two dashes, and a space or an equals sign before
   assert.deepEqual(parse("--db-path=a b.db"), expected);
   assert.deepEqual(parse("-db-path", "a b.db"), expected);
   assert.deepEqual(parse("-db-path=a b.db"), expected);
-  assert.deepEqual(parse("-cleanup", "-db-path=x"), { command: "cleanup", flags: { dbPath: "x" }, force: false });
+  assert.deepEqual(parse("-cleanup", "-db-path=x"), { command: "cleanup", flags: { dbPath: "x" } });
   assert.deepEqual(parse("--cleanup", "-force"), { command: "cleanup", flags: {}, force: true });
 });
 
@@ -39,7 +43,7 @@ test("accepts a value verbatim, even if it starts with a single dash", () => {
 test("every option except secrets has a flag", () => {
   const { command, ...rest } = parse("--help", "--all");
   assert.equal(command, "help");
-  const text = "text" in rest ? rest.text : "";
+  const text = String(rest.text);
   for (const option of OPTIONS) {
     assert.equal(new RegExp(`^ +--${option.flag}[ \n]`, "m").test(text), !option.noFlag, option.flag);
   }
@@ -53,7 +57,7 @@ test("the short help fits on one screen and lists every command", () => {
   const help = (...argv: string[]) => {
     const invocation = parse(...argv);
     assert.equal(invocation.command, "help");
-    return "text" in invocation ? invocation.text : "";
+    return String(invocation.text);
   };
   const short = help("--help");
   assert.ok(short.split("\n").length <= 25 && short.split("\n").every((line) => line.length <= 84), short);
@@ -71,7 +75,7 @@ test("accepts cleanup and version as commands", () => {
     flags: { dbPath: "a/my.db" },
     force: true,
   });
-  assert.deepEqual(parse("version"), { command: "version" });
+  assert.deepEqual(parse("version"), { command: "version", flags: {} });
 });
 
 test("accepts options before or after the command", () => {
@@ -79,8 +83,6 @@ test("accepts options before or after the command", () => {
     command: "status",
     flags: { dbPath: "x", logLevel: "debug" },
     json: true,
-    check: false,
-    watch: false,
   };
   assert.deepEqual(parse("status", "--json", "--db-path", "x", "--log-level=debug"), expected);
   assert.deepEqual(parse("--db-path", "x", "status", "-log-level", "debug", "-json"), expected);
@@ -126,7 +128,7 @@ test("rejects an unknown flag or command and suggests the closest match", () => 
 test("accepts the database as a positional argument, and an application after --", () => {
   const flags = { dbPath: "a/my.db" };
   assert.deepEqual(parse("a/my.db"), { command: "run", flags });
-  assert.deepEqual(parse("status", "a/my.db"), { command: "status", flags, json: false, check: false, watch: false });
+  assert.deepEqual(parse("status", "a/my.db"), { command: "status", flags });
   assert.deepEqual(parse("clone", "a/my.db", "b.db"), { command: "clone", flags, to: "b.db" });
   assert.deepEqual(parse("clone", "--db-path", "a/my.db", "b.db"), { command: "clone", flags, to: "b.db" });
   const program = ["./app", "--db-path", "x", "--", "-v"];
@@ -135,7 +137,6 @@ test("accepts the database as a positional argument, and an application after --
     command: "forget",
     flags,
     node: "vm:/b.db",
-    force: false,
   });
   assert.match(usageError("status", "a/my.db", "--", "./app"), /only `marmot run` starts an application/);
 });

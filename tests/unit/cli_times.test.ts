@@ -1,7 +1,7 @@
 /** Tests parsing of command line timestamps and ages. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { parseTimeArgument } from "../../src/cli/args/timestamps.ts";
+import { parseTimeArgument } from "../../src/cli/commands/timestamps.ts";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
 
 const NOW = Date.UTC(2026, 5, 15, 12);

@@ -1,8 +1,8 @@
 /** Tests which commands, flags and values shell completion offers. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { complete } from "../../src/cli/args/completion.ts";
-import { createProgram, parseArguments } from "../../src/cli/args/parse.ts";
+import { complete } from "../../src/cli/commands/completion.ts";
+import { createProgram, parseArguments } from "../../src/cli/parse.ts";
 import { OPTIONS } from "../../src/config/options.ts";
 
 const candidates = (line: string) => complete(createProgram(), line.split(" ")).map(({ word }) => word);

@@ -12,7 +12,7 @@ import { RevocationSync } from "../../src/broker/gateway/revocation_sync.ts";
 import { computeInvitationId, GatewayStore } from "../../src/broker/gateway/store.ts";
 import { readMemberKeys } from "../../src/broker/server/authorized_keys.ts";
 import { parseTopology } from "../../src/broker/server/cluster_topology.ts";
-import { parseArguments } from "../../src/cli/args/parse.ts";
+import { parseArguments } from "../../src/cli/parse.ts";
 import { brokerObstacle } from "../../src/cli/commands/forget.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { createMemoryRegistry, MemoryKeyValueStore } from "../harness/memory_registry.ts";

@@ -1,7 +1,7 @@
 /** Tests the parsing of settings that are stored as command-line arguments. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { parseArguments } from "../../src/cli/args/parse.ts";
+import { parseArguments } from "../../src/cli/parse.ts";
 import { OPTIONS } from "../../src/config/options.ts";
 import { parseStoredFlags } from "../../src/config/stored_flags.ts";
 
@@ -10,7 +10,8 @@ test("decodes every shared option as the command line does", () => {
     const name = `--${flag}`;
     return kind === "flag" ? [name] : kind === "list" ? [name, "a,b", name, "c"] : [name, "a=1"];
   });
-  assert.deepEqual({ command: "run", flags: parseStoredFlags(words) }, parseArguments(words));
+  const { command, flags } = parseArguments(words);
+  assert.deepEqual({ command: "run", flags: parseStoredFlags(words) }, { command, flags });
 });
 
 test("rejects an unknown stored option and a missing value", () => {

@@ -10,15 +10,23 @@ import {
 } from "../../broker/server/cluster_topology.ts";
 import { getBrokerFiles, readBrokerState } from "../../broker/server/files.ts";
 import { findDatabase } from "../../state/data_directory.ts";
-import { type CommandContext, withBroker } from "./nodes.ts";
+import { withBroker } from "./connect.ts";
+import type { CommandContext } from "./context.ts";
 import { takeOver } from "./cluster_take_over.ts";
-import type { ClusterRequest } from "../args/requests.ts";
-import type { Report } from "./report.ts";
+import { printNote, type Report } from "./output.ts";
 
 const POLL_INTERVAL_MS = 500;
 const REGISTRY_TIMEOUT_MS = 60_000;
 /** How long to keep trying to connect, which must cover a leader election. */
 const CONNECT_TIMEOUT_MS = 20_000;
+
+interface ClusterRequest {
+  readonly action: "shrink" | "grow" | "take-over";
+  /** The operator accepts the possible data loss of a takeover. */
+  readonly force: boolean;
+  /** The target broker count for `grow`, not yet validated. */
+  readonly brokers?: string | undefined;
+}
 
 /**
  * Runs `shrink`, `grow` or `take-over`.
@@ -27,7 +35,6 @@ const CONNECT_TIMEOUT_MS = 20_000;
 export async function cluster(
   context: CommandContext,
   { action, force, brokers }: ClusterRequest,
-  reportProgress: (line: string) => void,
 ): Promise<Report> {
   const report = (state: "requested" | "completed" | "canceled", text: string, brokers = 1): Report => ({
     text,
@@ -63,7 +70,7 @@ export async function cluster(
         `All streams will move to the broker on ${seedName} as soon as it is running. The other brokers will then stop.`,
       );
     }
-    reportProgress("Moving all streams to this node's broker. Applications can keep running.");
+    printNote("Moving all streams to this node's broker. Applications can keep running.");
     for (
       let topology = await changeTopology(keepTopology);
       topology.cluster !== undefined;

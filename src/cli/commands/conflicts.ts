@@ -7,19 +7,25 @@ import {
   readDroppedConflictCount,
   restoreConflicts,
 } from "../../node/admin/conflicts.ts";
-import { STDERR, writeStdio } from "../../runtime/stdio.ts";
 import { describeDroppedConflicts } from "../../state/status.ts";
-import { parseTimeArgument } from "../args/timestamps.ts";
-import type { ConflictsRequest } from "../args/requests.ts";
-import type { Report } from "./report.ts";
+import { parseTimeArgument } from "./timestamps.ts";
+import type { Report } from "./output.ts";
+import type { CommandContext } from "./context.ts";
 
-/**
- * Runs the command.
- * @throws MarmotError
- */
+interface ConflictsRequest {
+  readonly table: string | undefined;
+  readonly since: string | undefined;
+  /** IDs of the conflicts whose losing changes should be reapplied. */
+  readonly restore: readonly string[];
+  /** IDs of the conflicts to mark as resolved. "all" selects every conflict that matches `table` and `since`. */
+  readonly dismiss: readonly string[];
+  /** List every entry, including resolved ones. */
+  readonly all: boolean;
+}
+
 export async function conflicts(
-  dbPath: string,
-  { json, table, since, restore, dismiss, all }: ConflictsRequest,
+  { dbPath }: CommandContext,
+  { table, since, restore, dismiss, all }: ConflictsRequest,
 ): Promise<Report> {
   if (restore.length > 0) {
     const notes = await restoreConflicts(dbPath, restore);
@@ -35,7 +41,5 @@ export async function conflicts(
   const dropped = readDroppedConflictCount(dbPath);
   if (dropped === 0) return { text, json: found };
   const warning = `Not listed: ${describeDroppedConflicts(dropped)}.`;
-  // The JSON output is an array, which has no place for the count.
-  if (json) writeStdio(STDERR, `# ${warning}\n`);
-  return { text: `${text}\n${warning}`, json: found };
+  return { text: `${text}\n${warning}`, json: found, jsonWarning: `# ${warning}` };
 }

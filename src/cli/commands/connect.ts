@@ -1,8 +1,11 @@
-/** Connects a command to the broker that a database's node uses. */
+/** Connects a command to the broker that a database's node uses, and looks up the cluster's nodes. */
 import process from "node:process";
+import { errors } from "@nats-io/transport-node";
+import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
-import { BrokerUnreachableError } from "../../core/errors.ts";
+import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
+import { retryBroker } from "../../core/retry.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
 import type { Log } from "../../core/runtime_interface.ts";
@@ -12,6 +15,7 @@ import { readJoinInfo } from "../../app/join_info.ts";
 import { buildMemberFlags } from "../../app/join_by_invitation.ts";
 import { readConfig } from "../../app/resolve_config.ts";
 import { readNodeSecret } from "../../app/saved_settings.ts";
+import type { CommandContext } from "./context.ts";
 
 /** A logger that discards all messages. */
 export const SILENT_LOG: Log = { debug() {}, info() {}, warn() {}, error() {} };
@@ -57,4 +61,65 @@ async function loadSavedConnection(dbPath: string): Promise<EffectiveConfig | un
     ...process.env,
   };
   return await readConfig({ ...parseStoredFlags(flags), dbPath }, { variables, directory: process.cwd() });
+}
+
+/**
+ * Finds the node that an operator named.
+ * @param name A prefix of the node's ID, or its host and database path.
+ * @param operation The operation to name in the error message.
+ * @throws MarmotError (usage) unless exactly one node matches
+ */
+export function findNodeByName(name: string, nodes: readonly ListedNode[], operation: string): ListedNode {
+  const matches = nodes.filter((node) => node.id.startsWith(name) || node.name === name);
+  const [node] = matches;
+  if (node !== undefined && matches.length === 1) return node;
+  const reason = node === undefined ? "there is no such node" : "more than one node matches";
+  throw new MarmotError(`Cannot ${operation}: ${reason}. Run \`marmot nodes\` to list the nodes.`, EXIT.usage);
+}
+
+/**
+ * Connects to the node's broker, runs `action` and closes the connection.
+ * @param connectTimeoutMs How long to retry an unreachable broker, for example during a leader election.
+ */
+export async function withBroker<T>(
+  { effective, dbPath, runtime: { clock }, signal }: CommandContext,
+  action: (broker: Broker) => Promise<T>,
+  connectTimeoutMs = 0,
+): Promise<T> {
+  const connect = () => connectNodeBroker(effective, dbPath, signal);
+  // Retry once after a timeout. On a busy machine, a broker that is reloading its configuration responds late.
+  const broker = await retryBroker(connect, clock, signal, connectTimeoutMs).catch((error) =>
+    error instanceof BrokerUnreachableError && error.cause instanceof errors.TimeoutError
+      ? connect()
+      : Promise.reject(error)
+  );
+  if (broker === undefined) {
+    throw new MarmotError(`Cannot query the cluster: Marmot has never run on ${dbPath}. Start it first.`, EXIT.usage);
+  }
+  try {
+    return await action(broker);
+  } finally {
+    await broker.close();
+  }
+}
+
+/**
+ * Checks that every node's version supports a feature, before a command enables it for the cluster.
+ * @param operation completes "Cannot …"
+ * @throws MarmotError (refused)
+ */
+export async function requireFeature(
+  { runtime, signal }: CommandContext,
+  broker: Broker,
+  feature: string,
+  operation: string,
+): Promise<void> {
+  const nodes = await listNodes(broker, runtime, signal);
+  const outdated = nodes.filter(({ features }) => !features?.includes(feature)).map(({ name }) => name);
+  if (outdated.length === 0) return;
+  throw new MarmotError(
+    `Cannot ${operation}: these nodes last ran an older version of Marmot: ${outdated.join(", ")}. ` +
+      "Upgrade and start them, or remove them with `marmot forget`.",
+    EXIT.refused,
+  );
 }

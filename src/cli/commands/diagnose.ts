@@ -13,9 +13,10 @@ import { listNodes } from "../../cluster/node_directory.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { describeDatabase } from "../../sqlite/catalog/diagnostics.ts";
 import { readStatus } from "../../state/status.ts";
-import { type CommandContext, withBroker } from "./nodes.ts";
+import { withBroker } from "./connect.ts";
+import type { CommandContext } from "./context.ts";
 import { reportVersions } from "./version.ts";
-import type { Report } from "./report.ts";
+import { type Report, toJson } from "./output.ts";
 
 const DEFAULT_FILE_NAME = "marmot-diagnosis.json";
 const BUSY_TIMEOUT_MS = 5_000;
@@ -31,7 +32,6 @@ const FILE_MODE = 0o600;
 export async function diagnose(
   context: CommandContext,
   to: string | undefined,
-  toJson: (value: unknown) => string,
 ): Promise<Report> {
   const { effective, dbPath } = context;
   const place = findDatabase(dbPath, false);

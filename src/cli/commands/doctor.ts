@@ -1,11 +1,16 @@
 /** `marmot doctor`: reports what can lose data in a database or cluster, and applies the safe remedies. */
-import { EXIT, type ExitCode } from "../../core/errors.ts";
+import { EXIT } from "../../core/errors.ts";
 import { formatCount } from "../../core/format.ts";
 import { examine } from "../../doctor/examine.ts";
 import { formatFindings, formatNames } from "../../doctor/format.ts";
 import { enableAutoincrementEverywhere } from "../../node/admin/id_report.ts";
-import type { DoctorRequest } from "../args/requests.ts";
-import type { CommandContext } from "./nodes.ts";
+import type { CommandContext } from "./context.ts";
+import type { Report } from "./output.ts";
+
+interface DoctorRequest {
+  /** Apply the safe remedies before reporting. */
+  readonly fix: boolean;
+}
 
 /**
  * Applies the remedies if requested, and then reports the remaining findings.
@@ -14,18 +19,14 @@ import type { CommandContext } from "./nodes.ts";
 export async function doctor(
   context: CommandContext,
   { fix }: DoctorRequest,
-  toJson: ((value: unknown) => string) | undefined,
-): Promise<{ readonly text: string; readonly exitCode: ExitCode }> {
+): Promise<Report> {
   const { dbPath, effective: { config } } = context;
   const converted = fix ? await enableAutoincrementEverywhere(dbPath, config) : undefined;
   const report = await examine(dbPath, config, context);
   const exitCode = report.errors === 0 ? EXIT.ok : EXIT.failure;
-  if (toJson !== undefined) {
-    const fixed = converted?.length ? [{ kind: "colliding_ids", tables: converted }] : [];
-    return { text: toJson({ db: dbPath, ...report, fixed }), exitCode };
-  }
+  const fixed = converted?.length ? [{ kind: "colliding_ids", tables: converted }] : [];
   const parts = [...converted === undefined ? [] : [describeConversion(converted)], formatFindings(report, dbPath)];
-  return { text: parts.join("\n\n"), exitCode };
+  return { text: parts.join("\n\n"), json: { db: dbPath, ...report, fixed }, exitCode };
 }
 
 function describeConversion(tables: readonly string[]): string {

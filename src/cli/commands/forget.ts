@@ -1,4 +1,5 @@
 /** `marmot forget`: revokes a node's access and removes the node from the node directory. */
+import { requireBothOperands } from "../../app/resolve_config.ts";
 import { publishRevocation, readAccess } from "../../broker/gateway/access_registry.ts";
 import { computeRevocationProgress } from "../../broker/gateway/revocation_progress.ts";
 import { GatewayStore } from "../../broker/gateway/store.ts";
@@ -6,11 +7,13 @@ import { type BrokerTopology, readTopology, withdrawCandidate } from "../../brok
 import { type ListedNode, listNodes, removeFromDirectory } from "../../cluster/node_directory.ts";
 import type { Registry } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { SHORT_ID_LENGTH } from "../../core/format.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
 import { awaitConfirmation } from "./invitations.ts";
-import { type CommandContext, findNodeByName, SHORT_ID_LENGTH, withBroker } from "./nodes.ts";
-import type { Report } from "./report.ts";
+import { findNodeByName, withBroker } from "./connect.ts";
+import type { CommandContext } from "./context.ts";
+import type { Report } from "./output.ts";
 
 const REPLACE_SECRET = "Run `marmot cluster shrink`, forget the node, then run `marmot cluster grow`";
 const SEE_MANUAL = 'See "Revoking access" in docs/guides/security.md';
@@ -21,6 +24,7 @@ const SEE_MANUAL = 'See "Revoking access" in docs/guides/security.md';
  * @throws MarmotError if the node cannot be locked out, or if a gateway does not confirm the revocation
  */
 export async function forget(context: CommandContext, name: string, force: boolean): Promise<Report> {
+  requireBothOperands(context.effective, name, "a database and a node, as in `marmot forget my.db NODE`");
   return await withBroker(context, async (broker) => {
     const { registry } = broker;
     const nodes = await listNodes(broker, context.runtime, context.signal);

@@ -6,8 +6,8 @@ import {
   readIdReport,
   type TableIdReport,
 } from "../../node/admin/id_report.ts";
-import type { IdsRequest } from "../args/requests.ts";
-import type { Report } from "./report.ts";
+import type { Report } from "./output.ts";
+import type { CommandContext } from "./context.ts";
 
 const KIND_DESCRIPTIONS: Readonly<Record<TableIdReport["kind"], string>> = {
   given: "IDs are assigned by the application",
@@ -16,11 +16,14 @@ const KIND_DESCRIPTIONS: Readonly<Record<TableIdReport["kind"], string>> = {
   local: "not replicated",
 };
 
-/**
- * Runs the command.
- * @throws MarmotError
- */
-export function ids(dbPath: string, { autoincrement: table, manual }: IdsRequest): Report {
+interface IdsRequest {
+  /** The table to which AUTOINCREMENT should be added. */
+  readonly autoincrement: string | undefined;
+  /** Stop adding AUTOINCREMENT automatically. */
+  readonly manual: boolean;
+}
+
+export function ids({ dbPath }: CommandContext, { autoincrement: table, manual }: IdsRequest): Report {
   if (manual) {
     disableAutomaticAutoincrement(dbPath);
     const text = "Marmot will no longer add AUTOINCREMENT to new or rebuilt tables. Tables that have it keep it.";

@@ -1,5 +1,5 @@
 /** `marmot invite --list` and `--revoke`: manages the invitations of all gateways. */
-import { alignColumns } from "../../core/format.ts";
+import { alignColumns, SHORT_ID_LENGTH } from "../../core/format.ts";
 import {
   type Access,
   type IssuedInvitation,
@@ -13,20 +13,16 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
-import { type CommandContext, SHORT_ID_LENGTH, withBroker } from "./nodes.ts";
-import type { Report } from "./report.ts";
+import { withBroker } from "./connect.ts";
+import type { CommandContext } from "./context.ts";
+import type { Report } from "./output.ts";
 
 const CONFIRMATION_TIMEOUT_MS = 15_000;
 const POLL_INTERVAL_MS = 100;
 const ID_PREFIX = new RegExp(`^[0-9a-f]{${SHORT_ID_LENGTH},64}$`);
 
-/** Revokes the invitation with this ID or, without an ID, lists the invitations. */
-export function manageInvitations(context: CommandContext, revokeId: string | undefined): Promise<Report> {
-  return revokeId === undefined ? listInvitations(context) : revokeInvitation(context, revokeId);
-}
-
 /** Lists the invitations that can still be used. */
-async function listInvitations(context: CommandContext): Promise<Report> {
+export async function listInvitations(context: CommandContext): Promise<Report> {
   const { folder, dbPath } = findDatabase(context.dbPath, false);
   const [access, { cluster }] = await withBroker(
     context,
@@ -66,9 +62,9 @@ async function listInvitations(context: CommandContext): Promise<Report> {
 }
 
 /** @throws MarmotError (usage) unless the prefix identifies exactly one invitation */
-async function revokeInvitation(context: CommandContext, prefix: string): Promise<Report> {
+export async function revokeInvitation(context: CommandContext, prefix: string): Promise<Report> {
   // The argument is not echoed, because it may be the secret invitation itself.
-  if (!ID_PREFIX.test(prefix)) throw usageError(`--revoke takes an ID of ${SHORT_ID_LENGTH} hexadecimal digits`);
+  if (!ID_PREFIX.test(prefix)) throw revokeError(`--revoke takes an ID of ${SHORT_ID_LENGTH} hexadecimal digits`);
   const text =
     `Revoked invitation ${prefix}. Nodes that already joined with it remain members; \`marmot forget\` removes them.`;
   const done = { text, json: { revoked: prefix, confirmed: true } };
@@ -84,7 +80,7 @@ async function revokeInvitation(context: CommandContext, prefix: string): Promis
     const invitation = findByPrefix(reportedInvitations(access), prefix);
     if (invitation === undefined) {
       if (access.revoked.some((id) => id.startsWith(prefix))) return done;
-      throw usageError(`no active invitation has the ID ${prefix}`);
+      throw revokeError(`no active invitation has the ID ${prefix}`);
     }
     await publishRevocation(registry, invitation.id);
     const isApplied = (access: Access) => !reportedInvitations(access).some(({ id }) => id === invitation.id);
@@ -114,11 +110,11 @@ function reportedInvitations({ gateways }: Access): (IssuedInvitation & { readon
 
 function findByPrefix<T extends IssuedInvitation>(invitations: readonly T[], prefix: string): T | undefined {
   const matches = invitations.filter(({ id }) => id.startsWith(prefix));
-  if (matches.length > 1) throw usageError(`${prefix} matches ${matches.map(({ id }) => id).join(" and ")}`);
+  if (matches.length > 1) throw revokeError(`${prefix} matches ${matches.map(({ id }) => id).join(" and ")}`);
   return matches[0];
 }
 
-function usageError(reason: string): MarmotError {
+function revokeError(reason: string): MarmotError {
   return new MarmotError(
     `Cannot revoke the invitation: ${reason}. \`marmot invite --list\` shows the IDs.`,
     EXIT.usage,

@@ -1,7 +1,7 @@
 /** `marmot invite`: creates an invitation with which a node on another machine can join the cluster. */
 import { parseDuration, parseHostPort } from "../../config/value_parsers.ts";
-import type { EffectiveConfig } from "../../config/effective.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { SHORT_ID_LENGTH } from "../../core/format.ts";
 import { createGatewayCertificates } from "../../broker/gateway/certificate_authority.ts";
 import { computeInvitationId, type GatewaySettings, GatewayStore } from "../../broker/gateway/store.ts";
 import { encodeInvitation } from "../../broker/gateway/invitation.ts";
@@ -12,9 +12,10 @@ import { findDatabase, isRunning } from "../../state/data_directory.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { getGatewayAddress, listAdvertisedAddresses } from "../../app/local_addresses.ts";
 import { readJoinInfo } from "../../app/join_info.ts";
-import type { InviteRequest } from "../args/requests.ts";
 import { summarizeFindings } from "./status.ts";
-import { SHORT_ID_LENGTH } from "./nodes.ts";
+import type { CommandContext } from "./context.ts";
+import type { Report } from "./output.ts";
+import { invalidOptionError } from "./usage_errors.ts";
 
 const DEFAULT_EXPIRES = "1h";
 /** How long to wait for the running node to open its gateway. */
@@ -28,24 +29,32 @@ const FOREIGN_ADDRESS_ERROR = /EADDRNOTAVAIL|EINVAL/;
 /** The latest expiry time whose year has four digits. */
 const MAX_EXPIRY_TIME = Date.UTC(9999, 0);
 
+interface InviteRequest {
+  /** The number of nodes that may use the invitation. Defaults to one. */
+  readonly uses: string | undefined;
+  /** A duration such as 2h. */
+  readonly expires: string | undefined;
+  /** The HOST:PORT at which the new node can reach this machine. */
+  readonly address: string | undefined;
+}
+
 /**
  * Opens the gateway if necessary and creates an invitation.
- * @returns the invitation (`line`), instructions for the operator (`note`) and the output of --json
  * @throws MarmotError if an option is invalid, the node runs no broker, or the gateway cannot be opened
  */
 export async function invite(
-  { config }: EffectiveConfig,
-  dbPath: string,
+  { effective: { config }, dbPath, runtime: { clock } }: CommandContext,
   request: InviteRequest,
-  clock: Clock,
-): Promise<{ readonly line: string; readonly note: string; readonly json: object }> {
+): Promise<Report> {
   const place = findDatabase(dbPath, false);
   const uses = parseUses(request.uses ?? "1");
   const expires = parseDuration(request.expires ?? DEFAULT_EXPIRES);
-  if (expires === undefined) throw usageError(`--expires ${request.expires}`, "expected a duration such as 30m or 2h");
+  if (expires === undefined) {
+    throw invalidOptionError(`--expires ${request.expires}`, "expected a duration such as 30m or 2h");
+  }
   const address = request.address === undefined ? undefined : parseHostPort(request.address);
   if (request.address !== undefined && address === undefined) {
-    throw usageError(`--address ${request.address}`, "expected HOST:PORT");
+    throw invalidOptionError(`--address ${request.address}`, "expected HOST:PORT");
   }
   const savedJoinInfo = readJoinInfo(place.dbPath);
   const isClient = config.natsUrl.length > 0 ||
@@ -68,7 +77,7 @@ export async function invite(
   const wanted = { ...listen, port: address?.port ?? listen.port };
   const settings = await openGateway(folder, wanted, config.brokerAddr !== undefined, clock);
   const expiresAt = Date.now() + expires;
-  if (expiresAt > MAX_EXPIRY_TIME) throw usageError(`--expires ${request.expires}`, "the duration is too long");
+  if (expiresAt > MAX_EXPIRY_TIME) throw invalidOptionError(`--expires ${request.expires}`, "the duration is too long");
   const advertised = request.address ?? config.advertiseAddr ?? savedJoinInfo?.advertise;
   const addresses = listAdvertisedAddresses(settings.listen, advertised);
   const secret = folder.createInvitation(uses, expiresAt);
@@ -89,7 +98,7 @@ export async function invite(
     `--broker-addr ${actual}, and then again with --broker-addr ${config.brokerAddr}.`,
   ];
   const json = { invitation: line, id, uses, expires: new Date(expiresAt).toISOString(), addresses };
-  return { line, json, note: [note, revocation, ...ignored, ...findings].join("\n") };
+  return { text: line, json, notes: [note, revocation, ...ignored, ...findings] };
 }
 
 /**
@@ -144,9 +153,5 @@ function gatewayError(
 function parseUses(uses: string): number {
   const number = Number(uses);
   if (Number.isInteger(number) && number > 0) return number;
-  throw usageError(`--uses ${uses}`, "expected a positive integer");
-}
-
-function usageError(option: string, reason: string): MarmotError {
-  return new MarmotError(`Cannot use ${option}: ${reason}.`, EXIT.usage);
+  throw invalidOptionError(`--uses ${uses}`, "expected a positive integer");
 }

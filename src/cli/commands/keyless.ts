@@ -9,7 +9,9 @@ import { readEffectiveFilter } from "../../sqlite/metadata/backup_metadata.ts";
 import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { findDatabase } from "../../state/data_directory.ts";
-import { type CommandContext, requireFeature, withBroker } from "./nodes.ts";
+import { requireFeature, withBroker } from "./connect.ts";
+import type { CommandContext } from "./context.ts";
+import type { Report } from "./output.ts";
 
 interface KeylessTable {
   readonly table: string;
@@ -19,15 +21,11 @@ interface KeylessTable {
   readonly replicated: boolean;
 }
 
-/**
- * Returns the text to print.
- * @throws MarmotError (refused) if `replicate` is set and a node's version does not support it
- */
+/** @throws MarmotError (refused) if `replicate` is set and a node's version does not support it */
 export async function keyless(
   context: CommandContext,
   replicate: boolean,
-  toJson: ((value: unknown) => string) | undefined,
-): Promise<string> {
+): Promise<Report> {
   const isEnabled = await withBroker(context, async (broker) => {
     if (replicate && !await replicatesKeylessTables(broker.registry)) {
       await requireFeature(context, broker, "keyless", "replicate tables without a primary key");
@@ -36,13 +34,13 @@ export async function keyless(
     return await replicatesKeylessTables(broker.registry);
   });
   const tables = listKeylessTables(context);
-  if (toJson !== undefined) return toJson({ replicated: isEnabled, tables });
   const summary = isEnabled ? "This cluster replicates tables without a primary key." : [
     "This cluster does not replicate tables without a primary key. To start, run `marmot keyless replicate`.",
     "Every node then publishes its rows, so first delete the rows that should not spread. This cannot be undone.",
   ].join("\n");
   const lines = alignColumns(tables.map((table) => [table.table, describeIdentity(table)]));
-  return [summary, "", ...lines.length > 0 ? lines : ["This database has no such tables."]].join("\n");
+  const text = [summary, "", ...lines.length > 0 ? lines : ["This database has no such tables."]].join("\n");
+  return { text, json: { replicated: isEnabled, tables } };
 }
 
 function listKeylessTables({ dbPath, effective }: CommandContext): KeylessTable[] {

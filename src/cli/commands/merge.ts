@@ -23,12 +23,20 @@ import {
 import type { SchemaHistory } from "../../sqlite/metadata/schema_history.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
-import type { MergeRequest } from "../args/merge.ts";
-import { type CommandContext, requireFeature, withBroker } from "./nodes.ts";
+import { requireFeature, withBroker } from "./connect.ts";
+import type { CommandContext } from "./context.ts";
+import type { Report } from "./output.ts";
 
 /** How long to wait for the local node to adopt a new policy. */
 const ADOPTION_TIMEOUT_MS = 10_000;
 const ADOPTION_POLL_MS = 50;
+
+interface MergeRequest {
+  readonly table: string | undefined;
+  readonly by: MergeMode | undefined;
+  readonly max: string | undefined;
+  readonly reset: boolean;
+}
 
 interface TableReport {
   readonly table: string;
@@ -43,14 +51,13 @@ interface TableReport {
 }
 
 /**
- * Changes the policy if requested, and returns the text to print.
+ * Changes the policy if requested, and reports it.
  * @throws MarmotError (usage) for an unknown table or an unsuitable column, or (refused) if a node is too old
  */
 export async function merge(
   context: CommandContext,
   request: MergeRequest,
-  toJson: ((value: unknown) => string) | undefined,
-): Promise<string> {
+): Promise<Report> {
   const db = openDatabase(findDatabase(context.dbPath, false).dbPath, { readOnly: true, busyTimeoutMs: 5_000 });
   try {
     if (!hasInternalTables(db)) {
@@ -76,7 +83,8 @@ export async function merge(
     if (isChange) await waitForAdoption(context, db, policy);
     const reports = reportTables(db, policy, table === undefined ? tables : [table], names);
     const isAdopted = isSamePolicy(readMergePolicy(db), policy);
-    return toJson?.({ merge: policy.mode, adopted: isAdopted, tables: reports }) ?? format(policy, reports, isAdopted);
+    const json = { merge: policy.mode, adopted: isAdopted, tables: reports };
+    return { text: format(policy, reports, isAdopted), json };
   } finally {
     db.close();
   }

@@ -25,12 +25,14 @@ import { waitForArchive } from "../../backup/restore/wait_for_archive.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { isUncapturedHistoryTable } from "../../core/table_filter.ts";
+import { SHORT_ID_LENGTH } from "../../core/format.ts";
 import { pollUntil } from "../../core/retry.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
-import { type CommandContext, SHORT_ID_LENGTH, withBroker } from "./nodes.ts";
-import type { RestoreRequest } from "../args/restore.ts";
-import { parseTimeArgument } from "../args/timestamps.ts";
-import type { Report } from "./report.ts";
+import { withBroker } from "./connect.ts";
+import { type CommandContext, openStore } from "./context.ts";
+import { requireStoreWriter } from "./store_writer.ts";
+import { parseTimeArgument } from "./timestamps.ts";
+import type { Report } from "./output.ts";
 
 const BUSY_TIMEOUT_MS = 10_000;
 /** How long to wait for the running nodes to apply the restore. */
@@ -41,16 +43,25 @@ const ID_BYTES = 8;
 const NOT_ARCHIVED_REASON =
   "the latest changes are not reaching the store. Start a node with --store, or select a snapshot with --snapshot";
 
+interface ClusterRestoreRequest {
+  readonly at: string | undefined;
+  readonly snapshot: string | undefined;
+  /** Limits the restore unless it is empty. */
+  readonly tables: readonly string[];
+  readonly dryRun: boolean;
+}
+
 /**
  * Restores the cluster.
  * @throws MarmotError. The cluster is unchanged unless the message states otherwise.
  */
 export async function restoreCluster(
   context: CommandContext,
-  store: Store,
-  request: RestoreRequest,
+  request: ClusterRestoreRequest,
 ): Promise<Report> {
   const { dbPath, runtime, signal } = context;
+  const store = await openStore(context);
+  await requireStoreWriter(context, store, false);
   const place = findDatabase(dbPath, false);
   if (!isRunning(place)) throw restoreError(`Marmot is not running on ${place.dbPath}. Start it first`);
   const { at, snapshot: id, dryRun } = request;

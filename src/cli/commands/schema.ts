@@ -1,5 +1,5 @@
 /** `marmot schema`: compares the nodes' schemas, sets the schema mode and resolves differences. */
-import { alignColumns } from "../../core/format.ts";
+import { alignColumns, SHORT_ID_LENGTH } from "../../core/format.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { textKey } from "../../core/registry_client.ts";
@@ -9,14 +9,21 @@ import type { SchemaMode } from "../../schema/cluster_schema.ts";
 import { type ClusterSchema, confirmDrop, decideSchema, readClusterSchema, setSchemaMode } from "../../schema/admin.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { readOrigins } from "../../sqlite/metadata/cursors.ts";
-import { type CommandContext, SHORT_ID_LENGTH, withBroker } from "./nodes.ts";
-import type { SchemaRequest } from "../args/schema.ts";
-import type { Report } from "./report.ts";
+import { withBroker } from "./connect.ts";
+import type { CommandContext } from "./context.ts";
+import type { Report } from "./output.ts";
+import { formatState } from "./nodes.ts";
 
 const MODE_DESCRIPTIONS: Readonly<Record<SchemaMode, string>> = {
   replicated: "replicated: a schema change on one node is applied on all nodes",
   local: "local: each node runs its own migrations. To replicate schema changes, run `marmot schema replicated`",
 };
+
+interface SchemaRequest {
+  readonly mode: SchemaMode | undefined;
+  readonly drop: string | undefined;
+  readonly decide: boolean;
+}
 
 /**
  * Performs the requested action, or reports each node's schema state.
@@ -137,7 +144,10 @@ function buildReport(state: ClusterSchema, nodes: readonly ListedNode[]) {
 
 function formatTable(state: ClusterSchema, nodes: readonly ListedNode[]): string {
   const states = describeStates(state, nodes);
-  const rows = nodes.map(({ id, name, state }, index) => [id.slice(0, SHORT_ID_LENGTH), name, state, states[index]!]);
+  const rows = nodes.map((
+    { id, name, state },
+    index,
+  ) => [id.slice(0, SHORT_ID_LENGTH), name, formatState(state), states[index]!]);
   const lines = alignColumns([["node", "location", "state", "schema"], ...rows]);
   const dropped = state.mode === "local" ? [] : state.agreed.dropped.filter(({ isConfirmed }) => !isConfirmed);
   const dropHints = dropped.map(({ name }) =>

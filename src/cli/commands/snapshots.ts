@@ -1,7 +1,4 @@
-/** Implements `marmot snapshot`, `snapshots`, `restore` to a file, and `clone` from a cluster. */
-import type { EffectiveConfig } from "../../config/effective.ts";
-import type { Log } from "../../core/runtime_interface.ts";
-import { systemRuntime } from "../../runtime/system_runtime.ts";
+/** Implements `marmot snapshot`, `snapshots` and `restore` to a file. */
 import { readLastSnapshot } from "../../backup/snapshot/scheduler.ts";
 import { createSnapshot } from "../../backup/snapshot/create.ts";
 import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts";
@@ -9,91 +6,91 @@ import { listRecoveryRanges } from "../../backup/restore/recovery_points.ts";
 import { describeUnarchived, formatIncomplete } from "../../backup/restore/completeness.ts";
 import { EXIT } from "../../core/errors.ts";
 import { formatBytes, SHORT_ID_LENGTH } from "../../core/format.ts";
-import { checkDestination, previewRestore, restoreToFile } from "../../backup/restore/restore.ts";
+import { previewRestore, restoreToFile } from "../../backup/restore/restore.ts";
 import { replayArchive } from "../../backup/restore/replay.ts";
-import { cloneFromCluster, isEmptyFile } from "../../backup/transfer/clone_from_cluster.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { connectServer } from "../../app/broker_provider.ts";
-import { resolveDatabasePaths } from "../../app/join_by_invitation.ts";
+import { hasCommandStore } from "../../app/saved_settings.ts";
 import { connectNodeBroker } from "./connect.ts";
-import type { RestoreRequest } from "../args/restore.ts";
-import { describeMissingPeriod, parseTimeArgument } from "../args/timestamps.ts";
-import type { Report } from "./report.ts";
+import { describeMissingPeriod, parseTimeArgument } from "./timestamps.ts";
+import type { Report } from "./output.ts";
+import { type CommandContext, openStore } from "./context.ts";
+import { requireStoreWriter } from "./store_writer.ts";
 
 const NO_SNAPSHOTS = "There are no snapshots.";
 
-export interface StoreContext {
-  readonly store: Store;
-  readonly log: Log;
-  readonly signal: AbortSignal;
-}
-
-/** `marmot snapshot`: takes a snapshot and returns the text to print. */
-export async function snapshot(
-  dbPath: string,
-  { store, log, signal }: StoreContext,
-  toJson: ((value: unknown) => string) | undefined,
-): Promise<string> {
-  const manifest = await createSnapshot({ dbPath, store, runtime: systemRuntime(log), signal });
-  if (toJson !== undefined) return toJson(manifest);
-  return [
-    `Stored snapshot ${manifest.id} in ${store.description}: ${formatSnapshotSizes(manifest)}.`,
-    ...describeOmissions(manifest),
-  ].join("\n");
+interface RestoreRequest {
+  readonly to: string;
+  readonly at: string | undefined;
+  readonly snapshot: string | undefined;
+  /** A cluster ID or ID prefix, for a store that contains several clusters. */
+  readonly clusterId: string | undefined;
+  readonly force: boolean;
+  readonly dryRun: boolean;
 }
 
 /**
- * `marmot snapshots` without a store: lists the snapshots kept in the broker. Returns undefined if no broker is known.
+ * `marmot snapshot`: takes a snapshot.
+ * @param takeOver Make this copy of the cluster the store's writer.
  */
-export async function listBrokerSnapshots(
-  effective: EffectiveConfig,
-  log: Log,
-  signal: AbortSignal,
-  toJson: ((value: unknown) => string) | undefined,
-): Promise<string | undefined> {
+export async function snapshot(context: CommandContext, takeOver: boolean): Promise<Report> {
+  const { dbPath, runtime, signal } = context;
+  const store = await openStore(context);
+  await requireStoreWriter(context, store, takeOver);
+  const manifest = await createSnapshot({ dbPath, store, runtime, signal });
+  const summary = `Stored snapshot ${manifest.id} in ${store.description}: ${formatSnapshotSizes(manifest)}.`;
+  return { text: [summary, ...describeOmissions(manifest)].join("\n"), json: manifest };
+}
+
+/** `marmot snapshots`: lists the snapshots in the store or, without a store, those kept in the broker. */
+export async function snapshots(context: CommandContext): Promise<Report> {
+  const inBroker = hasCommandStore(context.effective) ? undefined : await listBrokerSnapshots(context);
+  return inBroker ?? await listSnapshots(await openStore(context), context.signal);
+}
+
+/** Returns undefined if no broker is known. */
+async function listBrokerSnapshots({ effective, runtime, signal }: CommandContext): Promise<Report | undefined> {
   const { dbPath } = effective.config;
   const broker = dbPath !== undefined
     ? await connectNodeBroker(effective, dbPath, signal)
     : effective.config.natsUrl.length > 0
-    ? await connectServer(effective, log, signal)
+    ? await connectServer(effective, runtime.log, signal)
     : undefined;
   if (broker?.newest === undefined) return undefined;
   try {
-    const listing = await snapshots({ store: broker.newest, log, signal }, toJson);
-    const latestStored = toJson === undefined ? await readLastSnapshot(broker.registry) : undefined;
-    if (latestStored === undefined) return listing;
+    const { text, json } = await listSnapshots(broker.newest, signal);
+    const latestStored = await readLastSnapshot(broker.registry);
+    if (latestStored === undefined) return { text, json };
     const storeHint =
       `The nodes store snapshots in ${latestStored.store}, most recently at ${latestStored.time}. Use --store to list them.`;
-    return listing === NO_SNAPSHOTS ? storeHint : `${listing}\n${storeHint}`;
+    return { text: text === NO_SNAPSHOTS ? storeHint : `${text}\n${storeHint}`, json };
   } finally {
     await broker.close();
   }
 }
 
-/** `marmot snapshots`: lists the snapshots in a store, followed by any unreadable manifests. */
-export async function snapshots(
-  { store, signal }: StoreContext,
-  toJson: ((value: unknown) => string) | undefined,
-): Promise<string> {
+/** Lists the snapshots in a store, followed by any unreadable manifests. */
+async function listSnapshots(store: Store, signal: AbortSignal): Promise<Report> {
   const { manifests, unreadable } = await readManifests(store, signal);
-  if (toJson !== undefined) return toJson({ snapshots: manifests, unreadable });
   const clusters = new Set(manifests.map(({ cluster }) => cluster));
   const clusterSuffix = ({ cluster }: Manifest) =>
     clusters.size > 1 ? `  cluster ${cluster?.slice(0, SHORT_ID_LENGTH)}` : "";
   const lines = manifests.map((manifest) =>
     `${manifest.id}  ${manifest.database}  ${formatSnapshotSizes(manifest)}${clusterSuffix(manifest)}`
   );
-  return [...lines.length === 0 ? [NO_SNAPSHOTS] : lines, ...unreadable].join("\n");
+  const text = [...lines.length === 0 ? [NO_SNAPSHOTS] : lines, ...unreadable].join("\n");
+  return { text, json: { snapshots: manifests, unreadable } };
 }
 
 /** `marmot restore --to FILE`: restores a backup. */
 export async function restore(
-  { store, log, signal }: StoreContext,
+  context: CommandContext,
   request: RestoreRequest,
 ): Promise<Report> {
+  const store = await openStore(context);
+  const { runtime, runtime: { log }, signal } = context;
   const { to, at, snapshot: id, clusterId: cluster, force, dryRun } = request;
   const wanted = { id, at: at === undefined ? undefined : parseTimeArgument("--at", at), cluster };
-  const runtime = systemRuntime(log);
   const restored = dryRun ? await previewRestore(store, wanted, signal) : await restoreToFile({
     store,
     to,
@@ -144,8 +141,8 @@ function describeArchiveGap(time: string, until: string): string {
 }
 
 /** `marmot restore --list`: lists the recovery points in a store. */
-export async function listRecoveryPoints({ store, signal }: StoreContext): Promise<Report> {
-  const spans = await listRecoveryRanges(store, signal);
+export async function listRecoveryPoints(context: CommandContext): Promise<Report> {
+  const spans = await listRecoveryRanges(await openStore(context), context.signal);
   const clusters = new Set(spans.map(({ cluster }) => cluster));
   const lines = spans.map(({ from, to, cluster, snapshot }) => {
     const clusterSuffix = clusters.size > 1 ? `  cluster ${cluster?.slice(0, SHORT_ID_LENGTH)}` : "";
@@ -156,31 +153,11 @@ export async function listRecoveryPoints({ store, signal }: StoreContext): Promi
   return { text: lines.length === 0 ? NO_SNAPSHOTS : lines.join("\n"), json: { ranges } };
 }
 
-/** `marmot clone` without a source database: downloads the database for a new node from the cluster. */
-export async function downloadClone(
-  effective: EffectiveConfig,
-  to: string,
-  log: Log,
-  signal: AbortSignal,
-): Promise<Report> {
-  const { dbPath } = resolveDatabasePaths(to);
-  if (!isEmptyFile(dbPath)) checkDestination(dbPath, false);
-  const broker = await connectServer(effective, log, signal);
-  try {
-    const manifest = await cloneFromCluster(broker, dbPath, systemRuntime(log), signal);
-    const { bytes, emptied, behind } = manifest;
-    const text = [`Created ${to}: ${formatBytes(bytes)}.`, ...describeOmissions(manifest)].join("\n");
-    return { text, json: { to, bytes, emptied, behind } };
-  } finally {
-    await broker.close();
-  }
-}
-
 function formatSnapshotSizes({ bytes, stored }: Manifest): string {
   return `${formatBytes(bytes)}, ${formatBytes(stored)} in the store`;
 }
 
-function describeOmissions({ emptied, behind }: Manifest): string[] {
+export function describeOmissions({ emptied, behind }: Manifest): string[] {
   const notes: string[] = [];
   if (emptied.length > 0) {
     notes.push(`These tables are not replicated and are empty in the snapshot: ${emptied.join(", ")}`);

@@ -3,23 +3,28 @@ import { errorMessage } from "../../core/errors.ts";
 import { addFindings, type DoctorSettings } from "../../doctor/examine.ts";
 import { formatSummary } from "../../doctor/format.ts";
 import { formatStatus, readStatus } from "../../state/status.ts";
+import type { CommandContext } from "./context.ts";
+import type { Report } from "./output.ts";
 
 /** The summary is an addition to another command's work, so it does not wait long for a lock. */
 const SUMMARY_BUSY_TIMEOUT_MS = 500;
+const WATCH_INTERVAL_MS = 2_000;
 
-/**
- * Returns the text to print.
- * @throws MarmotError if the database is missing, unreadable or locked
- */
-export async function status(
-  dbPath: string,
-  settings: DoctorSettings,
-  toJson: ((value: unknown) => string) | undefined,
-): Promise<string> {
-  const report = addFindings(await readStatus(dbPath), settings);
-  if (toJson !== undefined) return toJson(report);
+/** @throws MarmotError if the database is missing, unreadable or locked */
+export async function status({ dbPath, effective }: CommandContext): Promise<Report> {
+  const report = addFindings(await readStatus(dbPath), effective.config);
   const summary = formatSummary(report, dbPath);
-  return [formatStatus(report), ...summary === undefined ? [] : [`doctor     ${summary}`]].join("\n");
+  const lines = [formatStatus(report), ...summary === undefined ? [] : [`doctor     ${summary}`]];
+  return { text: lines.join("\n"), json: report };
+}
+
+/** Reports the status periodically until the command is stopped. */
+export async function* watchStatus(context: CommandContext): AsyncGenerator<Report> {
+  const { runtime: { clock }, signal } = context;
+  while (!signal.aborted) {
+    yield await status(context);
+    await clock.sleep(WATCH_INTERVAL_MS, signal).catch(() => {/* An abort ends the loop. */});
+  }
 }
 
 /** Summarizes the findings in one line, which is undefined if there are none. A failure is reported in that line. */

@@ -14,7 +14,7 @@ import { retryDatabase } from "../../sqlite/driver/retry.ts";
 import { findDatabase, formatLeaseHolder, isRunning, toCommandError } from "../../state/data_directory.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import { connectNodeBroker } from "./connect.ts";
-import type { CommandContext } from "./nodes.ts";
+import type { CommandContext } from "./context.ts";
 
 /**
  * Checks that this copy of the cluster may write to the store.

@@ -1,7 +1,7 @@
 /** `marmot verify`: requests a comparison of all nodes' tables from the local node and reports the result. */
 import type { Broker } from "../../core/broker_interface.ts";
-import { EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
-import { formatCount } from "../../core/format.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { formatCount, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { ProgressReporter } from "../../core/progress.ts";
 import { buildFindings, describeOrphans } from "../../doctor/findings.ts";
 import { formatFinding } from "../../doctor/format.ts";
@@ -12,9 +12,10 @@ import { type DifferingRow, readVerifyFile, type VerifyReport } from "../../stat
 import { requestVerify, type VerifyRequest } from "../../node/verify_scheduler.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
-import { type CommandContext, findNodeByName, SHORT_ID_LENGTH, withBroker } from "./nodes.ts";
+import { findNodeByName, withBroker } from "./connect.ts";
+import type { CommandContext } from "./context.ts";
 import { VerifyProgress } from "./verify_progress.ts";
-import type { VerifyOptions } from "../args/verify.ts";
+import type { Report } from "./output.ts";
 
 const POLL_INTERVAL_MS = 100;
 /** The request is repeated at this interval, because a node that was disconnected may have missed it. */
@@ -23,6 +24,12 @@ const RESEND_INTERVAL_MS = 2_000;
 const ACCEPT_TIMEOUT_MS = 30_000;
 const MAX_LISTED_ROWS = 20;
 
+interface VerifyOptions {
+  readonly table: string | undefined;
+  /** The node whose rows replace differing rows on all other nodes. */
+  readonly from: string | undefined;
+}
+
 /**
  * Requests a verification and waits for its report.
  * @throws MarmotError if the request cannot be made or the verification does not finish
@@ -30,7 +37,7 @@ const MAX_LISTED_ROWS = 20;
 export async function verify(
   context: CommandContext,
   { table, from }: VerifyOptions,
-): Promise<VerifyReport> {
+): Promise<Report> {
   const { runtime, signal } = context;
   const place = findDatabase(context.dbPath, false);
   return await withBroker(context, async (broker) => {
@@ -46,7 +53,9 @@ export async function verify(
       : findNodeByName(from, await listNodes(broker, runtime, signal), `repair from ${from}`);
     const request = { id: bytesToHex(runtime.random.bytes(8)), node, table, from: sourceNode?.id };
     try {
-      return await waitForReport(context, broker, place, request);
+      const report = await waitForReport(context, broker, place, request);
+      const exitCode = report.isEqual ? EXIT.ok : EXIT.failure;
+      return { text: formatReport(report, context.dbPath), json: report, exitCode };
     } finally {
       await requestVerify(broker.registry, undefined);
     }
@@ -89,15 +98,11 @@ async function waitForReport(
   }
 }
 
-export function selectExitCode(report: VerifyReport): ExitCode {
-  return report.isEqual ? EXIT.ok : EXIT.failure;
-}
-
 /**
  * Formats the report as text.
  * @param dbPath The database path to use in suggested commands.
  */
-export function formatReport(report: VerifyReport, dbPath: string): string {
+function formatReport(report: VerifyReport, dbPath: string): string {
   const { nodes, silent, differing, differences, rows, tables, unfinished, published, skipped, settled } = report;
   const names = new Map(nodes.map(({ id, name }) => [id, name]));
   const getNodeName = (id: string) => names.get(id) ?? id;

@@ -9,7 +9,7 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import type { VerifyReport } from "../../state/verify_report.ts";
 import type { SqlValue } from "../../wire/change.ts";
-import type { CommandContext } from "./nodes.ts";
+import type { CommandContext } from "./context.ts";
 
 /** A verification that ends sooner is not worth counting rows for. */
 const COUNT_DELAY_MS = 500;

@@ -19,6 +19,8 @@ import type { Store } from "../../core/store_interface.ts";
 import { withProgress } from "../../core/progress.ts";
 import { pollUntil } from "../../core/retry.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
+import { type CommandContext, openStore } from "./context.ts";
+import type { Report } from "./output.ts";
 
 const BUSY_TIMEOUT_MS = 10_000;
 const POLL_INTERVAL_MS = 50;
@@ -26,15 +28,8 @@ const POLL_INTERVAL_MS = 50;
 const READ_BACK_TIMEOUT_MS = 60_000;
 const ID_BYTES = 8;
 
-interface RestoreTestContext {
-  readonly dbPath: string;
-  readonly store: Store;
-  readonly runtime: Runtime;
-  readonly signal: AbortSignal;
-}
-
 /** The result of a restore test, as printed by --json. */
-export interface VerifiedRestore {
+interface VerifiedRestore {
   /** When the test row was written, in ISO 8601 format. */
   readonly time: string;
   /** Seconds until the row was read back from the stream. */
@@ -47,11 +42,24 @@ export interface VerifiedRestore {
   readonly notes: readonly string[];
 }
 
+export async function verifyRestore(context: CommandContext): Promise<Report> {
+  const { dbPath } = context;
+  const store = await openStore(context);
+  const json = await testRestore(dbPath, store, context);
+  const summary = `Restored a test row from ${store.description}: replicated in ${json.taken} s, archived after ` +
+    `another ${json.stored} s, and restored in ${json.restored} s.`;
+  return { text: [summary, ...json.notes].join("\n"), json };
+}
+
 /**
  * Runs the restore test in a temporary file and records the time of a successful test in the database.
  * @throws MarmotError (failure) if nothing can be restored, or the result lacks the test row or has incomplete tables
  */
-export async function verifyRestore({ dbPath, store, runtime, signal }: RestoreTestContext): Promise<VerifiedRestore> {
+async function testRestore(
+  dbPath: string,
+  store: Store,
+  { runtime, signal }: CommandContext,
+): Promise<VerifiedRestore> {
   const place = findDatabase(dbPath, false);
   const { clock } = runtime;
   if (!isRunning(place)) throw verifyError(`Marmot is not running on ${place.dbPath}. Start it first`);
@@ -105,11 +113,6 @@ export async function verifyRestore({ dbPath, store, runtime, signal }: RestoreT
     // Also remove a partial download. It cannot be resumed, because each test uses a new file name.
     for (const path of [to, restoreTempPath(to)]) await removeDatabaseGradually(path, clock, signal);
   }
-}
-
-export function formatRestoreTest({ taken, stored, restored, notes }: VerifiedRestore, { description }: Store): string {
-  return `Restored a test row from ${description}: replicated in ${taken} s, archived after another ` +
-    `${stored} s, and restored in ${restored} s.` + notes.map((note) => `\n${note}`).join("");
 }
 
 /**

@@ -4,7 +4,7 @@ import { NATS_SERVER_VERSION } from "../../broker/server/find_binary.ts";
 import { findBundledNatsServer } from "../../broker/server/bundled_binary.ts";
 import { sqliteVersion } from "../../sqlite/driver/connection.ts";
 import { VERSION } from "../../core/version.ts";
-import type { Report } from "./report.ts";
+import type { Report } from "./output.ts";
 
 export function reportVersions(): Report {
   // Check Node last, because Deno and Bun also report the Node version that they are compatible with.

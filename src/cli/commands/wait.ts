@@ -1,6 +1,5 @@
 /** `marmot wait`: waits until one node's writes are published, or visible on another node or on all nodes. */
 import { parseDuration } from "../../config/value_parsers.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
 import {
   formatPosition,
   parsePosition,
@@ -10,26 +9,38 @@ import {
   waitUntilPublished,
 } from "../../state/position.ts";
 import { describeLaggingNodes } from "../../cluster/node_directory.ts";
-import { type CommandContext, withBroker } from "./nodes.ts";
-import type { WaitRequest } from "../args/requests.ts";
+import { withBroker } from "./connect.ts";
+import type { CommandContext } from "./context.ts";
+import type { Report } from "./output.ts";
+import { invalidOptionError } from "./usage_errors.ts";
 
 const DEFAULT_TIMEOUT_MS = 30_000;
 /** Each poll queries every node. */
 const POLL_INTERVAL_MS = 100;
 
+interface WaitRequest {
+  /** The position to wait for. If undefined, the command waits for this node's own writes. */
+  readonly position: string | undefined;
+  readonly nodes: string | undefined;
+  readonly timeout: string | undefined;
+}
+
 /**
- * Waits for the requested position and returns it in printable form.
+ * Waits for the requested position and reports it.
  * @throws MarmotError if an option is invalid or the wait times out
  */
-export async function wait(context: CommandContext, { position, nodes, timeout }: WaitRequest): Promise<string> {
+export async function wait(context: CommandContext, { position, nodes, timeout }: WaitRequest): Promise<Report> {
   const { dbPath, runtime: { clock }, signal } = context;
   if (nodes !== undefined && nodes !== "all") {
-    throw usageError(
-      `--nodes ${nodes}: the only supported value is all. To wait for a single node, run the command with its --db-path`,
+    throw invalidOptionError(
+      `--nodes ${nodes}`,
+      "the only supported value is all. To wait for a single node, run the command with its --db-path",
     );
   }
   const timeoutMs = timeout === undefined ? DEFAULT_TIMEOUT_MS : parseDuration(timeout);
-  if (timeoutMs === undefined) throw usageError(`--timeout ${timeout}: expected a duration such as 30s or 5m`);
+  if (timeoutMs === undefined) {
+    throw invalidOptionError(`--timeout ${timeout}`, "expected a duration such as 30s or 5m");
+  }
   const deadline = clock.now() + timeoutMs;
   const waitOptions: WaitOptions = { clock, timeoutMs, signal };
   const target = position === undefined ? await waitUntilPublished(dbPath, waitOptions) : parsePosition(position);
@@ -43,9 +54,6 @@ export async function wait(context: CommandContext, { position, nodes, timeout }
       }
     });
   }
-  return formatPosition(target);
-}
-
-function usageError(reason: string): MarmotError {
-  return new MarmotError(`Cannot use ${reason}.`, EXIT.usage);
+  const text = formatPosition(target);
+  return { text, json: { position: text } };
 }

@@ -4,8 +4,17 @@ import { OPTIONS } from "../../config/options.ts";
 import { didYouMean, suggest } from "../../config/suggest.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 
-export function usage(message: string): MarmotError {
+export function usageError(message: string): MarmotError {
   return new MarmotError(message, EXIT.usage);
+}
+
+/** @param option the flag with its value */
+export function invalidOptionError(option: string, reason: string): MarmotError {
+  return usageError(`Cannot use ${option}: ${reason}.`);
+}
+
+export function exclusiveOptionsError(flag: string, other: string): MarmotError {
+  return invalidOptionError(`${flag} with ${other}`, "these options are mutually exclusive");
 }
 
 export function translateCommanderError(error: CommanderError, options: readonly Option[]): MarmotError {
@@ -16,16 +25,16 @@ export function translateCommanderError(error: CommanderError, options: readonly
   }
   // Commander reports `help UNKNOWN` with this code.
   if (error.code === "commander.help") {
-    return usage("Cannot show help: there is no such command. See marmot --help.");
+    return usageError("Cannot show help: there is no such command. See marmot --help.");
   }
-  return usage(`Cannot parse the command line: ${error.message.replace(/^error: /, "")}.`);
+  return usageError(`Cannot parse the command line: ${error.message.replace(/^error: /, "")}.`);
 }
 
 /** @param flags the option in Commander's notation, such as `--db-path <FILE>` */
 export function missingValueError(flags: string, next?: string): MarmotError {
   const [name = "", placeholder = ""] = flags.replace(/[<>]/g, "").split(" ");
   const other = next === undefined ? "" : `, or ${name}=${next} if that is the intended value`;
-  return usage(`Cannot use ${name}: its value is missing. Use ${name} ${placeholder}${other}.`);
+  return usageError(`Cannot use ${name}: its value is missing. Use ${name} ${placeholder}${other}.`);
 }
 
 function unknownFlagError(word: string, options: readonly Option[]): MarmotError {
@@ -33,19 +42,21 @@ function unknownFlagError(word: string, options: readonly Option[]): MarmotError
   const flag = word.replace(/=.*/s, "");
   const secret = OPTIONS.find((option) => option.noFlag && option.flag === name);
   if (secret !== undefined) {
-    return usage(
+    return usageError(
       `Cannot use ${flag}: other processes can read secrets on a command line. ` +
         `Use --${secret.flag}-file, the variable ${secret.variable}, or ${secret.tomlKey} in the configuration file.`,
     );
   }
   const names = options.filter((option) => !option.hidden).map((option) => option.name());
-  if (names.includes(name)) return usage(`Cannot use ${flag} here: it belongs to another command. See marmot --help.`);
+  if (names.includes(name)) {
+    return usageError(`Cannot use ${flag} here: it belongs to another command. See marmot --help.`);
+  }
   const suggestion = suggest(name, names);
   const hint = suggestion === undefined ? "See marmot --help." : `Did you mean --${suggestion}?`;
-  return usage(`Cannot use ${flag}: there is no such flag. ${hint}`);
+  return usageError(`Cannot use ${flag}: there is no such flag. ${hint}`);
 }
 
 export function unexpectedArgumentError(word: string, commands: readonly string[]): MarmotError {
   const hint = didYouMean(word, commands) || ` To name a database, use --db-path ${word}.`;
-  return usage(`Cannot parse ${JSON.stringify(word)}: it is neither a command nor a flag.${hint}`);
+  return usageError(`Cannot parse ${JSON.stringify(word)}: it is neither a command nor a flag.${hint}`);
 }

@@ -1,5 +1,5 @@
 /** Parses times on the command line, and warns if a backup does not reach the requested time. */
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { invalidOptionError } from "./usage_errors.ts";
 
 /** A date with an optional time and offset, in the formats that `date`, SQLite and Marmot print. */
 const TIME = /^(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d)(:\d\d)?(?:[.,](\d+))?(?: ?(Z|[+-]\d\d(?::?\d\d)?))?)?$/i;
@@ -16,7 +16,7 @@ const MAX_CLOCK_SKEW_MS = 60_000;
  * @throws MarmotError (usage)
  */
 export function parseTimeArgument(flag: string, text: string, now: number = Date.now()): number {
-  const invalid = (reason: string) => new MarmotError(`Cannot use ${flag} ${text}: ${reason}.`, EXIT.usage);
+  const invalid = (reason: string) => invalidOptionError(`${flag} ${text}`, reason);
   const [, count, unit] = /^(\d+)([smhd])$/.exec(text) ?? [];
   if (unit !== undefined) return Math.max(0, now - Number(count) * UNITS_MS[unit]!);
   const [, day, minute = "00:00", second = ":00", fraction = "0", zone = "Z"] = TIME.exec(text) ?? [];

@@ -1,0 +1,531 @@
+/**
+ * Defines every command. Parsing, help, shell completion and the reference are derived from this table. Commands import
+ * their modules on demand, because loading all modules takes several times as long as running `marmot status`.
+ */
+import { EXIT } from "../core/errors.ts";
+import { type CommandDefinition, defineCommand, flag, list, value } from "./command_definition.ts";
+import { loadContext } from "./commands/context.ts";
+import { exclusiveOptionsError, usageError } from "./commands/usage_errors.ts";
+
+const SNAPSHOT_NOTES = `
+A snapshot contains the schema and rows of all replicated tables. A node started with --store takes one every hour by
+default and archives all changes in between. Without --store, commands use the store of the database's node.
+
+A cloned server cannot write to the original's store. If it replaces the original, take over with \`snapshot --force\`.
+
+Examples:
+  marmot snapshot my.db
+  marmot snapshot --db-path my.db --store /mnt/backup/my
+  marmot snapshots --store /mnt/backup/my
+`;
+
+/** The commands by name, in the order of the help. */
+export const COMMANDS: Readonly<Record<string, CommandDefinition>> = {
+  run: defineCommand({
+    description: "run an application alongside the node",
+    usage: "--db-path FILE [options] -- COMMAND",
+    options: {
+      once: flag("if several nodes use --once at the same time, run the command on only one; for migrations"),
+    },
+    notes: `
+The application starts once the database exists and change capture is installed. Signals are forwarded to it. When it
+exits, Marmot publishes the remaining changes and exits with the application's exit code.
+
+If another Marmot process is replicating the database, the application starts anyway, and this process takes over when
+the other one stops.
+
+Example, for a container:
+  marmot run --db-path /data/my.db --join /run/secrets/invitation -- node server.js
+`,
+    acceptsTrailing: true,
+    withoutJson: true,
+    parse({ options: { once }, trailing: program }) {
+      if (!once || program.length > 0) return { program, once };
+      throw usageError(
+        "Cannot use --once without a command. Put it after --, as in `marmot run --once my.db -- COMMAND`.",
+      );
+    },
+    run: async (request, flags) => (await import("./commands/run_entry.ts")).run(flags, request),
+  }),
+
+  status: defineCommand({
+    description: "show the node, its shards, pending changes and active problems",
+    options: {
+      check: flag("report only whether the node is replicating, for monitoring"),
+      probe: value("startup|readiness|liveness", "report only a container probe"),
+      watch: flag("refresh every two seconds"),
+    },
+    notes: `
+With --check, the exit code is ${EXIT.ok} if the node is replicating. It is ${EXIT.failure}, with a one-line reason, if Marmot is not running
+or not responding, the broker is unreachable, or a shard, a table or the node has stalled. Problems that clear within
+5 seconds, such as a restart, are ignored, so the check can take 5 seconds. With --json as well, the report is printed
+and the reason goes to stderr.
+
+--probe uses the same exit codes, but ignores a broker outage and changes that wait for a migration. The startup probe
+passes once changes are captured, readiness while the node and its shards are not blocked, and liveness while it responds.
+
+Example:
+  marmot status --db-path my.db --check || notify-the-admin
+`,
+    parse({ options: { check, probe, watch } }) {
+      if (probe !== undefined && (check || watch)) {
+        throw usageError("Cannot use --probe with --check or --watch. Use only one of them.");
+      }
+      if (probe !== undefined && !isOneOf(probe, ["startup", "readiness", "liveness"])) {
+        throw usageError(`Cannot use --probe ${probe}: expected startup, readiness or liveness.`);
+      }
+      return { check, probe, watch } as const;
+    },
+    async run({ check, probe, watch }, flags) {
+      const context = await loadContext(flags);
+      if (check || probe) return (await import("./commands/status_check.ts")).checkStatus(context, probe);
+      const { status, watchStatus } = await import("./commands/status.ts");
+      return watch ? watchStatus(context) : status(context);
+    },
+  }),
+
+  wait: defineCommand({
+    description: "wait until local writes have reached the cluster",
+    usage: "--db-path FILE [options] [POSITION]",
+    options: {
+      nodes: value("all", "wait until all nodes have applied the writes"),
+      timeout: value("DURATION", "maximum time to wait (default: 30s)"),
+    },
+    notes: `
+Prints the node's position once its writes have reached the cluster. Pass that position on another node to wait until
+that node has applied those writes. The exit code is ${EXIT.failure} on timeout.
+
+Examples:
+  position=$(marmot wait --db-path my.db)          after a write
+  marmot wait --db-path other.db "$position"       before reading it on another node
+  marmot wait --db-path my.db --nodes all          wait until every node has applied it
+`,
+    operand: "optional",
+    parse: ({ options, operand: position }) => ({ ...options, position }),
+    run: async (request, flags) => (await import("./commands/wait.ts")).wait(await loadContext(flags), request),
+  }),
+
+  diagnose: defineCommand({
+    description: "write a diagnostics file for a bug report, without rows or secrets",
+    options: { to: value("FILE", "output file (default: marmot-diagnosis.json)") },
+    parse: ({ options }) => options,
+    run: async ({ to }, flags) => (await import("./commands/diagnose.ts")).diagnose(await loadContext(flags), to),
+  }),
+
+  config: defineCommand({
+    description: "print the effective configuration as TOML, without secrets",
+    usage: "[options]",
+    options: { template: flag("print a configuration template with every option instead") },
+    parse({ options, json }) {
+      if (json && options.template) throw usageError("Cannot use --json with --template: the template is TOML.");
+      return options;
+    },
+    async run({ template }, flags) {
+      const { describeConfig, printConfig, printTemplate } = await import("../config/print.ts");
+      if (template) return { text: printTemplate(), json: {} };
+      const { effective } = await loadContext(flags);
+      return { text: printConfig(effective), json: describeConfig(effective) };
+    },
+  }),
+
+  "join-command": defineCommand({
+    description: "print the commands that add another node",
+    async run(_, flags) {
+      const { effective, dbPath } = await loadContext(flags);
+      const { commands, notes } = (await import("../app/join_info.ts")).joinCommand(effective, dbPath);
+      return { text: commands, json: { commands: commands.split("\n"), notes }, notes };
+    },
+  }),
+
+  clone: defineCommand({
+    description: "copy this database for use by another node",
+    usage: "--db-path FILE --to FILE [options]",
+    options: { to: value("FILE", "path of the new database") },
+    notes: `
+Example:
+  marmot clone --db-path my.db --to other.db
+`,
+    operand: "destination",
+    parse({ options, operand }) {
+      const to = options.to ?? operand;
+      if (!to) throw usageError("Cannot clone: no destination. Use --to FILE.");
+      return { to };
+    },
+    run: async ({ to }, flags) => (await import("./commands/clone.ts")).clone(await loadContext(flags), to),
+  }),
+
+  doctor: defineCommand({
+    description: "check a database or node for problems that can lose data",
+    options: { fix: flag("apply the safe remedies first") },
+    notes: `
+Works on a running node and on a database that Marmot has never used. For the latter, pass the options that you will
+start Marmot with, such as --exclude. The exit code is ${EXIT.failure} if there are errors; warnings do not affect it.
+
+Without --fix, the database is not changed. --fix adds AUTOINCREMENT wherever IDs can collide, and makes all nodes do
+so for future and rebuilt tables. Applications can keep running.
+
+Examples:
+  marmot doctor my.db
+  marmot doctor my.db --fix
+`,
+    parse: ({ options }) => options,
+    run: async (request, flags) => (await import("./commands/doctor.ts")).doctor(await loadContext(flags), request),
+  }),
+
+  ids: defineCommand({
+    description: "show how each table generates IDs and whether they can collide across nodes",
+    options: {
+      autoincrement: value("TABLE", "add AUTOINCREMENT to this table so that each node generates distinct IDs"),
+      manual: flag("stop adding AUTOINCREMENT to new and rebuilt tables, which `doctor --fix` turns on"),
+    },
+    parse({ options }) {
+      if (options.autoincrement === undefined || !options.manual) return options;
+      throw usageError("Cannot use --autoincrement with --manual. Run them as separate commands.");
+    },
+    run: async (request, flags) => (await import("./commands/ids.ts")).ids(await loadContext(flags), request),
+  }),
+
+  conflicts: defineCommand({
+    description: "list, restore or dismiss changes that lost a conflict with another node",
+    options: {
+      table: value("TABLE", "show only this table"),
+      since: value("TIME", "show only conflicts since a time (UTC) or an age such as 2h"),
+      restore: list("ID", "reapply the losing change as a new write"),
+      dismiss: list("ID", "keep the winning change and mark the conflict resolved"),
+      all: flag("list every conflict, including resolved ones"),
+    },
+    notes: `
+Restoring or dismissing a conflict marks it resolved on all nodes. --json always includes resolved conflicts.
+
+Examples:
+  marmot conflicts my.db                                show a summary and the unresolved conflicts
+  marmot conflicts my.db --restore 3f2a91c0-notes-17    write the losing row back
+  marmot conflicts my.db --dismiss all --table notes    accept all outcomes in one table
+`,
+    parse({ options }) {
+      if (options.restore.length === 0 || options.dismiss.length === 0) return options;
+      throw usageError("Cannot use --restore with --dismiss. Run them as separate commands.");
+    },
+    run: async (request, flags) =>
+      (await import("./commands/conflicts.ts")).conflicts(await loadContext(flags), request),
+  }),
+
+  nodes: defineCommand({
+    description: "list the cluster's nodes and their status",
+    run: async (_, flags) => (await import("./commands/nodes.ts")).nodes(await loadContext(flags)),
+  }),
+
+  forget: defineCommand({
+    description: "permanently remove a node from the cluster",
+    usage: "NODE --db-path FILE [options]",
+    notes: `
+Run it on any other node. It revokes the node's key and the invitation that the node used, and waits for the running
+gateways to confirm. To forget a node that has run one of the cluster's brokers, run \`marmot cluster shrink\` first.
+`,
+    operand: "required",
+    acceptsForce: true,
+    parse({ operand: node, force }) {
+      if (node !== undefined) return { node, force };
+      throw usageError("Cannot forget a node: none was specified. Run `marmot nodes` to list them.");
+    },
+    run: async ({ node, force }, flags) =>
+      (await import("./commands/forget.ts")).forget(await loadContext(flags), node, force),
+  }),
+
+  schema: defineCommand({
+    description: "compare the nodes' schemas or set the schema mode",
+    usage: "--db-path FILE [options] [replicated|local]",
+    options: {
+      drop: value("TABLE", "drop a table on all nodes after one node has dropped it"),
+      decide: flag("resolve schema differences in favor of this node"),
+    },
+    notes: `
+Examples:
+  marmot schema my.db                  show whether each node's schema is equal, behind or different
+  marmot schema my.db replicated       replicate future schema changes to all nodes
+  marmot schema my.db local            let each node run its own migrations
+  marmot schema my.db --drop notes     drop a table on all nodes after one node has dropped it
+  marmot schema my.db --decide         resolve schema differences in favor of this node
+`,
+    operand: "optional",
+    parse({ options: { drop, decide }, operand: mode }) {
+      if (mode !== undefined && !isOneOf(mode, ["local", "replicated"])) {
+        throw usageError(`Cannot set the schema mode to ${JSON.stringify(mode)}: it must be local or replicated.`);
+      }
+      if (listGiven({ mode, drop, decide }).length > 1) {
+        throw usageError("Cannot combine a schema mode, --drop and --decide: use only one of them.");
+      }
+      return { mode, drop, decide } as const;
+    },
+    run: async (request, flags) => (await import("./commands/schema.ts")).schema(await loadContext(flags), request),
+  }),
+
+  keyless: defineCommand({
+    description: "list the tables without a primary key, or start replicating them",
+    usage: "--db-path FILE [options] [replicate]",
+    notes: `
+New clusters replicate tables without a primary key. In a cluster created by an older version, \`replicate\` turns this
+on permanently: every node publishes its rows, and each table becomes the union of all nodes' rows.
+
+Examples:
+  marmot keyless my.db                 show the setting, and what identifies the rows of each table
+  marmot keyless my.db replicate       replicate these tables on all nodes
+`,
+    operand: "optional",
+    parse({ operand }) {
+      if (operand === undefined || operand === "replicate") return { replicate: operand !== undefined };
+      throw usageError(`Unknown action ${JSON.stringify(operand)}: use \`marmot keyless replicate\`.`);
+    },
+    run: async ({ replicate }, flags) =>
+      (await import("./commands/keyless.ts")).keyless(await loadContext(flags), replicate),
+  }),
+
+  merge: defineCommand({
+    description: "show or set how concurrent updates are merged",
+    usage: "--db-path FILE [options] [TABLE]",
+    options: {
+      by: value("column|row", "merge by column or by row, in the table or in the whole cluster"),
+      max: value("COLUMN", "let the larger of two concurrent values win in this column of the table"),
+      reset: flag("make the table follow the cluster's mode, without --max columns"),
+    },
+    notes: `
+By column, concurrent updates of different columns both survive, and an update does not bring back a deleted row. By row,
+the last published update replaces the whole row. The policy applies to all nodes.
+
+Examples:
+  marmot merge my.db                       show the policy of each table
+  marmot merge my.db --by column           switch the cluster to column merge
+  marmot merge my.db orders --by row       replace whole rows in one table
+  marmot merge my.db counter --max last    keep the larger of two concurrent values
+`,
+    operand: "optional",
+    parse({ options: { by, max, reset }, operand: table }) {
+      if (by !== undefined && !isOneOf(by, ["column", "row"])) {
+        throw usageError(`Cannot merge by ${JSON.stringify(by)}: use --by column or --by row.`);
+      }
+      if (listGiven({ by, max, reset }).length > 1) {
+        throw usageError("Cannot combine --by, --max and --reset: use only one of them.");
+      }
+      if (table === undefined && (max !== undefined || reset)) {
+        const example = reset ? "--reset" : `--max ${max}`;
+        throw usageError(`Cannot use ${example} without a table: use \`marmot merge TABLE ${example}\`.`);
+      }
+      return { table, by, max, reset } as const;
+    },
+    run: async (request, flags) => (await import("./commands/merge.ts")).merge(await loadContext(flags), request),
+  }),
+
+  cluster: defineCommand({
+    description: "shrink, grow or take over the broker cluster",
+    usage: "shrink|grow|take-over --db-path FILE [options]",
+    options: { brokers: value("3|5", "with grow: number of brokers") },
+    notes: `
+Examples:
+  marmot cluster shrink my.db       scale down to a single broker on the first node; applications keep running
+  marmot cluster grow my.db         scale up to three brokers; --brokers 5 survives the loss of two machines
+  marmot cluster take-over my.db    continue with only this node's broker after the others are permanently lost;
+                                    stop Marmot on this node first and restart it afterwards
+`,
+    operand: "action",
+    acceptsForce: true,
+    parse({ options: { brokers }, operand: action, force }) {
+      if (brokers !== undefined && action !== "grow") {
+        throw usageError("Cannot use --brokers here: it applies only to `marmot cluster grow`.");
+      }
+      if (force && action !== "take-over") {
+        throw usageError(
+          "Cannot use --force here: the only cluster action that accepts it is `marmot cluster take-over`.",
+        );
+      }
+      if (isOneOf(action, ["shrink", "grow", "take-over"])) return { action, force, brokers };
+      throw usageError(
+        "Cannot change the cluster: missing or unknown action. Use `marmot cluster shrink`, `grow` or `take-over`.",
+      );
+    },
+    run: async (request, flags) => (await import("./commands/cluster.ts")).cluster(await loadContext(flags), request),
+  }),
+
+  cleanup: defineCommand({
+    description: "remove everything Marmot added to the database",
+    acceptsForce: true,
+    parse: ({ force }) => ({ force }),
+    async run({ force }, flags) {
+      const { dbPath } = await loadContext(flags);
+      const { removed } = await (await import("../node/admin/cleanup.ts")).cleanUp({ dbPath, force });
+      const text = removed.length === 0 ? "Nothing to remove." : removed.map((name) => `Removed ${name}`).join("\n");
+      return { text, json: { removed } };
+    },
+  }),
+
+  version: defineCommand({
+    description: "show the versions of Marmot, the runtime, SQLite and nats-server",
+    usage: "[options]",
+    withoutConfig: true,
+    run: async () => (await import("./commands/version.ts")).reportVersions(),
+  }),
+
+  invite: defineCommand({
+    description: "print an invitation that lets a node on another machine join",
+    options: {
+      uses: value("N", "number of nodes that may use the invitation (default: 1)"),
+      expires: value("DURATION", "how long the invitation is valid (default: 1h)"),
+      address: value("HOST:PORT", "address at which the new node can reach this machine"),
+      list: flag("list the active invitations of the cluster"),
+      revoke: value("ID", "revoke an invitation"),
+    },
+    notes: `
+Create invitations on a node that runs the embedded broker. Traffic to and from invited nodes is encrypted.
+
+Examples:
+  marmot invite --db-path my.db > invitation     on this machine; then copy the file to the new one
+  marmot --db-path my.db --join invitation       on the new machine: download the database and start replicating
+  marmot invite --db-path my.db --list           on any node: show the IDs for --revoke
+`,
+    parse({ options, options: { list, revoke, ...settings } }) {
+      const [first, second] = listGiven({ list, revoke, ...settings });
+      if ((list || revoke !== undefined) && second !== undefined) {
+        throw exclusiveOptionsError(`--${first}`, `--${second}`);
+      }
+      return options;
+    },
+    async run({ list, revoke, ...request }, flags) {
+      const context = await loadContext(flags);
+      if (!list && revoke === undefined) return (await import("./commands/invite.ts")).invite(context, request);
+      const { listInvitations, revokeInvitation } = await import("./commands/invitations.ts");
+      return revoke === undefined ? listInvitations(context) : revokeInvitation(context, revoke);
+    },
+  }),
+
+  snapshot: defineCommand({
+    description: "take a snapshot now",
+    notes: SNAPSHOT_NOTES,
+    acceptsForce: true,
+    parse: ({ force }) => ({ force }),
+    run: async ({ force }, flags) =>
+      (await import("./commands/snapshots.ts")).snapshot(await loadContext(flags), force),
+  }),
+
+  snapshots: defineCommand({
+    description: "list the snapshots in a store or on the broker",
+    usage: "[--store STORE] [--db-path FILE] [options]",
+    notes: SNAPSHOT_NOTES,
+    run: async (_, flags) => (await import("./commands/snapshots.ts")).snapshots(await loadContext(flags)),
+  }),
+
+  verify: defineCommand({
+    description: "compare all tables across the nodes",
+    options: {
+      table: value("TABLE", "compare only this table"),
+      repair: flag("replace differing rows on all nodes with the rows of one node"),
+      from: value("NODE", "with --repair: the node that has the correct rows"),
+      restore: flag("test that the backup can restore a newly written row"),
+    },
+    notes: `
+Applications can keep running. The exit code is 0 if all nodes respond and have the same rows. Changes that are in
+flight or waiting for a migration do not count as differences. Identify a node by a prefix of its ID or by the location
+that \`marmot nodes\` shows. Rows with a foreign key to a missing row are reported, but do not affect the exit code.
+
+With --restore, the command tests the backup instead. The exit code is ${EXIT.failure} if a trial restore lacks a newly written test
+row or has stale tables. \`marmot status\` shows when each check last ran.
+
+Examples:
+  marmot verify --db-path my.db
+  marmot verify --db-path my.db --repair --from 3f2a91c0
+  marmot verify --restore --db-path my.db --store /mnt/backup/my
+`,
+    parse({ options }) {
+      if (options.restore && listGiven(options).length > 1) {
+        throw usageError(
+          "Cannot use --restore with --table, --repair or --from: it tests the backup and does not compare tables.",
+        );
+      }
+      if (options.repair === (options.from !== undefined)) return options;
+      throw usageError(
+        "Cannot repair: --repair and --from NODE must be used together. Run `marmot nodes` to list the nodes.",
+      );
+    },
+    async run(request, flags) {
+      const context = await loadContext(flags);
+      if (request.restore) return (await import("./commands/verify_restore.ts")).verifyRestore(context);
+      return (await import("./commands/verify.ts")).verify(context, request);
+    },
+  }),
+
+  restore: defineCommand({
+    description: "restore a database from a backup",
+    usage: "[--store STORE] [--db-path FILE] --to FILE|--cluster|--list [options]",
+    options: {
+      to: value("FILE", "path of the restored database"),
+      at: value("TIME", "restore to a time (UTC) or an age such as 2h"),
+      snapshot: value("ID", "restore this snapshot without later changes"),
+      list: flag("list the recovery points"),
+      clusterId: value("ID", "select a cluster if the store contains several"),
+      cluster: flag("restore the running cluster of --db-path instead of creating a file"),
+      table: list("TABLE", "with --cluster: restore only this table"),
+      dryRun: flag("show the recovery point without restoring"),
+    },
+    notes: `
+The result is an ordinary SQLite database. Starting Marmot on it creates a new cluster. Stop the application before
+you replace an existing database with --force.
+
+Times are in UTC unless they include an offset, as in 2026-01-31T14:00+02:00. Marmot always prints times in UTC.
+
+Examples:
+  marmot restore --store /mnt/backup/my --to restored.db                          restore the latest state
+  marmot restore --store /mnt/backup/my --to restored.db --at 2026-01-31T12:00    restore to a point in time
+  marmot restore --store /mnt/backup/my --list                                    list the recovery points
+  marmot restore --store /mnt/backup/my --at 2h --cluster --db-path my.db         roll back the running cluster
+`,
+    acceptsForce: true,
+    parse({ options: { table: tables, ...options }, force }) {
+      const { to, at, snapshot, list, cluster, clusterId } = options;
+      if (at !== undefined && snapshot !== undefined) throw exclusiveOptionsError("--at", "--snapshot");
+      if (cluster && to !== undefined) throw exclusiveOptionsError("--to", "--cluster");
+      if (cluster && clusterId !== undefined) {
+        throw usageError("Cannot use --cluster-id with --cluster: --db-path already identifies the cluster.");
+      }
+      if (!cluster && tables.length > 0) throw usageError("Cannot use --table alone: it requires --cluster.");
+      if (!list && !cluster && !to) {
+        throw usageError("Cannot restore: no destination. Use --to FILE, or --cluster to restore the running cluster.");
+      }
+      return { ...options, to: to ?? "", tables, force };
+    },
+    async run(request, flags) {
+      const context = await loadContext(flags);
+      if (request.list) return (await import("./commands/snapshots.ts")).listRecoveryPoints(context);
+      if (request.cluster) return (await import("./commands/restore_cluster.ts")).restoreCluster(context, request);
+      return (await import("./commands/snapshots.ts")).restore(context, request);
+    },
+  }),
+
+  completion: defineCommand({
+    description: "print a shell completion script",
+    usage: "bash|zsh|fish",
+    notes: `
+The script asks Marmot for the commands, flags and values, so it remains correct after an upgrade.
+
+Examples:
+  eval "$(marmot completion bash)"     in ~/.bashrc
+  eval "$(marmot completion zsh)"      in ~/.zshrc, after compinit
+  marmot completion fish | source      in ~/.config/fish/config.fish
+`,
+    operand: "optional",
+    acceptsTrailing: true,
+    withoutJson: true,
+    withoutConfig: true,
+    parse({ operand: shell, trailing: words, program }) {
+      if (isOneOf(shell, ["bash", "zsh", "fish"])) return { shell, words, program };
+      throw usageError("Cannot print a completion script: missing or unknown shell. Specify one of bash, zsh, fish.");
+    },
+    run: async (request) => ({ text: (await import("./commands/completion.ts")).completion(request), json: {} }),
+  }),
+};
+
+function isOneOf<const Choice extends string>(word: string | undefined, choices: readonly Choice[]): word is Choice {
+  return choices.some((choice) => choice === word);
+}
+
+/** Returns the keys of the options that were given. */
+function listGiven(options: Readonly<Record<string, string | boolean | undefined>>): string[] {
+  return Object.keys(options).filter((key) => options[key] !== undefined && options[key] !== false);
+}

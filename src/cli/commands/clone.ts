@@ -1,0 +1,68 @@
+/** `marmot clone`: creates the database for a new node from a local database or from the cluster. */
+import { statSync } from "node:fs";
+import { connectServer } from "../../app/broker_provider.ts";
+import { resolveDatabasePaths } from "../../app/join_by_invitation.ts";
+import { requireBothOperands } from "../../app/resolve_config.ts";
+import { checkDestination } from "../../backup/restore/restore.ts";
+import { cloneDatabase } from "../../backup/snapshot/clone.ts";
+import { cloneFromCluster, isEmptyFile } from "../../backup/transfer/clone_from_cluster.ts";
+import { allocateClonePartition, type PartitionAssignment } from "../../cluster/id_allocator.ts";
+import { errorMessage } from "../../core/errors.ts";
+import { formatBytes } from "../../core/format.ts";
+import { systemRuntime } from "../../runtime/system_runtime.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
+import { connectNodeBroker, SILENT_LOG } from "./connect.ts";
+import type { CommandContext } from "./context.ts";
+import type { Report } from "./output.ts";
+import { describeOmissions } from "./snapshots.ts";
+
+const TOKEN_BYTES = 8;
+
+export async function clone(context: CommandContext, to: string): Promise<Report> {
+  const { effective, runtime: { log, clock }, signal } = context;
+  if (effective.config.dbPath === undefined && effective.config.natsUrl.length > 0) return await download(context, to);
+  requireBothOperands(effective, to, "a source and a destination database, as in `marmot clone my.db other.db`");
+  await cloneDatabase({ from: context.dbPath, to, log, clock, signal, lane: () => reservePartition(context) });
+  return { text: "", json: { to, bytes: statSync(to).size } };
+}
+
+async function download({ effective, runtime, signal }: CommandContext, to: string): Promise<Report> {
+  const { dbPath } = resolveDatabasePaths(to);
+  if (!isEmptyFile(dbPath)) checkDestination(dbPath, false);
+  const broker = await connectServer(effective, runtime.log, signal);
+  try {
+    const manifest = await cloneFromCluster(broker, dbPath, runtime, signal);
+    const { bytes, emptied, behind } = manifest;
+    const text = [`Created ${to}: ${formatBytes(bytes)}.`, ...describeOmissions(manifest)].join("\n");
+    return { text, json: { to, bytes, emptied, behind } };
+  } finally {
+    await broker.close();
+  }
+}
+
+/** Reserves an ID partition. Returns undefined if no broker is known or the request fails. A failure is logged. */
+async function reservePartition(
+  { effective, dbPath, runtime: { log }, signal }: CommandContext,
+): Promise<PartitionAssignment | undefined> {
+  const runtime = systemRuntime(SILENT_LOG);
+  try {
+    const broker = await connectNodeBroker(effective, dbPath, signal);
+    if (broker === undefined) return undefined;
+    try {
+      return await allocateClonePartition(
+        broker.registry,
+        runtime,
+        bytesToHex(runtime.random.bytes(TOKEN_BYTES)),
+        signal,
+      );
+    } finally {
+      await broker.close();
+    }
+  } catch (error) {
+    signal.throwIfAborted();
+    log.warn("cannot reserve an ID partition for the clone", {
+      reason: errorMessage(error),
+    });
+    return undefined;
+  }
+}

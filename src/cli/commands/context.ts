@@ -1,0 +1,80 @@
+/** Loads what commands depend on: the configuration, the log, the stop signal and the store. */
+import process from "node:process";
+import { type ProcessEnvironment, readConfig, requireDatabase } from "../../app/resolve_config.ts";
+import type { EffectiveConfig } from "../../config/effective.ts";
+import type { Flags } from "../../config/load.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import type { Log, Runtime } from "../../core/runtime_interface.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { systemRuntime } from "../../runtime/system_runtime.ts";
+import { createCommandLog, printError } from "./output.ts";
+
+/** The process is forced to exit if a graceful shutdown takes longer than this. */
+const STOP_TIMEOUT_MS = 2_000;
+/**
+ * Signals within this window count as one. A signal sent to the process group arrives twice, directly and through `deno
+ * task`, faster than a person can repeat it.
+ */
+const DUPLICATE_SIGNAL_WINDOW_MS = 500;
+
+export const ENVIRONMENT: ProcessEnvironment = { variables: process.env, directory: process.cwd() };
+
+export interface CommandContext {
+  readonly effective: EffectiveConfig;
+  /** Reading it throws a usage error if no database is configured. */
+  readonly dbPath: string;
+  readonly runtime: Runtime;
+  /** Aborted by SIGTERM or SIGINT. Until a command first reads it, these signals end the process at once. */
+  readonly signal: AbortSignal;
+}
+
+/**
+ * Loads the configuration and prints its warnings.
+ * @throws MarmotError (usage) if the configuration is invalid
+ */
+export async function loadContext(flags: Flags): Promise<CommandContext> {
+  const effective = await readConfig(flags, ENVIRONMENT);
+  for (const warning of effective.warnings) printError(warning);
+  const log = createCommandLog(effective);
+  let signal: AbortSignal | undefined;
+  return {
+    effective,
+    runtime: systemRuntime(log),
+    get dbPath() {
+      return requireDatabase(effective);
+    },
+    get signal() {
+      return signal ??= createStopSignal(log);
+    },
+  };
+}
+
+/** Opens the configured store or, by default, the store of the database's node. */
+export async function openStore({ effective, runtime }: CommandContext): Promise<Store> {
+  return await (await import("../../app/saved_settings.ts")).openCommandStore(effective, ENVIRONMENT, runtime.log);
+}
+
+/**
+ * Returns a signal that SIGTERM or SIGINT aborts. A second signal or a shutdown timeout exits the process immediately,
+ * which also terminates the embedded broker.
+ */
+export function createStopSignal(log: Log): AbortSignal {
+  const stop = new AbortController();
+  let stoppedAt = 0;
+  const forceExit = (reason: string) => {
+    log.warn("forcing exit", { reason });
+    process.exit(EXIT.failure);
+  };
+  for (const name of ["SIGTERM", "SIGINT"] as const) {
+    process.on(name, () => {
+      const now = performance.now();
+      if (stop.signal.aborted && now - stoppedAt < DUPLICATE_SIGNAL_WINDOW_MS) return;
+      if (stop.signal.aborted) return forceExit(`received a second signal (${name})`);
+      stoppedAt = now;
+      log.info("stopping", { signal: name });
+      setTimeout(() => forceExit(`shutdown took more than ${STOP_TIMEOUT_MS} ms`), STOP_TIMEOUT_MS);
+      stop.abort(new MarmotError(`Stopped by ${name}.`, EXIT.failure));
+    });
+  }
+  return stop.signal;
+}

@@ -1,0 +1,65 @@
+/** Prints a command's report, its notes and its log. */
+import process from "node:process";
+import type { EffectiveConfig } from "../../config/effective.ts";
+import type { Log } from "../../core/runtime_interface.ts";
+import { createLog } from "../../runtime/logger.ts";
+import { STDERR, STDOUT, writeStdio } from "../../runtime/stdio.ts";
+import { ProgressBar } from "./progress_bar.ts";
+
+const CLEAR_SCREEN = "\x1b[2J\x1b[H";
+/** Assumed if the terminal does not report its size. */
+const DEFAULT_COLUMNS = 80;
+
+/** The result of a command, which is printed as text or, with --json, as JSON. */
+export interface Report {
+  /** Nothing is printed if it is empty. */
+  readonly text: string;
+  /** Property names and values are a compatibility surface. */
+  readonly json: object;
+  /** Lines for the operator. They go to standard error, so that the output can be redirected. */
+  readonly notes?: readonly string[];
+  /** A line for standard error with --json, if the text says something for which the JSON has no place. */
+  readonly jsonWarning?: string | undefined;
+  /** The default is success. */
+  readonly exitCode?: number;
+}
+
+export function printReport({ text, json, notes = [], jsonWarning }: Report, asJson: boolean): void {
+  const output = asJson ? toJson(json) : text;
+  if (output !== "") writeStdio(STDOUT, output.endsWith("\n") ? output : `${output}\n`);
+  if (asJson && jsonWarning !== undefined) writeStdio(STDERR, `${jsonWarning}\n`);
+  for (const line of notes.flatMap((note) => note.split("\n"))) printNote(line);
+}
+
+export function printNote(line: string): void {
+  writeStdio(STDERR, `# ${line}\n`);
+}
+
+export function printError(text: string): void {
+  writeStdio(STDERR, `marmot: ${text}\n`);
+}
+
+/** Does nothing unless the output is a terminal. */
+export function clearScreen(): void {
+  if (process.stdout.isTTY) writeStdio(STDOUT, CLEAR_SCREEN);
+}
+
+export function createCommandLog({ config: { logFormat: format, logLevel: level } }: EffectiveConfig): Log {
+  const isTerminal = process.stderr.isTTY === true;
+  const bar = new ProgressBar({
+    write: (text) => writeStdio(STDERR, text),
+    columns: () => process.stderr.columns || DEFAULT_COLUMNS,
+  });
+  const write = (line: string) => {
+    bar.clear();
+    writeStdio(STDERR, line);
+  };
+  const log = createLog({ format, level, colors: isTerminal && !process.env.NO_COLOR, write });
+  const hasBar = isTerminal && process.env.TERM !== "dumb" && format === "text" && ["debug", "info"].includes(level);
+  return hasBar ? { ...log, progress: (report) => bar.show(report) } : log;
+}
+
+/** Serializes a report. Bigints become strings, and undefined becomes null so that its key is not omitted. */
+export function toJson(value: unknown): string {
+  return JSON.stringify(value, (_, element) => typeof element === "bigint" ? String(element) : element ?? null, 2);
+}

@@ -1,0 +1,35 @@
+/** Starts `marmot run`. Signals are handled before the node's modules are loaded, which takes a while. */
+import { existsSync } from "node:fs";
+import { readConfig, requireDatabase } from "../../app/resolve_config.ts";
+import type { Flags } from "../../config/load.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { createStopSignal, ENVIRONMENT } from "./context.ts";
+import { createCommandLog, type Report } from "./output.ts";
+import { Application } from "./run_child.ts";
+
+interface RunRequest {
+  /** The application to run alongside the node, unless it is empty. */
+  readonly program: readonly string[];
+  /** Only one of the requesting nodes runs the application. */
+  readonly once: boolean;
+}
+
+/** Runs a node and, if configured, its HTTP server and application. All output goes to the log. */
+export async function run(flags: Flags, { program, once }: RunRequest): Promise<Report> {
+  const given = await readConfig(flags, ENVIRONMENT);
+  const log = createCommandLog(given);
+  for (const warning of given.warnings) log.warn(warning);
+  const dbPath = requireDatabase(given);
+  const application = program.length === 0 ? undefined : new Application(program, log);
+  const stop = application?.stop ?? createStopSignal(log);
+  const isNew = !given.config.create && !existsSync(dbPath);
+  const reconfigure = (memberFlags: Flags) => readConfig({ ...memberFlags, ...flags }, ENVIRONMENT);
+  const { runNode } = await import("./run.ts");
+  const exitCode = await runNode({ given, reconfigure, dbPath, log, stop, application, once, isNew }).catch((error) => {
+    if (!(error instanceof MarmotError)) throw error;
+    if (stop.aborted) return EXIT.ok;
+    log.error(error.message);
+    return error.exitCode;
+  });
+  return { text: "", json: {}, exitCode };
+}
