@@ -214,13 +214,19 @@ function render({ report, nodes, conflicts, events, snapshots, ready }) {
   ]);
 }
 async function poll() {
+  let failure = "not responding";
   try {
     const response = await fetch("state");
-    if (!response.ok) throw new Error(await response.text());
-    render(await response.json());
+    const text = await response.text();
+    failure = "request failed";
+    if (!response.ok) throw new Error(response.status + " " + text);
+    failure = "page error";
+    render(JSON.parse(text));
   } catch (error) {
-    find("state").textContent = "not responding";
+    console.error(error);
+    find("state").textContent = failure;
     find("state").className = "state bad";
+    find("database").textContent = error.message;
   }
   setTimeout(poll, POLL_INTERVAL_MS);
 }
