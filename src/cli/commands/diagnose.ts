@@ -7,10 +7,10 @@ import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { resolveBrokerDirectory } from "../../broker/server/cluster_topology.ts";
 import { getBrokerFiles } from "../../broker/server/files.ts";
 import { readFreeBytes } from "../../broker/server/disk_space.ts";
-import { readIfExists } from "../../runtime/files.ts";
+import { PRIVATE_FILE_MODE, readIfExists } from "../../runtime/files.ts";
 import { DATABASE_FILE_SUFFIXES, findDatabase } from "../../state/data_directory.ts";
 import { listNodes } from "../../cluster/node_directory.ts";
-import { openDatabase } from "../../sqlite/driver/connection.ts";
+import { BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
 import { describeDatabase } from "../../sqlite/catalog/diagnostics.ts";
 import { readStatus } from "../../state/status.ts";
 import { withBroker } from "./connect.ts";
@@ -19,11 +19,8 @@ import { reportVersions } from "./version.ts";
 import { type Report, toJson } from "./output.ts";
 
 const DEFAULT_FILE_NAME = "marmot-diagnosis.json";
-const BUSY_TIMEOUT_MS = 5_000;
 /** The number of lines to include from the end of the embedded broker's log. */
 const MAX_LOG_LINES = 200;
-/** Only the owner may read the file, because it contains table and host names. */
-const FILE_MODE = 0o600;
 
 /**
  * Writes the diagnostics file and returns instructions for the operator.
@@ -58,12 +55,8 @@ export async function diagnose(
       withBroker(context, (broker) => listNodes(broker, context.runtime, context.signal))
     ),
     database: await collectSection(() => {
-      const db = openDatabase(place.dbPath, { readOnly: true, busyTimeoutMs: BUSY_TIMEOUT_MS });
-      try {
-        return describeDatabase(db, effective.config.rowidTables);
-      } finally {
-        db.close();
-      }
+      using db = openDatabase(place.dbPath, { readOnly: true, busyTimeoutMs: BUSY_TIMEOUT_MS });
+      return describeDatabase(db, effective.config.rowidTables);
     }),
     broker_log: await collectSection(() =>
       readIfExists(getBrokerFiles(resolveBrokerDirectory(place.folder)).log)?.trimEnd().split("\n").slice(
@@ -72,7 +65,7 @@ export async function diagnose(
     ),
   };
   try {
-    writeFileSync(path, `${toJson(report)}\n`, { mode: FILE_MODE, flag: to === undefined ? "w" : "wx" });
+    writeFileSync(path, `${toJson(report)}\n`, { mode: PRIVATE_FILE_MODE, flag: to === undefined ? "w" : "wx" });
   } catch (cause) {
     const reason = errorMessage(cause);
     throw new MarmotError(`Cannot write ${path}: ${reason}. Choose another path with --to.`, EXIT.failure, { cause });

@@ -1,14 +1,14 @@
 /** `marmot keyless`: lists the tables without a primary key, and starts replicating them in an existing cluster. */
 import { enableKeylessTables, replicatesKeylessTables } from "../../cluster/membership.ts";
+import type { Database } from "../../core/database_interface.ts";
 import { alignColumns } from "../../core/format.ts";
 import { getExclusionReason } from "../../core/table_filter.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
-import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { readEffectiveFilter } from "../../sqlite/metadata/backup_metadata.ts";
 import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
-import { findDatabase } from "../../state/data_directory.ts";
+import { withDatabase } from "../../state/data_directory.ts";
 import { requireFeature, withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
@@ -33,7 +33,7 @@ export async function keyless(
     }
     return await replicatesKeylessTables(broker.registry);
   });
-  const tables = listKeylessTables(context);
+  const tables = withDatabase(context.dbPath, { readOnly: true }, (db) => listKeylessTables(db, context));
   const summary = isEnabled ? "This cluster replicates tables without a primary key." : [
     "This cluster does not replicate tables without a primary key. To start, run `marmot keyless replicate`.",
     "Every node then publishes its rows, so first delete the rows that should not spread. This cannot be undone.",
@@ -43,24 +43,19 @@ export async function keyless(
   return { text, json: { replicated: isEnabled, tables } };
 }
 
-function listKeylessTables({ dbPath, effective }: CommandContext): KeylessTable[] {
-  const db = openDatabase(findDatabase(dbPath, false).dbPath, { readOnly: true, busyTimeoutMs: 5_000 });
-  try {
-    const patterns = readEffectiveFilter(db, effective.config);
-    const installed = hasInternalTables(db) ? readCapturedTables(db).tables : [];
-    const captured = new Map(installed.map((table) => [fold(table.name), table]));
-    return [...readSchema(db, false, true).tables]
-      .filter(([name, { identity }]) =>
-        identity !== "primary key" && (captured.has(name) || getExclusionReason(name, patterns, true) === undefined)
-      )
-      .sort(([a], [b]) => a < b ? -1 : 1)
-      .map(([name, table]) => {
-        const { identity, key } = captured.get(name) ?? table;
-        return { table: table.name, identity, key, replicated: captured.has(name) };
-      });
-  } finally {
-    db.close();
-  }
+function listKeylessTables(db: Database, { effective }: CommandContext): KeylessTable[] {
+  const patterns = readEffectiveFilter(db, effective.config);
+  const installed = hasInternalTables(db) ? readCapturedTables(db).tables : [];
+  const captured = new Map(installed.map((table) => [fold(table.name), table]));
+  return [...readSchema(db, false, true).tables]
+    .filter(([name, { identity }]) =>
+      identity !== "primary key" && (captured.has(name) || getExclusionReason(name, patterns, true) === undefined)
+    )
+    .sort(([a], [b]) => a < b ? -1 : 1)
+    .map(([name, table]) => {
+      const { identity, key } = captured.get(name) ?? table;
+      return { table: table.name, identity, key, replicated: captured.has(name) };
+    });
 }
 
 function describeIdentity({ identity, key }: KeylessTable): string {

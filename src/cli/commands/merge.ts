@@ -5,7 +5,6 @@ import { pollUntil } from "../../core/retry.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import { deriveMergeRules } from "../../sqlite/catalog/merge_rules.ts";
-import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { chooseUpdateCapture } from "../../sqlite/install/table_merge.ts";
 import { groupTriggersByTable } from "../../sqlite/install/trigger_order.ts";
@@ -21,7 +20,7 @@ import {
   resolveTablePolicy,
 } from "../../sqlite/metadata/merge_policy.ts";
 import type { SchemaHistory } from "../../sqlite/metadata/schema_history.ts";
-import { findDatabase, isRunning } from "../../state/data_directory.ts";
+import { findDatabase, isRunning, withDatabase } from "../../state/data_directory.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { requireFeature, withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
@@ -58,36 +57,32 @@ export async function merge(
   context: CommandContext,
   request: MergeRequest,
 ): Promise<Report> {
-  const db = openDatabase(findDatabase(context.dbPath, false).dbPath, { readOnly: true, busyTimeoutMs: 5_000 });
-  try {
-    if (!hasInternalTables(db)) {
-      throw new MarmotError(
-        "Cannot read the merge policy: the database is not replicated. Start Marmot first.",
-        EXIT.usage,
-      );
-    }
-    const { names, tables } = readCapturedTables(db);
-    const table = request.table === undefined ? undefined : findTable(tables, request.table);
-    if (request.max !== undefined) requireMaxColumn(db, table!, names, request.max);
-    const isChange = request.by !== undefined || request.max !== undefined || request.reset;
-    const policy = await withBroker(context, async (broker) => {
-      const current = await MERGE_POLICY_KEY.get(broker.registry) ?? readMergePolicy(db);
-      if (!isChange) return current;
-      const change = (stored: MergePolicy | undefined) => changePolicy(stored ?? current, request, table, names);
-      // An older node would stop at the first patch.
-      if (request.by !== "row" && mergesColumns(change(current))) {
-        await requireFeature(context, broker, "merge", "merge by column");
-      }
-      return (await MERGE_POLICY_KEY.update(broker.registry, change))!;
-    });
-    if (isChange) await waitForAdoption(context, db, policy);
-    const reports = reportTables(db, policy, table === undefined ? tables : [table], names);
-    const isAdopted = isSamePolicy(readMergePolicy(db), policy);
-    const json = { merge: policy.mode, adopted: isAdopted, tables: reports };
-    return { text: format(policy, reports, isAdopted), json };
-  } finally {
-    db.close();
+  const read = <T>(action: (db: Database) => T) => withDatabase(context.dbPath, { readOnly: true }, action);
+  if (!read(hasInternalTables)) {
+    throw new MarmotError(
+      "Cannot read the merge policy: the database is not replicated. Start Marmot first.",
+      EXIT.usage,
+    );
   }
+  const { names, tables } = read(readCapturedTables);
+  const table = request.table === undefined ? undefined : findTable(tables, request.table);
+  if (request.max !== undefined) read((db) => requireMaxColumn(db, table!, names, request.max!));
+  const isChange = request.by !== undefined || request.max !== undefined || request.reset;
+  const policy = await withBroker(context, async (broker) => {
+    const current = await MERGE_POLICY_KEY.get(broker.registry) ?? read(readMergePolicy);
+    if (!isChange) return current;
+    const change = (stored: MergePolicy | undefined) => changePolicy(stored ?? current, request, table, names);
+    // An older node would stop at the first patch.
+    if (request.by !== "row" && mergesColumns(change(current))) {
+      await requireFeature(context, broker, "merge", "merge by column");
+    }
+    return (await MERGE_POLICY_KEY.update(broker.registry, change))!;
+  });
+  const isAdopted = () => isSamePolicy(read(readMergePolicy), policy);
+  if (isChange) await waitForAdoption(context, isAdopted);
+  const reports = read((db) => reportTables(db, policy, table === undefined ? tables : [table], names));
+  const json = { merge: policy.mode, adopted: isAdopted(), tables: reports };
+  return { text: format(policy, reports, json.adopted), json };
 }
 
 function findTable(tables: readonly Table[], name: string): Table {
@@ -125,11 +120,10 @@ function changePolicy(
 
 async function waitForAdoption(
   { dbPath, runtime: { clock }, signal }: CommandContext,
-  db: Database,
-  policy: MergePolicy,
-) {
+  isAdopted: () => boolean,
+): Promise<void> {
   const place = findDatabase(dbPath, false);
-  const isOver = () => isSamePolicy(readMergePolicy(db), policy) || !isRunning(place);
+  const isOver = () => isAdopted() || !isRunning(place);
   await pollUntil(isOver, ADOPTION_POLL_MS, clock, signal, ADOPTION_TIMEOUT_MS);
 }
 

@@ -22,7 +22,7 @@ import { createSnapshot } from "../../backup/snapshot/create.ts";
 import { findRecoveryPoint, type RecoveryPoint } from "../../backup/restore/recovery_points.ts";
 import { downloadSnapshot } from "../../backup/restore/restore.ts";
 import { waitForArchive } from "../../backup/restore/wait_for_archive.ts";
-import { openDatabase } from "../../sqlite/driver/connection.ts";
+import { COMMAND_BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { isUncapturedHistoryTable } from "../../core/table_filter.ts";
 import { SHORT_ID_LENGTH } from "../../core/format.ts";
@@ -34,7 +34,6 @@ import { requireStoreWriter } from "./store_writer.ts";
 import { parseTimeArgument } from "./timestamps.ts";
 import type { Report } from "./output.ts";
 
-const BUSY_TIMEOUT_MS = 10_000;
 /** How long to wait for the running nodes to apply the restore. */
 const APPLY_TIMEOUT_MS = 60_000;
 const POLL_INTERVAL_MS = 100;
@@ -135,7 +134,7 @@ async function applyRestore(
   { broker, store, recoveryPoint, path, stale, only }: RestorePlan,
 ): Promise<Report> {
   const { clock } = runtime;
-  const [db, past] = [openDatabase(dbPath, { busyTimeoutMs: BUSY_TIMEOUT_MS }), openDatabase(path)];
+  const [db, past] = [openDatabase(dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS }), openDatabase(path)];
   try {
     const restore = new ClusterRestore({
       id: bytesToHex(runtime.random.bytes(ID_BYTES)),

@@ -107,17 +107,13 @@ export async function waitUntilCaughtUp(
   // An embedded broker restarts when a standby takes over.
   const queryCluster = () => Promise.all([readClusterSchema(registry), ...streams.map((stream) => stream.state())]);
   const [{ mode, agreed }, ...streamStates] = await retryBroker(queryCluster, clock, signal, BROKER_TIMEOUT_MS);
-  const db = openDatabase(node.dbPath, { readOnly: true, busyTimeoutMs: POLL_INTERVAL_MS });
-  try {
-    const isBehind = () => {
-      if (streamStates.some(({ lastSequence }, shard) => (node.status().shards[shard]?.cursor ?? 0) < lastSequence)) {
-        return true;
-      }
-      const { version, differs } = reportSchema(db);
-      return mode === "replicated" && (version < agreed.version || differs.length > 0);
-    };
-    await pollUntil(() => !isBehind(), POLL_INTERVAL_MS, clock, signal);
-  } finally {
-    db.close();
-  }
+  using db = openDatabase(node.dbPath, { readOnly: true, busyTimeoutMs: POLL_INTERVAL_MS });
+  const isBehind = () => {
+    if (streamStates.some(({ lastSequence }, shard) => (node.status().shards[shard]?.cursor ?? 0) < lastSequence)) {
+      return true;
+    }
+    const { version, differs } = reportSchema(db);
+    return mode === "replicated" && (version < agreed.version || differs.length > 0);
+  };
+  await pollUntil(() => !isBehind(), POLL_INTERVAL_MS, clock, signal);
 }

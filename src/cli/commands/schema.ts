@@ -3,11 +3,11 @@ import { alignColumns, SHORT_ID_LENGTH } from "../../core/format.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { textKey } from "../../core/registry_client.ts";
-import { findDatabase } from "../../state/data_directory.ts";
+import { findDatabase, withDatabase } from "../../state/data_directory.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import type { SchemaMode } from "../../schema/cluster_schema.ts";
 import { type ClusterSchema, confirmDrop, decideSchema, readClusterSchema, setSchemaMode } from "../../schema/admin.ts";
-import { openDatabase } from "../../sqlite/driver/connection.ts";
+import { BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
 import { readOrigins } from "../../sqlite/metadata/cursors.ts";
 import { withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
@@ -40,7 +40,11 @@ export async function schema(
     if (drop !== undefined || decide) await requireReplicated(broker);
     if (drop !== undefined) await confirmDrop(registry, drop);
     if (decide) {
-      await withDatabase(context, (db) => decideSchema(registry, db, (size) => context.runtime.random.bytes(size)));
+      using db = openDatabase(findDatabase(context.dbPath, false).dbPath, {
+        readOnly: true,
+        busyTimeoutMs: BUSY_TIMEOUT_MS,
+      });
+      await decideSchema(registry, db, (size) => context.runtime.random.bytes(size));
     }
     if (drop !== undefined) return { text: `All nodes will drop ${drop}.`, json: { drop } };
     if (decide) {
@@ -63,18 +67,6 @@ async function requireReplicated({ registry }: Broker): Promise<void> {
   );
 }
 
-async function withDatabase<T>(
-  { dbPath }: CommandContext,
-  action: (db: ReturnType<typeof openDatabase>) => T,
-): Promise<T> {
-  const db = openDatabase(findDatabase(dbPath, false).dbPath, { readOnly: true, busyTimeoutMs: 5_000 });
-  try {
-    return await action(db);
-  } finally {
-    db.close();
-  }
-}
-
 /**
  * Checks that schema replication can be enabled. A node that runs an older version would keep its schema and park
  * incoming rows. Such a node holds a lease but does not report an agreed schema version.
@@ -92,7 +84,7 @@ async function requireReplicationSupport(context: CommandContext, { registry, ..
     );
   }
   const reportingIds = new Set(nodes.filter(({ agreed }) => agreed !== undefined).map(({ id }) => id));
-  const others = (await withDatabase(context, readOrigins)).filter((id) => !reportingIds.has(id));
+  const others = withDatabase(context.dbPath, { readOnly: true }, readOrigins).filter((id) => !reportingIds.has(id));
   for (const id of others) {
     const lease = await textKey(`lease.${id}`).get(registry);
     if (lease === undefined) continue;

@@ -1,4 +1,5 @@
 /** `marmot status`: shows the node's state, with a summary of `marmot doctor` that other commands also print. */
+import { sleepUnlessAborted } from "../../core/async.ts";
 import { errorMessage } from "../../core/errors.ts";
 import { addFindings, type DoctorSettings } from "../../doctor/examine.ts";
 import { formatSummary } from "../../doctor/format.ts";
@@ -21,10 +22,7 @@ export async function status({ dbPath, effective }: CommandContext): Promise<Rep
 /** Reports the status periodically until the command is stopped. */
 export async function* watchStatus(context: CommandContext): AsyncGenerator<Report> {
   const { runtime: { clock }, signal } = context;
-  while (!signal.aborted) {
-    yield await status(context);
-    await clock.sleep(WATCH_INTERVAL_MS, signal).catch(() => {/* An abort ends the loop. */});
-  }
+  do yield await status(context); while (await sleepUnlessAborted(clock, WATCH_INTERVAL_MS, signal));
 }
 
 /** Summarizes the findings in one line, which is undefined if there are none. A failure is reported in that line. */

@@ -55,10 +55,6 @@ export async function requireStoreWriter(context: CommandContext, store: Store, 
 }
 
 function readIdentity(dbPath: string): { readonly cluster?: string; readonly node?: string } {
-  const db = openDatabase(dbPath, { readOnly: true });
-  try {
-    return hasInternalTables(db) ? { cluster: readMetadata(db, "cluster"), node: readMetadata(db, "id") } : {};
-  } finally {
-    db.close();
-  }
+  using db = openDatabase(dbPath, { readOnly: true });
+  return hasInternalTables(db) ? { cluster: readMetadata(db, "cluster"), node: readMetadata(db, "id") } : {};
 }

@@ -13,7 +13,7 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import { type RestoreResult, restoreTempPath, restoreToFile } from "../../backup/restore/restore.ts";
 import { waitForArchive } from "../../backup/restore/wait_for_archive.ts";
 import { readRestoreCheck, writeRestoreCheck } from "../../sqlite/metadata/conflicts.ts";
-import { openDatabase } from "../../sqlite/driver/connection.ts";
+import { COMMAND_BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
 import { LAST_RESTORE_TEST_KEY, readMetadata, writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { withProgress } from "../../core/progress.ts";
@@ -22,7 +22,6 @@ import { bytesToHex } from "../../wire/bytes.ts";
 import { type CommandContext, openStore } from "./context.ts";
 import type { Report } from "./output.ts";
 
-const BUSY_TIMEOUT_MS = 10_000;
 const POLL_INTERVAL_MS = 50;
 /** How long to wait for the test row to be read back from the stream. */
 const READ_BACK_TIMEOUT_MS = 60_000;
@@ -65,7 +64,7 @@ async function testRestore(
   if (!isRunning(place)) throw verifyError(`Marmot is not running on ${place.dbPath}. Start it first`);
   const id = `check-${bytesToHex(runtime.random.bytes(ID_BYTES))}`;
   const to = join(place.folder, `${id}.db`);
-  const db = openDatabase(place.dbPath, { busyTimeoutMs: BUSY_TIMEOUT_MS });
+  const db = openDatabase(place.dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS });
   try {
     const [now, started] = [new Date(), clock.now()];
     writeRestoreCheck(db, id, now.getTime());
@@ -136,12 +135,8 @@ async function requireComplete(
 }
 
 function hasRow(path: string, id: string): boolean {
-  const db = openDatabase(path);
-  try {
-    return readRestoreCheck(db, id) !== undefined;
-  } finally {
-    db.close();
-  }
+  using db = openDatabase(path);
+  return readRestoreCheck(db, id) !== undefined;
 }
 
 function verifyError(reason: string): MarmotError {
