@@ -160,7 +160,7 @@ test("reports a replica as behind only if it does not reach the leader's earlier
     },
   });
   await client.connection.flush();
-  const inspector = new ClusterInspector({ url, overseerFile: credentialsFile });
+  const inspector = new ClusterInspector({ url, systemCredentialsFile: credentialsFile });
   await eventually(async () => {
     const { streams } = await inspector.fetchSettledView();
     assert.deepEqual(streams[0]?.replicas, { leader: "current", trailing: "current", stuck: "behind" });

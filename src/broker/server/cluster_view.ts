@@ -140,7 +140,7 @@ export function parsePeerId(name: string): string | undefined {
 export interface InspectorTarget {
   readonly url: string;
   /** The file with the nkey seed of the system account's user. */
-  readonly overseerFile: string;
+  readonly systemCredentialsFile: string;
   readonly tls?: NatsTls | undefined;
 }
 
@@ -300,8 +300,8 @@ export class ClusterInspector {
 
   #connect(): Promise<NatsConnection> {
     if (this.#connecting !== undefined) return this.#connecting;
-    const { url, overseerFile, tls } = this.server;
-    const authenticator = createAuthenticator({ kind: "credentials", file: overseerFile }, []);
+    const { url, systemCredentialsFile, tls } = this.server;
+    const authenticator = createAuthenticator({ kind: "credentials", file: systemCredentialsFile }, []);
     const connecting = this.#connecting = connectTransport({
       ...LOCAL_REQUEST_OPTIONS,
       name: "marmot overview",

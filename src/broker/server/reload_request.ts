@@ -12,8 +12,8 @@ const TIMEOUT_MS = 10_000;
 const responseSchema = v.object({ error: v.optional(v.object({ description: v.string() })) });
 
 /** Resolves once the broker has applied its configuration file. Rejects if it is unreachable or rejects the file. */
-export async function requestReload({ url, overseerFile, tls }: InspectorTarget): Promise<void> {
-  const authenticator = createAuthenticator({ kind: "credentials", file: overseerFile }, []);
+export async function requestReload({ url, systemCredentialsFile, tls }: InspectorTarget): Promise<void> {
+  const authenticator = createAuthenticator({ kind: "credentials", file: systemCredentialsFile }, []);
   const connection = await connectTransport({
     ...LOCAL_REQUEST_OPTIONS,
     name: "marmot reload",

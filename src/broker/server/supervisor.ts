@@ -88,7 +88,7 @@ export interface EmbeddedServer {
   /** The file that contains the clients' nkey user seed. */
   readonly credentialsFile: string;
   /** The file that contains the nkey seed of the system account's user, which can query the whole cluster. */
-  readonly overseerFile: string;
+  readonly systemCredentialsFile: string;
   readonly version: string;
   readonly certificate?: BrokerCertificate | undefined;
   /** The TLS options for local clients, or undefined if they do not use TLS. */
@@ -195,7 +195,7 @@ type RunOutcome =
 class SupervisedServer implements EmbeddedServer {
   readonly name: string;
   readonly credentialsFile: string;
-  readonly overseerFile: string;
+  readonly systemCredentialsFile: string;
   readonly version: string;
   readonly certificate: BrokerCertificate | undefined;
   readonly tls: NatsTls | undefined;
@@ -217,7 +217,7 @@ class SupervisedServer implements EmbeddedServer {
   ) {
     this.name = startPlan.configuration.serverName;
     this.credentialsFile = files.credentials;
-    this.overseerFile = files.systemCredentials;
+    this.systemCredentialsFile = files.systemCredentials;
     this.version = binary.version;
     this.certificate = startPlan.configuration.certificate;
     this.tls = startPlan.configuration.encryptsClients ? this.certificate?.local : undefined;

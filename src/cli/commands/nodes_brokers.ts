@@ -25,7 +25,7 @@ export interface ListedBroker {
 /** Lists the brokers. Returns undefined if this node does not run a clustered broker or the query fails. */
 export async function listBrokers(dbPath: string): Promise<readonly ListedBroker[] | undefined> {
   const endpoint = await findLocalBroker(dbPath);
-  if (endpoint === undefined || !existsSync(endpoint.overseerFile)) return undefined;
+  if (endpoint === undefined || !existsSync(endpoint.systemCredentialsFile)) return undefined;
   const overview = new ClusterInspector(endpoint);
   try {
     return summarizeBrokers(await overview.fetchSettledView());
@@ -43,11 +43,14 @@ async function findLocalBroker(dbPath: string): Promise<InspectorTarget | undefi
   const flags = readJoinInfo(dbPath)?.flags ?? [];
   const url = flags[flags.indexOf("--nats-url") + 1];
   if (url === undefined || !flags.includes("--nats-url")) return undefined;
-  const overseerFile = getBrokerFiles(resolveBrokerDirectory(folder)).systemCredentials;
+  const systemCredentialsFile = getBrokerFiles(resolveBrokerDirectory(folder)).systemCredentials;
   const caFile = flags[flags.indexOf("--nats-ca") + 1];
-  if (url.startsWith("tls://") && caFile !== undefined) return { url, overseerFile, tls: { caFile } };
-  if (!url.startsWith("marmot://")) return { url, overseerFile };
-  return { url: `nats://${formatHostPort((await new ClusterPlanStore(folder).ports()).clients)}`, overseerFile };
+  if (url.startsWith("tls://") && caFile !== undefined) return { url, systemCredentialsFile, tls: { caFile } };
+  if (!url.startsWith("marmot://")) return { url, systemCredentialsFile };
+  return {
+    url: `nats://${formatHostPort((await new ClusterPlanStore(folder).ports()).clients)}`,
+    systemCredentialsFile,
+  };
 }
 
 function summarizeBrokers({ running, streams }: ClusterView): ListedBroker[] {
