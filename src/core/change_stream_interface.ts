@@ -54,7 +54,7 @@ export interface ChangeStream {
   /**
    * Publishes a message and resolves with its sequence once a quorum has stored it. After a rejection the outcome is
    * unknown: the message may already be stored, may be stored later, or may be lost.
-   * @param id the deduplication ID, which must be the same when a message is resent
+   * @param id the deduplication ID. The stream may acknowledge a message with a recent ID without storing it again.
    */
   publish(data: Uint8Array, id: string): Promise<number>;
   /** Subscribes to messages from `sequence` onward. Rejects with StreamGapError if the stream starts after it. */

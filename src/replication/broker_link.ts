@@ -51,9 +51,9 @@ export class BrokerLink {
     this.rejected.clear();
     this.subscribers = broker.streams.map((stream, shard) => {
       const { cursor, seen, ahead } = engine.resumePoint(shard);
-      const restartPublisher = () => engine.publishers[shard]!.restart("subscribed again");
+      const onResubscribed = () => engine.publishers[shard]!.interrupt("subscribed again");
       return new Subscriber(
-        { stream, clock, log, problems, wake, onResubscribed: restartPublisher, ahead, onStreamGap: leftBehind },
+        { stream, clock, log, problems, wake, onResubscribed, ahead, onStreamGap: leftBehind },
         cursor,
         seen,
       );
@@ -64,7 +64,7 @@ export class BrokerLink {
       else this.unreachable.raise("the connection was lost", { broker: broker.description });
       if (isConnected && !this.isConnected) log.info("broker connection established", { broker: broker.description });
       this.isConnected = isConnected;
-      if (!isConnected) engine.restartPublishers("the connection was lost");
+      for (const publisher of isConnected ? [] : engine.publishers) publisher.interrupt("the connection was lost");
       wake();
     });
     signal.addEventListener("abort", unsubscribe, { once: true });

@@ -73,7 +73,8 @@ test("adapts the send window and message size to the acknowledgement latency", a
   assert.ok(first < MIB, `${first} bytes in flight initially`);
   let maxBytes = 0;
   for (let rounds = 0; rounds < 20; rounds++) maxBytes = Math.max(maxBytes, await round(1));
-  assert.ok(maxBytes >= 8 * MIB && stream.largest > MIB / 2, `${maxBytes} bytes in flight with fast acknowledgements`);
+  assert.ok(maxBytes >= 8 * MIB, `${maxBytes} bytes in flight with fast acknowledgements`);
+  assert.equal(Math.round(stream.largest / 1024), 128);
   let minBytes = maxBytes;
   for (let rounds = 0; rounds < 400; rounds++) minBytes = Math.min(minBytes, await round(3_000));
   assert.ok(
@@ -183,4 +184,56 @@ test("restarts with a new epoch when a message is dropped because an earlier one
   for (let rounds = 0; rounds < 4; rounds++) await round();
   assert.equal(publisher.kind, "ready");
   assert.equal(decodeMessage(stream.messages.at(-1)!.data).epoch, epoch + 1);
+});
+
+/** Starts a process and sends a batch of five messages, of which the stream stores only the first. */
+async function sendUnfinishedBatch(stream: MemoryStream) {
+  const process = createProcess(stream);
+  for (let rounds = 0; rounds < 4; rounds++) await process.round();
+  stream.autoDeliver = false;
+  await process.round([600_000]);
+  stream.deliver();
+  await process.round();
+  const loseInFlight = async () => {
+    while (stream.inFlight.length > 0) stream.lose();
+    for (let rounds = 0; rounds < 3; rounds++) await process.round();
+  };
+  const finish = async () => {
+    stream.autoDeliver = true;
+    stream.flush();
+    for (let rounds = 0; rounds < 8; rounds++) await process.round();
+    return stream.messages.map(({ data }) => decodeMessage(data)).map(({ epoch, number }) => `${epoch}.${number}`);
+  };
+  return { ...process, loseInFlight, finish };
+}
+
+test("continues an interrupted batch after its last stored message", async () => {
+  const stream = new MemoryStream("changes-1");
+  const { loseInFlight, finish } = await sendUnfinishedBatch(stream);
+  await loseInFlight();
+  stream.deliver();
+  await loseInFlight();
+  assert.deepEqual(await finish(), ["1.1", "1.2", "1.3", "1.4", "1.5", "1.6"]);
+});
+
+test("starts a new epoch if an acknowledged message of the interrupted batch was stored out of order", async () => {
+  const stream = new MemoryStream("changes-1");
+  const { loseInFlight, finish } = await sendUnfinishedBatch(stream);
+  stream.deliver(1);
+  await loseInFlight();
+  assert.deepEqual((await finish()).slice(0, 4), ["1.1", "1.2", "1.4", "2.1"]);
+});
+
+test("starts a batch over with smaller messages if its next message repeatedly fails to cross the link", async () => {
+  const stream = new MemoryStream("changes-1");
+  const { publisher, loseInFlight, finish, round } = await sendUnfinishedBatch(stream);
+  for (let attempts = 0; attempts < 4; attempts++) await loseInFlight();
+  assert.equal((await finish()).at(-1), "2.1");
+  const { progress } = publisher;
+  publisher.send({ frame: new Uint8Array(100_000), base: 0, last: false });
+  await round();
+  assert.ok(stream.messages.at(-2)!.data.length < 16 * 1024);
+  assert.equal(publisher.progress, progress, "repeating the beginning of a batch is not progress");
+  await round([100_000]);
+  assert.ok(publisher.progress > progress);
 });

@@ -10,6 +10,9 @@
  *
  * A delayed message from an earlier attempt either precedes the marker and is acknowledged before step 3, or follows
  * the marker and is rejected by every node.
+ *
+ * A new epoch discards the parts of an unfinished batch. If a failure interrupts one, the publisher therefore replaces
+ * steps 2 and 3: it resends the missing messages unchanged, and nodes accept whichever copy of each arrives first.
  */
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { MessageHeader, MessageKind } from "../../wire/change.ts";
@@ -21,6 +24,13 @@ import type { Clock, Log } from "../../core/runtime_interface.ts";
 /** The limits for messages that await the broker's acknowledgement. */
 const MAX_WINDOW_MESSAGES = 128;
 const MAX_WINDOW_BYTES = 8 * 1024 * 1024;
+/**
+ * A message crosses a link whole or not at all, and the publisher does not know how slow the receivers' links are. This
+ * size takes 16 seconds at 64 kbit/s.
+ */
+const MAX_MESSAGE_BYTES = 128 * 1024;
+/** After this many attempts that deliver nothing, a batch starts over if that would make its messages smaller. */
+const MAX_FRUITLESS_RESUMES = 3;
 /** The byte window adapts to acknowledgement latency, starting from this size. */
 const INITIAL_WINDOW_BYTES = 256 * 1024;
 const MIN_WINDOW_BYTES = 16 * 1024;
@@ -42,10 +52,21 @@ const REPORT_AFTER_FAILURES = 8;
 const MARKER_RESEND_MS = 2_000;
 
 export type PublisherState =
-  /** Apply must first reach `end`, the stream's last sequence, which is undefined until the broker has reported it. */
-  | { readonly kind: "starting"; end: number | undefined }
+  /**
+   * Apply must first reach `end`, the stream's last sequence, which is undefined until the broker has reported it.
+   * `interrupted` is the state to return to if its batch can be resumed.
+   */
+  | { readonly kind: "starting"; end: number | undefined; readonly interrupted?: ReadyState }
   | { readonly kind: "marking"; epoch: number; sentAt: number | undefined }
-  | { readonly kind: "ready"; readonly epoch: number; number: number };
+  | ReadyState;
+
+interface ReadyState {
+  readonly kind: "ready";
+  readonly epoch: number;
+  number: number;
+  /** The last accepted number when the epoch was last resumed, and how often it was resumed there. */
+  resumed?: { readonly after: number; readonly times: number };
+}
 
 export interface PublisherOptions {
   readonly stream: ChangeStream;
@@ -81,7 +102,16 @@ interface SentFrame {
   readonly frame: Uint8Array;
 }
 
+interface OutgoingMessage {
+  readonly header: MessageHeader;
+  readonly data: Uint8Array;
+}
+
 export class Publisher {
+  /** Increases whenever a batch is read back, or an unfinished batch gets further than in any earlier epoch. */
+  progress = 0;
+  /** The bytes read back of the unfinished batch: in the current epoch, and the most in any epoch. */
+  private batchBytes = { current: 0, most: 0 };
   /** The change frames that have been sent but not read back. */
   private readonly sent: SentFrame[] = [];
   private sentBytes = 0;
@@ -92,7 +122,9 @@ export class Publisher {
   private inFlightBytes = 0;
   private windowBytes = INITIAL_WINDOW_BYTES;
   /** Numbered messages that are waiting for room in the window. */
-  private unsent: [MessageHeader, Uint8Array][] = [];
+  private unsent: OutgoingMessage[] = [];
+  /** The messages of this epoch that the broker has not acknowledged, in order. Includes `unsent`. */
+  private readonly unacknowledged = new Set<OutgoingMessage>();
   private notBefore = 0;
   /** Incremented on restart, so that failures from earlier attempts are ignored. */
   private attempt = 0;
@@ -138,9 +170,22 @@ export class Publisher {
 
   /** Abandons the current epoch and returns to step 1. */
   restart(reason: string): void {
-    if (this.state.kind === "starting" && this.state.end === undefined) return;
+    this.unacknowledged.clear();
+    this.returnToStart(reason, undefined);
+  }
+
+  /** Returns to step 1 because messages may have been lost in transit. An unfinished batch is resumed if possible. */
+  interrupt(reason: string): void {
+    const { state } = this;
+    if (state.kind === "marking") this.restart(reason);
+    else this.returnToStart(reason, state.kind === "ready" ? state : state.interrupted);
+  }
+
+  private returnToStart(reason: string, interrupted: ReadyState | undefined): void {
+    const isAtStart = this.state.kind === "starting" && this.state.end === undefined;
+    this.state = { kind: "starting", end: undefined, ...interrupted && { interrupted } };
+    if (isAtStart) return;
     this.options.log.debug("restarting publisher", { stream: this.options.stream.name, why: reason });
-    this.state = { kind: "starting", end: undefined };
     this.attempt++;
     this.unsent = [];
     // The messages in flight may have overloaded the link. Fast acknowledgements will grow the window again.
@@ -157,16 +202,41 @@ export class Publisher {
     if (!this.options.stream.connected || this.options.clock.now() < this.notBefore) return;
     if (this.state.kind === "starting" && this.state.end === undefined) this.fetchStreamEnd();
     if (this.state.kind === "starting" && this.state.end !== undefined && cursor >= this.state.end) {
+      if (this.state.interrupted !== undefined && this.tryResume(this.state.interrupted, seen)) return;
+      this.unacknowledged.clear();
       this.state = { kind: "marking", epoch: (seen?.epoch ?? 0) + 1, sentAt: undefined };
     }
     if (this.state.kind === "marking") this.advanceMarker(this.state, cursor, seen);
   }
 
-  /** Sends a part, splitting it into several messages if it exceeds the broker's payload limit or half the window. */
+  /** Continues an interrupted epoch after its last accepted message. Returns false if a new epoch must begin. */
+  private tryResume(state: ReadyState, seen: LastAccepted | undefined): boolean {
+    if (seen?.nonce !== this.options.nonce || seen.epoch !== state.epoch) return false;
+    const missing = [...this.unacknowledged].filter(({ header }) => header.number > seen.number);
+    // The broker acknowledged a message that the stream lost or stored out of order.
+    if (missing.length !== state.number - seen.number) return false;
+    const [next] = missing;
+    const isBetweenBatches = next === undefined ? this.part === 0 : next.header.part === 1;
+    const times = state.resumed?.after === seen.number ? state.resumed.times + 1 : 1;
+    const isStuck = times > MAX_FRUITLESS_RESUMES && (next?.data.length ?? 0) > this.maxMessageBytes;
+    if (isBetweenBatches || isStuck) return false;
+    this.state = { ...state, resumed: { after: seen.number, times } };
+    for (const message of this.unacknowledged) {
+      if (message.header.number <= seen.number) this.unacknowledged.delete(message);
+    }
+    this.unsent = missing;
+    this.transmitUnsent();
+    return true;
+  }
+
+  private get maxMessageBytes(): number {
+    return Math.min(this.options.stream.maxPayload, MAX_MESSAGE_BYTES, this.windowBytes / 2);
+  }
+
+  /** Sends a part, splitting it into several messages if necessary. */
   send(part: PublishPart): void {
     if (this.state.kind !== "ready") throw new Error("Cannot publish: the publisher has not started");
-    const allowed = Math.min(this.options.stream.maxPayload, this.windowBytes / 2) - MAX_HEADER_BYTES;
-    const maxFragmentBytes = Math.max(1, Math.floor(allowed));
+    const maxFragmentBytes = Math.max(1, Math.floor(this.maxMessageBytes - MAX_HEADER_BYTES));
     const version = part.kind === undefined && hasPatches(part.frame) ? { hasPatches: true as const } : {};
     for (let offset = 0; offset === 0 || offset < part.frame.length; offset += maxFragmentBytes) {
       const frame = part.frame.subarray(offset, offset + maxFragmentBytes);
@@ -178,7 +248,9 @@ export class Publisher {
       const { kind = "changes", base } = part;
       const header = { ...this.sender, kind, epoch, number, base, part: this.part, last, continues };
       if (last) this.part = 0;
-      this.unsent.push([header, encodeMessage({ ...header, ...version, frame })]);
+      const message = { header, data: encodeMessage({ ...header, ...version, frame }) };
+      this.unsent.push(message);
+      this.unacknowledged.add(message);
     }
     const { epoch, number } = this.state;
     if (part.kind === undefined) {
@@ -211,17 +283,18 @@ export class Publisher {
     while (this.inFlightBytes < this.windowBytes) {
       const next = this.unsent.shift();
       if (next === undefined) return;
-      this.transmit(...next);
+      this.transmit(next);
     }
   }
 
   /** Checks an applied message for lost messages and rival processes. Call this for every applied message. */
-  observe({ message, verdict }: Delivery): void {
+  observe({ message, verdict, data }: Delivery): void {
     const own = message.origin === this.options.origin;
     // The marker (number 1) does not prove that publishing works, because it may get through when larger messages fail.
     if (own && verdict.accepted && message.nonce === this.options.nonce) {
       if (message.number > 1) this.clearFailures();
       this.releaseFrames(message);
+      this.recordProgress(message, data.length);
     }
     if (!own || this.state.kind !== "ready") return;
     const { epoch } = this.state;
@@ -232,6 +305,15 @@ export class Publisher {
     if (verdict.accepted || message.epoch !== epoch) return;
     const seen = verdict.seen;
     if (seen?.epoch !== epoch || message.number > seen.number) this.restart("an earlier message was lost");
+  }
+
+  private recordProgress({ number, last }: MessageHeader, bytes: number): void {
+    const { most } = this.batchBytes;
+    const isMarker = number === 1;
+    const current = isMarker ? 0 : this.batchBytes.current + bytes;
+    const isComplete = last && !isMarker;
+    if (isComplete || current > most) this.progress++;
+    this.batchBytes = isComplete ? { current: 0, most: 0 } : { current, most: Math.max(most, current) };
   }
 
   /**
@@ -285,18 +367,22 @@ export class Publisher {
     state.sentAt = now;
     const position = { epoch: state.epoch, number: 1, base: cursor, part: 1, last: true, continues: false };
     const header = { ...this.sender, kind: "changes" as const, ...position };
-    this.transmit(header, encodeMessage({ ...header, frame: new Uint8Array(0) }));
+    this.transmit({ header, data: encodeMessage({ ...header, frame: new Uint8Array(0) }) });
   }
 
-  private transmit(header: MessageHeader, data: Uint8Array): void {
+  private transmit(message: OutgoingMessage): void {
+    const { header, data } = message;
     const attempt = this.attempt;
     this.inFlight++;
     this.inFlightBytes += data.length;
     const sentAt = this.options.clock.now();
-    const id = `${header.origin}-${header.nonce}-${header.epoch}-${header.number}`;
+    // The broker must store a resumed message again, because nodes reject an earlier copy that is out of order.
+    const copy = this.state.kind === "ready" && this.state.resumed !== undefined ? `-${attempt}` : "";
+    const id = `${header.origin}-${header.nonce}-${header.epoch}-${header.number}${copy}`;
     let mustWake = true;
     this.options.stream.publish(data, id).then(
       () => {
+        if (attempt === this.attempt) this.unacknowledged.delete(message);
         mustWake = !this.canSend || this.isCongested;
         this.adjustWindow(data.length, this.options.clock.now() - sentAt);
       },
@@ -332,6 +418,6 @@ export class Publisher {
     this.failedInState = this.state.kind;
     this.notBefore = this.options.clock.now() + RETRY_MS;
     if (this.state.kind === "marking") this.state.sentAt = undefined;
-    else this.restart("a publish failed");
+    else this.interrupt("a publish failed");
   }
 }

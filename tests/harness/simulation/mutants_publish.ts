@@ -20,7 +20,7 @@ export const PUBLISH: readonly Mutant[] = [
     "failed publish treated as sent",
     "a failed publish is retried",
     "replication/stream/publisher",
-    'else this.restart("a publish failed");',
+    'else this.interrupt("a publish failed");',
     "",
   ),
   mutant(
