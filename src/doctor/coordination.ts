@@ -31,6 +31,14 @@ const COUNTER_COLUMN =
 /** These documents are numbered consecutively even if the number is stored as text. */
 const DOCUMENT_NUMBER = /(invoice|order|ticket|receipt)s?_(number|num|no|nr)$/;
 
+/** Matches updated_at, post_modified_gmt, updated_unix, last_update and mtime, but not updated_by. */
+const LAST_MODIFIED_COLUMN =
+  /(^|_)((updated|modified|changed|edited)(_(at|on|time|date|ts|unix|gmt|utc))?|last_update|update_(time|date)|mtime)$/;
+
+export function isLastModifiedColumn(name: string): boolean {
+  return LAST_MODIFIED_COLUMN.test(toSnakeCase(name));
+}
+
 /** Describes the table if it appears to be a job queue or to hold locks. */
 export function recognizeQueue(table: Table): string | undefined {
   const [name, columns] = [toSnakeCase(table.name), table.columns.map(toSnakeCase)];

@@ -1,6 +1,7 @@
 /** Tests updates that are concurrent with an insert. Node a always publishes before node b. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { readConflicts } from "../../src/sqlite/metadata/conflicts.ts";
 import type { MergePolicy } from "../../src/sqlite/metadata/merge_policy.ts";
 import { toDisplayValue } from "../../src/wire/change.ts";
 import { decodeFrame } from "../../src/wire/message_codec.ts";
@@ -129,4 +130,20 @@ test("converges on a withdrawn value in a column that the winning insert lacks",
   pair.a.run(migration);
   await pair.converged("t");
   assert.equal(rows(pair)[0]![1], "of a");
+});
+
+test("inserts that differ only in a --max column are merged, and other colliding inserts lose a record", async () => {
+  await using pair = await startPair(TABLE, MAX);
+  await writeOffline(
+    pair,
+    "INSERT INTO t VALUES (1, 'a', 'b', 2, 'u'), (2, 'first', 'b', 7, 'v')",
+    "INSERT INTO t VALUES (1, 'a', 'b', 3, 'u'), (2, 'second', 'b', 3, 'v')",
+  );
+  assert.deepEqual(pair.a.rows("SELECT id, n FROM t"), [[1, 3], [2, 7]]);
+  for (const { node } of [pair.a, pair.b]) {
+    const resolutions = readConflicts(node.db, {}).map((
+      { loser, resolution },
+    ) => [loser?.changes[0]?.values[0], resolution]);
+    assert.deepEqual(resolutions.sort(), [[1n, "merged"], [2n, null]]);
+  }
 });

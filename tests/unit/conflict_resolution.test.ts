@@ -3,8 +3,11 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { formatConflicts } from "../../src/node/admin/conflict_format.ts";
 import { dismissConflicts, listConflicts, restoreConflict } from "../../src/node/admin/conflicts.ts";
+import { readSchema } from "../../src/sqlite/catalog/introspect.ts";
+import { installReadOnlyTriggers } from "../../src/sqlite/changelog/read_only_triggers.ts";
 import { writeConflictLimits } from "../../src/sqlite/metadata/conflict_limits.ts";
 import { ConflictStore, countConflicts, countUnresolvedConflicts } from "../../src/sqlite/metadata/conflicts.ts";
+import { COUNT_COLUMN } from "../../src/wire/counted_rows.ts";
 import { type CorePair, corePair } from "../harness/core_pair.ts";
 
 const SCHEMA = `CREATE TABLE payment(id INTEGER PRIMARY KEY, payer TEXT);
@@ -138,4 +141,54 @@ test("measures the room in the log only when it has been used up, and drops no c
   }
   assert.equal(scans, 3);
   assert.equal((await listConflicts(pair.a.node.db.path, {})).length, 25);
+});
+
+test("restoring an update keeps later edits of other columns, and does not bring back a deleted row", async () => {
+  await using pair = await createPair();
+  const { path } = pair.a.node.db;
+  await writeOnBoth(pair, "UPDATE note SET body = 'NODE'");
+  const { id } = (await listConflicts(path, {}))[0]!;
+  pair.b.run("UPDATE note SET title = 'Final'");
+  await publishLog(pair);
+  assert.equal(await restoreConflict(path, id), "Restored the row in note: body.");
+  await publishLog(pair);
+  assert.deepEqual(pair.b.rows("SELECT title, body FROM note"), [["Final", "a"]]);
+  pair.a.run("DELETE FROM note");
+  await assert.rejects(restoreConflict(path, id), /has since been deleted from note/);
+  assert.deepEqual(pair.a.rows("SELECT * FROM note"), []);
+});
+
+test("restoring on a read-only replica refers to another node", async () => {
+  await using pair = await createPair();
+  const { db } = pair.a.node;
+  await writeOnBoth(pair, "UPDATE note SET body = 'NODE'");
+  installReadOnlyTriggers(db, readSchema(db, false).tables.values());
+  const { id } = (await listConflicts(db.path, {}))[0]!;
+  await assert.rejects(restoreConflict(db.path, id), /read-only replica\. Run the command on another node\.$/);
+});
+
+test("the list shows the UNIQUE value that collided", async () => {
+  await using pair = await corePair(`${SCHEMA};
+    CREATE TABLE post(id TEXT PRIMARY KEY, slug TEXT, lang TEXT, token TEXT UNIQUE, status TEXT, UNIQUE (slug, lang))`);
+  await writeOnBoth(pair, "INSERT INTO post VALUES ('NODE', 'hello', 'en', NULL, 'draft')");
+  const conflicts = await listConflicts(pair.a.node.db.path, {});
+  assert.deepEqual(conflicts.map(({ unique }) => unique), [["slug", "lang"]]);
+  assert.match(formatConflicts(conflicts), /slug \(UNIQUE\) +"hello" +"hello"\n +lang \(UNIQUE\) +"en" +"en"\n\n/);
+});
+
+test("the list names the number of copies of a row without a key in plain words", () => {
+  const side = (copies: number) => ({ node: "n", row: { [COUNT_COLUMN]: copies, tag: "x" } });
+  const conflict = { id: "1", time: "", table: "tag", kind: "update/update", winner: side(2), loser: side(3) } as const;
+  assert.match(formatConflicts([conflict]), /\n +\(number of copies\) +2 +3\n/);
+});
+
+test("the list suggests --max if merged edits conflict only in their last-modified time", async () => {
+  await using pair = await corePair(`${SCHEMA}; ALTER TABLE note ADD updated_at; ALTER TABLE payment ADD updated_at;
+    INSERT INTO payment VALUES (1, '', '')`);
+  await writeOnBoth(
+    pair,
+    "UPDATE note SET updated_at = 'NODE'; UPDATE payment SET payer = 'NODE', updated_at = 'NODE'",
+  );
+  const text = formatConflicts(await listConflicts(pair.a.node.db.path, {}), { dbPath: "my.db" });
+  assert.match(text, /later time from now on:\n {2}marmot merge my\.db note --max updated_at$/);
 });

@@ -1,6 +1,7 @@
 /** Tests the repair of foreign keys that reference a row displaced by another node's duplicate. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { countConflicts, countUnresolvedConflicts } from "../../src/sqlite/metadata/conflicts.ts";
 import type { MessageHeader } from "../../src/wire/change.ts";
 import { decodeMessage } from "../../src/wire/message_codec.ts";
 import { converge, settle } from "../harness/core_node.ts";
@@ -46,6 +47,20 @@ test("merges a row that two nodes both inserted, and updates all references to t
   assert.deepEqual(a.rows("SELECT code FROM permission ORDER BY code").flat(), ["add", "drop", "view"]);
   const granted = "SELECT who, code FROM granted JOIN permission AS p ON p.id = permission ORDER BY 1, 2";
   assert.deepEqual(b.rows(granted), [["ann", "add"], ["ann", "view"], ["bob", "add"]]);
+});
+
+test("duplicates that were merged are not lost records, but a displaced row with other values is", async () => {
+  await using pair = await corePair(`${MODELS}; ALTER TABLE model ADD label TEXT`);
+  const { a, b } = pair;
+  a.run(`INSERT INTO model VALUES (1, 'shop', 'order', ''), (2, 'shop', 'item', 'a');
+    INSERT INTO permission VALUES (1, 1, 'add')`);
+  b.run(`INSERT INTO model VALUES (64, 'shop', 'order', ''), (65, 'shop', 'item', 'b');
+    INSERT INTO permission VALUES (64, 64, 'add')`);
+  await pair.converged("model", "permission");
+  for (const { node } of [a, b]) {
+    assert.equal(countConflicts(node.db), 3);
+    assert.deepEqual(countUnresolvedConflicts(node.db), [{ table: "model", kind: "displaced", count: 1 }]);
+  }
 });
 
 test("treats rows as duplicates when they reference rows that were merged", async () => {

@@ -1,6 +1,8 @@
 /** Formats the text of `marmot conflicts`: a summary by table and kind, then the columns that differ in each entry. */
 import { alignColumns, formatCommand, formatCount, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
+import { findTimestampConflicts } from "../../doctor/timestamp_conflicts.ts";
 import { type ConflictKind, losesRecord } from "../../sqlite/metadata/conflicts.ts";
+import { COUNT_COLUMN } from "../../wire/counted_rows.ts";
 import type { ConflictReport, ConflictSide } from "./conflicts.ts";
 
 /** Without --all, the list is limited so that the summary stays in view. */
@@ -48,6 +50,14 @@ export function formatConflicts(
     ["To keep the winner:", `${command} --dismiss ID`],
     ["To keep all winners in a table:", `${command} --dismiss all --table ${quoteShellWord(sorted[0]!.table)}`],
   ]);
+  const timestamps = findTimestampConflicts(unresolved).slice(0, MAX_LISTED_CONFLICTS);
+  if (timestamps.length > 0) {
+    const merge = dbPath === undefined ? "marmot merge" : formatCommand("merge", dbPath);
+    advice.push("", "Some conflicts concern only a last-modified time. To keep the later time from now on:");
+    for (const { table, column } of timestamps) {
+      advice.push(`  ${merge} ${quoteShellWord(table)} --max ${quoteShellWord(column)}`);
+    }
+  }
   return [...lines, "", ...advice].join("\n");
 }
 
@@ -62,7 +72,9 @@ function formatSummary(unresolved: readonly ConflictReport[]): string[] {
   return [`${formatCount(unresolved.length, "unresolved conflict")}${losses}:`, ...alignColumns(rows)];
 }
 
-function formatEntry({ id, time, table, kind, winner, loser, key = [], resolution }: ConflictReport): string[] {
+function formatEntry(
+  { id, time, table, kind, winner, loser, key = [], unique = [], resolution }: ConflictReport,
+): string[] {
   const row = loser.row ?? winner.row ?? {};
   const keyText = key.map((column) => `${column} = ${shorten(formatValue(row[column]), 0)}`).join(", ");
   const state = resolution ? `  (${resolution})` : "";
@@ -70,13 +82,21 @@ function formatEntry({ id, time, table, kind, winner, loser, key = [], resolutio
   return [
     `${id}  ${time}${state}`,
     `  ${table}${keyText === "" ? "" : ` (${keyText})`}: ${KIND_DESCRIPTIONS[kind]}`,
-    ...alignColumns([["", title("winner", winner), title("loser", loser)], ...listDifferences(winner, loser, key)])
+    ...alignColumns([
+      ["", title("winner", winner), title("loser", loser)],
+      ...listDifferences(winner, loser, key, unique),
+    ])
       .map((line) => `    ${line}`),
   ];
 }
 
-/** Returns the name, winning value and losing value of each column that differs. */
-function listDifferences(winner: ConflictSide, loser: ConflictSide, key: readonly string[]): string[][] {
+/** Returns the name, winning value and losing value of each column that differs or is part of the UNIQUE value. */
+function listDifferences(
+  winner: ConflictSide,
+  loser: ConflictSide,
+  key: readonly string[],
+  unique: readonly string[],
+): string[][] {
   const columns = [...new Set([...Object.keys(winner.row ?? {}), ...Object.keys(loser.row ?? {})])];
   const cell = ({ row }: ConflictSide, column: string) => row === null ? "(deleted)" : formatValue(row[column]);
   const isDeletion = winner.row === null || loser.row === null;
@@ -84,13 +104,18 @@ function listDifferences(winner: ConflictSide, loser: ConflictSide, key: readonl
   const compared = isDeletion && columns.length > key.length ? columns.filter((name) => !key.includes(name)) : columns;
   return compared.flatMap((column) => {
     const [won, lost] = [cell(winner, column), cell(loser, column)];
-    if (won === lost) return [];
+    const label = column === COUNT_COLUMN
+      ? "(number of copies)"
+      : unique.includes(column)
+      ? `${column} (UNIQUE)`
+      : column;
+    if (won === lost) return unique.includes(column) ? [[label, shorten(won, 0), shorten(lost, 0)]] : [];
     let common = 0;
     while (won[common] === lost[common]) common++;
     const isVisible = common < MAX_VALUE_LENGTH - CONTEXT_LENGTH ||
       Math.max(won.length, lost.length) <= MAX_VALUE_LENGTH;
     const start = isVisible ? 0 : common - CONTEXT_LENGTH;
-    return [[column, shorten(won, start), shorten(lost, start)]];
+    return [[label, shorten(won, start), shorten(lost, start)]];
   });
 }
 

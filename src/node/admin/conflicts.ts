@@ -2,6 +2,9 @@
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCommand, quoteShellWord } from "../../core/format.ts";
+import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
+import { findUniqueInputs } from "../../sqlite/catalog/merge_rules.ts";
+import { SchemaHistory } from "../../sqlite/metadata/schema_history.ts";
 import { withDatabase } from "../../state/data_directory.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import {
@@ -30,7 +33,9 @@ export interface ConflictReport {
   readonly loser: ConflictSide;
   /** The columns of the table's key. */
   readonly key?: readonly string[];
-  /** Null until an operator restores or dismisses the conflict. */
+  /** For a displaced row, the columns of the UNIQUE constraints in which it collided with the winner. */
+  readonly unique?: readonly string[];
+  /** Null until an operator restores or dismisses the conflict, unless Marmot has merged the rows. */
   readonly resolution?: Resolution | null;
 }
 
@@ -46,7 +51,26 @@ export interface ConflictSide {
  * @throws MarmotError if the database is missing, unreadable or locked, or (usage) if the table is not replicated
  */
 export function listConflicts(dbPath: string, filter: ConflictFilter): Promise<readonly ConflictReport[]> {
-  return Promise.resolve(withConflictLog(dbPath, true, (db) => readFiltered(db, filter).map(toConflictReport)));
+  return Promise.resolve(withConflictLog(dbPath, true, (db) => {
+    const [{ tables }, names] = [readSchema(db, true), SchemaHistory.read(db)];
+    return readFiltered(db, filter).map(toConflictReport).map((report) => {
+      const table = tables.get(fold(names.resolveTable(report.table)?.name ?? report.table));
+      return report.kind === "displaced" && table ? { ...report, unique: findCollidedColumns(report, table) } : report;
+    });
+  }));
+}
+
+/** Returns the columns of the constraints in which the rows are equal. If none is, an expression made them collide. */
+function findCollidedColumns({ winner, loser }: ConflictReport, table: Table): string[] {
+  const constraints = table.uniques.map((unique) => {
+    const inputs = findUniqueInputs({ ...table, uniques: [{ ...unique, where: null }] });
+    return table.columns.filter((column) => inputs.includes(fold(column)));
+  });
+  const compared = ({ row }: ConflictSide, column: string) => fold(JSON.stringify(row?.[column] ?? null));
+  const isEqual = (column: string) =>
+    loser.row?.[column] !== null && compared(winner, column) === compared(loser, column);
+  const equal = constraints.filter((columns) => columns.every(isEqual));
+  return [...new Set((equal.length > 0 ? equal : constraints).flat())];
 }
 
 function readFiltered(db: Database, filter: ConflictFilter): LoggedConflict[] {
@@ -130,7 +154,7 @@ function restoreOne(db: Database, id: string): string {
       EXIT.refused,
     );
   }
-  const written = restoreRow(db, conflict.loser, conflict.kind);
+  const written = restoreRow(db, conflict.loser, conflict.kind, conflict.winner);
   writeResolution(db, id, "restored");
   return written;
 }

@@ -5,6 +5,7 @@
 import type { Database } from "../../core/database_interface.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import {
+  type Conflict,
   CONFLICT_SHAPE,
   type ConflictKind,
   ConflictStore,
@@ -293,16 +294,23 @@ export class ConflictRecorder {
 
   /** Records that this node deleted a row because foreign key repair made it a duplicate of another row. */
   recordDuplicate(
-    { gone, stayed }: { gone: readonly SqlValue[]; stayed: readonly SqlValue[] },
+    { removed, survivor }: { removed: readonly SqlValue[]; survivor: readonly SqlValue[] },
     time: number,
     local: LocalTable,
   ) {
-    const source = { origin: this.nodeId, time };
+    const id = this.makeConflictId(local.writer.extractKey(removed), undefined, local);
     this.writeRecord(
       "displaced",
-      { id: this.makeConflictId(local.writer.extractKey(gone), undefined, local), source, winner: stayed, loser: gone },
+      { id, source: { origin: this.nodeId, time }, winner: survivor, loser: removed },
       local,
     );
+    this.markMerged({ id, time });
+  }
+
+  /** Resolves a conflict whose two rows are the same record. */
+  markMerged(conflict: Pick<Conflict, "id" | "time">): void {
+    this.store.setMerged(conflict, true);
+    this.mayHaveUnsent = true;
   }
 
   /** Writes a record. Returns its size in bytes, or undefined if it exceeds `maxBytes` and was not written. */
@@ -318,7 +326,7 @@ export class ConflictRecorder {
       values && { ...shape, changes: [{ op: OP_UPDATE, seq: 0, stamp: 0n, values }] };
     this.mayHaveUnsent = true;
     if (kind === "displaced") this.displacementVersion++;
-    return this.store.record({
+    const bytes = this.store.record({
       id,
       time: source.time,
       table: table.name,
@@ -328,6 +336,11 @@ export class ConflictRecorder {
       winner: toChanges(winner),
       loser: toChanges(loser),
     }, maxBytes);
+    if (bytes !== undefined && kind === "insert/insert" && log.maxColumns.length > 0) {
+      const isKept = (value: SqlValue, i: number) => log.maxColumns.includes(i) || isIdenticalValue(value, winner![i]!);
+      this.store.setMerged({ id, time: source.time }, winner !== undefined && loser?.every(isKept) === true);
+    }
+    return bytes;
   }
 
   private findConflictingRow(

@@ -56,8 +56,10 @@ export interface RowRepair {
   readonly key: Row;
   readonly change: Change;
   /** Set if the row is deleted because it has become a duplicate of another row. */
-  readonly merged?: { readonly gone: Row; readonly stayed: Row; readonly local: LocalTable };
+  readonly merged?: { readonly removed: Row; readonly survivor: Row; readonly local: LocalTable };
 }
+
+type ConflictId = Pick<Conflict, "id" | "time">;
 
 /** Indexes one table's replacements by the removed rows' values in `columns`. */
 interface ReplacementIndex {
@@ -141,7 +143,9 @@ export class DuplicateRows {
   /** Pairs of existing rows that have become the same record. One row of each is deleted once it is unreferenced. */
   private merges = new ReplacementSet();
   /** Displacements that are not confirmed as duplicates yet. They may be confirmed once their parent rows are. */
-  private candidates: Replacement[] = [];
+  private candidates: (Replacement & { readonly conflict: ConflictId })[] = [];
+  /** The conflicts whose rows have been confirmed as duplicates. The caller marks and removes them. */
+  readonly confirmed: ConflictId[] = [];
   /** The rows that cannot be repaired, because redirecting them would collide with a different record. */
   private readonly unrepairable = new Set<string>();
   /** Caches the results of `findSuccessor`. */
@@ -160,7 +164,10 @@ export class DuplicateRows {
 
   /** Tracks the rows that these conflicts displaced. Returns true if a foreign key could reference any of them. */
   trackConflicts(conflicts: readonly Conflict[]): boolean {
-    const added = conflicts.flatMap((conflict) => this.toReplacement(conflict) ?? []);
+    const added = conflicts.flatMap((conflict) => {
+      const replacement = this.toReplacement(conflict);
+      return replacement === undefined ? [] : { ...replacement, conflict: { id: conflict.id, time: conflict.time } };
+    });
     this.candidates = [...this.candidates, ...added].slice(-MAX_TRACKED_ROWS);
     if (this.displaced.all.length > MAX_TRACKED_ROWS) {
       const newest = this.displaced.all.slice(-MAX_TRACKED_ROWS / 2);
@@ -209,7 +216,7 @@ export class DuplicateRows {
       const { local } = tables.find(({ name }) => name === table)!;
       const key = local.writer.extractKey(removed);
       const change: Change = { op: OP_DELETE, seq: 0, stamp: 0n, values: key };
-      repairs.push({ table, key, change, merged: { gone: removed, stayed: survivor, local } });
+      repairs.push({ table, key, change, merged: { removed, survivor, local } });
     }
     return Map.groupBy(repairs, ({ table }) => table);
   }
@@ -304,6 +311,7 @@ export class DuplicateRows {
           ? "different"
           : this.compareRecords(removed, survivor, this.getChildTable(local));
         if (verdict === "same" && this.displaced.add(replacement)) this.successors.clear();
+        if (verdict === "same") this.confirmed.push(replacement.conflict);
         return verdict === "undecided";
       });
     }

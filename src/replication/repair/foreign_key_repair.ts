@@ -100,6 +100,7 @@ export class ForeignKeyRepair {
   step(now: number, inCommitWindow: CommitWindowRunner): number {
     if (!this.isEnabled()) return Infinity;
     const { state, context } = this;
+    this.markConfirmedDuplicates(inCommitWindow);
     if (state.kind === "idle") return this.checkIfDue(now);
     const request = context.findRequest(state.shard, state.id);
     const isLost = state.epoch !== context.epoch(state.shard);
@@ -111,6 +112,15 @@ export class ForeignKeyRepair {
       return 0;
     } else if (isLost) this.state = { ...state, kind: "requested" };
     return POLL_INTERVAL_MS;
+  }
+
+  /** Resolves the conflicts in which the displaced row was a duplicate, so that they are not reported as lost records. */
+  private markConfirmedDuplicates(inCommitWindow: CommitWindowRunner): void {
+    const { duplicates: { confirmed }, node: { applier: { conflictRecorder } } } = this;
+    if (confirmed.length === 0) return;
+    const write = () => confirmed.forEach((conflict) => conflictRecorder.markMerged(conflict));
+    inCommitWindow(() => this.context.withCurrentSchema(write, "IMMEDIATE"));
+    confirmed.length = 0;
   }
 
   /** Runs a check if one is due, and sends a repair request if it finds rows to repair. */

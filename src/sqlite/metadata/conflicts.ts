@@ -44,8 +44,10 @@ export function losesRecord(kind: ConflictKind): boolean {
   return kind === "insert/insert" || kind === "displaced" || kind === "skipped";
 }
 
-/** How an operator has resolved a conflict. */
-export type Resolution = "restored" | "dismissed";
+/** How an operator has resolved a conflict, or "merged" if Marmot has combined the two rows without losing a value. */
+export type Resolution = typeof RESOLUTIONS[number];
+/** In order of precedence. */
+const RESOLUTIONS = ["restored", "dismissed", "merged"] as const;
 
 /**
  * A resolution is a row of its own, with the kind and ID prefix CHECK, so older versions publish and store it too. Such
@@ -55,10 +57,10 @@ export type Resolution = "restored" | "dismissed";
 const resolutionIdSql = (resolution: Resolution) => `'${CHECK}-${resolution}-' || c.time || '-' || c.id`;
 const hasResolutionSql = (resolution: Resolution) =>
   `EXISTS (SELECT 1 FROM ${CONFLICTS_TABLE} AS r WHERE r.id = ${resolutionIdSql(resolution)})`;
+const RESOLUTION_CASES = RESOLUTIONS.map((name) => `WHEN ${hasResolutionSql(name)} THEN '${name}'`);
 /** The resolution of the entry `c`, or NULL. */
-const RESOLUTION_SQL = `CASE WHEN ${hasResolutionSql("restored")} THEN 'restored'
-  WHEN ${hasResolutionSql("dismissed")} THEN 'dismissed' END`;
-const IS_RESOLUTION = `(id GLOB '${CHECK}-restored-*' OR id GLOB '${CHECK}-dismissed-*')`;
+const RESOLUTION_SQL = `CASE ${RESOLUTION_CASES.join(" ")} END`;
+const IS_RESOLUTION = `(${RESOLUTIONS.map((name) => `id GLOB '${CHECK}-${name}-*'`).join(" OR ")})`;
 
 export interface Conflict {
   readonly id: string;
@@ -99,6 +101,8 @@ const decodeRow = (row: unknown) => row instanceof Uint8Array ? decodeFrame(row)
 export class ConflictStore {
   private readonly insertLocal: Statement;
   private readonly upsertPublished: Statement;
+  private readonly insertMark: Statement;
+  private readonly deleteUnsentMark: Statement;
   private readonly selectUnsent: Statement;
   private readonly selectUnsentCheck: Statement;
   /** The volume received since the log was last trimmed. */
@@ -123,6 +127,11 @@ export class ConflictStore {
         `INSERT INTO ${CONFLICTS_TABLE} VALUES (${placeholders}, 1) ` +
         `ON CONFLICT (id) DO UPDATE SET (${all}, sent) = (${excluded}, 1) WHERE NOT (${isNewer})`,
     );
+    this.insertMark = new LazyStatement(
+      db,
+      () => `INSERT OR IGNORE INTO ${CONFLICTS_TABLE} VALUES (?, ?, '', '${CHECK}', '', '', NULL, NULL, 0)`,
+    );
+    this.deleteUnsentMark = new LazyStatement(db, () => `DELETE FROM ${CONFLICTS_TABLE} WHERE id = ? AND NOT sent`);
     this.selectUnsent = new LazyStatement(
       db,
       () => `SELECT ${COLUMNS.join(", ")} FROM ${CONFLICTS_TABLE} WHERE NOT sent ORDER BY time ${LIMIT}`,
@@ -151,6 +160,13 @@ export class ConflictStore {
     if (bytes > maxBytes) return undefined;
     this.insertLocal.run(id, BigInt(time), table, kind, winnerNode, loserNode, winner, loser, 0n);
     return bytes;
+  }
+
+  /** Marks an entry as merged. Or removes the mark, because a change that did lose a value has replaced the entry. */
+  setMerged({ id, time }: Pick<Conflict, "id" | "time">, isMerged: boolean): void {
+    const markId = `${CHECK}-merged-${time}-${id}`;
+    if (isMerged) this.insertMark.run(markId, BigInt(time));
+    else this.deleteUnsentMark.run(markId);
   }
 
   /** Returns how much this node can record before its unpublished entries alone fill the log. */

@@ -2,10 +2,13 @@
  * Restores the losing row of a conflict as an ordinary application write, which fires triggers, checks constraints and
  * is captured for replication.
  */
-import type { Database } from "../../core/database_interface.ts";
+import type { Database, DriverValue } from "../../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
-import type { SqlValue, TableChanges } from "../../wire/change.ts";
+import { isIdenticalValue, type SqlValue, type TableChanges } from "../../wire/change.ts";
+import { isReadOnlyReplica } from "../changelog/read_only_triggers.ts";
+import { sqliteProblem } from "../driver/connection.ts";
 import type { ConflictKind } from "../metadata/conflicts.ts";
+import { readMergePolicy, resolveTablePolicy } from "../metadata/merge_policy.ts";
 import { SchemaHistory } from "../metadata/schema_history.ts";
 import { fold, id } from "../driver/quote.ts";
 import { readSchema, type Schema, type Table } from "../catalog/introspect.ts";
@@ -20,14 +23,25 @@ const DUPLICATE_ADVICE = "If this conflict was also restored on another node, de
 type Row = readonly (readonly [column: string, value: SqlValue])[];
 
 /**
- * Writes a losing row back to its table. The loser of an update/update conflict overwrites the winner. Any other loser
- * is inserted and never replaces a row that now has its key. The loser of an insert/insert conflict gets a new ID if
- * SQLite assigns the table's IDs.
- * @param row A table with one change.
+ * Writes a losing row back to its table. The loser of an update/update conflict sets only the columns in which it
+ * differs from the winner, so that later edits of other columns remain. Any other loser is inserted and never replaces a
+ * row that now has its key. The loser of an insert/insert conflict gets a new ID if SQLite assigns the table's IDs.
+ * @param row The losing row, as a table with one change.
  * @returns A description of the result for the user.
  * @throws MarmotError with `EXIT.refused` if the row cannot be written.
  */
-export function restoreRow(db: Database, row: TableChanges, conflictKind: ConflictKind): string {
+export function restoreRow(
+  db: Database,
+  row: TableChanges,
+  conflictKind: ConflictKind,
+  winner?: TableChanges,
+): string {
+  if (isReadOnlyReplica(db)) {
+    throw new MarmotError(
+      "Cannot restore the row: this node is a read-only replica. Run the command on another node.",
+      EXIT.refused,
+    );
+  }
   const schema = readSchema(db, true);
   const names = SchemaHistory.read(db);
   const table = schema.tables.get(fold(names.resolveTable(row.table)?.name ?? row.table));
@@ -39,13 +53,39 @@ export function restoreRow(db: Database, row: TableChanges, conflictKind: Confli
   const fullRow = mapToCurrentColumns(row, table, names);
   if (isCounted(table)) return restoreCopies(db, schema, table, fullRow);
   if (conflictKind === "skipped") return restoreSkipped(db, schema, table, fullRow, row);
+  if (conflictKind === "update/update") {
+    const won = new Map(winner && mapToCurrentColumns(winner, table, names));
+    // The larger value of a --max column was kept, whichever change won.
+    const { max } = resolveTablePolicy(readMergePolicy(db), table, names);
+    const lost = fullRow.filter(([column, value]) =>
+      !max.includes(fold(column)) && !(won.has(column) && isIdenticalValue(won.get(column)!, value))
+    );
+    return restoreColumns(db, schema, table, fullRow, lost);
+  }
   const toWrite = needsNewId ? fullRow.filter(([column]) => !table.key.includes(column)) : fullRow;
-  const replaces = conflictKind === "update/update";
-  if (!replaces && !needsNewId) assertKeyUnused(db, schema, table, fullRow);
-  writeRow(db, schema, table, toWrite, replaces);
+  if (!needsNewId) assertKeyUnused(db, schema, table, fullRow);
+  insertRow(db, schema, table, toWrite);
   if (!needsNewId) return `Restored the row in ${table.name}.`;
   const [newId] = db.prepare("SELECT last_insert_rowid()").get()!;
   return `Restored the row in ${table.name} as a new row with ID ${newId}. ${DUPLICATE_ADVICE}`;
+}
+
+/** Sets the `lost` columns of the row that has the key of `row`. */
+function restoreColumns(db: Database, schema: Schema, table: Table, row: Row, lost: Row): string {
+  if (!hasKey(db, schema, table, row)) {
+    throw new MarmotError(
+      `Cannot restore the row: it has since been deleted from ${table.name}. To bring it back, insert it yourself. ` +
+        "`marmot conflicts --json` shows its values.",
+      EXIT.refused,
+    );
+  }
+  if (lost.length === 0) return `The conflict lost no value that ${table.name} still stores. Nothing was changed.`;
+  const { encoding } = schema;
+  const key = matchKey(schema, table, row);
+  const set = lost.map(([column, value]) => `${id(column)} = ${placeholder(value, encoding)}`).join(", ");
+  const values = [...lost.map(([, value]) => toDriver(value, encoding)), ...key.values];
+  write(db, `UPDATE OR ABORT main.${id(table.name)} SET ${set} WHERE ${key.sql}`, values);
+  return `Restored the row in ${table.name}: ${lost.map(([column]) => column).join(", ")}.`;
 }
 
 /** Inserts copies of a row until a counted table has as many as the losing change specified. It never deletes any. */
@@ -55,7 +95,7 @@ function restoreCopies(db: Database, schema: Schema, table: Table, row: Row): st
   const existing = new CopyFinder(db, table, schema.encoding).findRowids(key).length;
   const missing = decodeCount(values.get(COUNT_COLUMN)) - existing;
   const stored = row.filter(([column]) => column !== COUNT_COLUMN);
-  for (let copy = 0; copy < missing; copy++) writeRow(db, schema, table, stored, false);
+  for (let copy = 0; copy < missing; copy++) insertRow(db, schema, table, stored);
   return missing > 0 ? `Restored the row in ${table.name}.` : `The row already exists in ${table.name}.`;
 }
 
@@ -67,7 +107,7 @@ function restoreSkipped(db: Database, schema: Schema, table: Table, row: Row, or
   const [existing] = db.prepare(`SELECT count(*) FROM main.${id(table.name)} WHERE ${conditions.join(" AND ")}`)
     .get(...row.map(([, value]) => toDriver(value, schema.encoding)))!;
   const missing = (isCounted(original) ? decodeCount(original.changes[0]!.values[0]) : 1) - Number(existing);
-  for (let copy = 0; copy < missing; copy++) writeRow(db, schema, table, row, false);
+  for (let copy = 0; copy < missing; copy++) insertRow(db, schema, table, row);
   return missing > 0
     ? `Restored the row in ${table.name}. ${DUPLICATE_ADVICE}`
     : `The row already exists in ${table.name}.`;
@@ -82,34 +122,42 @@ function mapToCurrentColumns({ columns, changes }: TableChanges, table: Table, n
   });
 }
 
-function writeRow(db: Database, { encoding }: Schema, table: Table, row: Row, replaces: boolean): void {
+function insertRow(db: Database, { encoding }: Schema, table: Table, row: Row): void {
   const placeholders = row.map(([, value]) => placeholder(value, encoding)).join(", ");
   const list = row.map(([column]) => id(column)).join(", ");
-  const set = row.map(([column]) => `${id(column)} = excluded.${id(column)}`).join(", ");
-  const key = table.key.map((column, i) => id(column) + table.keyCollates[i]!).join(", ");
-  const onConflict = replaces ? ` ON CONFLICT (${key}) DO UPDATE SET ${set}` : "";
-  // Without OR ABORT, an IGNORE or REPLACE constraint would silently skip this row or delete another.
-  const sql = `INSERT OR ABORT INTO main.${id(table.name)}(${list}) VALUES (${placeholders})${onConflict}`;
+  const values = row.map(([, value]) => toDriver(value, encoding));
+  write(db, `INSERT OR ABORT INTO main.${id(table.name)}(${list}) VALUES (${placeholders})`, values);
+}
+
+/** @param sql must have OR ABORT, or an IGNORE or REPLACE constraint would silently skip this row or delete another */
+function write(db: Database, sql: string, values: readonly DriverValue[]): void {
   try {
-    db.prepare(sql).run(...row.map(([, value]) => toDriver(value, encoding)));
+    db.prepare(sql).run(...values);
   } catch (cause) {
-    const reason = errorMessage(cause);
-    throw new MarmotError(
-      `Cannot restore the row: ${reason}. Change or delete the conflicting data and try again.`,
-      EXIT.refused,
-      {
-        cause,
-      },
-    );
+    // A full disk or a lock has its own remedy.
+    if (sqliteProblem(cause) !== "other") throw cause;
+    const message = `Cannot restore the row: ${
+      errorMessage(cause)
+    }. Change or delete the conflicting data and try again.`;
+    throw new MarmotError(message, EXIT.refused, { cause });
   }
 }
 
-function assertKeyUnused(db: Database, { encoding }: Schema, { name, key, keyCollates }: Table, row: Row): void {
+/** Returns the condition that selects the row with the key of `row`, and its parameters. */
+function matchKey({ encoding }: Schema, { key, keyCollates }: Table, row: Row) {
   const values = key.map((column) => row.find(([candidate]) => candidate === column)?.[1] ?? null);
   const conditions = key.map((column, i) => `${id(column)}${keyCollates[i]!} IS ${placeholder(values[i]!, encoding)}`);
-  const found = db.prepare(`SELECT 1 FROM main.${id(name)} WHERE ${conditions.join(" AND ")}`)
-    .get(...values.map((value) => toDriver(value, encoding)));
-  if (found === undefined) return;
+  return { sql: conditions.join(" AND "), values: values.map((value) => toDriver(value, encoding)) };
+}
+
+function hasKey(db: Database, schema: Schema, table: Table, row: Row): boolean {
+  const { sql, values } = matchKey(schema, table, row);
+  return db.prepare(`SELECT 1 FROM main.${id(table.name)} WHERE ${sql}`).get(...values) !== undefined;
+}
+
+function assertKeyUnused(db: Database, schema: Schema, table: Table, row: Row): void {
+  if (!hasKey(db, schema, table, row)) return;
+  const { name, key } = table;
   throw new MarmotError(
     `Cannot restore the row: another row in ${name} now has the same key (${key.join(", ")}). ` +
       "Insert the row under a different key, or change the key of the existing row. " +
