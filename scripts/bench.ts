@@ -15,9 +15,10 @@ import { BACKLOG, CATCH_UP } from "./bench/scenarios/catch_up.ts";
 import { DEFAULT_CLUSTER } from "./bench/scenarios/cluster.ts";
 import { FAILOVER } from "./bench/scenarios/failover.ts";
 import { IDLE } from "./bench/scenarios/idle.ts";
+import { KEYLESS } from "./bench/scenarios/keyless.ts";
 import { LATENCY } from "./bench/scenarios/latency.ts";
 import { CONNECT, ONE_ACTIVE_TABLE } from "./bench/scenarios/many_tables.ts";
-import { OVERLAPPING_READERS } from "./bench/scenarios/readers.ts";
+import { COUNTING_READER, OVERLAPPING_READERS, READERS_RESTART } from "./bench/scenarios/readers.ts";
 import { RECOVERY } from "./bench/scenarios/recovery.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
 import { SUSTAINED } from "./bench/scenarios/sustained.ts";
@@ -25,6 +26,7 @@ import { PENDING_CHANGES, TABLE_SIZE } from "./bench/scenarios/tables.ts";
 import { TOGETHER } from "./bench/scenarios/together.ts";
 import { MERGE } from "./bench/scenarios/merge.ts";
 import { WRITES } from "./bench/scenarios/writes.ts";
+import { ZERO_BLOBS } from "./bench/scenarios/zero_blobs.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 import {
   createBunSystem,
@@ -40,8 +42,12 @@ import { renderCostTable, renderSpeedTable } from "./bench/tables.ts";
 const SCENARIOS: readonly Scenario[] = [
   ...WRITES,
   MERGE,
+  ZERO_BLOBS,
+  KEYLESS,
   LATENCY,
   OVERLAPPING_READERS,
+  READERS_RESTART,
+  COUNTING_READER,
   CATCH_UP,
   BACKLOG,
   TOGETHER,

@@ -142,9 +142,10 @@ class App:
         values = self.source.values
         id_range = range(first, first + count)
         if kind == "insert":
-            return f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?)", [
-                (i, i * 7919, *values(i, size), i / 8) for i in id_range
-            ]
+            rows = [(i, i * 7919, *values(i, size), i / 8) for i in id_range]
+            if zeros := request["zeros"]:
+                rows = [(*row[:3], row[3][:-zeros] + bytes(zeros), row[4]) for row in rows]
+            return f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?)", rows
         ids = list(id_range)
         if request["among"] is not None:
             ids = random.Random(first).choices(range(first, first + request["among"]), k=count)
@@ -264,6 +265,16 @@ class App:
                 db.execute("COMMIT")
 
         threading.Thread(target=read, daemon=True).start()
+
+    def start_counting(self, request):
+        """Counts a table's rows again and again in a background thread, until the process exits."""
+
+        def count():
+            db = sqlite3.connect(self.path, timeout=BUSY_TIMEOUT_S, isolation_level=None)
+            while True:
+                db.execute(f"SELECT count(*) FROM {request['table']}").fetchall()
+
+        threading.Thread(target=count, daemon=True).start()
 
     def watch(self, request):
         """Polls a value until it is at least `until`. Returns each new value with the time it was first observed."""

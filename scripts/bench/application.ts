@@ -14,6 +14,8 @@ export interface Workload {
   readonly count: number;
   /** The combined size of a row's text and blob, in bytes. */
   readonly size: number;
+  /** For inserts, the number of zero bytes in which the blob ends. */
+  readonly zeros: number;
   readonly table: string;
   /** For updates, the number of rows to choose from at random. If null, each row is updated once. */
   readonly among: number | null;
@@ -136,6 +138,11 @@ export class Application implements AsyncDisposable {
   /** Starts running read transactions back to back until the application is disposed. */
   async startReading(table: string, seed: number): Promise<void> {
     await this.#request("start_reading", { table, seed });
+  }
+
+  /** Starts running `SELECT count(*)` in a loop until the application is disposed. */
+  async startCounting(table: string): Promise<void> {
+    await this.#request("start_counting", { table });
   }
 
   /** Polls a numeric query every `pause` seconds until its value is at least `until`, or `seconds` have passed. */

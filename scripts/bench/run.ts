@@ -94,6 +94,7 @@ export function createWorkload(count: number, overrides: Partial<Workload> = {})
     first: FIRST_ID,
     count,
     size: ROW_BYTES,
+    zeros: 0,
     table: TABLE,
     among: null,
     shuffled: false,
