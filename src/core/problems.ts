@@ -27,7 +27,9 @@ export type ProblemCode =
   /** Changes are parked because the table's columns or constraints differ from those at their origin. */
   | "schema_mismatch"
   /** Snapshots or archived changes cannot be written to the store. */
-  | "backup_failing";
+  | "backup_failing"
+  /** Waiting for the application's transactions causes most of the replication lag. */
+  | "apply_delay";
 
 /** An active problem in the format of `marmot status --json`. */
 export interface Problem {

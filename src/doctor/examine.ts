@@ -101,6 +101,7 @@ function observe(
   return {
     ...result.observations,
     ...checkBackup(report, readBackupFile(findDatabase(report.db, false)), settings.store !== undefined),
+    apply_delay: report.problems?.some(({ code }) => code === "apply_delay") ? [{}] : [],
     lost_records: lost.map(({ table, rows }) => ({ table, rows, detail: formatCount(rows, "record") })),
   };
 }

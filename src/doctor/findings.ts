@@ -113,6 +113,14 @@ const ADVICE = {
     consequence: "This node is stopped or behind, so the missing rows may still arrive.",
     remedy: () => "Run this command again when the node is running and has caught up.",
   },
+  apply_delay: {
+    severity: "warning",
+    title: () => "Changes from other nodes wait for the application's transactions",
+    consequence: "Marmot commits between them, so that none fails with SQLITE_BUSY. This causes most of the lag.",
+    remedy: () =>
+      "If every transaction that writes starts with BEGIN IMMEDIATE, start Marmot with --max-apply-delay 0ms. " +
+      "Otherwise, make them do so first, or keep transactions shorter.",
+  },
   rollback_journal: {
     severity: "warning",
     title: () => "The database uses a rollback journal",

@@ -1,18 +1,13 @@
 /** Decides when received messages are applied, and how long each transaction may hold the write lock. */
+import type { Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { SchemaReplicator } from "../schema/replicator.ts";
 import type { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
 import type { MetadataBackup } from "../state/metadata_backup.ts";
 import type { CommitWindows } from "./apply/commit_windows.ts";
+import { ApplyDelayMonitor } from "./apply/delay_monitor.ts";
 import { rotateQueues, type ShardQueues } from "./apply/shard_queues.ts";
-import {
-  AckBatcher,
-  AgeEstimator,
-  chooseLimits,
-  computeNextStart,
-  LagEstimator,
-  OVERDUE_LIMITS,
-} from "./apply/throttle.ts";
+import { AckBatcher, chooseLimits, computeNextStart, LagEstimator, OVERDUE_LIMITS } from "./apply/throttle.ts";
 import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { type CaptureScheduler, OLDER_COPY_REASON } from "./capture_scheduler.ts";
 import type { Engine } from "./engine.ts";
@@ -25,6 +20,7 @@ const MAX_BURST_MS = 150;
 
 export interface ApplySchedulerOptions {
   readonly runtime: Pick<Runtime, "clock" | "log">;
+  readonly problems: Problems;
   readonly engine: Engine;
   readonly schema: SchemaReplicator;
   readonly commits: CommitWatcher;
@@ -37,14 +33,16 @@ export interface ApplySchedulerOptions {
 export class ApplyScheduler {
   private readonly ackBatcher = new AckBatcher();
   private readonly lag = new LagEstimator();
-  private readonly age = new AgeEstimator();
+  private readonly delays: ApplyDelayMonitor;
   private applyAfter = 0;
   /** True if time that was lost waiting for the lock has canceled the pause after the last transaction. */
   private hasCredit = false;
   /** The shard that comes first in the next transaction, in round-robin order. */
   private nextShard = 0;
 
-  constructor(private readonly options: ApplySchedulerOptions) {}
+  constructor(private readonly options: ApplySchedulerOptions) {
+    this.delays = new ApplyDelayMonitor(options.problems);
+  }
 
   /**
    * Runs one apply transaction, or several while credit remains: a continuous writer would take the lock back between
@@ -53,9 +51,12 @@ export class ApplyScheduler {
    */
   step(subscribers: readonly Subscriber[]): number {
     const { clock } = this.options.runtime;
-    const until = clock.now() + MAX_BURST_MS;
+    const start = clock.now();
+    this.delays.clearIfExpired(start);
     const delay = this.applyNext(subscribers);
-    if (delay === 0) { while (this.hasCredit && clock.now() < until && this.applyNext(subscribers) === 0); }
+    while (delay === 0 && this.hasCredit && clock.now() < start + MAX_BURST_MS) {
+      if (this.applyNext(subscribers) > 0) break;
+    }
     return delay;
   }
 
@@ -69,8 +70,7 @@ export class ApplyScheduler {
     const delay = this.delayMs(queues, start);
     if (delay > 0) return delay;
     this.nextShard = first + 1;
-    const isFull = subscribers.some(({ isQueueFull }) => isQueueFull);
-    const lagMs = Math.max(this.lag.measureLagMs(start, queues, isFull), this.age.measureAgeMs(start, queues));
+    const lagMs = this.lag.measureLagMs(start, queues);
     const limits = chooseLimits(commits.isWriting(start), lagMs);
     const result = windows.tryRun((isUnthrottled) => engine.applyNext(queues, isUnthrottled ? OVERDUE_LIMITS : limits));
     if (result === undefined) return windows.retryDelayMs;
@@ -84,8 +84,9 @@ export class ApplyScheduler {
     const { messages, changes, ms, isSplit } = result;
     for (const [shard, count] of messages) subscribers[shard]!.dequeue(count);
     this.ackBatcher.reset();
-    windows.recordCommit(subscribers.some(({ queue }) => queue.length > 0));
+    const waitedMs = windows.recordCommit(subscribers.some(({ queue }) => queue.length > 0));
     const end = clock.now();
+    if (changes > 0 && !windows.hasOnlyReaders) this.delays.recordWait(end, waitedMs, lagMs);
     commits.recordOwnCommit(end, changes);
     if (!isSplit && ms > LONG_APPLY_MS) log.info("large batch applied", { changes, ms: Math.round(ms) });
     this.applyAfter = computeNextStart(limits, start, end, isSplit, this.applyAfter);

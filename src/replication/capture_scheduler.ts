@@ -11,8 +11,7 @@ import type { BrokerLink } from "./broker_link.ts";
 import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { MigrationHold } from "./capture/migration_hold.ts";
 import type { TablePlacements } from "./capture/table_placement.ts";
-import { DDL_BATCH_STATEMENTS, type Engine } from "./engine.ts";
-import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
+import { DDL_BATCH_STATEMENTS, type Engine, type InstallSettings } from "./engine.ts";
 
 /** Polling interval for a publisher that is not ready. */
 const PUBLISHER_POLL_MS = 250;
@@ -47,8 +46,7 @@ export class CaptureScheduler {
   private hold: MigrationHold | undefined;
   /** False from a commit of another connection until the database is confirmed to be the same file. */
   private isFileChecked = true;
-  private workSinceScanMs = 0;
-  private hasNewMergePolicy = false;
+  private hasNewSettings = false;
 
   constructor(private readonly options: CaptureSchedulerOptions) {}
 
@@ -61,23 +59,18 @@ export class CaptureScheduler {
     this.isScanRequested = true;
   }
 
-  /** Schedules an installation with another merge policy. Like a schema change, it waits for a migration to end. */
-  useMergePolicy(policy: MergePolicy): void {
-    this.options.engine.mergePolicy = policy;
-    this.hasNewMergePolicy = this.isScanRequested = true;
+  /** Schedules an installation with other settings. Like a schema change, it waits for a migration to end. */
+  reinstallWith(settings: InstallSettings): void {
+    this.options.engine.configure(settings);
+    this.hasNewSettings = this.isScanRequested = true;
     this.options.wake();
-  }
-
-  /** Adds to the loop's working time, which determines the delay before the next scan. */
-  recordWork(ms: number): void {
-    this.workSinceScanMs += ms;
   }
 
   /** See `Engine.install`. */
   install(change?: SchemaChange, maxStatements?: number): boolean {
     if (!this.options.engine.install(change, maxStatements)) return false;
     this.hold = undefined;
-    this.hasNewMergePolicy = false;
+    this.hasNewSettings = false;
     this.options.onInstalled();
     return true;
   }
@@ -101,7 +94,10 @@ export class CaptureScheduler {
     const { commits, engine, runtime, problems, inCommitWindow } = this.options;
     if (commits.isReplaced(now)) throw new ReplacedError("the database file was replaced");
     // A commit is reported only once, so record it before any statement that can fail on a lock.
-    if (commits.pollForCommit(now)) [this.isScanRequested, this.isFileChecked] = [true, false];
+    if (commits.pollForCommit(now)) {
+      this.isScanRequested = true;
+      this.isFileChecked = false;
+    }
     if (!this.isFileChecked && !engine.applier.isSameFile()) throw new ReplacedError(OLDER_COPY_REASON);
     this.isFileChecked = true;
     if (engine.hasUnloadedSchema) this.install();
@@ -110,29 +106,25 @@ export class CaptureScheduler {
     if (now < commits.nextScanAt) return commits.nextScanAt - now;
     const start = runtime.clock.now();
     const scan = engine.scan();
-    if (scan.kind === "schema changed" || this.hasNewMergePolicy) {
+    if (scan.kind === "schema changed" || this.hasNewSettings) {
       if (!engine.capture.areLogsIntact()) throw new ReplacedError(OLDER_COPY_REASON);
       return this.installAfterMigration(now);
     }
     this.hold = undefined;
     this.isScanRequested = !engine.ids.checkCounters(inCommitWindow);
-    commits.recordScan(start, scan.changes, this.workSinceScanMs);
-    this.workSinceScanMs = 0;
+    commits.recordScan(start, scan.changes);
     this.scanned.ring();
     const splitChanges = engine.capture.takeSplitBacklogSize();
     if (splitChanges > 0) problems.recordEvent("backlogSplit", { changes: splitChanges });
     return Infinity;
   }
 
-  /**
-   * Sends at most one message per shard. Returns the time until the next call is due, in milliseconds.
-   * @param readDelayMs how long the read throttle forbids reading change log entries
-   */
-  publish(readDelayMs: number): number {
+  /** Sends at most one message per shard. Returns the time until the next call is due, in milliseconds. */
+  publish(): number {
     const { engine } = this.options;
-    const pause = this.publishShards(readDelayMs);
+    const pause = this.publishShards();
     // A full window may only mean that acknowledgements are waiting to be read, so it keeps the backlog.
-    const isWaiting = readDelayMs > 0 || engine.publishers.some(({ isCongested }) => isCongested);
+    const isWaiting = engine.publishers.some(({ isCongested }) => isCongested);
     const isAvailable = engine.publishers.every(({ kind }) => kind === "ready");
     if (!isAvailable || (pause > 0 && !isWaiting)) engine.capture.backlog.reset();
     return pause;
@@ -150,11 +142,11 @@ export class CaptureScheduler {
     if (overdue === 0 || !engine.publishers.some(({ canSend }) => canSend)) return;
     const target = backlog.size - overdue;
     blockWriters(db, () => {
-      while (backlog.size > target && clock.now() - start < MAX_BLOCK_MS && this.publish(0) === 0);
+      while (backlog.size > target && clock.now() - start < MAX_BLOCK_MS && this.publish() === 0);
     });
   }
 
-  private publishShards(readDelayMs: number): number {
+  private publishShards(): number {
     const { engine, schema, placements, runtime, link: { subscribers } } = this.options;
     if (schema.shouldHoldPublishing(runtime.clock.now())) return Infinity;
     if (!placements.canPublish(engine.installed)) {
@@ -164,10 +156,8 @@ export class CaptureScheduler {
     let pause = Infinity;
     for (const [shard, { isReceiving, stopped }] of subscribers.entries()) {
       if (stopped.reason !== undefined || !isReceiving) continue;
-      const publisher = engine.publishers[shard]!;
-      if (engine.publish(shard, readDelayMs <= 0)) pause = 0;
-      else if (publisher.canSend && readDelayMs > 0) pause = Math.min(pause, readDelayMs);
-      if (publisher.kind !== "ready") pause = Math.min(pause, PUBLISHER_POLL_MS);
+      if (engine.publish(shard)) pause = 0;
+      if (engine.publishers[shard]!.kind !== "ready") pause = Math.min(pause, PUBLISHER_POLL_MS);
     }
     return pause;
   }

@@ -41,7 +41,6 @@ import type { LastAccepted } from "../wire/acceptance.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeFrame } from "../wire/message_codec.ts";
 import type { TablePatterns } from "../core/table_filter.ts";
-import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 
 /** Determines which tables are replicated, and how. */
 export interface TableOptions extends TablePatterns {
@@ -97,6 +96,9 @@ export interface ResumePoint {
   readonly ahead: Cursor | undefined;
 }
 
+/** What an installation adopts. Without a setting, it keeps what the database has. */
+export type InstallSettings = Pick<InstallRequest, "keylessTables" | "mergePolicy">;
+
 interface LoadedSchema {
   readonly applier: Applier;
   readonly mapping: TableMapping;
@@ -113,12 +115,8 @@ export class Engine {
   publishers: readonly Publisher[] = [];
   /** Created by the first installation, if the option `mayRepairForeignKeys` is set. */
   foreignKeyRepair: ForeignKeyRepair | undefined;
-  /** If true, the next installation starts replicating tables without a primary key. */
-  keylessTables = false;
-  /** If set, the next installation adopts this policy. */
-  mergePolicy: MergePolicy | undefined;
-  /** True if apply has added entries since the last scan. The commit watcher ignores this connection's commits. */
-  hasUnscannedEntries = false;
+  private settings: InstallSettings = {};
+  private hasLoggedSinceScan = false;
   /** Set by the first installation, which creates the tables that the applier reads. */
   private loaded: LoadedSchema | undefined;
   private readonly repairContext: RepairContext;
@@ -201,6 +199,11 @@ export class Engine {
     return this.unloaded !== undefined;
   }
 
+  /** True if apply has added entries since the last scan. The commit watcher ignores this connection's commits. */
+  get hasUnscannedEntries(): boolean {
+    return this.hasLoggedSinceScan;
+  }
+
   /** SQLite's `data_version`, which changes whenever another connection commits. */
   get dataVersion(): number {
     return Number(prepareDataVersion(this.options.db).get()![0]);
@@ -239,6 +242,11 @@ export class Engine {
     return { shards: this.resumablePositions, sent };
   }
 
+  /** Changes the given settings for all later calls of `install`. */
+  configure(settings: InstallSettings): void {
+    this.settings = { ...this.settings, ...settings };
+  }
+
   /**
    * Runs the optional schema change, updates the change logs and triggers, and loads the resulting schema. SQLite
    * errors are passed on to the caller.
@@ -249,8 +257,7 @@ export class Engine {
     const request: InstallRequest = {
       patterns: tables,
       rowidTables: tables.rowidTables,
-      keylessTables: this.keylessTables,
-      mergePolicy: this.mergePolicy,
+      ...this.settings,
       readOnly: tables.readOnly,
       backfill: tables.backfill,
       shards,
@@ -321,7 +328,7 @@ export class Engine {
   scan(): ScanResult {
     this.applier.conflictRecorder.requestPoll();
     const result = this.capture.scan();
-    if (result.kind === "scanned") this.hasUnscannedEntries = false;
+    if (result.kind === "scanned") this.hasLoggedSinceScan = false;
     return result;
   }
 
@@ -362,14 +369,13 @@ export class Engine {
 
   /**
    * Advances a shard's publisher through its startup, and sends the next part if it is ready.
-   * @param mayRead false if change log entries must not be read now
    * @returns true if a part was sent
    */
-  publish(shard: number, mayRead = true): boolean {
+  publish(shard: number): boolean {
     const publisher = this.publishers[shard]!;
     const cursor = this.applier.cursor(shard).sequence;
     publisher.step(cursor, this.applier.getLastAccepted(shard, this.nodeId));
-    if (!publisher.canSend || !mayRead) return false;
+    if (!publisher.canSend) return false;
     const part = this.capture.read(shard, cursor, publisher.isCongested);
     if (part === undefined) return false;
     publisher.send(part);
@@ -477,7 +483,7 @@ export class Engine {
         this.ackWaiters.onAcknowledged(table, lowest);
       },
       onLogged: this.options.isReplaying ? undefined : () => {
-        this.hasUnscannedEntries = true;
+        this.hasLoggedSinceScan = true;
         this.options.wake();
       },
       betweenSteps: () => this.capture.scanIfDue(),

@@ -12,7 +12,7 @@ import { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
 import { BusyError } from "../sqlite/driver/connection.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { MetadataBackup } from "../state/metadata_backup.ts";
-import { type NodeStatus, StatusFile } from "../state/status.ts";
+import { type NodeStatus, readStatusFile, StatusFile } from "../state/status.ts";
 import { CommitWindows } from "./apply/commit_windows.ts";
 import { ParkedRetry } from "./apply/parked_retry.ts";
 import { ApplyScheduler } from "./apply_scheduler.ts";
@@ -79,8 +79,8 @@ export class Replication {
   readonly link: BrokerLink;
   /** Runs a write transaction between the application's transactions. Throws BusyError if there is no gap. */
   readonly inCommitWindow: CommitWindows["run"];
-  private readonly capture: CaptureScheduler;
-  private readonly apply: ApplyScheduler;
+  private readonly captureScheduler: CaptureScheduler;
+  private readonly applyScheduler: ApplyScheduler;
   private readonly autoincrement: AutoincrementSync;
   private readonly mergePolicy: KeyFollower;
   private readonly reporter: StatusReporter;
@@ -108,7 +108,8 @@ export class Replication {
     const windows = new CommitWindows(db, runtime, {
       // The delay protects application transactions that read and then write. A read-only replica has none.
       maxDelayMs: readOnly ? 0 : options.maxApplyDelayMs,
-      lastAppCommitAt: () => commits.lastCommits.external,
+      lastAppCommitAt: () => commits.lastAppCommitAt,
+      hadOnlyReaders: readStatusFile(place)?.onlyReaders,
     });
     const inCommitWindow = this.inCommitWindow = <T>(action: () => T) => windows.run(action);
     const wal = this.wal = new WalCheckpointer(db, runtime);
@@ -123,7 +124,7 @@ export class Replication {
       ...options,
       readOnly,
       installed: () => this.engine.installed,
-      install: (change) => this.capture.install(change),
+      install: (change) => this.captureScheduler.install(change),
       inCommitWindow,
       signal: this.ended.signal,
       wake,
@@ -148,16 +149,22 @@ export class Replication {
       log,
       inCommitWindow,
       wake,
-      rescan: () => this.capture.requestScan(),
+      rescan: () => this.captureScheduler.requestScan(),
     });
     this.mergePolicy = followMergePolicy({ db, log, wake, adopt: (policy) => this.useMergePolicy(policy) });
     const onInstalled = () => {
       this.parkedRetry.requestRetry();
       this.autoincrement.requestCheck();
     };
-    this.capture = new CaptureScheduler({ ...shared, placements, inCommitWindow, wake, onInstalled });
-    this.apply = new ApplyScheduler({ ...shared, windows, wal, metadataBackup, capture: this.capture });
-    this.reporter = new StatusReporter({ ...shared, file, locks: this.stepErrors.locks });
+    this.captureScheduler = new CaptureScheduler({ ...shared, placements, inCommitWindow, wake, onInstalled });
+    this.applyScheduler = new ApplyScheduler({
+      ...shared,
+      windows,
+      wal,
+      metadataBackup,
+      capture: this.captureScheduler,
+    });
+    this.reporter = new StatusReporter({ ...shared, file, windows, locks: this.stepErrors.locks });
   }
 
   get ids(): Engine["ids"] {
@@ -170,39 +177,36 @@ export class Replication {
 
   /** Updates the change logs and triggers and loads the schema. See `Engine.install`. */
   install(): boolean {
-    return this.capture.install();
+    return this.captureScheduler.install();
   }
 
   /** Runs one short transaction of `install`. Returns false if more batches are needed. */
   installBatch(): boolean {
-    return this.capture.install(undefined, DDL_BATCH_STATEMENTS);
+    return this.captureScheduler.install(undefined, DDL_BATCH_STATEMENTS);
   }
 
   useIdPartition(...args: Parameters<Engine["useIdPartition"]>): void {
-    if (this.capture.isHoldingForMigration) throw new BusyError("the schema is changing");
+    if (this.captureScheduler.isHoldingForMigration) throw new BusyError("the schema is changing");
     this.inCommitWindow(() => this.engine.useIdPartition(...args));
   }
 
   /** Schedules an installation that captures the tables without a primary key. */
   replicateKeylessTables(): void {
-    this.engine.keylessTables = true;
-    this.engine.capture.setSchemaVersion(-1);
-    this.capture.requestScan();
-    this.alarm.ring();
+    this.captureScheduler.reinstallWith({ keylessTables: true });
   }
 
   /** Stops capturing the tables without a primary key and discards their entries. Call it before `connect`. */
   discardKeylessTables(): void {
-    if (this.capture.isHoldingForMigration) throw new BusyError("the schema is changing");
+    if (this.captureScheduler.isHoldingForMigration) throw new BusyError("the schema is changing");
     this.inCommitWindow(() => {
       discardKeylessCapture(this.options.db);
-      this.engine.keylessTables = false;
+      this.engine.configure({ keylessTables: false });
       this.install();
     });
   }
 
   useMergePolicy(policy: MergePolicy): void {
-    this.capture.useMergePolicy(policy);
+    this.captureScheduler.reinstallWith({ mergePolicy: policy });
   }
 
   /** Starts publishing to and subscribing to the broker's streams. */
@@ -237,7 +241,7 @@ export class Replication {
 
   /** Prepares for shutdown. If the broker is reachable, waits until the captured changes have been read back. */
   async drain(signal: AbortSignal): Promise<void> {
-    this.capture.isStopping = true;
+    this.captureScheduler.isStopping = true;
     if (this.running !== undefined && this.link.isConnected && !this.ended.signal.aborted) {
       await this.waitUntilAcknowledged(signal);
     }
@@ -245,7 +249,7 @@ export class Replication {
 
   /** Resolves when all changes committed before the call have been read back from the stream. */
   waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
-    return this.capture.waitUntilAcknowledged(AbortSignal.any([signal, this.ended.signal]));
+    return this.captureScheduler.waitUntilAcknowledged(AbortSignal.any([signal, this.ended.signal]));
   }
 
   status(): NodeStatus {
@@ -280,25 +284,26 @@ export class Replication {
 
   /** Runs one iteration. Returns the time until the next is due, in milliseconds, or 0 if there is more work. */
   private step(): number {
-    const { clock } = this.options.runtime;
-    const now = clock.now();
+    const now = this.options.runtime.clock.now();
     try {
-      // Get the delay before the scan, so that the scan's own read time does not postpone publishing what it finds.
-      const readDelayMs = this.engine.capture.readThrottle.getDelayMs(this.commits.isWriting(now));
       // A schema tool is dropping Marmot's tables. Restart once it has finished, or it would drop the new tables too.
       if (this.stepErrors.hasDroppedTables && this.commits.debounceSchemaChange(now) === 0) {
         throw new ReplacedError(TABLES_DROPPED_REASON);
       }
       const pollDelayMs = Math.min(
-        this.capture.pollForCommits(now),
+        this.captureScheduler.pollForCommits(now),
         this.schema.step(now, this.commits.isWriting(now)),
       );
-      if (this.capture.isHoldingForMigration) {
+      if (this.captureScheduler.isHoldingForMigration) {
         this.stepErrors.recordSuccess();
         this.reporter.write(now);
         return pollDelayMs;
       }
-      const pause = Math.min(pollDelayMs, this.capture.publish(readDelayMs), this.apply.step(this.link.subscribers));
+      const pause = Math.min(
+        pollDelayMs,
+        this.captureScheduler.publish(),
+        this.applyScheduler.step(this.link.subscribers),
+      );
       // While busy, postpone maintenance, because published messages leave the process only after the step ends.
       this.nextMaintenanceAt = pause > 0 ? now : Math.min(this.nextMaintenanceAt, now + MAINTENANCE_INTERVAL_MS);
       return now < this.nextMaintenanceAt ? 0 : this.runMaintenance(now, pause);
@@ -307,8 +312,6 @@ export class Replication {
       const pause = this.stepErrors.recordFailure(error, now);
       this.reporter.write(now);
       return pause;
-    } finally {
-      this.capture.recordWork(clock.now() - now);
     }
   }
 

@@ -1,6 +1,7 @@
 /** Assembles the status of a running node and writes it to the status file. */
 import { msSince, type Problems } from "../core/problems.ts";
 import type { NodeStatus, ShardStatus, StatusFile } from "../state/status.ts";
+import type { CommitWindows } from "./apply/commit_windows.ts";
 import type { BrokerLink } from "./broker_link.ts";
 import type { Engine } from "./engine.ts";
 import type { StepErrorHandler } from "./step_errors.ts";
@@ -10,6 +11,7 @@ export interface StatusReporterOptions {
   readonly problems: Problems;
   readonly engine: Engine;
   readonly link: BrokerLink;
+  readonly windows: CommitWindows;
   readonly locks: StepErrorHandler["locks"];
 }
 
@@ -17,7 +19,7 @@ export class StatusReporter {
   constructor(private readonly options: StatusReporterOptions) {}
 
   status(): NodeStatus {
-    const { engine, link, locks, problems: { active, events } } = this.options;
+    const { engine, link, windows, locks, problems: { active, events } } = this.options;
     return {
       id: engine.nodeId,
       pid: process.pid,
@@ -31,6 +33,7 @@ export class StatusReporter {
       events,
       rows: engine.rowCounts,
       locks,
+      onlyReaders: windows.hasOnlyReaders,
     };
   }
 

@@ -64,6 +64,8 @@ export interface NodeStatus {
   readonly rows?: readonly TableTraffic[];
   /** How often the node has waited for another process's database lock since it started, and the total wait time. */
   readonly locks?: { readonly waits: number; readonly ms: number };
+  /** True if the node has stopped waiting for the application's transactions, because they only read. */
+  readonly onlyReaders?: boolean;
   /** True if the node that wrote this status has stopped. A newly started process has not yet replaced the status. */
   readonly ended?: boolean;
 }

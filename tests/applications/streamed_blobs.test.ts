@@ -54,7 +54,7 @@ test("with column merge, replicates a reserved blob, and a blob written in place
   await commit(pair.a, [`write("content", 1, b"ten")`, `sql("UPDATE t SET content = content")`]);
   await pair.converged("t");
   assert.deepEqual(pair.b.rows(CONTENTS), [["ten", "done"]]);
-  pair.a.node.engine.mergePolicy = { mode: "column", tables: [{ table: "t", mode: "row", max: [] }] };
+  pair.a.node.engine.configure({ mergePolicy: { mode: "column", tables: [{ table: "t", mode: "row", max: [] }] } });
   pair.a.node.install();
   await commit(pair.a, [`write("content", 1, b"six")`, `sql("UPDATE t SET content = content")`]);
   await pair.converged("t");

@@ -89,8 +89,7 @@ export class CoreNode {
       wake: () => {},
       mayRepairForeignKeys: () => true,
     });
-    this.engine.keylessTables = options.keylessTables ?? false;
-    this.engine.mergePolicy = options.mergePolicy;
+    this.engine.configure({ keylessTables: options.keylessTables ?? false, mergePolicy: options.mergePolicy });
     this.install();
     this.engine.connect(options.streams, (other) => this.conflict = other);
     this.shards = options.streams.map((_, shard) => {

@@ -128,7 +128,7 @@ test("a restore distinguishes a table that was not replicated from one that did 
   await pair.converged("t");
   copyFileSync(a.node.db.path, folder.file("past.db"));
   a.run("CREATE TABLE added(id INTEGER PRIMARY KEY)");
-  a.node.engine.keylessTables = true;
+  a.node.engine.configure({ keylessTables: true });
   a.node.install();
   const [db, past] = [openDatabase(a.node.db.path), openDatabase(folder.file("past.db"))];
   const clock = { now: () => 0, sleep: () => Promise.resolve() };

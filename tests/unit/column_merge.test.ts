@@ -50,7 +50,7 @@ const conflicts = ({ a }: CorePair) => a.rows("SELECT kind FROM __marmot__confli
 const versions = ({ stream }: CorePair) => new Set(stream.messages.map(({ data }) => data[0]));
 
 function adopt({ node }: CoreMember, policy: MergePolicy): void {
-  node.engine.mergePolicy = policy;
+  node.engine.configure({ mergePolicy: policy });
   node.install();
 }
 

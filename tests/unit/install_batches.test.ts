@@ -81,7 +81,7 @@ test("revisits the finished tables if the schema or the merge policy changes bet
   assert.deepEqual(engine.mapping.logs.get("t0")!.shape.columns, ["id", "v", "extra"]);
   a.run(schemaOf(["late0", "late1"]));
   assert.equal(engine.install(undefined, 1), false);
-  engine.mergePolicy = { mode: "column", tables: [] };
+  engine.configure({ mergePolicy: { mode: "column", tables: [] } });
   while (!engine.install(undefined, 1));
   assert.ok([...engine.installed.names.tables.values()].every(({ shape }) => shape?.merge !== undefined));
 });

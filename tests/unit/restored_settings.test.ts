@@ -78,7 +78,7 @@ for (const isLate of [false, true]) {
     pair.a.run("ALTER TABLE t RENAME n TO top; ALTER TABLE t RENAME TO counter");
     node.install();
     requireAutoincrement(node.db);
-    node.engine.keylessTables = true;
+    node.engine.configure({ keylessTables: true });
     node.install();
     const settings = await startCluster(await backUpAndRestore(node.db.path, folder), {}, isLate);
     assert.deepEqual(settings, { merge: withExceptions("counter", "top"), keyless: true, autoincrement: true });

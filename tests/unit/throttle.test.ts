@@ -1,18 +1,11 @@
 /**
- * Tests the throttles that limit Marmot's use of the database: acknowledgement batching, read pauses and lock sharing.
+ * Tests the throttles that limit Marmot's use of the database: acknowledgement batching and lock sharing.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Delivery } from "../../src/wire/acceptance.ts";
 import { PublishBacklog } from "../../src/replication/capture/publish_backlog.ts";
-import { ReadThrottle } from "../../src/replication/capture/read_throttle.ts";
-import {
-  AckBatcher,
-  AgeEstimator,
-  chooseLimits,
-  computeNextStart,
-  LagEstimator,
-} from "../../src/replication/apply/throttle.ts";
+import { AckBatcher, chooseLimits, computeNextStart, LagEstimator } from "../../src/replication/apply/throttle.ts";
 import type { ShardQueues } from "../../src/replication/apply/shard_queues.ts";
 
 const OWN_BYTES = 100;
@@ -59,35 +52,6 @@ test("does not delay a large number or volume of acknowledgements", () => {
   assert.equal(new AckBatcher().getDelayMs(1_000, new Map([...few, [1, [large]]]), isOwn), 0);
 });
 
-test("pauses as long as the reads took, after each long read or after many short ones", () => {
-  let now = 1_000;
-  const throttle = new ReadThrottle(() => now);
-  const snapshot = (ms: number) => throttle.read(() => now += ms);
-  for (let short = 0; short < 100; short++, now += 1) snapshot(1);
-  assert.equal(throttle.getDelayMs(true), 0);
-  snapshot(40);
-  assert.equal(throttle.getDelayMs(true), 40);
-  now += 30;
-  snapshot(20);
-  assert.equal(throttle.getDelayMs(true), 30);
-  now += 30;
-  for (let short = 0; throttle.getDelayMs(true) === 0; short++, now += 0.5) {
-    assert.ok(short < 100);
-    snapshot(1);
-  }
-  assert.ok(throttle.getDelayMs(true) > 1);
-});
-
-test("does not pause or accumulate a delay while no other connection writes", () => {
-  let now = 1_000;
-  const throttle = new ReadThrottle(() => now);
-  for (let short = 0; short < 1_000; short++, now += 0.5) {
-    throttle.read(() => now += 1);
-    assert.equal(throttle.getDelayMs(false), 0);
-  }
-  assert.equal(throttle.getDelayMs(true), 0);
-});
-
 test("takes a larger share of the write lock from a busy application as the lag grows", () => {
   const shareAfter = (waitedMs: number) => {
     const limits = chooseLimits(true, waitedMs);
@@ -102,7 +66,7 @@ test("takes a larger share of the write lock from a busy application as the lag 
 test("measures lag from the oldest queued message, not from when the queue was last empty", () => {
   const estimator = new LagEstimator();
   const waiting = (first: number, last: number): ShardQueues => {
-    const all = Array.from({ length: last - first + 1 }, (_, index) => ({ sequence: first + index }));
+    const all = Array.from({ length: last - first + 1 }, (_, index) => ({ time: (first + index) * 1_000 }));
     return new Map([[0, []], [1, all as unknown as Delivery[]]]);
   };
   // One message arrives per second and is applied immediately.
@@ -113,13 +77,12 @@ test("measures lag from the oldest queued message, not from when the queue was l
   assert.equal(estimator.measureLagMs(60_000, waiting(60, 60)), 0);
 });
 
-test("counts the time for which a queue has been full as lag, although its messages wait only briefly", () => {
+test("sees the lag grow while a backlog is applied, although its messages are queued only briefly", () => {
   const estimator = new LagEstimator();
-  const measure = (at: number, isFull: boolean) =>
-    estimator.measureLagMs(at * 1_000, new Map([[0, [{ sequence: at } as Delivery]]]), isFull);
-  for (let at = 0; at < 5; at++) assert.equal(measure(at, true), at * 1_000);
-  assert.equal(measure(5, false), 0);
-  assert.equal(measure(6, true), 0);
+  // The backlog was published within 100 ms, an hour ago.
+  const measure = (now: number) =>
+    estimator.measureLagMs(now, new Map([[0, [{ time: now / 50 - 3_600_000 } as Delivery]]]));
+  for (let now = 0; now <= 5_000; now += 1_000) assert.ok(measure(now) >= 0.9 * now, `at ${now} ms`);
 });
 
 test("makes up for a long wait for the lock with a bounded burst, but only while lagging", () => {
@@ -137,9 +100,9 @@ test("makes up for a long wait for the lock with a bounded burst, but only while
 
 test("counts a delay before the queue as lag, whatever the broker's clock shows", () => {
   for (const skewMs of [-3_600_000, 0, 3_600_000]) {
-    const estimator = new AgeEstimator();
+    const estimator = new LagEstimator();
     const measure = (now: number, delayMs: number) =>
-      estimator.measureAgeMs(now, new Map([[0, []], [1, [{ time: now + skewMs - delayMs } as Delivery]]]));
+      estimator.measureLagMs(now, new Map([[0, []], [1, [{ time: now + skewMs - delayMs } as Delivery]]]));
     assert.equal(measure(1_000, 5), 0);
     assert.ok(measure(5_000, 3_000) > 2_500);
     assert.equal(measure(6_000, 5), 0);

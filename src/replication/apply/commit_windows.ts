@@ -7,7 +7,6 @@ import type { Database } from "../../core/database_interface.ts";
 import { DEFAULT_MAX_APPLY_DELAY_MS } from "../../core/defaults.ts";
 import type { Clock, OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
 import { BusyError } from "../../sqlite/driver/connection.ts";
-import { ReadOnlyDetector } from "./read_only_detector.ts";
 
 /**
  * The delay between checks for a window. It grows to POLL_BACKOFF_RATIO of the time already waited, because each
@@ -46,6 +45,20 @@ const MAX_CAUTION_MS = 1_000;
  */
 const LONG_TRANSACTION_MS = 250;
 
+/**
+ * A read-heavy application has overlapping transactions that leave no window and never write. After this much fruitless
+ * waiting since its last commit, it counts as having only readers, and Marmot stops waiting.
+ */
+const ONLY_READERS_AFTER_MS = 2_000;
+/**
+ * A transaction that Marmot has failed leaves no commit behind, so an application that starts to write could go
+ * unnoticed. After every SKIP_MS, Marmot therefore waits briefly, which lets such a transaction finish. For longer
+ * transactions, it waits for the full time once per FULL_WAIT_INTERVAL_MS.
+ */
+const SKIP_MS = 1_000;
+const BRIEF_WAIT_MS = 100;
+const FULL_WAIT_INTERVAL_MS = 30_000;
+
 /** Rolls back a transaction because the application started one before the commit. */
 class InterruptedError extends Error {}
 
@@ -59,11 +72,22 @@ interface WindowWait {
   readingSince: number;
 }
 
+/** The waits that have reached their limit since the application last committed. */
+interface FruitlessWaits {
+  /** The time of that commit. */
+  readonly since: number;
+  totalMs: number;
+  skipUntil: number;
+  nextFullWaitAt: number;
+}
+
 export interface CommitWindowOptions {
   /** The maximum wait for a window. With 0, Marmot never waits for readers. */
   readonly maxDelayMs?: number | undefined;
   /** Returns the time at which a commit by another process was last observed. */
   readonly lastAppCommitAt: () => number;
+  /** The value of `hasOnlyReaders` when the node last ran, which then need not be detected again. */
+  readonly hadOnlyReaders?: boolean | undefined;
 }
 
 export class CommitWindows {
@@ -71,12 +95,15 @@ export class CommitWindows {
   private readonly appTransactions: OpenTransactions | undefined;
   private readonly clock: Clock;
   private readonly maxDelayMs: number;
-  private readonly readOnly: ReadOnlyDetector;
+  private readonly lastAppCommitAt: () => number;
+  private fruitless: FruitlessWaits | undefined;
   private wait: WindowWait | undefined;
   /**
    * True if the wait has reached its limit, so the current transaction proceeds and may fail one of the application's.
    */
   private isOverdue = false;
+  /** The start of the last attempt. */
+  private attemptedAt = 0;
   /** True if the last attempt was told to apply as much as possible. */
   private wasUnthrottled = false;
   /** True from when such an attempt leaves messages queued until the queues are empty. */
@@ -88,8 +115,16 @@ export class CommitWindows {
 
   constructor(private readonly db: Database, { clock, openTransactions }: Runtime, options: CommitWindowOptions) {
     this.maxDelayMs = options.maxDelayMs ?? DEFAULT_MAX_APPLY_DELAY_MS;
-    this.readOnly = new ReadOnlyDetector(options.lastAppCommitAt);
-    [this.clock, this.appTransactions] = [clock, openTransactions?.(db.path)];
+    this.lastAppCommitAt = options.lastAppCommitAt;
+    this.clock = clock;
+    this.appTransactions = openTransactions?.(db.path);
+    if (options.hadOnlyReaders) this.addFruitlessWait(ONLY_READERS_AFTER_MS, clock.now());
+  }
+
+  /** True if the application's transactions have left no window for a while, and none of them has written since. */
+  get hasOnlyReaders(): boolean {
+    const { fruitless } = this;
+    return fruitless?.since === this.lastAppCommitAt() && fruitless.totalMs >= ONLY_READERS_AFTER_MS;
   }
 
   /**
@@ -101,7 +136,7 @@ export class CommitWindows {
   tryRun<T>(action: (isUnthrottled: boolean) => T): T | undefined {
     this.isOverdue = false;
     if (this.clock.now() < this.notBefore || !this.mayBegin()) return undefined;
-    const start = this.clock.now();
+    const start = this.attemptedAt = this.clock.now();
     this.db.beforeCommit = () => {
       const mayWait = !this.hasBacklog && this.clock.now() - start < LONG_TRANSACTION_MS;
       if (mayWait && !this.mayCommit()) {
@@ -143,22 +178,41 @@ export class CommitWindows {
   /**
    * Ends the wait after an apply transaction has committed.
    * @param hasMore true if messages are still queued
+   * @returns how long the transaction had to wait, in milliseconds
    */
-  recordCommit(hasMore: boolean): void {
+  recordCommit(hasMore: boolean): number {
     const { hasWaitedLong } = this;
+    const waitedMs = this.wait === undefined ? 0 : this.attemptedAt - this.wait.since;
     this.notBefore = hasWaitedLong && !hasMore ? this.clock.now() + ACCUMULATE_MS : -Infinity;
     if (!hasWaitedLong) this.cautionMs = 0;
     this.hasBacklog = hasMore && (this.hasBacklog || this.wasUnthrottled);
     this.endWait();
+    return waitedMs;
   }
 
   private endWait(): void {
-    if (this.isOverdue && this.wait !== undefined) this.readOnly.recordExpiredWait(this.wait.since, this.clock.now());
+    const { wait } = this;
     this.wait = undefined;
+    if (!this.isOverdue || wait === undefined) return;
+    const now = this.clock.now();
+    this.addFruitlessWait(now - Math.max(wait.since, this.lastAppCommitAt()), now);
+  }
+
+  private addFruitlessWait(ms: number, now: number): void {
+    const since = this.lastAppCommitAt();
+    if (this.fruitless?.since !== since) this.fruitless = { since, totalMs: 0, skipUntil: 0, nextFullWaitAt: 0 };
+    const { fruitless } = this;
+    fruitless.totalMs += ms;
+    if (!this.hasOnlyReaders) return;
+    fruitless.skipUntil = now + SKIP_MS;
+    if (now >= fruitless.nextFullWaitAt) fruitless.nextFullWaitAt = now + FULL_WAIT_INTERVAL_MS;
   }
 
   private maxWaitMs(now: number): number {
-    return Math.min(this.maxDelayMs, this.readOnly.maxWaitMs(now));
+    if (!this.hasOnlyReaders) return this.maxDelayMs;
+    const { skipUntil, nextFullWaitAt } = this.fruitless!;
+    if (now < skipUntil) return 0;
+    return now < nextFullWaitAt ? Math.min(this.maxDelayMs, BRIEF_WAIT_MS) : this.maxDelayMs;
   }
 
   /** True if the wait has lasted at least ACCUMULATE_MS and the application has committed during it. */

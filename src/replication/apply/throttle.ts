@@ -95,48 +95,11 @@ export function computeNextStart(
 
 /**
  * Returns the limits for the next transaction.
- * @param lagMs see `LagEstimator` and `AgeEstimator`
+ * @param lagMs see `LagEstimator`
  */
 export function chooseLimits(isWriting: boolean, lagMs: number): ApplyLimits {
   if (!isWriting) return IDLE_LIMITS;
   return CATCH_UP_LIMITS.find(([minLagMs]) => lagMs >= minLagMs)?.[1] ?? SHARED_LIMITS;
-}
-
-/** The interval at which the end of each queue is sampled. */
-const SAMPLE_INTERVAL_MS = 100;
-
-/** The sequence of a queue's last message at the time `since`. */
-interface QueueSample {
-  readonly sequence: number;
-  readonly since: number;
-}
-
-/** Estimates how long messages stay queued. Under load the queues are never empty, so it follows sampled messages. */
-export class LagEstimator {
-  /** The samples whose messages are still queued, by shard and oldest first. */
-  private readonly samples = new Map<number, QueueSample[]>();
-  private fullSince: number | undefined;
-
-  /**
-   * Samples the queues and returns how long the oldest queued message has waited, in milliseconds.
-   * @param isFull true if a queue is full. It then hides the rest of the backlog, so the lag counts from when it filled.
-   */
-  measureLagMs(now: number, queues: ShardQueues, isFull = false): number {
-    this.fullSince = isFull ? this.fullSince ?? now : undefined;
-    let since = this.fullSince ?? now;
-    for (const [shard, deliveries] of queues) {
-      const [first, last] = [deliveries[0], deliveries.at(-1)];
-      const samples = this.samples.get(shard) ?? [];
-      this.samples.set(shard, samples);
-      while (samples.length > 0 && (first === undefined || samples[0]!.sequence < first.sequence)) samples.shift();
-      const lastSampledAt = samples.at(-1)?.since ?? -Infinity;
-      if (last !== undefined && now - lastSampledAt >= SAMPLE_INTERVAL_MS) {
-        samples.push({ sequence: last.sequence, since: now });
-      }
-      since = Math.min(since, samples[0]?.since ?? now);
-    }
-    return now - since;
-  }
 }
 
 /** The rate at which the clock offset is forgotten, so that a step of the broker's clock does not count as lag forever. */
@@ -146,12 +109,12 @@ const OFFSET_DRIFT = 0.02;
  * Estimates the age of queued messages, which includes their wait in the broker and the network. The broker's clock may
  * differ from this node's, so ages are relative to the message that arrived fastest.
  */
-export class AgeEstimator {
+export class LagEstimator {
   private offsetMs = Infinity;
   private measuredAt = 0;
 
   /** Returns the age of the oldest queued message, in milliseconds. */
-  measureAgeMs(now: number, queues: ShardQueues): number {
+  measureLagMs(now: number, queues: ShardQueues): number {
     this.offsetMs += OFFSET_DRIFT * (now - this.measuredAt);
     this.measuredAt = now;
     let oldestTime = Infinity;

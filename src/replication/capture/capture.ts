@@ -8,7 +8,6 @@ import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { PublishBacklog } from "./publish_backlog.ts";
-import { ReadThrottle } from "./read_throttle.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { hashKey, shardForHash } from "../../wire/row_key.ts";
 import type { TablePlacement } from "../../core/broker_interface.ts";
@@ -77,7 +76,6 @@ export class Capture {
   private readonly entryCache = new EntryCache();
   private readonly encoder = new FrameEncoder();
   private readonly restores: RestoreBarrierStore;
-  readonly readThrottle: ReadThrottle;
   readonly backlog = new PublishBacklog();
   private isFirstScan = true;
   private splitBacklogChanges = 0;
@@ -93,7 +91,6 @@ export class Capture {
   ) {
     this.heads = new LogHeads(db, []);
     this.restores = new RestoreBarrierStore(db);
-    this.readThrottle = new ReadThrottle(() => clock.now());
     this.maxBatchChanges = Math.min(MAX_SHARDED_BATCH_CHANGES, MAX_BATCH_CHANGES * shards);
     this.readers = Array.from({ length: shards }, () => ({ position: new Map(), batch: undefined }));
   }
@@ -168,7 +165,7 @@ export class Capture {
    */
   scan(): ScanResult {
     this.scannedAt = this.clock.now();
-    const mark = this.readThrottle.read(() => this.heads.read(this.version, (heads) => this.createMark(heads)));
+    const mark = this.heads.read(this.version, (heads) => this.createMark(heads));
     if (mark === undefined) return { kind: "schema changed" };
     // This can fail on a lock, so do it before advancing the scan positions.
     if (mark.changes > 0) this.addMark(mark);
@@ -411,8 +408,7 @@ export class Capture {
 
   private *readEntries(source: LogSource, after: number, to: number): Generator<Change> {
     let read = 0;
-    const throttled = <T>(snapshot: () => T) => this.readThrottle.read(snapshot);
-    for (const change of source.log.read(after, to, Number.MAX_SAFE_INTEGER, throttled)) {
+    for (const change of source.log.read(after, to, Number.MAX_SAFE_INTEGER)) {
       if (++read % ENTRIES_PER_CLOCK_CHECK === 0) this.scanIfDue();
       yield change;
     }

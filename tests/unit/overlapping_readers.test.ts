@@ -3,10 +3,12 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Runtime } from "../../src/core/runtime_interface.ts";
 import { CommitWindows } from "../../src/replication/apply/commit_windows.ts";
+import { ApplyDelayMonitor } from "../../src/replication/apply/delay_monitor.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { createProblems } from "../harness/recording_log.ts";
 
 /** A replicated row arrives every millisecond, and some reader has always seen the latest commit. */
-function createReceiver(maxDelayMs?: number) {
+function createReceiver(maxDelayMs?: number, hadOnlyReaders = false) {
   const app = { now: 0, commits: 0, lastCommitAt: -Infinity };
   const runtime = {
     clock: { now: () => app.now },
@@ -14,18 +16,23 @@ function createReceiver(maxDelayMs?: number) {
   } as unknown as Runtime;
   const windows = new CommitWindows(openDatabase(":memory:"), runtime, {
     maxDelayMs,
+    hadOnlyReaders,
     lastAppCommitAt: () => app.lastCommitAt,
   });
+  const problems = createProblems({ debug() {}, info() {}, warn() {}, error() {} });
+  const monitor = new ApplyDelayMonitor(problems);
   /**
    * Advances the clock. With `transactionMs`, the application also retries a transaction that reads and then writes.
    * @returns the share of rows that were applied at once, and the outcomes of the application's transactions
    */
-  const run = (ms: number, transactionMs?: number) => {
+  const run = (ms: number, transactionMs?: number, otherLagMs = 0) => {
     const result = { immediateShare: 0, committed: 0, rejected: 0 };
     let snapshot = { commits: app.commits, since: app.now };
     for (const end = app.now + ms; app.now < end; app.now++) {
+      monitor.clearIfExpired(app.now);
       if (windows.tryRun(() => true)) {
-        windows.recordCommit(false);
+        const waitedMs = windows.recordCommit(false);
+        if (!windows.hasOnlyReaders) monitor.recordWait(app.now, waitedMs, waitedMs + otherLagMs);
         app.commits++;
         result.immediateShare += 1 / ms;
       }
@@ -36,7 +43,7 @@ function createReceiver(maxDelayMs?: number) {
     }
     return result;
   };
-  return { run };
+  return { run, windows, listProblems: () => problems.active.map(({ code, stands }) => [code, stands]) };
 }
 
 test("stops waiting for readers that never write", () => {
@@ -66,4 +73,29 @@ test("never waits with a maximum delay of 0, even while the application writes",
 test("a short maximum delay bounds each wait", () => {
   const appliedPerSecond = 1_000 * createReceiver(50).run(1_000, 20).immediateShare;
   assert.ok(appliedPerSecond > 15 && appliedPerSecond < 21, String(appliedPerSecond));
+});
+
+test("does not wait again after a restart for readers that never wrote, until the application writes", () => {
+  const before = createReceiver();
+  before.run(3_000);
+  const { run, windows } = createReceiver(undefined, before.windows.hasOnlyReaders);
+  assert.ok(run(2_000).immediateShare > 0.85);
+  assert.ok(run(1_200, 20).committed > 0);
+  assert.equal(windows.hasOnlyReaders, false);
+});
+
+test("warns while waiting for the application causes most of the lag", () => {
+  const { run, listProblems } = createReceiver();
+  run(10_000, 20);
+  assert.deepEqual(listProblems(), [["apply_delay", false]]);
+  run(40_000);
+  assert.deepEqual(listProblems(), []);
+});
+
+test("does not warn about readers that never write, short waits, or lag with another cause", () => {
+  const [readers, shortWaits, otherCause] = [createReceiver(), createReceiver(50), createReceiver()];
+  readers.run(100_000);
+  shortWaits.run(10_000, 20);
+  otherCause.run(10_000, 20, 60_000);
+  assert.deepEqual([readers, shortWaits, otherCause].flatMap(({ listProblems }) => listProblems()), []);
 });
