@@ -177,10 +177,12 @@ Examples:
     options: {
       autoincrement: value("TABLE", "add AUTOINCREMENT to this table so that each node generates distinct IDs"),
       manual: flag("stop adding AUTOINCREMENT to new and rebuilt tables, which `doctor --fix` turns on"),
+      revert: value("TABLE", "remove AUTOINCREMENT from this table on all nodes, and do not add it again"),
     },
     parse({ options }) {
-      if (options.autoincrement === undefined || !options.manual) return options;
-      throw usageError("Cannot use --autoincrement with --manual. Run them as separate commands.");
+      const [first, second] = (["autoincrement", "manual", "revert"] as const).filter((name) => options[name]);
+      if (second === undefined) return options;
+      throw usageError(`Cannot use --${first} with --${second}. Run them as separate commands.`);
     },
     run: async (request, flags) => (await import("./commands/ids.ts")).ids(await loadContext(flags), request),
   }),

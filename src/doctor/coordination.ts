@@ -30,6 +30,11 @@ const COUNTER_COLUMN =
   /(^|_)(number|num|no|nr|index|idx|iid|position|pos|rank|order|ordinal|seq|sequence|serial|counter|version|revision)$/;
 /** These documents are numbered consecutively even if the number is stored as text. */
 const DOCUMENT_NUMBER = /(invoice|order|ticket|receipt)s?_(number|num|no|nr)$/;
+const SLUG_COLUMN = /(^|_)(slug|permalink)$/;
+/** Column names that suggest "the stored value, plus or minus something". */
+const TALLY_COLUMN = /(^|_)(count|counter|views|hits|likes|votes|downloads|balance|stock)$|^num_/;
+/** Synapse numbers these in memory, also where SQLite could assign them. */
+const STREAM_COLUMN = /^stream_(id|ordering)$/;
 
 /** Matches updated_at, post_modified_gmt, updated_unix, last_update and mtime, but not updated_by. */
 const LAST_MODIFIED_COLUMN =
@@ -52,23 +57,50 @@ export function recognizeQueue(table: Table): string | undefined {
 }
 
 /**
- * Describes the table's keys and UNIQUE constraints that appear to contain a number that the application counts up.
+ * Describes the table's keys and UNIQUE constraints that appear to contain a number that the application counts up, or a
+ * slug that it makes unique by looking at the existing rows.
  * @param foreignKeys the table's foreign keys, whose columns are copied from another row rather than counted
  */
-export function findCountedKeys(table: Table, foreignKeys: readonly ForeignKey[]): string[] {
+export function findContendedKeys(table: Table, foreignKeys: readonly ForeignKey[]): string[] {
   const copied = new Set(foreignKeys.flatMap(({ columns }) => columns));
-  const isCounted = (column: string) => {
+  const isContended = (column: string) => {
     const [name, index] = [toSnakeCase(column), table.columns.indexOf(column)];
     if (index < 0 || copied.has(fold(column))) return false;
+    if (SLUG_COLUMN.test(name)) return true;
     if (DOCUMENT_NUMBER.test(name) || DOCUMENT_NUMBER.test(`${toSnakeCase(table.name)}_${name}`)) return true;
-    return COUNTER_COLUMN.test(name) && table.affinities[index] === "N";
+    return COUNTER_COLUMN.test(name) && isNumeric(table, column);
   };
   const keys = [
     ...table.assignedKey ? [] : [{ label: "key", columns: table.key }],
     ...table.uniques.map(({ terms }) => ({ label: "UNIQUE", columns: terms.map(({ sql }) => unquote(sql)) })),
   ];
-  return keys.filter(({ columns }) => columns.some(isCounted))
+  return keys.filter(({ columns }) => columns.some(isContended))
     .map(({ label, columns }) => `${label} (${columns.join(", ")})`);
+}
+
+/** Describes an integer ID that the application appears to choose, so that ID partitions do not apply to it. */
+export function recognizeApplicationIds(table: Table, foreignKeys: readonly ForeignKey[]): string | undefined {
+  const copied = new Set(foreignKeys.flatMap(({ columns }) => columns));
+  const isOwnNumber = (column: string) => isNumeric(table, column) && !copied.has(fold(column));
+  const stream = table.columns.find((column) => STREAM_COLUMN.test(fold(column)) && isOwnNumber(column));
+  const isUnique = table.uniques.some(({ terms }) => terms.some(({ sql }) => unquote(sql) === stream));
+  if (stream !== undefined && (isUnique || table.key.includes(stream))) return `${stream} is a position in a stream`;
+  const [key = "", ...others] = table.key;
+  const isOwnId = !table.assignedKey && others.length === 0 && fold(key) === "id" && isOwnNumber(key);
+  return isOwnId && /\bid\W+\w*INT/i.test(table.sql)
+    ? "its integer key is not an INTEGER PRIMARY KEY that SQLite assigns"
+    : undefined;
+}
+
+/** Returns the columns that appear to be incremented in place. */
+export function findCounterColumns(table: Table): string[] {
+  return table.columns.filter((column) =>
+    TALLY_COLUMN.test(toSnakeCase(column)) && isNumeric(table, column) && !table.key.includes(column)
+  );
+}
+
+function isNumeric({ columns, affinities }: Table, column: string): boolean {
+  return affinities[columns.indexOf(column)] === "N";
 }
 
 /** Describes a number that an application counts up without a UNIQUE constraint, so that duplicates persist. */

@@ -8,12 +8,13 @@ import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { journalMode } from "../sqlite/driver/pragmas.ts";
 import { readBackupFile } from "../state/backup_file.ts";
-import { findDatabase, toCommandError } from "../state/data_directory.ts";
+import { findDatabase, toCommandError, withDatabase } from "../state/data_directory.ts";
 import { readStatus, type StatusReport } from "../state/status.ts";
 import { checkBackup } from "./backup_check.ts";
 import { buildFindings, describeOrphans, type Findings, type Observations } from "./findings.ts";
 import { findOrphans, isCaughtUp } from "./orphan_check.ts";
 import { checkSchema, type TableSettings } from "./schema_check.ts";
+import { checkTimestampConflicts } from "./timestamp_conflicts.ts";
 
 /** The settings to assume where the node has not recorded its own. */
 export interface DoctorSettings extends TableSettings {
@@ -56,7 +57,8 @@ export async function examine(
   const items = orphans.map(describeOrphans);
   const isCertain = report.node === undefined || (isCaughtUp(before) && isCaughtUp(report));
   const found = isCertain ? { orphaned_rows: items } : { possible_orphans: items.map(({ sql: _, ...item }) => item) };
-  return buildFindings({ ...observe(report, settings, BUSY_TIMEOUT_MS), ...found }, dbPath);
+  const timestamps = withDatabase(report.db, { readOnly: true }, checkTimestampConflicts);
+  return buildFindings({ ...observe(report, settings, BUSY_TIMEOUT_MS), ...found, ...timestamps }, dbPath);
 }
 
 /**

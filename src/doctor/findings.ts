@@ -53,9 +53,11 @@ const ADVICE = {
   },
   colliding_keys: {
     severity: "error",
-    title: (count) => `Keys can collide in ${tables(count)} that Marmot cannot change`,
+    title: (count) => `Keys can collide in ${tables(count)} that --fix does not change`,
     consequence: "Two nodes that insert at the same time choose the same key, and one of the rows is overwritten.",
-    remedy: () => "Rebuild each table with INTEGER PRIMARY KEY AUTOINCREMENT, or insert into it on only one node.",
+    remedy: () =>
+      "Insert into each table on only one node, or rebuild it with INTEGER PRIMARY KEY AUTOINCREMENT. If it accepts IDs " +
+      "with gaps, `marmot ids --autoincrement TABLE` converts it.",
   },
   backup_failing: {
     severity: "error",
@@ -79,9 +81,34 @@ const ADVICE = {
   },
   contended_unique: {
     severity: "warning",
-    title: (count) => `Two nodes are likely to choose the same UNIQUE number in ${tables(count)}`,
-    consequence: "If the application takes the next free number on two nodes at once, one of the two rows is deleted.",
+    title: (count) => `Two nodes are likely to choose the same UNIQUE value in ${tables(count)}`,
+    consequence:
+      "If the application takes the next free number or slug on two nodes at once, one of the two rows is deleted.",
     remedy: () => "Send the requests that create these rows to one node.",
+  },
+  application_ids: {
+    severity: "warning",
+    title: (count) => `The application appears to choose the IDs in ${tables(count)}`,
+    consequence: "If it counts them up, two nodes choose the same ID, and one of the rows is overwritten.",
+    remedy: () => "Unless the IDs are random or come from one source, run the application's writes on only one node.",
+  },
+  restricted_ids: {
+    severity: "warning",
+    title: (count) => `AUTOINCREMENT can make inserts fail in ${tables(count)}`,
+    consequence: "Each node uses its own blocks of IDs and never reuses one, so the table may reject the next ID.",
+    remedy: (command) => `If inserts fail, remove the keyword: ${command("ids")} --revert TABLE`,
+  },
+  counter_columns: {
+    severity: "warning",
+    title: (count) => `Counters can lose increments in ${tables(count)}`,
+    consequence: "Marmot replicates a column's new value. If two nodes add to it at once, only one addition remains.",
+    remedy: () => "Update each counter on only one node, or recompute it periodically from the rows that it counts.",
+  },
+  timestamp_conflicts: {
+    severity: "warning",
+    title: (count) => `${formatCount(count, "conflict")} over a last-modified time only`,
+    consequence: "Both edits were kept, but each such pair adds an unresolved conflict, and the earlier time can win.",
+    remedy: (command) => `Keep the later time in each column above: ${command("merge")} TABLE --max COLUMN`,
   },
   duplicate_numbers: {
     severity: "warning",

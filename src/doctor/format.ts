@@ -9,11 +9,17 @@ const LABEL_WIDTH = 8;
 /** Longer lists are cut, so that the report stays short. */
 const MAX_NAMES = 12;
 const MAX_DETAILS = 5;
+const NOT_CHECKED = `Not checked: what the application does. Writing on several nodes is unsafe if it chooses IDs or
+unique names itself, computes values from earlier ones, or caches rows in memory. Test it with
+concurrent writes, then run \`marmot conflicts\` and \`marmot verify\`.`;
 
 export function formatFindings(report: Findings, dbPath: string): string {
-  if (report.findings.length === 0) return `No problems found in ${dbPath}.`;
   const blocks = report.findings.map((finding) => formatFinding(finding).join("\n"));
-  return [...blocks, `Found ${formatTotals(report)} in ${dbPath}.`].join("\n\n");
+  const totals = blocks.length === 0
+    ? `No problems found in ${dbPath}.`
+    : `Found ${formatTotals(report)} in ${dbPath}.`;
+  // A report without errors is easily taken as proof that the application can write on several nodes.
+  return [...blocks, ...report.errors === 0 ? [NOT_CHECKED] : [], totals].join("\n\n");
 }
 
 /** Returns one line with the totals and the errors' titles, or undefined if there are no findings. */

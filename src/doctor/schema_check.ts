@@ -1,19 +1,30 @@
-/** Finds the risks that follow from a database's schema. It reads no rows. */
+/** Finds the risks that follow from a database's schema. It scans no table. */
 import type { Database } from "../core/database_interface.ts";
 import { getExclusionReason, type TablePatterns } from "../core/table_filter.ts";
 import { canAddAutoincrement, withAutoincrement } from "../sqlite/catalog/autoincrement.ts";
 import { readForeignKeys } from "../sqlite/catalog/foreign_keys.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { readSchema, type Schema, type SkippedTable, type Table } from "../sqlite/catalog/introspect.ts";
-import { isVirtualTable, tokenize } from "../sqlite/ddl/normalize.ts";
+import { tokenize } from "../sqlite/catalog/sql_scanner.ts";
+import { isVirtualTable } from "../sqlite/ddl/normalize.ts";
 import { readSchemaObjects, type SchemaObject } from "../sqlite/ddl/schema_objects.ts";
 import { disableCheckConstraints } from "../sqlite/driver/pragmas.ts";
 import { fold } from "../sqlite/driver/quote.ts";
-import { findCollidingTables } from "../sqlite/metadata/autoincrement_policy.ts";
+import {
+  findAutoincrementRisk,
+  findCollidingTables,
+  findReasonToSkip,
+} from "../sqlite/metadata/autoincrement_policy.ts";
 import { readEffectiveFilter } from "../sqlite/metadata/backup_metadata.ts";
-import { readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
+import { isAutoincrement, readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
 import { TriggerPolicy } from "../sqlite/writer/trigger_policy.ts";
-import { findCountedKeys, recognizeQueue, recognizeUnguardedNumber } from "./coordination.ts";
+import {
+  findContendedKeys,
+  findCounterColumns,
+  recognizeApplicationIds,
+  recognizeQueue,
+  recognizeUnguardedNumber,
+} from "./coordination.ts";
 import type { FindingItem, Observations } from "./findings.ts";
 import { hasDerivedKey, readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
 import { listIndexedColumns } from "../sqlite/catalog/row_matcher.ts";
@@ -50,11 +61,14 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
     .filter(({ name, isShadow }) => !isShadow && !replicated.has(fold(name)));
   const objects = readSchemaObjects(db);
   const foreignKeys = Map.groupBy(readForeignKeys(db), ({ from }) => from);
+  const getForeignKeys = ({ name }: Table) => foreignKeys.get(fold(name)) ?? [];
   return {
-    ...checkKeys(tables, findCollidingTables(db, schema, patterns)),
+    ...checkKeys(db, schema, tables, findCollidingTables(db, schema, patterns)),
     unreplicated_tables: omitDerivedTables(unreplicated, objects).sort((a, b) => a.name < b.name ? -1 : 1)
       .map(({ name, reason }) => ({ table: name, detail: reason })),
-    contended_unique: describe(tables, (t) => findCountedKeys(t, foreignKeys.get(fold(t.name)) ?? []).join("; ")),
+    contended_unique: describe(tables, (table) => findContendedKeys(table, getForeignKeys(table)).join("; ")),
+    application_ids: describe(tables, (table) => recognizeApplicationIds(table, getForeignKeys(table))),
+    counter_columns: describe(tables, (table) => findCounterColumns(table).join(", ")),
     unindexed_tables: tables.filter(({ identity, name }) =>
       identity === "whole row" && listIndexedColumns(db, name).length === 0
     )
@@ -73,17 +87,21 @@ function describe(tables: Iterable<Table>, getDetail: (table: Table) => string |
   });
 }
 
-function checkKeys(tables: readonly Table[], colliding: readonly Table[]): Observations {
-  const canFix = (table: Table, index: number) =>
-    index < MAX_TRIAL_EDITS ? canAddAutoincrement(table) : withAutoincrement(table.sql) !== undefined;
-  const isFixable = new Map(colliding.map((table, index) => [table.name, canFix(table, index)]));
-  const explainUnfixable = ({ name, key, rowid }: Table) => {
-    if (isFixable.get(name) === false) return "its definition cannot be edited safely";
-    return key[0] === rowid ? "it has no primary key and is replicated by rowid" : undefined;
+function checkKeys(db: Database, schema: Schema, tables: readonly Table[], colliding: readonly Table[]): Observations {
+  const explainUnfixable = (table: Table, index: number) => {
+    const isEditable = index < MAX_TRIAL_EDITS
+      ? canAddAutoincrement(table)
+      : withAutoincrement(table.sql) !== undefined;
+    return isEditable ? findReasonToSkip(db, table, schema) : "its definition cannot be edited safely";
   };
+  const reasons = new Map(colliding.map((table, index) => [table.name, explainUnfixable(table, index)]));
+  const isFixable = ({ name }: Table) => reasons.has(name) && reasons.get(name) === undefined;
+  const explainCollision = ({ name, key, rowid }: Table) =>
+    key[0] === rowid ? "it has no primary key and is replicated by rowid" : reasons.get(name);
   return {
-    colliding_ids: tables.filter(({ name }) => isFixable.get(name)).map(({ name }) => ({ table: name })),
-    colliding_keys: describe(tables, explainUnfixable),
+    colliding_ids: tables.filter(isFixable).map(({ name }) => ({ table: name })),
+    colliding_keys: describe(tables, explainCollision),
+    restricted_ids: describe(tables.filter(isAutoincrement), (table) => findAutoincrementRisk(db, table, schema)),
   };
 }
 

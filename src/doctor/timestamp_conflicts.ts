@@ -1,5 +1,12 @@
 /** Recognizes conflicts in which two edits were merged, and only the column that records their time differs. */
+import type { Database } from "../core/database_interface.ts";
+import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
+import { fold } from "../sqlite/driver/quote.ts";
+import { readConflicts, toRowRecord } from "../sqlite/metadata/conflicts.ts";
+import { readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
+import { readMergePolicy, resolveTablePolicy } from "../sqlite/metadata/merge_policy.ts";
 import { isLastModifiedColumn } from "./coordination.ts";
+import type { Observations } from "./findings.ts";
 
 type Row = Readonly<Record<string, unknown>> | null;
 
@@ -23,4 +30,22 @@ export function findTimestampConflicts(
   });
   const groups = Map.groupBy(found, (entry) => JSON.stringify(entry));
   return [...groups.values()].map((group) => ({ ...group[0]!, count: group.length }));
+}
+
+/** Examines the unresolved conflicts of the tables that have a last-modified column without --max. */
+export function checkTimestampConflicts(db: Database): Observations {
+  if (!hasInternalTables(db)) return {};
+  const [{ tables, names }, policy] = [readCapturedTables(db), readMergePolicy(db)];
+  const items = tables.filter(({ columns }) => columns.some(isLastModifiedColumn)).flatMap((table) => {
+    const conflicts = readConflicts(db, { table: table.name }).filter(({ resolution }) => resolution === null)
+      .map(({ kind, winner, loser }) => ({
+        table: table.name,
+        kind,
+        winner: { row: toRowRecord(winner) },
+        loser: { row: toRowRecord(loser) },
+      }));
+    const { max } = resolveTablePolicy(policy, table, names);
+    return findTimestampConflicts(conflicts).filter(({ column }) => !max.includes(fold(column)));
+  });
+  return { timestamp_conflicts: items.map(({ table, column, count }) => ({ table, detail: column, rows: count })) };
 }

@@ -145,11 +145,12 @@ export class AutoincrementSync {
     if (shared === undefined) return false;
     const local = readAutoincrementPolicy(db);
     if (local.version > shared.version) this.follower.requestExchange();
-    if (local.version > shared.version || (local.version === shared.version && local.all === shared.all)) return false;
+    const isSame = local.all === shared.all && String(local.reverted ?? []) === String(shared.reverted ?? []);
+    if (local.version > shared.version || (local.version === shared.version && isSame)) return false;
     const adopt = () => {
       // A command may have changed the policy since it was read.
       const current = readAutoincrementPolicy(db);
-      if (current.version <= shared.version) requestAutoincrementPolicy(db, { ...current, ...shared });
+      if (current.version <= shared.version) requestAutoincrementPolicy(db, { ...shared, tables: current.tables });
     };
     inCommitWindow(() => transaction(db, "IMMEDIATE", adopt));
     log.info("adopted the cluster's AUTOINCREMENT setting", { automatic: shared.all });
@@ -158,10 +159,10 @@ export class AutoincrementSync {
   }
 
   private exchange(registry: Registry): Promise<void> {
-    const { all, version } = readAutoincrementPolicy(this.options.db);
+    const { all, reverted, version } = readAutoincrementPolicy(this.options.db);
     const updated = AUTOINCREMENT_KEY.update(
       registry,
-      (stored) => version > stored.version ? { all, version } : undefined,
+      (stored) => version > stored.version ? { all, reverted, version } : undefined,
     );
     return updated.then((stored) => {
       [this.shared, this.isCheckDue] = [stored, true];

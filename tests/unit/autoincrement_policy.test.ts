@@ -6,7 +6,10 @@ import {
   disableAutomaticAutoincrement,
   enableAutoincrement,
   enableAutoincrementEverywhere,
+  revertAutoincrement,
 } from "../../src/node/admin/id_report.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { editSchemaTable } from "../../src/sqlite/driver/pragmas.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { corePair } from "../harness/core_pair.ts";
 import { memoryCluster, type MemoryMember } from "../harness/memory_cluster.ts";
@@ -94,4 +97,73 @@ test("replicated schemas converge with AUTOINCREMENT when a node without the set
     assert.deepEqual(member.rows("SELECT label FROM trial"), [["kept"]]);
     assert.deepEqual(pair.problems(member), []);
   }
+});
+
+test("the fix skips every table in which an insert could then fail, also when the table is created later", async () => {
+  const skipped = {
+    single: "id INTEGER PRIMARY KEY CHECK (id = 1)",
+    few: 'id INTEGER PRIMARY KEY, CONSTRAINT small CHECK ("ID" BETWEEN 1 AND 9)',
+    aliased: "id INTEGER PRIMARY KEY, CHECK (rowid < 9)",
+    negated: "id INTEGER PRIMARY KEY CHECK (NOT (id > 9))",
+    derived: "id INTEGER PRIMARY KEY, twice AS (2 * id) CHECK (twice < 9)",
+    guarded: "id INTEGER PRIMARY KEY",
+    huge: "id INTEGER PRIMARY KEY",
+  };
+  await using cluster = await memoryCluster();
+  const a = cluster.add(`${Object.entries(skipped).map(([name, body]) => `CREATE TABLE ${name}(${body});`).join("")}
+    CREATE TRIGGER guard AFTER INSERT ON guarded WHEN NEW.id > 1 BEGIN SELECT RAISE(ABORT, 'one row'); END;
+    INSERT INTO huge VALUES (9223372036854775807);
+    CREATE TABLE tree(id INTEGER PRIMARY KEY CHECK (id >= 0), parent CHECK (parent <> id), kind CHECK (kind <> 'id'))`);
+  assert.deepEqual(await enableAutoincrementEverywhere(a.path, ALL_TABLES), ["tree"]);
+  a.app.exec(`CREATE TABLE later(${skipped.single})`);
+  await a.start();
+  assert.equal(a.value(CONVERTED), "tree");
+  for (const name of [...Object.keys(skipped), "later"]) {
+    for (let i = 0; i < 10; i++) a.app.exec(`DELETE FROM ${name} WHERE id < 10; INSERT INTO ${name} DEFAULT VALUES`);
+  }
+  assert.throws(() => enableAutoincrement(a.path, "single"), /allows only one ID/);
+  assert.throws(() => enableAutoincrement(a.path, "huge"), /near the maximum/);
+});
+
+test("converts tables with a sorted key, or with a collation or function of the application", async () => {
+  await using cluster = await memoryCluster();
+  const a = cluster.add(`CREATE TABLE up(id INTEGER, PRIMARY KEY (id ASC));
+    CREATE TABLE down(id INTEGER, PRIMARY KEY (id COLLATE BINARY DESC))`);
+  a.app.function("is_valid", { deterministic: true, varargs: true }, () => 1);
+  a.app.exec(`CREATE TABLE checked(id INTEGER PRIMARY KEY, a CHECK (is_valid(a)), b AS (is_valid(a)) NOT NULL);
+    CREATE TABLE named(id INTEGER PRIMARY KEY, name TEXT COLLATE NOCASE); CREATE INDEX by_name ON named(name);
+    INSERT INTO named VALUES (7, 'x'); INSERT INTO checked(a) VALUES (1)`);
+  // node:sqlite cannot register a collation.
+  using db = openDatabase(a.path);
+  editSchemaTable(db, () => db.exec("UPDATE sqlite_schema SET sql = replace(sql, 'NOCASE', 'localized')"));
+  enableAutoincrement(a.path, "named");
+  assert.deepEqual(await enableAutoincrementEverywhere(a.path, ALL_TABLES), ["checked", "down", "up"]);
+  assert.deepEqual(db.prepare("SELECT seq FROM sqlite_sequence WHERE name = 'named'").all(), [[7n]]);
+  assert.equal(
+    a.value("SELECT sql LIKE '%AUTOINCREMENT, name TEXT COLLATE localized)' FROM sqlite_schema WHERE name = 'named'"),
+    1,
+  );
+});
+
+test("reverting restores the definition on running and returning nodes, until the table is converted by name", async () => {
+  await using cluster = await memoryCluster();
+  const schema = `${TRIAL}; CREATE TABLE study(id INTEGER PRIMARY KEY)`;
+  const members = [cluster.add(schema), cluster.add(schema), cluster.add(schema)] as const;
+  const [a, b, c] = members;
+  for (const member of members) await member.start();
+  await enableAutoincrementEverywhere(a.path, ALL_TABLES);
+  for (const member of members) await waitForConverted(member, "study,trial");
+  await c.stop();
+  revertAutoincrement(b.path, "TRIAL");
+  assert.throws(() => revertAutoincrement(b.path, "trial"), /no table of this name has it/);
+  await c.start();
+  for (const member of members) {
+    await waitForConverted(member, "study");
+    assert.equal(member.value("SELECT sql FROM sqlite_schema WHERE name = 'trial'"), TRIAL);
+    assert.equal(member.value("PRAGMA integrity_check"), "ok");
+  }
+  assert.equal(c.value("INSERT INTO trial(label) VALUES ('first') RETURNING id"), 1);
+  assert.deepEqual(await enableAutoincrementEverywhere(a.path, ALL_TABLES), []);
+  enableAutoincrement(a.path, "trial");
+  for (const member of members) await waitForConverted(member, "study,trial");
 });

@@ -13,6 +13,7 @@ import { readReportIfStarted } from "../../src/http/dashboard_state.ts";
 import { renderMetrics } from "../../src/http/metrics.ts";
 import { type BackupState, readBackupFile } from "../../src/state/backup_file.ts";
 import { waitUntil } from "../harness/cluster.ts";
+import { corePair } from "../harness/core_pair.ts";
 import { memoryCluster, type MemoryMember } from "../harness/memory_cluster.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 
@@ -61,13 +62,47 @@ test("reports the risks of a plain database, worst first, without changing it", 
   assert.ok(!existsSync(`${a.path}-marmot`));
 
   const configured = await runDoctor(a, { exclude: ["task", "p*", "i*", "App*"], wal: true, store: "/mnt/backup" });
-  assert.equal(formatFindings(configured, "my.db"), "No problems found in my.db.");
+  assert.match(formatFindings(configured, "my.db"), /^Not checked: .*chooses IDs.*\n\nNo problems found in my\.db\.$/s);
 });
 
-test("reports a table whose definition cannot be edited separately from those that --fix repairs", async () => {
+test("reports tables that AUTOINCREMENT can break separately from those that --fix repairs", async () => {
   await using cluster = await memoryCluster();
-  const a = cluster.add("CREATE TABLE odd(id INTEGER, PRIMARY KEY (id DESC))");
-  assert.deepEqual(listTables(await runDoctor(a), "colliding_keys"), ["odd"]);
+  const a = cluster.add(`CREATE TABLE sorted(id INTEGER, PRIMARY KEY (id DESC));
+    CREATE TABLE few(id INTEGER PRIMARY KEY CHECK (id < 10)); CREATE TABLE one(id INTEGER PRIMARY KEY CHECK (id = 1));
+    CREATE TABLE broken(id INTEGER PRIMARY KEY AUTOINCREMENT CHECK (id = 1))`);
+  const report = await runDoctor(a);
+  const kinds = ["colliding_ids", "colliding_keys", "restricted_ids"] as const;
+  assert.deepEqual(kinds.map((kind) => listTables(report, kind)), [["sorted"], ["few"], ["broken"]]);
+});
+
+test("warns about slugs, counters and IDs that the application chooses", async () => {
+  await using cluster = await memoryCluster();
+  const a = cluster.add(`CREATE TABLE posts(id TEXT PRIMARY KEY, slug TEXT, type TEXT, UNIQUE (slug, type));
+    CREATE TABLE drafts(id TEXT PRIMARY KEY, slug TEXT, discount INT, account INT, views TEXT);
+    CREATE TABLE wp_posts(ID INTEGER PRIMARY KEY AUTOINCREMENT, comment_count INT);
+    CREATE TABLE events(stream_ordering INTEGER PRIMARY KEY AUTOINCREMENT, body TEXT);
+    CREATE TABLE tokens(id BIGINT PRIMARY KEY); CREATE TABLE details(id BIGINT PRIMARY KEY REFERENCES tokens);
+    CREATE TABLE devices(id UUID PRIMARY KEY)`);
+  const report = await runDoctor(a);
+  const kinds = ["contended_unique", "counter_columns", "application_ids"] as const;
+  assert.deepEqual(kinds.map((kind) => listTables(report, kind)), [["posts"], ["wp_posts"], ["events", "tokens"]]);
+});
+
+test("suggests --max for a last-modified column once it has caused a conflict", async () => {
+  await using pair = await corePair(
+    "CREATE TABLE page(id TEXT PRIMARY KEY, title, body, updated_at); INSERT INTO page VALUES ('p', '', '', 0)",
+    { mergePolicy: { mode: "column", tables: [] } },
+  );
+  const findItems = async () => {
+    const { findings } = await examine(pair.a.node.db.path, DEFAULT_SETTINGS, { runtime, signal });
+    return findings.find(({ kind }) => kind === "timestamp_conflicts")?.items;
+  };
+  await pair.converged();
+  assert.equal(await findItems(), undefined);
+  pair.a.run("UPDATE page SET title = 'a', updated_at = 1");
+  pair.b.run("UPDATE page SET body = 'b', updated_at = 2");
+  await pair.converged("page");
+  assert.deepEqual(await findItems(), [{ table: "page", detail: "updated_at", rows: 1 }]);
 });
 
 test("warns that positions in a nested set tree can repeat", async () => {

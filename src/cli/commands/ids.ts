@@ -4,6 +4,7 @@ import {
   disableAutomaticAutoincrement,
   enableAutoincrement,
   readIdReport,
+  revertAutoincrement,
   type TableIdReport,
 } from "../../node/admin/id_report.ts";
 import type { Report } from "./output.ts";
@@ -21,9 +22,17 @@ interface IdsRequest {
   readonly autoincrement: string | undefined;
   /** Stop adding AUTOINCREMENT automatically. */
   readonly manual: boolean;
+  /** The table from which AUTOINCREMENT should be removed. */
+  readonly revert: string | undefined;
 }
 
-export function ids({ dbPath }: CommandContext, { autoincrement: table, manual }: IdsRequest): Report {
+export function ids({ dbPath }: CommandContext, { autoincrement: table, manual, revert }: IdsRequest): Report {
+  if (revert !== undefined) {
+    revertAutoincrement(dbPath, revert);
+    const text = `Removed AUTOINCREMENT from ${revert}. Other nodes follow when they and this node are online. ` +
+      "If several nodes insert into the table, their IDs can collide.";
+    return { text, json: { reverted: revert } };
+  }
   if (manual) {
     disableAutomaticAutoincrement(dbPath);
     const text = "Marmot will no longer add AUTOINCREMENT to new or rebuilt tables. Tables that have it keep it.";

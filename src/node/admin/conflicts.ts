@@ -14,13 +14,13 @@ import {
   type LoggedConflict,
   readConflicts,
   type Resolution,
+  toRowRecord,
   writeResolution,
 } from "../../sqlite/metadata/conflicts.ts";
 import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { restoreRow } from "../../sqlite/writer/restore_conflict_row.ts";
-import { type TableChanges, toDisplayValue } from "../../wire/change.ts";
 
 /** A conflict in the format of `marmot conflicts --json`. */
 export interface ConflictReport {
@@ -179,10 +179,4 @@ function toConflictReport(conflict: LoggedConflict): ConflictReport {
     key: shape?.key.map((index) => shape.columns[index]!) ?? [],
     resolution,
   };
-}
-
-function toRowRecord(changes: TableChanges | undefined): Record<string, unknown> | null {
-  const values = changes?.changes[0]?.values;
-  if (changes === undefined || values === undefined) return null;
-  return Object.fromEntries(changes.columns.map((column, index) => [column, toDisplayValue(values[index]!)]));
 }

@@ -2,13 +2,23 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import type { TablePatterns } from "../../core/table_filter.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { hasSingleId } from "../../sqlite/catalog/id_restrictions.ts";
+import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
 import { withDatabase } from "../../state/data_directory.ts";
-import { addAutoincrement, canAddAutoincrement, runIntegrityCheck } from "../../sqlite/catalog/autoincrement.ts";
+import {
+  addAutoincrement,
+  canAddAutoincrement,
+  readHighestId,
+  removeAutoincrement,
+  runIntegrityCheck,
+} from "../../sqlite/catalog/autoincrement.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { BATCH_PAUSE_MS } from "../../sqlite/driver/retry.ts";
 import {
+  type AutoincrementPolicy,
   findCollidingTables,
-  hasParentKey,
+  findReasonToSkip,
+  hasGivenIds,
   readAutoincrementPolicy,
   requestAutoincrementPolicy,
 } from "../../sqlite/metadata/autoincrement_policy.ts";
@@ -51,7 +61,7 @@ export function readIdReport(dbPath: string): TableIdReport[] {
       if (captured?.has(fold(table.name)) === false) return "local";
       if (!table.assignedKey) return "given";
       if (isAutoincrement(table)) return "apart";
-      return hasParentKey(db, table) ? "given" : "colliding";
+      return hasGivenIds(db, table) ? "given" : "colliding";
     };
     const reports = [...tables.values()].map((table): TableIdReport => {
       const kind = classify(table);
@@ -71,9 +81,9 @@ export function enableAutoincrement(dbPath: string, name: string): void {
   withDatabase(dbPath, {}, (db) => {
     transaction(db, "IMMEDIATE", () => {
       const table = readSchema(db, false).tables.get(fold(name));
-      requireEligible(table, name);
+      requireEligible(db, table, name);
       convertTables(db, [table]);
-      const policy = readAutoincrementPolicy(db);
+      const policy = setReverted(readAutoincrementPolicy(db), table, false);
       requestAutoincrementPolicy(db, { ...policy, tables: [...new Set([...policy.tables, fold(table.name)])] });
     });
     const state = runIntegrityCheck(db);
@@ -92,8 +102,11 @@ export function enableAutoincrement(dbPath: string, name: string): void {
  */
 export async function enableAutoincrementEverywhere(dbPath: string, patterns: TablePatterns): Promise<string[]> {
   const convertBatch = (db: Database) => {
-    const colliding = findCollidingTables(db, readSchema(db, false), readEffectiveFilter(db, patterns));
-    const tables = colliding.values().filter(canAddAutoincrement).take(TABLES_PER_TRANSACTION).toArray();
+    const schema = readSchema(db, false);
+    const tables = findCollidingTables(db, schema, readEffectiveFilter(db, patterns)).values()
+      .filter((table) => findReasonToSkip(db, table, schema) === undefined && canAddAutoincrement(table)).take(
+        TABLES_PER_TRANSACTION,
+      ).toArray();
     convertTables(db, tables);
     const policy = readAutoincrementPolicy(db);
     // This comes last, because a running node would convert all remaining tables in one transaction.
@@ -113,16 +126,46 @@ export async function enableAutoincrementEverywhere(dbPath: string, patterns: Ta
 export function disableAutomaticAutoincrement(dbPath: string): void {
   withDatabase(dbPath, {}, (db) =>
     transaction(db, "IMMEDIATE", () => {
-      requestAutoincrementPolicy(db, { all: false, version: readAutoincrementPolicy(db).version + 1, tables: [] });
+      const policy = readAutoincrementPolicy(db);
+      requestAutoincrementPolicy(db, { ...policy, all: false, version: policy.version + 1, tables: [] });
     }));
 }
 
-function requireEligible(table: Table | undefined, name: string): asserts table is Table {
+/**
+ * Removes AUTOINCREMENT from a table on all nodes, and keeps Marmot from adding it again.
+ * @throws MarmotError (usage) if the table does not have it
+ */
+export function revertAutoincrement(dbPath: string, name: string): void {
+  withDatabase(dbPath, {}, (db) =>
+    transaction(db, "IMMEDIATE", () => {
+      const table = readSchema(db, false).tables.get(fold(name));
+      if (table === undefined || !isAutoincrement(table)) {
+        const reason = "no table of this name has it. Run `marmot ids` to list the tables.";
+        throw new MarmotError(`Cannot remove AUTOINCREMENT from ${name}: ${reason}`, EXIT.usage);
+      }
+      removeAutoincrement(db, [table]);
+      installIdTriggers(db);
+      requestAutoincrementPolicy(db, setReverted(readAutoincrementPolicy(db), table, true));
+    }));
+}
+
+function setReverted(policy: AutoincrementPolicy, { name }: Table, isReverted: boolean): AutoincrementPolicy {
+  const { reverted = [], version } = policy;
+  if (reverted.includes(fold(name)) === isReverted) return policy;
+  const changed = isReverted ? [...reverted, fold(name)] : reverted.filter((other) => other !== fold(name));
+  return { ...policy, reverted: changed, version: version + 1 };
+}
+
+function requireEligible(db: Database, table: Table | undefined, name: string): asserts table is Table {
   if (table === undefined) throw ineligibleTableError(name, "the table does not exist or has no primary key");
   if (!table.assignedKey) {
     throw ineligibleTableError(name, "its key is not an INTEGER PRIMARY KEY, so the application supplies the IDs");
   }
   if (isAutoincrement(table)) throw ineligibleTableError(name, "the table already uses AUTOINCREMENT");
+  if (hasSingleId(table)) throw ineligibleTableError(name, "a CHECK constraint allows only one ID");
+  if (readHighestId(db, table) >= MANAGED_ID_LIMIT) {
+    throw ineligibleTableError(name, "its highest ID is near the maximum");
+  }
   if (canAddAutoincrement(table)) return;
   throw new MarmotError(
     `Cannot add AUTOINCREMENT to ${name}: its CREATE TABLE statement could not be parsed. Rebuild the table with your ` +
@@ -134,7 +177,11 @@ function requireEligible(table: Table | undefined, name: string): asserts table 
 /** Adds AUTOINCREMENT and the ID triggers together, so that the next insert already uses this node's partition. */
 function convertTables(db: Database, converted: readonly Table[]): void {
   addAutoincrement(db, converted);
-  if (converted.length === 0 || !hasInternalTables(db)) return;
+  if (converted.length > 0) installIdTriggers(db);
+}
+
+function installIdTriggers(db: Database): void {
+  if (!hasInternalTables(db)) return;
   const { tables, names } = readCapturedTables(db);
   new IdSequences(db).install(tables, names);
 }

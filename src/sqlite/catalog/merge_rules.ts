@@ -46,14 +46,9 @@ export function hasWritingBeforeTrigger(triggers: readonly Trigger[]): boolean {
 
 /** Groups the columns of each CHECK constraint and foreign key, and joins groups that overlap. */
 function findGroups(table: Table): string[][] {
-  const sql = stripComments(table.sql);
-  const tokens = listTokens(sql);
   let groups: string[][] = [];
-  for (const [index, { text, end }] of tokens.entries()) {
-    const isForeignKey = fold(text) === "key" && fold(tokens[index - 1]?.text ?? "") === "foreign";
-    if (fold(text) !== "check" && !isForeignKey) continue;
-    const start = sql.indexOf("(", end) + 1;
-    const columns = findInputs(table, sql.slice(start, findTopLevel(sql, start, (char) => char === ")")));
+  for (const { body } of listConstraints(table)) {
+    const columns = findInputs(table, body);
     if (columns.length < 2) continue;
     const overlapping = groups.filter((group) => group.some((column) => columns.includes(column)));
     groups = [...groups.filter((group) => !overlapping.includes(group)), [
@@ -63,8 +58,20 @@ function findGroups(table: Table): string[][] {
   return groups;
 }
 
+/** Returns the expression of each CHECK constraint and the column list of each FOREIGN KEY clause. */
+export function listConstraints(table: Table): { readonly isCheck: boolean; readonly body: string }[] {
+  const sql = stripComments(table.sql);
+  return listTokens(sql).flatMap(({ text, end }, index, tokens) => {
+    const isCheck = fold(text) === "check";
+    const isForeignKey = fold(text) === "key" && fold(tokens[index - 1]?.text ?? "") === "foreign";
+    if (!isCheck && !isForeignKey) return [];
+    const start = sql.indexOf("(", end) + 1;
+    return { isCheck, body: sql.slice(start, findTopLevel(sql, start, (char) => char === ")")) };
+  });
+}
+
 /** Returns the stored columns that an expression may read. A generated column stands for its inputs. */
-function findInputs(table: Table, sql: string): string[] {
+export function findInputs(table: Table, sql: string): string[] {
   const names = new Set(listNames(sql));
   const generated = new Set(table.generated.map(fold));
   const definitions = generated.size === 0 ? [] : splitDefinitions(table.sql).map(listNames);

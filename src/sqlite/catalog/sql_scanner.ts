@@ -1,4 +1,5 @@
 /** Scans schema SQL for details that no pragma reports, such as index expressions and partial index conditions. */
+import { fold, id, unquote } from "../driver/quote.ts";
 
 export interface IndexParts {
   /** The indexed terms as written, without ASC or DESC. */
@@ -8,6 +9,32 @@ export interface IndexParts {
 
 /** The number of characters searched for AS and its opening parenthesis. */
 const AS_LOOKAHEAD_CHARS = 40;
+/** Keywords that start a table constraint. A column can have one of these names only if it is quoted. */
+export const CONSTRAINT_KEYWORDS: readonly string[] = ["constraint", "primary", "unique", "check", "foreign"];
+const TOKEN_PATTERN = /[\w$\u0080-\uffff]+|\|\||[<>=!]=|<>|->>?|<<|>>|./suy;
+
+/** Splits SQL into case-folded tokens, with identifiers unquoted and comments removed. */
+export function tokenize(sql: string): string[] {
+  const tokens: string[] = [];
+  for (let i = 0; i < sql.length;) {
+    const end = skipQuoted(sql, i);
+    if (end > i) {
+      const quoted = sql.slice(i, end);
+      if (quoted.startsWith("'")) tokens.push(quoted);
+      else if (!quoted.startsWith("--") && !quoted.startsWith("/*")) {
+        const name = fold(unquote(quoted));
+        tokens.push(CONSTRAINT_KEYWORDS.includes(name) ? id(name) : name);
+      }
+      i = end;
+      continue;
+    }
+    TOKEN_PATTERN.lastIndex = i;
+    const [token] = TOKEN_PATTERN.exec(sql)!;
+    if (token.trim() !== "") tokens.push(fold(token));
+    i += token.length;
+  }
+  return tokens;
+}
 
 /**
  * Extracts the terms and the WHERE clause of an index.

@@ -38,7 +38,9 @@ export function eraseInternalTables(db: Database): void {
     const autoincrement = readAutoincrementPolicy(db);
     dropInternalObjects(db);
     writeRestoredSettings(db, settings);
-    if (autoincrement.all || autoincrement.tables.length > 0) requestAutoincrementPolicy(db, autoincrement);
+    if (autoincrement.all || autoincrement.tables.length > 0 || autoincrement.reverted?.length) {
+      requestAutoincrementPolicy(db, autoincrement);
+    }
   });
 }
 

@@ -1,34 +1,8 @@
 /** Parses and normalizes schema SQL, so that comparisons ignore quoting, case, comments and whitespace. */
-import { findTopLevel, skipQuoted, stripComments } from "../catalog/sql_scanner.ts";
-import { fold, id, unquote } from "../driver/quote.ts";
+import { CONSTRAINT_KEYWORDS, findTopLevel, stripComments, tokenize } from "../catalog/sql_scanner.ts";
+import { fold, unquote } from "../driver/quote.ts";
 
-/** Keywords that start a table constraint. A column can have one of these names only if it is quoted. */
-const CONSTRAINT_KEYWORDS: readonly string[] = ["constraint", "primary", "unique", "check", "foreign"];
 const LEADING_NAME_PATTERN = /^\s*("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|[\w$\u0080-\uffff]+)/u;
-const TOKEN_PATTERN = /[\w$\u0080-\uffff]+|\|\||[<>=!]=|<>|->>?|<<|>>|./suy;
-
-/** Splits SQL into case-folded tokens, with identifiers unquoted and comments removed. */
-export function tokenize(sql: string): string[] {
-  const tokens: string[] = [];
-  for (let i = 0; i < sql.length;) {
-    const end = skipQuoted(sql, i);
-    if (end > i) {
-      const quoted = sql.slice(i, end);
-      if (quoted.startsWith("'")) tokens.push(quoted);
-      else if (!quoted.startsWith("--") && !quoted.startsWith("/*")) {
-        const name = fold(unquote(quoted));
-        tokens.push(CONSTRAINT_KEYWORDS.includes(name) ? id(name) : name);
-      }
-      i = end;
-      continue;
-    }
-    TOKEN_PATTERN.lastIndex = i;
-    const [token] = TOKEN_PATTERN.exec(sql)!;
-    if (token.trim() !== "") tokens.push(fold(token));
-    i += token.length;
-  }
-  return tokens;
-}
 
 /** A column definition, a table constraint or the table options in a CREATE TABLE statement. */
 export interface TableClause {

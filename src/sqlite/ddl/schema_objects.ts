@@ -4,9 +4,10 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import { isNodeLocalTable } from "../../core/table_filter.ts";
+import { tokenize } from "../catalog/sql_scanner.ts";
 import { fold } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
-import { isVirtualTable, normalizeSql, tokenize } from "./normalize.ts";
+import { isVirtualTable, normalizeSql } from "./normalize.ts";
 
 export const OBJECT_TYPES = ["table", "index", "view", "trigger"] as const;
 export type ObjectType = typeof OBJECT_TYPES[number];

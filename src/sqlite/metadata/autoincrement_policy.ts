@@ -7,10 +7,12 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import { getExclusionReason, type TablePatterns } from "../../core/table_filter.ts";
-import { addAutoincrement, canAddAutoincrement } from "../catalog/autoincrement.ts";
+import { addAutoincrement, canAddAutoincrement, readHighestId, removeAutoincrement } from "../catalog/autoincrement.ts";
+import { describeIdRestriction, hasSingleId } from "../catalog/id_restrictions.ts";
 import { PREFIX, type Schema, type Table } from "../catalog/introspect.ts";
 import { fold } from "../driver/quote.ts";
 import { isAutoincrement } from "./id_partitions.ts";
+import { MANAGED_ID_LIMIT } from "./id_triggers.ts";
 import { StagedValue } from "./staged_value.ts";
 
 const POLICY = new StagedValue<AutoincrementPolicy>("autoincrement", `${PREFIX}autoincrement`, "policy");
@@ -19,7 +21,9 @@ const POLICY = new StagedValue<AutoincrementPolicy>("autoincrement", `${PREFIX}a
 export interface SharedAutoincrementPolicy {
   /** True if every replicated table whose IDs SQLite assigns must have AUTOINCREMENT. */
   readonly all: boolean;
-  /** Increases whenever an operator changes `all`. */
+  /** The case-folded names of the tables from which an operator has removed the keyword. Version 0.3 ignores it. */
+  readonly reverted?: readonly string[] | undefined;
+  /** Increases whenever an operator changes `all` or `reverted`. */
   readonly version: number;
 }
 
@@ -45,30 +49,54 @@ export function storeRequestedPolicy(db: Database, schema: Schema): void {
 }
 
 /** Returns true if the table's first key column is a foreign key. The application copies it from the parent row. */
-export function hasParentKey(db: Database, table: Table): boolean {
+function hasParentKey(db: Database, table: Table): boolean {
   const sql = `SELECT 1 FROM pragma_foreign_key_list(?, 'main') WHERE "from" = ? COLLATE NOCASE`;
   return db.prepare(sql).get(table.name, table.key[0]!) !== undefined;
+}
+
+/** Returns true if the application must choose the table's IDs, because they are a parent's or only one is valid. */
+export function hasGivenIds(db: Database, table: Table): boolean {
+  return hasSingleId(table) || hasParentKey(db, table);
+}
+
+/** Returns the reason why AUTOINCREMENT can make inserts into the table fail, if there is one. */
+export function findAutoincrementRisk(db: Database, table: Table, schema: Schema): string | undefined {
+  return readHighestId(db, table) >= MANAGED_ID_LIMIT
+    ? "its highest ID is near the maximum"
+    : describeIdRestriction(table, schema);
+}
+
+/** Returns the reason why a colliding table must not be given AUTOINCREMENT automatically, if there is one. */
+export function findReasonToSkip(db: Database, table: Table, schema: Schema): string | undefined {
+  const isReverted = readAutoincrementPolicy(db).reverted?.includes(fold(table.name));
+  return isReverted ? "AUTOINCREMENT was removed with `marmot ids --revert`" : findAutoincrementRisk(db, table, schema);
 }
 
 /** Returns the replicated tables in which SQLite assigns IDs without a partition. */
 export function findCollidingTables(db: Database, { tables }: Schema, patterns: TablePatterns): Table[] {
   return [...tables.values()].filter((table) =>
     table.assignedKey && !isAutoincrement(table) && getExclusionReason(table.name, patterns) === undefined &&
-    !hasParentKey(db, table)
+    !hasGivenIds(db, table)
   );
 }
 
 /**
- * Adds AUTOINCREMENT wherever the policy requires it and the definition can be edited. Must be called inside the write
- * transaction in which `schema` is current.
+ * Adds AUTOINCREMENT wherever the policy requires it and that is safe, and removes it from newly reverted tables. Must
+ * be called inside the write transaction in which `schema` is current.
  * @returns true if a table was changed
  */
 export function enforceAutoincrementPolicy(db: Database, schema: Schema, patterns: TablePatterns): boolean {
-  const { all, tables } = readAutoincrementPolicy(db);
-  const named = tables.flatMap((name) => schema.tables.get(fold(name)) ?? [])
-    .filter((table) => table.assignedKey && !isAutoincrement(table));
-  const required = new Set([...named, ...all ? findCollidingTables(db, schema, patterns) : []]);
-  const editable = [...required].filter(canAddAutoincrement);
-  addAutoincrement(db, editable);
-  return editable.length > 0;
+  const { all, tables, reverted = [] } = readAutoincrementPolicy(db);
+  const findTables = (names: readonly string[]) => names.flatMap((name) => schema.tables.get(name) ?? []);
+  const named = findTables(tables.filter((name) => !reverted.includes(name)))
+    .filter((table) => table.assignedKey && !isAutoincrement(table) && !hasSingleId(table));
+  const colliding = (all ? findCollidingTables(db, schema, patterns) : [])
+    .filter((table) => findReasonToSkip(db, table, schema) === undefined);
+  const added = [...new Set([...named, ...colliding])].filter(canAddAutoincrement);
+  // Remove the keyword only once, because a later migration may declare it.
+  const revertedBefore = POLICY.readInstalled(db)?.reverted ?? [];
+  const removed = findTables(reverted.filter((name) => !revertedBefore.includes(name))).filter(isAutoincrement);
+  addAutoincrement(db, added);
+  removeAutoincrement(db, removed);
+  return added.length + removed.length > 0;
 }

@@ -12,6 +12,7 @@ import {
   type SqlValue,
   type TableChanges,
   type TableShape,
+  toDisplayValue,
 } from "../../wire/change.ts";
 import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
@@ -309,6 +310,13 @@ export function countUnresolvedConflicts(db: Database): ConflictCount[] {
   const where = `kind <> '${CHECK}' AND ${RESOLUTION_SQL} IS NULL`;
   return db.prepare(`SELECT table_name, kind, count(*) FROM ${CONFLICTS_TABLE} AS c WHERE ${where} GROUP BY 1, 2`).all()
     .map(([table, kind, count]) => ({ table: String(table), kind: kind as ConflictKind, count: Number(count) }));
+}
+
+/** Returns one side of a conflict by column name, or null for a deletion. */
+export function toRowRecord(changes: TableChanges | undefined): Record<string, unknown> | null {
+  const values = changes?.changes[0]?.values;
+  if (changes === undefined || values === undefined) return null;
+  return Object.fromEntries(changes.columns.map((column, index) => [column, toDisplayValue(values[index]!)]));
 }
 
 function parseConflict([id, time, table, kind, winnerNode, loserNode, winner, loser]: Row): Conflict {

@@ -14,7 +14,11 @@ export class StagedValue<T> {
   /** Returns the staged value, or else the installed one, if any. */
   read(db: Database): T | undefined {
     const isStaged = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(this.view) !== undefined;
-    const text = isStaged ? this.readView(db) : hasInternalTables(db) ? readMetadata(db, this.key) : undefined;
+    return isStaged ? JSON.parse(this.readView(db)) : this.readInstalled(db);
+  }
+
+  readInstalled(db: Database): T | undefined {
+    const text = hasInternalTables(db) ? readMetadata(db, this.key) : undefined;
     return text === undefined ? undefined : JSON.parse(text);
   }
 
