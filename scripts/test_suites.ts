@@ -118,6 +118,7 @@ const EXECUTABLE_ONLY: Names = ["e2e/smoke"];
 export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
   "dist/marmot": [
     "cluster/executable",
+    "cluster/forwarding",
     "e2e/cli_run",
     "e2e/crash",
     "e2e/fts",
@@ -128,7 +129,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "e2e/snapshot_time",
     "e2e/values",
   ],
-  "dist/marmot-bun": ["cluster/invite", "e2e/smoke", "e2e/values"],
+  "dist/marmot-bun": ["cluster/forwarding", "cluster/invite", "e2e/smoke", "e2e/values"],
 };
 
 /** These tests compute continuously. */

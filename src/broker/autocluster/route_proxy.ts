@@ -3,11 +3,11 @@
  * proxy runs in a worker thread, because a stalled route would trigger a leader election.
  */
 import type { AddressInfo, Socket } from "node:net";
-import type { Duplex } from "node:stream";
 import { Worker } from "node:worker_threads";
 import { ROUTE_PROTOCOL } from "../gateway/tls_proxy.ts";
 import type { BrokerCandidate } from "../server/cluster_topology.ts";
 import { GATEWAY_SERVER_NAME } from "../../nats/address.ts";
+import { splice } from "../../runtime/splice.ts";
 import { getTlsAdapterSource } from "../../runtime/tls.ts";
 import type { TlsAdapter } from "../../runtime/tls_interface.ts";
 
@@ -28,7 +28,7 @@ export interface RouteProxy {
 }
 
 export async function startRouteProxy(gateways: RouteWorkerData["doors"]): Promise<RouteProxy> {
-  const source = `(${outlets})(process.getBuiltinModule("node:worker_threads"), ${getTlsAdapterSource()})`;
+  const source = `(${outlets})(process.getBuiltinModule("node:worker_threads"), ${getTlsAdapterSource()}, ${splice})`;
   const workerData: RouteWorkerData = {
     doors: gateways.map(({ addresses, authority }) => ({ addresses, authority })),
     servername: GATEWAY_SERVER_NAME,
@@ -51,7 +51,11 @@ export async function startRouteProxy(gateways: RouteWorkerData["doors"]): Promi
 }
 
 /** The worker's entry point. It is passed as source text, so it must not refer to module scope. */
-function outlets({ parentPort, workerData }: typeof import("node:worker_threads"), tls: TlsAdapter): void {
+function outlets(
+  { parentPort, workerData }: typeof import("node:worker_threads"),
+  tls: TlsAdapter,
+  join: typeof splice,
+): void {
   const CONNECT_TIMEOUT_MS = 3_000;
   const { doors, servername, protocol }: RouteWorkerData = workerData;
   const { createServer } = process.getBuiltinModule("node:net");
@@ -66,19 +70,11 @@ function outlets({ parentPort, workerData }: typeof import("node:worker_threads"
       const host = hostname.replace(/^\[|\]$/g, "");
       const options = { host, port: Number(port), authority: gateway.authority, servername, protocols: [protocol] };
       const remote = await tls.connect(options, AbortSignal.timeout(CONNECT_TIMEOUT_MS)).catch(() => undefined);
-      if (remote !== undefined) return splice(local, remote);
+      if (remote !== undefined) return join(local, remote);
       // The address list may have been replaced during the attempt.
       if (gateway.addresses[0] === address) gateway.addresses = [...gateway.addresses.slice(1), address];
     }
     local.destroy();
-  };
-
-  const splice = (local: Socket, remote: Duplex) => {
-    if (local.destroyed) return void remote.destroy();
-    remote.once("close", () => local.destroy());
-    local.once("close", () => remote.destroy());
-    remote.pipe(local);
-    local.pipe(remote);
   };
 
   const gateways = doors.map(({ addresses, authority }) => ({ addresses: [...addresses], authority }));

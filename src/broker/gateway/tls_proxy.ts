@@ -6,6 +6,7 @@ import type { Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import { Worker } from "node:worker_threads";
 import type { NatsTls } from "../../nats/options.ts";
+import { splice } from "../../runtime/splice.ts";
 import { getTlsAdapterSource } from "../../runtime/tls.ts";
 import type { TlsAdapter } from "../../runtime/tls_interface.ts";
 import type { HostPort } from "../server/server_config.ts";
@@ -58,7 +59,8 @@ export async function startTlsProxy(
   inside: ProxyTarget,
   handleJoin: (request: string) => Promise<string>,
 ): Promise<TlsProxy> {
-  const source = `(${tunnel})(process.getBuiltinModule("node:worker_threads"), ${getTlsAdapterSource()}, ${greet})`;
+  const functions = `${getTlsAdapterSource()}, ${greet}, ${splice}`;
+  const source = `(${tunnel})(process.getBuiltinModule("node:worker_threads"), ${functions})`;
   const protocols = { joinProtocol: JOIN_PROTOCOL, routeProtocol: ROUTE_PROTOCOL };
   const workerData: ProxyWorkerData = { listen, certificate, key, inside, ...protocols };
   const worker = new Worker(source, { eval: true, workerData });
@@ -86,6 +88,7 @@ function tunnel(
   { parentPort, workerData }: typeof import("node:worker_threads"),
   tls: TlsAdapter,
   forwardClient: typeof greet,
+  forward: typeof splice,
 ): void {
   const HANDSHAKE_TIMEOUT_MS = 10_000;
   const MAX_REQUEST_LENGTH = 4_096;
@@ -118,14 +121,11 @@ function tunnel(
     const address = isRoute ? target.routes : target.clients;
     if (address === undefined) return void node.destroy();
     const upstream = connect(address.port, address.host);
-    const end = () => [node, upstream].forEach((socket) => socket.destroy());
-    upstream.on("error", end);
-    upstream.on("close", end);
-    node.on("close", end);
+    upstream.on("error", () => node.destroy());
+    node.on("close", () => upstream.destroy());
     upstream.setNoDelay(true);
-    if (!isRoute) return forwardClient(upstream, node, target.tls);
-    upstream.pipe(node);
-    node.pipe(upstream);
+    if (isRoute) forward(node, upstream);
+    else forwardClient(upstream, node, target.tls, forward);
   };
 
   const protocols = [joinProtocol, routeProtocol];
@@ -141,25 +141,21 @@ function tunnel(
 }
 
 /**
- * Rewrites the broker's INFO message and then pipes both connections. The broker is unaware of the gateway's TLS, so
+ * Rewrites the broker's INFO message and then joins both connections. The broker is unaware of the gateway's TLS, so
  * `tls_required` is set. `connect_urls` is removed, because remote nodes cannot reach those addresses.
  */
-function greet(upstream: Socket, node: Duplex, tls: NatsTls | undefined): void {
+function greet(upstream: Socket, node: Duplex, tls: NatsTls | undefined, forward: typeof splice): void {
   const upgradeToTls = ({ caFile = "", ...names }: NatsTls) => {
     const { connect } = process.getBuiltinModule("node:tls");
     const ca = process.getBuiltinModule("node:fs").readFileSync(caFile);
-    const broker = connect({ ...names, ca, socket: upstream });
-    broker.on("error", () => node.destroy());
-    broker.on("close", () => node.destroy());
-    node.on("close", () => broker.destroy());
-    return broker;
+    return connect({ ...names, ca, socket: upstream }).on("error", () => node.destroy());
   };
+  const closeNode = () => node.destroy();
   let buffered = Buffer.alloc(0);
   const onData = (chunk: Buffer) => {
     buffered = Buffer.concat([buffered, chunk]);
     const end = buffered.indexOf("\r\n");
     if (end < 0) return;
-    // Do not pause. On Deno 2.6, resuming it within this handler starts a second reader that corrupts data.
     upstream.off("data", onData);
     const text = buffered.toString("utf8", 0, end);
     // Another process may have taken the port of a stopped broker.
@@ -168,13 +164,13 @@ function greet(upstream: Socket, node: Duplex, tls: NatsTls | undefined): void {
     node.write(`INFO ${JSON.stringify({ ...info, tls_required: true })}`);
     node.write(buffered.subarray(end));
     try {
-      const broker = tls === undefined ? upstream : upgradeToTls(tls);
-      broker.pipe(node);
-      node.pipe(broker);
+      forward(node, tls === undefined ? upstream : upgradeToTls(tls));
+      // From here on, the node receives the broker's last bytes before its connection is closed.
+      upstream.off("close", closeNode);
     } catch {
       // The CA file is being renewed, or has a problem that is logged elsewhere. The node will reconnect.
       node.destroy();
     }
   };
-  upstream.on("data", onData);
+  upstream.on("data", onData).on("close", closeNode);
 }
