@@ -71,11 +71,11 @@ test("configures the broker to sync every write to disk", async () => {
   assert.match(configuration, /^ {2}sync_interval: always$/m);
 });
 
-test("configures a one-minute write deadline for clients on slow links", async () => {
+test("allows enough time to write a flow control window at 64 kbit/s", async () => {
   await using folder = await tempFolder();
   await using _ = await startEmbedded({ folder: folder.file("my.db-marmot") });
   const configuration = await readFile(folder.file("my.db-marmot", "nats", "nats-server.conf"), "utf8");
-  assert.match(configuration, /^write_deadline: "60s"$/m);
+  assert.match(configuration, /^write_deadline: "2h"$/m);
 });
 
 test("restricts the data directory to its owner, and keeps secrets out of arguments, environment and configuration", async () => {

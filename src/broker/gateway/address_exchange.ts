@@ -18,7 +18,6 @@ import { GatewayStore } from "./store.ts";
 
 /** How often this machine's addresses are checked for changes. */
 const POLL_INTERVAL_MS = 5_000;
-const REQUEST_TIMEOUT_MS = 5_000;
 /** The delay before an unreachable gateway is contacted again. It doubles after each further failure. */
 const RETRY_DELAY_MS = 1_000;
 const MAX_RETRY_DELAY_MS = 30_000;
@@ -171,8 +170,8 @@ export class AddressExchange {
     const { authority } = contact;
     const proof = createKeyProof(readFileSync(this.options.keyFile, "utf8").trim(), authority);
     const send = async (address: string) => {
-      this.#shutdown.signal.throwIfAborted();
-      const signal = AbortSignal.any([this.#shutdown.signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)]);
+      const { signal } = this.#shutdown;
+      signal.throwIfAborted();
       return v.parse(responseSchema, await sendAnnouncement(address, authority, { ...self, proof }, signal));
     };
     // An unreachable gateway stays pending, and the node reports broker outages separately.

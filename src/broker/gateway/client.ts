@@ -15,7 +15,8 @@ import { JOIN_PROTOCOL } from "./tls_proxy.ts";
 import { GATEWAY_ADVICE, GATEWAY_SERVER_NAME } from "../../nats/address.ts";
 import { revocationsSchema } from "./access_registry.ts";
 
-const REQUEST_TIMEOUT_MS = 10_000;
+/** How long a gateway may take for the handshake, and then stay silent. A request has no total time limit. */
+const STALL_TIMEOUT_MS = 10_000;
 /** How long to wait for all gateways before settling for those that have responded. */
 const PROBE_WAIT_MS = 2_000;
 /** A request without credentials, which only tests whether a gateway responds. */
@@ -82,7 +83,7 @@ export async function requestMembership(
 
 /** Returns true if a gateway whose certificate was issued by this CA responds at the address. */
 export async function probeGateway(address: string, authority: string): Promise<boolean> {
-  return await sendRequest(address, authority, PROBE_REQUEST, AbortSignal.timeout(REQUEST_TIMEOUT_MS)).then(
+  return await sendRequest(address, authority, PROBE_REQUEST).then(
     () => true,
     () => false,
   );
@@ -107,7 +108,7 @@ export async function findReachableGateways(
         address,
         authorities,
         PROBE_REQUEST,
-        AbortSignal.any([signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)]),
+        signal,
       );
       found.add(address);
     } catch (error) {
@@ -192,9 +193,7 @@ export async function sendClusterSecret(
 ): Promise<boolean> {
   for (const address of addresses) {
     const request: JoinRequest = { secret, key: "", name: "" };
-    const response = await sendRequest(address, authority, request, AbortSignal.timeout(REQUEST_TIMEOUT_MS)).catch(() =>
-      undefined
-    );
+    const response = await sendRequest(address, authority, request).catch(() => undefined);
     if (response !== undefined) return "flags" in response;
   }
   return false;
@@ -205,37 +204,39 @@ async function sendRequest(
   address: string,
   authority: string,
   request: JoinRequest,
-  signal: AbortSignal,
+  signal?: AbortSignal,
 ): Promise<JoinResponse> {
   const server = parseHostPort(address);
   if (server === undefined) throw new Error("the address is not in the form HOST:PORT");
   const failure = new AbortController();
   const cancel = () => failure.abort(new Error("the request was canceled"));
-  const startTimer = () => setTimeout(() => failure.abort(new Error("no response in time")), REQUEST_TIMEOUT_MS);
+  const startTimer = () => setTimeout(() => failure.abort(new Error("no response in time")), STALL_TIMEOUT_MS);
   let timer = startTimer();
-  signal.addEventListener("abort", cancel);
+  const restartTimer = () => {
+    clearTimeout(timer);
+    timer = startTimer();
+  };
+  signal?.addEventListener("abort", cancel);
   try {
     const stream = await createTlsAdapter().connect(
       { ...server, servername: GATEWAY_SERVER_NAME, authority, protocols: [JOIN_PROTOCOL] },
       failure.signal,
     );
     failure.signal.addEventListener("abort", () => stream.destroy(failure.signal.reason));
-    // The response has its own time limit, because the handshake may have been slow.
-    clearTimeout(timer);
-    timer = startTimer();
+    restartTimer();
     stream.write(`${JSON.stringify(request)}\n`);
-    return await readResponse(stream);
+    return await readResponse(stream, restartTimer);
   } finally {
     clearTimeout(timer);
-    signal.removeEventListener("abort", cancel);
+    signal?.removeEventListener("abort", cancel);
   }
 }
 
 /** Reads the response, after which the gateway closes the connection. */
-function readResponse(stream: Duplex): Promise<JoinResponse> {
+function readResponse(stream: Duplex, onProgress: () => void): Promise<JoinResponse> {
   const { promise, resolve, reject } = Promise.withResolvers<JoinResponse>();
   let text = "";
-  stream.setEncoding("utf8").on("data", (chunk: string) => text += chunk);
+  stream.setEncoding("utf8").on("data", (chunk: string) => text += chunk).on("data", onProgress);
   stream.once("error", reject);
   stream.once("close", () => {
     try {

@@ -101,7 +101,8 @@ function tunnel(
   /** Reads one request line, passes it to the main thread and writes the response line. */
   const serveJoinRequest = (node: Duplex) => {
     let text = "";
-    const timer = setTimeout(() => node.destroy(), HANDSHAKE_TIMEOUT_MS);
+    const startTimer = () => setTimeout(() => node.destroy(), HANDSHAKE_TIMEOUT_MS);
+    let timer = startTimer();
     node.once("close", () => clearTimeout(timer));
     node.setEncoding("utf8");
     node.on("data", (chunk: string) => {
@@ -109,6 +110,9 @@ function tunnel(
       text += chunk;
       if (text.length > MAX_REQUEST_LENGTH) return void node.destroy();
       if (!text.includes("\n")) return;
+      // The response has its own time limit, because the request may have been slow to arrive.
+      clearTimeout(timer);
+      timer = startTimer();
       const id = ++lastRequestId;
       pendingReplies.set(id, (answer) => node.end(`${answer}\n`));
       parentPort!.postMessage({ request: text, id });

@@ -11,8 +11,11 @@ const MAX_LOG_BYTES = 1024 * 1024;
 const MAX_LOG_FILES = 2;
 /** Larger than any disk. Otherwise JetStream rejects streams whose size limit exceeds the currently free space. */
 const MAX_STORE_SIZE = "4PB";
-/** A single write may be JetStream's whole 32 MiB flow control window, and has to cross a link of about 4 Mbit/s. */
-const WRITE_DEADLINE = "60s";
+/**
+ * nats-server limits the total time of a write, which may be JetStream's whole 32 MiB flow control window. That takes
+ * 70 minutes at 64 kbit/s. Pings detect dead clients.
+ */
+const WRITE_DEADLINE = "2h";
 /** nats-server's default, which is kept for routes between brokers. */
 const ROUTE_WRITE_DEADLINE = "10s";
 /**
@@ -117,7 +120,13 @@ export function renderConfiguration(files: BrokerFiles, config: ServerConfigurat
     if (config.leafListen !== undefined) lines.push(`  domain: ${LEAF_DOMAIN}`);
     lines.push("}");
   }
-  if (config.cluster !== undefined) lines.push(...renderClusterBlock(config.cluster, config.certificate));
+  if (config.cluster !== undefined) {
+    // A tag is the only way to place a stream on a particular broker.
+    lines.push(
+      `server_tags: [ ${quote(config.serverName)} ]`,
+      ...renderClusterBlock(config.cluster, config.certificate),
+    );
+  }
   if (config.hub !== undefined || config.leafListen !== undefined) lines.push(...renderLeafBlock(config));
   return `${lines.join("\n")}\n`;
 }
