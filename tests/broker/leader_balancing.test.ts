@@ -1,6 +1,7 @@
 /** Tests that stream leadership is spread evenly across a cluster's brokers. */
 import { test } from "node:test";
 import assert from "node:assert/strict";
+import { ClusterInspector } from "../../src/broker/server/cluster_view.ts";
 import { eventually } from "../harness/embedded.ts";
 import { ThreeBrokers } from "../harness/three_brokers.ts";
 
@@ -25,6 +26,12 @@ test("balances stream leaders across three brokers, and rebalances after a broke
   };
   const waitUntilBalanced = () => eventually(async () => assert.deepEqual(await countLeaders(), [2, 2, 2]));
   await waitUntilBalanced();
+  // The monitors query other brokers only if their own does not know its role.
+  const inspectors = brokers.all.map(({ server }) => new ClusterInspector(server));
+  await eventually(async () => {
+    const roles = await Promise.all(inspectors.map((inspector) => inspector.fetchMetaRole()));
+    assert.deepEqual(roles.sort(), ["follower", "follower", "leader"]);
+  }).finally(() => Promise.all(inspectors.map((inspector) => inspector.close())));
   await third!.stop();
   await eventually(async () => assert.deepEqual(await countLeaders(), [3, 3, 0]));
   await third!.start();

@@ -7,15 +7,19 @@ import {
   type JetStreamSession,
   MigrationTooSlowError,
   openJetStreamSession,
+  waitForReplicas,
 } from "../../src/broker/autocluster/migrate_streams.ts";
-import { startEmbedded, type TestServer } from "../harness/embedded.ts";
+import { ClusterInspector } from "../../src/broker/server/cluster_view.ts";
+import { eventually, startEmbedded, type TestServer } from "../harness/embedded.ts";
 import { freePort } from "../harness/nats.ts";
+import { ThreeBrokers } from "../harness/three_brokers.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 /** More messages than the server sends before it waits for an acknowledgement. */
 const MESSAGES = 48;
 const MESSAGE_BYTES = 512 * 1024;
 const COPY_TIMEOUT_MS = 60_000;
+const MONITOR_TIMINGS = { pollIntervalMs: 3_600_000, rebalanceAfterMs: 3_600_000, handoffTimeoutMs: 400 };
 
 async function start(folder: TempFolder, name: string): Promise<TestServer> {
   const listen = { host: "127.0.0.1", port: await freePort() };
@@ -46,7 +50,7 @@ test("copies all messages, and fails if the copy is too slow, is aborted or lose
   const [from, to] = [await createFilledStream(source), await openJetStreamSession(target.server)];
   const options = { replicas: 1, limitMs: COPY_TIMEOUT_MS, signal: AbortSignal.timeout(COPY_TIMEOUT_MS) };
 
-  assert.deepEqual(await copyStreams(from, to, options), ["s"]);
+  assert.deepEqual((await copyStreams(from, to, options)).map(({ config }) => config.name), ["s"]);
   assert.equal((await to.manager.streams.info("s")).state.messages, MESSAGES);
   await assert.rejects(copyStreams(from, to, { ...options, limitMs: 1 }), MigrationTooSlowError);
 
@@ -63,4 +67,24 @@ test("copies all messages, and fails if the copy is too slow, is aborted or lose
   process.kill(source.server.pid!, "SIGKILL");
   await assert.rejects(broken);
   await to.connection.close();
+});
+
+test("restores a stream on the connected broker, and waits until a quorum has it", async () => {
+  await using folder = await tempFolder();
+  await using source = await start(folder, "old");
+  await using brokers = await ThreeBrokers.start(MONITOR_TIMINGS);
+  const { server } = brokers.all[1]!;
+  const [from, to] = [await createFilledStream(source), await openJetStreamSession(server)];
+  const inspector = new ClusterInspector(server);
+  try {
+    await eventually(async () => assert.ok(await inspector.isComplete(3)));
+    const limits = { limitMs: COPY_TIMEOUT_MS, signal: AbortSignal.timeout(COPY_TIMEOUT_MS) };
+    await waitForReplicas(inspector, await copyStreams(from, to, { ...limits, replicas: 3 }), limits);
+    const complete = (await inspector.fetchPositions()).filter(({ sequence }) => sequence === MESSAGES);
+    assert.ok(complete.length >= 2 && complete.some(({ broker }) => broker === server.name));
+    const { config, cluster } = await to.manager.streams.info("s");
+    assert.deepEqual([config.num_replicas, config.placement, cluster?.leader], [3, undefined, server.name]);
+  } finally {
+    await Promise.all([inspector.close(), from.connection.close(), to.connection.close()]);
+  }
 });

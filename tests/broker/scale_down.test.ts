@@ -154,10 +154,14 @@ test("reports a replica as behind only if it does not reach the leader's earlier
   client.connection.subscribe("$SYS.REQ.SERVER.PING.JSZ", {
     callback: (_, message) => {
       for (const [name, last] of Object.entries({ leader: ++sequence, trailing: sequence - 1, stuck: 10 })) {
-        const stream = { name: "s", cluster, state: { last_seq: last } };
+        const stream = { name: "s", cluster, state: { last_seq: last, bytes: last } };
         message.respond(JSON.stringify({ server: { name }, data: { account_details: [{ stream_detail: [stream] }] } }));
       }
     },
+  });
+  const routes = ["trailing", "stuck"].map((name) => ({ remote_name: name }));
+  client.connection.subscribe("$SYS.REQ.SERVER.*.ROUTEZ", {
+    callback: (_, message) => void message.respond(JSON.stringify({ server: { name: "leader" }, data: { routes } })),
   });
   await client.connection.flush();
   const inspector = new ClusterInspector({ url, systemCredentialsFile: credentialsFile });

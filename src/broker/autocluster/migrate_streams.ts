@@ -2,6 +2,7 @@
  * Copies all streams from one server to another server or cluster. Sequences and timestamps are preserved, because
  * nodes compare them. No client may publish to the streams during the copy.
  */
+import { setTimeout as sleep } from "node:timers/promises";
 import {
   type JetStreamManager,
   jetstreamManager,
@@ -9,24 +10,27 @@ import {
   type StreamInfo,
   type StreamState,
 } from "@nats-io/jetstream";
-import { createInbox, errors, type Msg, type NatsConnection, type Subscription } from "@nats-io/transport-node";
+import { createInbox, type Msg, type NatsConnection, type Subscription } from "@nats-io/transport-node";
 import { createAuthenticator } from "../../nats/credentials.ts";
+import { JETSTREAM } from "../../nats/errors.ts";
 import { isExpendable } from "../../nats/object_store.ts";
+import { CLUSTER_QUORUM } from "../server/cluster_topology.ts";
+import type { ClusterInspector } from "../server/cluster_view.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
 import { findStream } from "../../nats/stream_setup.ts";
 import { connectTransport } from "../../nats/transport.ts";
-import { pollUntil, retry, type RetryPolicy } from "../../core/retry.ts";
+import { retry, type RetryPolicy } from "../../core/retry.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 
 const API_TIMEOUT_MS = 10_000;
 const CHUNK_BYTES = 256 * 1024;
 /** The time limit for receiving a chunk or its acknowledgement. It allows for a slow disk. */
 const CHUNK_TIMEOUT_MS = 30_000;
-const RETRY_TIMEOUT_MS = 15_000;
-const RETRY_DELAY_MS = 50;
-/** A restored stream elects its leader only after all of its data has arrived. */
-const LEADER_TIMEOUT_MS = 30_000;
-const LEADER_POLL_INTERVAL_MS = 100;
+const RETRY_TIMEOUT_MS = 30_000;
+const RETRY_DELAY_MS = 100;
+/** How long the other brokers may go without receiving data. It allows for a few leader elections. */
+const REPLICATION_STALL_MS = 60_000;
+const REPLICATION_POLL_INTERVAL_MS = 200;
 /** The total duration is not estimated until the copy has run this long. */
 const ESTIMATE_AFTER_MS = 20_000;
 /** The highest compression ratio assumed. Chunks are compressed, but only the streams' uncompressed size is known. */
@@ -64,14 +68,15 @@ interface CopyOptions {
 }
 
 /**
- * Copies the streams and returns their names. The source streams are kept.
+ * Copies the streams to the broker that `to` is connected to, and returns their state at the source, where they are
+ * kept. Further replicas are filled in the background; see `waitForReplicas`.
  * @throws MigrationTooSlowError as soon as the estimated duration exceeds the limit
  */
 export async function copyStreams(
   from: JetStreamSession,
   to: JetStreamSession,
   options: CopyOptions,
-): Promise<string[]> {
+): Promise<StreamInfo[]> {
   const { signal } = options;
   signal.throwIfAborted();
   const { promise: aborted, reject } = Promise.withResolvers<never>();
@@ -89,17 +94,60 @@ async function copyAll(
   from: JetStreamSession,
   to: JetStreamSession,
   { replicas, limitMs, signal }: CopyOptions,
-): Promise<string[]> {
+): Promise<StreamInfo[]> {
   const streams: StreamInfo[] = [];
   for await (const stream of from.manager.streams.list()) if (!isExpendable(stream.config)) streams.push(stream);
-  const estimator = new DurationEstimator(streams.reduce((sum, { state }) => sum + state.bytes, 0), limitMs);
-  for (const { config, state } of streams) {
+  const estimator = new DurationEstimator(sumBytes(streams) / MAX_COMPRESSION_RATIO, limitMs);
+  // A replicated restore fails unless the broker that nats-server has chosen for it wins the stream's first election,
+  // which it often loses over a distance. A single replica needs no election.
+  const placement = replicas > 1 ? { placement: { cluster: "", tags: [to.connection.info!.server_name] } } : {};
+  for (const { config } of streams) {
     // An interrupted attempt may have left the stream on the target.
     if (await findStream(to.manager, config.name) !== undefined) await to.manager.streams.delete(config.name);
-    await copyStream(from, to, { config: { ...config, num_replicas: replicas }, estimator, signal });
-    await waitForStream(to.manager, config.name, state);
+    await copyStream(from, to, { config: { ...config, ...placement, num_replicas: 1 }, estimator, signal });
   }
-  return streams.map(({ config }) => config.name);
+  const addReplicas = ({ config }: StreamInfo) =>
+    retryTransient(
+      () => requestApi(to, `$JS.API.STREAM.UPDATE.${config.name}`, { ...config, num_replicas: replicas }),
+      isPlacementUnknown,
+    );
+  if (replicas > 1) await Promise.all(streams.map(addReplicas));
+  return streams;
+}
+
+/**
+ * Waits until a quorum of brokers has all messages of the copied streams. Rejects if they stop receiving data.
+ * @throws MigrationTooSlowError as soon as the estimated duration exceeds the limit
+ */
+export async function waitForReplicas(
+  inspector: Pick<ClusterInspector, "fetchPositions">,
+  streams: readonly StreamInfo[],
+  { limitMs, signal }: Omit<CopyOptions, "replicas">,
+): Promise<void> {
+  let estimator: DurationEstimator | undefined;
+  let [copiedBytes, lastProgress] = [0, performance.now()];
+  for (;; await sleep(REPLICATION_POLL_INTERVAL_MS, undefined, { signal })) {
+    const positions = await inspector.fetchPositions();
+    // For each stream, the replica that completes its quorum.
+    const replicas = streams.map(({ config }) =>
+      positions.filter(({ stream }) => stream === config.name).sort((a, b) => b.sequence - a.sequence)
+        .at(CLUSTER_QUORUM - 1)
+    );
+    // Compare sequences rather than message counts, because some messages expire.
+    const incomplete = streams.find(({ state }, index) => (replicas[index]?.sequence ?? -1) < state.last_seq);
+    if (incomplete === undefined) return;
+    const bytes = replicas.reduce((sum, replica) => sum + (replica?.bytes ?? 0), 0);
+    if (bytes > copiedBytes) {
+      (estimator ??= new DurationEstimator(sumBytes(streams), limitMs)).add(bytes - copiedBytes);
+      [copiedBytes, lastProgress] = [bytes, performance.now()];
+    } else if (performance.now() - lastProgress > REPLICATION_STALL_MS) {
+      throw new Error(`the other brokers stopped receiving the stream ${incomplete.config.name}`);
+    }
+  }
+}
+
+function sumBytes(streams: readonly StreamInfo[]): number {
+  return streams.reduce((sum, { state }) => sum + state.bytes, 0);
 }
 
 /** Estimates the duration of the copy so that a slow one fails early, because replication is paused until it ends. */
@@ -114,7 +162,7 @@ class DurationEstimator {
     this.#copiedBytes += bytes;
     const ms = performance.now() - this.#started;
     if (ms < Math.min(ESTIMATE_AFTER_MS, this.limitMs)) return;
-    const estimatedMs = ms * this.bytes / (this.#copiedBytes * MAX_COMPRESSION_RATIO);
+    const estimatedMs = ms * this.bytes / this.#copiedBytes;
     if (estimatedMs <= this.limitMs) return;
     const [minutes, limit] = [estimatedMs, this.limitMs].map((ms) => Math.ceil(ms / 60_000));
     throw new MigrationTooSlowError(
@@ -124,7 +172,13 @@ class DurationEstimator {
 }
 
 interface ApiResponse {
-  readonly error?: { readonly description?: string };
+  readonly error?: { readonly description?: string; readonly err_code?: number };
+}
+
+class ApiError extends Error {
+  constructor(message: string, readonly code: number | undefined) {
+    super(message);
+  }
 }
 
 /** Sends a JetStream API request, and throws if the response contains an error. */
@@ -135,7 +189,8 @@ async function requestApi<T>({ connection }: JetStreamSession, subject: string, 
 
 function requireSuccess<T extends ApiResponse>(response: T): T {
   if (response.error === undefined) return response;
-  throw new Error(response.error.description ?? "the server returned an error without a description");
+  const { description = "the server returned an error without a description", err_code: code } = response.error;
+  throw new ApiError(description, code);
 }
 
 interface StreamCopy {
@@ -155,16 +210,14 @@ async function copyStream(
   const request = { deliver_subject: inbox, no_consumers: true, chunk_size: CHUNK_BYTES };
   const begin = () => requestApi<{ state: StreamState }>(from, `$JS.API.STREAM.SNAPSHOT.${config.name}`, request);
   const { state } = await retryTransient(begin, isSnapshotInProgress);
-  const restore = await requestApi<{ deliver_subject: string }>(to, `$JS.API.STREAM.RESTORE.${config.name}`, {
-    config,
-    state,
-  });
+  const beginRestore = () =>
+    requestApi<{ deliver_subject: string }>(to, `$JS.API.STREAM.RESTORE.${config.name}`, { config, state });
+  const restore = await retryTransient(beginRestore, isPlacementUnknown);
   for await (const chunk of receiveChunks(chunks, config.name)) {
     signal.throwIfAborted();
     const problem = chunk.headers?.description ?? "";
     if (chunk.data.length === 0 && (chunk.headers?.code ?? 0) >= 400) throw new Error(problem);
-    const deliver = () => to.connection.request(restore.deliver_subject, chunk.data, { timeout: CHUNK_TIMEOUT_MS });
-    const response = await retryTransient(deliver, isNoResponders);
+    const response = await to.connection.request(restore.deliver_subject, chunk.data, { timeout: CHUNK_TIMEOUT_MS });
     if (response.data.length > 0) requireSuccess(response.json<ApiResponse>());
     // An empty chunk marks the end.
     if (chunk.data.length === 0) return;
@@ -203,19 +256,7 @@ function isSnapshotInProgress(error: unknown): boolean {
   return /in progress/.test(String(error));
 }
 
-/** Detects a missing responder. The restore may run on another server, whose subscription has not propagated yet. */
-function isNoResponders(error: unknown): boolean {
-  return error instanceof errors.NoRespondersError || (error instanceof errors.RequestError && error.isNoResponders());
-}
-
-/** Waits until the restored stream has reached the last sequence of its source. */
-async function waitForStream(manager: JetStreamManager, name: string, expected: StreamState): Promise<void> {
-  const isComplete = async () => {
-    const found = await findStream(manager, name).catch(() => undefined);
-    // Compare sequences rather than message counts, because some messages expire.
-    return found !== undefined && found.state.last_seq >= expected.last_seq;
-  };
-  const { signal } = new AbortController();
-  if (await pollUntil(isComplete, LEADER_POLL_INTERVAL_MS, systemClock, signal, LEADER_TIMEOUT_MS)) return;
-  throw new Error(`the stream ${name} was not copied completely`);
+/** Detects that the metadata leader lacks a broker's tag and capacity, which are announced every 10 seconds. */
+function isPlacementUnknown(error: unknown): boolean {
+  return error instanceof ApiError && error.code === JETSTREAM.noSuitablePeers;
 }

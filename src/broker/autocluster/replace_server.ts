@@ -25,6 +25,8 @@ const CHECK_INTERVAL_MS = 3_000;
 const DELIVERY_TIMEOUT_MS = 30_000;
 /** How often the streams' replica counts are checked. */
 const REPLICA_CHECK_INTERVAL_MS = 15_000;
+/** The interval after a check that found nothing to correct. Each check makes every broker send a report. */
+const IDLE_REPLICA_CHECK_INTERVAL_MS = 60_000;
 /** How long the seed may be unresponsive before its paused streams are resumed. It may only be overloaded. */
 const SEED_TIMEOUT_MS = 10_000;
 
@@ -59,7 +61,7 @@ export class BrokerReplacer {
     const now = performance.now();
     if (now < this.#nextCheck) return;
     this.#nextCheck = now + CHECK_INTERVAL_MS;
-    const view = await this.#inspector.isMetaLeader() ? await this.#inspector.fetchView(false) : undefined;
+    const view = await this.#fetchViewAsLeader(topology);
     const isLeader = view !== undefined && view.leader === view.self;
     if (!isLeader || view.running.includes(topology.servers[topology.cluster!.members[0]!.key] ?? "")) {
       this.#seedLastSeen = now;
@@ -93,6 +95,14 @@ export class BrokerReplacer {
     await this.#inspector.close();
   }
 
+  /** Returns undefined on other brokers. The leader queries them only if the membership may have to change. */
+  async #fetchViewAsLeader({ size }: BrokerTopology): Promise<ClusterView | undefined> {
+    const local = await this.#inspector.fetchLocalView(false);
+    if (local.leader !== local.self) return undefined;
+    const isComplete = local.peers.length === size && local.running.length === size;
+    return isComplete ? local : await this.#inspector.fetchView(false);
+  }
+
   /** Resumes streams that the seed paused for a shrink, if the seed appears to have died. */
   async #resumePausedStreams(now: number): Promise<void> {
     if (now - this.#seedLastSeen < SEED_TIMEOUT_MS || now < this.#nextResume) return;
@@ -104,10 +114,13 @@ export class BrokerReplacer {
   async #checkReplicaCounts(now: number, replicas: number): Promise<void> {
     if (now < this.#nextReplicaCheck) return;
     this.#nextReplicaCheck = now + REPLICA_CHECK_INTERVAL_MS;
-    await this.#removeOrphanedReplicas();
+    const isSettled = await this.#removeOrphanedReplicas();
     // Enforcing needs a new connection, and signing its login costs more than all other idle work.
     const configs = await this.#inspector.fetchStreamConfigs();
-    if (configs.every((config) => config.num_replicas === replicas && !isPaused(config))) return;
+    if (configs.every((config) => config.num_replicas === replicas && !isPaused(config))) {
+      if (isSettled) this.#nextReplicaCheck = now + IDLE_REPLICA_CHECK_INTERVAL_MS;
+      return;
+    }
     const underReplicated = await enforceReplicaCounts(this.options.server, replicas);
     if (underReplicated.length > 0) {
       this.log.debug("replicating streams to other brokers", { streams: underReplicated.join(", ") });
@@ -117,16 +130,17 @@ export class BrokerReplacer {
   /**
    * Removes the replicas that are still assigned to a removed broker, because they count towards their stream's quorum.
    * nats-server leaves them behind if the metadata leader changes during the removal.
+   * @returns true if there are known to be none
    */
-  async #removeOrphanedReplicas(): Promise<void> {
+  async #removeOrphanedReplicas(): Promise<boolean> {
     const { leader, self, peers, running, streams } = await this.#inspector.fetchView(true);
     // An offline broker may be listed under a placeholder name, and a new leader does not list its peers at first.
-    if (leader !== self || peers.length < CLUSTER_SIZE || peers.some((name) => !running.includes(name))) return;
-    for (const { name: stream, replicas } of streams) {
-      for (const broker of Object.keys(replicas).filter((name) => !peers.includes(name))) {
-        await removeReplica(this.options.server, stream, broker);
-      }
-    }
+    if (leader !== self || peers.length < CLUSTER_SIZE || peers.some((name) => !running.includes(name))) return false;
+    const orphans = streams.flatMap(({ name: stream, replicas }) =>
+      Object.keys(replicas).filter((name) => !peers.includes(name)).map((broker) => ({ stream, broker }))
+    );
+    for (const { stream, broker } of orphans) await removeReplica(this.options.server, stream, broker);
+    return orphans.length === 0;
   }
 
   /** Returns true if the other brokers hold this broker's data. */

@@ -14,6 +14,7 @@ import type { Log } from "../../core/runtime_interface.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 import { GatewayStore } from "../gateway/store.ts";
 import type { HostPort } from "../server/server_config.ts";
+import { ClusterInspector } from "../server/cluster_view.ts";
 import { getBrokerFiles, loadOrCreatePublicKey } from "../server/files.ts";
 import { stopOrphanedServers } from "../server/orphan_processes.ts";
 import { findStablePort } from "../server/ports.ts";
@@ -22,7 +23,13 @@ import { ClusterBroker, removeStandaloneStore } from "./clustered_server.ts";
 import { findClusterToRejoin, prepareRejoin } from "./seed_rejoin.ts";
 import { enforceReplicaCounts } from "./replica_count.ts";
 import { deliverClusterSecret, isCandidateReachable } from "./candidates.ts";
-import { copyStreams, type JetStreamSession, MigrationTooSlowError, openJetStreamSession } from "./migrate_streams.ts";
+import {
+  copyStreams,
+  type JetStreamSession,
+  MigrationTooSlowError,
+  openJetStreamSession,
+  waitForReplicas,
+} from "./migrate_streams.ts";
 import { consolidateStreams } from "./shrink.ts";
 import {
   type BrokerCandidate,
@@ -408,15 +415,14 @@ export class ClusterSeed {
     const listen = { host: "127.0.0.1", port: await findStablePort("127.0.0.1") };
     const standalone = await startServer({ folder, program, listen, signal: deadline }, this.log);
     const sessions: JetStreamSession[] = [];
+    const inspector = new ClusterInspector(newBroker.server);
     try {
       for (const server of [standalone, newBroker.server]) sessions.push(await openJetStreamSession(server));
       const [from, to] = sessions;
       const started = performance.now();
-      const streams = await copyStreams(from!, to!, {
-        replicas: CLUSTER_SIZE,
-        limitMs: MIGRATION_TIMEOUT_MS,
-        signal: deadline,
-      });
+      const limits = { limitMs: MIGRATION_TIMEOUT_MS, signal: deadline };
+      const streams = await copyStreams(from!, to!, { ...limits, replicas: CLUSTER_SIZE });
+      await waitForReplicas(inspector, streams, limits);
       const replicationDeadline = AbortSignal.any([deadline, AbortSignal.timeout(FULL_REPLICATION_TIMEOUT_MS)]);
       await newBroker.waitUntilComplete(CLUSTER_SIZE, replicationDeadline).catch(() =>
         newBroker.waitUntilComplete(CLUSTER_QUORUM, deadline)
@@ -424,7 +430,7 @@ export class ClusterSeed {
       const ms = Math.round(performance.now() - started);
       this.log.info("streams migrated to the cluster", { streams: streams.length, ms });
     } finally {
-      await Promise.allSettled(sessions.map(({ connection }) => connection.close()));
+      await Promise.allSettled([inspector.close(), ...sessions.map(({ connection }) => connection.close())]);
       await standalone.stop();
     }
     // The new broker must restart on the clients' address. A clean stop also persists the stream assignments.

@@ -158,19 +158,18 @@ export class ClusterMonitor {
   async #monitor(): Promise<void> {
     const { signal } = this.#shutdown;
     let failedPolls = 0;
-    let wasLeader = false;
     while (await sleepUnlessAborted(systemClock, this.timings.pollIntervalMs, signal)) {
       try {
-        const view = await this.#inspector.fetchView(wasLeader);
+        const role = await this.#inspector.fetchMetaRole();
+        // The other brokers are queried only in doubt, so that an idle cluster causes little traffic.
+        const isAvailable = role !== "unknown" || hasQuorum(await this.#inspector.fetchView(false));
         if (signal.aborted) return;
         // A single failed poll may be caused by a late response, so it is not reported.
-        failedPolls = hasQuorum(view) ? 0 : failedPolls + 1;
+        failedPolls = isAvailable ? 0 : failedPolls + 1;
         if (failedPolls !== 1) {
           this.quorumStatus.update(failedPolls === 0 ? undefined : await this.#describeMissingBrokers());
         }
-        const isLeader = view.leader === view.self;
-        if (isLeader && wasLeader) await this.#rebalanceLeaders(view);
-        wasLeader = isLeader;
+        if (role === "leader") await this.#rebalanceLeaders();
       } catch (error) {
         // The node's own connection reports broker outages.
         this.log.debug("cannot read broker cluster status", { error: String(error) });
@@ -179,18 +178,19 @@ export class ClusterMonitor {
   }
 
   /** Moves at most one stream leader, and only after leadership has been stable for a while. */
-  async #rebalanceLeaders(view: ClusterView): Promise<void> {
+  async #rebalanceLeaders(): Promise<void> {
+    const view = await this.#inspector.fetchLocalView(true);
     const leaders = serializeLeaders(view);
     if (leaders !== this.#leaders) [this.#leaders, this.#stableSince] = [leaders, performance.now()];
     if (performance.now() - this.#stableSince < this.timings.rebalanceAfterMs) return;
-    const move = chooseLeaderTransfer(view);
+    // Only a stream's leader knows whether its replicas lag, so the other brokers must confirm a transfer.
+    const move = chooseLeaderTransfer(view) && chooseLeaderTransfer(await this.#inspector.fetchView(true));
     if (move === undefined) return;
     const client = await (this.#client ??= this.#connect());
     await stepDown(client, move);
     this.log.info("stream leadership transferred to balance load", { ...move });
     // This transfer was intentional, so it must not restart the stability timer.
-    const after = await this.#inspector.fetchView(true);
-    this.#leaders = serializeLeaders(after);
+    this.#leaders = serializeLeaders(await this.#inspector.fetchLocalView(true));
   }
 
   #connect(): Promise<NatsConnection> {

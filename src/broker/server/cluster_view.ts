@@ -1,4 +1,5 @@
 /** Queries a broker's system account for the state of its cluster: running brokers, leaders and replica lag. */
+import { setTimeout as sleep } from "node:timers/promises";
 import type { NatsConnection } from "@nats-io/transport-node";
 import * as v from "valibot";
 import { createAuthenticator } from "../../nats/credentials.ts";
@@ -9,8 +10,6 @@ import type { ClusterOptions, HostPort } from "./server_config.ts";
 import { readServerInfo } from "./server_info.ts";
 
 const CONNECT_TIMEOUT_MS = 5_000;
-/** How long to wait for another response to a broadcast. Brokers respond together unless a machine is overloaded. */
-const RESPONSE_STALL_MS = 400;
 const REQUEST_TIMEOUT_MS = 2_000;
 const SERVER_INFO_TIMEOUT_MS = 1_500;
 const DEFAULT_CLUSTER_PORT = 6222;
@@ -22,11 +21,15 @@ const ACCOUNT = "$G";
 const UNKNOWN_PEER_PATTERN = /^Server name unknown.*peerID: (\w+)/;
 /** A broker counts as active if it was seen within this time. Brokers send a heartbeat every second. */
 const MAX_INACTIVE_NS = 3e9;
+/** Matches a Go duration of less than that time. */
+const RECENT_PATTERN = /^([\d.]+[nµm]|[0-2](\.\d+)?)s$/;
+const META_GROUP = "_meta_";
 const META_STEP_DOWN_SUBJECT = "$JS.API.META.LEADER.STEPDOWN";
 const REMOVE_SERVER_SUBJECT = "$JS.API.SERVER.REMOVE";
 const REMOVAL_TIMEOUT_MS = 5_000;
-/** How many broadcasts a replica may take to reach a position. Each lasts at least `RESPONSE_STALL_MS`. */
+/** How many polls a replica may take to reach a position. */
 const CATCH_UP_POLLS = 8;
+const CATCH_UP_POLL_INTERVAL_MS = 400;
 const STREAMS_REQUEST = { accounts: true, streams: true } as const;
 
 const replicaSchema = v.object({
@@ -46,7 +49,7 @@ const streamConfigSchema = v.object({
 const streamSchema = v.object({
   name: v.string(),
   config: v.optional(streamConfigSchema),
-  state: v.optional(v.object({ last_seq: v.number() }), { last_seq: 0 }),
+  state: v.optional(v.object({ last_seq: v.number(), bytes: v.number() }), { last_seq: 0, bytes: 0 }),
   cluster: v.optional(groupSchema),
   consumer_detail: v.optional(v.array(consumerSchema), []),
 });
@@ -64,6 +67,20 @@ const healthSchema = v.object({ data: v.object({ status: v.string() }) });
 const raftGroupsSchema = v.object({
   data: v.record(v.string(), v.record(v.string(), v.object({ pindex: v.number(), applied: v.number() }))),
 });
+const metaGroupSchema = v.object({
+  data: v.record(
+    v.string(),
+    v.record(
+      v.string(),
+      v.object({
+        id: v.string(),
+        leader: v.optional(v.string()),
+        quorum_needed: v.number(),
+        peers: v.record(v.string(), v.object({ last_seen: v.optional(v.string()) })),
+      }),
+    ),
+  ),
+});
 const routesSchema = v.object({
   server: v.object({ name: v.string() }),
   data: v.object({ routes: v.optional(v.array(v.object({ remote_name: v.string() })), []) }),
@@ -73,6 +90,9 @@ type JszResponse = v.InferOutput<typeof jszResponseSchema>;
 
 /** The state of a stream replica. "behind" catches up automatically, and "away" means offline. */
 export type ReplicaState = "current" | "behind" | "away";
+
+/** A leader is in contact with a quorum, and a follower with its leader. Otherwise the role is unknown. */
+export type MetaRole = "leader" | "follower" | "unknown";
 
 export interface StreamView {
   readonly name: string;
@@ -108,6 +128,10 @@ export interface ReplicaPosition {
   readonly stream: string;
   readonly broker: string;
   readonly sequence: number;
+}
+
+export interface ReplicaContents extends ReplicaPosition {
+  readonly bytes: number;
 }
 
 /** A transfer of a stream's leadership to another broker. */
@@ -183,7 +207,8 @@ export class ClusterInspector {
   async findReachedPositions(targets: readonly ReplicaPosition[]): Promise<ReplicaPosition[]> {
     let pending = targets;
     for (let poll = 0; poll < CATCH_UP_POLLS && pending.length > 0; poll++) {
-      const positions = listPositions(await this.#requestAll("JSZ", jszResponseSchema, STREAMS_REQUEST));
+      if (poll > 0) await sleep(CATCH_UP_POLL_INTERVAL_MS);
+      const positions = await this.fetchPositions();
       pending = pending.filter(({ stream, broker, sequence }) =>
         !positions.some((found) => found.stream === stream && found.broker === broker && found.sequence >= sequence)
       );
@@ -191,10 +216,29 @@ export class ClusterInspector {
     return targets.filter((target) => !pending.includes(target));
   }
 
-  /** Returns true if the queried broker is the metadata leader. Unlike `fetchView`, this involves no other broker. */
-  async isMetaLeader(): Promise<boolean> {
-    const { server, data } = await this.#requestOne("JSZ", jszResponseSchema, {});
-    return data.meta_cluster?.leader === server.name;
+  /** Returns the position and size of every replica on the running brokers. */
+  async fetchPositions(): Promise<ReplicaContents[]> {
+    return listPositions(await this.#requestAll("JSZ", jszResponseSchema, STREAMS_REQUEST));
+  }
+
+  /**
+   * Like `fetchView`, but causes no traffic between brokers. Only the metadata leader can tell which brokers are
+   * running, and the replicas of streams that other brokers lead all count as current.
+   */
+  async fetchLocalView(includeStreams: boolean): Promise<ClusterView> {
+    const response = await this.#requestOne("JSZ", jszResponseSchema, includeStreams ? STREAMS_REQUEST : {});
+    const others = response.data.meta_cluster?.replicas.filter(isActive).map(({ name }) => name);
+    return buildView([response], response.server.name, others);
+  }
+
+  /** Returns the queried broker's role in the metadata group, judged by the heartbeats that it has received. */
+  async fetchMetaRole(): Promise<MetaRole> {
+    const { data } = await this.#requestOne("RAFTZ", metaGroupSchema, { group: META_GROUP });
+    const group = Object.values(data).at(0)?.[META_GROUP];
+    if (group === undefined) return "unknown";
+    const active = Object.entries(group.peers).filter(([, peer]) => RECENT_PATTERN.test(peer.last_seen ?? ""));
+    if (group.leader === group.id) return 1 + active.length >= group.quorum_needed ? "leader" : "unknown";
+    return active.some(([id]) => id === group.leader) ? "follower" : "unknown";
   }
 
   /** Returns the configuration of every stream replica on the running brokers. */
@@ -209,8 +253,7 @@ export class ClusterInspector {
     const health = await this.#requestAll("HEALTHZ", healthSchema, {});
     if (health.filter(({ data }) => data.status === "ok").length < size) return false;
     const routes = await this.#requestAll("ROUTEZ", routesSchema, {});
-    const peerCounts = routes.map(({ data }) => new Set(data.routes.map((route) => route.remote_name)).size);
-    return peerCounts.filter((count) => count >= size - 1).length >= size;
+    return routes.filter((response) => countPeers(response) >= size - 1).length >= size;
   }
 
   /** Returns true if the queried broker has all its replicas and follows their leaders. */
@@ -274,13 +317,15 @@ export class ClusterInspector {
     return v.parse(schema, response.json());
   }
 
+  /** Waits for every broker that has a route to the queried one, however distant, but not for the others. */
   async #requestAll<S extends v.GenericSchema>(
     endpoint: string,
     schema: S,
     request: unknown,
   ): Promise<v.InferOutput<S>[]> {
     const connection = await this.#connect();
-    const options = { strategy: "stall", stall: RESPONSE_STALL_MS, maxWait: REQUEST_TIMEOUT_MS } as const;
+    const maxMessages = 1 + countPeers(await this.#requestOne("ROUTEZ", routesSchema, {}));
+    const options = { strategy: "count", maxMessages, maxWait: REQUEST_TIMEOUT_MS } as const;
     const responses: v.InferOutput<S>[] = [];
     for await (
       const message of await connection.requestMany(
@@ -317,9 +362,14 @@ export class ClusterInspector {
   }
 }
 
-function buildView(responses: readonly JszResponse[], self: string): ClusterView {
+function countPeers({ data }: v.InferOutput<typeof routesSchema>): number {
+  return new Set(data.routes.map((route) => route.remote_name)).size;
+}
+
+/** @param others the names of running brokers that were not queried */
+function buildView(responses: readonly JszResponse[], self: string, others: readonly string[] = []): ClusterView {
   const groups = responses.flatMap(({ data }) => data.meta_cluster ?? []);
-  const names = responses.map(({ server }) => server.name).sort();
+  const names = [...responses.map(({ server }) => server.name), ...others].sort();
   const streams = new Map<string, StreamView>();
   for (const { server, data } of responses) {
     for (const { name, cluster } of data.account_details.flatMap((account) => account.stream_detail)) {
@@ -351,17 +401,20 @@ function buildView(responses: readonly JszResponse[], self: string): ClusterView
 }
 
 /** Returns the last sequence of every replica on the brokers that responded. */
-function listPositions(responses: readonly JszResponse[]): ReplicaPosition[] {
+function listPositions(responses: readonly JszResponse[]): ReplicaContents[] {
   return responses.flatMap(({ server, data }) =>
     data.account_details.flatMap((account) => account.stream_detail)
-      .map(({ name, state }) => ({ stream: name, broker: server.name, sequence: state.last_seq }))
+      .map(({ name, state }) => ({ stream: name, broker: server.name, sequence: state.last_seq, bytes: state.bytes }))
   );
 }
 
 /** Returns the active replica with the least lag, or undefined if there is none. */
 function chooseNextLeader({ replicas }: v.InferOutput<typeof groupSchema>): string | undefined {
-  const activeReplicas = replicas.filter(({ offline, active }) => !offline && active < MAX_INACTIVE_NS);
-  return activeReplicas.sort((a, b) => a.lag - b.lag)[0]?.name;
+  return replicas.filter(isActive).sort((a, b) => a.lag - b.lag)[0]?.name;
+}
+
+function isActive({ offline, active }: v.InferOutput<typeof replicaSchema>): boolean {
+  return !offline && active < MAX_INACTIVE_NS;
 }
 
 function classifyReplica(
