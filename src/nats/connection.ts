@@ -13,6 +13,7 @@ import { GATEWAY_ADVICE, GATEWAY_SERVER_NAME, type NatsAddress, parseNatsAddress
 import { checkTls, createAuthenticator } from "./credentials.ts";
 import {
   classifyConnectError,
+  explainNoResponders,
   findDeniedSubject,
   isLoginRejected,
   JETSTREAM,
@@ -106,7 +107,9 @@ export class NatsLink {
     if (!this.connected) return Promise.reject(this.#unreachableError());
     return new Promise((resolve, reject) => {
       this.#pendingRejects.add(reject);
-      operation().then(resolve, reject).finally(() => this.#pendingRejects.delete(reject));
+      operation().then(resolve, (error) => reject(explainNoResponders(error))).finally(() =>
+        this.#pendingRejects.delete(reject)
+      );
     });
   }
 

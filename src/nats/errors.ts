@@ -219,3 +219,16 @@ export function findDeniedSubject(error: unknown): string | undefined {
   }
   return undefined;
 }
+
+/**
+ * Rewords the error for a request that no server is listening for. nats.js reports it as "jetstream is not enabled",
+ * but after a successful connection it usually means that a leader is being elected. Other errors are unchanged.
+ */
+export function explainNoResponders(error: unknown): unknown {
+  const isUnanswered = error instanceof Error && error.name === "JetStreamNotEnabled" &&
+    error.cause instanceof errors.RequestError && error.cause.isNoResponders();
+  if (!isUnanswered) return error;
+  // The original is not kept as the cause, because the messages of causes are shown too.
+  const cause = (error.cause as Error).cause;
+  return new Error("no broker is serving the stream, which is normal during a leader election", { cause });
+}

@@ -369,3 +369,11 @@ test("bounds memory while 300 MB are published to an idle subscriber, then deliv
     }
   }
 });
+
+test("does not claim that JetStream is disabled when no server responds for the stream", async () => {
+  await using server = await startNatsServer();
+  await using opened = await open(server);
+  // As during an election, no server listens on the subject.
+  await opened.manager.streams.update(NAME, { subjects: ["elsewhere"] });
+  await assert.rejects(opened.stream.publish(data(1), "1"), /no broker is serving the stream.*leader election/);
+});
