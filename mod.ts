@@ -43,6 +43,7 @@ export { cloneDatabase, type CloneOptions } from "./src/backup/snapshot/clone.ts
 export { type ConflictReport, type ConflictSide, listConflicts, restoreConflict } from "./src/node/admin/conflicts.ts";
 export { formatConflicts } from "./src/node/admin/conflict_format.ts";
 export { BrokerUnreachableError, EXIT, type ExitCode, MarmotError } from "./src/core/errors.ts";
+export { LeaseUnavailableError, OutcomeUnknownError } from "./src/core/write_lease_interface.ts";
 export type { NodePlace } from "./src/state/data_directory.ts";
 export type { NodeOptions } from "./src/node/options.ts";
 export type { ClusterOptions, StartOptions } from "./src/app/library/options.ts";
@@ -52,4 +53,11 @@ export { type EmbeddedServer, type ServerOptions, startServer } from "./src/brok
 export type { EventCount, Problem } from "./src/core/problems.ts";
 export type { Clock, Log, LogFields, Random, Runtime } from "./src/core/runtime_interface.ts";
 export { systemRuntime } from "./src/runtime/system_runtime.ts";
-export { formatStatus, type NodeStatus, readStatus, type ShardStatus, type StatusReport } from "./src/state/status.ts";
+export {
+  formatStatus,
+  type LeaseStatus,
+  type NodeStatus,
+  readStatus,
+  type ShardStatus,
+  type StatusReport,
+} from "./src/state/status.ts";

@@ -28,6 +28,29 @@ export const EVENTS = {
       "This is expected after a disk failure. To undo a mistake, write the old rows again on any node",
   },
 
+  // Write lease
+  leaseHolderSilent: {
+    name: "write lease holder is silent",
+    level: "warn",
+    message: "revoking the write lease of a node that does not respond",
+  },
+  leaseRevoked: { name: "write lease was revoked", level: "warn", message: "this node's write lease was revoked" },
+  rewindStarted: {
+    name: "rewind started",
+    level: "warn",
+    message: "discarding unconfirmed writes and restoring their rows from another node",
+  },
+  rewindCompleted: {
+    name: "rewind completed",
+    level: "warn",
+    message: "unconfirmed writes were discarded; `marmot conflicts` lists their rows",
+  },
+  rewindOverflowed: {
+    name: "discarded rows exceed the conflict log",
+    level: "warn",
+    message: "the conflict log is full, so some discarded rows are in rewound.jsonl in the data directory",
+  },
+
   // Resync and stream recovery
   resyncStarted: {
     name: "the streams have left this node behind: it gets its state from another one",

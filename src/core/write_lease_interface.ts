@@ -69,6 +69,8 @@ export interface WriteLease {
   catchUp(options: ReadOptions): Promise<boolean>;
   /** True if `catchUp` has nothing to wait for with this position. It is synchronous and does not read the database. */
   isCaughtUp(position?: string): boolean;
+  /** Calls `listener` whenever `isCaughtUp` may have become false. Returns a function that unsubscribes. */
+  onBehind(listener: () => void): () => void;
   /** Returns a number that changes whenever the application commits. It costs one SQLite pragma. */
   readCommitCounter(): number;
   /**

@@ -133,6 +133,7 @@ const CONFLICT_DESCRIPTIONS = {
   "update/delete": "one node updated the row and another deleted it",
   "displaced": "another row has the same UNIQUE value",
   "skipped": "a node whose table has another key skipped the change",
+  "rewound": "an unconfirmed write was undone when its node lost the write lease",
 };
 function conflictCard({ id, table, kind, time, winner, loser }, database) {
   const columns = [...new Set([...Object.keys(winner.row ?? {}), ...Object.keys(loser.row ?? {})])];

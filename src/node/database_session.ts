@@ -27,7 +27,16 @@ export type DatabaseSessionState = "opening" | "replicating" | "stopped" | "clos
 export interface DatabaseSessionContext extends
   Pick<
     ReplicationOptions,
-    "place" | "problems" | "frameBytes" | "maySendVersion5" | "conflict" | "replaced" | "leftBehind"
+    | "place"
+    | "problems"
+    | "frameBytes"
+    | "maySendVersion5"
+    | "lease"
+    | "listOldNodes"
+    | "rewind"
+    | "conflict"
+    | "replaced"
+    | "leftBehind"
   > {
   readonly settings: Settings;
   readonly membership: Membership;
@@ -91,6 +100,7 @@ export class DatabaseSession {
     if (await this.retry(() => isDatabaseRolledBack(last, db))) {
       problems.recordEvent("databaseRolledBack", { db: place.dbPath });
     }
+    await this.retry(() => replication.lease.open());
   }
 
   /** Runs the replication loop until the session or the node stops. */

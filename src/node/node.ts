@@ -28,6 +28,7 @@ import { restoreDroppedTables } from "../state/metadata_backup.ts";
 import { DEFAULTS, type Node, type NodeOptions, type Settings } from "./options.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
 import { Problems } from "../core/problems.ts";
+import { NodeWriteLease, withWriteLease } from "../replication/lease/write_lease.ts";
 import type { Replication } from "../replication/loop.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { cloneFromCluster } from "../backup/transfer/clone_from_cluster.ts";
@@ -45,6 +46,8 @@ export type { Node, NodeOptions } from "./options.ts";
 const RETRY_DELAY_MS = 1_000;
 /** `marmot status` briefly holds the data directory's lock. Wait, so as not to mistake it for a running node. */
 const LOCK_TIMEOUT_MS = 500;
+const NO_REWIND_REASON =
+  "unconfirmed writes must be discarded, which needs a resync. Restart this node without --no-heal";
 
 /**
  * Starts a node. A database's first start requires a reachable broker, and nothing is written before it is reached. On
@@ -82,6 +85,7 @@ export class RunningNode implements Node {
   private readonly options: Settings;
   readonly failed: Promise<MarmotError>;
   readonly changes: Node["changes"];
+  readonly writeLease: NodeWriteLease;
   private readonly fail: (error: MarmotError) => void;
   private readonly shutdown = new AbortController();
   private readonly membership: Membership;
@@ -120,6 +124,7 @@ export class RunningNode implements Node {
     const context = { place, runtime: options.runtime, problems: this.problems, signal: this.shutdown.signal };
     this.backgroundTasks = new BackgroundTasks(options, { ...context, replication: () => this.replication });
     this.changes = (options) => openChangeFeed({ ...context, replication: () => this.replication }, options);
+    this.writeLease = new NodeWriteLease(options.runtime.clock);
     this.messageVersion = new MessageVersionCheck({
       runtime: options.runtime,
       registry: () => this.connection?.broker.registry,
@@ -134,6 +139,7 @@ export class RunningNode implements Node {
       retryDatabase: (action) => this.withDatabaseRetry(action),
       readOnly: options.readOnly,
       copy: fetchPeerCopy,
+      lease: this.writeLease,
       restart,
     });
     options.signal?.addEventListener("abort", () => this.shutdown.abort(options.signal!.reason), { once: true });
@@ -188,6 +194,9 @@ export class RunningNode implements Node {
       nodeSignal: this.shutdown.signal,
       frameBytes: this.frameBytes,
       maySendVersion5: () => this.messageVersion.isSupported(),
+      lease: this.writeLease,
+      listOldNodes: () => this.messageVersion.listOldNodes(),
+      rewind: () => this.canResync(this.connection!.broker) ? this.resync.requestRewind() : NO_REWIND_REASON,
       conflict: (reason) => this.failWithIdConflict(reason),
       replaced: (reason) => this.restart("databaseReopened", reason),
       leftBehind: (...loss) => {
@@ -293,11 +302,15 @@ export class RunningNode implements Node {
     return this.replication.waitUntilAcknowledged(signal);
   }
 
+  withWriteLease: Node["withWriteLease"] = (action, options) =>
+    withWriteLease(this.writeLease, action, options?.signal);
+
   stop(): Promise<void> {
     return this.stopping ??= this.shutDown();
   }
 
   private async shutDown(): Promise<void> {
+    this.writeLease.stop();
     await this.active?.drain();
     await this.backgroundTasks.flushArchive();
     this.shutdown.abort(new MarmotError("The node was stopped.", EXIT.ok));

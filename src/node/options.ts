@@ -3,6 +3,7 @@ import type { ArrivedTransaction, ChangesOptions } from "./change_feed.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { DEFAULT_SHARDS } from "../core/defaults.ts";
 import type { MarmotError } from "../core/errors.ts";
+import type { WriteLease } from "../core/write_lease_interface.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -45,6 +46,17 @@ export interface Node {
    * restart, pass the ID of the last processed transaction as `since`.
    */
   changes(options?: ChangesOptions): AsyncIterable<ArrivedTransaction>;
+  /**
+   * Runs `action` while this node holds the cluster's write lease, and resolves with its result once its writes are
+   * confirmed. It sees all earlier confirmed writes. Calls on one node share the lease and can overlap.
+   * @param action receives a signal that is aborted if the lease is lost
+   * @throws LeaseUnavailableError if `action` has not started, or OutcomeUnknownError if its writes were not confirmed
+   */
+  withWriteLease<T>(
+    action: (lost: AbortSignal) => T | Promise<T>,
+    options?: { readonly signal?: AbortSignal },
+  ): Promise<T>;
+  readonly writeLease: WriteLease;
   /** Publishes pending changes if the broker is reachable, then releases all resources. */
   stop(): Promise<void>;
   /** Resolves if the node fails permanently, for example because another process is using its node ID. */

@@ -3,12 +3,14 @@
  *
  * The node fetches a copy of another node's database and adopts its rows and cursors. Local writes that the cluster has
  * not accepted are preserved and published afterwards. The application keeps running, because the existing file is
- * updated in short transactions.
+ * updated in short transactions. A rewind, after a revocation of the write lease, discards the local writes instead.
  */
 import { join } from "node:path";
 import { errorMessage } from "../core/errors.ts";
 import type { EventCode } from "../core/events.ts";
 import { LocalEntries } from "../replication/apply/acknowledgements.ts";
+import { Rewind } from "../replication/lease/rewind.ts";
+import type { NodeWriteLease } from "../replication/lease/write_lease.ts";
 import { TableDiff } from "../replication/repair/table_diff.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
 import type { Broker } from "../core/broker_interface.ts";
@@ -34,11 +36,14 @@ import {
   isResyncInProgress,
   markResyncStarted,
 } from "../sqlite/metadata/resync_state.ts";
+import { writeSettledTicket } from "../sqlite/metadata/rewind_state.ts";
 
 /** The delay after a failed attempt if the tables have already been partly resynced. */
 const PARTIAL_RETRY_DELAY_MS = 5_000;
 /** The delay after a failed attempt if the tables are unchanged. The node replicates what it can during the delay. */
 const RETRY_DELAY_MS = 60_000;
+/** The delay after a failed rewind, during which the node replicates nothing. */
+const REWIND_RETRY_DELAY_MS = 1_000;
 /** The delay after a failure that only an operator can resolve. */
 const DIVERGED_RETRY_DELAY_MS = 600_000;
 /** The time allowed for other nodes to reconnect and report their state before a truncated stream is recovered. */
@@ -53,6 +58,7 @@ export interface ResyncOptions {
   readonly readOnly: boolean;
   /** Fetches a copy of another node's database that has no pending changes and has reached the given sequences. */
   readonly copy: (broker: Broker, path: string, minSequences: readonly number[]) => Promise<unknown>;
+  readonly lease: NodeWriteLease;
   /** Reopens the database, after which the node calls `isDue`. */
   readonly restart: (event: EventCode, reason: string) => void;
   /** Runs a database operation, retrying while the database is locked. */
@@ -104,6 +110,18 @@ export class Resync {
     return this.blockedReason;
   }
 
+  /** Requests a rewind. The node reopens its database to perform it. */
+  requestRewind(): undefined {
+    if (this.requestedMode !== undefined) return;
+    this.requestedMode = "follow";
+    this.options.restart("rewindStarted", "the write lease was revoked");
+  }
+
+  /** Work that is still running could write after the rows are restored, so a resync then keeps the pending entries. */
+  private mustRewind({ lease }: Replication): boolean {
+    return lease.isRewinding && this.options.lease.running.size === 0;
+  }
+
   private async handleTruncation(broker: Broker, reason: string): Promise<void> {
     const { restart, place, runtime, signal } = this.options;
     await runtime.clock.sleep(RECONNECT_GRACE_MS, signal);
@@ -128,6 +146,7 @@ export class Resync {
   async run(db: Database, replication: Replication, broker: Broker): Promise<boolean> {
     const { clock } = this.options.runtime;
     let shouldReinitialize = this.requestedMode === "begin";
+    let failedRewinds = 0;
     this.requestedMode = undefined;
     for (;; shouldReinitialize = false) {
       // Two nodes may have tried to reinitialize the stream at once, so decide again without delay.
@@ -143,6 +162,10 @@ export class Resync {
         return true;
       }
       this.blocked.raise(this.blockedReason);
+      if (this.mustRewind(replication)) {
+        await clock.sleep(Math.min(retryDelayMs, REWIND_RETRY_DELAY_MS * ++failedRewinds), this.options.signal);
+        continue;
+      }
       if (!await this.options.retryDatabase(() => isResyncInProgress(db))) {
         this.notBefore = clock.now() + retryDelayMs;
         return false;
@@ -165,7 +188,7 @@ export class Resync {
       return void problems.recordEvent("streamReinitialized", { streams: reinitialized.join(", ") });
     }
     if (await skipToReinitializedStart({ db, broker, write })) return void problems.recordEvent("streamResumed", {});
-    if (readGaps(db).length > 0 && !isResyncInProgress(db) && !this.options.readOnly) {
+    if (readGaps(db).length > 0 && !isResyncInProgress(db) && !this.options.readOnly && !this.mustRewind(replication)) {
       return "this node has rows that were written without capture triggers and have not been replicated";
     }
     const minSequences = await findRequiredSequences(db, broker);
@@ -204,23 +227,33 @@ export class Resync {
 
   /** Makes the local rows match the copy, and then adopts the copy's cursors. */
   private async applyCopy(db: Database, replication: Replication, copy: Database, rows: TableDiff): Promise<void> {
-    const { problems, runtime: { clock } } = this.options;
+    const { place, problems, lease, runtime: { clock } } = this.options;
+    const { engine, lease: { fence } } = replication;
+    const rewind = this.mustRewind(replication) ? new Rewind(db, copy, engine.mapping, rows, place.folder) : undefined;
     const apply = (body: (work: ApplyTransaction) => void) => this.applyTransaction(replication, body);
     await apply((work) => {
       markResyncStarted(db);
-      this.acknowledge(replication.engine, copy, work);
+      this.acknowledge(engine, copy, work);
     });
-    for (const difference of rows.differences()) {
+    for (const difference of rewind?.steps() ?? rows.differences()) {
       if (difference !== undefined) await apply(difference);
       await clock.sleep(0, this.options.signal);
     }
     const gapTables = readGaps(db).map(({ table }) => table);
-    await apply(() => adoptSnapshotMetadata(db, copy));
+    await apply((work) => {
+      rewind?.finish(work);
+      if (rewind !== undefined) writeSettledTicket(db, fence.revokedTicket);
+      adoptSnapshotMetadata(db, copy);
+    });
     // Uncaptured writes cannot be preserved, because they are indistinguishable from rows that were not yet resynced.
     if (gapTables.length > 0 && !this.options.readOnly) {
       problems.recordEvent("uncapturedWritesLost", { tables: gapTables.join(", ") });
     }
-    problems.recordEvent("resyncCompleted", {});
+    if (rewind === undefined) return problems.recordEvent("resyncCompleted", {});
+    lease.mayHaveUnconfirmed = false;
+    lease.counters.rewinds++;
+    problems.recordEvent("rewindCompleted", { rows: rewind.logged.size + rewind.overflowed.size });
+    if (rewind.overflowed.size > 0) problems.recordEvent("rewindOverflowed", { rows: rewind.overflowed.size });
   }
 
   /** Deletes pending entries that the cluster has already accepted. Republishing them could overwrite newer changes. */

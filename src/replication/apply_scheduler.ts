@@ -5,6 +5,7 @@ import type { SchemaReplicator } from "../schema/replicator.ts";
 import type { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
 import type { MetadataBackup } from "../state/metadata_backup.ts";
 import type { CommitWindows } from "./apply/commit_windows.ts";
+import type { LeaseProtocol } from "./lease/lease_protocol.ts";
 import { ApplyDelayMonitor } from "./apply/delay_monitor.ts";
 import { rotateQueues, type ShardQueues } from "./apply/shard_queues.ts";
 import { AckBatcher, chooseLimits, computeNextStart, LagEstimator, OVERDUE_LIMITS } from "./apply/throttle.ts";
@@ -28,6 +29,7 @@ export interface ApplySchedulerOptions {
   readonly wal: WalCheckpointer;
   readonly metadataBackup: MetadataBackup;
   readonly capture: Pick<CaptureScheduler, "requestScan" | "publishOverdueChanges">;
+  readonly lease: Pick<LeaseProtocol, "isApplyUrgent" | "fence">;
 }
 
 export class ApplyScheduler {
@@ -98,9 +100,10 @@ export class ApplyScheduler {
 
   /** Returns how long the queues must wait: for a migration, for more acknowledgements to batch, or for the throttle. */
   private delayMs(queues: ShardQueues, now: number): number {
-    const { engine, schema, commits, wal } = this.options;
+    const { engine, schema, commits, wal, lease } = this.options;
+    if (lease.fence.isFenced) return Infinity;
     const migrationDelayMs = schema.getApplyDelayMs(now);
-    if (migrationDelayMs > 0) return migrationDelayMs;
+    if (migrationDelayMs > 0 || lease.isApplyUrgent) return migrationDelayMs;
     const ackDelayMs = this.ackBatcher.getDelayMs(now, queues, engine.applier.isLikelyAckOnly);
     const untilIdleMs = wal.canTruncateWhenIdle(now) ? commits.getTimeUntilQuietMs(now) : Infinity;
     return ackDelayMs > 0 ? Math.min(ackDelayMs, untilIdleMs) : this.applyAfter - now;

@@ -41,6 +41,9 @@ export interface CaptureSchedulerOptions {
 export class CaptureScheduler {
   /** Set at shutdown, when capture no longer waits for a migration to end. */
   isStopping = false;
+  /** The number of completed scans, and of those that found changes. */
+  scans = 0;
+  scansWithChanges = 0;
   private isScanRequested = true;
   private readonly scanned = new Alarm();
   private hold: MigrationHold | undefined;
@@ -57,6 +60,12 @@ export class CaptureScheduler {
 
   requestScan(): void {
     this.isScanRequested = true;
+  }
+
+  /** Like `requestScan`, but skips the pause that batches the application's commits. */
+  requestImmediateScan(): void {
+    this.isScanRequested = true;
+    this.options.commits.nextScanAt = 0;
   }
 
   /** Schedules an installation with other settings. Like a schema change, it waits for a migration to end. */
@@ -113,6 +122,8 @@ export class CaptureScheduler {
     this.hold = undefined;
     this.isScanRequested = !engine.ids.checkCounters(inCommitWindow);
     commits.recordScan(start, scan.changes);
+    this.scans++;
+    if (scan.changes > 0) this.scansWithChanges++;
     this.scanned.ring();
     const splitChanges = engine.capture.takeSplitBacklogSize();
     if (splitChanges > 0) problems.recordEvent("backlogSplit", { changes: splitChanges });

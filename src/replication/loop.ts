@@ -23,6 +23,7 @@ import { CaptureScheduler } from "./capture_scheduler.ts";
 import { AutoincrementSync, followMergePolicy, type KeyFollower } from "./cluster_settings.ts";
 import { DDL_BATCH_STATEMENTS, Engine, type TableOptions } from "./engine.ts";
 import { ConflictLogger } from "./event_logging.ts";
+import { LeaseProtocol, type LeaseProtocolOptions } from "./lease/lease_protocol.ts";
 import { StatusReporter } from "./status_reporter.ts";
 import { StepErrorHandler } from "./step_errors.ts";
 import { discardKeylessCapture } from "../sqlite/install/discard_keyless.ts";
@@ -46,7 +47,7 @@ const POLL_TURNS = 64;
 const TABLES_DROPPED_REASON = "Marmot's internal tables were dropped by another process";
 
 /** The settings and callbacks for replicating one open database. */
-export interface ReplicationOptions {
+export interface ReplicationOptions extends Pick<LeaseProtocolOptions, "lease" | "listOldNodes" | "rewind"> {
   readonly db: Database;
   readonly place: NodePlace;
   readonly nonce: string;
@@ -77,6 +78,7 @@ export class Replication {
   readonly engine: Engine;
   readonly schema: SchemaReplicator;
   readonly link: BrokerLink;
+  readonly lease: LeaseProtocol;
   /** Runs a write transaction between the application's transactions. Throws BusyError if there is no gap. */
   readonly inCommitWindow: CommitWindows["run"];
   private readonly captureScheduler: CaptureScheduler;
@@ -110,6 +112,7 @@ export class Replication {
       maxDelayMs: readOnly ? 0 : options.maxApplyDelayMs,
       lastAppCommitAt: () => commits.lastAppCommitAt,
       hadOnlyReaders: readStatusFile(place)?.onlyReaders,
+      isUrgent: () => this.lease.isApplyUrgent,
     });
     const inCommitWindow = this.inCommitWindow = <T>(action: () => T) => windows.run(action);
     const wal = this.wal = new WalCheckpointer(db, runtime);
@@ -143,28 +146,17 @@ export class Replication {
       wake,
       mayRepairForeignKeys: () => schema.isReplicated && !readOnly,
     });
-    const shared = { db, runtime, problems, engine, schema, link, commits };
-    this.autoincrement = new AutoincrementSync({
-      db,
-      log,
-      inCommitWindow,
-      wake,
-      rescan: () => this.captureScheduler.requestScan(),
-    });
+    const shared = { db, runtime, problems, engine, schema, link, commits, inCommitWindow, wake };
+    this.autoincrement = new AutoincrementSync({ ...shared, log, rescan: () => this.captureScheduler.requestScan() });
     this.mergePolicy = followMergePolicy({ db, log, wake, adopt: (policy) => this.useMergePolicy(policy) });
     const onInstalled = () => {
       this.parkedRetry.requestRetry();
       this.autoincrement.requestCheck();
     };
-    this.captureScheduler = new CaptureScheduler({ ...shared, placements, inCommitWindow, wake, onInstalled });
-    this.applyScheduler = new ApplyScheduler({
-      ...shared,
-      windows,
-      wal,
-      metadataBackup,
-      capture: this.captureScheduler,
-    });
-    this.reporter = new StatusReporter({ ...shared, file, windows, locks: this.stepErrors.locks });
+    const capture = this.captureScheduler = new CaptureScheduler({ ...shared, placements, onInstalled });
+    const lease = this.lease = new LeaseProtocol({ ...options, ...shared, capture, isReadOnly: readOnly });
+    this.applyScheduler = new ApplyScheduler({ ...shared, windows, wal, metadataBackup, capture, lease });
+    this.reporter = new StatusReporter({ ...shared, file, windows, lease, locks: this.stepErrors.locks });
   }
 
   get ids(): Engine["ids"] {
@@ -217,6 +209,7 @@ export class Replication {
     this.autoincrement.connect(broker.registry, this.ended.signal);
     this.mergePolicy.connect(broker.registry, this.ended.signal);
     this.link.start(broker, this.engine, this.ended.signal);
+    this.lease.refreshCluster();
   }
 
   /** Runs the loop until the signal is aborted, `close` is called or the database is replaced. */
@@ -230,6 +223,7 @@ export class Replication {
   async close(): Promise<void> {
     if (!this.ended.signal.aborted && this.commits.hasOrphanedWal()) this.wal.discardOldWal();
     this.ended.abort(new Error("closed"));
+    this.lease.close();
     await this.running?.catch(() => {});
     await this.link.finished();
     this.engine.close();
@@ -243,7 +237,7 @@ export class Replication {
   async drain(signal: AbortSignal): Promise<void> {
     this.captureScheduler.isStopping = true;
     if (this.running !== undefined && this.link.isConnected && !this.ended.signal.aborted) {
-      await this.waitUntilAcknowledged(signal);
+      await Promise.all([this.waitUntilAcknowledged(signal), this.lease.waitUntilReleased(signal)]);
     }
   }
 
@@ -264,7 +258,7 @@ export class Replication {
       while (!signal.aborted) {
         const woken = this.alarm.next();
         const start = clock.now();
-        const pause = Math.min(this.step(), this.commits.getPollIntervalMs(clock.now()));
+        const pause = Math.min(this.step(), this.stepLease(), this.commits.getPollIntervalMs(clock.now()));
         workMs += clock.now() - start;
         if (workMs >= MAX_WORK_WITHOUT_POLL_MS) {
           workMs = 0;
@@ -286,6 +280,7 @@ export class Replication {
   private step(): number {
     const now = this.options.runtime.clock.now();
     try {
+      this.lease.announceReceived();
       // A schema tool is dropping Marmot's tables. Restart once it has finished, or it would drop the new tables too.
       if (this.stepErrors.hasDroppedTables && this.commits.debounceSchemaChange(now) === 0) {
         throw new ReplacedError(TABLES_DROPPED_REASON);
@@ -294,7 +289,7 @@ export class Replication {
         this.captureScheduler.pollForCommits(now),
         this.schema.step(now, this.commits.isWriting(now)),
       );
-      if (this.captureScheduler.isHoldingForMigration) {
+      if (this.captureScheduler.isHoldingForMigration || this.lease.fence.isFenced) {
         this.stepErrors.recordSuccess();
         this.reporter.write(now);
         return pollDelayMs;
@@ -304,6 +299,7 @@ export class Replication {
         this.captureScheduler.publish(),
         this.applyScheduler.step(this.link.subscribers),
       );
+      if (this.lease.fence.isFenced) return 0;
       // While busy, postpone maintenance, because published messages leave the process only after the step ends.
       this.nextMaintenanceAt = pause > 0 ? now : Math.min(this.nextMaintenanceAt, now + MAINTENANCE_INTERVAL_MS);
       return now < this.nextMaintenanceAt ? 0 : this.runMaintenance(now, pause);
@@ -312,6 +308,17 @@ export class Replication {
       const pause = this.stepErrors.recordFailure(error, now);
       this.reporter.write(now);
       return pause;
+    }
+  }
+
+  /** Runs even if `step` has failed, because a migration that locks the database must not stop the heartbeats. */
+  private stepLease(): number {
+    const now = this.options.runtime.clock.now();
+    try {
+      return this.lease.step(now);
+    } catch (error) {
+      if (error instanceof ReplacedError) throw error;
+      return this.stepErrors.recordFailure(error, now);
     }
   }
 

@@ -4,6 +4,7 @@ import type { NodeStatus, ShardStatus, StatusFile } from "../state/status.ts";
 import type { CommitWindows } from "./apply/commit_windows.ts";
 import type { BrokerLink } from "./broker_link.ts";
 import type { Engine } from "./engine.ts";
+import type { LeaseProtocol } from "./lease/lease_protocol.ts";
 import type { StepErrorHandler } from "./step_errors.ts";
 
 export interface StatusReporterOptions {
@@ -11,6 +12,7 @@ export interface StatusReporterOptions {
   readonly problems: Problems;
   readonly engine: Engine;
   readonly link: BrokerLink;
+  readonly lease: LeaseProtocol;
   readonly windows: CommitWindows;
   readonly locks: StepErrorHandler["locks"];
 }
@@ -33,6 +35,7 @@ export class StatusReporter {
       events,
       rows: engine.rowCounts,
       locks,
+      ...this.options.lease.status(),
       onlyReaders: windows.hasOnlyReaders,
     };
   }

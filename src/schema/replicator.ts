@@ -178,6 +178,26 @@ export class SchemaReplicator {
     this.options.wake();
   }
 
+  /** Reads the cluster schema without waiting for a notification. Resolves with false if that failed. */
+  refresh(): Promise<boolean> {
+    const { registry, options: { runtime: { clock, log } } } = this;
+    return SCHEMA_KEY.get(registry!).then((agreed) => this.receiveClusterSchema(agreed, clock.now())).then(
+      () => true,
+      (error) => (log.debug("failed to read the cluster schema", { error: String(error) }), false),
+    );
+  }
+
+  /** True if the cluster has a schema that this node has not applied. */
+  get isOutdated(): boolean {
+    return this.isReplicated && this.isBehind;
+  }
+
+  /** True while a local schema change may still be sent to the cluster. */
+  get hasChangesToPropose(): boolean {
+    const hasChanges = this.localChanges.length > 0 || this.version !== this.options.installed().version;
+    return this.isReplicated && hasChanges && this.mismatch.reason === undefined;
+  }
+
   /** Returns true if publishing should wait until a local schema change has been sent to the cluster. */
   shouldHoldPublishing(now: number): boolean {
     const hasLocalChanges = this.localChanges.some((name) => name !== MIGRATION_HISTORY_LABEL);

@@ -6,6 +6,7 @@ import { findDatabase, isRunning, type NodePlace, toCommandError } from "./data_
 import { type Condition, type EventCount, msSince, type Problem, type Problems } from "../core/problems.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
+import { formatCount, SHORT_ID_LENGTH } from "../core/format.ts";
 import { describeEvent } from "../core/events.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readNextIds } from "../sqlite/metadata/id_partitions.ts";
@@ -21,6 +22,7 @@ import { readCursors } from "../sqlite/metadata/cursors.ts";
 import { countPending } from "../sqlite/changelog/change_log.ts";
 import { isReadOnlyReplica } from "../sqlite/changelog/read_only_triggers.ts";
 import { PendingCounts } from "../sqlite/changelog/pending_counts.ts";
+import type { LeaseUse } from "../core/write_lease_interface.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { formatPosition, readPosition } from "./position.ts";
@@ -45,6 +47,25 @@ export interface ShardStatus {
   readonly maxBytes?: number;
 }
 
+/** The write lease, as one node sees it. The totals count since that node started. */
+export interface LeaseStatus {
+  /** The ID of the node that holds the lease, and what for. Both are null if the lease is free. */
+  readonly holder: string | null;
+  readonly use: LeaseUse | null;
+  /** The IDs of the nodes that wait for it, in order. */
+  readonly queue: readonly string[];
+  /** The number of requests and commands that wait on this node. */
+  readonly waiting: number;
+  /** How many have run under the lease on this node, and how long they waited for it in total. */
+  readonly acquired: number;
+  readonly waitSeconds: number;
+  readonly rewinds: number;
+  /** True from a revocation until the unconfirmed writes have been discarded and their rows restored. */
+  readonly rewinding: boolean;
+  /** Commits while no leased work ran on this node. Commits in quick succession count as one. */
+  readonly writesOutside: number;
+}
+
 /** The status of a running node. It is also written to status.json in the data directory. */
 export interface NodeStatus {
   readonly id: string;
@@ -66,6 +87,8 @@ export interface NodeStatus {
   readonly locks?: { readonly waits: number; readonly ms: number };
   /** True if the node has stopped waiting for the application's transactions, because they only read. */
   readonly onlyReaders?: boolean;
+  /** Absent if the cluster has never used the write lease. */
+  readonly lease?: LeaseStatus;
   /** True if the node that wrote this status has stopped. A newly started process has not yet replaced the status. */
   readonly ended?: boolean;
 }
@@ -106,6 +129,8 @@ export interface StatusReport {
   readonly events?: readonly EventCount[];
   readonly rows?: readonly TableTraffic[];
   readonly locks?: NonNullable<NodeStatus["locks"]>;
+  /** Absent while Marmot is not running, and if the cluster has never used the write lease. */
+  readonly lease?: LeaseStatus;
   /**
    * The position to pass to `marmot wait` on another node. It is null while changes are pending, because they have no
    * stream sequence yet.
@@ -251,6 +276,7 @@ function buildReport<T>(
     events: last?.events ?? [],
     rows: last?.rows ?? [],
     locks: last?.locks ?? { waits: 0, ms: 0 },
+    ...isCurrent && last.lease !== undefined && { lease: last.lease },
     silentMs: isCurrent && last.problems !== undefined ? readStatusAgeMs(place) : 0,
   }, extra];
 }
@@ -393,6 +419,7 @@ export function formatStatus(report: StatusReport): string {
     }`,
   );
   if (report.position) lines.push(`position   ${report.position}`);
+  if (report.lease !== undefined) lines.push(`lease      ${describeLease(report.lease, report.node)}`);
   for (const { table, changes, reason } of report.parked) {
     lines.push(`parked     ${table}: ${changes} changes${since("table", table, reason)}: ${reason}`);
   }
@@ -412,6 +439,20 @@ export function formatStatus(report: StatusReport): string {
   }
   for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${reason}`);
   return lines.join("\n");
+}
+
+/** Summarizes the write lease in one line. */
+export function describeLease(lease: LeaseStatus, node: string | undefined): string {
+  const { holder, use, queue, acquired, waitSeconds, rewinds, writesOutside } = lease;
+  const name = holder === node ? "this node" : `node ${holder?.slice(0, SHORT_ID_LENGTH)}`;
+  const averageMs = Math.round(1_000 * waitSeconds / acquired);
+  return [
+    holder === null ? "free" : `held by ${name} (${use})`,
+    ...queue.length > 0 ? [`${formatCount(queue.length, "node")} waiting`] : [],
+    ...acquired > 0 ? [`acquired ${formatCount(acquired, "time")} here, after ${averageMs} ms on average`] : [],
+    ...rewinds > 0 ? [formatCount(rewinds, "rewind")] : [],
+    ...writesOutside > 0 ? [`${formatCount(writesOutside, "write")} outside the lease`] : [],
+  ].join("; ");
 }
 
 /** Formats the status lines for conflicts, the last restore test and the last comparison of the nodes. */

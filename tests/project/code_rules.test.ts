@@ -30,7 +30,7 @@ const LAYERS = [
 const SUBLAYERS: Record<string, string[][]> = {
   sqlite: [["driver"], ["catalog"], ["changelog"], ["metadata", "ddl"], ["install", "copy"], ["writer"]],
   broker: [["server"], ["gateway"], ["autocluster"]],
-  replication: [["capture", "stream", "apply"], ["repair"], ["."]],
+  replication: [["capture", "stream", "apply"], ["repair"], ["lease"], ["."]],
   backup: [["stores"], ["snapshot"], ["archive"], ["restore"], ["transfer"]],
   node: [[".", "admin"]],
   app: [["."], ["library"]],

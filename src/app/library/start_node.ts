@@ -28,7 +28,7 @@ export interface Settling {
 }
 
 /** A running node. */
-export interface Node extends Omit<PlainNode, "settled"> {
+export interface Node extends Omit<PlainNode, "settled" | "writeLease"> {
   /**
    * Resolves once all transactions committed before the call have been published and read back from the stream.
    * With `{ on: "all nodes" }`, it also waits until every node has applied them. This includes stopped nodes, so the
@@ -101,6 +101,7 @@ function createPublicNode({ node, broker, close }: StartedNode, runtime: Runtime
     cursors: () => node.cursors(),
     nodes: (options) => node.nodes(options),
     changes: (options) => node.changes(options),
+    withWriteLease: (action, options) => node.withWriteLease(action, options),
     stop: () => node.stop().finally(close).finally(() => http?.close()),
     settled: async (until = {}) => {
       const { on, signal } = until instanceof AbortSignal ? { on: undefined, signal: until } : until;

@@ -88,6 +88,8 @@ export interface CommitWindowOptions {
   readonly lastAppCommitAt: () => number;
   /** The value of `hasOnlyReaders` when the node last ran, which then need not be detected again. */
   readonly hadOnlyReaders?: boolean | undefined;
+  /** Returns true while a request is waiting for Marmot's commits, which then wait for nothing. */
+  readonly isUrgent?: () => boolean;
 }
 
 export class CommitWindows {
@@ -95,6 +97,7 @@ export class CommitWindows {
   private readonly appTransactions: OpenTransactions | undefined;
   private readonly clock: Clock;
   private readonly maxDelayMs: number;
+  private readonly isUrgent: CommitWindowOptions["isUrgent"];
   private readonly lastAppCommitAt: () => number;
   private fruitless: FruitlessWaits | undefined;
   private wait: WindowWait | undefined;
@@ -114,6 +117,7 @@ export class CommitWindows {
   private cautiousUntil = -Infinity;
 
   constructor(private readonly db: Database, { clock, openTransactions }: Runtime, options: CommitWindowOptions) {
+    this.isUrgent = options.isUrgent;
     this.maxDelayMs = options.maxDelayMs ?? DEFAULT_MAX_APPLY_DELAY_MS;
     this.lastAppCommitAt = options.lastAppCommitAt;
     this.clock = clock;
@@ -135,6 +139,7 @@ export class CommitWindows {
    */
   tryRun<T>(action: (isUnthrottled: boolean) => T): T | undefined {
     this.isOverdue = false;
+    if (this.isUrgent?.()) return action(true);
     if (this.clock.now() < this.notBefore || !this.mayBegin()) return undefined;
     const start = this.attemptedAt = this.clock.now();
     this.db.beforeCommit = () => {

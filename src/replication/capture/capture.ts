@@ -242,6 +242,11 @@ export class Capture {
     return (position.get(table) ?? 0) >= seq || lowest > seq;
   }
 
+  /** Returns the last scanned entry of each table that the shard has yet to read. */
+  listUnreadEnds(shard: number): Map<string, number> {
+    return new Map(this.marks.slice(this.findFirstUnreadMark(this.readers[shard]!)).flatMap(({ ends }) => [...ends]));
+  }
+
   /** Rewinds the shard to its oldest pending entry. */
   restart(shard: number): void {
     this.entryCache.clear();

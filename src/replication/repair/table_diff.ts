@@ -17,7 +17,7 @@ import { readPositions } from "../../sqlite/metadata/cursors.ts";
 /** The number of rows compared at a time. */
 const CHUNK_ROWS = 500;
 /** Stands for the node that wrote a snapshot's row, in the conflict log. */
-const UNKNOWN_ORIGIN = "unknown";
+export const UNKNOWN_ORIGIN = "unknown";
 
 /** Applies the differences of one chunk in a transaction. It is undefined if the chunk has none. */
 export type ChunkUpdate = ((work: ApplyTransaction) => void) | undefined;
@@ -51,11 +51,15 @@ export class TableDiff {
       : [];
   }
 
-  /** Yields the differences of all tables, chunk by chunk. Throws on SQLite errors and if a table cannot be written. */
-  *differences(): Generator<ChunkUpdate> {
+  /**
+   * Yields the differences chunk by chunk. Throws on SQLite errors and if a table cannot be written.
+   * @param tables the folded names of the tables to compare, by default all
+   */
+  *differences(tables?: ReadonlySet<string>): Generator<ChunkUpdate> {
     const localEncoding = this.mapping.installed.schema.encoding;
     const snapshotEncoding = readSchema(this.snapshot, true).encoding;
     for (const { own, other } of this.pairs) {
+      if (tables?.has(fold(own.name)) === false) continue;
       const local = new DiffSource(this.db, own, localEncoding);
       const remote = new DiffSource(this.snapshot, other, snapshotEncoding);
       // Delete first, to free the UNIQUE values of the deleted rows.

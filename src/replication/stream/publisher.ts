@@ -16,6 +16,7 @@
  */
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { MessageHeader, MessageKind } from "../../wire/change.ts";
+import type { LeaseRecord } from "../../wire/lease_records.ts";
 import { encodeMessage, hasPatches, MAX_HEADER_BYTES } from "../../wire/message_codec.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
@@ -94,6 +95,12 @@ export interface PublishPart {
   readonly frame: Uint8Array;
   readonly base: number;
   readonly last: boolean;
+  readonly lease?: LeaseRecord | undefined;
+}
+
+export interface MessageNumber {
+  readonly epoch: number;
+  readonly number: number;
 }
 
 interface SentFrame {
@@ -155,6 +162,12 @@ export class Publisher {
    */
   get epoch(): number | undefined {
     return this.state.kind === "ready" ? this.state.epoch : undefined;
+  }
+
+  /** The newest message of the current or the interrupted epoch, if there is such an epoch. */
+  get lastSent(): MessageNumber | undefined {
+    const state = this.state.kind === "starting" ? this.state.interrupted : this.state;
+    return state?.kind === "ready" ? { epoch: state.epoch, number: state.number } : undefined;
   }
 
   /** True if `send` may be called. */
@@ -245,8 +258,8 @@ export class Publisher {
       this.part++;
       const last = part.last && !continues;
       const { epoch, number } = this.state;
-      const { kind = "changes", base } = part;
-      const header = { ...this.sender, kind, epoch, number, base, part: this.part, last, continues };
+      const { kind = "changes", base, lease } = part;
+      const header = { ...this.sender, kind, epoch, number, base, part: this.part, last, continues, lease };
       if (last) this.part = 0;
       const message = { header, data: encodeMessage({ ...header, ...version, frame }) };
       this.unsent.push(message);

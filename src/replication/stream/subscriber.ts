@@ -87,6 +87,11 @@ export class Subscriber {
     return this.position.sequence;
   }
 
+  /** The last accepted message of each origin, as of the last sequence received. */
+  get origins(): ReadonlyMap<string, LastAccepted> {
+    return this.acceptance.origins;
+  }
+
   /** True if further messages are left in the stream until some have been applied. */
   get isQueueFull(): boolean {
     return this.queueBytes > MAX_QUEUE_BYTES;

@@ -10,10 +10,11 @@ import {
   type TableShape,
 } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
 import { transaction } from "../driver/connection.ts";
 import { EntryReader, type ReadRunner, type StoredEntry } from "./entry_reader.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
-import { COLUMNS_TABLE } from "../catalog/internal_tables.ts";
+import { COLUMNS_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { id, LIMIT } from "../driver/quote.ts";
 import { schemaVersion } from "../catalog/introspect.ts";
 import type { StreamedBlobs } from "./streamed_blobs.ts";
@@ -387,12 +388,25 @@ export function countPending(db: Database): { table: string; entries: number }[]
   }).filter(({ entries }) => entries > 0);
 }
 
+const DISCARDS_KEY = "discards";
+
+/** Returns a number that changes whenever a rewind deletes entries, which must not be mistaken for their publication. */
+function readDiscardCount(db: Database): number {
+  return Number(readMetadata(db, DISCARDS_KEY) ?? 0);
+}
+
+export function countDiscard(db: Database): void {
+  writeMetadata(db, DISCARDS_KEY, String(readDiscardCount(db) + 1));
+}
+
 /** Identifies the entries that were pending at one point in time by the end of each change log. */
 export interface PendingMarks {
   /** The schema version to which the table names refer. */
   version: number;
   /** Maps each table that had pending entries to its newest sequence number. */
   ends: ReadonlyMap<string, bigint>;
+  /** See `readDiscardCount`. */
+  readonly discards: number;
 }
 
 /**
@@ -407,7 +421,7 @@ export function readPendingMarks(db: Database, version: number = schemaVersion(d
     const newest = db.prepare(`SELECT seq FROM ${log} WHERE ${IS_ENTRY} ORDER BY seq DESC LIMIT 1`).get();
     if (newest !== undefined) ends.set(table, newest[0] as bigint);
   }
-  return { version, ends };
+  return { version, ends, discards: readDiscardCount(db) };
 }
 
 /**
@@ -417,9 +431,14 @@ export function readPendingMarks(db: Database, version: number = schemaVersion(d
  * A mark is moved to the current end of its log in two cases: after a schema change, because tables may have swapped
  * names, and after the file was restored from an older copy, because sequence numbers are then reused. A moved mark may
  * include a few newer entries, but it never misses one.
+ * @throws MarmotError if a rewind has discarded entries since the marks were read
  */
 export function countTablesStillPending(db: Database, marks: PendingMarks): number {
   return transaction(db, "DEFERRED", () => {
+    if (readDiscardCount(db) !== marks.discards) {
+      const cause = "the node lost the write lease and discarded them. Run `marmot conflicts` to list them";
+      throw new MarmotError(`Cannot wait for the pending changes of ${db.path}: ${cause}.`, EXIT.failure);
+    }
     const version = schemaVersion(db);
     if (version !== marks.version) Object.assign(marks, readPendingMarks(db, version));
     const ends = new Map<string, bigint>();

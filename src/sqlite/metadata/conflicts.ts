@@ -38,7 +38,7 @@ const IS_COUNTER = `(id >= '${COUNTER_PREFIX}-' AND id < '${COUNTER_PREFIX}.')`;
 /** The kind and ID prefix of a restore check row, which is not a conflict. See writeRestoreCheck. */
 const CHECK = "check";
 
-export type ConflictKind = "insert/insert" | "update/update" | "update/delete" | "displaced" | "skipped";
+export type ConflictKind = "insert/insert" | "update/update" | "update/delete" | "displaced" | "skipped" | "rewound";
 
 /** Returns true if the loser of this kind of conflict was a separate record, which the table may no longer contain. */
 export function losesRecord(kind: ConflictKind): boolean {

@@ -53,7 +53,7 @@ export function restoreRow(
   const fullRow = mapToCurrentColumns(row, table, names);
   if (isCounted(table)) return restoreCopies(db, schema, table, fullRow);
   if (conflictKind === "skipped") return restoreSkipped(db, schema, table, fullRow, row);
-  if (conflictKind === "update/update") {
+  if (conflictKind === "update/update" || (conflictKind === "rewound" && winner !== undefined)) {
     const won = new Map(winner && mapToCurrentColumns(winner, table, names));
     // The larger value of a --max column was kept, whichever change won.
     const { max } = resolveTablePolicy(readMergePolicy(db), table, names);

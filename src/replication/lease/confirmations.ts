@@ -1,0 +1,142 @@
+/**
+ * Confirms local writes. A confirmation needs a scan that began after it was requested, the publication of what that
+ * scan found, and then an accepted message that was sent after the request. Messages are accepted in order and a
+ * revocation closes the epoch, so that message proves both that the writes count and that the lease was still held.
+ */
+import type { Database } from "../../core/database_interface.ts";
+import type { Clock } from "../../core/runtime_interface.ts";
+import { OutcomeUnknownError } from "../../core/write_lease_interface.ts";
+import type { SchemaReplicator } from "../../schema/replicator.ts";
+import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
+import type { LastAccepted } from "../../wire/acceptance.ts";
+import type { LeaseCapture, LeaseEngine } from "./context.ts";
+import type { MessageNumber } from "../stream/publisher.ts";
+import type { ConfirmationRequest } from "./write_lease.ts";
+
+/** A migration keeps the lease for at most this long while other nodes receive it. */
+const MAX_MIGRATION_WAIT_MS = 60_000;
+
+type Progress =
+  | { readonly stage: "scanning" }
+  /** `ends` has the last entry to publish, by table. */
+  | { readonly stage: "publishing"; readonly epoch: number; readonly ends: ReadonlyMap<string, number> }
+  | { readonly stage: "published"; readonly epoch: number }
+  | { readonly stage: "sent"; readonly epoch: number; readonly number: number };
+
+interface Pending {
+  readonly request: ConfirmationRequest;
+  readonly outcome: PromiseWithResolvers<number>;
+  readonly since: number;
+  /** The number of scans, and the last message sent, at the time of the request. */
+  readonly scans: number;
+  readonly sentBefore: MessageNumber | undefined;
+  progress: Progress;
+}
+
+export interface ConfirmationOptions {
+  readonly db: Database;
+  readonly clock: Clock;
+  readonly engine: LeaseEngine;
+  readonly schema: SchemaReplicator;
+  readonly capture: LeaseCapture;
+}
+
+export class Confirmations {
+  private pending: Pending[] = [];
+
+  constructor(private readonly options: ConfirmationOptions) {}
+
+  get isEmpty(): boolean {
+    return this.pending.length === 0;
+  }
+
+  /** True while leased writes await confirmation. */
+  get hasLeased(): boolean {
+    return this.pending.some(({ request }) => request.kind === "leased");
+  }
+
+  /** True if a release sent now would follow all leased writes. Call `advance` first. */
+  get areLeasedWritesSent(): boolean {
+    const isSent = ({ stage }: Progress) => stage === "published" || stage === "sent";
+    return this.pending.every(({ request, progress }) => request.kind !== "leased" || isSent(progress));
+  }
+
+  add(request: ConfirmationRequest): Promise<number> {
+    const { clock, capture, engine } = this.options;
+    const outcome = Promise.withResolvers<number>();
+    const sentBefore = engine.publishers[0]?.lastSent;
+    const start = { since: clock.now(), scans: capture.scans, sentBefore };
+    this.pending.push({ request, outcome, ...start, progress: { stage: "scanning" } });
+    if (request.kind !== "barrier") capture.requestImmediateScan();
+    return outcome.promise;
+  }
+
+  /** Follows the scan and the publication. `epoch` is the publisher's; a new one repeats the publication. */
+  advance(epoch: number, now: number): void {
+    const { engine: { capture }, capture: { scans } } = this.options;
+    let unread: ReadonlyMap<string, number> | undefined;
+    for (const pending of this.pending) {
+      if (pending.progress.stage !== "scanning" && pending.progress.epoch !== epoch) {
+        pending.progress = { stage: "scanning" };
+      }
+      if (pending.request.kind === "barrier" && pending.progress.stage === "scanning") {
+        pending.progress = { stage: "published", epoch };
+      }
+      if (pending.progress.stage === "scanning" && scans > pending.scans && !this.awaitsMigration(pending, now)) {
+        pending.progress = { stage: "publishing", epoch, ends: unread ??= capture.listUnreadEnds(0) };
+      }
+      const { progress } = pending;
+      if (progress.stage === "publishing" && progress.ends.entries().every((end) => capture.hasRead(0, ...end))) {
+        pending.progress = { stage: "published", epoch };
+      }
+    }
+  }
+
+  /** Replicated schema changes, and rows written while a table had no triggers, bypass the change logs. */
+  private awaitsMigration({ request, since, outcome }: Pending, now: number): boolean {
+    const { db, engine, schema } = this.options;
+    const work = request.kind === "leased" ? request.work : undefined;
+    if (work === undefined || !schema.isReplicated) return false;
+    const hasMigrated = work.schemaVersion !== engine.installed.version;
+    const hasPeers = engine.applier.getAcceptanceState(0).size > 1;
+    const isWaiting = ((hasMigrated || work.use === "command") && schema.hasChangesToPropose) ||
+      (hasMigrated && hasPeers && readGaps(db).length > 0);
+    if (!isWaiting || now - since < MAX_MIGRATION_WAIT_MS) return isWaiting;
+    const cause = "the migration has not reached the other nodes yet; `marmot status` shows why";
+    outcome.reject(new OutcomeUnknownError("aborted", cause));
+    return false;
+  }
+
+  /**
+   * Chooses the message whose acceptance confirms each request whose writes are published.
+   * @param sendEmpty sends a message without changes, or returns undefined if that must wait
+   */
+  assignMessages(lastSent: MessageNumber, sendEmpty: () => MessageNumber | undefined): void {
+    const published = this.pending.filter(({ progress }) => progress.stage === "published");
+    const needsMessage = published.some(({ sentBefore }) =>
+      lastSent.number === (sentBefore?.epoch === lastSent.epoch ? sentBefore.number : 1)
+    );
+    const message = needsMessage ? sendEmpty() : lastSent;
+    if (message !== undefined) { for (const pending of published) pending.progress = { stage: "sent", ...message }; }
+  }
+
+  /**
+   * Resolves the requests whose messages have been accepted.
+   * @param accepted this process's last accepted message, as of the stream sequence `received`
+   */
+  resolveAccepted(accepted: LastAccepted, received: number): void {
+    this.pending = this.pending.filter(({ progress, outcome }) => {
+      if (progress.stage !== "sent" || progress.epoch !== accepted.epoch || progress.number > accepted.number) {
+        return true;
+      }
+      outcome.resolve(received);
+      return false;
+    });
+  }
+
+  /** Rejects the requests of the given kinds. */
+  reject(error: OutcomeUnknownError, kinds: readonly ConfirmationRequest["kind"][]): void {
+    for (const { request, outcome } of this.pending) if (kinds.includes(request.kind)) outcome.reject(error);
+    this.pending = this.pending.filter(({ request }) => !kinds.includes(request.kind));
+  }
+}

@@ -1,0 +1,423 @@
+/**
+ * Requests, releases and revokes the write lease for one database session, and admits the work that waits for it. The
+ * replication loop calls `step` after publishing and applying. See docs/internals/lease.md.
+ *
+ * It consults two views of the stream. The received view confirms writes and shows other nodes at once. Only the
+ * applied view admits work, because work must see the earlier holders' rows.
+ */
+import { Alarm, untilAborted } from "../../core/async.ts";
+import {
+  LEASE_USES,
+  type LeaseHolder,
+  LeaseUnavailableError,
+  type LeaseUse,
+  OutcomeUnknownError,
+} from "../../core/write_lease_interface.ts";
+import { sqliteProblem } from "../../sqlite/driver/connection.ts";
+import { readPosition } from "../../state/position.ts";
+import type { NodeStatus } from "../../state/status.ts";
+import type { LastAccepted } from "../../wire/acceptance.ts";
+import { type LeaseRecord, listOpenTickets, type OpenTicket } from "../../wire/lease_records.ts";
+import type { MessageNumber } from "../stream/publisher.ts";
+import { type ConfirmationOptions, Confirmations } from "./confirmations.ts";
+import { Fence, type FenceOptions } from "./fence.ts";
+import { EXCLUSIVE_TIMEOUT_MS, Heartbeat, HolderWatch } from "./liveness.ts";
+import { type ObstacleOptions, Obstacles } from "./obstacles.ts";
+import { ReadWaiters } from "./read_waiters.ts";
+import type { ConfirmationRequest, LeaseSession } from "./write_lease.ts";
+
+/** While other nodes wait, the holder admits requests for this long after its first one. */
+const TURN_MS = 10;
+/** An idle holder keeps the lease for this long, which saves a round trip for its next write. */
+const LINGER_MS = 1_000;
+/** After refusing work because of an exclusive holder, the node checks for this long whether that holder is alive. */
+const STANDBY_WATCH_MS = 30_000;
+/** The polling interval for a confirmation that waits for a migration. */
+const MIGRATION_POLL_MS = 1_000;
+
+export type LeaseProtocolOptions = ObstacleOptions & FenceOptions & Omit<ConfirmationOptions, "clock"> & {
+  readonly nonce: string;
+};
+
+/** This node's ticket as it will be once its messages are accepted, and the last message that changes it. */
+interface Intent extends MessageNumber {
+  readonly use: LeaseUse | null;
+}
+
+/** This node's current grant, from the time at which it is received. */
+interface Turn {
+  readonly ticket: number;
+  firstAdmittedAt: number | undefined;
+  lastBusyAt: number;
+  /** Set while another node waits. */
+  contendedSince: number | undefined;
+  /** The publisher's epoch in which this node has revoked its own grant. */
+  revokedInEpoch: number | undefined;
+  schema: "unchecked" | "checking" | "checked";
+}
+
+export class LeaseProtocol implements LeaseSession {
+  readonly reads: ReadWaiters;
+  readonly fence: Fence;
+  readonly wake: () => void;
+  private readonly confirmations: Confirmations;
+  private readonly obstacles: Obstacles;
+  private readonly stepped = new Alarm();
+  /** The open tickets in the received view, as of the last step. */
+  private queue: readonly OpenTicket[] = [];
+  private isInUse = false;
+  private intent: Intent | undefined;
+  private turn: Turn | undefined;
+  private heartbeat: Heartbeat | undefined;
+  private watch: HolderWatch | undefined;
+  private holderMessage: LastAccepted | undefined;
+  private watchUntil = -Infinity;
+  /** True if a command, which may be a migration, has wanted the lease since this node last checked the schema. */
+  private hasSeenCommand = false;
+  private handledFence = 0;
+  private countedCommits = 0;
+  private clusterId = "";
+  private isClusterIdStale = false;
+  private closed: OutcomeUnknownError | undefined;
+
+  constructor(private readonly options: LeaseProtocolOptions) {
+    this.wake = options.wake;
+    this.fence = new Fence(options);
+    this.obstacles = new Obstacles(options);
+    this.confirmations = new Confirmations({ ...options, clock: options.runtime.clock });
+    this.reads = new ReadWaiters({ ...options, isRewinding: () => this.isRewinding });
+  }
+
+  /** Takes over from the previous session. Throws, without effect, if the database is locked. */
+  open(): void {
+    const { db, lease } = this.options;
+    this.clusterId = readPosition(db).cluster;
+    this.fence.load();
+    this.handledFence = this.fence.settledTicket;
+    lease.session = this;
+    // Nobody waits for this confirmation. If a revocation comes first, the fence deals with the writes.
+    if (lease.mayHaveUnconfirmed) this.confirm({ kind: "leased" }).catch(() => {});
+  }
+
+  /** Reads the cluster ID again. A node that starts without a broker learns it when it connects. */
+  refreshCluster(): void {
+    this.isClusterIdStale = true;
+  }
+
+  close(): void {
+    const { lease } = this.options;
+    const cause = lease.isStopping ? "the node was stopped" : "the node has reopened its database";
+    this.closed = new OutcomeUnknownError("aborted", cause);
+    lease.loseAll(this.closed);
+    this.confirmations.reject(this.closed, ["leased", "unleased", "barrier"]);
+    this.reads.close();
+    for (const listener of lease.behindListeners) listener();
+  }
+
+  /** Resolves once this node has no ticket, so that other nodes need not revoke it. Call `NodeWriteLease.stop` first. */
+  async waitUntilReleased(signal: AbortSignal): Promise<void> {
+    const { engine } = this.options;
+    const hasTicket = () => this.intent?.use ?? engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.use;
+    while (hasTicket() && this.options.lease.running.size === 0) {
+      const stepped = this.stepped.next();
+      this.wake();
+      await untilAborted(stepped, signal);
+    }
+  }
+
+  get cluster(): string {
+    try {
+      if (this.isClusterIdStale && this.closed === undefined) this.clusterId = readPosition(this.options.db).cluster;
+      this.isClusterIdStale = false;
+    } catch (error) {
+      if (sqliteProblem(error) !== "busy") throw error;
+    }
+    return this.clusterId;
+  }
+
+  get isRewinding(): boolean {
+    return this.fence.isRewinding;
+  }
+
+  get holder(): LeaseHolder | undefined {
+    const [holder] = this.queue;
+    return holder && { node: holder.origin, use: holder.use, isLocal: holder.origin === this.options.engine.nodeId };
+  }
+
+  /** True if a request or a read is waiting for apply, and no leased work could be disturbed by it. */
+  get isApplyUrgent(): boolean {
+    const { lease, engine } = this.options;
+    if (lease.session !== this || lease.running.size > 0) return false;
+    if (!this.reads.isEmpty || lease.isStopping && this.isInUse) return true;
+    return lease.waiters.size > 0 && listOpenTickets(this.received)[0]?.origin === engine.nodeId;
+  }
+
+  readCommitCounter(): number {
+    // After the connection has closed, any commit may go unnoticed, so report a change.
+    return this.closed === undefined ? this.options.engine.dataVersion : -this.options.runtime.clock.now();
+  }
+
+  confirm(request: ConfirmationRequest): Promise<number> {
+    if (this.closed !== undefined) return Promise.reject(this.closed);
+    if (this.options.shards > 1) {
+      return Promise.reject(new OutcomeUnknownError("aborted", "the cluster has more than one shard"));
+    }
+    this.wake();
+    return this.confirmations.add(request);
+  }
+
+  /** Returns nothing if the cluster has never used the lease. */
+  status(): Pick<NodeStatus, "lease"> {
+    const { waiters, counters: { waitMs, ...counters } } = this.options.lease;
+    if (!this.isInUse) return {};
+    const [holder, ...others] = this.queue;
+    const lease = {
+      holder: holder?.origin ?? null,
+      use: holder?.use ?? null,
+      queue: others.map(({ origin }) => origin),
+      waiting: waiters.size,
+      waitSeconds: Math.round(waitMs) / 1_000,
+      ...counters,
+      rewinding: this.isRewinding,
+    };
+    return { lease };
+  }
+
+  private get received(): ReadonlyMap<string, LastAccepted> {
+    const { link, engine } = this.options;
+    return link.subscribers[0]?.origins ?? engine.applier.getAcceptanceState(0);
+  }
+
+  /** Tells the listeners about newly received changes. Call it before applying them. */
+  announceReceived(): void {
+    const { behindListeners } = this.options.lease;
+    if (behindListeners.size === 0 || !(this.reads.takeNewChanges() || this.isRewinding)) return;
+    for (const listener of behindListeners) listener();
+  }
+
+  /** Returns the time until the next call is due, in milliseconds. Throws if the database is locked. */
+  step(now: number): number {
+    const { lease, engine } = this.options;
+    this.reads.step();
+    this.isInUse ||= this.received.values().some(({ lease }) => lease !== undefined);
+    this.countWritesOutside();
+    if (!this.isInUse && lease.waiters.size === 0 && this.confirmations.isEmpty && !this.obstacles.isBlocked) {
+      return Infinity;
+    }
+    this.stepped.ring();
+    this.queue = listOpenTickets(this.received);
+    this.resolveConfirmations();
+    this.followTurn(now);
+    const fence = engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.fence;
+    if (fence !== undefined && fence.epoch === engine.publishers[0]?.epoch) {
+      engine.restartPublishers("the write lease was revoked");
+      this.wake();
+    }
+    const delayMs = Math.min(this.obstacles.step(now, this.isInUse, this.isRewinding), this.checkLiveness(now));
+    this.rejectOnStandby(now);
+    if (this.fence.isFenced) return Math.min(delayMs, this.fence.step());
+    return Math.min(delayMs, this.advance(now), this.recordIdleTicket(now));
+  }
+
+  private countWritesOutside(): void {
+    const { lease, capture: { scansWithChanges } } = this.options;
+    const isOutside = this.isInUse && !lease.mayHaveUnconfirmed;
+    if (isOutside) lease.counters.writesOutside += scansWithChanges - this.countedCommits;
+    this.countedCommits = scansWithChanges;
+  }
+
+  /** Resolves what the stream has accepted, and then fails what a revocation has cut off. */
+  private resolveConfirmations(): void {
+    const { lease, engine, link, nonce, problems } = this.options;
+    const own = this.received.get(engine.nodeId);
+    const hadLeased = this.confirmations.hasLeased;
+    if (own?.nonce === nonce) this.confirmations.resolveAccepted(own, link.subscribers[0]!.received);
+    if (hadLeased && !this.confirmations.hasLeased && lease.running.size === 0) lease.mayHaveUnconfirmed = false;
+    const revokedTicket = own?.lease?.fence?.ticket ?? 0;
+    if (revokedTicket > this.handledFence) problems.recordEvent("leaseRevoked", { ticket: revokedTicket });
+    this.handledFence = Math.max(this.handledFence, revokedTicket);
+    if (revokedTicket <= this.fence.settledTicket || !lease.mayHaveUnconfirmed) return;
+    const error = new OutcomeUnknownError("revoked", "this node's write lease was revoked");
+    lease.loseAll(error);
+    this.confirmations.reject(error, ["leased", "unleased"]);
+  }
+
+  private followTurn(now: number): void {
+    const { lease, engine, schema } = this.options;
+    const [holder, next] = this.queue;
+    this.hasSeenCommand ||= schema.isReplicated && this.queue.some(({ use }) => use !== "request");
+    if (holder?.origin !== engine.nodeId) return void (this.turn = undefined);
+    if (this.turn?.ticket !== holder.ticket) {
+      const unset = { firstAdmittedAt: undefined, contendedSince: undefined, revokedInEpoch: undefined };
+      const check = this.hasSeenCommand ? "unchecked" : "checked";
+      this.turn = { ticket: holder.ticket, lastBusyAt: now, schema: check, ...unset };
+      this.hasSeenCommand = false;
+    }
+    if (lease.mayHaveUnconfirmed) this.turn.lastBusyAt = now;
+    this.turn.contendedSince = next === undefined ? undefined : this.turn.contendedSince ?? now;
+  }
+
+  /** Sends this node's heartbeats, or watches the holder's. Returns the time until the next call is due. */
+  private checkLiveness(now: number): number {
+    const { lease, engine, link: { broker } } = this.options;
+    const [holder] = this.queue;
+    const place = this.queue.findIndex(({ origin }) => origin === engine.nodeId);
+    const mustBeat = place === 0 && (this.queue.length > 1 || holder!.use === "exclusive");
+    const mustWatch = holder !== undefined && (place > 0 || place < 0 && now < this.watchUntil);
+    if (!mustBeat || this.heartbeat?.ticket !== holder!.ticket) this.heartbeat = undefined;
+    if (!mustWatch || this.watch?.holder.ticket !== holder.ticket || this.watch.holder.use !== holder.use) {
+      this.watch = undefined;
+    }
+    if (broker === undefined || !(mustBeat || mustWatch)) return Infinity;
+    if (mustWatch) {
+      const watch = this.watch ??= new HolderWatch(holder, Math.max(0, place - 1), this.options);
+      const message = this.received.get(holder.origin);
+      // A full queue hides the holder's later messages, which may include its release.
+      const isBlind = engine.publishers[0]!.kind !== "ready" || this.options.link.subscribers[0]!.isQueueFull;
+      if (message !== this.holderMessage || isBlind) watch.reset(now);
+      this.holderMessage = message;
+      return watch.step(now, broker);
+    }
+    const heartbeat = this.heartbeat ??= new Heartbeat(holder!.ticket, this.options);
+    const delayMs = heartbeat.step(now, holder!.use, broker);
+    const remainingMs = heartbeat.reachedAt + EXCLUSIVE_TIMEOUT_MS - now;
+    if (holder!.use !== "exclusive") return delayMs;
+    if (remainingMs > 0) return Math.min(delayMs, remainingMs);
+    lease.loseAll(new OutcomeUnknownError("unreachable", "the broker is unreachable, so another node may take over"));
+    return delayMs;
+  }
+
+  /** Fails the work that would have to wait until an exclusive application on another node ends. */
+  private rejectOnStandby(now: number): void {
+    const { lease, engine } = this.options;
+    const first = this.queue.find(({ origin, use }) => origin === engine.nodeId || use === "exclusive");
+    if (first === undefined || first.origin === engine.nodeId) return;
+    const cause = `node ${first.origin} runs the application with --exclusive. Use that node.`;
+    for (const waiter of lease.waiters) {
+      if (waiter.use === "exclusive") continue;
+      lease.reject(waiter, new LeaseUnavailableError("standby", cause));
+      this.watchUntil = now + STANDBY_WATCH_MS;
+    }
+  }
+
+  /** Admits work and sends the messages that are due. Returns the time until the next call is due. */
+  private advance(now: number): number {
+    const { engine, link } = this.options;
+    const [publisher, subscriber] = [engine.publishers[0], link.subscribers[0]];
+    const epoch = publisher?.epoch;
+    if (epoch === undefined || !link.isConnected || !subscriber!.isReceiving) return Infinity;
+    if (this.intent?.epoch !== epoch) {
+      // The marker has been applied, so no earlier record of this node can take effect any more.
+      this.intent = { epoch, number: 1, use: engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.use ?? null };
+    }
+    this.admitWaiters(now, this.intent);
+    this.confirmations.advance(epoch, now);
+    // A message between two parts of a batch would count as one of them.
+    if (!engine.capture.isBetweenBatches(0)) return Infinity;
+    const delayMs = Math.min(this.enforceHoldLimit(now, epoch), this.updateTicket(now, this.intent));
+    if (this.watch?.isSilent) {
+      this.options.problems.recordEvent("leaseHolderSilent", { node: this.watch.holder.origin });
+      this.send({ kind: "revoke", ticket: this.watch.holder.ticket });
+      this.watch.reset(now);
+    }
+    this.confirmations.assignMessages(publisher!.lastSent!, () => publisher!.canSend ? this.send() : undefined);
+    return this.confirmations.isEmpty ? delayMs : Math.min(delayMs, MIGRATION_POLL_MS);
+  }
+
+  private send(lease?: LeaseRecord): MessageNumber {
+    const { publishers: [publisher], applier } = this.options.engine;
+    const base = applier.cursor(0).sequence;
+    publisher!.send({ kind: "changes", frame: new Uint8Array(0), base, last: true, lease });
+    return publisher!.lastSent!;
+  }
+
+  /** Returns this node's turn if its grant has been applied, and no record that would end it has been sent. */
+  private findOpenTurn(intent: Intent): Turn | undefined {
+    const { turn, options: { engine: { applier, nodeId } } } = this;
+    if (turn === undefined || intent.use === null || turn.revokedInEpoch === intent.epoch) return undefined;
+    const isApplied = applier.getLastAccepted(0, nodeId)!.number >= intent.number &&
+      listOpenTickets(applier.getAcceptanceState(0))[0]?.ticket === turn.ticket;
+    return isApplied ? turn : undefined;
+  }
+
+  /** Returns true if the turn takes no more work. Turns do not apply while a command or an exclusive application runs. */
+  private isOver(turn: Turn, now: number): boolean {
+    if (turn.ticket <= this.fence.settledTicket) return true;
+    const hasExpired = turn.contendedSince !== undefined && now - (turn.firstAdmittedAt ?? now) >= TURN_MS;
+    return hasExpired && this.options.lease.running.values().every(({ use }) => use === "request");
+  }
+
+  private admitWaiters(now: number, intent: Intent): void {
+    const { lease, engine } = this.options;
+    const turn = lease.waiters.size === 0 ? undefined : this.findOpenTurn(intent);
+    if (turn === undefined || this.obstacles.isBlocked || this.isOver(turn, now) || !this.checkSchema(turn)) return;
+    const isHeard = now < (this.heartbeat?.reachedAt ?? now) + EXCLUSIVE_TIMEOUT_MS;
+    if (engine.applier.isPartiallyApplied || (intent.use === "exclusive" && !isHeard)) return;
+    for (const waiter of lease.waiters) {
+      // Other nodes must first learn that they have to wait longer for heartbeats.
+      if (waiter.use === "exclusive" && intent.use !== "exclusive") continue;
+      lease.admit(waiter, engine.installed.version);
+      turn.firstAdmittedAt ??= now;
+    }
+  }
+
+  /** Returns true once the turn may rely on the schema. A migration's notification can arrive after its release. */
+  private checkSchema(turn: Turn): boolean {
+    if (turn.schema === "unchecked") {
+      turn.schema = "checking";
+      this.options.schema.refresh().then((isRead) => {
+        turn.schema = isRead ? "checked" : "unchecked";
+        this.wake();
+      });
+    }
+    return turn.schema === "checked";
+  }
+
+  /** Requests or releases the lease as the local work requires. Returns the time until the next call is due. */
+  private updateTicket(now: number, intent: Intent): number {
+    const { lease: { waiters, running, isStopping } } = this.options;
+    const work = [...running, ...this.obstacles.isBlocked ? [] : waiters];
+    const wanted = LEASE_USES.findLast((use) => work.some((one) => one.use === use));
+    const turn = this.findOpenTurn(intent);
+    if (intent.use !== null && running.size === 0 && this.confirmations.areLeasedWritesSent) {
+      const mayLinger = turn !== undefined && turn.contendedSince === undefined && intent.use !== "exclusive";
+      const lingerMs = mayLinger && !isStopping ? turn.lastBusyAt + LINGER_MS - now : 0;
+      if (wanted === undefined && lingerMs > 0) return lingerMs;
+      if (wanted === undefined || (turn !== undefined && this.isOver(turn, now))) {
+        intent = this.intent = { ...this.send({ kind: "release" }), use: null };
+      }
+    }
+    if (wanted !== undefined && wanted !== intent.use) {
+      this.intent = { ...this.send({ kind: "request", use: wanted }), use: wanted };
+    }
+    return Infinity;
+  }
+
+  /** Revokes this node's own grant if a request has kept other nodes waiting for too long. */
+  private enforceHoldLimit(now: number, epoch: number): number {
+    const { turn, options: { lease: { running } } } = this;
+    if (turn?.contendedSince === undefined || turn.revokedInEpoch === epoch) return Infinity;
+    const deadlines = [...running].map(({ since, holdLimitMs }) => Math.max(since, turn.contendedSince!) + holdLimitMs);
+    // Work without a limit keeps the others waiting anyway, and a revocation would discard its writes.
+    if (deadlines.includes(Infinity)) return Infinity;
+    if (now < Math.min(...deadlines)) return Math.min(...deadlines) - now;
+    const error = new OutcomeUnknownError("hold limit", "the work held the write lease for too long");
+    for (const [index, { lost }] of [...running].entries()) if (now >= deadlines[index]!) lost.abort(error);
+    turn.revokedInEpoch = epoch;
+    this.send({ kind: "revoke", ticket: turn.ticket });
+    return Infinity;
+  }
+
+  /**
+   * Records that an idle holder which cannot release the lease has no unconfirmed writes. Otherwise a restart during the
+   * outage would rewind everything that the application has since written without the lease.
+   */
+  private recordIdleTicket(now: number): number {
+    const { turn, options: { lease, link } } = this;
+    if (turn === undefined || lease.mayHaveUnconfirmed || turn.ticket <= this.fence.settledTicket) return Infinity;
+    if (link.isConnected) return Infinity;
+    const remainingMs = turn.lastBusyAt + LINGER_MS - now;
+    if (remainingMs <= 0) this.fence.settle(turn.ticket);
+    return remainingMs > 0 ? remainingMs : Infinity;
+  }
+}

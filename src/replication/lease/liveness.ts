@@ -1,0 +1,116 @@
+/**
+ * Decides when the lease's holder counts as dead. Heartbeats go through the registry, so that they do not fill the
+ * stream. They affect only how soon a failure is noticed: a wrong revocation costs a rewind, never a confirmed write.
+ */
+import type { Broker } from "../../core/broker_interface.ts";
+import { textKey } from "../../core/registry_client.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import type { LeaseUse } from "../../core/write_lease_interface.ts";
+import type { OpenTicket } from "../../wire/lease_records.ts";
+
+/** The holder's ticket and a value that changes with each heartbeat. */
+const HEARTBEAT_KEY = textKey("write-lease");
+
+const SHARED_TIMES = { heartbeatMs: 1_000, probeMs: 500, silenceMs: 3_000 };
+const EXCLUSIVE_TIMES = { heartbeatMs: 3_000, probeMs: 2_000, silenceMs: 15_000 };
+const getTimes = (use: LeaseUse) => use === "exclusive" ? EXCLUSIVE_TIMES : SHARED_TIMES;
+
+/** An exclusive holder stops its application after this time without a heartbeat, before a standby starts its own. */
+export const EXCLUSIVE_TIMEOUT_MS = 12_000;
+/** Turns that are shorter than this need no heartbeat. */
+const FIRST_HEARTBEAT_MS = 300;
+/** The permitted silence grows by this many round trips. */
+const SILENCE_ROUND_TRIPS = 6;
+/** A probe that exceeds this many round trips plus SLOW_PROBE_MS suggests that the broker was unavailable. */
+const SLOW_PROBE_ROUND_TRIPS = 4;
+const SLOW_PROBE_MS = 500;
+
+export interface LivenessOptions {
+  readonly runtime: Pick<Runtime, "clock" | "log">;
+  readonly wake: () => void;
+}
+
+/** Sends the heartbeats for one ticket. */
+export class Heartbeat {
+  /** The time at which the last successful heartbeat was sent. */
+  reachedAt: number;
+  private nextAt: number;
+
+  constructor(readonly ticket: number, private readonly options: LivenessOptions) {
+    this.reachedAt = options.runtime.clock.now();
+    this.nextAt = this.reachedAt + FIRST_HEARTBEAT_MS;
+  }
+
+  /** Returns the time until the next call is due, in milliseconds. */
+  step(now: number, use: LeaseUse, { registry, streams }: Broker): number {
+    if (now < this.nextAt) return this.nextAt - now;
+    const { runtime: { log }, wake } = this.options;
+    this.nextAt = Infinity;
+    HEARTBEAT_KEY.set(registry, `${this.ticket} ${Math.round(now)}`).then(() => {
+      if (streams[0]!.connected) this.reachedAt = now;
+      return getTimes(use).heartbeatMs;
+    }, (error) => {
+      log.debug("failed to send a write lease heartbeat", { error: String(error) });
+      return FIRST_HEARTBEAT_MS;
+    }).then((delayMs) => {
+      this.nextAt = now + delayMs;
+      wake();
+    });
+    return Infinity;
+  }
+}
+
+/** Measures the silence of another node's ticket, counting only time in which this node can reach the broker. */
+export class HolderWatch {
+  /** True if the ticket should be revoked. */
+  isSilent = false;
+  private silentSince: number;
+  private nextProbeAt: number;
+  private roundTripMs = Infinity;
+  private heartbeat: { readonly value: string | undefined } | undefined;
+
+  /** @param ahead the number of waiting nodes ahead of this one. They get the first chance to revoke. */
+  constructor(readonly holder: OpenTicket, ahead: number, private readonly options: LivenessOptions) {
+    this.silentSince = options.runtime.clock.now() + ahead * SHARED_TIMES.silenceMs;
+    this.nextProbeAt = this.silentSince + SHARED_TIMES.probeMs;
+  }
+
+  /** Restarts the count, after a sign of life or while this node could not have noticed one. */
+  reset(now: number): void {
+    this.silentSince = Math.max(this.silentSince, now);
+    this.isSilent = false;
+  }
+
+  /** Returns the time until the next call is due, in milliseconds. */
+  step(now: number, broker: Broker): number {
+    if (now < this.nextProbeAt) return this.nextProbeAt - now;
+    const { runtime: { clock, log }, wake } = this.options;
+    const { probeMs, silenceMs } = getTimes(this.holder.use);
+    this.nextProbeAt = Infinity;
+    this.probe(now, broker).catch((error) => {
+      log.debug("failed to check the write lease's holder", { error: String(error) });
+      this.reset(clock.now());
+    }).then(() => {
+      const untilLimitMs = this.silentSince + silenceMs + SILENCE_ROUND_TRIPS * this.roundTripMs - now;
+      this.isSilent = untilLimitMs <= 0;
+      this.nextProbeAt = now + (this.isSilent ? probeMs : Math.min(probeMs, untilLimitMs));
+      wake();
+    });
+    return Infinity;
+  }
+
+  private async probe(start: number, { registry, streams }: Broker): Promise<void> {
+    // A replica answers reads during an election, so only a write shows that the holder could have sent a heartbeat.
+    const isOverdue = start - this.silentSince > 1.5 * getTimes(this.holder.use).heartbeatMs;
+    const [value] = await Promise.all([
+      HEARTBEAT_KEY.update(registry, (value) => isOverdue ? value ?? "" : undefined),
+      streams[0]!.state(),
+    ]);
+    const end = this.options.runtime.clock.now();
+    this.roundTripMs = Math.min(this.roundTripMs, end - start);
+    const wasSlow = end - start > SLOW_PROBE_ROUND_TRIPS * this.roundTripMs + SLOW_PROBE_MS;
+    const isNew = this.heartbeat !== undefined && value !== this.heartbeat.value;
+    if (wasSlow || (isNew && value?.startsWith(`${this.holder.ticket} `))) this.reset(end);
+    this.heartbeat = { value };
+  }
+}

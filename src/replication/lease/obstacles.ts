@@ -1,0 +1,122 @@
+/** Finds the reason why this node cannot use the write lease now, and fails the waiters that should not wait for it. */
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { LeaseUnavailableError, type LeaseUse, type UnavailableReason } from "../../core/write_lease_interface.ts";
+import type { SchemaReplicator } from "../../schema/replicator.ts";
+import type { LeaseEngine, LeaseLink } from "./context.ts";
+import type { NodeWriteLease } from "./write_lease.ts";
+
+/** Waiters outlast an obstacle for this long, which covers a reconnection or a small rewind. */
+const GRACE_MS = 5_000;
+/** A node that has just started may not have reported its version yet. */
+const VERSION_GRACE_MS = 2_000;
+const VERSION_RETRY_MS = 500;
+
+export interface Obstacle {
+  readonly reason: UnavailableReason;
+  readonly cause: string;
+  /** The uses that fail once the obstacle has lasted for `graceMs`. The others keep waiting. */
+  readonly fails: readonly LeaseUse[];
+  readonly graceMs: number;
+}
+
+export interface ObstacleOptions {
+  readonly runtime: Pick<Runtime, "clock" | "log">;
+  readonly lease: NodeWriteLease;
+  readonly engine: LeaseEngine;
+  readonly schema: SchemaReplicator;
+  readonly link: LeaseLink;
+  readonly shards: number;
+  readonly isReadOnly: boolean;
+  /** Returns the nodes that cannot read lease records, or undefined if the broker is not connected yet. */
+  readonly listOldNodes: () => Promise<readonly string[] | undefined>;
+  readonly wake: () => void;
+}
+
+const unsupported = (cause: string, graceMs = 0): Obstacle => ({
+  reason: "unsupported",
+  cause,
+  fails: ["request", "command", "exclusive"],
+  graceMs,
+});
+/** A state that ends by itself. A command has no client that is waiting for a response. */
+const temporary = (cause: string): Obstacle => ({ reason: "not ready", cause, fails: ["request"], graceMs: GRACE_MS });
+const lasting = (reason: UnavailableReason, cause: string): Obstacle => ({
+  reason,
+  cause,
+  fails: ["request", "command"],
+  graceMs: GRACE_MS,
+});
+
+export class Obstacles {
+  /** The result of the last version check. */
+  private oldNodes: readonly string[] | undefined;
+  private nextCheckAt = -Infinity;
+  private current: { readonly reason: UnavailableReason; readonly since: number } | undefined;
+
+  constructor(private readonly options: ObstacleOptions) {}
+
+  /** True if the last call of `step` has found an obstacle. */
+  get isBlocked(): boolean {
+    return this.current !== undefined;
+  }
+
+  /**
+   * Updates `isBlocked` and fails waiters. Returns the time until the next call is due, in milliseconds.
+   * @param isInUse true if the stream has lease records, at which an old node has stopped already
+   */
+  step(now: number, isInUse: boolean, isRewinding: boolean): number {
+    const { lease } = this.options;
+    const obstacle = this.findLocalObstacle(isRewinding) ?? (isInUse ? undefined : this.checkVersions(now));
+    if (obstacle === undefined) this.current = undefined;
+    else if (this.current?.reason !== obstacle.reason) this.current = { reason: obstacle.reason, since: now };
+    if (obstacle === undefined || lease.waiters.size === 0) return Infinity;
+    const remainingMs = this.current!.since + obstacle.graceMs - now;
+    for (const waiter of remainingMs > 0 ? [] : lease.waiters) {
+      if (!obstacle.fails.includes(waiter.use)) continue;
+      lease.reject(waiter, new LeaseUnavailableError(obstacle.reason, obstacle.cause));
+    }
+    return remainingMs > 0 ? Math.min(remainingMs, VERSION_RETRY_MS) : VERSION_RETRY_MS;
+  }
+
+  private findLocalObstacle(isRewinding: boolean): Obstacle | undefined {
+    const { engine, schema, link, shards, isReadOnly } = this.options;
+    if (shards > 1) {
+      return unsupported(
+        `it needs one shard, and this cluster has ${shards}. Restore a snapshot into a new cluster without --shards.`,
+      );
+    }
+    if (isReadOnly) return unsupported("this node is read-only. Use another node, or start it without --read-only.");
+    if (isRewinding) return temporary("this node is discarding unconfirmed writes. Try again, or use another node.");
+    if (!link.isConnected) return lasting("unreachable", "the broker is unreachable. Try again when it is back.");
+    const stopped = link.subscribers[0]?.stopped.reason ?? engine.publishers[0]?.failing.reason;
+    if (stopped !== undefined) return lasting("not ready", stopped);
+    if (engine.publishers[0]?.kind !== "ready") return temporary("this node is catching up. Try again.");
+    if (!engine.applier.parkedTables.isEmpty) {
+      const { table, reason } = engine.parkedTables[0]!;
+      const remedy = "If this node lacks a migration, run it without the lease.";
+      return lasting("not ready", `changes to table ${table} are parked: ${reason}. ${remedy}`);
+    }
+    if (schema.isOutdated) return lasting("not ready", "this node lacks the cluster's schema. Run `marmot schema`.");
+    return undefined;
+  }
+
+  private checkVersions(now: number): Obstacle | undefined {
+    const { lease, listOldNodes, runtime: { clock, log }, wake } = this.options;
+    if (lease.waiters.size === 0) return void (this.oldNodes?.length === 0 && (this.oldNodes = undefined));
+    if (this.oldNodes?.length === 0) return undefined;
+    if (now >= this.nextCheckAt) {
+      this.nextCheckAt = Infinity;
+      listOldNodes().then(
+        (names) => this.oldNodes = names,
+        (error) => log.debug("failed to check node versions", { error: String(error) }),
+      ).then(() => {
+        this.nextCheckAt = clock.now() + VERSION_RETRY_MS;
+        wake();
+      });
+    }
+    if (this.oldNodes === undefined) return lasting("unreachable", "the broker does not respond. Try again.");
+    const cause = `these nodes last ran an older version of Marmot: ${this.oldNodes.join(", ")}. ` +
+      "Upgrade and start them, or remove them with `marmot forget`.";
+    return unsupported(cause, VERSION_GRACE_MS);
+  }
+}

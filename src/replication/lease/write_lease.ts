@@ -1,0 +1,210 @@
+/**
+ * Tracks the work that waits for the write lease or runs under it on this node. It outlives database sessions, because
+ * the application keeps running while the database is reopened. See docs/internals/lease.md.
+ */
+import { untilAborted } from "../../core/async.ts";
+import type { Clock } from "../../core/runtime_interface.ts";
+import {
+  type AcquireOptions,
+  type Confirmation,
+  type LeaseHold,
+  type LeaseHolder,
+  LeaseUnavailableError,
+  type LeaseUse,
+  OutcomeUnknownError,
+  type ReadOptions,
+  type WriteLease,
+} from "../../core/write_lease_interface.ts";
+import type { ReadWaiters } from "./read_waiters.ts";
+
+/** The part of the lease that belongs to one database session. */
+export interface LeaseSession {
+  readonly reads: ReadWaiters;
+  readonly holder: LeaseHolder | undefined;
+  readonly cluster: string;
+  /** Resolves with the stream sequence up to which the node has received. Rejects with OutcomeUnknownError. */
+  confirm(request: ConfirmationRequest): Promise<number>;
+  readCommitCounter(): number;
+  wake(): void;
+}
+
+export interface Waiter {
+  readonly use: LeaseUse;
+  readonly holdLimitMs: number;
+  readonly since: number;
+  readonly outcome: PromiseWithResolvers<LeaseHold>;
+}
+
+export interface Work {
+  readonly use: LeaseUse;
+  readonly holdLimitMs: number;
+  readonly since: number;
+  /** The installed schema version when the work began. */
+  readonly schemaVersion: number;
+  readonly lost: AbortController;
+}
+
+export type ConfirmationRequest =
+  /** `work` is absent for writes that an earlier session or process may have left. */
+  | { readonly kind: "leased"; readonly work?: Work }
+  | { readonly kind: "unleased" }
+  /** Confirms no writes. It only proves that the node has received everything stored before the request. */
+  | { readonly kind: "barrier" };
+
+const STOPPED = "the node is stopping";
+
+export class NodeWriteLease implements WriteLease {
+  readonly waiters = new Set<Waiter>();
+  readonly running = new Set<Work>();
+  /** True from the admission of work until all work has ended and been confirmed. Undefined before the first session. */
+  mayHaveUnconfirmed: boolean | undefined;
+  /** Totals since the node started. */
+  readonly counters = { acquired: 0, waitMs: 0, rewinds: 0, writesOutside: 0 };
+  readonly behindListeners = new Set<() => void>();
+  isStopping = false;
+  /** The latest session, which may have been closed. It is set before the node has finished starting. */
+  session!: LeaseSession;
+
+  constructor(private readonly clock: Clock) {}
+
+  get holder(): LeaseHolder | undefined {
+    return this.session.holder;
+  }
+
+  get cluster(): string {
+    return this.session.cluster;
+  }
+
+  async acquire({ use, signal, holdLimitMs = Infinity }: AcquireOptions): Promise<LeaseHold> {
+    if (this.isStopping) throw new LeaseUnavailableError("aborted", `${STOPPED}.`);
+    const waiter: Waiter = { use, holdLimitMs, since: this.clock.now(), outcome: Promise.withResolvers() };
+    const abort = () => this.reject(waiter, new LeaseUnavailableError("aborted", this.describeWait()));
+    this.waiters.add(waiter);
+    if (signal?.aborted) abort();
+    signal?.addEventListener("abort", abort, { once: true });
+    this.session.wake();
+    try {
+      return await waiter.outcome.promise;
+    } finally {
+      signal?.removeEventListener("abort", abort);
+    }
+  }
+
+  private describeWait(): string {
+    const { holder } = this;
+    const detail = holder === undefined || holder.isLocal ? "" : ` while node ${holder.node} held it`;
+    return `the wait was canceled${detail}. Nothing was written; try again.`;
+  }
+
+  reject(waiter: Waiter, error: LeaseUnavailableError): void {
+    if (!this.waiters.delete(waiter)) return;
+    waiter.outcome.reject(error);
+    this.session.wake();
+  }
+
+  /** Starts a waiter's work. The node must hold the lease. */
+  admit(waiter: Waiter, schemaVersion: number): void {
+    const { use, holdLimitMs, since, outcome } = waiter;
+    const work: Work = { use, holdLimitMs, since: this.clock.now(), schemaVersion, lost: new AbortController() };
+    this.waiters.delete(waiter);
+    this.running.add(work);
+    this.mayHaveUnconfirmed = true;
+    this.counters.acquired++;
+    this.counters.waitMs += work.since - since;
+    let released: Promise<Confirmation> | undefined;
+    const release = (signal?: AbortSignal) => {
+      this.running.delete(work);
+      return untilConfirmed(released ??= this.confirm(work), signal);
+    };
+    const confirm = (signal?: AbortSignal) => untilConfirmed(released ?? this.confirm(work), signal);
+    outcome.resolve({ lost: work.lost.signal, confirm, release });
+  }
+
+  private async confirm(work: Work): Promise<Confirmation> {
+    // Ask even for work that has lost the lease. If it was not revoked, its writes must precede the release.
+    const confirmed = this.session.confirm({ kind: "leased", work });
+    return this.toConfirmation(await untilConfirmed(confirmed, work.lost.signal));
+  }
+
+  async confirmUnleased(signal: AbortSignal): Promise<Confirmation> {
+    return this.toConfirmation(await untilConfirmed(this.session.confirm({ kind: "unleased" }), signal));
+  }
+
+  private toConfirmation(sequence: number): Confirmation {
+    return { position: `${this.cluster}-${sequence}` };
+  }
+
+  /** Tells all running work that it can no longer be confirmed. */
+  loseAll(error: OutcomeUnknownError): void {
+    for (const { lost } of this.running) lost.abort(error);
+  }
+
+  isCaughtUp(position?: string): boolean {
+    return this.session.reads.hasReached(this.parseSequence(position));
+  }
+
+  async catchUp({ position, isFresh = false, signal }: ReadOptions): Promise<boolean> {
+    const { session } = this;
+    try {
+      const barrier = isFresh ? await untilConfirmed(session.confirm({ kind: "barrier" }), signal) : undefined;
+      return await session.reads.wait(barrier ?? this.parseSequence(position), signal);
+    } catch (error) {
+      if (error instanceof OutcomeUnknownError) return false;
+      throw error;
+    }
+  }
+
+  private parseSequence(position: string | undefined): number | undefined {
+    const [, cluster, sequence] = /^([0-9a-f]{8})-(\d{1,15})$/.exec(position ?? "") ?? [];
+    return cluster !== undefined && cluster === this.cluster ? Number(sequence) : undefined;
+  }
+
+  onBehind(listener: () => void): () => void {
+    this.behindListeners.add(listener);
+    return () => this.behindListeners.delete(listener);
+  }
+
+  readCommitCounter(): number {
+    return this.session.readCommitCounter();
+  }
+
+  /** Rejects all waiters, now and later, so that the lease is released as soon as the running work has ended. */
+  stop(): void {
+    this.isStopping = true;
+    for (const waiter of this.waiters) this.reject(waiter, new LeaseUnavailableError("aborted", `${STOPPED}.`));
+  }
+}
+
+/** Waits for a confirmation, and reports an aborted signal as an unknown outcome. */
+async function untilConfirmed<T>(confirmed: Promise<T>, signal: AbortSignal | undefined): Promise<T> {
+  // The confirmation continues after the caller has given up, and its failure then concerns nobody.
+  confirmed.catch(() => {});
+  try {
+    return await (signal === undefined ? confirmed : untilAborted(confirmed, signal));
+  } catch (error) {
+    if (error instanceof OutcomeUnknownError || error !== signal?.reason) throw error;
+    throw new OutcomeUnknownError("aborted", "the broker had not stored them when the wait ended");
+  }
+}
+
+/**
+ * Runs `action` under the lease and confirms its writes. If `action` fails, what it has committed is published too,
+ * and its error is passed on.
+ */
+export async function withWriteLease<T>(
+  lease: WriteLease,
+  action: (lost: AbortSignal) => T | Promise<T>,
+  signal?: AbortSignal,
+): Promise<T> {
+  const hold = await lease.acquire({ use: "command", signal });
+  let result: T;
+  try {
+    result = await action(hold.lost);
+  } catch (error) {
+    // The action's error says more than a failed confirmation would.
+    hold.release().catch(() => {});
+    throw error;
+  }
+  await hold.release(signal);
+  return result;
+}

@@ -1,0 +1,216 @@
+/** Tests the write lease with nodes in this process, a real broker, and links that can be cut. */
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
+import { readNodeReports } from "../../src/cluster/node_directory.ts";
+import { connectBroker } from "../../src/nats/jetstream_broker.ts";
+import { listConflicts, restoreConflict } from "../../src/node/admin/conflicts.ts";
+import { type Node, type NodeOptions, startNode } from "../../src/node/node.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { waitUntilPublished } from "../../src/state/position.ts";
+import { waitUntil } from "../harness/cluster.ts";
+import { startNatsServer } from "../harness/nats.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
+import { SlowLink } from "../harness/slow_link.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const SCHEMA = `PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF;
+  CREATE TABLE issue(number INT PRIMARY KEY, title TEXT UNIQUE);
+  CREATE TABLE project(id INT PRIMARY KEY, issues INT); INSERT INTO project VALUES (1, 0);
+  CREATE TABLE visit(page TEXT)`;
+const NEVER = new AbortController().signal;
+const runtime = systemRuntime(createRecordingLog());
+
+class Member {
+  node!: Node;
+  readonly app: DatabaseSync;
+
+  constructor(readonly path: string, readonly link: SlowLink, private readonly options: Partial<NodeOptions>) {
+    this.app = new DatabaseSync(path, { timeout: 10_000 });
+    this.app.exec(SCHEMA);
+  }
+
+  readonly connect = () => connectBroker({ urls: [this.link.url], shards: this.options.shards ?? 1 }, runtime.log);
+
+  async start(): Promise<void> {
+    this.node = await startNode({ dbPath: this.path, connect: this.connect, runtime, ...this.options });
+  }
+
+  /** Numbers an issue as applications do, which is only correct if nodes take turns. */
+  createIssue(title: string): void {
+    this.app.exec(`BEGIN IMMEDIATE; UPDATE project SET issues = issues + 1;
+      INSERT INTO issue SELECT issues, '${title}' FROM project; COMMIT`);
+  }
+
+  column(sql: string): unknown[] {
+    return this.app.prepare(sql).all().map((row) => Object.values(row)[0]);
+  }
+
+  get issues(): string {
+    return this.column("SELECT number || ' ' || title FROM issue ORDER BY number").join();
+  }
+
+  setOffline(isOffline: boolean): void {
+    this.link.isDown = isOffline;
+    if (isOffline) this.link.cut();
+  }
+}
+
+async function startMembers(count: number, options: Partial<NodeOptions> = {}) {
+  await using stack = new AsyncDisposableStack();
+  const folder = stack.use(await tempFolder());
+  const server = stack.use(await startNatsServer());
+  const members: Member[] = [];
+  for (let i = 0; i < count; i++) {
+    const member = new Member(folder.file(`${i}.db`), stack.use(await SlowLink.to(server.port)), options);
+    stack.defer(() => member.app.close());
+    await member.start();
+    stack.defer(() => member.node.stop());
+    members.push(member);
+  }
+  return Object.assign(stack.move(), { folder, members: members as [Member, Member, ...Member[]] });
+}
+
+function until(description: string, check: () => boolean): Promise<void> {
+  return waitUntil(description, () => Promise.resolve(check()));
+}
+
+function waitForIssues(members: readonly Member[], expected: string): Promise<void> {
+  return until(`the issues are ${expected}`, () => members.every(({ issues }) => issues === expected));
+}
+
+test("work on three nodes is serialized, and the lease is free afterwards", async () => {
+  await using cluster = await startMembers(3);
+  const { members } = cluster;
+  const write = async (member: Member, client: number) => {
+    for (let i = 0; i < 10; i++) {
+      const hold = await member.node.writeLease.acquire({ use: "request" });
+      member.createIssue(`${client}.${i}`);
+      const { position } = await hold.release();
+      const other = members[(client + 1) % 3]!;
+      assert(await other.node.writeLease.catchUp({ position, signal: NEVER }));
+      assert.deepEqual(other.column(`SELECT 1 FROM issue WHERE title = '${client}.${i}'`), [1]);
+    }
+  };
+  await Promise.all(Array.from({ length: 9 }, (_, client) => write(members[client % 3]!, client)));
+  for (const member of members) {
+    assert(await member.node.writeLease.catchUp({ isFresh: true, signal: NEVER }));
+    assert.deepEqual(member.column("SELECT count(*) FROM issue UNION ALL SELECT issues FROM project"), [90, 90]);
+  }
+  await until("the lease is free", () => members.every(({ node }) => node.status().lease?.holder === null));
+  const { acquired, rewinds, writesOutside } = members[0].node.status().lease!;
+  assert.deepEqual({ acquired, rewinds, writesOutside }, { acquired: 30, rewinds: 0, writesOutside: 0 });
+  members[0].app.exec("UPDATE project SET issues = 0");
+  await members[0].node.writeLease.confirmUnleased(NEVER);
+  assert.equal(members[0].node.status().lease!.writesOutside, 1);
+});
+
+test("a holder that is cut off rewinds, fails the waits for its writes, and keeps them in the conflict log", async () => {
+  await using cluster = await startMembers(2, { conflictLimit: 4 });
+  const [isolated, other] = cluster.members;
+  const hold = await isolated.node.writeLease.acquire({ use: "request" });
+  isolated.setOffline(true);
+  isolated.createIssue("unconfirmed");
+  isolated.app.exec("INSERT INTO issue VALUES (7, 'a'), (8, 'b'), (9, 'c'), (10, 'taken')");
+  const options = { ...runtime, signal: NEVER, timeoutMs: Infinity };
+  const failures = [
+    assert.rejects(hold.release(), { name: "OutcomeUnknownError", reason: "revoked" }),
+    assert.rejects(waitUntilPublished(isolated.path, options), /discarded them/),
+    assert.rejects(cloneDatabase({ ...options, from: isolated.path, to: cluster.folder.file("c.db") }), /discarded/),
+  ];
+  await other.node.withWriteLease(() => other.createIssue("taken"));
+  isolated.setOffline(false);
+  await Promise.all(failures);
+  await isolated.node.withWriteLease(() => isolated.createIssue("later"));
+  await waitForIssues(cluster.members, "1 taken,2 later");
+  assert.equal(isolated.node.status().lease!.rewinds, 1);
+  await waitUntil("the log has arrived", async () => (await listConflicts(other.path, {})).length === 4);
+  const conflicts = await listConflicts(other.path, {});
+  assert.deepEqual(conflicts.map(({ kind, loser }) => `${kind} ${loser.row!.title}`).sort(), [
+    "insert/insert unconfirmed",
+    "rewound a",
+    "rewound b",
+    "rewound c",
+  ]);
+  const overflow = JSON.parse(readFileSync(`${isolated.path}-marmot/rewound.jsonl`, "utf8"));
+  assert.deepEqual(overflow.row, { number: 10, title: "taken" });
+  await restoreConflict(other.path, conflicts.find(({ loser }) => loser.row!.title === "a")!.id);
+  await waitForIssues(cluster.members, "1 taken,2 later,7 a");
+});
+
+test("an idle holder that is revoked keeps what it wrote without the lease, even after a restart", async () => {
+  await using cluster = await startMembers(2);
+  const [idle, other] = cluster.members;
+  await idle.node.withWriteLease(() => idle.createIssue("first"));
+  idle.setOffline(true);
+  idle.app.exec("INSERT INTO issue VALUES (50, 'offline')");
+  await other.node.withWriteLease(() => other.createIssue("second"));
+  await idle.node.stop();
+  await idle.start();
+  idle.setOffline(false);
+  await waitForIssues(cluster.members, "1 first,2 second,50 offline");
+  assert.deepEqual(await listConflicts(idle.path, {}), []);
+});
+
+test("heartbeats keep a long command's lease, and the hold limit ends a long request's", async () => {
+  await using cluster = await startMembers(2);
+  const [slow, other] = cluster.members;
+  const broker = await other.connect();
+  cluster.defer(() => broker.close());
+  const command = await slow.node.writeLease.acquire({ use: "command" });
+  const waiting = other.node.withWriteLease(() => other.createIssue("second"));
+  let heartbeats = 0;
+  const unsubscribe = broker.registry.onChange!("write-lease", () => heartbeats++);
+  await until("the silence limit has passed", () => heartbeats >= 5);
+  unsubscribe();
+  slow.createIssue("first");
+  await Promise.all([command.release(), waiting]);
+  const request = await slow.node.writeLease.acquire({ use: "request", holdLimitMs: 50 });
+  await other.node.withWriteLease(() => other.createIssue("third"));
+  slow.createIssue("too late");
+  await assert.rejects(request.release(), { name: "OutcomeUnknownError", reason: "hold limit" });
+  await waitForIssues(cluster.members, "1 first,2 second,3 third");
+});
+
+test("an exclusive holder shares its lease locally, makes other nodes refuse, and hands over when it stops", async () => {
+  await using cluster = await startMembers(2);
+  const [active, standby] = cluster.members;
+  const application = await active.node.writeLease.acquire({ use: "exclusive" });
+  const takeover = standby.node.writeLease.acquire({ use: "exclusive" });
+  await assert.rejects(standby.node.withWriteLease(assert.fail.bind(null, "ran")), { reason: "standby" });
+  assert.equal(await active.node.withWriteLease(() => (active.createIssue("first"), 42)), 42);
+  await application.release();
+  await active.node.stop();
+  await (await takeover).release();
+  assert.equal(standby.issues, "1 first");
+  assert.deepEqual(standby.node.status().events!.filter(({ event }) => event.includes("lease")), []);
+});
+
+test("a migration under the lease has reached the next holder", async () => {
+  await using cluster = await startMembers(2, { schema: "replicated" });
+  const [first, second] = cluster.members;
+  let next: Promise<unknown> | undefined;
+  await first.node.withWriteLease(() => {
+    next = second.node.withWriteLease(() => second.column("SELECT name FROM label"));
+    first.app.exec("CREATE TABLE label(name TEXT PRIMARY KEY); INSERT INTO label VALUES ('bug')");
+  });
+  assert.deepEqual(await next, ["bug"]);
+});
+
+test("several shards or an old node make the lease fail with a remedy, and nothing new is stored", async () => {
+  await using sharded = await startMembers(1, { shards: 2 });
+  const run = ({ node }: Member) => node.withWriteLease(() => assert.fail("the action ran"));
+  await assert.rejects(run(sharded.members[0]), { reason: "unsupported", message: /needs one shard.*--shards/ });
+  await using mixed = await startMembers(1);
+  const [member] = mixed.members;
+  const broker = await member.connect();
+  mixed.defer(() => broker.close());
+  await waitUntil("the node has reported", async () => (await readNodeReports(broker.registry)).length > 0);
+  const old = { id: "0".repeat(32), name: "old-host:/app.db", version: "0.3.0", features: ["keyless", "merge"] };
+  await broker.registry.change!("nodes", (text) => JSON.stringify([...JSON.parse(text ?? "[]"), old]));
+  await assert.rejects(run(member), { reason: "unsupported", message: /older version.*old-host.*Upgrade/ });
+  assert.equal(member.node.status().lease, undefined);
+  assert.deepEqual(member.column("SELECT value FROM __marmot__node WHERE name = 'format'"), ["4"]);
+});
