@@ -50,6 +50,8 @@ export interface ChangeStream {
   readonly maxPayload: number;
   /** False while the broker is unreachable, in which case `publish` and `state` fail immediately. */
   readonly connected: boolean;
+  /** The bytes received of a message that is still arriving, for any stream on the same connection. */
+  readonly incompleteBytes?: number;
   state(): Promise<StreamState>;
   /**
    * Publishes a message and resolves with its sequence once a quorum has stored it. After a rejection the outcome is
@@ -61,6 +63,8 @@ export interface ChangeStream {
   subscribe(sequence: number): Promise<Subscription>;
   /** Returns the identity of a message, or undefined if the stream has no message with that sequence. */
   identity(sequence: number): Promise<MessageIdentity | undefined>;
+  /** Returns a message's `time` without downloading the message, or undefined if that is not possible. */
+  storedAt?(sequence: number): Promise<number | undefined>;
   /**
    * Reads the first messages of a range. Returns an empty array on timeout, and rejects with StreamGapError if the
    * first message is no longer in the stream. Custom streams may omit this method, in which case their messages are not

@@ -16,7 +16,8 @@ import { JETSTREAM, jetStreamCode, wrapIfPermanent } from "./errors.ts";
 import { PublishBackpressure } from "./publish_backpressure.ts";
 import { computeMaxMessageBytes } from "./stream_setup.ts";
 import { readMessages } from "./fetch_messages.ts";
-import { PushSubscription } from "./subscription.ts";
+import { type HeartbeatPatience, PushSubscription } from "./subscription.ts";
+import { countIncompleteBytes } from "./transport.ts";
 import type { ReleaseSlot } from "./catch_up_scheduler.ts";
 
 /** Timeout for a publish acknowledgement. A longer delay usually means that a leader election is in progress. */
@@ -32,6 +33,7 @@ export class JetStreamChangeStream implements ChangeStream {
   /** The largest message that the stream's limits allowed when its state was last read. */
   #maxMessageBytes = Infinity;
   readonly #backpressure = new PublishBackpressure();
+  readonly #patience: HeartbeatPatience = { factor: 1 };
 
   /**
    * @param name the name of an existing stream
@@ -59,10 +61,14 @@ export class JetStreamChangeStream implements ChangeStream {
     return this.link.connected;
   }
 
+  get incompleteBytes(): number {
+    return countIncompleteBytes(this.link.connection);
+  }
+
   async state(): Promise<StreamState> {
     const { state, config } = await this.#request(
       `look up the stream ${this.name}`,
-      () => hedgedRequest(() => this.manager.streams.info(this.name)),
+      () => hedgedRequest(this.link.connection, () => this.manager.streams.info(this.name)),
     );
     this.#maxMessageBytes = computeMaxMessageBytes(config);
     this.#backpressure.limitBytes = config.max_bytes > 0 ? config.max_bytes * MAX_UNREAD_FRACTION : Infinity;
@@ -87,7 +93,8 @@ export class JetStreamChangeStream implements ChangeStream {
   async subscribe(sequence: number): Promise<Subscription> {
     const releaseSlot = await this.#acquireCatchUpSlot(await this.#estimateBacklog(sequence));
     const gapCheck = (wanted: number, received: number) => this.#findGap(wanted, received);
-    const opened = await PushSubscription.open(this.link, this.manager, this.name, sequence, gapCheck, releaseSlot);
+    const source = { link: this.link, manager: this.manager, stream: this.name, gapCheck, patience: this.#patience };
+    const opened = await PushSubscription.open(source, sequence, releaseSlot);
     this.#backpressure.startReadingAfter(sequence - 1);
     return {
       take: async (maxBytes, signal) => {
@@ -100,8 +107,9 @@ export class JetStreamChangeStream implements ChangeStream {
   }
 
   async read(range: MessageRange): Promise<StreamMessage[]> {
-    const read = () => readMessages(this.link, this.manager, this.name, range);
-    const messages = await this.#request(`read the stream ${this.name}`, read);
+    const messages = await readMessages(this.link, this.manager, this.name, range).catch((error) => {
+      throw this.#explain(`read the stream ${this.name}`, error);
+    });
     if (messages.length > 0) return messages;
     const { firstSequence, lastSequence } = await this.state();
     if (firstSequence <= range.from && range.from <= lastSequence) return [];
@@ -113,13 +121,17 @@ export class JetStreamChangeStream implements ChangeStream {
     await this.#request(`reset the stream ${this.name}`, purge);
   }
 
-  /** Runs a request and converts permanent failures into errors that name the operation and a remedy. */
   async #request<T>(action: string, operation: () => Promise<T>): Promise<T> {
     try {
       return await this.link.request(operation);
     } catch (error) {
-      throw this.link.rejection ?? wrapIfPermanent(action, error);
+      throw this.#explain(action, error);
     }
+  }
+
+  /** Converts permanent failures into errors that name the operation and a remedy. */
+  #explain(action: string, error: unknown): unknown {
+    return this.link.rejection ?? wrapIfPermanent(action, error);
   }
 
   /** Waits for the catch-up slot. Returns undefined if the backlog is too small to need it. */
@@ -143,6 +155,17 @@ export class JetStreamChangeStream implements ChangeStream {
     if (stored === undefined) return undefined;
     const digest = createHash("sha256").update(stored.data).digest("hex").slice(0, 2 * DIGEST_BYTES);
     return { digest, time: parseTimestamp(stored.timestamp) };
+  }
+
+  async storedAt(sequence: number): Promise<number | undefined> {
+    const range = { from: sequence, to: sequence, maxBytes: 1 };
+    try {
+      return (await readMessages(this.link, this.manager, this.name, range, true))[0]?.time;
+    } catch (error) {
+      // The server refused a consumer, for example because of the account's limit.
+      if (jetStreamCode(error) !== undefined) return undefined;
+      throw error;
+    }
   }
 
   /**
@@ -180,7 +203,8 @@ export class JetStreamChangeStream implements ChangeStream {
 
   async #getMessage(sequence: number): Promise<{ data: Uint8Array; timestamp: string } | undefined> {
     try {
-      return await hedgedRequest(() => this.manager.streams.getMessage(this.name, { seq: sequence })) ?? undefined;
+      const get = () => this.manager.streams.getMessage(this.name, { seq: sequence });
+      return await hedgedRequest(this.link.connection, get) ?? undefined;
     } catch (error) {
       if (jetStreamCode(error) === JETSTREAM.messageNotFound) return undefined;
       throw error;

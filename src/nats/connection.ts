@@ -31,7 +31,8 @@ import { systemClock } from "../runtime/system_runtime.ts";
 
 /** Leases need per-key TTLs, which this version introduced. Older servers silently ignore them. */
 export const MIN_SERVER_VERSION = "2.11.0";
-const CONNECT_TIMEOUT_MS = 5_000;
+/** Covers the four round trips of a login. The transport gives up sooner on an address that does not respond. */
+const CONNECT_TIMEOUT_MS = 10_000;
 const RECONNECT_WAIT_MS = 250;
 const RECONNECT_JITTER_MS = 50;
 /** Timeout for best-effort cleanup requests. The whole shutdown must finish within two seconds. */

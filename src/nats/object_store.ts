@@ -1,22 +1,23 @@
 /** Stores snapshots in the broker's object store, to transfer databases to new nodes. This is not a backup. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { jetstream, type JetStreamClient } from "@nats-io/jetstream";
-import { type ObjectStore, Objm, setSha256Backend } from "@nats-io/obj";
+import { type ObjectStore, Objm } from "@nats-io/obj";
 import { untilAborted } from "../core/async.ts";
 import { BrokerUnreachableError } from "../core/errors.ts";
 import type { Store } from "../core/store_interface.ts";
 import type { NatsLink } from "./connection.ts";
 import { jetStreamCode, wrapJetStreamError } from "./errors.ts";
-import { downloadObject } from "./object_download.ts";
+import { type DownloadPace, ObjectDownload } from "./object_download.ts";
+import { countChunks, encodeObjectName, ObjectUpload } from "./object_upload.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import { systemClock } from "../runtime/system_runtime.ts";
 
-/** Long enough to write an object of up to 4 MiB and to cover a leader election. */
+/** Long enough to cover a leader election. */
 const WRITE_TIMEOUT_MS = 30_000;
 /** Applies to API calls only. If a leader dies, the response is lost and the next attempt finds the new leader. */
 const READ_TIMEOUT_MS = 5_000;
 const READ_ATTEMPTS = 6;
-const REMOVAL_CHECK_INTERVAL_MS = 3_000;
+const MISSING_CHUNK_RETRY_MS = 500;
 /** Metadata key for a bucket that can be lost safely, so it is not migrated when the brokers form a cluster. */
 const EXPENDABLE_KEY = "marmot.expendable";
 /** Metadata key for a bucket that has a size limit only because the account requires one. It is raised as needed. */
@@ -48,28 +49,59 @@ export class NatsStore implements Store {
   private opened = new Map<string, Promise<ObjectStore | undefined>>();
   /** Shared by concurrent writes, so that an update based on older usage cannot lower the limit. */
   private growing: Promise<boolean> | undefined;
+  /** Interrupted transfers. A call removes the one that it resumes, so that concurrent calls never share one. */
+  private readonly uploads = new WeakMap<Uint8Array, ObjectUpload>();
+  private readonly downloads = new Map<string, ObjectDownload>();
+  private readonly pace: DownloadPace = {};
 
   /** The bucket is created by the first write. */
   constructor(private readonly link: NatsLink, private readonly bucket: Bucket) {
-    // The native backend is three times as fast, which matters because hashing runs on the replication thread.
-    setSha256Backend("native");
     this.description = `the bucket ${bucket.name} on ${link.description}`;
     // A reconnect may reach a different server that does not have the bucket.
     link.onChange(() => this.opened = new Map());
   }
 
+  /** After a BrokerUnreachableError, another call with the same name and `data` object resumes the upload. */
   async put(name: string, data: Uint8Array, signal: AbortSignal): Promise<void> {
-    await this.attempt(`store ${name}`, signal, async () => {
-      const objects = await this.open("write", () => this.create(this.client(WRITE_TIMEOUT_MS)));
-      for (let attempt = 1;; attempt++) {
-        try {
-          return void await objects!.putBlob({ name }, data);
-        } catch (error) {
-          if (jetStreamCode(error) !== STORE_FAILED_CODE || attempt === WRITE_ATTEMPTS) throw error;
-          if (!await (this.growing ??= this.raiseLimit().finally(() => this.growing = undefined))) throw error;
-        }
+    const client = this.client(WRITE_TIMEOUT_MS);
+    const interrupted = this.uploads.get(data);
+    this.uploads.delete(data);
+    const upload = interrupted?.name === name
+      ? interrupted
+      : new ObjectUpload(this.link, client, this.bucket.name, name);
+    try {
+      await this.attempt(`store ${name}`, signal, async () => {
+        const objects = await this.open("write", () => this.create(client));
+        const replaced = await objects!.info(name);
+        await this.sendGrowingBucket(upload, data, signal);
+        if (replaced !== null && replaced.nuid !== upload.nuid) await this.discardChunks(replaced.nuid);
+      });
+    } catch (error) {
+      if (error instanceof BrokerUnreachableError && !signal.aborted) this.uploads.set(data, upload);
+      else await this.discardChunks(upload.nuid);
+      throw signal.aborted ? signal.reason : error;
+    }
+  }
+
+  private async sendGrowingBucket(upload: ObjectUpload, data: Uint8Array, signal: AbortSignal): Promise<void> {
+    for (let attempt = 1;; attempt++) {
+      try {
+        return await upload.send(data, signal);
+      } catch (error) {
+        if (jetStreamCode(error) !== STORE_FAILED_CODE || attempt === WRITE_ATTEMPTS) throw error;
+        if (!await (this.growing ??= this.raiseLimit().finally(() => this.growing = undefined))) throw error;
       }
-    });
+    }
+  }
+
+  private discardChunks(nuid: string): Promise<void> {
+    return this.link.requestCleanup(() => this.purge(`C.${nuid}`));
+  }
+
+  private async purge(subject: string): Promise<void> {
+    const { name } = this.bucket;
+    const { streams } = await this.client(WRITE_TIMEOUT_MS).jetstreamManager(false);
+    await streams.purge(`OBJ_${name}`, { filter: `$O.${name}.${subject}` });
   }
 
   /** Makes room in a full bucket. Returns false if its limit is fixed. */
@@ -81,20 +113,30 @@ export class NatsStore implements Store {
     return true;
   }
 
+  /** After a BrokerUnreachableError, another call with the same name resumes the download. */
   async get(name: string, signal: AbortSignal): Promise<Uint8Array | undefined> {
-    signal.throwIfAborted();
-    const finished = new AbortController();
-    const download = async (objects: ObjectStore) => {
+    const read = this.read(`read ${name}`, signal, (objects) => this.download(objects, name, signal));
+    return await untilAborted(read, signal);
+  }
+
+  private async download(objects: ObjectStore, name: string, signal: AbortSignal): Promise<Uint8Array | undefined> {
+    for (;; await sleep(MISSING_CHUNK_RETRY_MS, undefined, { signal })) {
       const info = await objects.info(name);
-      if (info === null || info.deleted) return null;
-      const chunks = downloadObject(this.link, this.client(READ_TIMEOUT_MS), info, finished.signal);
-      // The chunks of an object that is removed during the download never arrive.
-      return await Promise.race([chunks, waitUntilRemoved(objects, name, finished.signal)]);
-    };
-    try {
-      return await untilAborted(this.read(`read ${name}`, signal, download), signal) ?? undefined;
-    } finally {
-      finished.abort();
+      const interrupted = this.downloads.get(name);
+      this.downloads.delete(name);
+      if (info === null || info.deleted) return undefined;
+      const download = interrupted?.info.nuid === info.nuid
+        ? interrupted
+        : new ObjectDownload(this.link, info, this.pace);
+      let isOver = false;
+      try {
+        // A chunk is missing if the replica that responded lags, if the object is being removed or if it is damaged.
+        isOver = await download.receive(signal) || download.receivedChunks > 0 &&
+            download.receivedChunks === await countChunks(this.client(READ_TIMEOUT_MS), info.bucket, info.nuid);
+      } finally {
+        if (!isOver && !signal.aborted) this.downloads.set(name, download);
+      }
+      if (isOver) return download.finish();
     }
   }
 
@@ -121,17 +163,13 @@ export class NatsStore implements Store {
   }
 
   async remove(name: string, signal: AbortSignal): Promise<void> {
-    const { name: bucket } = this.bucket;
     await this.attempt(`remove ${name}`, signal, async () => {
       const client = this.client(WRITE_TIMEOUT_MS);
       const info = await (await this.find(client))?.info(name);
       // The object does not exist.
       if (info === undefined || info === null) return;
-      const manager = await client.jetstreamManager(false);
       // Purge directly, because the library's `delete` leaves a marker that `listNames` would report as an object.
-      for (const part of [`M.${encodeObjectName(name)}`, `C.${info.nuid}`]) {
-        await manager.streams.purge(`OBJ_${bucket}`, { filter: `$O.${bucket}.${part}` });
-      }
+      for (const subject of [`M.${encodeObjectName(name)}`, `C.${info.nuid}`]) await this.purge(subject);
     });
   }
 
@@ -204,20 +242,6 @@ export class NatsStore implements Store {
       return await new Objm(client).create(name, { replicas, max_bytes: GROWTH_BYTES, metadata });
     }
   }
-}
-
-async function waitUntilRemoved(objects: ObjectStore, name: string, signal: AbortSignal): Promise<null> {
-  for (;;) {
-    await sleep(REMOVAL_CHECK_INTERVAL_MS, undefined, { signal });
-    // On a slow link the lookup can time out behind the download. The download reports connection errors itself.
-    const isRemoved = await objects.info(name).then((info) => info === null, () => false);
-    if (isRemoved) return null;
-  }
-}
-
-/** Encodes an object name for use in a subject, as @nats-io/obj does. */
-function encodeObjectName(name: string): string {
-  return btoa(name).replaceAll("+", "-").replaceAll("/", "_");
 }
 
 function decodeObjectName(name: string): string {

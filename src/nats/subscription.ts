@@ -8,16 +8,17 @@ import type { NatsLink } from "./connection.ts";
 import { wrapIfPermanent } from "./errors.ts";
 import type { ReleaseSlot } from "./catch_up_scheduler.ts";
 
-const HEARTBEAT_INTERVAL_MS = 1_000;
+const HEARTBEAT_INTERVAL_MS = 2_000;
 /**
  * Interval between activity checks. After MAX_IDLE_TICKS checks without activity, the consumer's server is presumed
  * dead.
  */
 const IDLE_TICK_MS = 1_000;
 const MAX_IDLE_TICKS = 3;
-/** The idle limit while the connection receives more than BUSY_BYTES_PER_TICK, which can delay heartbeats. */
+/** The idle limit while the connection receives more than BUSY_BYTES_PER_TICK, which can delay heartbeats between servers. */
 const MAX_IDLE_TICKS_WHILE_BUSY = 9;
 const BUSY_BYTES_PER_TICK = 64 * 1024;
+const MAX_PATIENCE_FACTOR = 64;
 /** The server deletes a consumer this long after its client disappears. */
 const INACTIVE_THRESHOLD_MS = 10_000;
 const NANO_DIGITS_BELOW_MS = 6;
@@ -28,7 +29,7 @@ const FLOW_CONTROL = "flowcontrol request";
  * The fields that follow this prefix in a delivery's reply subject:
  * `$JS.ACK.[<domain>.<account>.]<stream>.<consumer>.<deliveries>.`
  */
-interface Delivery {
+export interface Delivery {
   readonly streamSequence: number;
   readonly consumerSequence: number;
   readonly time: number;
@@ -41,6 +42,22 @@ type QueueEntry = { readonly message: StreamMessage } | { readonly flowControl: 
 
 /** Returns an error if a message is missing from the stream. Rejects if that cannot be determined. */
 export type GapCheck = (sequence: number, received: number) => Promise<StreamGapError | undefined>;
+
+/**
+ * Multiplies the idle limits of a stream's next subscription. It doubles when a subscription receives nothing at all,
+ * because its first message may need longer to cross a slow link between servers, which pings do not measure.
+ */
+export interface HeartbeatPatience {
+  factor: number;
+}
+
+export interface SubscriptionSource {
+  readonly link: NatsLink;
+  readonly manager: JetStreamManager;
+  readonly stream: string;
+  readonly gapCheck: GapCheck;
+  readonly patience: HeartbeatPatience;
+}
 
 /**
  * Flow control bounds the memory of one subscription. The server sends at most 32 MiB beyond the last answered flow
@@ -59,6 +76,9 @@ export class PushSubscription implements Subscription {
   #endReason: Error | undefined;
   #isCheckingGap = false;
   #wake: (() => void) | undefined;
+  readonly #patienceFactor: number;
+  #hasReceived = false;
+  #isPinging = false;
   #idleTicks = 0;
   /** Idle ticks since the connection was last busy. */
   #quietTicks = 0;
@@ -77,14 +97,13 @@ export class PushSubscription implements Subscription {
   readonly #stopWatchingRejections: () => void;
   readonly #consumer = `marmot_${nuid.next()}`;
   readonly #subject: string;
+  private readonly link: NatsLink;
+  private readonly stream: string;
 
-  private constructor(
-    private readonly link: NatsLink,
-    private readonly manager: JetStreamManager,
-    private readonly stream: string,
-    sequence: number,
-    private readonly gapCheck: GapCheck,
-  ) {
+  private constructor(private readonly source: SubscriptionSource, sequence: number) {
+    const link = this.link = source.link;
+    this.stream = source.stream;
+    this.#patienceFactor = source.patience.factor;
     this.#nextSequence = sequence;
     this.#subject = createInbox();
     // End on reconnect instead of on disconnect, so that the caller can resubscribe immediately.
@@ -106,16 +125,13 @@ export class PushSubscription implements Subscription {
    * @param releaseSlot releases the catch-up slot, if the shard holds it; called when it has caught up or is closed
    */
   static async open(
-    link: NatsLink,
-    manager: JetStreamManager,
-    stream: string,
+    source: SubscriptionSource,
     sequence: number,
-    gapCheck: GapCheck,
     releaseSlot: ReleaseSlot | undefined,
   ): Promise<PushSubscription> {
     try {
-      const subscription = await hedgedRequest(async () => {
-        const opened = new PushSubscription(link, manager, stream, sequence, gapCheck);
+      const subscription = await hedgedRequest(source.link.connection, async () => {
+        const opened = new PushSubscription(source, sequence);
         try {
           await opened.#createConsumer();
           return opened;
@@ -171,7 +187,9 @@ export class PushSubscription implements Subscription {
     this.#addBufferedBytes(-this.#bufferedBytes);
     this.#releaseCatchUpSlot();
     // Otherwise the server deletes the consumer after INACTIVE_THRESHOLD_MS.
-    if (wasLive) await this.link.requestCleanup(() => this.manager.consumers.delete(this.stream, this.#consumer));
+    if (wasLive) {
+      await this.link.requestCleanup(() => this.source.manager.consumers.delete(this.stream, this.#consumer));
+    }
   }
 
   async #createConsumer(): Promise<void> {
@@ -189,7 +207,7 @@ export class PushSubscription implements Subscription {
       num_replicas: 1,
     };
     try {
-      await this.link.request(() => this.manager.consumers.add(this.stream, config));
+      await this.link.request(() => this.source.manager.consumers.add(this.stream, config));
     } catch (error) {
       throw wrapIfPermanent(`read the stream ${this.stream}`, error);
     }
@@ -240,6 +258,8 @@ export class PushSubscription implements Subscription {
   #receive(message: Msg): void {
     if (this.#endReason !== undefined || this.#isCheckingGap) return;
     this.#resetIdleTicks();
+    this.#hasReceived = true;
+    this.source.patience.factor = 1;
     const delivery = parseDelivery(message.reply);
     if (delivery === undefined) return this.#receiveStatus(message);
     if (delivery.consumerSequence !== this.#consumerSequence + 1) return this.#endAsLost("a delivery was missed");
@@ -301,7 +321,7 @@ export class PushSubscription implements Subscription {
   /** Determines whether a skipped message was deleted from the stream or only lost in delivery. */
   #checkGap(received: number): void {
     this.#isCheckingGap = true;
-    this.gapCheck(this.#nextSequence, received).then(
+    this.source.gapCheck(this.#nextSequence, received).then(
       (gap) => gap === undefined ? this.#endAsLost("a delivery was missed") : this.#end(gap),
       (error: unknown) => this.#endAsLost(errorMessage(error)),
     );
@@ -313,11 +333,22 @@ export class PushSubscription implements Subscription {
     const isBusy = inBytes - this.#lastConnectionBytes > BUSY_BYTES_PER_TICK;
     this.#lastConnectionBytes = inBytes;
     if (!this.link.connected || this.#inbox === undefined) return this.#resetIdleTicks();
+    if (this.#isPinging) return;
     this.#idleTicks++;
     this.#quietTicks = isBusy ? 0 : this.#quietTicks + 1;
-    if (this.#quietTicks > MAX_IDLE_TICKS || this.#idleTicks > MAX_IDLE_TICKS_WHILE_BUSY) {
-      this.#endAsLost("the consumer stopped sending heartbeats");
-    }
+    if (this.#idleTicks * IDLE_TICK_MS <= HEARTBEAT_INTERVAL_MS) return;
+    // The heartbeat may be waiting behind other data on a slow link. If so, it arrives before the pong.
+    this.#isPinging = true;
+    this.link.connection.flush()
+      .then(() => this.#endIfSilent(), () => this.#resetIdleTicks())
+      .finally(() => this.#isPinging = false);
+  }
+
+  #endIfSilent(): void {
+    const factor = this.#patienceFactor;
+    if (this.#quietTicks <= MAX_IDLE_TICKS * factor && this.#idleTicks <= MAX_IDLE_TICKS_WHILE_BUSY * factor) return;
+    if (!this.#hasReceived) this.source.patience.factor = Math.min(MAX_PATIENCE_FACTOR, 2 * factor);
+    this.#endAsLost("the consumer stopped sending heartbeats");
   }
 
   #resetIdleTicks(): void {
@@ -350,7 +381,7 @@ export class PushSubscription implements Subscription {
 }
 
 /** Parses a delivery's reply subject. Returns undefined for a status message. */
-function parseDelivery(reply: string | undefined): Delivery | undefined {
+export function parseDelivery(reply: string | undefined): Delivery | undefined {
   if (reply === undefined || !reply.startsWith("$JS.ACK.")) return undefined;
   const tokens = reply.split(".");
   const at = tokens.length === 9 ? 5 : 7;

@@ -1,19 +1,27 @@
-/** Works around four defects in the nats.js TCP transport for Node. Deno and Bun use it through node:net. */
+/** Works around defects in nats.js and its TCP transport for Node, which Deno and Bun use through node:net. */
 import type { Socket } from "node:net";
 import type { TLSSocket } from "node:tls";
 import { type ConnectionOptions, type NatsConnection, NatsConnectionImpl, type Server } from "@nats-io/transport-node";
-import { setTransportFactory } from "@nats-io/transport-node";
+import { errors, type Parser, setTransportFactory, timeout } from "@nats-io/transport-node";
 // The package's index does not export this module. The pinned version in package.json keeps the path stable.
 import { nodeResolveHost, NodeTransport } from "@nats-io/transport-node/lib/node_transport.js";
 import { createTlsAdapter } from "../runtime/tls.ts";
+import { useResponseTimeouts } from "./response_timeout.ts";
 
-/**
- * The connection is considered dead after this many ticks without data, although the server is pinged on every tick.
- */
-const MAX_IDLE_TICKS = 3;
+/** Idle time is counted in ticks, so that a blocked event loop does not cause a disconnect. */
 const TICK_MS = 1_000;
-/** Pings only generate traffic. The idle check below replaces the nats.js limit on unanswered pings. */
-const PING_OPTIONS = { pingInterval: TICK_MS, maxPingOut: Number.MAX_SAFE_INTEGER };
+/** The server is pinged after this many ticks without data. Consumer heartbeats normally arrive sooner. */
+const PING_AFTER_TICKS = 3;
+/**
+ * The connection is considered dead after this many ticks without data. The limit then doubles for that server, because
+ * a link is also silent while it slowly carries one large message or TLS record.
+ */
+const INITIAL_IDLE_LIMIT_TICKS = 5;
+const MAX_IDLE_LIMIT_TICKS = 160;
+/** The initial limit applies again once it would have sufficed for this many ticks. */
+const RESET_LIMIT_AFTER_TICKS = 60;
+/** An address that has not sent the server's greeting by then is given up, even if the connect timeout is longer. */
+const GREETING_TIMEOUT_MS = 5_000;
 
 /**
  * The options for a connection to this node's own broker that only sends requests. Such a connection closes when the
@@ -26,12 +34,13 @@ export const LOCAL_REQUEST_OPTIONS: ConnectionOptions = { pingInterval: 60_000 }
  * 1. It removes all listeners before destroying a socket. A reset that is already in flight, such as after a rejected
  *    password, then raises an unhandled 'error' event that ends the process.
  * 2. It does not pass the host to TLS, so for an IP address the certificate is checked against "localhost".
- * 3. It waits for a pong, which on a slow link is queued behind megabytes of messages. Here any data counts as
- * activity.
- *    Idle time is counted in ticks, so that a blocked event loop does not cause a disconnect.
+ * 3. It waits for a pong, which on a slow link is queued behind megabytes of messages. See `watchLiveness`.
  * 4. It closes a connection only after flushing its writes, which never happens on a dead link.
  */
 class GuardedTransport extends NodeTransport {
+  idleTicks = 0;
+  #isAbandoned = false;
+
   constructor() {
     super();
     let socket: Socket | undefined;
@@ -44,11 +53,18 @@ class GuardedTransport extends NodeTransport {
     });
   }
 
-  override connect(server: Server & { tlsName: string }, options: ConnectionOptions): Promise<void> {
-    if (!options.tls) return super.connect(server, options);
+  override async connect(server: Server & { tlsName: string }, options: ConnectionOptions): Promise<void> {
     // nats.js passes `host` through to node:tls.
-    const tls = { host: server.hostname, ...options.tls };
-    return super.connect(server, { ...options, tls });
+    const tls = options.tls && { host: server.hostname, ...options.tls };
+    const greetingTimeout = timeout<void>(GREETING_TIMEOUT_MS);
+    try {
+      await Promise.race([super.connect(server, tls ? { ...options, tls } : options), greetingTimeout]);
+    } catch (error) {
+      this.discard();
+      throw error;
+    } finally {
+      greetingTimeout.cancel();
+    }
   }
 
   /** Only gateways expect the handshake first. nats.js needs a stream with `encrypted`, not an actual socket. */
@@ -61,18 +77,73 @@ class GuardedTransport extends NodeTransport {
 
   override setupHandlers(): void {
     super.setupHandlers();
-    let idleTicks = 0;
-    this.socket.on("data", () => idleTicks = 0);
-    const idleTimer = setInterval(() => {
-      if (this.isClosed) clearInterval(idleTimer);
-      else if (++idleTicks > MAX_IDLE_TICKS) this.disconnect();
-    }, this.options.pingInterval ?? TICK_MS);
+    this.socket.on("data", () => this.idleTicks = 0);
+  }
+
+  override async *iterate(): AsyncIterableIterator<Uint8Array> {
+    for await (const data of super.iterate()) {
+      // The next connection's parser must not see the rest of this connection's data.
+      if (this.#isAbandoned) return;
+      yield data;
+    }
   }
 
   override disconnect(): void {
+    this.#isAbandoned = true;
     this.socket?.destroy();
     super.disconnect();
   }
+}
+
+/** Disconnects when the server stays silent despite a ping. Any data counts as activity. */
+function watchLiveness(connection: NatsConnectionImpl, tickMs: number): void {
+  const { protocol } = connection;
+  const raisedLimits = new Map<string | undefined, number>();
+  let calmTicks = 0;
+  const timer = setInterval(() => {
+    if (!protocol.connected) return;
+    const transport = protocol.transport as unknown as GuardedTransport;
+    const idleTicks = ++transport.idleTicks;
+    calmTicks = idleTicks < INITIAL_IDLE_LIMIT_TICKS ? calmTicks + 1 : 0;
+    if (calmTicks === RESET_LIMIT_AFTER_TICKS) raisedLimits.clear();
+    if (idleTicks === PING_AFTER_TICKS) connection.flush().catch(() => {/* The connection is already lost. */});
+    const server = protocol.getServer()?.listen;
+    const limit = raisedLimits.get(server) ?? INITIAL_IDLE_LIMIT_TICKS;
+    if (idleTicks < limit) return;
+    raisedLimits.set(server, Math.min(MAX_IDLE_LIMIT_TICKS, 2 * limit));
+    transport.disconnect();
+  }, tickMs);
+  void connection.closed().then(() => clearInterval(timer));
+}
+
+/**
+ * Reconnects after invalid data. nats.js would stop reading but keep the connection, and print the data, which may
+ * contain rows. It creates a parser for each connection.
+ */
+function reconnectOnProtocolErrors({ protocol }: NatsConnectionImpl): void {
+  const guard = (parser: Parser): Parser => {
+    const parse = parser.parse.bind(parser);
+    parser.parse = (data) => {
+      try {
+        parse(data);
+      } catch (cause) {
+        // The parser quotes the data in errors of these two types. Any other type is a bug in a message handler.
+        const isInvalidData = cause instanceof SyntaxError || (cause as Error).constructor === Error;
+        const reason = isInvalidData ? "it is not valid NATS protocol" : (cause as Error).stack;
+        const error = new errors.ProtocolError(`cannot process the data received from the server: ${reason}`);
+        protocol.dispatchStatus({ type: "error", error });
+        protocol.transport.disconnect();
+      }
+    };
+    return parser;
+  };
+  let parser = guard(protocol.parser);
+  Object.defineProperty(protocol, "parser", { get: () => parser, set: (next: Parser) => parser = guard(next) });
+}
+
+/** Returns the number of bytes received of a message that is still arriving. */
+export function countIncompleteBytes(connection: NatsConnection): number {
+  return (connection as NatsConnectionImpl).protocol.parser.msgBuf?.length ?? 0;
 }
 
 /** Keeps an error listener on the socket. Errors that occur after nats.js has abandoned the socket are irrelevant. */
@@ -89,7 +160,15 @@ function ignoreLateErrors(socket: Socket): void {
 }
 
 /** Replaces `connect` from @nats-io/transport-node. */
-export function connectTransport(options: ConnectionOptions): Promise<NatsConnection> {
+export async function connectTransport(
+  { pingInterval = TICK_MS, ...options }: ConnectionOptions,
+): Promise<NatsConnection> {
   setTransportFactory({ factory: () => new GuardedTransport(), dnsResolveFn: nodeResolveHost });
-  return NatsConnectionImpl.connect({ ...PING_OPTIONS, ...options });
+  const maxPingOut = Number.MAX_SAFE_INTEGER;
+  const connection = await NatsConnectionImpl.connect({ maxPingOut, ...options }) as NatsConnectionImpl;
+  watchLiveness(connection, pingInterval);
+  reconnectOnProtocolErrors(connection);
+  // With rare pings, a server that hangs would delay a request's timeout for minutes.
+  if (pingInterval === TICK_MS) useResponseTimeouts(connection);
+  return connection;
 }

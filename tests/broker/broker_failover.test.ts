@@ -89,7 +89,7 @@ test("repeats an unanswered request, returns the first response and discards lat
   const requests: PromiseWithResolvers<string>[] = [];
   const late: string[] = [];
   const third = Promise.withResolvers<void>();
-  const response = hedgedRequest(() => {
+  const response = hedgedRequest({ flush: () => Promise.resolve() }, () => {
     const request = Promise.withResolvers<string>();
     if (requests.push(request) === 3) third.resolve();
     return request.promise;

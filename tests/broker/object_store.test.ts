@@ -4,7 +4,6 @@ import { randomBytes } from "node:crypto";
 import { test } from "node:test";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { connectNats } from "../../src/nats/connection.ts";
-import { BrokerUnreachableError } from "../../src/core/errors.ts";
 import { NatsStore } from "../../src/nats/object_store.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { startNatsServer } from "../harness/nats.ts";
@@ -20,19 +19,14 @@ test("a download whose chunks are missing ends when it is aborted or the object 
     await store.put("chunk", new Uint8Array(100), signal);
     await manager.streams.purge("OBJ_cache", { filter: "$O.cache.C.>" });
 
+    const requests = link.connection.subscribe("$JS.API.DIRECT.GET.OBJ_cache", { callback: () => {} });
     const [download, aborted] = [store.get("chunk", signal), store.get("chunk", cancelled.signal)];
-    await waitUntil(
-      "both downloads have started",
-      async () => (await manager.streams.info("OBJ_cache")).state.consumer_count === 2,
-    );
+    await waitUntil("both downloads have asked again", () => Promise.resolve(requests.getReceived() >= 4));
     cancelled.abort(new Error("cancelled"));
     await assert.rejects(aborted, /cancelled/);
     await store.remove("chunk", signal);
     assert.equal(await download, undefined);
-    await waitUntil(
-      "both consumers are deleted",
-      async () => (await manager.streams.info("OBJ_cache")).state.consumer_count === 0,
-    );
+    assert.equal((await manager.streams.info("OBJ_cache")).state.consumer_count, 0);
   } finally {
     await link.close();
   }
@@ -58,9 +52,7 @@ test("transfers objects in an account that requires size limits and allows one c
 
     const manager = await jetstreamManager(link.connection, { checkAPI: false });
     await manager.consumers.add("OBJ_transfer", { durable_name: "other", ack_policy: "none" });
-    const isTransient = (error: unknown) =>
-      error instanceof BrokerUnreachableError && /consumer limit/.test(error.message);
-    await assert.rejects(store.get("a1", signal), isTransient);
+    assert.equal(Buffer.compare((await store.get("a1", signal))!, data), 0);
     await assert.rejects(async () => {
       for (const group of "defg") await putGroup(group);
     }, /insufficient storage|account limit/);

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { App } from "../harness/app.ts";
-import { startCluster, TestNode } from "../harness/cluster.ts";
+import { type Cluster, startCluster, TestNode, waitUntil } from "../harness/cluster.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { SlowLink } from "../harness/slow_link.ts";
 
@@ -15,16 +15,21 @@ const buildInsertSql = (name: string) =>
   `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS})
    INSERT INTO t SELECT '${name}' || i, randomblob(${ROW_BYTES}) FROM n`;
 
-test("sends and receives large transactions over a slow link without reconnecting", async (context) => {
-  if (!await haveProgram(context, ["python3", "--version"])) return;
-  await using cluster = await startCluster({ nodes: 1, prepare: `PRAGMA journal_mode = WAL; ${CREATE_TABLE_SQL}` });
-  await using link = await SlowLink.to(cluster.server!.port, BYTES_PER_SECOND);
+async function addNodeBehind(link: SlowLink, cluster: Cluster): Promise<TestNode> {
   const path = cluster.folder.file("far.db");
   const remote = new TestNode("far", path, await App.start(path), ["--nats-url", link.url], false);
   cluster.nodes.push(remote);
   await remote.app.script(`PRAGMA journal_mode = WAL; ${CREATE_TABLE_SQL}`);
   await remote.start();
   await cluster.settled();
+  return remote;
+}
+
+test("sends and receives large transactions over a slow link without reconnecting", async (context) => {
+  if (!await haveProgram(context, ["python3", "--version"])) return;
+  await using cluster = await startCluster({ nodes: 1, prepare: `PRAGMA journal_mode = WAL; ${CREATE_TABLE_SQL}` });
+  await using link = await SlowLink.to(cluster.server!.port, BYTES_PER_SECOND);
+  const remote = await addNodeBehind(link, cluster);
   await remote.app.script(buildInsertSql("far"));
   await cluster.settled();
   await remote.stop();
@@ -33,4 +38,33 @@ test("sends and receives large transactions over a slow link without reconnectin
   await remote.start();
   await cluster.converged();
   assert.doesNotMatch(remote.log, /broker connection lost/);
+});
+
+test("a transaction crosses a link that drops out before it is complete, in both directions", async (context) => {
+  if (!await haveProgram(context, ["python3", "--version"])) return;
+  await using cluster = await startCluster({ nodes: 1, prepare: `PRAGMA journal_mode = WAL; ${CREATE_TABLE_SQL}` });
+  await using link = await SlowLink.to(cluster.server!.port, 5 * BYTES_PER_SECOND);
+  const remote = await addNodeBehind(link, cluster);
+  const directions = [[remote, cluster.a, () => link.bytesToTarget], [
+    cluster.a,
+    remote,
+    () => link.bytesFromTarget,
+  ]] as const;
+  for (const [index, [sender, receiver, countBytes]] of directions.entries()) {
+    const [bytesBefore, connectionsBefore] = [countBytes(), link.connectionCount];
+    let bytesAtCut = bytesBefore;
+    await sender.app.script(buildInsertSql(sender.name));
+    await waitUntil("the transaction has arrived", async () => {
+      if (countBytes() - bytesAtCut > ROWS * ROW_BYTES / 4) {
+        bytesAtCut = countBytes();
+        link.cut();
+      }
+      const count = await receiver.app.value("SELECT count(*) FROM t");
+      assert.equal(Number(count) % ROWS, 0, "part of the transaction is visible");
+      return Number(count) === (index + 1) * ROWS;
+    }, { nodes: cluster.nodes });
+    assert.ok(link.connectionCount - connectionsBefore >= 2);
+    assert.ok(countBytes() - bytesBefore < 1.5 * ROWS * ROW_BYTES, `${countBytes() - bytesBefore} bytes`);
+  }
+  await cluster.converged();
 });

@@ -27,6 +27,7 @@ export class SlowLink implements AsyncDisposable {
   #blackholed = new Set<Socket>();
   #onForwarded: ((bytes: number) => void) | undefined;
   #connectionCount = 0;
+  #packetCount = 0;
 
   private constructor(private readonly target: number, public bytesPerSecond: number, public roundTripMs: number) {}
 
@@ -53,6 +54,11 @@ export class SlowLink implements AsyncDisposable {
   /** The number of connections accepted so far, including closed ones. */
   get connectionCount(): number {
     return this.#connectionCount;
+  }
+
+  /** The number of writes delivered so far in both directions, from which header traffic can be estimated. */
+  get packetCount(): number {
+    return this.#packetCount;
   }
 
   /** The payload bytes delivered to the target so far, without TCP and IP headers. */
@@ -164,6 +170,7 @@ export class SlowLink implements AsyncDisposable {
     if (!to.writable) return;
     to.write(data);
     direction.bytes += data.length;
+    this.#packetCount++;
     this.#onForwarded?.(data.length);
   }
 }

@@ -203,6 +203,7 @@ const WALL_CLOCK_FILES = [
   "src/broker/server/certificate.ts",
   "src/cluster/node_directory.ts",
   "src/core/problems.ts",
+  "src/nats/object_upload.ts",
   "src/core/task_lease.ts",
   "src/state/lock_holder.ts",
   "src/sqlite/writer/change_feed_table.ts",

@@ -18,6 +18,8 @@ import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
 /** The size limits for the apply queue and for one fetch from the subscription. */
 const MAX_QUEUE_BYTES = 4 * 1024 * 1024;
 const MAX_FETCH_BYTES = 1024 * 1024;
+/** When resubscribing, a larger message at the cursor is not downloaded again. See `verifyCursor`. */
+const MAX_REREAD_BYTES = 16 * 1024;
 /** The retry delays after a transient failure and after a failure that stops the shard. */
 const RETRY_MS = 250;
 const STOPPED_RETRY_MS = 10_000;
@@ -57,6 +59,9 @@ export class Subscriber {
   private position: Cursor;
   /** That message, until its digest is needed. Hashing every fetch would cost 3% of the CPU time of bulk writes. */
   private unhashed: Uint8Array | undefined;
+  /** The size of that message, or undefined if it was received by an earlier process. */
+  private lastMessageBytes: number | undefined;
+  private isFirstAttempt = true;
   private queueDrained = Promise.withResolvers<void>();
   /** Raised while the shard is stopped and needs recovery or an operator. The subscriber keeps retrying. */
   readonly stopped: Condition;
@@ -111,6 +116,7 @@ export class Subscriber {
         await this.receive(signal);
       } catch (error) {
         if (signal.aborted) return;
+        this.isFirstAttempt = false;
         await this.handleFailure(error, signal);
       }
     }
@@ -154,6 +160,7 @@ export class Subscriber {
       this.queueBytes += data.length;
       this.position = { sequence, digest: null, time };
       this.unhashed = data;
+      this.lastMessageBytes = data.length;
     }
     if (messages.length > 0) {
       this.isNextUnreadable = false;
@@ -169,6 +176,9 @@ export class Subscriber {
   private async verifyCursor(cursor: Cursor): Promise<void> {
     if (cursor.sequence === 0 || cursor.digest === null) return;
     const { stream } = this.options;
+    // A connection that lasts only long enough for one message must not be spent on one that has already been applied.
+    const mayBeLarge = cursor !== this.position || (this.lastMessageBytes ?? Infinity) > MAX_REREAD_BYTES;
+    if (!this.isFirstAttempt && mayBeLarge && await stream.storedAt?.(cursor.sequence) === cursor.time) return;
     const identity = await stream.identity(cursor.sequence);
     if (identity === undefined) {
       const state = await stream.state();
