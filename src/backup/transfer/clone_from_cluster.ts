@@ -1,21 +1,21 @@
 /** Creates a new node's database from a snapshot downloaded through the broker. */
-import { statSync } from "node:fs";
+import { existsSync, statSync } from "node:fs";
 import { resolve } from "node:path";
 import type { Broker } from "../../core/broker_interface.ts";
 import { readRegistryClusterId } from "../../cluster/membership.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import type { Clock, Runtime } from "../../core/runtime_interface.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
 import { removeDatabase } from "../../state/data_directory.ts";
-import type { Store } from "../../core/store_interface.ts";
 import { withProgress } from "../../core/progress.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { supportsKeys } from "../../core/registry_client.ts";
-import { requestTransfer, type TransferOptions } from "./snapshot_transfer.ts";
+import { withBrokerRetries } from "./retrying_store.ts";
+import { BROKER_TIMEOUT_MS, requestTransfer, type TransferOptions } from "./snapshot_transfer.ts";
 import type { Manifest } from "../snapshot/manifest.ts";
 import { findRecoveryPoint } from "../restore/recovery_points.ts";
 import { findCachedSnapshot } from "../snapshot/broker_cache.ts";
 import { installDatabase } from "./install_database.ts";
-import { downloadSnapshot } from "../restore/restore.ts";
+import { downloadSnapshot, restoreTempPath } from "../restore/restore.ts";
 
 /** Returns whether the file exists and is empty, as SQLite leaves a new database before the first write. */
 export function isEmptyFile(path: string): boolean {
@@ -44,25 +44,27 @@ export async function cloneFromCluster(
     );
   }
   runtime.log.info("requesting database from the cluster", { to });
-  const findFallback = async () =>
+  const findCached = async () =>
     findCachedSnapshot(broker, { from, cluster: await readRegistryClusterId(registry) }, signal);
+  const findFallback = () => retryBroker(findCached, runtime.clock, signal, BROKER_TIMEOUT_MS);
   const tryDownload = async (path: string, options: TransferOptions) => {
     const { id, isCached } = await requestTransfer(registry, options, runtime, signal);
-    const store = withReadRetries(isCached ? broker.newest! : handover, runtime.clock);
+    const store = withBrokerRetries(isCached ? broker.newest! : handover, runtime.clock);
     try {
       const { snapshot } = await findRecoveryPoint(store, { id }, signal);
       // Keep Marmot's internal tables, so that the new node resumes from the snapshot's cursors.
       await downloadSnapshot(path, snapshot, { store, ...runtime, signal }, () => Promise.resolve());
       return snapshot;
     } catch (error) {
-      if (!isCached || !(error instanceof MarmotError) || error.exitCode !== EXIT.refused) throw error;
-      // The cached snapshot is damaged or was removed during the download.
+      const isOld = isCached || options.isResuming === true;
+      if (!isOld || !(error instanceof MarmotError) || error.exitCode !== EXIT.refused) throw error;
+      // The snapshot is damaged or was removed during the download.
       runtime.log.info("cached snapshot is unusable; requesting a new snapshot", { reason: error.message });
       return undefined;
     }
   };
   const download = async (path: string) => {
-    const manifest = await tryDownload(path, { from, findFallback });
+    const manifest = await tryDownload(path, { from, findFallback, isResuming: existsSync(restoreTempPath(path)) });
     return manifest ?? (await tryDownload(path, { from: undefined, findFallback: () => Promise.resolve(undefined) }))!;
   };
   const downloadPath = `${to}.marmot-fetched`;
@@ -73,16 +75,4 @@ export async function cloneFromCluster(
   } finally {
     removeDatabase(downloadPath);
   }
-}
-
-/** Wraps a store so that reads are retried indefinitely while the broker is overloaded or restarting. */
-function withReadRetries(store: Store, clock: Clock): Store {
-  return {
-    description: store.description,
-    get: (name, signal) => retryBroker(() => store.get(name, signal), clock, signal),
-    has: (name, signal) => retryBroker(() => store.has(name, signal), clock, signal),
-    list: (folder, signal) => retryBroker(() => store.list(folder, signal), clock, signal),
-    put: (name, data, signal) => store.put(name, data, signal),
-    remove: (name, signal) => store.remove(name, signal),
-  };
 }

@@ -19,6 +19,7 @@ import { bytesToHex } from "../../wire/bytes.ts";
 import { createSnapshot } from "../snapshot/create.ts";
 import { readManifests, removeSnapshot } from "../snapshot/manifest.ts";
 import { findCachedSnapshot, RETAINED_SNAPSHOTS } from "../snapshot/broker_cache.ts";
+import { withBrokerRetries } from "./retrying_store.ts";
 
 const KEY = jsonKey<TransferRequest | undefined>("handover", undefined);
 /** How often the donor updates the request while it creates a snapshot. */
@@ -41,6 +42,8 @@ interface TransferRequest {
   readonly id: string;
   /** Allows a cached snapshot that includes at least these sequences. Older versions omit it. */
   readonly from?: readonly number[];
+  /** Allows the previous transfer's snapshot too, because the node has part of it. Older versions omit it. */
+  readonly isResuming?: boolean;
   /** The donor's node ID. */
   readonly giver?: string;
   /** The donor's heartbeat counter. */
@@ -88,7 +91,7 @@ async function handleRequest(
   create: typeof createSnapshot,
 ): Promise<void> {
   const { registry } = broker;
-  const { runtime: { clock, log }, signal } = donor;
+  const { runtime: { clock }, signal } = donor;
   let request = await KEY.get(registry);
   // A lagging node cannot read back its pending changes yet, so let another node claim the request first.
   while (request !== undefined && request.giver === undefined && isCatchingUp(donor)) {
@@ -107,9 +110,32 @@ async function handleRequest(
       return isOurs ? { ...current, giver: nodeId, ...changes } : undefined;
     });
   if ((await updateRequest({ beats: 0 }, request.id))?.giver !== nodeId) return;
-  const cachedId = request.from === undefined ? undefined : await findCompatibleSnapshot(request.from, broker, donor);
-  if (cachedId !== undefined) return void await updateRequest({ snapshot: cachedId, isKept: true }, request.id);
+  const existing = await findExistingSnapshot(request, broker, donor);
+  if (existing !== undefined) return void await updateRequest(existing, request.id);
+  const outcome = await uploadSnapshot(store, donor, create, updateRequest);
+  const requestId = outcome.refusal === undefined ? undefined : request.id;
+  await retryBroker(() => updateRequest({ ...outcome, progress: undefined }, requestId), clock, signal);
+  if (outcome.snapshot !== undefined) await removeOldSnapshots(store, donor);
+}
+
+/** Creates and uploads a snapshot while sending heartbeats. Returns the response to the request. */
+function uploadSnapshot(
+  handover: Store,
+  donor: DonorContext,
+  create: typeof createSnapshot,
+  updateRequest: (changes: Partial<TransferRequest>) => Promise<unknown>,
+): Promise<Partial<TransferRequest>> {
+  const { runtime: { clock, log }, signal } = donor;
   log.info("creating snapshot for another node");
+  const retrying = withBrokerRetries(handover, clock);
+  let isUploading = false;
+  const store: Store = {
+    ...retrying,
+    put: (name, data, signal) => {
+      isUploading = true;
+      return retrying.put(name, data, signal);
+    },
+  };
   const stalled = new AbortController();
   let laggingHeartbeats = 0;
   let progress: Progress | undefined;
@@ -118,12 +144,13 @@ async function handleRequest(
     return false;
   });
   const send = (beats: number) => {
-    laggingHeartbeats = isCatchingUp(donor) ? laggingHeartbeats + 1 : 0;
-    // A stalled or lagging donor may never read back the pending changes in the copy.
-    if (isStalled(donor) || laggingHeartbeats >= MAX_LAGGING_HEARTBEATS) stalled.abort();
+    laggingHeartbeats = isStalled(donor) || isCatchingUp(donor) ? laggingHeartbeats + 1 : 0;
+    const isStopped = donor.status().shards.some(({ stopped }) => stopped !== null);
+    // Such a donor may never read back the pending changes in the copy. The upload begins after it has.
+    if (!isUploading && (isStopped || laggingHeartbeats >= MAX_LAGGING_HEARTBEATS)) stalled.abort();
     return updateRequest({ beats, progress });
   };
-  const outcome = await withHeartbeat<Partial<TransferRequest>>({
+  return withHeartbeat<Partial<TransferRequest>>({
     clock,
     intervalMs: HEARTBEAT_INTERVAL_MS,
     signal,
@@ -136,16 +163,13 @@ async function handleRequest(
         store,
         signal: AbortSignal.any([signal, stalled.signal]),
       };
-      // The brokers may be electing a leader.
-      const { id: snapshot } = await retryBroker(() => create(options), clock, options.signal);
+      const { id: snapshot } = await create(options);
       return { snapshot };
     } catch (error) {
       // If this node has stalled or is lagging, release the request so that another node can serve it.
       return stalled.signal.aborted ? { giver: undefined } : { refusal: errorMessage(error) };
     }
   });
-  await updateRequest({ ...outcome, progress: undefined }, outcome.refusal === undefined ? undefined : request.id);
-  if (outcome.snapshot !== undefined) await removeOldSnapshots(store, donor);
 }
 
 /** Runs after the response, so that a slow or failed cleanup cannot fail the transfer. The next transfer repeats it. */
@@ -161,10 +185,24 @@ async function removeOldSnapshots(store: Store, { runtime: { log }, signal }: Do
   }
 }
 
-/** Returns the ID of the newest cached snapshot if it is usable and has this node's schema and migrations. */
+/** Returns a response that names a snapshot that the broker already has, if the request allows one. */
+async function findExistingSnapshot(
+  { from, isResuming }: TransferRequest,
+  broker: Broker,
+  donor: DonorContext,
+): Promise<Partial<TransferRequest> | undefined> {
+  if (from === undefined) return undefined;
+  const transfers = { streams: broker.streams, newest: broker.handover };
+  const previousId = isResuming ? await findCompatibleSnapshot(from, transfers, donor) : undefined;
+  if (previousId !== undefined) return { snapshot: previousId };
+  const cachedId = await findCompatibleSnapshot(from, broker, donor);
+  return cachedId === undefined ? undefined : { snapshot: cachedId, isKept: true };
+}
+
+/** Returns the ID of the newest snapshot in the store `newest` if it is usable and has this node's schema and migrations. */
 async function findCompatibleSnapshot(
   from: readonly number[],
-  broker: Broker,
+  broker: Pick<Broker, "newest" | "streams">,
   { dbPath, runtime: { log }, signal }: DonorContext,
 ): Promise<string | undefined> {
   try {
@@ -193,6 +231,8 @@ function isCatchingUp(donor: DonorContext): boolean {
 export interface TransferOptions {
   /** See `TransferRequest.from`. */
   readonly from: readonly number[] | undefined;
+  /** See `TransferRequest.isResuming`. */
+  readonly isResuming?: boolean;
   /** Finds a cached snapshot to use if no node responds. */
   readonly findFallback: () => Promise<string | undefined>;
 }
@@ -210,11 +250,15 @@ export interface AvailableSnapshot {
  */
 export async function requestTransfer(
   registry: Registry,
-  { from, findFallback }: TransferOptions,
+  { from, isResuming, findFallback }: TransferOptions,
   { clock, random, log }: Pick<Runtime, "clock" | "random" | "log">,
   signal: AbortSignal,
 ): Promise<AvailableSnapshot> {
-  const ownRequest: TransferRequest = { id: bytesToHex(random.bytes(8)), ...from && { from } };
+  const ownRequest: TransferRequest = {
+    id: bytesToHex(random.bytes(8)),
+    ...from && { from },
+    ...isResuming && { isResuming },
+  };
   const postRequest = (): Promise<TransferRequest | undefined> => KEY.set(registry, ownRequest).then(() => ownRequest);
   let hasDonor = false;
   let [lastSeen, changedAt, respondedAt] = [
@@ -246,7 +290,9 @@ export async function requestTransfer(
       return { id: cachedId, isCached: true };
     }
     log.warn("no node responded to the snapshot request; start a node that has the database", {});
-    [lastSeen, changedAt] = [await postRequest().then(onResponse, onError), clock.now()];
+    // A donor on a slow link, whose heartbeats wait behind its upload, may have responded just now.
+    const repost = KEY.update(registry, (current) => current?.snapshot === undefined ? ownRequest : undefined);
+    [lastSeen, changedAt] = [await repost.then(onResponse, onError), clock.now()];
   }
 }
 
