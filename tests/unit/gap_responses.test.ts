@@ -74,6 +74,29 @@ test("nodes that rebuild a table at the same time exchange their rows within sec
   assert.deepEqual(members.map((member) => member.rows("SELECT id FROM t").flat()), [[1, 2, 3], [1, 2, 3]]);
 });
 
+test("sends rows again if their range is lost while later ranges remain to be sent", async () => {
+  await using pair = await corePair(SCHEMA);
+  const { a, b, stream } = pair;
+  a.run("INSERT INTO t VALUES (0, 'seen')");
+  await pair.converged("t");
+  const numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100)";
+  a.run(`${REBUILD} ${numbers} INSERT INTO t SELECT i, 'unseen' FROM n`);
+  const isRangeInFlight = () => stream.inFlight.some(({ data }) => decodeMessage(data).kind === "range");
+  while (!isRangeInFlight()) {
+    stream.flush();
+    await settle();
+    for (const { node } of [b, a]) {
+      node.receive(0, Infinity);
+      while (node.apply(0) !== undefined);
+      node.publish(0);
+      node.engine.advanceRepairs();
+    }
+  }
+  while (stream.inFlight.length > 0) stream.lose();
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT count(*) FROM t"), [[101]]);
+});
+
 test("backs off digest requests while no node responds", async () => {
   const { questions, isSettled } = await runGapRepair(3_600, Infinity);
   assert.equal(isSettled, false);

@@ -50,7 +50,7 @@ const TARGET_RANGE_BYTES = 512 * 1024;
 type State =
   | { readonly kind: "idle"; readonly after: number }
   | { readonly kind: "reading"; readonly digests: BucketDigests; readonly since: number }
-  | { readonly kind: "requested"; readonly id: string; readonly epoch: number | undefined; readonly timeoutMs: number }
+  | { readonly kind: "requested"; readonly id: string; readonly timeoutMs: number }
   /** The request has been read back from the stream, so peers can respond. */
   | { readonly kind: "awaiting response"; readonly id: string; readonly since: number; readonly until: number }
   | { readonly kind: "comparing"; readonly comparison: ResponseComparison }
@@ -64,7 +64,7 @@ type State =
     readonly until: number;
   }
   /** The final range has been sent and must be read back. */
-  | { readonly kind: "sent"; readonly epoch: number | undefined };
+  | { readonly kind: "sent" };
 
 /** Compares local rows with one response and yields the keys to publish. */
 class ResponseComparison {
@@ -151,6 +151,8 @@ class ResponseComparison {
 export class GapRepair {
   private state: State = { kind: "idle", after: 0 };
   private attempts = 0;
+  /** The epoch in which this attempt has sent messages that may not have been read back. A new epoch loses them. */
+  private sentInEpoch: number | undefined;
   /** True if every node has a gap, so that no response can be authoritative. */
   private allNodesHaveGap = false;
   private buckets = 1;
@@ -196,9 +198,15 @@ export class GapRepair {
   /** Performs one unit of work. Returns the time until the next call is due, in milliseconds. */
   step(now: number): number {
     const { state, node, gap } = this;
+    // While the epoch is undefined, the publisher may still resume it.
+    const epoch = node.epoch(gap.shard);
+    if (epoch !== undefined && epoch !== (this.sentInEpoch ?? epoch)) {
+      this.scheduleRetry();
+      return POLL_INTERVAL_MS;
+    }
     if (state.kind === "requested" || state.kind === "sent") {
-      if (state.epoch !== node.epoch(gap.shard)) this.scheduleRetry();
-      else if (state.kind === "requested" && node.findRequest(gap.shard, state.id) !== undefined) {
+      if (state.kind === "requested" && node.findRequest(gap.shard, state.id) !== undefined) {
+        this.sentInEpoch = undefined;
         this.state = { kind: "awaiting response", id: state.id, since: now, until: now + state.timeoutMs };
       }
       return POLL_INTERVAL_MS;
@@ -252,6 +260,7 @@ export class GapRepair {
     unresolved?: { readonly request: OpenRepairRequest; readonly rows: string[] },
   ): void {
     this.attempts++;
+    this.sentInEpoch = undefined;
     const after = this.node.now() + delayMs;
     this.state = unresolved && unresolved.rows.length > 0
       ? { kind: "unresolved", ...unresolved, until: after }
@@ -292,8 +301,8 @@ export class GapRepair {
     };
     const frame = encodePayload(header, writeDigests(digests.sums.subarray(this.firstBucket)));
     this.node.send(this.gap.shard, { kind: "question", frame, base: 0 });
-    const epoch = this.node.epoch(this.gap.shard);
-    this.state = { kind: "requested", id, epoch, timeoutMs: Math.max(this.timeoutMs, minTimeoutMs) };
+    this.sentInEpoch = this.node.epoch(this.gap.shard);
+    this.state = { kind: "requested", id, timeoutMs: Math.max(this.timeoutMs, minTimeoutMs) };
   }
 
   /** Advances the comparison, publishes the next range if there is one, and selects the next state. */
@@ -311,8 +320,9 @@ export class GapRepair {
       const frame = encodeFrame([{ ...shape, changes }]);
       comparison.recordRangeSize(changes.length, unpackedSize(frame));
       this.node.send(this.gap.shard, { kind: "range", frame: encodePayload(header, frame), base: request.sequence });
+      this.sentInEpoch = this.node.epoch(this.gap.shard);
     }
-    if (isLast) this.state = { kind: "sent", epoch: this.node.epoch(this.gap.shard) };
+    if (isLast) this.state = { kind: "sent" };
     else if (comparison.isDone && this.needsOperatorDecision) {
       this.state = { kind: "unresolved", request, rows: comparison.unresolvedRows, until: Infinity };
     } else if (isTableDone) this.scheduleRetry(undefined, { request, rows: comparison.unresolvedRows });
