@@ -18,6 +18,15 @@ groups:
           summary: "{{ $labels.instance }} is not replicating"
           description: "The broker is unreachable or a problem requires operator action. See `marmot status` or /readyz."
 
+      # The metric is 0 while the node is disconnected, so the range covers a link that keeps dropping out.
+      - alert: MarmotBacklogStalled
+        expr: max_over_time(marmot_backlog_stalled[2m]) == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is connected, but its backlog does not advance"
+          description: "The link may drop out too often to carry one message, or the database may be locked."
+
       - alert: MarmotNodeAway
         expr: max by (node) (marmot_node_up) == 0
         for: 30m

@@ -177,6 +177,12 @@ function addHealthMetrics(
   const subjects = new Map(SUBJECTS.map((subject) => [subject, 0]));
   for (const { subject } of problems) subjects.set(subject, subjects.get(subject)! + 1);
   metrics.gauge("problems", "Active problems, including warnings.", [...subjects], "subject");
+  const isStalled = problems.some(({ code }) => code === "backlog_stalled");
+  metrics.gauge(
+    "backlog_stalled",
+    "1 if the node is connected but its backlog has not advanced for a minute.",
+    +isStalled,
+  );
   const counts = events.map(({ event, times }) => [event, times] as const);
   metrics.counter("events", "Events since the node started.", counts, "event");
   metrics.counter("lock_waits", "Number of waits for another process's lock.", locks?.waits ?? 0);

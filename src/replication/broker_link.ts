@@ -3,6 +3,7 @@ import type { Broker } from "../core/broker_interface.ts";
 import type { ChangeStream, StreamState } from "../core/change_stream_interface.ts";
 import type { Condition, Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { BacklogMonitor } from "./backlog_monitor.ts";
 import type { Engine } from "./engine.ts";
 import { monitorStreamSizes } from "./stream/size_monitor.ts";
 import { Subscriber } from "./stream/subscriber.ts";
@@ -69,6 +70,7 @@ export class BrokerLink {
     });
     signal.addEventListener("abort", unsubscribe, { once: true });
     this.tasks.push(monitorStreamSizes(broker.streams, this.streamStates, runtime, problems, signal));
+    this.tasks.push(new BacklogMonitor(this, engine, runtime, problems).run(signal));
   }
 
   /** Resolves when the background tasks have ended. Abort the signal passed to `start` first. */
