@@ -63,8 +63,12 @@ export class MemberBrokerProvider {
     const own = quorumError === undefined ? [] : peer.addresses;
     try {
       const others = listAddresses().filter((address) => !own.includes(address));
-      const reachable = await findReachableGateways(others, readFileSync(natsCa!, "utf8"), signal);
-      const broker = await this.#connectAny(reachable, place, signal);
+      const broker = await this.#connectAny(others, place, signal).catch(async (error) => {
+        if (error instanceof BrokerUnreachableError) throw error;
+        // The rejection may come from an address that now belongs to another machine, which is no reason to give up.
+        const reachable = await findReachableGateways(others, readFileSync(natsCa!, "utf8"), signal);
+        return await this.#connectAny(reachable, place, signal);
+      });
       broker.setServers(listAddresses());
       return broker;
     } catch (error) {

@@ -23,7 +23,7 @@ const PARTITIONS_KEY = jsonKey<PartitionMap | undefined>("lanes", undefined);
 export const DEFAULT_ID_BLOCK = 64;
 /** Poll interval while no partition is unassigned, or if the registry cannot be watched. */
 const POLL_INTERVAL_MS = 1_000;
-/** Poll interval otherwise. Polling is still needed because a watcher misses writes made during a broker outage. */
+/** Poll interval otherwise. A custom registry may lose notifications. */
 const IDLE_POLL_INTERVAL_MS = 10_000;
 /** The node with the largest partition splits it immediately. Each further node waits this much longer. */
 const SPLIT_STAGGER_MS = 3_000;
@@ -161,7 +161,7 @@ export class IdAllocator {
 
   /** Adopts the partition that the registry lists for this node, and splits it if this node is due to release half. */
   private async checkPartitions(registry: Registry, holder: PartitionHolder): Promise<void> {
-    const partitions = await PARTITIONS_KEY.get(registry);
+    const partitions = await PARTITIONS_KEY.getWatched(registry);
     const own = partitions?.nodes[holder.nodeId];
     if (partitions === undefined || own === undefined) return await this.acquirePartition(registry, holder);
     await this.adopt(holder, getAssignment(partitions, holder.nodeId));

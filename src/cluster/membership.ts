@@ -264,11 +264,15 @@ export class Membership {
       await retryDatabase(() => node.inCommitWindow(() => writeMetadata(db, CLUSTER_ID_METADATA_KEY, id)));
     } else if (localId !== id) throw wrongClusterError();
     if (this.isOutdated) await this.updateInitialDigests(db, registry);
-    await this.agreeSchemaMode(registry, cluster.schema);
     this.settingWatch?.abort();
     if (!hasKeylessSetting) this.followKeylessSetting(registry, cluster, node);
-    if (this.options.merge !== undefined) this.warnIfMergeDiffers(await agreeMergePolicy(registry, cluster));
-    if (this.options.readOnly !== true) await this.idAllocator.acquirePartition(registry, node);
+    const { merge, readOnly } = this.options;
+    // The steps are independent, and each takes a round trip.
+    await Promise.all([
+      this.agreeSchemaMode(registry, cluster.schema),
+      merge !== undefined && agreeMergePolicy(registry, cluster).then((policy) => this.warnIfMergeDiffers(policy)),
+      readOnly !== true && this.idAllocator.acquirePartition(registry, node),
+    ]);
   }
 
   /** Tells the node when the cluster replicates tables without a primary key, which an operator can enable later. */
@@ -286,7 +290,7 @@ export class Membership {
       signal: AbortSignal.any([watch.signal, this.signal]),
       poll: { clock, intervalMs: SETTING_POLL_INTERVAL_MS },
       handle: async () => {
-        if (await replicatesKeylessTables(registry)) enable();
+        if ((await CLUSTER_KEY.getWatched(registry))?.keyless) enable();
       },
       onError: (error) => log.debug("failed to read the cluster's settings; will retry", { error: String(error) }),
     });

@@ -5,7 +5,8 @@
 import type { Registry } from "../core/broker_interface.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
-import { readNodeReports, VERSION_5_FEATURE } from "./node_directory.ts";
+import { readNodeReports } from "./node_directory.ts";
+import { VERSION_5_FEATURE } from "./node_report.ts";
 
 /** `isSupported` repeats a failed or negative check at most this often. */
 const RECHECK_INTERVAL_MS = 5_000;

@@ -49,9 +49,23 @@ export interface Registry {
    */
   onChange?(key: string, listener: () => void): () => void;
   /**
+   * Reads a key. While the key has an `onChange` listener, the value may come from a cache. If it is outdated, the
+   * listener is called later.
+   */
+  readWatched?(key: string): Promise<string | undefined>;
+  /** Writes a key unconditionally, in one round trip. Follow such a key with `onWrite` instead of `onChange`. */
+  put?(key: string, text: string): Promise<void>;
+  /**
+   * Calls `listener` with each value that is sent for a matching key, possibly before it is stored, and with undefined
+   * after a reconnection. Values can be lost.
+   * @param pattern a key, in which `*` stands for any part between dots
+   * @returns a function that unsubscribes
+   */
+  onWrite?(pattern: string, listener: (text: string | undefined) => void): () => void;
+  /**
    * Acquires the lease for a node ID. A lease with the same holder is taken over immediately, because the local file
-   * lock proves that the previous process has exited. For any other holder, waits until the lease expires, and rejects
-   * with MarmotError (conflict) if it is renewed.
+   * lock proves that the previous process has exited. For any other holder, waits for a renewal, and rejects with
+   * MarmotError (conflict) if there is one.
    * @param holder the host, database file and node lock of this process
    * @param signal aborts the wait
    */

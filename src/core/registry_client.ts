@@ -6,7 +6,7 @@ import { Alarm, sleepUnlessAborted, sleepUntilWoken } from "./async.ts";
 import type { Registry } from "./broker_interface.ts";
 import type { Clock } from "./runtime_interface.ts";
 
-export type KeyValueRegistry = Pick<Registry, "change" | "onChange">;
+export type KeyValueRegistry = Pick<Registry, "change" | "onChange" | "readWatched">;
 
 export function supportsKeys(registry: KeyValueRegistry): boolean {
   return registry.change !== undefined;
@@ -27,6 +27,12 @@ export class RegistryKey<T> {
 
   async get(registry: KeyValueRegistry): Promise<T> {
     return this.decode(await registry.change?.(this.name, () => undefined));
+  }
+
+  /** Like `get`, but sends no request while a key that is being watched is unchanged. Use it for periodic checks. */
+  async getWatched(registry: KeyValueRegistry): Promise<T> {
+    if (registry.readWatched === undefined) return await this.get(registry);
+    return this.decode(await registry.readWatched(this.name));
   }
 
   async set(registry: KeyValueRegistry, value: NonNullable<T>): Promise<void> {

@@ -9,7 +9,7 @@ import { fitRetention } from "./disk_retention.ts";
 import { NatsStore } from "./object_store.ts";
 import type { BrokerOptions, StreamsOptions } from "./options.ts";
 import { openRegistry } from "./registry.ts";
-import { ensureStreams, planStreams, STREAM_DEFAULTS } from "./stream_setup.ts";
+import { ensureStreams, findStream, planStreams, STREAM_DEFAULTS } from "./stream_setup.ts";
 
 export type { BrokerOptions } from "./options.ts";
 
@@ -49,11 +49,15 @@ export async function connectBroker(given: BrokerOptions, log: Log): Promise<Nat
   try {
     const setup = await jetstreamManager(link.connection, { checkAPI: false, timeout: SETUP_TIMEOUT_MS });
     const prepare = async () => {
+      // Looking up the streams now saves round trips. `ensureStreams` repeats a failed lookup and reports its error.
+      const known = Promise.all(
+        planStreams(requested).map(({ name }) => findStream(setup, name).catch(() => undefined)),
+      );
       const registry = await openRegistry(link, setup, { ...requested, replicas: given.replicas }, log);
       const options = { ...requested, replicas: registry.replicas };
       await registry.agreeShards(options.shards);
       const plans = planStreams(options).map((plan) => ({ ...plan, hasDefaultSize }));
-      await ensureStreams(setup, plans, options.updateStreams, log);
+      await ensureStreams(setup, plans, options.updateStreams, log, await known);
       return { registry, options, plans };
     };
     const { registry, options, plans } = await prepare();

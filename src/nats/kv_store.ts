@@ -2,19 +2,16 @@
  * Wraps a KV bucket and adds two features that @nats-io/kv lacks: TTLs on updates, and a compare-and-set that reports
  * conflicts.
  */
-import { setTimeout as sleep } from "node:timers/promises";
-import { jetstream, type JetStreamClient } from "@nats-io/jetstream";
+import { jetstream, type JetStreamClient, type JetStreamManager, type MsgRequest } from "@nats-io/jetstream";
 import type { KV } from "@nats-io/kv";
+import type { Msg } from "@nats-io/transport-node";
 import type { NatsLink } from "./connection.ts";
 import { JETSTREAM, jetStreamCode } from "./errors.ts";
 
 /** Long enough to cover a leader election. */
 const REQUEST_TIMEOUT_MS = 5_000;
-/** Initial poll delay, which doubles after each attempt. A cluster normally commits a change within milliseconds. */
-const COMMIT_POLL_INTERVAL_MS = 5;
-const COMMIT_TIMEOUT_MS = 2_000;
 /** The header that carries the expected revision of a compare-and-set. */
-const EXPECTED_REVISION_HEADER = "Nats-Expected-Last-Subject-Sequence";
+export const EXPECTED_REVISION_HEADER = "Nats-Expected-Last-Subject-Sequence";
 
 /** A key's value and revision. A deleted or expired key has a revision but no value. */
 export interface KvEntry {
@@ -24,9 +21,16 @@ export interface KvEntry {
 }
 
 export class KvStore {
+  /** Called when a write is sent. The function that it returns receives the new revision if the write succeeds. */
+  onOwnWrite: ((key: string) => (revision: number) => void) | undefined;
   readonly #client: JetStreamClient;
 
-  constructor(readonly link: NatsLink, private readonly kv: KV, private readonly bucket: string) {
+  constructor(
+    readonly link: NatsLink,
+    private readonly manager: JetStreamManager,
+    private readonly kv: KV,
+    private readonly bucket: string,
+  ) {
     this.#client = jetstream(link.connection);
   }
 
@@ -36,31 +40,15 @@ export class KvStore {
   }
 
   /**
-   * Calls `listener` when a change to the key becomes readable, and after a reconnect. Subscribers see a change as soon
-   * as it is published, but it is readable only after a majority of servers has stored it. Returns a function that
-   * unsubscribes.
+   * Calls `listener` with each attempt to write a matching key, before it is stored or rejected.
+   * @returns a function that unsubscribes
    */
-  onChange(key: string, listener: () => void): () => void {
-    const waitForCommit = async (revision: number) => {
-      for (let delayMs = COMMIT_POLL_INTERVAL_MS; delayMs < COMMIT_TIMEOUT_MS; delayMs *= 2) {
-        if ((await this.get(key)).revision > revision) return;
-        await sleep(delayMs);
-      }
-    };
-    // Subscribing to the key's subject avoids keeping a JetStream consumer.
-    const subscription = this.link.connection.subscribe(this.#subject(key), {
-      callback: (error, { headers }) => {
-        // Errors are ignored because the listener reads the key itself and will encounter them there.
-        if (error === null) {
-          void waitForCommit(Number(headers?.get(EXPECTED_REVISION_HEADER) || 0)).catch(() => {}).then(listener);
-        }
-      },
+  subscribe(pattern: string, listener: (message: Msg) => void): () => void {
+    const subscription = this.link.connection.subscribe(this.#subject(pattern), {
+      // The link reports a denied subscription.
+      callback: (error, message) => error === null ? listener(message) : undefined,
     });
-    const stopWatchingLink = this.link.onChange((connected) => connected && listener());
-    return () => {
-      stopWatchingLink();
-      subscription.unsubscribe();
-    };
+    return () => subscription.unsubscribe();
   }
 
   async get(key: string): Promise<KvEntry> {
@@ -69,20 +57,37 @@ export class KvStore {
     return { text: entry.operation === "PUT" ? entry.string() : undefined, revision: entry.revision };
   }
 
+  /** Returns the matching key with the lowest revision above `revision`, if there is one. */
+  async findNextWrite(pattern: string, revision: number): Promise<{ key: string; revision: number } | undefined> {
+    const query: MsgRequest & { next_by_subj: string } = { seq: revision + 1, next_by_subj: this.#subject(pattern) };
+    const stored = await this.link.request(() => this.manager.streams.getMessage(`KV_${this.bucket}`, query));
+    return stored === null ? undefined : { key: stored.subject.slice(this.#subject("").length), revision: stored.seq };
+  }
+
+  /** Writes the key whatever its revision. */
+  async put(key: string, text: string, ttlMs?: number): Promise<void> {
+    await this.link.request(() => this.#publish(key, text, undefined, ttlMs));
+  }
+
   /** Writes the key if it is still at `revision`. Returns the new revision, or undefined on a conflict. */
   async set(key: string, text: string, revision: number, ttlMs?: number): Promise<number | undefined> {
-    return await this.#compareAndSet(() =>
-      this.#client.publish(this.#subject(key), text, {
-        timeout: REQUEST_TIMEOUT_MS,
-        expect: { lastSubjectSequence: revision },
-        ...(ttlMs === undefined ? {} : { ttl: `${Math.ceil(ttlMs / 1_000)}s` }),
-      }).then((ack) => ack.seq)
-    );
+    return await this.#compareAndSet(() => this.#publish(key, text, revision, ttlMs));
   }
 
   /** Deletes the key if it is still at `revision`. Returns false on a conflict. */
   async delete(key: string, revision: number): Promise<boolean> {
     return await this.#compareAndSet(() => this.kv.delete(key, { previousSeq: revision }).then(() => 1)) !== undefined;
+  }
+
+  async #publish(key: string, text: string, revision: number | undefined, ttlMs: number | undefined): Promise<number> {
+    const onStored = this.onOwnWrite?.(key);
+    const { seq } = await this.#client.publish(this.#subject(key), text, {
+      timeout: REQUEST_TIMEOUT_MS,
+      ...(revision === undefined ? {} : { expect: { lastSubjectSequence: revision } }),
+      ...(ttlMs === undefined ? {} : { ttl: `${Math.ceil(ttlMs / 1_000)}s` }),
+    });
+    onStored?.(seq);
+    return seq;
   }
 
   async #compareAndSet(operation: () => Promise<number>): Promise<number | undefined> {

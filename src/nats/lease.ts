@@ -1,4 +1,7 @@
-/** Ensures that only one process runs with each node ID, using a key that expires unless its holder renews it. */
+/**
+ * Ensures that only one process runs with each node ID, using a key that expires unless its holder renews it. Renewals
+ * are rare, because they are a large part of an idle node's traffic. A process that wants the lease asks for one.
+ */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Lease } from "../core/broker_interface.ts";
 import { errorMessage, IdentityConflictError } from "../core/errors.ts";
@@ -11,11 +14,14 @@ export interface LeaseTimes {
   readonly renewMs: number;
   /** Interval between checks while waiting for another holder's lease to expire. */
   readonly pollMs: number;
+  /** A lease is taken over if its holder does not renew it for this long, although asked to. */
+  readonly answerMs: number;
 }
 
-export const LEASE_TIMES: LeaseTimes = { ttlMs: 10_000, renewMs: 3_000, pollMs: 500 };
-/** Extra time to wait beyond the TTL. The server removes expired keys about once per second. */
-const EXPIRY_SLACK_MS = 5_000;
+/** Version 0.3 does not ask for a renewal, and takes over a lease that has not been renewed for 15 seconds. */
+export const LEASE_TIMES: LeaseTimes = { ttlMs: 20_000, renewMs: 14_000, pollMs: 500, answerMs: 10_000 };
+/** The delay before a failed renewal is repeated, unless regular renewals are more frequent. */
+const RETRY_MS = 3_000;
 
 export interface LeaseClaim {
   readonly nodeId: string;
@@ -38,12 +44,11 @@ export async function acquireLease(
   log: Log,
   signal: AbortSignal | undefined,
 ): Promise<Lease> {
-  const deadline = performance.now() + times.ttlMs + EXPIRY_SLACK_MS;
+  const deadline = performance.now() + times.answerMs;
   let first: KvEntry | undefined;
   for (;;) {
     const stored = await store.get(key);
     const current = parseLease(stored);
-    // A lease that is not renewed outlives its TTL if the server's clock was set back, as after a power failure.
     const isAbandoned = stored.revision === first?.revision && performance.now() > deadline;
     if (current === undefined || current.nonce === claim.nonce || current.holder === claim.holder || isAbandoned) {
       const revision = await store.set(key, serializeClaim(claim), stored.revision, times.ttlMs);
@@ -53,8 +58,13 @@ export async function acquireLease(
     if (first === undefined) log.info("waiting for another holder's lease to expire", { holder: current.holder });
     first ??= stored;
     if (stored.revision !== first.revision) throw identityConflictError(claim, current);
+    await store.put(getRenewalRequestKey(key), "", times.ttlMs);
     await sleep(times.pollMs, undefined, { signal });
   }
+}
+
+function getRenewalRequestKey(key: string): string {
+  return `${key}.renew`;
 }
 
 function serializeClaim({ nonce, holder }: LeaseClaim): string {
@@ -91,6 +101,7 @@ class RenewedLease implements Lease {
   #renewing: Promise<void> | undefined;
   #released = false;
   readonly #stopWatchingLink: () => void;
+  readonly #stopWatchingRequests: () => void;
 
   constructor(
     private readonly store: KvStore,
@@ -103,6 +114,7 @@ class RenewedLease implements Lease {
     this.#stopWatchingLink = store.link.onChange((connected) => {
       if (connected) this.#scheduleRenewal(0);
     });
+    this.#stopWatchingRequests = store.subscribe(getRenewalRequestKey(key), () => this.#scheduleRenewal(0));
     this.#scheduleRenewal(times.renewMs);
   }
 
@@ -126,43 +138,44 @@ class RenewedLease implements Lease {
     this.#released = true;
     clearTimeout(this.#timer);
     this.#stopWatchingLink();
+    this.#stopWatchingRequests();
   }
 
   #scheduleRenewal(ms: number): void {
     clearTimeout(this.#timer);
     if (this.#released) return;
     this.#timer = setTimeout(() => {
-      this.#renewing ??= this.#renew().finally(() => {
+      this.#renewing ??= this.#renew().then((isRenewed) => {
         this.#renewing = undefined;
-        this.#scheduleRenewal(this.times.renewMs);
+        this.#scheduleRenewal(Math.min(this.times.renewMs, isRenewed ? Infinity : RETRY_MS));
       });
     }, ms);
   }
 
-  async #renew(): Promise<void> {
-    if (!this.store.link.connected) return;
+  async #renew(): Promise<boolean> {
+    if (!this.store.link.connected) return false;
     try {
       const renewed = await this.store.set(this.key, serializeClaim(this.claim), this.revision, this.times.ttlMs);
-      if (renewed !== undefined) this.revision = renewed;
-      else await this.#reacquire();
+      const revision = renewed ?? await this.#reacquire();
+      this.revision = revision ?? this.revision;
+      return revision !== undefined;
     } catch (error) {
       this.log.debug("lease renewal failed; will retry", {
         error: errorMessage(error),
       });
+      return false;
     }
   }
 
   /** Handles a revision conflict: the key expired, a renewal's response was lost, or another process took the lease. */
-  async #reacquire(): Promise<void> {
+  async #reacquire(): Promise<number | undefined> {
     const stored = await this.store.get(this.key);
     const current = parseLease(stored);
     if (current !== undefined && current.nonce !== this.claim.nonce) {
       this.#stopRenewing();
       this.#lost.abort(identityConflictError(this.claim, current));
-      return;
+      return undefined;
     }
-    const revision = await this.store.set(this.key, serializeClaim(this.claim), stored.revision, this.times.ttlMs);
-    if (revision !== undefined) this.revision = revision;
-    else this.#scheduleRenewal(0);
+    return await this.store.set(this.key, serializeClaim(this.claim), stored.revision, this.times.ttlMs);
   }
 }

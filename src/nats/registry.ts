@@ -1,7 +1,7 @@
-/** Implements the registry, the cluster's shared state, as a KV bucket. Every write is a compare-and-set. */
+/** Implements the registry, the cluster's shared state, as a KV bucket. */
 import { createHash } from "node:crypto";
-import { jetstream, type JetStreamManager } from "@nats-io/jetstream";
-import { type KV, Kvm } from "@nats-io/kv";
+import { jetstream, type JetStreamManager, type StreamInfo } from "@nats-io/jetstream";
+import { Kvm } from "@nats-io/kv";
 import type { Lease, Registry, TablePlacement } from "../core/broker_interface.ts";
 import { DEFAULT_REPLICAS } from "../core/defaults.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
@@ -9,6 +9,7 @@ import type { Log } from "../core/runtime_interface.ts";
 import type { NatsLink } from "./connection.ts";
 import { JETSTREAM, jetStreamCode, wrapJetStreamError } from "./errors.ts";
 import { KvStore } from "./kv_store.ts";
+import { KvWatcher, SWEEP_INTERVAL_MS } from "./kv_watcher.ts";
 import { acquireLease, LEASE_TIMES, type LeaseTimes } from "./lease.ts";
 import { findStream } from "./stream_setup.ts";
 import { BROKERS_KEY_NAME, parseReplicaCount } from "./replica_count.ts";
@@ -16,7 +17,7 @@ import { BROKERS_KEY_NAME, parseReplicaCount } from "./replica_count.ts";
 /** Lifetime of the marker that an expired key leaves. */
 const MARKER_TTL_MS = 60_000;
 const SHARDS_KEY = "shards";
-/** Some accounts require a size limit. The bucket has one entry of about 250 bytes per node and per table. */
+/** Some accounts require a size limit. The bucket has about 250 bytes per table and 2 KB per node. */
 const MAX_BUCKET_BYTES = 16 * 1024 * 1024;
 
 export interface RegistryOptions {
@@ -27,6 +28,7 @@ export interface RegistryOptions {
   readonly updateStreams: boolean;
   /** Overrides the lease timing in tests. */
   readonly leaseTimes?: LeaseTimes;
+  readonly sweepIntervalMs?: number;
 }
 
 /**
@@ -42,38 +44,41 @@ export async function openRegistry(
   const bucket = `${options.streamPrefix}-registry`;
   const action = `open the registry ${bucket}`;
   try {
-    const open = (): Promise<KV> =>
-      link.request(() =>
-        new Kvm(jetstream(link.connection)).create(bucket, {
-          replicas: options.replicas ?? DEFAULT_REPLICAS,
-          history: 1,
-          max_bytes: MAX_BUCKET_BYTES,
-          markerTTL: MARKER_TTL_MS,
-          // Read from the leader, because a lagging replica would report a key as missing.
-          allow_direct: false,
-        })
-      );
-    // If another node concurrently created the bucket with a different replica count, open that bucket.
-    const kv = await open().catch((error) =>
-      jetStreamCode(error) === JETSTREAM.nameInUse ? open() : Promise.reject(error)
-    );
-    const store = new KvStore(link, kv, bucket);
-    const wanted = await resolveReplicaCount(store, options, log);
-    const found = await reconcileBucket(manager, bucket, { ...options, replicas: wanted }, log);
-    return new KvRegistry(store, manager, { ...options, replicas: wanted ?? found }, log);
+    const kvm = new Kvm(jetstream(link.connection, { checkAPI: false }));
+    // Read from the leader, because a lagging replica would report a key as missing.
+    const store = new KvStore(link, manager, await kvm.open(bucket, { allow_direct: false }), bucket);
+    const lookUp = async () => {
+      const shards = store.get(SHARDS_KEY);
+      const brokers = options.replicas === undefined ? undefined : store.get(BROKERS_KEY_NAME);
+      // The requests are sent together to save round trips. Reads fail if the bucket does not exist.
+      void Promise.allSettled([shards, brokers]);
+      const info = await link.request(() => findStream(manager, `KV_${bucket}`));
+      return info && { info, shards: (await shards).text, brokers: (await brokers)?.text };
+    };
+    const found = await lookUp() ?? await link.request(() => createBucket(kvm, bucket, options)).then(lookUp);
+    const wanted = resolveReplicaCount(found?.brokers, options, log);
+    const replicas = await reconcileBucket(manager, bucket, found?.info, { ...options, replicas: wanted }, log);
+    const watcher = new KvWatcher(store, found?.info.state.last_seq ?? 0, options.sweepIntervalMs ?? SWEEP_INTERVAL_MS);
+    return new KvRegistry(store, watcher, found?.shards, manager, { ...options, replicas: wanted ?? replicas }, log);
   } catch (error) {
     throw wrapJetStreamError(action, error);
   }
 }
 
+async function createBucket(kvm: Kvm, bucket: string, { replicas = DEFAULT_REPLICAS }: RegistryOptions): Promise<void> {
+  try {
+    const limits = { history: 1, max_bytes: MAX_BUCKET_BYTES, markerTTL: MARKER_TTL_MS };
+    await kvm.create(bucket, { ...limits, replicas, allow_direct: false });
+  } catch (error) {
+    // Another node has just created the bucket with a different replica count.
+    if (jetStreamCode(error) !== JETSTREAM.nameInUse) throw error;
+  }
+}
+
 /** Returns the replica count to use. An automatic cluster's own count overrides a node's --replicas. */
-async function resolveReplicaCount(
-  store: KvStore,
-  { replicas }: RegistryOptions,
-  log: Log,
-): Promise<number | undefined> {
+function resolveReplicaCount(brokers: string | undefined, { replicas }: RegistryOptions, log: Log): number | undefined {
   if (replicas === undefined) return undefined;
-  const clusterReplicas = parseReplicaCount((await store.get(BROKERS_KEY_NAME)).text);
+  const clusterReplicas = parseReplicaCount(brokers);
   if (clusterReplicas === undefined || clusterReplicas === replicas) return replicas;
   log.warn("ignoring --replicas; an automatic cluster stores a replica on every broker", { replicas });
   return clusterReplicas;
@@ -83,11 +88,10 @@ async function resolveReplicaCount(
 async function reconcileBucket(
   manager: JetStreamManager,
   bucket: string,
+  info: StreamInfo | undefined,
   options: RegistryOptions,
   log: Log,
 ): Promise<number> {
-  const stream = `KV_${bucket}`;
-  const info = await findStream(manager, stream);
   const { replicas: wanted = info?.config.num_replicas ?? DEFAULT_REPLICAS } = options;
   if (info === undefined) return wanted;
   if (info.config.allow_msg_ttl !== true) {
@@ -112,7 +116,7 @@ async function reconcileBucket(
   // Older versions created the bucket without a size limit. An account that now requires one rejects an update without
   // it.
   const limit = info.config.max_bytes > 0 ? {} : { max_bytes: MAX_BUCKET_BYTES };
-  await manager.streams.update(stream, { ...limit, num_replicas: wanted });
+  await manager.streams.update(info.config.name, { ...limit, num_replicas: wanted });
   log.info("registry updated", { bucket, setting: "replicas", found, wanted });
   return wanted;
 }
@@ -123,8 +127,11 @@ export class KvRegistry implements Registry {
     return this.options.replicas ?? DEFAULT_REPLICAS;
   }
 
+  /** @param knownShards the stored shard count, if it has been read already. It never changes. */
   constructor(
     private readonly store: KvStore,
+    private readonly watcher: KvWatcher,
+    private readonly knownShards: string | undefined,
     private readonly manager: JetStreamManager,
     private readonly options: RegistryOptions,
     private readonly log: Log,
@@ -136,6 +143,7 @@ export class KvRegistry implements Registry {
   }
 
   async agreeShards(shards: number): Promise<void> {
+    if (this.knownShards === String(shards)) return;
     try {
       // Check the streams first. A node writes the key before it creates streams, so this order cannot miss the key.
       const hasMismatch = await this.#hasMismatchedStreams(shards);
@@ -185,7 +193,32 @@ export class KvRegistry implements Registry {
   }
 
   onChange(key: string, listener: () => void): () => void {
-    return this.store.onChange(key, listener);
+    return this.watcher.watch(key, listener);
+  }
+
+  async readWatched(key: string): Promise<string | undefined> {
+    try {
+      return (await this.watcher.read(key)).text;
+    } catch (error) {
+      throw error instanceof MarmotError ? error : wrapJetStreamError(`read the registry entry ${key}`, error);
+    }
+  }
+
+  async put(key: string, text: string): Promise<void> {
+    try {
+      await this.store.put(key, text);
+    } catch (error) {
+      throw error instanceof MarmotError ? error : wrapJetStreamError(`update the registry entry ${key}`, error);
+    }
+  }
+
+  onWrite(pattern: string, listener: (text: string | undefined) => void): () => void {
+    const unsubscribe = this.store.subscribe(pattern, (message) => listener(message.string()));
+    const stopWatchingLink = this.store.link.onChange((connected) => connected && listener(undefined));
+    return () => {
+      stopWatchingLink();
+      unsubscribe();
+    };
   }
 
   async lease(nodeId: string, nonce: string, holder: string, signal?: AbortSignal): Promise<Lease> {

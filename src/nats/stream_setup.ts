@@ -88,6 +88,7 @@ export function planStreams(options: StreamsOptions): StreamPlan[] {
 /**
  * Creates missing streams and compares existing streams with their plans. With `update`, differences are corrected.
  * Without it, differences in retention and replicas are logged as warnings.
+ * @param known the streams that have been looked up already, in the order of the plans
  * @throws MarmotError (refused) if a stream's settings break Marmot's guarantees
  * @throws MarmotError (broker) or BrokerUnreachableError if JetStream cannot create a stream
  */
@@ -96,9 +97,10 @@ export async function ensureStreams(
   plans: readonly StreamPlan[],
   update: boolean,
   log: Log,
+  known: readonly (StreamInfo | undefined)[] = [],
 ): Promise<void> {
-  for (const plan of plans) {
-    const existing = await findStream(manager, plan.name) ?? await createStream(manager, plan, log);
+  for (const [index, plan] of plans.entries()) {
+    const existing = known[index] ?? await findStream(manager, plan.name) ?? await createStream(manager, plan, log);
     if (existing !== undefined) await reconcile(manager, existing, plan, update, log);
   }
 }

@@ -9,13 +9,8 @@ import { FencedStore } from "../backup/stores/fenced.ts";
 import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Replication } from "../replication/loop.ts";
-import {
-  type ListedNode,
-  listNodes,
-  listNodesCached,
-  reportStopped,
-  respondToStatusPolls,
-} from "../cluster/node_directory.ts";
+import { type ListedNode, listNodes, listNodesCached } from "../cluster/node_directory.ts";
+import { reportStopped, respondToStatusPolls } from "../cluster/status_poll.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { runArchiver } from "../backup/archive/archiver.ts";
 import { serveSnapshotRequests } from "../backup/transfer/snapshot_transfer.ts";

@@ -131,7 +131,7 @@ class VerifyScheduler {
   }
 
   private async checkSchedule(): Promise<void> {
-    const request = await REQUEST_KEY.get(this.registry);
+    const request = await REQUEST_KEY.getWatched(this.registry);
     const { nodeId } = this.node.engine().installed;
     const isForThisNode = request.node === nodeId && Date.now() - request.time! < REQUEST_TTL_MS;
     // The request was cancelled or replaced by another request.
@@ -144,7 +144,7 @@ class VerifyScheduler {
       this.acceptedRequestId = request.id;
       this.startRun(request as VerifyRequest);
     }
-    const schedule = await SCHEDULE_KEY.get(this.registry);
+    const schedule = await SCHEDULE_KEY.getWatched(this.registry);
     const stored = readVerifyFile(this.node.place);
     if (schedule.last !== undefined && JSON.stringify(schedule.last) !== JSON.stringify(stored.last)) {
       writeVerifyFile(this.node.place, { ...stored, last: schedule.last });

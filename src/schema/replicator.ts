@@ -282,7 +282,7 @@ export class SchemaReplicator {
   private fetchClusterSchema(now: number): void {
     this.nextFetchAt = now + REGISTRY_POLL_INTERVAL_MS;
     const { registry, options: { runtime: { clock, log }, wake } } = this;
-    Promise.all([SCHEMA_MODE_KEY.get(registry!), SCHEMA_KEY.get(registry!)]).then(([mode, agreed]) => {
+    Promise.all([SCHEMA_MODE_KEY.getWatched(registry!), SCHEMA_KEY.getWatched(registry!)]).then(([mode, agreed]) => {
       this.isReplicated = mode === "replicated";
       if (this.isReplicated) this.watchFileOpens(clock.now());
       this.receiveClusterSchema(agreed, clock.now());

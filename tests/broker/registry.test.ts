@@ -9,9 +9,11 @@ import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
 import { openRegistry } from "../../src/nats/registry.ts";
 import { createRecordingLog, type RecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, startNatsServer } from "../harness/nats.ts";
+import { SlowLink } from "../harness/slow_link.ts";
+import { waitUntil } from "../harness/cluster.ts";
 
 /** The server's TTL resolution is one second, and it removes expired keys about as often. */
-const LEASE_TIMES = { ttlMs: 2_000, renewMs: 500, pollMs: 100 };
+const LEASE_TIMES = { ttlMs: 2_000, renewMs: 500, pollMs: 100, answerMs: 5_000 };
 const NODE = "00112233445566778899aabbccddeeff";
 
 interface OpenRegistry extends AsyncDisposable {
@@ -21,10 +23,14 @@ interface OpenRegistry extends AsyncDisposable {
   close(): Promise<void>;
 }
 
-async function open(server: NatsServer, leaseTimes = LEASE_TIMES): Promise<OpenRegistry> {
+async function open(
+  server: Pick<NatsServer, "url">,
+  leaseTimes = LEASE_TIMES,
+  sweepIntervalMs = 3_600_000,
+): Promise<OpenRegistry> {
   const link = await connectNats({ urls: [server.url] }, createRecordingLog());
   const manager = await jetstreamManager(link.connection, { checkAPI: false });
-  const options = { streamPrefix: "orders", replicas: 1, updateStreams: false, leaseTimes };
+  const options = { streamPrefix: "orders", replicas: 1, updateStreams: false, leaseTimes, sweepIntervalMs };
   const log = createRecordingLog();
   const registry = await openRegistry(link, manager, options, log);
   return { registry, link, log, close: () => link.close(), [Symbol.asyncDispose]: () => link.close() };
@@ -140,7 +146,7 @@ test("stops waiting for a lease when the signal is aborted", async () => {
 test("takes over a lease that is neither renewed nor expires, as after the server's clock was set back", async () => {
   await using server = await startNatsServer();
   await using one = await open(server, { ...LEASE_TIMES, ttlMs: 3_600_000 });
-  await using two = await open(server, { ...LEASE_TIMES, ttlMs: 1_000 });
+  await using two = await open(server, { ...LEASE_TIMES, answerMs: 1_000 });
   await one.registry.lease(NODE, "nonce1", "a");
   await one.close();
   const lease = await two.registry.lease(NODE, "nonce2", "b");
@@ -189,15 +195,70 @@ test("calls change listeners after a reconnect, because they may have missed a c
   await called;
 });
 
-test("notifies a suspended process that another process has taken its lease", async () => {
+test("notifies a disconnected process that another process has taken its lease", async () => {
   await using server = await startNatsServer();
-  // The lease expires before it is renewed, as if the process were suspended.
-  await using suspended = await open(server, { ...LEASE_TIMES, renewMs: 4_500 });
+  await using relay = await SlowLink.to(server.port);
+  await using suspended = await open(relay);
   await using other = await open(server);
   const first = await suspended.registry.lease(NODE, "nonce1", "a");
+  relay.isDown = true;
+  relay.cut();
   const second = await other.registry.lease(NODE, "nonce2", "b");
+  relay.isDown = false;
   await waitForAbort(first.lost);
   isConflict(first.lost.reason);
   assert.equal(second.lost.aborted, false);
   await second.release();
+});
+
+test("reports a conflict without waiting for the holder's next regular renewal", async () => {
+  await using server = await startNatsServer();
+  await using one = await open(server, { ...LEASE_TIMES, ttlMs: 3_600_000, renewMs: 3_000_000 });
+  await using two = await open(server);
+  const lease = await one.registry.lease(NODE, "nonce1", "a");
+  await assert.rejects(two.registry.lease(NODE, "nonce2", "b"), isConflict);
+  await lease.release();
+});
+
+test("reads a watched key from the broker only after it has changed", async () => {
+  await using server = await startNatsServer();
+  await using one = await open(server);
+  await using two = await open(server);
+  const read = () => one.registry.readWatched!("key");
+  let calls = 0;
+  const unsubscribe = one.registry.onChange!("key", () => calls++);
+  assert.equal(await read(), undefined);
+  const { outMsgs } = one.link.connection.stats();
+  assert.equal(await read(), undefined);
+  assert.equal(one.link.connection.stats().outMsgs, outMsgs);
+  await two.registry.change!("key", () => "remote");
+  await waitUntil("the notification has arrived", () => Promise.resolve(calls === 1));
+  assert.equal(await read(), "remote");
+  await one.registry.change!("key", () => "own");
+  assert.equal(await read(), "own");
+  unsubscribe();
+  await two.registry.change!("key", () => "unwatched");
+  assert.equal(await read(), "unwatched");
+});
+
+test("finds a change whose notification was lost, also in a recreated bucket", async () => {
+  await using server = await startNatsServer();
+  await using relay = await SlowLink.to(server.port);
+  // The client ignores a message for an unknown subscription.
+  const misdirect = (text: string) => text.replace(/(MSG \$KV\.orders-registry\.key) \d+/g, "$1 999");
+  relay.alter = (data) => Buffer.from(misdirect(Buffer.from(data).toString("latin1")), "latin1");
+  await using one = await open(relay, LEASE_TIMES, 50);
+  await using two = await open(server);
+  let seen: string | undefined;
+  one.registry.onChange!("key", () => void one.registry.readWatched!("key").then((text) => seen = text, () => {}));
+  for (const value of ["first", "second", "third"]) {
+    await two.registry.change!("other", () => value);
+    await two.registry.change!("key", () => value);
+    await waitUntil(`the ${value} value has arrived`, () => Promise.resolve(seen === value));
+  }
+  await (await jetstreamManager(two.link.connection)).streams.delete("KV_orders-registry");
+  await using three = await open(server);
+  await three.registry.change!("key", () => "recreated");
+  await one.registry.put!("own.key", "");
+  await waitUntil("the value in the new bucket has arrived", () => Promise.resolve(seen === "recreated"));
 });

@@ -35,11 +35,11 @@ test("every node reports the last verification and the number of differing rows"
     const log = createRecordingLog();
     const connect = async () => {
       const broker = await connectBroker({ urls: [server.url] }, log);
-      const { registry: { change }, streams: [stream] } = broker;
+      const { registry: { readWatched }, streams: [stream] } = broker;
       Object.assign(broker.registry, {
-        change: (...args: Parameters<NonNullable<typeof change>>) => {
-          if (args[0] === "verify") polls++;
-          return change!.apply(broker.registry, args);
+        readWatched: (key: string) => {
+          if (key === "verify") polls++;
+          return readWatched!.call(broker.registry, key);
         },
       });
       readLastSequence = async () => (await stream!.state()).lastSequence;
@@ -82,11 +82,9 @@ test("marmot verify succeeds although the node's first status poll fails", async
   const connect = async () => {
     const broker = await connectBroker({ urls: [server.url] }, log);
     const { registry } = broker;
-    const change = registry.change!.bind(registry);
-    registry.change = (key, update) => {
-      const isFirstPoll = key === "roll-call" && update(undefined) !== undefined && ++statusPolls === 1;
-      return isFirstPoll ? Promise.reject(new Error("no leader")) : change(key, update);
-    };
+    const put = registry.put!.bind(registry);
+    registry.put = (key, text) =>
+      key === "poll.request" && ++statusPolls === 1 ? Promise.reject(new Error("no leader")) : put(key, text);
     return broker;
   };
   const node = await startNode({ dbPath, create: true, connect, runtime: systemRuntime(log) });

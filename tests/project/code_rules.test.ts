@@ -202,6 +202,7 @@ const WALL_CLOCK_FILES = [
   "src/broker/autocluster/forced_takeover.ts",
   "src/broker/server/certificate.ts",
   "src/cluster/node_directory.ts",
+  "src/cluster/node_report.ts",
   "src/core/problems.ts",
   "src/nats/object_upload.ts",
   "src/core/task_lease.ts",

@@ -9,7 +9,7 @@ import type { Store } from "../../core/store_interface.ts";
 import { jsonKey, supportsKeys } from "../../core/registry_client.ts";
 import { RETAINED_SNAPSHOTS } from "./broker_cache.ts";
 import { NO_SNAPSHOT, type SnapshotContext, type SnapshotRecord, SnapshotScheduler } from "./scheduler.ts";
-import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
+import { listManifestNames, type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
 
 const KEY = jsonKey("newest-snapshots", NO_SNAPSHOT);
 const HOUR_MS = 60 * 60 * 1_000;
@@ -18,6 +18,17 @@ const DAY_MS = 24 * HOUR_MS;
 const MIN_FREE_BYTES = 1024 * 1024 * 1024;
 const TOO_LARGE_MESSAGE =
   "database is too large for the broker's snapshot cache; snapshots will be created on demand for joins and resyncs";
+
+/** Returns the node and time of the newest cached snapshot, if that snapshot still exists. */
+export async function readLastCachedSnapshot(
+  { registry, newest }: Broker,
+  signal: AbortSignal,
+): Promise<Pick<Manifest, "node" | "time"> | undefined> {
+  if (newest === undefined) return undefined;
+  const [{ id, node, time }, names] = await Promise.all([KEY.get(registry), listManifestNames(newest, signal)]);
+  if (node === undefined || !names.some((name) => name.startsWith(`${id}.`))) return undefined;
+  return { node, time: new Date(time).toISOString() };
+}
 
 /**
  * Maintains the cache until the signal is aborted.

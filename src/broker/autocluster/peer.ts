@@ -215,7 +215,8 @@ export class BrokerPeer {
   /** Brings this node's candidacy, gateway list and broker into line with the topology in the registry. */
   async #reconcile(connection: PeerConnection): Promise<void> {
     const { registry } = connection;
-    const stored = await BROKERS_KEY.get(registry);
+    // A node with a broker must notice when the registry becomes unreachable, so it bypasses the cache.
+    const stored = await (this.#plans.read() ? BROKERS_KEY.get(registry) : BROKERS_KEY.getWatched(registry));
     const localPlan = this.#plans.read();
     // The entry is only ever updated, never deleted, so its absence does not mean that the plan was canceled.
     if (stored === undefined && localPlan !== undefined) return;

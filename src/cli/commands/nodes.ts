@@ -3,7 +3,7 @@ import type { Broker } from "../../core/broker_interface.ts";
 import { alignColumns, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import { readLastSnapshot, type SnapshotSummary } from "../../backup/snapshot/scheduler.ts";
-import { readManifests } from "../../backup/snapshot/manifest.ts";
+import { readLastCachedSnapshot } from "../../backup/snapshot/broker_cache_scheduler.ts";
 import { listBrokers, type ListedBroker } from "./nodes_brokers.ts";
 import { withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
@@ -52,14 +52,13 @@ function describeLatestSnapshot(snapshots: readonly SnapshotSummary[]): string {
   return `The latest snapshot was taken at ${newest.time} and is stored in ${newest.store}.`;
 }
 
-/** Lists the snapshots kept in the broker and the latest one that the registry records for the store, oldest first. */
-async function listKnownSnapshots(
-  { registry, newest }: Broker,
-  signal: AbortSignal,
-): Promise<readonly SnapshotSummary[]> {
-  const { manifests } = newest === undefined ? { manifests: [] } : await readManifests(newest, signal);
-  const inBroker = manifests.map(({ node, time }) => ({ node, time, store: BROKER_STORE_NAME }));
-  const stored = await readLastSnapshot(registry);
+/** Lists the latest snapshots in the broker and in the store, oldest first. */
+async function listKnownSnapshots(broker: Broker, signal: AbortSignal): Promise<readonly SnapshotSummary[]> {
+  const [cached, stored] = await Promise.all([
+    readLastCachedSnapshot(broker, signal),
+    readLastSnapshot(broker.registry),
+  ]);
+  const inBroker = cached === undefined ? [] : [{ ...cached, store: BROKER_STORE_NAME }];
   return [...inBroker, ...stored === undefined ? [] : [stored]].sort((entry, other) =>
     entry.time < other.time ? -1 : 1
   );

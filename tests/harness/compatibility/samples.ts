@@ -17,6 +17,12 @@ const UNSTABLE = [
   /^cli\/diagnose .*\.mode = /,
 ];
 
+/** Keys that have a successor with the same fields. `roll-call` is written only while older nodes are running. */
+const SUCCESSORS: Readonly<Record<string, string>> = {
+  "registry/roll-call": "registry/poll.request",
+  "registry/roll-found": "registry/poll.result",
+};
+
 export class Samples {
   readonly byFormat: SamplesByFormat = {};
 
@@ -35,7 +41,8 @@ export class Samples {
 
 /** Lists the formats, fields, field types and codes that occur in `released` but not in `current`. */
 export function missingFields(released: SamplesByFormat, current: SamplesByFormat): string[] {
-  return [...allFields(released).difference(allFields(current))]
+  const renamed = Object.entries(released).map(([format, values]) => [SUCCESSORS[format] ?? format, values]);
+  return [...allFields(Object.fromEntries(renamed)).difference(allFields(current))]
     .filter((field) => !UNSTABLE.some((pattern) => pattern.test(field))).sort();
 }
 

@@ -1,0 +1,98 @@
+/** Builds the report in which a node describes its version and status to the cluster. */
+import { VERSION } from "../core/version.ts";
+import { reportSchema, type SchemaReport } from "../schema/admin.ts";
+import { SchemaDigestCache } from "../sqlite/copy/content_digest.ts";
+import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
+import { readMemberFile } from "../state/membership_file.ts";
+import { type NodeStatus, readStatusInProcess } from "../state/status.ts";
+import { readVersionVector, type VersionVector } from "./version_vector.ts";
+
+/** The feature of the nodes that read message version 5. */
+export const VERSION_5_FEATURE = "messages-5";
+/** These names are checked before a feature is used in the whole cluster. */
+const FEATURES = ["keyless", "merge", VERSION_5_FEATURE];
+/** Caches the schema digest of each node in this process. */
+const digests = new WeakMap<NodePlace, SchemaDigestCache>();
+
+/** A node's status at the time of its last report, as stored in the registry. */
+export interface NodeReport {
+  readonly id: string;
+  /** The node's public key, if it joined by invitation. */
+  readonly key?: string | undefined;
+  /** The host name and database path. */
+  readonly name: string;
+  /** The server name of the node's embedded broker. */
+  readonly server?: string | undefined;
+  readonly version: string;
+  /** The cluster-wide features that the node's version supports. Older versions omit it. */
+  readonly features?: readonly string[] | undefined;
+  /** The time of the report by the node's clock, in ISO 8601 format. */
+  readonly time: string;
+  /** The ID of the last poll that the node responded to, or null if the node has stopped. */
+  readonly call: string | null;
+  /** The last applied sequence of each shard. */
+  readonly cursors: readonly number[];
+  /** The version vector of each stopped shard, keyed by shard number. Older versions omit it. */
+  readonly accepted?: Readonly<Record<string, VersionVector>> | undefined;
+  /** The number of local changes that have not been replicated. */
+  readonly pending: number;
+  /** A digest that is equal on nodes whose replicated tables have the same schema. */
+  readonly schema: string;
+  /** How the node's schema relates to the cluster schema. Older versions omit it. */
+  readonly agreed?: SchemaReport | undefined;
+  /** The reasons why the node, or one of its shards or tables, is not replicating. */
+  readonly stops: readonly string[];
+}
+
+export interface ReportSource {
+  readonly place: NodePlace;
+  readonly server?: (() => string | undefined) | undefined;
+  status(): Pick<NodeStatus, "id" | "rows" | "parked">;
+}
+
+/** Returns true if two reports agree in everything that does not change while a node runs. */
+export function hasSameIdentity(one: NodeReport, other: NodeReport): boolean {
+  const identify = ({ id, key, name, server, version, features }: NodeReport) =>
+    JSON.stringify([id, key, name, server, version, features]);
+  return identify(one) === identify(other);
+}
+
+export function buildReport(
+  { place, server, status }: ReportSource,
+  pollId: string | null,
+): NodeReport {
+  const current = status();
+  const digest = digests.get(place) ?? new SchemaDigestCache();
+  digests.set(place, digest);
+  const [{ pending, shards, parked, stops }, details] = readStatusInProcess(place.dbPath, current, (db, shards) => ({
+    accepted: Object.fromEntries(
+      shards.flatMap(({ stopped }, shard) => stopped === null ? [] : [[shard, readVersionVector(db, shard)]]),
+    ),
+    schema: digest.read(db),
+    agreed: reportSchema(db),
+  }));
+  if (details === undefined) {
+    throw new Error(
+      "Cannot report node status: Marmot's tables are missing from the database. " +
+        "Run `marmot status` on this node to see whether it is recovering.",
+    );
+  }
+  return {
+    id: current.id,
+    key: readMemberFile(place.folder)?.key,
+    name: formatLeaseHolder(place),
+    server: server?.(),
+    version: VERSION,
+    features: FEATURES,
+    time: new Date().toISOString(),
+    call: pollId,
+    cursors: shards.map(({ cursor }) => cursor),
+    pending: pending.reduce((sum, { entries }) => sum + entries, 0),
+    ...details,
+    stops: [
+      ...stops,
+      ...shards.flatMap(({ stream, stopped }) => stopped === null ? [] : [`${stream}: ${stopped}`]),
+      ...parked.map(({ table, reason }) => `${table}: ${reason}`),
+    ],
+  };
+}

@@ -1,0 +1,273 @@
+/**
+ * Implements both sides of a status poll. See docs/internals/formats.md for the keys.
+ *
+ * The node directory is one registry entry that lists every node. In a direct poll, each node writes its report to a
+ * key of its own, and the poller receives all of them at once. Versions up to 0.3, and custom registries without `put`
+ * and `onWrite`, only have the roll call: each node updates the directory by compare-and-set, one after the other.
+ */
+import { createHash } from "node:crypto";
+import { Alarm, sleepUntilWoken } from "../core/async.ts";
+import type { Registry } from "../core/broker_interface.ts";
+import { jsonKey, RegistryKey, runWatchLoop, supportsKeys, supportsWatch, textKey } from "../core/registry_client.ts";
+import type { Clock, Runtime } from "../core/runtime_interface.ts";
+import { buildReport, hasSameIdentity, type NodeReport, type ReportSource } from "./node_report.ts";
+
+export const NODES_KEY = jsonKey<readonly NodeReport[]>("nodes", []);
+const ROLL_CALL_KEY = textKey("roll-call");
+/** Holds a poll ID and, after a space, a digest of the node IDs in the directory. */
+const REQUEST_KEY_NAME = "poll.request";
+const REPORT_KEY_PREFIX = "report.";
+/** The feature of the nodes that respond to direct polls. */
+const DIRECT_POLL_FEATURE = "direct-poll";
+/** Those nodes ignore a roll call whose ID has this suffix, because it accompanies a direct poll. */
+const ACCOMPANYING_SUFFIX = "-direct";
+/** A poll ends when no further node has responded for this long, plus twice the time of a request to the broker. */
+export const RESPONSE_TIMEOUT_MS = 3_000;
+const ROLL_CALL_CHECK_INTERVAL_MS = 100;
+const DIGEST_DIGITS = 16;
+
+interface RespondingNode extends ReportSource {
+  readonly runtime: Runtime;
+  readonly signal: AbortSignal;
+  /** The node ID that last used this data directory. It differs if the database was lost and fetched from a peer. */
+  readonly previousId?: string | undefined;
+}
+
+type DirectRegistry = Registry & Required<Pick<Registry, "put" | "onWrite">>;
+
+function supportsDirectPolls(registry: Registry): registry is DirectRegistry {
+  return registry.put !== undefined && registry.onWrite !== undefined;
+}
+
+function getReportKey(id: string): RegistryKey<NodeReport | undefined> {
+  return new RegistryKey(REPORT_KEY_PREFIX + id, (text) => text ? JSON.parse(text) : undefined, JSON.stringify);
+}
+
+function digestIds(nodes: readonly NodeReport[]): string {
+  return createHash("sha256").update(nodes.map(({ id }) => id).sort().join()).digest("hex").slice(0, DIGEST_DIGITS);
+}
+
+function createReport(registry: Registry, node: ReportSource, pollId: string | null): NodeReport {
+  const report = buildReport(node, pollId);
+  if (!supportsDirectPolls(registry)) return report;
+  return { ...report, features: [...report.features ?? [], DIRECT_POLL_FEATURE] };
+}
+
+/** Keeps this node in the directory and responds to status polls, until the signal is aborted. */
+export async function respondToStatusPolls(registry: Registry, node: RespondingNode): Promise<void> {
+  if (!supportsWatch(registry)) return;
+  const { runtime: { log }, signal } = node;
+  const onError = (error: unknown) => log.debug("failed to respond to node status poll", { error: String(error) });
+  const entry = new DirectoryEntry(registry, node);
+  const registering = runWatchLoop(registry, { keys: [entry], signal, onError, handle: () => entry.update() });
+  if (!supportsDirectPolls(registry)) return await registering;
+  let pollId = "";
+  const watch = (_: unknown, wake: () => void) =>
+    registry.onWrite(REQUEST_KEY_NAME, (request) => {
+      if (request !== undefined) {
+        const [id = "", digest = ""] = request.split(" ");
+        pollId = id;
+        entry.checkAgainst(digest);
+      }
+      wake();
+    });
+  const handle = async () => {
+    const report = createReport(registry, node, pollId);
+    entry.checkIdentity(report);
+    await registry.put(getReportKey(report.id).name, JSON.stringify(report));
+  };
+  await Promise.all([registering, runWatchLoop(registry, { keys: [{ watch }], signal, onError, handle })]);
+}
+
+/** Maintains a node's entry in the directory, which is read only when the entry may be missing or outdated. */
+class DirectoryEntry {
+  /** IDs that this node had earlier. */
+  private readonly formerIds: Set<string | undefined>;
+  /** The entry and the digest of the directory, as of the last update. */
+  private stored: { readonly report: NodeReport; readonly digest: string } | undefined;
+  private isUpdateDue = true;
+  /** A roll call that no direct poll accompanies is waiting, even if a later one has replaced its ID. */
+  private isCalled = false;
+  private wake = () => {};
+
+  constructor(private readonly registry: Registry, private readonly node: RespondingNode) {
+    this.formerIds = new Set([node.previousId]);
+  }
+
+  watch(_: unknown, wake: () => void): () => void {
+    const { registry } = this;
+    this.wake = wake;
+    const stopWatching = ROLL_CALL_KEY.watch(registry, wake);
+    const stopListening = registry.onWrite?.(ROLL_CALL_KEY.name, (call) => {
+      if (call === undefined) this.requestUpdate();
+      else this.isCalled ||= !call.endsWith(ACCOMPANYING_SUFFIX);
+    });
+    return () => {
+      stopWatching();
+      stopListening?.();
+    };
+  }
+
+  /** Updates the entry if the directory has different nodes now. It may have been lost with the registry. */
+  checkAgainst(digest: string): void {
+    if (digest !== this.stored?.digest) this.requestUpdate();
+  }
+
+  checkIdentity(report: NodeReport): void {
+    if (this.stored !== undefined && !hasSameIdentity(report, this.stored.report)) this.requestUpdate();
+  }
+
+  private requestUpdate(): void {
+    this.isUpdateDue = true;
+    this.wake();
+  }
+
+  async update(): Promise<void> {
+    const { registry, formerIds } = this;
+    const call = await ROLL_CALL_KEY.get(registry) ?? "";
+    const isCalled = this.isCalled || !supportsDirectPolls(registry) || !call.endsWith(ACCOMPANYING_SUFFIX);
+    if (!isCalled && !this.isUpdateDue && this.stored !== undefined) return;
+    [this.isCalled, this.isUpdateDue, this.stored] = [false, false, undefined];
+    const report = createReport(registry, this.node, call);
+    // An entry with a former ID but a different name is of a database that was moved, and may be running elsewhere.
+    const isReplaced = ({ id, name }: NodeReport) => id === report.id || (formerIds.has(id) && name === report.name);
+    const isCurrent = (entry: NodeReport) =>
+      hasSameIdentity(entry, report) && entry.call !== null && (!isCalled || entry.call === call);
+    const nodes = await NODES_KEY.update(registry, (nodes) => {
+      const own = nodes.filter(isReplaced);
+      if (supportsDirectPolls(registry) && own.length === 1 && isCurrent(own[0]!)) return undefined;
+      return [...nodes.filter((node) => !isReplaced(node)), report];
+    });
+    formerIds.add(report.id);
+    this.stored = { report, digest: digestIds(nodes) };
+  }
+}
+
+/** Marks this node as stopped, so that polls do not wait for it. */
+export async function reportStopped(registry: Registry, node: ReportSource): Promise<void> {
+  if (!supportsWatch(registry)) return;
+  const report = createReport(registry, node, null);
+  await Promise.all([
+    // A distant node exits before it can update the directory, but this write needs no response.
+    registry.put?.(getReportKey(report.id).name, JSON.stringify(report)),
+    NODES_KEY.update(registry, (nodes) => [...nodes.filter(({ id }) => id !== report.id), report]),
+  ]);
+}
+
+/** Returns the report with which a running node last responded. */
+export async function readLatestReport(registry: Registry, id: string): Promise<NodeReport | undefined> {
+  if (supportsDirectPolls(registry)) return await getReportKey(id).get(registry);
+  return (await NODES_KEY.get(registry)).find((node) => node.id === id);
+}
+
+export async function deleteReport(registry: Registry, id: string): Promise<void> {
+  await registry.put?.(getReportKey(id).name, "");
+}
+
+/** Starts a poll and returns every node's latest report. Reports that arrived in time have `call` set to `pollId`. */
+export async function collectReports(
+  registry: Registry,
+  pollId: string,
+  clock: Clock,
+  signal: AbortSignal,
+): Promise<readonly NodeReport[]> {
+  if (!supportsKeys(registry)) return [];
+  const startedAt = clock.now();
+  const directory = await NODES_KEY.get(registry);
+  const timeoutMs = RESPONSE_TIMEOUT_MS + 2 * (clock.now() - startedAt);
+  const poll = new Poll(registry, pollId, directory, clock);
+  const unsubscribe = registry.onWrite?.(`${REPORT_KEY_PREFIX}*`, (text) => {
+    if (text) poll.record(JSON.parse(text));
+  });
+  try {
+    await poll.start();
+    await poll.waitForResponses(timeoutMs, signal);
+  } finally {
+    unsubscribe?.();
+  }
+  return await poll.finish();
+}
+
+/** The state of one poll. Any new report counts, because a node responds only to the latest of concurrent polls. */
+class Poll {
+  private readonly reports: Map<string, NodeReport>;
+  private readonly responded = new Set<string>();
+  private readonly alarm = new Alarm();
+  private lastProgressAt = 0;
+
+  constructor(
+    private readonly registry: Registry,
+    private readonly id: string,
+    private readonly directory: readonly NodeReport[],
+    private readonly clock: Clock,
+  ) {
+    this.reports = new Map(directory.map((node) => [node.id, node]));
+  }
+
+  private isDirect({ features }: NodeReport): boolean {
+    return supportsDirectPolls(this.registry) && features?.includes(DIRECT_POLL_FEATURE) === true;
+  }
+
+  private listAwaited(): NodeReport[] {
+    return [...this.reports.values()].filter(({ id, call }) => call !== null && !this.responded.has(id));
+  }
+
+  private get needsRollCall(): boolean {
+    return this.listAwaited().some((node) => !this.isDirect(node));
+  }
+
+  async start(): Promise<void> {
+    const { registry, id } = this;
+    if (!supportsDirectPolls(registry)) await ROLL_CALL_KEY.set(registry, id);
+    else {
+      await Promise.all([
+        registry.put(REQUEST_KEY_NAME, `${id} ${digestIds(this.directory)}`),
+        this.needsRollCall && ROLL_CALL_KEY.set(registry, id + ACCOMPANYING_SUFFIX),
+      ]);
+    }
+    this.lastProgressAt = this.clock.now();
+  }
+
+  record(report: NodeReport): void {
+    this.reports.set(report.id, report.call === null ? report : { ...report, call: this.id });
+    if (this.responded.has(report.id)) return;
+    this.responded.add(report.id);
+    this.lastProgressAt = this.clock.now();
+    this.alarm.ring();
+  }
+
+  async waitForResponses(timeoutMs: number, signal: AbortSignal): Promise<void> {
+    const { registry, clock } = this;
+    for (;;) {
+      const woken = this.alarm.next();
+      if (this.needsRollCall || !supportsDirectPolls(registry)) await this.readRollCall();
+      const remainingMs = this.lastProgressAt + timeoutMs - clock.now();
+      if (this.listAwaited().length === 0 || remainingMs <= 0) return;
+      if (this.needsRollCall) await clock.sleep(ROLL_CALL_CHECK_INTERVAL_MS, signal);
+      else await sleepUntilWoken(woken, (stop) => clock.sleep(remainingMs, AbortSignal.any([stop, signal])));
+    }
+  }
+
+  private async readRollCall(): Promise<void> {
+    const calls = new Map(this.directory.map(({ id, call }) => [id, call]));
+    const nodes = await NODES_KEY.get(this.registry);
+    for (const node of nodes) {
+      if (node.call !== calls.get(node.id) && !this.responded.has(node.id)) this.record(node);
+    }
+    // A node that has changed its ID removes its former entry.
+    for (const id of calls.keys()) {
+      if (!nodes.some((node) => node.id === id)) this.reports.delete(id);
+    }
+  }
+
+  /** Returns all reports. For a node that did not respond, the directory may not have the latest one. */
+  async finish(): Promise<NodeReport[]> {
+    await Promise.all(
+      this.listAwaited().filter((node) => this.isDirect(node)).map(async ({ id, time }) => {
+        const latest = await getReportKey(id).get(this.registry);
+        if (latest !== undefined && latest.time >= time) this.reports.set(id, latest);
+      }),
+    );
+    return [...this.reports.values()];
+  }
+}
