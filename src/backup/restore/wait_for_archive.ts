@@ -8,9 +8,9 @@ import { finalSequences, findRecoveryPoint } from "./recovery_points.ts";
 
 const POLL_INTERVAL_MS = 1_000;
 /** Allows for a failover: another node takes over archiving only after the 30-second lease expires. */
-const TIMEOUT_MS = 90_000;
+const STALL_TIMEOUT_MS = 90_000;
 
-/** Waits until the store has every change that the database has applied. Returns false on timeout. */
+/** Waits until the store has every change that the database has applied. Returns false if the archive stalls. */
 export async function waitForArchive(
   store: Store,
   dbPath: string,
@@ -18,9 +18,12 @@ export async function waitForArchive(
   signal: AbortSignal,
 ): Promise<boolean> {
   const { cursors, cluster } = readAppliedState(dbPath);
-  for (const deadline = clock.now() + TIMEOUT_MS; clock.now() < deadline;) {
+  let previous: string | undefined;
+  for (let deadline = clock.now() + STALL_TIMEOUT_MS; clock.now() < deadline;) {
     const archived = finalSequences(await findRecoveryPoint(store, { cluster }, signal));
     if ([...cursors].every(([shard, { sequence }]) => (archived[shard] ?? 0) >= sequence)) return true;
+    if (String(archived) !== previous) deadline = clock.now() + STALL_TIMEOUT_MS;
+    previous = String(archived);
     await clock.sleep(POLL_INTERVAL_MS, signal);
   }
   return false;

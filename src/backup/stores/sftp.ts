@@ -6,10 +6,11 @@ import type { Store } from "../../core/store_interface.ts";
 import { type AttemptResult, type RequestFailure, retryRequest } from "./retry.ts";
 import { DirectoryTracker, isTempFile, parentDirectory, TEMP_SUFFIX } from "./directory_tracking.ts";
 import { SftpClosedError, SftpSession, SftpStatusError } from "./sftp_session.ts";
-import { StallTimer } from "./stall_timeout.ts";
+import { STALL_TIMEOUT_MS, StallTimer } from "./stall_timeout.ts";
 
 /** An unused connection is closed after this long. */
 const IDLE_TIMEOUT_MS = 10_000;
+const STALL_SECONDS = STALL_TIMEOUT_MS / 1_000;
 
 export interface SftpOptions {
   /** The host name, optionally prefixed with `user@`. */
@@ -57,7 +58,9 @@ export class SftpStore implements Store {
     }${folder}`;
     this.sshArgs = [
       // Never prompt, and never accept an unknown host key.
-      ...["BatchMode=yes", "StrictHostKeyChecking=yes", "ConnectTimeout=20", "ServerAliveInterval=15"],
+      ...["BatchMode=yes", "StrictHostKeyChecking=yes"],
+      // ssh must not give up on a slow link sooner than the stall timer does.
+      ...[`ConnectTimeout=${STALL_SECONDS}`, `ServerAliveInterval=${STALL_SECONDS / 3}`, "ServerAliveCountMax=3"],
       ...["ClearAllForwardings=yes", "ForwardAgent=no"],
       ...knownHosts === undefined ? [] : [`UserKnownHostsFile="${knownHosts}"`, "GlobalKnownHostsFile=none"],
       ...key === undefined ? [] : [`IdentityFile="${key}"`, "IdentitiesOnly=yes"],

@@ -1,12 +1,21 @@
 /** Times out store requests that make no progress, regardless of how long they take in total. */
+import { env } from "node:process";
+import { sleepUnlessAborted } from "../../core/async.ts";
+import { readSendQueues } from "../../runtime/send_queues.ts";
+import { systemClock } from "../../runtime/system_runtime.ts";
 import { concatBytes } from "../../wire/bytes.ts";
 
-const STALL_TIMEOUT_MS = 90_000;
+export const STALL_TIMEOUT_MS = 90_000;
+const SAMPLES_PER_TIMEOUT = 10;
 /**
- * The slowest supported rate of one HTTP upload. Its progress cannot be observed: `fetch` reports none, and socket
- * buffers can hold an entire object. Instead, the time to wait for the response grows with the object's size.
+ * A proxy may buffer an entire upload, and not every system shows its send queues. Where progress cannot be observed,
+ * the uploads in flight are assumed to share at least this rate, which is half of the slowest supported link.
  */
-const MIN_UPLOAD_BYTES_PER_MS = 8;
+const UNOBSERVED_BYTES_PER_MS = 4;
+const PROXY_VARIABLES = ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"];
+
+/** The total size of this process's unanswered requests, which share its link. */
+let bytesInFlight = 0;
 
 /** Aborts its signal unless `restart` is called regularly. */
 export class StallTimer implements Disposable {
@@ -18,12 +27,10 @@ export class StallTimer implements Disposable {
     this.restart();
   }
 
-  /** Records progress. `extraMs` extends the wait for the next call. */
-  restart(extraMs: number = 0): void {
-    const delayMs = this.timeoutMs + extraMs;
-    const abort = () => this.stalled.abort(new Error(`it sent nothing for ${Math.round(delayMs / 1_000)} seconds`));
+  /** Records progress. */
+  restart(): void {
     clearTimeout(this.timer);
-    this.timer = setTimeout(abort, delayMs);
+    this.timer = setTimeout(() => this.stalled.abort(stallError(this.timeoutMs)), this.timeoutMs);
   }
 
   [Symbol.dispose](): void {
@@ -41,15 +48,64 @@ export async function fetchUnlessStalled(
   request: HttpRequest,
   signal: AbortSignal,
   timeoutMs: number = STALL_TIMEOUT_MS,
+  unobservedBytesPerMs: number = UNOBSERVED_BYTES_PER_MS,
 ): Promise<{ readonly response: Response; readonly body: Uint8Array }> {
+  const stalled = new AbortController();
+  const answered = new AbortController();
+  const size = request.body?.length ?? 0;
+  // `timeout` turns off Bun's own limit of five minutes.
+  const init = { ...request, timeout: false, signal: AbortSignal.any([signal, stalled.signal]) };
+  bytesInFlight += size;
+  watchRequest(url, timeoutMs, unobservedBytesPerMs, answered.signal).catch((error) => stalled.abort(error));
+  const response = await fetch(url, init as RequestInit).finally(() => {
+    bytesInFlight -= size;
+    answered.abort();
+  });
   using timer = new StallTimer(timeoutMs);
-  timer.restart((request.body?.length ?? 0) / MIN_UPLOAD_BYTES_PER_MS);
-  const response = await fetch(url, { ...request as RequestInit, signal: AbortSignal.any([signal, timer.signal]) });
-  timer.restart();
+  timer.signal.addEventListener("abort", () => stalled.abort(timer.signal.reason));
   const parts: Uint8Array[] = [];
   for await (const part of response.body ?? []) {
     parts.push(part);
     timer.restart();
   }
   return { response, body: concatBytes(parts) };
+}
+
+/**
+ * Rejects if a request stalls before it is answered. Any data that leaves for the server counts as progress, because
+ * requests may wait behind each other on one connection.
+ */
+async function watchRequest(
+  url: string | URL,
+  timeoutMs: number,
+  unobservedBytesPerMs: number,
+  answered: AbortSignal,
+): Promise<void> {
+  let previous = new Map<string, number>();
+  let progressAt = systemClock.now();
+  let unobservedBytes = bytesInFlight;
+  while (await sleepUnlessAborted(systemClock, timeoutMs / SAMPLES_PER_TIMEOUT, answered)) {
+    const queues = await readSendQueues(listPorts(url));
+    // A socket that appears in only one sample may belong to an unrelated short request.
+    const busy = [...queues.keys()].filter((socket) => previous.has(socket));
+    const isMoving = busy.some((socket) => queues.get(socket) !== previous.get(socket));
+    previous = queues;
+    if (isMoving) progressAt = systemClock.now();
+    unobservedBytes = Math.max(unobservedBytes, bytesInFlight);
+    const silentMs = systemClock.now() - progressAt;
+    const limitMs = timeoutMs + (busy.length > 0 ? 0 : unobservedBytes / unobservedBytesPerMs);
+    if (silentMs >= limitMs && !answered.aborted) throw stallError(silentMs);
+  }
+}
+
+/** Returns the ports to which a request for `url` may connect, directly or through a proxy. */
+function listPorts(url: string | URL): number[] {
+  return [url, ...PROXY_VARIABLES.map((name) => env[name] ?? "")].flatMap((address) => {
+    const parsed = URL.parse(String(address));
+    return parsed === null ? [] : [Number(parsed.port || (parsed.protocol === "https:" ? 443 : 80))];
+  });
+}
+
+function stallError(silentMs: number): Error {
+  return new Error(`it sent nothing for ${Math.round(silentMs / 1_000)} seconds`);
 }
