@@ -48,6 +48,17 @@ test("puts a bucket name with dots in the path, and uses the domain of the regio
   assert.equal(buildBucketUrl("a.b", "auto", "https://s3.example/"), "https://s3.example/a.b/");
 });
 
+test("takes the addressing style from the address or the profile", async () => {
+  assert.equal(buildBucketUrl("a", "auto", "https://s3.example:9000/", "virtual"), "https://a.s3.example:9000/");
+  assert.equal(buildBucketUrl("a", "eu-west-1", undefined, "path"), "https://s3.eu-west-1.amazonaws.com/a/");
+  await using aws = await startAwsMock();
+  configure(aws, {}, `${staticProfile("default", "profile")}s3 =\n  addressing_style = virtual\n`);
+  const session = await loadSession({ variables: env, region: undefined, allowsInstanceRole: false });
+  assert.equal(session.addressingStyle, "virtual");
+  assert.equal(await sign(aws, "addressing-style=path"), "profile us-east-1");
+  assert.throws(() => open(aws, "addressing-style=host"), /must be virtual or path/);
+});
+
 test("prefers the address to specific variables, and those to general ones", async () => {
   await using aws = await startAwsMock();
   await using specific = await startAwsMock();
@@ -148,11 +159,11 @@ test("retries after a network failure outlasts the provider's own attempts", asy
   assert.equal(await sign(aws), "web-1 us-east-1 token-1");
 });
 
-test("replaces a role's credentials when they are about to expire", async () => {
+test("replaces a role's credentials once they have expired", async () => {
   await using aws = await startAwsMock();
   configure(aws, containerRole(aws));
   const store = open(aws);
-  aws.lifetimeMs = MINUTE_MS;
+  aws.lifetimeMs = 0;
   await store.list("snapshots", SIGNAL);
   assert.equal(aws.signatures.at(-1), "container-2 us-east-1 token-2");
   aws.lifetimeMs = 60 * MINUTE_MS;
@@ -179,4 +190,14 @@ test("shares one renewal, and keeps credentials until they expire if it fails", 
   await assert.rejects(keyAt(60), /down/);
   [isDown, expiration] = [false, undefined];
   assert.deepEqual([await keyAt(61), await keyAt(65), await keyAt(66)], ["2", "2", "3"]);
+});
+
+test("uses short-lived credentials for half of their life", async () => {
+  let now = 0;
+  const load = () =>
+    Promise.resolve({ accessKeyId: String(now), secretAccessKey: "secret", expiration: new Date(now + MINUTE_MS) });
+  const getSession = withRenewal(load, () => now);
+  const keys: string[] = [];
+  for (now of [0, 29_000, 30_000]) keys.push((await getSession()).accessKeyId);
+  assert.deepEqual(keys, ["0", "0", "30000"]);
 });

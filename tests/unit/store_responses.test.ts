@@ -78,6 +78,23 @@ test("retries an upload after RequestTimeout, but not after another client error
   await assert.rejects(server.s3.put("f/a", new Uint8Array(1), SIGNAL), /Cannot use .*InvalidRequest/);
 });
 
+test("retries after status 408", async () => {
+  let requests = 0;
+  using server = await serve((response) => response.writeHead(requests++ % 2 === 0 ? 408 : 200).end());
+  for (const store of [server.s3, server.webdav]) assert.equal(await store.has("f/a", SIGNAL), true);
+  assert.equal(requests, 4);
+});
+
+test("sends the checksum that Object Lock requires", async () => {
+  const checksums: unknown[] = [];
+  using server = await serve((response) => {
+    checksums.push(response.req.headers["content-md5"]);
+    response.end();
+  });
+  await server.s3.put("f/a", new TextEncoder().encode("abc"), SIGNAL);
+  assert.deepEqual(checksums, ["kAFQmDzST7DWlj99KOF/cg=="]);
+});
+
 test("times out if the server does not respond or stops in the middle of a response", async () => {
   for (const start of [() => {}, (response: ServerResponse) => response.write("a")]) {
     using server = await serve(start);

@@ -3,7 +3,13 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { latestBackup } from "../../src/backup/restore/latest_backup.ts";
 import { readManifests } from "../../src/backup/snapshot/manifest.ts";
-import { FencedStore, RENEW_INTERVAL_MS, WRITER_TIMEOUT_MS } from "../../src/backup/stores/fenced.ts";
+import {
+  FencedStore,
+  IDLE_AFTER_MS,
+  IDLE_RENEW_INTERVAL_MS,
+  RENEW_INTERVAL_MS,
+  WRITER_TIMEOUT_MS,
+} from "../../src/backup/stores/fenced.ts";
 import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
 import { readWriter } from "../../src/backup/stores/writer_record.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
@@ -112,6 +118,40 @@ test("restarted nodes and peers write at once, and a peer renews the record of a
     await peer.renew(SIGNAL);
     assert.equal((await readWriter(world.store, CLUSTER, SIGNAL))?.node, expected);
     world.state.now += RENEW_INTERVAL_MS;
+  }
+});
+
+test("an idle cluster renews its record rarely, and often again once any node writes", async () => {
+  await using world = await setUp();
+  const peer = world.start("peer", world.registry, "b");
+  const countRenewals = async (durationMs: number, work = async () => {}) => {
+    const records = new Set([JSON.stringify(await readWriter(world.store, CLUSTER, SIGNAL))]);
+    for (const end = world.state.now + durationMs; world.state.now < end; world.state.now += RENEW_INTERVAL_MS) {
+      await work();
+      for (const node of [world.production, peer]) {
+        await node.renew(SIGNAL);
+        records.add(JSON.stringify(await readWriter(world.store, CLUSTER, SIGNAL)));
+      }
+    }
+    return records.size - 1;
+  };
+  await countRenewals(2 * IDLE_AFTER_MS);
+  assert.equal(await countRenewals(4 * IDLE_RENEW_INTERVAL_MS), 4);
+  assert.equal(await countRenewals(5 * RENEW_INTERVAL_MS, () => peer.put("f/a", new Uint8Array(1), SIGNAL)), 5);
+});
+
+test("an idle original fences its clone, and a moved idle node resumes after the usual timeout", async () => {
+  for (const isOriginalRunning of [true, false]) {
+    await using world = await setUp();
+    world.state.now += IDLE_AFTER_MS;
+    await world.production.renew(SIGNAL);
+    assert.equal((await readWriter(world.store, CLUSTER, SIGNAL))?.idle, true);
+    const copy = world.start("new host", new Map(world.registry));
+    await assert.rejects(copy.renew(SIGNAL), WAITING);
+    if (isOriginalRunning) await world.production.renew(SIGNAL);
+    world.state.now += WRITER_TIMEOUT_MS;
+    if (isOriginalRunning) await assert.rejects(copy.renew(SIGNAL), FENCED);
+    else await copy.renew(SIGNAL);
   }
 });
 

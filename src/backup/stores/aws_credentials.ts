@@ -3,21 +3,32 @@ import { existsSync } from "node:fs";
 import { homedir } from "node:os";
 import { join } from "node:path";
 
-/** Credentials are renewed this long before they expire, or at this interval if they state no expiration. */
+/**
+ * Credentials are renewed this long before they expire, but not in the first half of their life. Without an expiration,
+ * they are renewed at this interval.
+ */
 const RENEWAL_MS = 5 * 60_000;
 /** The pause after a failed renewal, so that requests with valid credentials do not each wait for a failing service. */
 const RENEWAL_RETRY_MS = 30_000;
 
 export type Variables = Readonly<Record<string, string | undefined>>;
 
+/** Whether the bucket is named in the URL's host or in its path. */
+export type AddressingStyle = "virtual" | "path";
+
+export function parseAddressingStyle(text: string | null | undefined): AddressingStyle | undefined {
+  return text === "virtual" || text === "path" ? text : undefined;
+}
+
 export interface AwsSession {
   readonly accessKeyId: string;
   readonly secretAccessKey: string;
   readonly sessionToken?: string | undefined;
   readonly expiration?: Date | undefined;
-  /** The profile's region and S3 endpoint. They apply unless the store's address or a variable specifies others. */
+  /** The profile's region and S3 settings. They apply unless the store's address or a variable specifies others. */
   readonly region?: string | undefined;
   readonly endpoint?: string | undefined;
+  readonly addressingStyle?: AddressingStyle | undefined;
 }
 
 export type SessionSource = () => Promise<AwsSession>;
@@ -49,7 +60,8 @@ export function withRenewal(load: SessionSource, now: () => number = Date.now): 
   const renew = async () => {
     try {
       cached = await load();
-      renewAt = cached.expiration === undefined ? now() + RENEWAL_MS : cached.expiration.getTime() - RENEWAL_MS;
+      const lifetimeMs = cached.expiration === undefined ? undefined : cached.expiration.getTime() - now();
+      renewAt = now() + (lifetimeMs === undefined ? RENEWAL_MS : Math.max(lifetimeMs - RENEWAL_MS, lifetimeMs / 2));
     } catch (error) {
       if (cached?.expiration === undefined || cached.expiration.getTime() <= now()) throw error;
       renewAt = Math.min(now() + RENEWAL_RETRY_MS, cached.expiration.getTime());

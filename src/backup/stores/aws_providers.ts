@@ -12,20 +12,22 @@ import {
   CredentialsUnavailableError,
   DEFAULT_REGION,
   hasContainerRole,
+  parseAddressingStyle,
   type Variables,
 } from "./aws_credentials.ts";
-import { StallTimer } from "./stall_timeout.ts";
+import { rootCauseMessage } from "./retry.ts";
+import { fetchUnlessStalled, StallTimer } from "./stall_timeout.ts";
 
 const ignore = () => {};
 /** The providers would print to the console. Their failures are also thrown. */
 const logger = { debug: ignore, info: ignore, warn: ignore, error: ignore };
-const clientConfig = { defaultsMode: "standard" } as const;
+const clientConfig = { defaultsMode: "standard", requestHandler: { handle: sendRequest } } as const;
 const METADATA_OPTIONS = { timeout: 5_000, maxRetries: 1, logger };
 /** A profile with one of these settings supplies credentials. Others may only specify a region or an endpoint. */
 const CREDENTIAL_SETTING = /^(aws_access_key_id|role_arn|credential_process|login_session|sso_\w+)$/;
 /** Some providers keep only the text of a network error or an HTTP status. */
 const TRANSIENT_FAILURE =
-  /\bE(CONN[A-Z]+|TIMEDOUT|PIPE|NOTFOUND|AI_AGAIN|(HOST|NET)(UNREACH|DOWN))\b|TimeoutError|Throttling|IDPCommunicationError|socket hang up|status: (429|5\d\d)/;
+  /\bE(CONN[A-Z]+|TIMEDOUT|PIPE|NOTFOUND|AI_AGAIN|(HOST|NET)(UNREACH|DOWN))\b|TimeoutError|Throttling|IDPCommunicationError|socket hang up|request failed|status: (408|429|5\d\d)/;
 
 type Profiles = Awaited<ReturnType<typeof parseKnownFiles>>;
 
@@ -50,7 +52,35 @@ export async function loadSession(options: ProviderOptions): Promise<AwsSession>
     throw timer.signal.aborted || isTransient(error) ? new CredentialsUnavailableError(message) : new Error(message);
   });
   const endpoint = profiles[`services.${profile.services}`]?.["s3.endpoint_url"] ?? profile.endpoint_url;
-  return { ...credentials, region: profile.region, endpoint };
+  const addressingStyle = parseAddressingStyle(profile["s3.addressing_style"]);
+  return { ...credentials, region: profile.region, endpoint, addressingStyle };
+}
+
+/** The SDK's description of an HTTP request. */
+interface SdkRequest {
+  readonly method: string;
+  readonly protocol: string;
+  readonly hostname: string;
+  readonly port?: number;
+  readonly path: string;
+  readonly query?: Readonly<Record<string, string>>;
+  readonly headers: Readonly<Record<string, string>>;
+  readonly body?: Uint8Array | string;
+}
+
+/**
+ * Sends requests to STS and SSO as the store sends its own, so that the same proxy and CAs apply. The container and
+ * instance providers do not use it, because their addresses are local.
+ */
+async function sendRequest({ method, protocol, hostname, port, path, query = {}, headers, body }: SdkRequest) {
+  const search = Object.entries(query).map((pair) => pair.map(encodeURIComponent).join("=")).join("&");
+  const url = `${protocol}//${hostname}${port ? `:${port}` : ""}${path}${search && `?${search}`}`;
+  const request = { method, headers, body, redirect: "manual" } as const;
+  const answer = await fetchUnlessStalled(url, request, new AbortController().signal).catch((error) => {
+    throw new Error(`the request failed: ${rootCauseMessage(error)}`);
+  });
+  const { status: statusCode, headers: responseHeaders } = answer.response;
+  return { response: { statusCode, headers: Object.fromEntries(responseHeaders), body: answer.body } };
 }
 
 function isTransient(error: unknown): boolean {

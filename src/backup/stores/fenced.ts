@@ -12,10 +12,15 @@ import {
   otherWriterError,
   readWriter,
   recordWriter,
+  wakeWriter,
   type WriterRecord,
 } from "./writer_record.ts";
 
 export const RENEW_INTERVAL_MS = 20_000;
+/** The interval while nothing else is written, because a versioned bucket keeps every renewal. */
+export const IDLE_RENEW_INTERVAL_MS = 5 * 60_000;
+/** A node that has written nothing to the store for this long is idle. */
+export const IDLE_AFTER_MS = 60_000;
 /** A writer whose record has not changed for this long is considered stopped. */
 export const WRITER_TIMEOUT_MS = 3 * RENEW_INTERVAL_MS;
 /** Operations reuse a successful check for this long. */
@@ -46,13 +51,18 @@ export class FencedStore implements Store {
   private clusterId: string | undefined;
   private observed: Observation | undefined;
   private checkedAt = -Infinity;
+  private wroteAt: number;
 
   constructor(private readonly inner: Store, private readonly context: FenceContext) {
     this.description = inner.description;
     this.session = bytesToHex(context.runtime.random.bytes(8));
+    this.wroteAt = context.runtime.clock.now();
   }
 
-  put: Store["put"] = (name, data, signal) => this.guard(signal, () => this.inner.put(name, data, signal));
+  put: Store["put"] = (name, data, signal) => {
+    this.wroteAt = this.context.runtime.clock.now();
+    return this.guard(signal, () => this.inner.put(name, data, signal));
+  };
   get: Store["get"] = (name, signal) => this.guard(signal, () => this.inner.get(name, signal));
   has: Store["has"] = (name, signal) => this.guard(signal, () => this.inner.has(name, signal));
   list: Store["list"] = (folder, signal) => this.guard(signal, () => this.inner.list(folder, signal));
@@ -69,18 +79,23 @@ export class FencedStore implements Store {
     }
   }
 
-  /** Renews the writer record, unless another node of this cluster is doing so. */
+  /** Renews the writer record if it is due and no other node of this cluster is doing so. */
   async renew(signal: AbortSignal): Promise<void> {
     const { registry, location, runtime: { clock, log } } = this.context;
     const node = this.context.nodeId();
     const observed = await this.requireWriter(signal);
+    const idle = clock.now() - this.wroteAt >= IDLE_AFTER_MS;
     if (observed?.isOwn === false) {
       log.warn("taking over the backup; its previous writer has stopped", { store: this.description });
       await this.context.onTakeover();
-    } else if (observed !== undefined && observed.record.node !== node) {
-      if (clock.now() - observed.firstSeenAt < 1.5 * RENEW_INTERVAL_MS) return;
+    } else if (observed !== undefined) {
+      const { record, firstSeenAt } = observed;
+      // A record is first seen one interval after it was written.
+      const dueMs = record.idle && idle ? IDLE_RENEW_INTERVAL_MS - RENEW_INTERVAL_MS : 0;
+      const graceMs = record.node === node ? 0 : 1.5 * RENEW_INTERVAL_MS;
+      if (clock.now() - firstSeenAt < dueMs + graceMs) return;
     }
-    const writer = { session: this.session, counter: ++this.counter, node, location };
+    const writer = { session: this.session, counter: ++this.counter, node, location, idle };
     await recordWriter({ store: this.inner, cluster: this.cluster, registry }, writer, observed?.record, signal);
   }
 
@@ -107,7 +122,10 @@ export class FencedStore implements Store {
     if (isOwn && (isSameLocation || record.node !== this.context.nodeId())) return observed;
     if (!isOwn && (!isSameLocation || await isFenced(registry))) throw otherWriterError(this.inner, record);
     // The node was moved, or rolled back in place. If it is a clone instead, the original will renew its record.
-    if (clock.now() - firstSeenAt >= WRITER_TIMEOUT_MS) return observed;
+    if (record.idle) {
+      await wakeWriter(this.inner, this.cluster, record, signal);
+      this.observed = { ...observed, firstSeenAt: clock.now() };
+    } else if (clock.now() - firstSeenAt >= WRITER_TIMEOUT_MS) return observed;
     throw new MarmotError(
       `Cannot back up to ${this.description} yet: this node was moved, restored or cloned. Backups resume in about a ` +
         `minute unless the previous writer (${record.location}) is still running.`,

@@ -1,7 +1,13 @@
 /** Parses a store address and opens the directory, S3, WebDAV or SFTP store that it names. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { mayHaveProfileOrRole, type SessionSource, type Variables, withRenewal } from "./aws_credentials.ts";
+import {
+  mayHaveProfileOrRole,
+  parseAddressingStyle,
+  type SessionSource,
+  type Variables,
+  withRenewal,
+} from "./aws_credentials.ts";
 import { FilesystemStore } from "./filesystem.ts";
 import { S3Store } from "./s3.ts";
 import { EncryptedStore } from "./encrypted.ts";
@@ -89,11 +95,15 @@ function rejectUnknownParameters(url: URL, names: readonly string[]): void {
 
 function openS3(url: URL, credentials: StoreCredentials): Store {
   const { variables } = credentials;
-  rejectUnknownParameters(url, ["region", "endpoint", "instance-role"]);
+  rejectUnknownParameters(url, ["region", "endpoint", "instance-role", "addressing-style"]);
   const endpoint = url.searchParams.get("endpoint") ??
     (variables.AWS_ENDPOINT_URL_S3 || variables.AWS_ENDPOINT_URL || undefined);
   if (endpoint !== undefined && !/^https?:\/\//.test(endpoint)) {
     throw addressError(url.href, "the endpoint must be an http:// or https:// URL");
+  }
+  const addressingStyle = parseAddressingStyle(url.searchParams.get("addressing-style"));
+  if (addressingStyle === undefined && url.searchParams.has("addressing-style")) {
+    throw addressError(url.href, "addressing-style must be virtual or path");
   }
   const region = url.searchParams.get("region") ?? (variables.AWS_REGION || variables.AWS_DEFAULT_REGION || undefined);
   const path = decodeURIComponent(url.pathname).replace(/^\/+|\/+$/g, "");
@@ -102,6 +112,7 @@ function openS3(url: URL, credentials: StoreCredentials): Store {
     prefix: path === "" ? "" : `${path}/`,
     region,
     endpoint,
+    addressingStyle,
     getSession: selectSessionSource(url, region, credentials),
   });
 }

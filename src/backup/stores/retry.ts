@@ -1,10 +1,16 @@
 /** Retries store requests after transient server and network errors. */
-import { errorMessage } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { retry } from "../../core/retry.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 
 /** Delays before the second and later attempts. */
 const RETRY_DELAYS_MS = [500, 2_000, 5_000];
+/** Request Timeout and Too Many Requests. */
+const RETRYABLE_CLIENT_STATUSES = [408, 429];
+const SERVER_ERROR = 500;
+/** How Deno, Bun and Node report a certificate from a CA that they do not trust. */
+const UNKNOWN_AUTHORITY =
+  /UnknownIssuer|self.signed certificate|unable to (verify the first|get (local )?issuer) cert/i;
 
 /** Describes a failed attempt and whether a retry may succeed. */
 export interface RequestFailure {
@@ -40,6 +46,28 @@ export function retryRequest<T>(
     systemClock,
     signal,
   );
+}
+
+export function isRetryableStatus(status: number): boolean {
+  return status >= SERVER_ERROR || RETRYABLE_CLIENT_STATUSES.includes(status);
+}
+
+/**
+ * Returns the error for a store's last failed attempt.
+ * @param defaultAdvice the remedy for a permanent failure that has none of its own
+ */
+export function storeError(
+  store: string,
+  { reason, retryable, advice }: RequestFailure,
+  defaultAdvice: string,
+): MarmotError {
+  if (!retryable) {
+    return new MarmotError(`Cannot use the store ${store}: ${reason}. ${advice ?? defaultAdvice}`, EXIT.refused);
+  }
+  const remedy = UNKNOWN_AUTHORITY.test(reason)
+    ? "If its certificate is from a private CA, set NODE_EXTRA_CA_CERTS to a readable PEM file of that CA."
+    : "Try again later.";
+  return new MarmotError(`Cannot reach the store ${store}: ${reason}. ${remedy}`, EXIT.failure);
 }
 
 /** Returns the message of the innermost cause, because fetch itself reports only "fetch failed". */

@@ -2,16 +2,28 @@
 import { createHash } from "node:crypto";
 import { AwsV4Signer } from "aws4fetch";
 import { untilAborted } from "../../core/async.ts";
-import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, type MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { type AwsSession, CredentialsUnavailableError, DEFAULT_REGION, type SessionSource } from "./aws_credentials.ts";
-import { type AttemptResult, type RequestFailure, retryRequest, rootCauseMessage } from "./retry.ts";
+import {
+  type AddressingStyle,
+  type AwsSession,
+  CredentialsUnavailableError,
+  DEFAULT_REGION,
+  type SessionSource,
+} from "./aws_credentials.ts";
+import {
+  type AttemptResult,
+  isRetryableStatus,
+  type RequestFailure,
+  retryRequest,
+  rootCauseMessage,
+  storeError,
+} from "./retry.ts";
 import { fetchUnlessStalled } from "./stall_timeout.ts";
 import { isWebPage, parseResponse, textsAt } from "./xml.ts";
 
-const TOO_MANY_REQUESTS = 429;
-const SERVER_ERROR = 500;
 const NOT_FOUND = 404;
+const NEEDS_VIRTUAL_HOST = /virtual.?host|PathStyleDomainForbidden/i;
 const NOT_S3: RequestFailure = { reason: "the endpoint did not return a valid S3 response", retryable: false };
 
 export interface S3Options {
@@ -21,15 +33,22 @@ export interface S3Options {
   readonly region?: string | undefined;
   /** The URL of an S3-compatible service, such as https://s3.example. Defaults to Amazon S3. */
   readonly endpoint?: string | undefined;
+  readonly addressingStyle?: AddressingStyle | undefined;
   readonly getSession: SessionSource;
 }
 
 /** Returns the bucket's URL, with a trailing slash. */
-export function buildBucketUrl(bucket: string, region: string, endpoint: string | undefined): string {
-  if (endpoint !== undefined) return `${endpoint.replace(/\/+$/, "")}/${bucket}/`;
-  const host = `s3.${region}.amazonaws.com${region.startsWith("cn-") ? ".cn" : ""}`;
+export function buildBucketUrl(
+  bucket: string,
+  region: string,
+  endpoint: string | undefined,
+  style?: AddressingStyle,
+): string {
+  const service = endpoint?.replace(/\/+$/, "") ??
+    `https://s3.${region}.amazonaws.com${region.startsWith("cn-") ? ".cn" : ""}`;
   // Amazon's wildcard certificate does not cover a bucket name with dots.
-  return bucket.includes(".") ? `https://${host}/${bucket}/` : `https://${bucket}.${host}/`;
+  const isVirtual = style === undefined ? endpoint === undefined && !bucket.includes(".") : style === "virtual";
+  return isVirtual ? `${service.replace("://", `://${bucket}.`)}/` : `${service}/${bucket}/`;
 }
 
 export class S3Store implements Store {
@@ -111,9 +130,10 @@ export class S3Store implements Store {
       const isObject = method !== "PUT" && !path.startsWith("?");
       if (response.status === NOT_FOUND && isObject && code !== "NoSuchBucket") return { answer: undefined };
       // Amazon S3 reports a stalled upload as RequestTimeout, with status 400.
-      const retryable = response.status >= SERVER_ERROR || response.status === TOO_MANY_REQUESTS ||
-        code === "RequestTimeout";
-      return { reason: message === "" ? code : `${code}: ${message.replace(/\.+$/, "")}`, retryable };
+      const retryable = isRetryableStatus(response.status) || code === "RequestTimeout";
+      const reason = message === "" ? code : `${code}: ${message.replace(/\.+$/, "")}`;
+      if (!NEEDS_VIRTUAL_HOST.test(reason)) return { reason, retryable };
+      return { reason, retryable, advice: "Add addressing-style=virtual to the store's address." };
     } catch (error) {
       signal.throwIfAborted();
       return { reason: rootCauseMessage(error), retryable: true };
@@ -137,9 +157,13 @@ export class S3Store implements Store {
     const { accessKeyId, secretAccessKey, sessionToken } = session;
     return new AwsV4Signer({
       method,
-      url: buildBucketUrl(bucket, region, endpoint) + path,
-      // Signing the payload hash protects the body's integrity even without TLS.
-      headers: { "x-amz-content-sha256": createHash("sha256").update(data).digest("hex") },
+      url: buildBucketUrl(bucket, region, endpoint, this.options.addressingStyle ?? session.addressingStyle) + path,
+      headers: {
+        // Signing the payload hash protects the body's integrity even without TLS.
+        "x-amz-content-sha256": createHash("sha256").update(data).digest("hex"),
+        // Object Lock requires a checksum. Unlike x-amz-checksum-*, every compatible service accepts this one.
+        ...method === "PUT" ? { "content-md5": createHash("md5").update(data).digest("base64") } : {},
+      },
       accessKeyId,
       secretAccessKey,
       sessionToken,
@@ -149,16 +173,7 @@ export class S3Store implements Store {
     }).sign();
   }
 
-  private toError(
-    { reason, retryable, advice = "Check the bucket, region, endpoint and access key." }: RequestFailure,
-  ): MarmotError {
-    const { description } = this;
-    if (retryable) {
-      return new MarmotError(`Cannot reach the store ${description}: ${reason}. Try again later.`, EXIT.failure);
-    }
-    return new MarmotError(
-      `Cannot use the store ${description}: ${reason}. ${advice}`,
-      EXIT.refused,
-    );
+  private toError(failure: RequestFailure): MarmotError {
+    return storeError(this.description, failure, "Check the bucket, region, endpoint and access key.");
   }
 }

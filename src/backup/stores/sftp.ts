@@ -1,9 +1,9 @@
 /** Implements a store in a directory on an SFTP server. */
 import { clearTimeout, setTimeout } from "node:timers";
 import { untilAborted } from "../../core/async.ts";
-import { errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { errorCode, errorMessage, type MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { type AttemptResult, type RequestFailure, retryRequest } from "./retry.ts";
+import { type AttemptResult, type RequestFailure, retryRequest, storeError } from "./retry.ts";
 import { DirectoryTracker, isTempFile, parentDirectory, TEMP_SUFFIX } from "./directory_tracking.ts";
 import { SftpClosedError, SftpSession, SftpStatusError } from "./sftp_session.ts";
 import { STALL_TIMEOUT_MS, StallTimer } from "./stall_timeout.ts";
@@ -181,9 +181,8 @@ export class SftpStore implements Store {
     this.session = undefined;
   }
 
-  private toError({ reason, retryable, advice = "Try again later." }: RequestFailure): MarmotError {
-    const [verb, code] = retryable ? ["reach", EXIT.failure] as const : ["use", EXIT.refused] as const;
-    return new MarmotError(`Cannot ${verb} the store ${this.description}: ${reason}. ${advice}`, code);
+  private toError(failure: RequestFailure): MarmotError {
+    return storeError(this.description, failure, "Check the address.");
   }
 }
 

@@ -1,6 +1,7 @@
 /** Times out store requests that make no progress, regardless of how long they take in total. */
 import { env } from "node:process";
 import { sleepUnlessAborted } from "../../core/async.ts";
+import { getTrustOptions } from "../../runtime/extra_authorities.ts";
 import { readSendQueues } from "../../runtime/send_queues.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 import { concatBytes } from "../../wire/bytes.ts";
@@ -54,7 +55,12 @@ export async function fetchUnlessStalled(
   const answered = new AbortController();
   const size = request.body?.length ?? 0;
   // `timeout` turns off Bun's own limit of five minutes.
-  const init = { ...request, timeout: false, signal: AbortSignal.any([signal, stalled.signal]) };
+  const init = {
+    ...request,
+    ...await getTrustOptions(),
+    timeout: false,
+    signal: AbortSignal.any([signal, stalled.signal]),
+  };
   bytesInFlight += size;
   watchRequest(url, timeoutMs, unobservedBytesPerMs, answered.signal).catch((error) => stalled.abort(error));
   const response = await fetch(url, init as RequestInit).finally(() => {

@@ -1,7 +1,14 @@
 /** Implements a store in a directory on a WebDAV server. */
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import type { MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { type AttemptResult, type RequestFailure, retryRequest, rootCauseMessage } from "./retry.ts";
+import {
+  type AttemptResult,
+  isRetryableStatus,
+  type RequestFailure,
+  retryRequest,
+  rootCauseMessage,
+  storeError,
+} from "./retry.ts";
 import { fetchUnlessStalled, type HttpRequest } from "./stall_timeout.ts";
 import { DirectoryTracker, isTempFile, parentDirectory, TEMP_SUFFIX } from "./directory_tracking.ts";
 import { isWebPage, parseResponse, textsAt } from "./xml.ts";
@@ -14,8 +21,6 @@ const STATUS = {
   notAllowed: 405,
   conflict: 409,
   locked: 423,
-  tooMany: 429,
-  serverError: 500,
   full: 507,
 };
 /** Statuses that describe the state of a path. They are returned to the caller rather than treated as failures. */
@@ -172,7 +177,7 @@ export class WebDavStore implements Store {
       if (status === STATUS.full) {
         return { reason: "it is full", retryable: false, advice: "Free space on the server." };
       }
-      const retryable = status >= STATUS.serverError || status === STATUS.tooMany || status === STATUS.locked;
+      const retryable = isRetryableStatus(status) || status === STATUS.locked;
       return { reason: `${method}: status ${status} ${statusText}`.trimEnd(), retryable };
     } catch (error) {
       signal.throwIfAborted();
@@ -192,13 +197,8 @@ export class WebDavStore implements Store {
     return this.toError({ reason: "the directory does not exist", retryable: false, advice });
   }
 
-  private toError(
-    { reason, retryable, advice = "Check the address, user and password." }: RequestFailure,
-  ): MarmotError {
-    const [verb, remedy, code] = retryable
-      ? ["reach", "Try again later.", EXIT.failure] as const
-      : ["use", advice, EXIT.refused] as const;
-    return new MarmotError(`Cannot ${verb} the store ${this.description}: ${reason}. ${remedy}`, code);
+  private toError(failure: RequestFailure): MarmotError {
+    return storeError(this.description, failure, "Check the address, user and password.");
   }
 }
 

@@ -23,6 +23,8 @@ const recordSchema = v.object({
   /** Times of the cluster's first record and of this record, in milliseconds since 1970. */
   since: v.number(),
   time: v.number(),
+  /** The cluster writes nothing and renews the record rarely, but promptly if the flag is cleared. */
+  idle: v.optional(v.boolean()),
 });
 
 export type WriterRecord = v.InferOutput<typeof recordSchema>;
@@ -64,8 +66,16 @@ export async function recordWriter(
     return { sessions: [{ session, counter }, ...others] };
   });
   const time = Date.now();
-  const record: WriterRecord = { ...writer, since: previous?.since ?? time, time };
-  await store.put(`${STORE_FOLDER}/${cluster}`, new TextEncoder().encode(JSON.stringify(record)), signal);
+  await putRecord(store, cluster, { ...writer, since: previous?.since ?? time, time }, signal);
+}
+
+/** Asks an idle writer to show that it is still running, by clearing the flag in its record. */
+export function wakeWriter(store: Store, cluster: string, record: WriterRecord, signal: AbortSignal): Promise<void> {
+  return putRecord(store, cluster, { ...record, idle: false }, signal);
+}
+
+function putRecord(store: Store, cluster: string, record: WriterRecord, signal: AbortSignal): Promise<void> {
+  return store.put(`${STORE_FOLDER}/${cluster}`, new TextEncoder().encode(JSON.stringify(record)), signal);
 }
 
 /** Lets the next node that starts become the writer. */
