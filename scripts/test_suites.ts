@@ -128,6 +128,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "e2e/smoke",
     "e2e/snapshot",
     "e2e/snapshot_time",
+    "e2e/store_network",
     "e2e/values",
   ],
   "dist/marmot-bun": ["cluster/forwarding", "cluster/invite", "e2e/smoke", "e2e/values"],
