@@ -103,10 +103,7 @@ export class CaptureScheduler {
     const { commits, engine, runtime, problems, inCommitWindow } = this.options;
     if (commits.isReplaced(now)) throw new ReplacedError("the database file was replaced");
     // A commit is reported only once, so record it before any statement that can fail on a lock.
-    if (commits.pollForCommit(now)) {
-      this.isScanRequested = true;
-      this.isFileChecked = false;
-    }
+    if (commits.pollForCommit(now)) [this.isScanRequested, this.isFileChecked] = [true, false];
     if (!this.isFileChecked && !engine.applier.isSameFile()) throw new ReplacedError(OLDER_COPY_REASON);
     this.isFileChecked = true;
     if (engine.hasUnloadedSchema) this.install();

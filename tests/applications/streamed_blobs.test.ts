@@ -71,6 +71,18 @@ test("replicates a streamed blob whose column is renamed before it is published"
   assert.deepEqual(pair.b.rows("SELECT CAST(data AS TEXT) FROM t"), [["one"]]);
 });
 
+test("finds the few streamed blobs among many that only end in zeros", async (context) => {
+  if (!await haveProgram(context, PYTHON)) return;
+  await using pair = await corePair(SCHEMA);
+  await commit(pair.a, [
+    `for i in range(1, 1001): sql("INSERT INTO t VALUES (?, zeroblob(20), ?)", (i, b"x" + bytes(16)))`,
+    `write("content", 17, b"one"); write("extra", 600, b"two"); write("content", 1000, b"three")`,
+  ]);
+  await pair.converged("t");
+  const written = "SELECT id FROM t WHERE content <> zeroblob(20) OR substr(extra, 1, 1) <> x'78' ORDER BY id + 0";
+  assert.deepEqual(pair.b.rows(written).flat(), ["17", "600", "1000"]);
+});
+
 test("does not replace a blob of zeros with the value of a later transaction", async () => {
   await using pair = await corePair(SCHEMA);
   pair.a.run("INSERT INTO t VALUES ('a', zeroblob(2), NULL), ('b', zeroblob(2), NULL)");

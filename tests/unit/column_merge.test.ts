@@ -498,3 +498,9 @@ test("applies a run of patches in order if rows repeat or their keys exceed the 
   await pair.converged();
   assert.deepEqual(pair.b.rows("SELECT count(*) FROM t WHERE n = id % 100 + 1 + iif(id < 3, 1000, 0)"), [[80]]);
 });
+
+test("counts an update as one change when sizing batches, although the log also has its previous row", async () => {
+  await using pair = await startPair();
+  pair.a.run("UPDATE t SET a = 1; UPDATE t SET b = 2; INSERT INTO t(id) VALUES (2)");
+  assert.deepEqual(pair.a.node.engine.scan(), { kind: "scanned", changes: 3 });
+});

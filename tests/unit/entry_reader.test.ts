@@ -6,11 +6,9 @@ import { test } from "node:test";
 import { SqlText, type SqlValue } from "../../src/wire/change.ts";
 import type { Database } from "../../src/core/database_interface.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { EntryReader, type ReadRunner } from "../../src/sqlite/changelog/entry_reader.ts";
+import { EntryReader } from "../../src/sqlite/changelog/entry_reader.ts";
 import { Random } from "../harness/random.ts";
 import { tempFolder } from "../harness/tmp.ts";
-
-const runDirectly: ReadRunner = (snapshot) => snapshot();
 
 const ENTRIES = 4_000;
 /**
@@ -66,7 +64,7 @@ for (const encoding of ["UTF-8", "UTF-16le"]) {
     const reader = new EntryReader(db, "log", ["l.a", "l.b"], encoding as "UTF-8");
     // Start with small ranges, so that the reader discovers gradually which columns contain text.
     const entries = [[0, 2, 10], [2, 50, 48], [50, ENTRIES, ENTRIES]].flatMap(([after, to, limit]) =>
-      reader.read(after!, to!, limit!, runDirectly)
+      reader.read(after!, to!, limit!)
     );
     assert.deepEqual(entries.map(({ values }) => values.map(toComparable)), expectedValues);
     assert.deepEqual(entries.at(-1), { ...entries.at(-1), seq: ENTRIES, op: 1, stamp: BigInt(ENTRIES * 3) });
@@ -86,8 +84,8 @@ test("reads all values after a lock interrupts the read that first found text in
     return db.prepare(sql);
   };
   const reader = new EntryReader({ ...db, prepare } as Database, "log", ["l.a", "l.b"], "UTF-8");
-  const read = () => reader.read(0, 3, 3, runDirectly).map(({ values }) => values.map(toComparable));
-  reader.read(2, 3, 1, runDirectly);
+  const read = () => reader.read(0, 3, 3).map(({ values }) => values.map(toComparable));
+  reader.read(2, 3, 1);
   locked = true;
   // This range has a column's first text value, and a value that needs another statement to be reread as bytes.
   assert.throws(read, /locked/);

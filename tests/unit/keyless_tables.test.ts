@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { TableDiff } from "../../src/replication/repair/table_diff.ts";
 import { dropInternalObjects } from "../../src/sqlite/catalog/internal_tables.ts";
+import { TUPLES_PER_SCAN } from "../../src/sqlite/catalog/row_matcher.ts";
 import { readGaps } from "../../src/sqlite/metadata/capture_gaps.ts";
 import { restoreRow } from "../../src/sqlite/writer/restore_conflict_row.ts";
 import { OP_INSERT } from "../../src/wire/change.ts";
@@ -92,6 +93,20 @@ test("publishes the count that a transaction left, not that of a later one", asy
   ];
   assert.deepEqual(changes.map(({ values }) => values), [[1n, 1n], [2n, 1n]]);
   await assertRows(pair, []);
+});
+
+test("counts the copies of a row whose entries are too far apart for one scan", async () => {
+  await using pair = await keylessPair("CREATE TABLE t(v, w)");
+  const { a, b } = pair;
+  a.run("INSERT INTO t VALUES (0, 0), (0, 0)");
+  // Both columns are distinct, so their values together exceed the parameters of one statement.
+  a.run(`${series(TUPLES_PER_SCAN)} INSERT INTO t SELECT i, -i FROM n`);
+  a.run("DELETE FROM t WHERE rowid = 1; INSERT INTO t VALUES (0, 0), (0, 0), (0, 0.0)");
+  const entries = [...a.node.mapping.logs.get("t")!.read(0, Number.MAX_SAFE_INTEGER, Infinity)];
+  const counts = entries.filter(({ values }) => values[1] === 0n).map(({ values }) => values[0]);
+  assert.deepEqual(counts, [1n, 2n, 1n, 2n, 3n, 1n]);
+  await pair.converged();
+  assert.deepEqual(b.rows("SELECT count(*), sum(v = 0) FROM t"), [[TUPLES_PER_SCAN + 4, 4]]);
 });
 
 test("displaces counted rows through a nullable UNIQUE index, even if the displacing row was replaced", async () => {

@@ -189,9 +189,9 @@ export class Capture {
       const scannedSeq = this.getScannedSeq(name);
       if (seq <= scannedSeq) continue;
       mark.ends.set(name, seq);
+      const { log } = this.sources.get(name)!;
       // On the first scan, everything before the oldest pending entry has already been published.
-      const published = this.isFirstScan ? (this.sources.get(name)!.log.lowest() ?? seq + 1) - 1 : scannedSeq;
-      mark.changes += seq - published;
+      mark.changes += this.isFirstScan ? seq + 1 - (log.lowest() ?? seq + 1) : log.countLogged(scannedSeq, seq);
     }
     return mark;
   }

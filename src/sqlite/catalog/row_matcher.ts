@@ -10,13 +10,20 @@ import { fold, id } from "../driver/quote.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 import type { Table } from "./introspect.ts";
 
-/** The product of these two limits stays below SQLite's limit of 32,766 parameters. */
-export const TUPLES_PER_SCAN = 5_000;
+/** A scan's filter has one parameter per distinct value of each column that it tests. SQLite allows 32,766. */
+const MAX_PARAMETERS = 32_000;
+export const TUPLES_PER_SCAN = 30_000;
 const MAX_FILTER_COLUMNS = 6;
 /** With an index on several filtered columns, SQLite searches for every combination of their values. */
-const MAX_INDEX_SEARCHES = 20_000;
+const MAX_INDEX_SEARCHES = TUPLES_PER_SCAN;
 
 export type Tuple = readonly SqlValue[];
+
+/** Result columns for the table aliased `t`, and their number. */
+interface ResultColumns {
+  readonly sql: string;
+  readonly width: number;
+}
 
 /** Returns a string that is equal for tuples whose values have the same storage classes and contents. */
 export function encodeTuple(tuple: Tuple): string {
@@ -36,15 +43,15 @@ export class RowMatcher {
 
   /**
    * Returns the rows that match each tuple, by `encodeTuple`. Every tuple has an entry.
-   * @param select The result columns, for the table aliased `t`, and their number.
    * @param where An additional condition.
    */
-  find(
-    tuples: readonly Tuple[],
-    select: { readonly sql: string; readonly width: number },
-    where = "1",
-  ): Map<string, Row[]> {
-    const distinct = [...new Map(tuples.map((tuple) => [encodeTuple(tuple), tuple]))];
+  find(tuples: readonly Tuple[], select: ResultColumns, where = "1"): Map<string, Row[]> {
+    return this.findDistinct(new Map(tuples.map((tuple) => [encodeTuple(tuple), tuple])), select, where);
+  }
+
+  /** Like `find`, for tuples that are already keyed by `encodeTuple`. */
+  findDistinct(tuples: ReadonlyMap<string, Tuple>, select: ResultColumns, where = "1"): Map<string, Row[]> {
+    const distinct = [...tuples];
     const compared = exactColumns(this.columns.map((column) => `t.${id(column)}`));
     const found = new Map<string, Row[]>();
     for (let from = 0; from < distinct.length; from += TUPLES_PER_SCAN) {
@@ -64,10 +71,17 @@ export class RowMatcher {
   /** Builds a condition on the indexed and the most selective columns that every matching row satisfies. */
   private buildFilter(tuples: readonly Tuple[]): { sql: string; values: DriverValue[] } {
     const indexed = this.indexed ??= this.readIndexedColumns();
-    const lists = this.columns.map((column, index) => {
-      const list = [...new Map(tuples.map((tuple) => [encodeTuple([tuple[index]!]), tuple[index]!])).values()];
+    const ranked = this.columns.map((column, index) => {
+      const list = listDistinctValues(tuples, index);
       return { column, list, rank: list.length + (indexed.has(fold(column)) ? TUPLES_PER_SCAN : 0) };
-    }).sort((a, b) => b.rank - a.rank).slice(0, MAX_FILTER_COLUMNS);
+    }).sort((a, b) => b.rank - a.rank);
+    const lists: typeof ranked = [];
+    let parameters = 0;
+    for (const candidate of ranked) {
+      if (lists.length === MAX_FILTER_COLUMNS || parameters + candidate.list.length > MAX_PARAMETERS) continue;
+      lists.push(candidate);
+      parameters += candidate.list.length;
+    }
     const values: DriverValue[] = [];
     let searches = 1;
     const terms = lists.map(({ column, list }) => {
@@ -85,6 +99,14 @@ export class RowMatcher {
   private readIndexedColumns(): Set<string> {
     return new Set(listIndexedColumns(this.db, this.table).map(fold));
   }
+}
+
+function listDistinctValues(tuples: readonly Tuple[], index: number): SqlValue[] {
+  const distinct = new Map<unknown, SqlValue>();
+  for (const { [index]: value } of tuples) {
+    distinct.set(typeof value === "object" ? encodeTuple([value]) : value, value!);
+  }
+  return [...distinct.values()];
 }
 
 /** Returns the columns by which an index can find rows with exact values. */

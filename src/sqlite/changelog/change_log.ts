@@ -12,7 +12,7 @@ import {
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { transaction } from "../driver/connection.ts";
-import { EntryReader, type ReadRunner, type StoredEntry } from "./entry_reader.ts";
+import { EntryReader, type StoredEntry } from "./entry_reader.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { COLUMNS_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { id, LIMIT } from "../driver/quote.ts";
@@ -25,7 +25,7 @@ import { KEEP } from "../../wire/patch.ts";
 import type { CopyCounter } from "./copy_counter.ts";
 import type { MergeRules } from "../catalog/merge_rules.ts";
 import {
-  isPatch,
+  type Classification,
   OP_BEFORE_IMAGE,
   OP_MERGED_UPDATE,
   OP_WITHDRAWN,
@@ -65,8 +65,8 @@ export interface LogShape extends TableShape {
 export interface ClassifiedEntry extends StoredEntry {
   /** The row before an update, if it was logged. */
   readonly before?: readonly SqlValue[] | undefined;
-  /** For OP_MERGED_UPDATE, the result of `UpdateClassifier.classify`. */
-  readonly classification?: string;
+  /** Set for OP_MERGED_UPDATE. */
+  readonly classification?: Classification;
 }
 
 /** The change log of one table. Each entry has a sequence number (`seq`) and a random `stamp` that identifies it. */
@@ -143,44 +143,39 @@ export class ChangeLog {
   /**
    * Yields up to `limit` entries with `after` < seq ≤ `to`, in order. Entries are read in bounded chunks, so no
    * statement stays open if the caller stops early. An open statement would hold the connection in an old snapshot.
-   * @param runRead Wraps each read. Every chunk is read in a separate snapshot.
    */
-  *read(
-    after: number,
-    to: number,
-    limit: number,
-    runRead: ReadRunner = (snapshot) => snapshot(),
-  ): Generator<Change> {
-    for (const entry of this.readEntries(after, to, limit, runRead)) {
-      this.blobs?.fill(entry, this, runRead);
-      yield this.toChange(this.copies?.complete(entry, this.entries, runRead) ?? entry);
+  *read(after: number, to: number, limit: number): Generator<Change> {
+    for (const chunk of this.readChunks(after, to, limit)) {
+      this.blobs?.fill(chunk, this);
+      for (const entry of chunk) yield this.toChange(this.copies?.complete(entry, this.entries) ?? entry);
     }
   }
 
   /** Like `read`, but yields the entries as they are stored, and reads nothing from the table. */
-  *readEntries(
-    after: number,
-    to: number,
-    limit = Infinity,
-    runRead: ReadRunner = (snapshot) => snapshot(),
-  ): Generator<ClassifiedEntry> {
+  *readEntries(after: number, to: number): Generator<ClassifiedEntry> {
+    for (const chunk of this.readChunks(after, to, Infinity)) yield* chunk;
+  }
+
+  private *readChunks(after: number, to: number, limit: number): Generator<ClassifiedEntry[]> {
     let chunkRows = this.firstChunkRows;
     let beforeImage: StoredEntry | undefined;
     // The first entry's before-image may have the number `after`.
     const imagesPerEntry = this.shape.merge === undefined ? 0 : 1;
     for (let position = after - imagesPerEntry, remaining = limit; remaining > 0;) {
       const wanted = Math.min(chunkRows, remaining + imagesPerEntry);
-      const entries = this.entries.read(position, to, wanted, runRead);
+      const entries = this.entries.read(position, to, wanted);
       if (entries.length === 0) return;
       let bytes = 0;
       for (const { values } of entries) bytes += estimateBytes(values);
       const rowsWithinTarget = Math.max(1, Math.floor(TARGET_CHUNK_BYTES * entries.length / (bytes + 1)));
       // With large rows, the caller fills a frame with one entry and calls again, so reading ahead would be wasted.
       this.firstChunkRows = Math.min(FIRST_CHUNK_ROWS, rowsWithinTarget);
+      const chunk: ClassifiedEntry[] = [];
       for (const entry of entries) {
         if (entry.op === OP_BEFORE_IMAGE) beforeImage = entry;
-        else if (entry.seq > after && remaining-- > 0) yield this.classify(entry, beforeImage);
+        else if (entry.seq > after && remaining-- > 0) chunk.push(this.classify(entry, beforeImage));
       }
+      yield chunk;
       if (entries.length < wanted) return;
       position = entries.at(-1)!.seq;
       chunkRows = Math.min(MAX_CHUNK_ROWS, 4 * chunkRows, rowsWithinTarget);
@@ -219,7 +214,7 @@ export class ChangeLog {
   /** Yields the key of every pending entry. Unlike `read`, this can be called inside a transaction. */
   *readKeys(): Generator<SqlValue[]> {
     for (let position = 0;;) {
-      const entries = this.entries.read(position, Number.MAX_SAFE_INTEGER, FIRST_CHUNK_ROWS, (query) => query());
+      const entries = this.entries.read(position, Number.MAX_SAFE_INTEGER, FIRST_CHUNK_ROWS);
       if (entries.length === 0) return;
       for (const { values } of entries) yield this.shape.key.map((index) => values[index]!);
       position = entries.at(-1)!.seq;
@@ -278,6 +273,12 @@ export class ChangeLog {
   /** Counts the pending entries, stopping at `limit`. */
   count(limit: number): number {
     return Number(this.selectCount.get(BigInt(limit))![0]);
+  }
+
+  /** Counts the entries among the rows with `after` < seq ≤ `to`, none of which may have been deleted yet. */
+  countLogged(after: number, to: number): number {
+    if (this.shape.merge === undefined) return to - after;
+    return Number(this.countRange.get(BigInt(after + 1), BigInt(to))![0]);
   }
 
   /** Returns the entry's stamp, or undefined if the entry does not exist. */
@@ -351,13 +352,14 @@ export class ChangeLog {
 
   private toChange(entry: ClassifiedEntry): Change {
     if (entry.op < OP_DELETE) return entry as Change;
-    const { op, seq, stamp, values, classification: patch } = entry;
+    const { op, seq, stamp, values, classification } = entry;
     if (op === OP_DELETE) return { op, seq, stamp, values: this.shape.key.map((index) => values[index]!) };
     if (op === OP_WITHDRAWN) return { op: OP_UPDATE, seq, stamp, values, isWithdrawn: true };
     if (op === OP_WITHDRAWN_PATCH) {
       return { op: OP_UPDATE, seq, stamp, values, patch: KEEP.repeat(values.length), isWithdrawn: true };
     }
-    return isPatch(patch!) ? { op: OP_UPDATE, seq, stamp, values, patch } : { op: OP_UPDATE, seq, stamp, values };
+    if (classification?.kind === "patch") return { op: OP_UPDATE, seq, stamp, values, patch: classification.patch };
+    return { op: OP_UPDATE, seq, stamp, values };
   }
 }
 

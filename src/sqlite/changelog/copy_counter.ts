@@ -7,23 +7,19 @@ import type { Database } from "../../core/database_interface.ts";
 import { estimateBytes, OP_DELETE, OP_INSERT, OP_UPDATE } from "../../wire/change.ts";
 import { COUNT_COLUMN } from "../../wire/counted_rows.ts";
 import { schemaVersion, type Table } from "../catalog/introspect.ts";
-import { CopyFinder, encodeTuple, RowMatcher, TUPLES_PER_SCAN } from "../catalog/row_matcher.ts";
+import { encodeTuple, RowMatcher, type Tuple, TUPLES_PER_SCAN } from "../catalog/row_matcher.ts";
 import { BusyError, transaction } from "../driver/connection.ts";
 import { id } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
-import type { EntryReader, ReadRunner, StoredEntry } from "./entry_reader.ts";
+import type { EntryReader, StoredEntry } from "./entry_reader.ts";
 import { IS_ENTRY, logName, valueColumn } from "./triggers.ts";
 
 /** Entries are counted ahead, up to this size, so that a backlog needs few scans. */
 const MAX_WINDOW_BYTES = 8 * 1024 * 1024;
 const MAX_READ_ENTRIES = 512;
 
-/** The change in the number of copies. Entries that Marmot logged itself have a count and changed nothing. */
-const DELTA_SQL = `CASE WHEN t.${id(valueColumn(COUNT_COLUMN))} NOTNULL THEN 0 WHEN t.op = ${OP_INSERT} THEN 1
-  WHEN t.op = ${OP_DELETE} THEN -1 ELSE 0 END`;
-
 export class CopyCounter {
-  private readonly copies: CopyFinder;
+  private readonly stored: RowMatcher;
   private readonly logged: RowMatcher;
   /** The counts of a window of entries, by `seq`. They stay valid because remote changes skip pending rows. */
   private counts = new Map<number, { readonly stamp: bigint; readonly count: number }>();
@@ -35,7 +31,7 @@ export class CopyCounter {
     encoding: TextEncoding,
     private readonly installedVersion: () => number,
   ) {
-    this.copies = new CopyFinder(db, table, encoding);
+    this.stored = new RowMatcher(db, table.name, table.key, encoding);
     this.logged = new RowMatcher(db, logName(table.name), table.key.map(valueColumn), encoding);
   }
 
@@ -43,9 +39,9 @@ export class CopyCounter {
    * Returns the entry with its count. It becomes a delete if no copy remains, and an upsert otherwise.
    * @throws BusyError if a schema change has not been loaded yet, or the entry no longer exists
    */
-  complete(entry: StoredEntry, entries: EntryReader, runRead: ReadRunner): StoredEntry {
+  complete(entry: StoredEntry, entries: EntryReader): StoredEntry {
     if (this.counts.get(entry.seq)?.stamp !== entry.stamp) {
-      runRead(() => transaction(this.db, "DEFERRED", () => this.countWindow(entry.seq, entries)));
+      transaction(this.db, "DEFERRED", () => this.countWindow(entry.seq, entries));
     }
     const counted = this.counts.get(entry.seq);
     if (counted?.stamp !== entry.stamp) throw new BusyError("the change log is changing");
@@ -57,29 +53,38 @@ export class CopyCounter {
     if (schemaVersion(this.db) !== this.installedVersion()) throw new BusyError("the schema is changing");
     const window = readWindow(first, entries);
     const keys = window.map(({ values }) => this.table.keyIndexes.map((column) => values[column]!));
-    const logged = this.logged.find(
-      keys,
-      { sql: `t.seq, ${DELTA_SQL}`, width: 2 },
-      `t.seq >= ${first} AND t.${IS_ENTRY}`,
-    );
-    const countsBySeq = new Map<number, number>();
-    this.copies.withKeys(keys, () => {
-      for (const [name, key] of new Map(keys.map((key) => [encodeTuple(key), key]))) {
-        let count = this.copies.findRowids(key).length;
-        for (const [seq, delta] of logged.get(name)!.sort(([a], [b]) => Number(b) - Number(a))) {
-          countsBySeq.set(Number(seq), count);
-          count -= Number(delta);
-        }
-      }
-    });
+    const names = keys.map(encodeTuple);
+    const last = window.at(-1)?.seq ?? first;
+    const copies = this.countCopiesAfter(last, new Map(names.map((name, i) => [name, keys[i]!])), entries);
     // REPLACE deletes rows without firing triggers. A row that was replaced later must still be published, so that it
     // displaces the same rows on other nodes as it did here.
     const mayBeReplaced = this.table.uniques.length > 0;
-    this.counts = new Map(window.map(({ seq, op, stamp }) => {
-      const minimum = mayBeReplaced && op !== OP_DELETE ? 1 : 0;
-      return [seq, { stamp, count: Math.max(minimum, countsBySeq.get(seq)!) }];
-    }));
+    this.counts = new Map();
+    for (let i = window.length - 1; i >= 0; i--) {
+      const { seq, op, stamp, values } = window[i]!;
+      const count = copies.get(names[i]!)!;
+      this.counts.set(seq, { stamp, count: Math.max(mayBeReplaced && op !== OP_DELETE ? 1 : 0, count) });
+      copies.set(names[i]!, count - computeDelta(op, values[0]!));
+    }
   }
+
+  /** Returns the number of copies that each row had just after the entry `seq`. */
+  private countCopiesAfter(seq: number, keys: ReadonlyMap<string, Tuple>, entries: EntryReader): Map<string, number> {
+    const copies = new Map<string, number>();
+    for (const [name, rows] of this.stored.findDistinct(keys, { sql: "1", width: 1 })) copies.set(name, rows.length);
+    if (entries.read(seq, Number.MAX_SAFE_INTEGER, 1).length === 0) return copies;
+    const select = { sql: `t.op, t.${id(valueColumn(COUNT_COLUMN))}`, width: 2 };
+    for (const [name, later] of this.logged.findDistinct(keys, select, `t.seq > ${seq} AND t.${IS_ENTRY}`)) {
+      for (const [op, count] of later) copies.set(name, copies.get(name)! - computeDelta(Number(op), count));
+    }
+    return copies;
+  }
+}
+
+/** Returns an entry's change in the number of copies. Entries that Marmot logged itself have a count and changed nothing. */
+function computeDelta(op: number, loggedCount: unknown): number {
+  if (loggedCount !== null) return 0;
+  return op === OP_INSERT ? 1 : op === OP_DELETE ? -1 : 0;
 }
 
 /** Reads as many entries from `first` on as one scan can count. */
@@ -87,7 +92,7 @@ function readWindow(first: number, entries: EntryReader): StoredEntry[] {
   const window: StoredEntry[] = [];
   for (let bytes = 0; window.length < TUPLES_PER_SCAN && bytes < MAX_WINDOW_BYTES;) {
     const limit = Math.min(MAX_READ_ENTRIES, window.length + 1, TUPLES_PER_SCAN - window.length);
-    const read = entries.read(window.at(-1)?.seq ?? first - 1, Number.MAX_SAFE_INTEGER, limit, (query) => query());
+    const read = entries.read(window.at(-1)?.seq ?? first - 1, Number.MAX_SAFE_INTEGER, limit);
     for (const { values } of read) bytes += estimateBytes(values);
     window.push(...read);
     if (read.length < limit) break;

@@ -30,9 +30,6 @@ export interface StoredEntry {
   readonly values: SqlValue[];
 }
 
-/** Runs a function that reads in one database snapshot, and returns its result. */
-export type ReadRunner = <T>(snapshot: () => T) => T;
-
 export class EntryReader {
   private readonly asBytes: Statement;
   private asStrings: Statement;
@@ -60,19 +57,15 @@ export class EntryReader {
     this.asStrings = this.prepareStringQuery();
   }
 
-  /**
-   * Returns the first `limit` entries and before-images with `after` < seq ≤ `to`, in order.
-   * @param runRead Wraps each query of the range.
-   */
-  read(after: number, to: number, limit: number, runRead: ReadRunner): StoredEntry[] {
+  /** Returns the first `limit` entries and before-images with `after` < seq ≤ `to`, in order. */
+  read(after: number, to: number, limit: number): StoredEntry[] {
     const range = [BigInt(after), BigInt(to), BigInt(limit)] as const;
-    const queryRange = (statement: Statement) => runRead(() => statement.all(...range));
     const isWide = this.columns.length > MAX_STRING_COLUMNS;
-    if (isWide || this.encoding !== "UTF-8") return queryRange(this.asBytes).map((row) => this.decodeByteRow(row));
+    if (isWide || this.encoding !== "UTF-8") return this.asBytes.all(...range).map((row) => this.decodeByteRow(row));
     for (;;) {
       // Checked before the query, because a lock may have interrupted an earlier read that found a new text column.
       if (this.textColumns.size > this.selectedLengthCount) this.asStrings = this.prepareStringQuery();
-      const entries = queryRange(this.asStrings).map((row) => this.decodeStringRow(row));
+      const entries = this.asStrings.all(...range).map((row) => this.decodeStringRow(row));
       if (this.textColumns.size === this.selectedLengthCount) return entries;
     }
   }

@@ -10,7 +10,7 @@ import type { Table } from "../catalog/introspect.ts";
 import { IS_ENTRY, logName, valueColumn } from "./triggers.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 import { ASSIGN, KEEP } from "../../wire/patch.ts";
-import { isPatch, NEW_ROW, OP_MERGED_UPDATE, OP_WITHDRAWN, OP_WITHDRAWN_PATCH } from "./update_classifier.ts";
+import { type Classification, OP_MERGED_UPDATE, OP_WITHDRAWN, OP_WITHDRAWN_PATCH } from "./update_classifier.ts";
 
 /** The number of entries that `indexNextBatch` reads. */
 const BATCH_ENTRIES = 5_000;
@@ -20,18 +20,29 @@ const INITIAL_CAPACITY = 1024;
 /** The number of recent keys whose slot is remembered, so that frequently updated rows can reuse it. */
 const MAX_RECENT_KEYS = 1_000;
 const NO_SLOT = -1;
-/** Each index key has a kind: 0 for the primary key, and n for the nth UNIQUE constraint. */
-const PRIMARY_KEY_KIND = 0;
+
 /**
- * Updates that a delete can withdraw are indexed by primary key too, under negative kinds: one for whole rows, and two
- * per column for patches. Each has its own slot, so that all of a row's updates can be found.
+ * What an index key stands for. The `name` seeds its hash. Updates that a delete can withdraw are indexed by primary key
+ * too, but each has its own slot, so that all of a row's updates can be found.
  */
-const WHOLE_ROW_KIND = -1;
-const toPatchKind = (column: number, isRaised: boolean) => -2 - 2 * column - Number(isRaised);
+type KeyKind = ConstraintKind | UpdateKind;
+/** `constraint` is 0 for the primary key, and n for the nth UNIQUE constraint. */
+type ConstraintKind = { readonly type: "constraint"; readonly name: string; readonly constraint: number };
+type UpdateKind =
+  | { readonly type: "whole row"; readonly name: string }
+  | { readonly type: "patch"; readonly name: string; readonly column: number; readonly isRaised: boolean };
+
+const toConstraintKind = (constraint: number): ConstraintKind => ({
+  type: "constraint",
+  name: `constraint ${constraint}`,
+  constraint,
+});
+const PRIMARY_KEY_KIND = toConstraintKind(0);
+const WHOLE_ROW_KIND: UpdateKind = { type: "whole row", name: "whole row" };
 
 /** The methods of ChangeLog that are needed here. */
 export interface ClassifyingLog {
-  readEntries(after: number, to: number): Iterable<{ readonly seq: number; readonly classification?: string }>;
+  readEntries(after: number, to: number): Iterable<{ readonly seq: number; readonly classification?: Classification }>;
 }
 
 /** The newest pending patch of a row's column. `isRaised` is true if no pending patch assigns the column. */
@@ -55,7 +66,7 @@ interface UniqueColumns {
 /** A recently indexed key and its slot in the hash table. */
 interface RecentKey {
   readonly slot: number;
-  readonly kind: number;
+  readonly kind: ConstraintKind;
   readonly indexKey: IndexKey;
 }
 
@@ -84,8 +95,11 @@ export class PendingIndex {
   private readonly selectBatch: Statement;
   private readonly selectEntry: Statement;
   private readonly columns: readonly number[];
-  /** The negative kinds that have been indexed. */
-  private readonly updateKinds = new Set<number>();
+  /** Kinds are compared by identity, so each is created once: by constraint, and by column as they are needed. */
+  private readonly constraintKinds: readonly ConstraintKind[];
+  private readonly patchKinds = { assigned: [] as UpdateKind[], raised: [] as UpdateKind[] };
+  /** The kinds of the updates that have been indexed. */
+  private readonly updateKinds = new Set<UpdateKind>();
 
   constructor(
     db: Database,
@@ -98,6 +112,7 @@ export class PendingIndex {
       columns: terms.map((term) => table.columns.findIndex((column) => id(column) === term.sql)),
       collations: terms.map((term) => term.collation),
     }));
+    this.constraintKinds = [PRIMARY_KEY_KIND, ...table.uniques.map((_, i) => toConstraintKind(i + 1))];
     this.isComputed = table.uniques.some(({ where }) => where !== null) ||
       this.uniques.some(({ columns }) => columns.includes(-1));
     const indexedColumns = [...table.keyIndexes, ...this.uniques.flatMap((unique) => unique.columns)];
@@ -117,33 +132,15 @@ export class PendingIndex {
     const classifications = this.classifyUpdates(rows);
     for (const row of rows) {
       const seq = Number(row[0]);
-      if (Number(row[1]) === OP_WITHDRAWN_PATCH) {
-        this.position = seq;
-        continue;
-      }
-      const classification = classifications.get(seq) ?? NEW_ROW;
-      if (classification !== NEW_ROW || Number(row[1]) === OP_WITHDRAWN) {
-        this.indexUpdate(this.computeEntryKeys(row), seq, classification);
-        this.position = seq;
-        continue;
-      }
-      if (this.uniques.length === 0) {
-        const read = readExact(row, 2, this.columns.length, this.encoding);
-        this.append(hashIndexKey(PRIMARY_KEY_KIND, { values: read, collations: this.table.collations }), seq);
-        this.position = seq;
-        continue;
-      }
-      this.computeEntryKeys(row).forEach((indexKey, kind) => {
-        if (indexKey !== undefined) this.add(kind, indexKey, seq);
-      });
+      this.indexEntry(row, seq, classifications.get(seq));
       this.position = seq;
     }
     return rows.length < BATCH_ENTRIES;
   }
 
-  private classifyUpdates(rows: readonly Row[]): ReadonlyMap<number, string | undefined> {
+  private classifyUpdates(rows: readonly Row[]): ReadonlyMap<number, Classification | undefined> {
     const updates = rows.filter(([, op]) => Number(op) === OP_MERGED_UPDATE).map(([seq]) => Number(seq));
-    const classifications = new Map<number, string | undefined>();
+    const classifications = new Map<number, Classification | undefined>();
     if (updates.length === 0) return classifications;
     for (const { seq, classification } of this.log?.readEntries(updates[0]! - 1, updates.at(-1)!) ?? []) {
       classifications.set(seq, classification);
@@ -151,20 +148,38 @@ export class PendingIndex {
     return classifications;
   }
 
-  /** Indexes a patch, a whole-row update or a withdrawn update. A patch claims no UNIQUE values. */
-  private indexUpdate(indexKeys: readonly (IndexKey | undefined)[], seq: number, classification: string): void {
-    const append = (kind: number, indexKey: IndexKey) => {
-      if (kind < 0) this.updateKinds.add(kind);
-      this.append(hashIndexKey(kind, indexKey), seq);
-    };
-    if (!isPatch(classification)) {
-      indexKeys.forEach((indexKey, kind) => indexKey && append(kind === 0 ? WHOLE_ROW_KIND : kind, indexKey));
-      return;
+  private indexEntry(row: Row, seq: number, classification: Classification | undefined): void {
+    const op = Number(row[1]);
+    if (op === OP_WITHDRAWN_PATCH) return;
+    if (classification?.kind === "patch") {
+      // A patch claims no UNIQUE values.
+      const [key] = this.computeEntryKeys(row);
+      for (let column = 0; column < classification.patch.length; column++) {
+        const action = classification.patch[column];
+        if (action !== KEEP) this.addUpdate(this.getPatchKind(column, action !== ASSIGN), key!, seq);
+      }
+    } else if (classification?.kind === "whole row" || op === OP_WITHDRAWN) {
+      const [key, ...uniques] = this.computeEntryKeys(row);
+      this.addUpdate(WHOLE_ROW_KIND, key!, seq);
+      uniques.forEach((unique, i) => unique && this.append(hashIndexKey(this.constraintKinds[i + 1]!, unique), seq));
+    } else if (this.uniques.length === 0) {
+      const values = readExact(row, 2, this.columns.length, this.encoding);
+      this.append(hashIndexKey(PRIMARY_KEY_KIND, { values, collations: this.table.collations }), seq);
+    } else {
+      this.computeEntryKeys(row).forEach((indexKey, i) =>
+        indexKey && this.add(this.constraintKinds[i]!, indexKey, seq)
+      );
     }
-    for (let column = 0; column < classification.length; column++) {
-      const action = classification[column];
-      if (action !== KEEP) append(toPatchKind(column, action !== ASSIGN), indexKeys[0]!);
-    }
+  }
+
+  private addUpdate(kind: UpdateKind, key: IndexKey, seq: number): void {
+    this.updateKinds.add(kind);
+    this.append(hashIndexKey(kind, key), seq);
+  }
+
+  private getPatchKind(column: number, isRaised: boolean): UpdateKind {
+    const action = isRaised ? "raised" : "assigned";
+    return this.patchKinds[action][column] ??= { type: "patch", name: `${action} ${column}`, column, isRaised };
   }
 
   /** False if no update that a delete can withdraw is pending. */
@@ -177,11 +192,12 @@ export class PendingIndex {
     const indexKey = { values: key, collations: this.table.collations };
     const found = new Map<number, PendingColumn>();
     for (const kind of this.updateKinds) {
-      const seq = kind === WHOLE_ROW_KIND ? undefined : this.find(kind, indexKey, flushAcks);
+      if (kind.type !== "patch") continue;
+      const seq = this.find(kind, indexKey, flushAcks);
       if (seq === undefined) continue;
-      const column = (-2 - kind) >> 1;
+      const { column } = kind;
       const other = found.get(column);
-      const isRaised = other === undefined && kind === toPatchKind(column, true);
+      const isRaised = other === undefined && kind.isRaised;
       found.set(column, { column, seq: Math.max(seq, other?.seq ?? 0), isRaised });
     }
     return [...found.values()];
@@ -189,7 +205,7 @@ export class PendingIndex {
 
   /** Returns the first patch from entry `oldest` on that probably assigns a row's column, or 0 if there is none. */
   findOldestAssignment(key: readonly SqlValue[], column: number, oldest: number): number {
-    const hash = hashIndexKey(toPatchKind(column, false), { values: key, collations: this.table.collations });
+    const hash = hashIndexKey(this.getPatchKind(column, false), { values: key, collations: this.table.collations });
     let found = 0;
     for (let slot = this.buckets[hash & (this.buckets.length - 1)]!; slot !== NO_SLOT; slot = this.next[slot]!) {
       if (this.hashes[slot] === hash && this.seqs[slot]! >= oldest) found = this.seqs[slot]!;
@@ -202,7 +218,7 @@ export class PendingIndex {
     const [patches, wholeRows] = [new Set<number>(), new Set<number>()];
     for (const kind of this.updateKinds) {
       this.find(kind, { values: key, collations: this.table.collations }, flushAcks, (seq) => {
-        (kind === WHOLE_ROW_KIND ? wholeRows : patches).add(seq);
+        (kind.type === "patch" ? patches : wholeRows).add(seq);
         return false;
       });
     }
@@ -250,7 +266,8 @@ export class PendingIndex {
     const displaces = (_seq: number, entry: Row) =>
       Number(entry[1]) !== OP_WITHDRAWN || encodeIndexKey(this.computeEntryKeys(entry)[0]!) !== encodeIndexKey(key!);
     return uniques.some((indexKey, i) => {
-      return indexKey !== undefined && this.find(i + 1, indexKey, flushAcks, displaces) !== undefined;
+      return indexKey !== undefined &&
+        this.find(this.constraintKinds[i + 1]!, indexKey, flushAcks, displaces) !== undefined;
     });
   }
 
@@ -261,14 +278,14 @@ export class PendingIndex {
    */
   encodeUniqueValues(row: readonly (SqlValue | undefined)[] | undefined, included?: readonly boolean[]): string[] {
     if (row === undefined || this.uniques.length === 0) return [];
-    return this.computeRowKeys(row, false).flatMap((indexKey, kind) => {
-      if (indexKey === undefined || kind === PRIMARY_KEY_KIND || included?.[kind - 1] === false) return [];
-      return [`${kind} ${serializeKey(indexKey.values, indexKey.collations)}`];
+    return this.computeRowKeys(row, false).flatMap((indexKey, constraint) => {
+      if (indexKey === undefined || constraint === 0 || included?.[constraint - 1] === false) return [];
+      return [`${constraint} ${serializeKey(indexKey.values, indexKey.collations)}`];
     });
   }
 
   private find(
-    kind: number,
+    kind: KeyKind,
     indexKey: IndexKey,
     flushAcks?: FlushAcks,
     accepts?: (seq: number, entry: Row) => boolean,
@@ -287,8 +304,8 @@ export class PendingIndex {
         if (seq < oldest) continue;
       }
       const entry = this.selectEntry.get(BigInt(seq));
-      if (entry === undefined || (kind < 0 && Number(entry[1]) >= OP_WITHDRAWN)) continue;
-      const found = this.computeEntryKeys(entry)[Math.max(kind, PRIMARY_KEY_KIND)];
+      if (entry === undefined || (kind.type !== "constraint" && Number(entry[1]) >= OP_WITHDRAWN)) continue;
+      const found = this.computeEntryKeys(entry)[kind.type === "constraint" ? kind.constraint : 0];
       if (found !== undefined && encodeIndexKey(found) === text && accepts?.(seq, entry) !== false) return seq;
     }
     return undefined;
@@ -301,7 +318,7 @@ export class PendingIndex {
     return this.computeRowKeys(values, Number(row[1]) === OP_DELETE);
   }
 
-  /** Returns a row's index keys by kind. A UNIQUE value that contains NULL never conflicts, so it has no index key. */
+  /** Returns a row's index keys by constraint. A UNIQUE value that contains NULL never conflicts, so it has no index key. */
   private computeRowKeys(row: readonly (SqlValue | undefined)[], isDeleted: boolean): (IndexKey | undefined)[] {
     const { keyIndexes, collations } = this.table;
     const indexKeys: (IndexKey | undefined)[] = [{
@@ -322,7 +339,7 @@ export class PendingIndex {
    * Indexes a key, reusing its slot if it was seen recently. A row that is updated for hours has thousands of entries.
    * Without reuse, each of them would be fetched from the log to find a UNIQUE value that only the newest has.
    */
-  private add(kind: number, indexKey: IndexKey, seq: number): void {
+  private add(kind: ConstraintKind, indexKey: IndexKey, seq: number): void {
     const hash = hashIndexKey(kind, indexKey);
     const last = this.recent.get(hash) ?? this.previousRecent.get(hash);
     if (last?.kind === kind && encodeIndexKey(last.indexKey) === encodeIndexKey(indexKey)) {
@@ -384,8 +401,8 @@ interface IndexKey {
   readonly collations: readonly string[];
 }
 
-function hashIndexKey(kind: number, { values, collations }: IndexKey): number {
-  return hashKey(`${kind}`, values, collations);
+function hashIndexKey(kind: KeyKind, { values, collations }: IndexKey): number {
+  return hashKey(kind.name, values, collations);
 }
 
 function encodeIndexKey({ values, collations }: IndexKey): string {

@@ -2,14 +2,14 @@
  * Completes change log entries whose blobs were reserved with `zeroblob()` and then filled by `sqlite3_blob_write`.
  * Incremental I/O fires no trigger, so the entry has the zeros and only the table has the contents.
  */
-import type { Database, Statement } from "../../core/database_interface.ts";
+import type { Database, Row, Statement } from "../../core/database_interface.ts";
 import type { SqlValue } from "../../wire/change.ts";
 import { schemaVersion, type Table } from "../catalog/introspect.ts";
 import { BusyError } from "../driver/connection.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { id, knownCollate } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
-import type { ReadRunner, StoredEntry } from "./entry_reader.ts";
+import type { StoredEntry } from "./entry_reader.ts";
 import { type ClassifyingLog, PendingIndex } from "./pending_index.ts";
 import { logName, valueColumn } from "./triggers.ts";
 
@@ -35,31 +35,36 @@ export class StreamedBlobs {
   ) {}
 
   /**
-   * Replaces unfilled blobs in `entry` with their contents. Only a row's newest entry is changed: for an older entry the
-   * table may hold the value of a later transaction, which must not be published early.
+   * Replaces unfilled blobs in `entries` with their contents. Only a row's newest entry is changed: for an older entry
+   * the table may hold the value of a later transaction, which must not be published early.
    * @throws BusyError if the table must be read and a schema change has not been loaded yet
    */
-  fill({ seq, values }: StoredEntry, log: Log, runRead: ReadRunner): void {
-    const { rowid, keyIndexes } = this.table;
+  fill(entries: readonly StoredEntry[], log: Log): void {
+    const { rowid, columns, keyIndexes } = this.table;
     // SQLite allows incremental writes neither to WITHOUT ROWID tables nor to key columns.
     if (rowid === undefined) return;
-    for (let column = 0; column < values.length; column++) {
-      if (!endsInZeros(values[column]!) || keyIndexes.includes(column)) continue;
-      // Another node may have set a column that was added after the entry was logged.
-      if (log.columnsAddedAfter(seq).includes(column)) continue;
-      const contents = runRead(() => this.readContents(seq, column));
-      if (contents === undefined) continue;
-      // This check follows the read, so that it detects a concurrent update of the row.
-      const key = keyIndexes.map((index) => values[index]!);
-      if (this.newestEntry(key, column, log, runRead) === seq) values[column] = contents;
+    for (let column = 0; column < columns.length; column++) {
+      const candidates = entries.filter(({ values }) => endsInZeros(values[column]!));
+      if (candidates.length === 0 || keyIndexes.includes(column)) continue;
+      for (const [index, contents] of this.readContents(candidates, column)) {
+        const { seq, values } = candidates[Number(index)]!;
+        // Another node may have set a column that was added after the entry was logged.
+        if (log.columnsAddedAfter(seq).includes(column)) continue;
+        // This check follows the read, so that it detects a concurrent update of the row.
+        const key = keyIndexes.map((index) => values[index]!);
+        if (this.newestEntry(key, column, log) === seq) values[column] = contents as Uint8Array;
+      }
     }
   }
 
-  /** Returns the blob in the entry's row if it has the logged length but different contents. */
-  private readContents(seq: number, column: number): Uint8Array | undefined {
+  /**
+   * Returns the index of each entry whose row has a blob of the logged length but with different contents, and that
+   * blob. Many ordinary blobs end in zeros too, so all entries are compared in one query.
+   */
+  private readContents(entries: readonly StoredEntry[], column: number): Row[] {
     const lookup = this.lookups[column] ??= new LazyStatement(this.db, () => lookupSql(this.table, column));
     try {
-      return lookup.get(BigInt(seq))?.[0] as Uint8Array | undefined;
+      return lookup.all(JSON.stringify(entries.map(({ seq }) => seq)));
     } finally {
       // After a rename, the lookup may have failed or read a different table.
       this.checkSchema();
@@ -71,7 +76,7 @@ export class StreamedBlobs {
   }
 
   /** Returns the newest entry that publishes a row's column. */
-  private newestEntry(key: readonly SqlValue[], column: number, log: Log, runRead: ReadRunner): number {
+  private newestEntry(key: readonly SqlValue[], column: number, log: Log): number {
     const pending = this.pending ??= new PendingIndex(
       this.db,
       { ...this.table, uniques: [] },
@@ -80,22 +85,24 @@ export class StreamedBlobs {
       log,
     );
     pending.discardBefore(log.lowest());
-    while (!runRead(() => pending.indexNextBatch()));
+    while (!pending.indexNextBatch());
     const patch = pending.findPatchedColumns(key).find((patched) => patched.column === column);
     return Math.max(pending.findNewestEntry(key) ?? 0, patch?.seq ?? 0);
   }
 }
 
 function endsInZeros(value: SqlValue): boolean {
-  if (!(value instanceof Uint8Array) || value[value.length - 1] !== 0) return false;
-  return value.subarray(-ZERO_TAIL_BYTES).every((byte) => byte === 0);
+  if (!(value instanceof Uint8Array) || value.length === 0) return false;
+  for (let i = Math.max(0, value.length - ZERO_TAIL_BYTES); i < value.length; i++) if (value[i] !== 0) return false;
+  return true;
 }
 
 function lookupSql({ name, columns, key, collations }: Table, column: number): string {
   const [stored, logged] = [`t.${id(columns[column]!)}`, `l.${id(valueColumn(columns[column]!))}`];
   const sameRow = key.map((part, i) => `t.${id(part)}${knownCollate(collations[i]!)} = +l.${id(valueColumn(part))}`)
     .join(" AND ");
-  return `SELECT ${stored} FROM main.${id(logName(name))} AS l CROSS JOIN main.${id(name)} AS t
-    WHERE l.seq = ? AND ${sameRow} AND typeof(${stored}) = 'blob' AND length(${stored}) = length(${logged})
+  return `SELECT s.key, ${stored}
+    FROM json_each(?) AS s CROSS JOIN main.${id(logName(name))} AS l CROSS JOIN main.${id(name)} AS t
+    WHERE l.seq = s.value AND ${sameRow} AND typeof(${stored}) = 'blob' AND length(${stored}) = length(${logged})
     AND ${stored} COLLATE BINARY <> ${logged}`;
 }

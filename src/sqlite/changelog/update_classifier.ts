@@ -17,10 +17,17 @@ export const OP_WITHDRAWN = 5;
 /** The `op` of a patch that a concurrent insert has overridden. The entry stays in case it was already published. */
 export const OP_WITHDRAWN_PATCH = 6;
 
-/** An update that replaces the whole row, unless the row was concurrently deleted. */
-export const WHOLE_ROW = "whole row";
-/** An update that replaces the row like an insert, because it changes the key or the key contains NULL. */
-export const NEW_ROW = "new row";
+/** How a logged update is published. */
+export type Classification =
+  /** It changes only the columns that the patch names. */
+  | { readonly kind: "patch"; readonly patch: string }
+  /** It replaces the whole row, unless the row was concurrently deleted. */
+  | { readonly kind: "whole row" }
+  /** It replaces the row like an insert, because it changes the key or the key contains NULL. */
+  | { readonly kind: "new row" };
+
+const WHOLE_ROW: Classification = { kind: "whole row" };
+const NEW_ROW: Classification = { kind: "new row" };
 
 export class UpdateClassifier {
   private readonly whole: readonly number[];
@@ -29,8 +36,8 @@ export class UpdateClassifier {
   readonly max: readonly number[];
   /** The columns whose blobs an update without changes assigns. SQLite cannot write an indexed blob in place. */
   private readonly resendable: readonly number[];
-  /** The previous result. Consecutive updates usually change the same columns and can share one string. */
-  private previous = "";
+  /** The previous result. Consecutive updates usually change the same columns and can share it. */
+  private previous = { kind: "patch" as const, patch: "" };
   private readonly actions: string[];
 
   constructor(columns: readonly string[], private readonly key: readonly number[], rules: MergeRules | undefined) {
@@ -45,8 +52,7 @@ export class UpdateClassifier {
     this.actions = columns.map(() => KEEP);
   }
 
-  /** Returns the update's patch, WHOLE_ROW or NEW_ROW. */
-  classify(before: readonly SqlValue[] | undefined, after: readonly SqlValue[]): string {
+  classify(before: readonly SqlValue[] | undefined, after: readonly SqlValue[]): Classification {
     for (const column of this.key) if (after[column] === null) return NEW_ROW;
     if (before === undefined) return WHOLE_ROW;
     const { actions } = this;
@@ -61,7 +67,7 @@ export class UpdateClassifier {
     // A decrease is deliberate, so it is an assignment.
     for (const column of this.max) if (isLarger(after[column]!, before[column]!)) actions[column] = RAISE;
     for (let i = 0; i < actions.length; i++) {
-      if (actions[i] !== this.previous[i]) return this.previous = actions.join("");
+      if (actions[i] !== this.previous.patch[i]) return this.previous = { kind: "patch", patch: actions.join("") };
     }
     return this.previous;
   }
@@ -75,7 +81,6 @@ export class UpdateClassifier {
   }
 }
 
-/** Returns true if a result of `classify` is a patch. */
-export function isPatch(classification: string): boolean {
-  return classification !== WHOLE_ROW && classification !== NEW_ROW;
+export function isSameClassification(a: Classification, b: Classification): boolean {
+  return a.kind === "patch" && b.kind === "patch" ? a.patch === b.patch : a.kind === b.kind;
 }

@@ -7,7 +7,7 @@ import { deriveMergeRules, hasWritingBeforeTrigger, type MergeRules } from "../c
 import { ChangeLog, type ClassifiedEntry } from "../changelog/change_log.ts";
 import { recaptureRows } from "../changelog/recapture_rows.ts";
 import { logName, type UpdateCapture } from "../changelog/triggers.ts";
-import { OP_MERGED_UPDATE, UpdateClassifier } from "../changelog/update_classifier.ts";
+import { isSameClassification, OP_MERGED_UPDATE, UpdateClassifier } from "../changelog/update_classifier.ts";
 import { id } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
 import { type MergePolicy, resolveTablePolicy } from "../metadata/merge_policy.ts";
@@ -58,7 +58,8 @@ export function recaptureReclassifiedRows(
   if (previous === undefined || merge === undefined || JSON.stringify(previous) === JSON.stringify(merge)) return;
   const previousClassifier = new UpdateClassifier(table.columns, table.keyIndexes, previous);
   recaptureMatching(db, table, encoding, merge, 0, ({ before, values, classification }) => {
-    return classification !== undefined && previousClassifier.classify(before, values) !== classification;
+    return classification !== undefined &&
+      !isSameClassification(previousClassifier.classify(before, values), classification);
   });
 }
 
