@@ -111,6 +111,7 @@ export class Replication {
       // The delay protects application transactions that read and then write. A read-only replica has none.
       maxDelayMs: readOnly ? 0 : options.maxApplyDelayMs,
       lastAppCommitAt: () => commits.lastAppCommitAt,
+      isFarBehind: () => this.link.subscribers.some(({ isQueueFull }) => isQueueFull),
       hadOnlyReaders: readStatusFile(place)?.onlyReaders,
       isUrgent: () => this.lease.isApplyUrgent,
     });

@@ -148,3 +148,14 @@ test("keeps checking for the commit behind a file event only while the write loc
   assert.equal(watcher.getRecheckDelayMs(IDLE_MS + 2), Infinity);
   db.close();
 });
+
+test("counts entries from before the start as a commit of the application", () => {
+  using db = openDatabase(":memory:");
+  const times = [0, 1].map((changes) => {
+    const watcher = new CommitWatcher(db);
+    watcher.getPollIntervalMs(IDLE_MS);
+    watcher.recordScan(IDLE_MS, changes);
+    return watcher.lastAppCommitAt;
+  });
+  assert.deepEqual(times, [-Infinity, IDLE_MS]);
+});

@@ -9,7 +9,7 @@ import { createProblems } from "../harness/recording_log.ts";
 
 /** A replicated row arrives every millisecond, and some reader has always seen the latest commit. */
 function createReceiver(maxDelayMs?: number, hadOnlyReaders = false) {
-  const app = { now: 0, commits: 0, lastCommitAt: -Infinity };
+  const app = { now: 0, commits: 0, lastCommitAt: -Infinity, isFarBehind: false };
   const runtime = {
     clock: { now: () => app.now },
     openTransactions: () => ({ reading: () => app.commits, writing: () => false }),
@@ -17,6 +17,7 @@ function createReceiver(maxDelayMs?: number, hadOnlyReaders = false) {
   const windows = new CommitWindows(openDatabase(":memory:"), runtime, {
     maxDelayMs,
     hadOnlyReaders,
+    isFarBehind: () => app.isFarBehind,
     lastAppCommitAt: () => app.lastCommitAt,
   });
   const problems = createProblems({ debug() {}, info() {}, warn() {}, error() {} });
@@ -31,7 +32,7 @@ function createReceiver(maxDelayMs?: number, hadOnlyReaders = false) {
     for (const end = app.now + ms; app.now < end; app.now++) {
       monitor.clearIfExpired(app.now);
       if (windows.tryRun(() => true)) {
-        const waitedMs = windows.recordCommit(false);
+        const waitedMs = windows.recordCommit(app.isFarBehind);
         if (!windows.hasOnlyReaders) monitor.recordWait(app.now, waitedMs, waitedMs + otherLagMs);
         app.commits++;
         result.immediateShare += 1 / ms;
@@ -43,7 +44,7 @@ function createReceiver(maxDelayMs?: number, hadOnlyReaders = false) {
     }
     return result;
   };
-  return { run, windows, listProblems: () => problems.active.map(({ code, stands }) => [code, stands]) };
+  return { app, run, windows, listProblems: () => problems.active.map(({ code, stands }) => [code, stands]) };
 }
 
 test("stops waiting for readers that never write", () => {
@@ -82,6 +83,21 @@ test("does not wait again after a restart for readers that never wrote, until th
   assert.ok(run(2_000).immediateShare > 0.85);
   assert.ok(run(1_200, 20).committed > 0);
   assert.equal(windows.hasOnlyReaders, false);
+});
+
+test("stops waiting for readers much sooner while catching up, but still notices a writer", () => {
+  const { app, run, windows } = createReceiver();
+  app.isFarBehind = true;
+  assert.ok(run(2_000).immediateShare > 0.85);
+  assert.ok(run(1_200, 4).committed > 0);
+  assert.equal(windows.hasOnlyReaders, false);
+});
+
+test("waits as usual while catching up if the application has written recently", () => {
+  const { app, run } = createReceiver();
+  app.isFarBehind = true;
+  app.lastCommitAt = -10_000;
+  assert.deepEqual(run(900, 400), { immediateShare: 0, committed: 2, rejected: 0 });
 });
 
 test("warns while waiting for the application causes most of the lag", () => {

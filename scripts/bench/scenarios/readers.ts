@@ -13,6 +13,7 @@ const RESTART_ROWS = 300;
 const PAUSE_S = 0.01;
 const POLL_INTERVAL_S = 0.0005;
 const BACKLOG_ROWS = 500_000;
+const QUICK_BACKLOG_ROWS = 200_000;
 const BACKLOG_ROWS_PER_TRANSACTION = 100;
 /** The local writer averages five transactions per second. Each works for 5 ms between its read and its write. */
 const LOCAL_PAUSE_S = 0.2;
@@ -82,12 +83,12 @@ export const COUNTING_READER: Scenario = {
   measure: (run) =>
     measureSystems(
       run,
-      ({ name }) => new Measurement("counting-reader", name, "catch-up", BACKLOG_ROWS),
+      ({ name }) => new Measurement("counting-reader", name, "catch-up", run.quick ? QUICK_BACKLOG_ROWS : BACKLOG_ROWS),
       async (result, system) => {
         await using cluster = await startCluster({ system });
-        const quiet = await measureCatchUp(cluster);
+        const quiet = await measureCatchUp(cluster, result.rows);
         await using reader = await Application.start(cluster.node(1).database.path);
-        const catchUp = await measureCatchUp(cluster, () => reader.startCounting(TABLE));
+        const catchUp = await measureCatchUp(cluster, result.rows, () => reader.startCounting(TABLE));
         result.add({ catchUp, catchUpShare: catchUp / quiet });
         return `${catchUp.toFixed(0)} rows/s, ${quiet.toFixed(0)} rows/s without the reader`;
       },
@@ -144,16 +145,20 @@ export async function measureDelays(cluster: NodeGroup, rows: number, pauseS = P
 }
 
 /** Returns the rows per second from the restart of the receiver until it has applied a backlog. */
-async function measureCatchUp(cluster: Cluster, beforeRestart?: () => Promise<void>): Promise<number> {
+async function measureCatchUp(
+  cluster: Cluster,
+  rows = BACKLOG_ROWS,
+  beforeRestart?: () => Promise<void>,
+): Promise<number> {
   const [{ app }, receiver, first] = [cluster.node(0), cluster.node(1), await nextId(cluster)];
   await receiver.stop();
-  await app.write(createWorkload(BACKLOG_ROWS, { first }), BACKLOG_ROWS_PER_TRANSACTION);
+  await app.write(createWorkload(rows, { first }), BACKLOG_ROWS_PER_TRANSACTION);
   await cluster.waitUntilDrained();
   await beforeRestart?.();
   const restartedAt = await app.now();
   await receiver.spawn();
-  const last = first + BACKLOG_ROWS - 1;
+  const last = first + rows - 1;
   const { reached, seen } = await receiver.reader.watch(`SELECT max(id) FROM ${TABLE}`, last, PAUSE_S, TIMEOUT_S);
   if (!reached) throw new Error(`${receiver.name} did not catch up in time`);
-  return rate(BACKLOG_ROWS, seen.at(-1)![1] - restartedAt);
+  return rate(rows, seen.at(-1)![1] - restartedAt);
 }

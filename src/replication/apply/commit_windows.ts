@@ -51,6 +51,12 @@ const LONG_TRANSACTION_MS = 250;
  */
 const ONLY_READERS_AFTER_MS = 2_000;
 /**
+ * A node that is catching up concludes the same once readers have cost it CATCH_UP_PATIENCE_MS, in waits of any length
+ * and in rolled-back work, provided that the application has not committed within RECENT_COMMIT_MS.
+ */
+const CATCH_UP_PATIENCE_MS = 200;
+const RECENT_COMMIT_MS = 30_000;
+/**
  * A transaction that Marmot has failed leaves no commit behind, so an application that starts to write could go
  * unnoticed. After every SKIP_MS, Marmot therefore waits briefly, which lets such a transaction finish. For longer
  * transactions, it waits for the full time once per FULL_WAIT_INTERVAL_MS.
@@ -86,6 +92,8 @@ export interface CommitWindowOptions {
   readonly maxDelayMs?: number | undefined;
   /** Returns the time at which a commit by another process was last observed. */
   readonly lastAppCommitAt: () => number;
+  /** Returns true if more messages are waiting than the node can queue. */
+  readonly isFarBehind?: () => boolean;
   /** The value of `hasOnlyReaders` when the node last ran, which then need not be detected again. */
   readonly hadOnlyReaders?: boolean | undefined;
   /** Returns true while a request is waiting for Marmot's commits, which then wait for nothing. */
@@ -97,9 +105,9 @@ export class CommitWindows {
   private readonly appTransactions: OpenTransactions | undefined;
   private readonly clock: Clock;
   private readonly maxDelayMs: number;
-  private readonly isUrgent: CommitWindowOptions["isUrgent"];
-  private readonly lastAppCommitAt: () => number;
   private fruitless: FruitlessWaits | undefined;
+  /** The time that readers have cost since the node fell far behind. Undefined if it is not, or the application writes. */
+  private catchUpLossMs: number | undefined;
   private wait: WindowWait | undefined;
   /**
    * True if the wait has reached its limit, so the current transaction proceeds and may fail one of the application's.
@@ -116,10 +124,12 @@ export class CommitWindows {
   private cautionMs = 0;
   private cautiousUntil = -Infinity;
 
-  constructor(private readonly db: Database, { clock, openTransactions }: Runtime, options: CommitWindowOptions) {
-    this.isUrgent = options.isUrgent;
+  constructor(
+    private readonly db: Database,
+    { clock, openTransactions }: Runtime,
+    private readonly options: CommitWindowOptions,
+  ) {
     this.maxDelayMs = options.maxDelayMs ?? DEFAULT_MAX_APPLY_DELAY_MS;
-    this.lastAppCommitAt = options.lastAppCommitAt;
     this.clock = clock;
     this.appTransactions = openTransactions?.(db.path);
     if (options.hadOnlyReaders) this.addFruitlessWait(ONLY_READERS_AFTER_MS, clock.now());
@@ -128,7 +138,7 @@ export class CommitWindows {
   /** True if the application's transactions have left no window for a while, and none of them has written since. */
   get hasOnlyReaders(): boolean {
     const { fruitless } = this;
-    return fruitless?.since === this.lastAppCommitAt() && fruitless.totalMs >= ONLY_READERS_AFTER_MS;
+    return fruitless?.since === this.options.lastAppCommitAt() && fruitless.totalMs >= ONLY_READERS_AFTER_MS;
   }
 
   /**
@@ -139,7 +149,9 @@ export class CommitWindows {
    */
   tryRun<T>(action: (isUnthrottled: boolean) => T): T | undefined {
     this.isOverdue = false;
-    if (this.isUrgent?.()) return action(true);
+    if (this.options.isUrgent?.()) return action(true);
+    if (this.clock.now() - this.options.lastAppCommitAt() < RECENT_COMMIT_MS) this.catchUpLossMs = undefined;
+    else if (this.options.isFarBehind?.()) this.catchUpLossMs ??= 0;
     if (this.clock.now() < this.notBefore || !this.mayBegin()) return undefined;
     const start = this.attemptedAt = this.clock.now();
     this.db.beforeCommit = () => {
@@ -155,6 +167,8 @@ export class CommitWindows {
       return action(this.wasUnthrottled);
     } catch (error) {
       if (!(error instanceof InterruptedError)) throw error;
+      // A wait that began before this attempt already includes it.
+      if (this.catchUpLossMs !== undefined) this.catchUpLossMs += Math.max(0, this.wait!.since - start);
       this.cautionMs = Math.min(MAX_CAUTION_MS, Math.max(MIN_CAUTION_MS, 2 * this.cautionMs));
       this.cautiousUntil = this.clock.now() + this.cautionMs;
       return undefined;
@@ -192,6 +206,8 @@ export class CommitWindows {
     if (!hasWaitedLong) this.cautionMs = 0;
     this.hasBacklog = hasMore && (this.hasBacklog || this.wasUnthrottled);
     this.endWait();
+    if (!hasMore) this.catchUpLossMs = undefined;
+    else if (this.catchUpLossMs !== undefined) this.catchUpLossMs += waitedMs;
     return waitedMs;
   }
 
@@ -200,11 +216,16 @@ export class CommitWindows {
     this.wait = undefined;
     if (!this.isOverdue || wait === undefined) return;
     const now = this.clock.now();
-    this.addFruitlessWait(now - Math.max(wait.since, this.lastAppCommitAt()), now);
+    const waitedMs = now - Math.max(wait.since, this.options.lastAppCommitAt());
+    this.addFruitlessWait(this.delaysCatchUp(wait, now) ? ONLY_READERS_AFTER_MS : waitedMs, now);
+  }
+
+  private delaysCatchUp({ since }: WindowWait, now: number): boolean {
+    return this.catchUpLossMs !== undefined && this.catchUpLossMs + now - since >= CATCH_UP_PATIENCE_MS;
   }
 
   private addFruitlessWait(ms: number, now: number): void {
-    const since = this.lastAppCommitAt();
+    const since = this.options.lastAppCommitAt();
     if (this.fruitless?.since !== since) this.fruitless = { since, totalMs: 0, skipUntil: 0, nextFullWaitAt: 0 };
     const { fruitless } = this;
     fruitless.totalMs += ms;
@@ -257,6 +278,7 @@ export class CommitWindows {
     const wait = this.wait ??= { since: now, firstCommit: reading, reading, readingSince: now };
     if (wait.reading !== reading) [wait.reading, wait.readingSince] = [reading, now];
     if (now - wait.since >= this.maxWaitMs(now)) return true;
+    if (!this.hasOnlyReaders && this.delaysCatchUp(wait, now)) return true;
     if (this.hasBacklog) return now - wait.since >= MAX_BACKLOG_WAIT_MS;
     return reading - wait.firstCommit >= MAX_WAIT_COMMITS || now - wait.readingSince >= MAX_READER_WAIT_MS;
   }

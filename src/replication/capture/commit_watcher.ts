@@ -68,6 +68,8 @@ export class CommitWatcher {
   /** The time of the last file event, including this connection's own, or of the last poll that replaced events. */
   private notifiedAt = -Infinity;
   private externalCommitAt = -Infinity;
+  /** The time of the first scan if it found entries, and otherwise -Infinity. Undefined before that scan. */
+  private foundEntriesAt: number | undefined;
   /** The time of the first poll. What other connections did before it is unknown. */
   private watchingSince: number | undefined;
   private ownCommitAt = -Infinity;
@@ -134,9 +136,12 @@ export class CommitWatcher {
     return { external: Math.max(this.externalCommitAt, this.watchingSince ?? -Infinity), own: this.ownCommitAt };
   }
 
-  /** The time at which a commit of another connection was last observed, or -Infinity if there was none. */
+  /**
+   * The time at which a commit of another connection was last observed, or -Infinity if there was none. Entries that
+   * the first scan finds count as one.
+   */
   get lastAppCommitAt(): number {
-    return this.externalCommitAt;
+    return Math.max(this.externalCommitAt, this.foundEntriesAt ?? -Infinity);
   }
 
   /**
@@ -173,6 +178,7 @@ export class CommitWatcher {
 
   /** Records a scan and schedules the next one. */
   recordScan(start: number, changes: number): void {
+    this.foundEntriesAt ??= changes > 0 ? start : -Infinity;
     this.addLoad(start, changes);
     if (changes > BUSY_CHANGES) {
       const { min, max, sustained } = BUSY_SCAN_INTERVAL_MS;
