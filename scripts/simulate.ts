@@ -5,6 +5,7 @@
  *     deno task simulate --seed S [--steps K] [--trace]              run one history, or its first K actions
  *     deno task simulate --seed S --seed T…                          run several histories in one process
  *     … --heal                                                       also purge streams and resync nodes
+ *     … --lease                                                      also run requests under the write lease
  *     deno task simulate --mutants [--only NAME]… [--json FILE]      measure how soon each injected bug is detected
  *
  * --json saves the result and its commit when the run ends, replacing the file. For a failing history, the script
@@ -35,10 +36,10 @@ const MUTANT_SEEDS = 2_000;
 const TESTED_PATHS = ["src", "tests/harness/simulation"];
 
 /** Applies to every history in this run, and is passed on to worker processes. */
-const HEAL_FLAGS = process.argv.includes("--heal") ? ["--heal"] : [];
+const MODE_FLAGS = ["--heal", "--lease"].filter((flag) => process.argv.includes(flag));
 
 const simulate = (options: HistoryOptions): Promise<HistoryResult> =>
-  runHistory({ ...options, resyncs: HEAL_FLAGS.length > 0 });
+  runHistory({ ...options, resyncs: MODE_FLAGS.length > 0, leases: MODE_FLAGS.includes("--lease") });
 const print = (line: string) => void process.stdout.write(`${line}\n`);
 
 async function main(): Promise<number> {
@@ -53,6 +54,7 @@ async function main(): Promise<number> {
       json: { type: "string" },
       trace: { type: "boolean" },
       heal: { type: "boolean" },
+      lease: { type: "boolean" },
       digests: { type: "boolean" },
       mutants: { type: "boolean" },
       only: { type: "string", multiple: true },
@@ -203,7 +205,7 @@ function spawnWorker(
     String(stride),
     "--seconds",
     String(seconds),
-    ...HEAL_FLAGS,
+    ...MODE_FLAGS,
   ];
   const child = spawn(execPath, args, { stdio: ["ignore", "pipe", "inherit"] });
   createInterface({ input: child.stdout }).on("line", (line) => recordResult(JSON.parse(line)));
@@ -222,7 +224,7 @@ async function shrinkFailure({ seed, failedAt }: SeedReport): Promise<void> {
     const { failure } = await simulate({ seed, steps });
     if (failure === undefined) continue;
     print(`seed ${seed} fails after ${steps} actions: ${failure}`);
-    return print(`  deno task simulate --seed ${seed} --steps ${[steps, "--trace", ...HEAL_FLAGS].join(" ")}`);
+    return print(`  deno task simulate --seed ${seed} --steps ${[steps, "--trace", ...MODE_FLAGS].join(" ")}`);
   }
   print(`seed ${seed} passed when replayed, so the simulation is not deterministic`);
 }

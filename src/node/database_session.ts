@@ -97,10 +97,9 @@ export class DatabaseSession {
     }
     await this.retry(() => this.storeConflictLimits());
     const last = previous?.replication.status() ?? readStatusFile(place);
-    if (await this.retry(() => isDatabaseRolledBack(last, db))) {
-      problems.recordEvent("databaseRolledBack", { db: place.dbPath });
-    }
-    await this.retry(() => replication.lease.open());
+    const isOlderCopy = await this.retry(() => isDatabaseRolledBack(last, db));
+    if (isOlderCopy) problems.recordEvent("databaseRolledBack", { db: place.dbPath });
+    await this.retry(() => replication.lease.open(isOlderCopy));
   }
 
   /** Runs the replication loop until the session or the node stops. */

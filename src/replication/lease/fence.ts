@@ -35,14 +35,19 @@ export class Fence {
     this.rewinding = options.problems.condition({ subject: "node", message, level: "warn" });
   }
 
-  /** Reads the stored state. Call it after the installation. */
-  load(): void {
+  /**
+   * Reads the stored state. Call it after the installation.
+   * @param isOlderCopy true if the file may again contain writes that this process has confirmed or discarded
+   */
+  load(isOlderCopy: boolean): void {
     const { db, engine, lease } = this.options;
     this.settledTicket = readSettledTicket(db);
     // Work is admitted only after its grant has been committed, so that commit records that it may have run.
     const [holder] = listOpenTickets(engine.applier.getAcceptanceState(0));
     const wasHolder = holder?.origin === engine.nodeId && holder.ticket > this.settledTicket;
-    lease.mayHaveUnconfirmed ??= wasHolder || this.isFenced;
+    const mayHaveRun = wasHolder || this.isFenced;
+    lease.mayHaveUnconfirmed ??= mayHaveRun;
+    lease.mayHaveUnconfirmed ||= isOlderCopy && mayHaveRun;
   }
 
   /** This node's latest revoked ticket as of the cursor, or 0. */

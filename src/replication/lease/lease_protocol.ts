@@ -89,10 +89,10 @@ export class LeaseProtocol implements LeaseSession {
   }
 
   /** Takes over from the previous session. Throws, without effect, if the database is locked. */
-  open(): void {
+  open(isOlderCopy: boolean): void {
     const { db, lease } = this.options;
     this.clusterId = readPosition(db).cluster;
-    this.fence.load();
+    this.fence.load(isOlderCopy);
     this.handledFence = this.fence.settledTicket;
     lease.session = this;
     // Nobody waits for this confirmation. If a revocation comes first, the fence deals with the writes.

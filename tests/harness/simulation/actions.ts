@@ -35,6 +35,7 @@ type Action = (world: World, node: SimulatedNode) => void | Promise<void>;
  * - `save` copies a database file, and `travel` rolls the file back to such a copy.
  * - `change` runs the node's next schema change.
  * - `switch` changes the node's merge mode.
+ * - `request` runs a request under the write lease, and `revoke` makes a waiting node revoke the lease.
  * - `twin` starts Marmot on a plain copy of a running node's file.
  */
 const ACTIONS: Readonly<Record<string, Action>> = {
@@ -121,6 +122,8 @@ const ACTIONS: Readonly<Record<string, Action>> = {
     counters.add("merge policy switches");
     alive.running["active"]!.replication.useMergePolicy(buildPolicy(scenario, random.pick(["row", "column"] as const)));
   },
+  request: ({ leases }, node) => leases.startRequest(node),
+  revoke: ({ leases }, node) => leases.revoke(node),
   travel: rollBackFile,
   clone,
   compare: verifyTables,
@@ -179,7 +182,8 @@ async function rollBackFile(world: World, node: SimulatedNode): Promise<void> {
   const copies = node.copies.filter(({ changes }) => !scenario.migrations?.renames || changes === node.changes);
   if (copies.length === 0) return;
   const copy = random.pick(copies);
-  const method = random.below(3);
+  // Leased work that runs on a replaced file before Marmot notices would read stale rows.
+  const method = scenario.hasLeases ? 0 : random.below(3);
   counters.add("file rollbacks");
   world.trace(node.name, () => `rolls back to ${copy.path}, ${["while stopped", "as a new file", "in place"][method]}`);
   if (method === 0) node.kill();

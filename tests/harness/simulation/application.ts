@@ -4,6 +4,7 @@ import { migratingStatement, type Migrations, rebuiltTable } from "./migrations.
 import type { SimulatedNode } from "./node.ts";
 import { mayChangeClusterSchema, mayMigrate } from "./operator.ts";
 import type { TableSpec } from "./tables.ts";
+import { LEASED_TABLES } from "./leasing.ts";
 import { drawIntentStatement, INTENT } from "./intent.ts";
 
 /** An error to inject into one of Marmot's statements. */
@@ -39,6 +40,12 @@ export class Application {
     if (!this.awaitsCapture) return this.tryWrite();
     world.counters.add("transactions without triggers");
     return migrationModel!.withoutTriggers(file, this.node.rebuilt!, () => this.tryWrite());
+  }
+
+  /** Commits the given statements as one transaction. */
+  commit(sql: string): void {
+    this.node.file.app.exec(`BEGIN IMMEDIATE; ${sql}; COMMIT`);
+    this.recordCommit();
   }
 
   private tryWrite(): boolean {
@@ -194,7 +201,8 @@ export class Application {
   private drawStatements(): string[] {
     const { world } = this.node;
     const { random, scenario } = world;
-    const own = scenario.tables.filter(({ name }) => name !== "pair" && name !== "ledger" && name !== INTENT.name);
+    const own = scenario.tables.filter(({ name }) => name !== "pair" && name !== "ledger" && name !== INTENT.name)
+      .filter((table) => !LEASED_TABLES.includes(table));
     const drawStatements = Array.from(
       { length: 1 + random.below(random.below(6) === 0 ? 10 : 3) },
       () =>
@@ -207,7 +215,8 @@ export class Application {
       drawStatements.splice(random.below(drawStatements.length + 1), 0, `REPLACE INTO pair VALUES (1, ${n})`);
       drawStatements.push(`REPLACE INTO pair VALUES (2, ${n})`);
     }
-    if (random.below(3) === 0) {
+    // A rewind does not undo the ledger's trigger, whose table is not replicated.
+    if (random.below(3) === 0 && !scenario.hasLeases) {
       drawStatements.push(`INSERT INTO ledger VALUES ('${this.node.name}-${world.next()}', 1)`);
     }
     if (scenario.merging !== "row" && random.below(3) > 0) {

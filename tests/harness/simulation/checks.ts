@@ -34,6 +34,7 @@ function checkState(world: World, node: SimulatedNode): void {
   world.counters.add("checks");
   const summary = node.file.readSummary();
   const pending = checkNoEcho(world, node, summary);
+  world.recordDiscardable(node);
   // The reference model covers only whole batches. The state is compared once the rest of the batch is applied.
   if (summary.isPartiallyApplied) return world.counters.add("partially applied batches observed");
   checkAtomicity(world, node, summary);

@@ -6,13 +6,20 @@ import { RANGE_STAMP_PREFIX } from "./oracle.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
 import type { Entry } from "./entries.ts";
+import { isFenced } from "./leasing.ts";
 import { checkIntent } from "./intent.ts";
 
 /** Returns the reason why the cluster has not yet settled. Once it has, runs the final checks and returns undefined. */
 export function checkSettled(world: World): string | undefined {
   const cutOffs = world.nodes.map((node) => cutOff(world, node));
-  const healthy = world.nodes.filter((_, index) => !cutOffs[index]!.includes(true));
+  const following = world.nodes.filter((_, index) => !cutOffs[index]!.includes(true));
+  // A rewind needs a peer that is not rewinding itself. Without one, the node only has to report it.
+  const hasDonor = following.some((node) => !isFenced(node));
+  const isStuck = (node: SimulatedNode) =>
+    !hasDonor && node.alive?.started && node.alive.running.status().lease?.rewinding;
+  const healthy = following.filter((node) => !isStuck(node));
   for (const [index, node] of world.nodes.entries()) {
+    if (isStuck(node) && node.alive!.running.status().stops.length > 0) continue;
     const reason = findUnsettledReason(world, node, cutOffs[index]!, healthy);
     if (reason !== undefined) return `${node.name}: ${reason}`;
   }
@@ -24,6 +31,7 @@ export function checkSettled(world: World): string | undefined {
   checkNoWriteLost(world, healthy, accepted);
   checkIntent(world, healthy, accepted);
   checkOriginOrder(world);
+  if (world.scenario.hasLeases) { for (const node of healthy) world.leases.checkResult(node, stopped === 0); }
   return undefined;
 }
 
@@ -107,7 +115,7 @@ function findUnsettledReason(
   if (pending.length > 0 && !cutOff.includes(true)) {
     return `pending: ${pending.map(({ table, seq }) => `${table} ${seq}`)}`;
   }
-  return undefined;
+  return cutOff.includes(true) ? undefined : world.leases.findUnsettledReason(node);
 }
 
 /**
@@ -152,14 +160,14 @@ function listAccepted({ broker, model }: World): Entry[] {
 }
 
 /**
- * Checks that every committed write is an accepted change in a stream, unless a file rollback undid it or it is a patch
- * whose row another node deleted. In a resync, a displaced row counts as deleted too.
+ * Checks that every committed write is an accepted change in a stream, unless a file rollback or a rewind undid it or
+ * it is a patch whose row another node deleted. In a resync, a displaced row counts as deleted too.
  */
 function checkNoWriteLost(world: World, nodes: readonly SimulatedNode[], entries: readonly Entry[]): void {
   const accepted = new Set(entries.map(({ stamp }) => stamp));
-  for (const { name, requiredStamps, wasResynced } of nodes) {
+  for (const { name, requiredStamps, discardableStamps, wasResynced } of nodes) {
     const remoteDeletes = entries.filter(({ op, stamp }) => op === 3 && !requiredStamps.has(stamp));
-    for (const stamp of requiredStamps.difference(accepted)) {
+    for (const stamp of requiredStamps.difference(accepted).difference(discardableStamps)) {
       const lost = world.entries.get(stamp);
       const isPatch = lost.patch !== undefined || lost.updatedId !== undefined;
       if (!isPatch || !(wasResynced || remoteDeletes.some((deleted) => mayDeleteRow(deleted, lost)))) {

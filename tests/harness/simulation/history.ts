@@ -12,6 +12,7 @@ import { Killed } from "./connection.ts";
 import type { Counters } from "./counters.ts";
 import { checkSettled, restoreEmptiedTables } from "./final_checks.ts";
 import { type Focus, FOCUSES } from "./focus.ts";
+import { withLeases } from "./leasing.ts";
 import { NO_FAULTS } from "./link.ts";
 import { checkFinalRestore } from "./restoring.ts";
 import { drawScenario, type Scenario } from "./scenario.ts";
@@ -52,6 +53,8 @@ export interface HistoryOptions {
   readonly trace?: Trace;
   /** Purges streams, and lets nodes that lack messages resync from a peer. */
   readonly resyncs?: boolean;
+  /** Runs requests under the write lease. A rewind needs `resyncs`. */
+  readonly leases?: boolean;
 }
 
 export interface HistoryResult {
@@ -93,9 +96,16 @@ function drawSetting(seed: number, random: Random, resyncs: boolean): Scenario {
   return { ...drawn, weights: resyncs ? { ...weights, loseTail: 0, purge: PURGE_WEIGHT } : weights };
 }
 
-export async function runHistory({ seed, steps, trace, resyncs = false }: HistoryOptions): Promise<HistoryResult> {
+/** The reference model for migrating tables does not cover rewinds, so such a setting is drawn again. */
+function drawLeaseSetting(seed: number, random: Random): Scenario {
+  const setting = drawSetting(seed, random, true);
+  return setting.kind === "schema" ? drawLeaseSetting(seed, random) : withLeases(setting, random);
+}
+
+export async function runHistory(options: HistoryOptions): Promise<HistoryResult> {
+  const { seed, steps, trace, resyncs = false, leases = false } = options;
   const random = new Random(seed);
-  const setting = drawSetting(seed, random, resyncs);
+  const setting = leases ? drawLeaseSetting(seed, random) : drawSetting(seed, random, resyncs);
   const folder = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "marmot-sim-"));
   const world = current = new World(random, setting, folder, trace, resyncs);
   let step = 0;

@@ -2,6 +2,7 @@
 import type { Focus } from "./focus.ts";
 import { type Mutant, mutant } from "./mutant.ts";
 import { APPLY } from "./mutants_apply.ts";
+import { LEASE } from "./mutants_lease.ts";
 import { MIGRATIONS } from "./mutants_migrations.ts";
 import { PUBLISH } from "./mutants_publish.ts";
 import { SCHEMA } from "./mutants_schema.ts";
@@ -93,5 +94,6 @@ export const MUTANTS: readonly Mutant[] = [
     focus: FOCUS_BY_NAME[one.name],
   })),
   ...[...MIGRATIONS, ...MERGE_MIGRATIONS].map((one): Mutant => ({ ...one, focus: "schema" })),
+  ...LEASE.map((one): Mutant => ({ ...one, needsLeases: true })),
   ...RESTORES.map((one): Mutant => ({ ...one, focus: "restore" })),
 ].map((one) => ({ ...one, test: TEST_BY_NAME[one.name] }));

@@ -68,13 +68,14 @@ export async function testMutant(mutant: Mutant, firstSeed: number, maxSeeds: nu
 
 async function findFirstFailure(
   folder: string,
-  { focus }: Mutant,
+  { focus, needsLeases }: Mutant,
   firstSeed: number,
   maxSeeds: number,
 ): Promise<{ seed: number; failure: string } | undefined> {
   const options = process.versions.bun === undefined ? ["run", "--quiet", "--allow-all", "--no-check"] : [];
   const script = join(folder, "scripts/simulate.ts");
   const args = [...options, script, "--seed", `${firstSeed}`, "--seeds", `${maxSeeds}`, "--first-failure"];
+  if (needsLeases) args.push("--lease");
   if (focus !== undefined) args.push("--focus", focus);
   const { code, output } = await runRuntime(args, folder);
   if (code === 0) return undefined;

@@ -27,6 +27,8 @@ export class SimulatedNode {
   readonly copies: SavedCopy[] = [];
   /** The stamps of the entries that must be accepted by the end of the history. */
   requiredStamps = new Set<string>();
+  /** The stamps of the entries that were pending after a revocation of the write lease. */
+  readonly discardableStamps = new Set<string>();
   /** For a clone, the stamps of its source's changes that it contains ahead of its cursors. */
   ahead: ReadonlySet<string> = new Set();
   /**

@@ -9,6 +9,7 @@ import { DatabaseSync, type StatementSync } from "node:sqlite";
 import { CONFLICT_SHAPE } from "../../../src/sqlite/metadata/conflicts.ts";
 import { parseLogName } from "../../../src/sqlite/changelog/triggers.ts";
 import { decodePayload, isRepairRange, isRepairRequest } from "../../../src/wire/gap_repair_codec.ts";
+import type { LeaseRecord } from "../../../src/wire/lease_records.ts";
 import { decodeFrame, decodeMessage } from "../../../src/wire/message_codec.ts";
 import { VERIFY_SHAPE } from "../../../src/wire/verify_codec.ts";
 import type { StoredMessage } from "./cluster_broker.ts";
@@ -21,12 +22,21 @@ interface LastAccepted {
   readonly nonce: string;
   readonly epoch: number;
   readonly number: number;
+  /** True once a revocation has closed the epoch. */
+  readonly isClosed?: boolean;
+}
+
+/** The write lease: the waiting origins with the holder first, and the number of requests that have joined the queue. */
+interface LeaseQueue {
+  readonly waiting: readonly { readonly origin: string; readonly ticket: number }[];
+  readonly requests: number;
 }
 
 /** A shard's acceptance state after a message, and the changes that the message applies. */
 export interface MessageOutcome {
   readonly origin: string;
   readonly seen: ReadonlyMap<string, LastAccepted>;
+  readonly lease: LeaseQueue;
   /** The parts of incomplete batches, by origin. */
   readonly parts: ReadonlyMap<string, readonly BatchPart[]>;
   /** The entries that take effect at this message, in order. */
@@ -46,7 +56,31 @@ const PSEUDO_TABLES = [CONFLICT_SHAPE.table, VERIFY_SHAPE.table];
 /** The prefix of the synthetic stamps of rows in a repair range, which no trigger captured. */
 export const RANGE_STAMP_PREFIX = "range ";
 
-const EMPTY_OUTCOME: MessageOutcome = { origin: "", seen: new Map(), parts: new Map(), entries: [] };
+const EMPTY_OUTCOME: MessageOutcome = {
+  origin: "",
+  seen: new Map(),
+  lease: { waiting: [], requests: 0 },
+  parts: new Map(),
+  entries: [],
+};
+
+/** Returns the lease after an accepted message. A revocation also closes the holder's epoch in `seen`. */
+function advanceLease(
+  { waiting, requests }: LeaseQueue,
+  origin: string,
+  record: LeaseRecord | undefined,
+  seen: Map<string, LastAccepted>,
+): LeaseQueue {
+  const [holder, ...rest] = waiting;
+  const others = waiting.filter((one) => one.origin !== origin);
+  if (record?.kind === "release") return { waiting: others, requests };
+  if (record?.kind === "request" && others.length === waiting.length) {
+    return { waiting: [...waiting, { origin, ticket: requests + 1 }], requests: requests + 1 };
+  }
+  if (record?.kind !== "revoke" || record.ticket !== holder?.ticket) return { waiting, requests };
+  seen.set(holder.origin, { ...seen.get(holder.origin)!, isClosed: true });
+  return { waiting: rest, requests };
+}
 
 /** Implements the acceptance rule, and determines which entries take effect at each message. */
 export class StreamModel {
@@ -97,17 +131,18 @@ export class StreamModel {
   }
 
   private computeOutcome(stored: StoredMessage, before: MessageOutcome): MessageOutcome {
-    const { kind, origin, nonce, epoch, number, last, continues, frame } = decodeMessage(stored.data);
+    const { kind, origin, nonce, epoch, number, last, continues, frame, lease: record } = decodeMessage(stored.data);
     const seen = before.seen.get(origin) ?? { nonce: "", epoch: 0, number: 0 };
     const higher = epoch > seen.epoch && number === 1;
-    const next = epoch === seen.epoch && nonce === seen.nonce && number === seen.number + 1;
+    const next = epoch === seen.epoch && nonce === seen.nonce && number === seen.number + 1 && !seen.isClosed;
     const { request: _, ...rest } = before;
     if (!higher && !next) return { ...rest, origin, entries: [] };
     const parts = new Map(before.parts);
     const batchParts = [...(higher ? [] : parts.get(origin) ?? []), { frame, continues }];
     parts.delete(origin);
     if (!last) parts.set(origin, batchParts);
-    const accepted = { origin, seen: new Map(before.seen).set(origin, { nonce, epoch, number }), parts };
+    const after = new Map(before.seen).set(origin, { nonce, epoch, number });
+    const accepted = { origin, seen: after, lease: advanceLease(before.lease, origin, record, after), parts };
     const payload = () => concatBytes(batchParts.map((part) => part.frame));
     if (last && kind === "question") {
       const { head } = decodePayload(payload(), isRepairRequest);

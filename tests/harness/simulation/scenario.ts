@@ -26,6 +26,8 @@ export interface Scenario {
   readonly migrations: Migrations | undefined;
   /** True if each schema change runs on one node and Marmot replicates it. */
   readonly replicatesSchema: boolean;
+  /** True if the applications also run requests under the write lease. */
+  readonly hasLeases?: boolean;
   /** The network faults and latency. */
   readonly network: NetworkFaults;
   /** The durations of a statement in milliseconds. Each node draws one. */

@@ -139,7 +139,7 @@ export function simpleTable(name: string, sql: string, values: Values, keys: Val
   return { name, sql: [sql], columns: ["id", "v", "w"], key: ["id"], keyCollate: "", value };
 }
 
-function twoColumnTable(name: string, type: string): TableSpec {
+export function twoColumnTable(name: string, type: string): TableSpec {
   const sql = [`CREATE TABLE ${name}(id ${type}, n)`];
   return {
     name,

@@ -10,6 +10,7 @@ import { checkInvariants } from "./checks.ts";
 import { ClusterBroker } from "./cluster_broker.ts";
 import { Counters } from "./counters.ts";
 import { Entries } from "./entries.ts";
+import { isFenced, LeaseChecker } from "./leasing.ts";
 import { StreamModel } from "./oracle.ts";
 import { literal } from "./literals.ts";
 import { SimulatedNode } from "./node.ts";
@@ -28,8 +29,9 @@ function formatForDigest(data: Uint8Array): string {
 
 /** Formats a message for the trace. It lists rows only for the first part of a batch. */
 function formatForTrace(data: Uint8Array): string {
-  const { kind, origin, epoch, number, base, part, last, continues, frame } = decodeMessage(data);
+  const { kind, origin, epoch, number, base, part, last, continues, frame, lease } = decodeMessage(data);
   const header = `from ${origin.slice(0, 4)}, ${epoch}.${number}, base ${base}${last ? "" : ", more parts follow"}`;
+  if (lease !== undefined) return `${header}: ${JSON.stringify(lease)}`;
   if (kind !== "changes") return `${kind} ${header}`;
   if (frame.length === 0 || part > 1 || continues) return header;
   const tables = decodeFrame(frame).map(({ table, columns, changes }) => {
@@ -50,6 +52,7 @@ export class World {
   readonly time = new VirtualTime();
   readonly counters = new Counters();
   readonly entries = new Entries();
+  readonly leases = new LeaseChecker(this);
   readonly model: StreamModel;
   readonly broker: ClusterBroker;
   readonly nodes: SimulatedNode[] = [];
@@ -172,6 +175,12 @@ export class World {
       node.requiredStamps.add(pending.stamp);
       this.counters.add("entries");
     }
+    this.recordDiscardable(node);
+  }
+
+  /** Records the entries that a rewind may discard. */
+  recordDiscardable(node: SimulatedNode): void {
+    if (isFenced(node)) { for (const { stamp } of node.file.allPending()) node.discardableStamps.add(stamp); }
   }
 
   /** Runs events until the virtual time `limit`, checking the invariants after each one. */

@@ -1,0 +1,149 @@
+/**
+ * Runs requests under the write lease, and checks its guarantees. A request creates the next numbered issue and
+ * increments a counter, or only reads that counter. It ends with its Marmot process, as under `marmot run`.
+ */
+import { LeaseUnavailableError, OutcomeUnknownError } from "../../../src/core/write_lease_interface.ts";
+import { decodeFrame } from "../../../src/wire/message_codec.ts";
+import type { Random } from "../random.ts";
+import type { SimulatedNode } from "./node.ts";
+import type { SimulatedProcess } from "./process.ts";
+import type { Scenario } from "./scenario.ts";
+import { twoColumnTable } from "./tables.ts";
+import { never } from "./virtual_time.ts";
+import { Violation } from "./violation.ts";
+import type { World } from "./world.ts";
+
+/** `id` is the issue's number, and `n` identifies the request. */
+const ISSUE = twoColumnTable("issue", "INTEGER PRIMARY KEY");
+const COUNTER = twoColumnTable("counter", "INTEGER PRIMARY KEY");
+export const LEASED_TABLES = [ISSUE, COUNTER];
+
+/** The upper bounds for the time before and after a request's transaction. The longest outlasts the silence limit. */
+const WORK_MS = [0, 0, 2, 2, 30, 30, 400, 5_000];
+const HOLD_LIMITS_MS = [Infinity, Infinity, Infinity, 20];
+const LOCK_POLL_MS = 5;
+
+const IS_FENCED_SQL =
+  `SELECT 1 FROM __marmot__node WHERE name = 'lease ' || (SELECT value FROM __marmot__node WHERE name = 'id')
+  AND value ->> '$.fence.ticket' > coalesce((SELECT value + 0 FROM __marmot__node WHERE name = 'settled ticket'), 0)`;
+
+/** Turns a history without migrations into one with leased requests. */
+export function withLeases(scenario: Scenario, random: Random): Scenario {
+  const { weights } = scenario;
+  return {
+    ...scenario,
+    hasLeases: true,
+    shards: 1,
+    steps: 2 * scenario.steps + 10,
+    tables: [...scenario.tables, ...LEASED_TABLES],
+    sql: [...scenario.sql, ...LEASED_TABLES.flatMap(({ sql }) => sql)],
+    weights: {
+      ...weights,
+      write: 12,
+      request: 70,
+      revoke: random.pick([0, 10, 25]),
+      // The guarantees assume that the broker keeps what it has stored. A restore writes without the lease.
+      loseTail: 0,
+      restore: 0,
+      compare: 0,
+      // After a rollback and a purge, a node cannot know which of its entries were accepted.
+      purge: weights.travel! > 0 ? 0 : random.pick([0, 3]),
+    },
+  };
+}
+
+/** Returns true from the commit that applies a node's revocation until it has rewound, or has found that it need not. */
+export function isFenced({ world, file }: SimulatedNode): boolean {
+  return world.scenario.hasLeases === true && file.rows(IS_FENCED_SQL).length > 0;
+}
+
+export class LeaseChecker {
+  /** The number of requests that have not ended, by process. */
+  private readonly running = new Map<SimulatedProcess, number>();
+  /** The issue number that each request has committed. */
+  private readonly committed = new Map<number, { readonly number: number; readonly node: SimulatedNode }>();
+  private readonly confirmed = new Set<number>();
+  private highestConfirmed = 0;
+
+  constructor(private readonly world: World) {}
+
+  startRequest(node: SimulatedNode): void {
+    const process = node.alive;
+    if (!process?.started) return;
+    const count = (change: number) => this.running.set(process, (this.running.get(process) ?? 0) + change);
+    count(1);
+    this.runRequest(node, process).catch((error) => {
+      if (error instanceof LeaseUnavailableError) this.world.counters.add("requests refused");
+      else if (error instanceof OutcomeUnknownError) this.world.counters.add("requests with unknown outcome");
+      else if (!process.dead) this.world.reportViolation(error);
+    }).finally(() => count(-1));
+  }
+
+  private async runRequest(node: SimulatedNode, process: SimulatedProcess): Promise<void> {
+    const { world, world: { random, time } } = this;
+    const [id, isWrite, holdLimitMs] = [world.next(), random.below(5) > 0, random.pick(HOLD_LIMITS_MS)];
+    const [beforeMs, afterMs] = [random.pick(WORK_MS) * random.next(), random.pick(WORK_MS) * random.next()];
+    const sleep = async (ms: number) => {
+      await new Promise<void>((resolve) => time.after(ms, resolve));
+      if (process.dead || !process.started) await never();
+    };
+    const hold = await process.running.writeLease.acquire({ use: id % 8 === 0 ? "command" : "request", holdLimitMs });
+    await sleep(beforeMs);
+    while (node.application.isHoldingLock) await sleep(LOCK_POLL_MS);
+    const count = Number(node.file.rows("SELECT n FROM counter")[0]?.[0] ?? 0);
+    const isStale = count < this.highestConfirmed;
+    world.trace(node.name, () => `request ${id} reads ${count}`);
+    if (isWrite) {
+      node.application.commit(
+        `REPLACE INTO issue VALUES (${count + 1}, ${id}); REPLACE INTO counter VALUES (1, ${count + 1})`,
+      );
+      this.committed.set(id, { number: count + 1, node });
+    }
+    await sleep(afterMs);
+    await hold.release();
+    if (process.dead) return;
+    world.trace(node.name, () => `request ${id} is confirmed`);
+    world.counters.add("requests confirmed");
+    if (isStale) throw new Violation(`lease: the confirmed request ${id} on ${node.name} has read stale data`);
+    if (!isWrite) return;
+    this.confirmed.add(id);
+    this.highestConfirmed = Math.max(this.highestConfirmed, count + 1);
+  }
+
+  /** Makes a waiting node revoke the lease at once. Safety must not depend on the timers. */
+  revoke({ alive }: SimulatedNode): void {
+    const protocol = alive?.started ? alive.running["active"]!.replication.lease : undefined;
+    if (protocol?.["watch"] === undefined) return;
+    protocol["watch"].isSilent = true;
+    protocol.wake();
+  }
+
+  /** Returns the reason why the lease has not settled on a node, if there is one. */
+  findUnsettledReason({ alive }: SimulatedNode): string | undefined {
+    if ((this.running.get(alive!) ?? 0) > 0) return "requests are still running";
+    const { id, lease } = alive!.running.status();
+    return lease?.holder === id || lease?.queue.includes(id) ? "an idle node still has a ticket" : undefined;
+  }
+
+  /** Checks the final rows of a node that has applied the whole stream. */
+  checkResult({ name, file }: SimulatedNode, isEveryNodeHealthy: boolean): void {
+    const issues = new Map(file.rows("SELECT id, n FROM issue").map(([number, id]) => [Number(id), Number(number)]));
+    const lost = [...this.confirmed].find((id) => issues.get(id) !== this.committed.get(id)!.number);
+    if (lost !== undefined) throw new Violation(`lease: the confirmed write of request ${lost} is lost on ${name}`);
+    const count = Number(file.rows("SELECT n FROM counter")[0]?.[0] ?? 0);
+    if (issues.size !== count || Math.max(0, ...issues.values()) !== count) {
+      throw new Violation(`lease: the result is not serializable: the counter is ${count}, with issues ${[...issues]}`);
+    }
+    const logged = file.rows(
+      "SELECT loser FROM __marmot__conflicts WHERE table_name = 'issue' AND winner_node = 'unknown' AND loser NOTNULL",
+    ).map(([frame]) => Number(decodeFrame(frame as Uint8Array)[0]!.changes[0]!.values[1]));
+    for (const [id, { node }] of this.committed) {
+      if (issues.has(id) && logged.includes(id) && !node.wasRolledBack) {
+        throw new Violation(`lease: the write of request ${id} is both replicated and logged as discarded`);
+      }
+      if (issues.has(id) || node.wasRolledBack || !isEveryNodeHealthy) continue;
+      if (!logged.includes(id)) throw new Violation(`lease: the write of request ${id} is lost without a record`);
+      this.world.counters.add("requests rewound");
+    }
+  }
+}

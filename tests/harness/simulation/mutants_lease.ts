@@ -1,0 +1,103 @@
+/** Mutants of the write lease, the fence and the rewind. */
+import { type Mutant, mutant } from "./mutant.ts";
+
+export const LEASE: readonly Mutant[] = [
+  mutant(
+    "lease without a fence",
+    "a revocation closes the holder's epoch",
+    "wire/acceptance",
+    " && last.lease?.fence?.epoch !== last.epoch",
+    "",
+  ),
+  mutant(
+    "leased read confirmed without a message",
+    "work that wrote nothing needs an accepted message too",
+    "replication/lease/confirmations",
+    "const message = needsMessage ? sendEmpty() : lastSent;",
+    "const message = lastSent;",
+  ),
+  mutant(
+    "leased write confirmed on commit",
+    "work is confirmed only after its changes are published",
+    "replication/lease/write_lease",
+    "this.toConfirmation(await untilConfirmed(confirmed, work.lost.signal))",
+    "(confirmed.catch(() => {}), this.toConfirmation(0))",
+  ),
+  mutant(
+    "leased write confirmed before acceptance",
+    "a message confirms work only once it is accepted",
+    "replication/lease/confirmations",
+    " || progress.number > accepted.number",
+    "",
+  ),
+  mutant(
+    "revoked lease not rewound",
+    "a revoked node discards its unconfirmed writes",
+    "replication/lease/fence",
+    "if (isBusy || this.hasLocalChanges()) {",
+    "if (isBusy) {",
+  ),
+  mutant(
+    "revoked lease still publishes",
+    "a revoked node publishes nothing while its work is finishing",
+    "replication/lease/fence",
+    "return this.revokedTicket > this.settledTicket;",
+    "return this.revokedTicket > this.settledTicket && this.options.lease.running.size === 0;",
+  ),
+  mutant(
+    "lease rewound too early",
+    "the rewind waits for running work",
+    "replication/lease/fence",
+    "if (lease.running.size > 0) {",
+    "if (lease.running.size < 0) {",
+  ),
+  mutant(
+    "unconfirmed leased writes forgotten",
+    "a restarted holder assumes that it has unconfirmed writes",
+    "replication/lease/fence",
+    "const mayHaveRun = wasHolder || this.isFenced;",
+    "const mayHaveRun = false;",
+  ),
+  mutant(
+    "lease released too early",
+    "the release follows the holder's changes",
+    "replication/lease/lease_protocol",
+    " && this.confirmations.areLeasedWritesSent",
+    "",
+  ),
+  mutant(
+    "lease used after its release",
+    "no work is admitted once the release has been sent",
+    "replication/lease/lease_protocol",
+    "applier.getLastAccepted(0, nodeId)!.number >= intent.number &&",
+    "",
+  ),
+  mutant(
+    "lease used before its grant is applied",
+    "work is admitted only after the earlier holders' changes are applied",
+    "replication/lease/lease_protocol",
+    "return isApplied ? turn : undefined;",
+    "return this.received.get(nodeId)!.number >= intent.number ? turn : undefined;",
+  ),
+  mutant(
+    "lease rewind keeps the rows",
+    "a rewound node resumes only after its rows are restored",
+    "replication/lease/rewind",
+    "round === 0 ? undefined : tables",
+    "round === 0 ? new Set() : tables",
+  ),
+  mutant(
+    "lease rewind leaves no record",
+    "discarded rows are kept in the conflict log",
+    "replication/lease/rewind",
+    "if (loser === undefined ? winner === undefined : isEqual(loser, winner)) return [];",
+    "if (winner === undefined || isEqual(winner, loser)) return [];",
+  ),
+  mutant(
+    "resync skips a lease's fence",
+    "a resync that passes the node's revocation is followed by a rewind",
+    "node/resync",
+    "if (rewind !== undefined) writeSettledTicket(db, fence.revokedTicket);",
+    "writeSettledTicket(db, new CursorStore(copy).readOrigins(0).get(engine.nodeId)?.lease?.fence?.ticket ?? 0);",
+  ),
+];
