@@ -320,7 +320,9 @@ export class LeaseProtocol implements LeaseSession {
       this.send({ kind: "revoke", ticket: this.watch.holder.ticket });
       this.watch.reset(now);
     }
-    this.confirmations.assignMessages(publisher!.lastSent!, () => publisher!.canSend ? this.send() : undefined);
+    // A steady flow of barriers would otherwise keep the publisher congested, and small batches would never start.
+    const hasRoom = publisher!.canSend && !publisher!.isCongested;
+    this.confirmations.assignMessages(publisher!.lastSent!, () => hasRoom ? this.send() : undefined);
     return this.confirmations.isEmpty ? delayMs : Math.min(delayMs, MIGRATION_POLL_MS);
   }
 

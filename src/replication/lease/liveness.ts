@@ -9,7 +9,7 @@ import type { LeaseUse } from "../../core/write_lease_interface.ts";
 import type { OpenTicket } from "../../wire/lease_records.ts";
 
 /** The holder's ticket and a value that changes with each heartbeat. */
-const HEARTBEAT_KEY = textKey("write-lease");
+const HEARTBEAT_KEY = textKey("write-lease.heartbeat");
 
 const SHARED_TIMES = { heartbeatMs: 1_000, probeMs: 500, silenceMs: 3_000 };
 const EXCLUSIVE_TIMES = { heartbeatMs: 3_000, probeMs: 2_000, silenceMs: 15_000 };
