@@ -14,6 +14,7 @@ const SEEDS = sized(30, 100) * SCALE;
 const DIGEST_SEEDS = sized(4, 8);
 /** About one history in ten needs a resync. */
 const RESYNC_SEEDS = 50 * SCALE;
+const LEASE_SEEDS = 15 * SCALE;
 const TIMEOUT_MS = 400_000 * SCALE;
 const SIMULATE = [...scriptCommand("scripts/simulate.ts"), "--seed", String(FIRST_SEED), "--jobs", "1"];
 /** One quickly detected mutant each for acceptance, pending entries, acknowledgements, capture and triggers. */
@@ -37,6 +38,13 @@ test("random histories with resyncs satisfy all invariants", async () => {
   const { code, stdout, stderr } = await runProgram(command, { timeoutMs: TIMEOUT_MS });
   assert.equal(code, 0, `${stdout}${stderr}`);
   assert.match(stdout, /resync copies \d/);
+});
+
+test("random histories with leased requests are serializable and lose no confirmed write", async () => {
+  const command = [...SIMULATE, "--lease", "--seeds", String(LEASE_SEEDS)];
+  const { code, stdout, stderr } = await runProgram(command, { timeoutMs: TIMEOUT_MS });
+  assert.equal(code, 0, `${stdout}${stderr}`);
+  assert.match(stdout, /requests confirmed \d.*requests rewound \d/);
 });
 
 test("random histories detect injected bugs", async () => {
