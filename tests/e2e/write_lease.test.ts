@@ -162,7 +162,7 @@ test("heartbeats keep a long command's lease, and the hold limit ends a long req
   const command = await slow.node.writeLease.acquire({ use: "command" });
   const waiting = other.node.withWriteLease(() => other.createIssue("second"));
   let heartbeats = 0;
-  const unsubscribe = broker.registry.onChange!("write-lease", () => heartbeats++);
+  const unsubscribe = broker.registry.onChange!("write-lease.heartbeat", () => heartbeats++);
   await until("the silence limit has passed", () => heartbeats >= 5);
   unsubscribe();
   slow.createIssue("first");
