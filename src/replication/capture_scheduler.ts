@@ -127,10 +127,13 @@ export class CaptureScheduler {
     return Infinity;
   }
 
-  /** Sends at most one message per shard. Returns the time until the next call is due, in milliseconds. */
-  publish(): number {
+  /**
+   * Sends at most one message per shard. Returns the time until the next call is due, in milliseconds.
+   * @param isUrgent sends a small batch even if many messages are in flight
+   */
+  publish(isUrgent = false): number {
     const { engine } = this.options;
-    const pause = this.publishShards();
+    const pause = this.publishShards(isUrgent);
     // A full window may only mean that acknowledgements are waiting to be read, so it keeps the backlog.
     const isWaiting = engine.publishers.some(({ isCongested }) => isCongested);
     const isAvailable = engine.publishers.every(({ kind }) => kind === "ready");
@@ -154,7 +157,7 @@ export class CaptureScheduler {
     });
   }
 
-  private publishShards(): number {
+  private publishShards(isUrgent: boolean): number {
     const { engine, schema, placements, runtime, link: { subscribers } } = this.options;
     if (schema.shouldHoldPublishing(runtime.clock.now())) return Infinity;
     if (!placements.canPublish(engine.installed)) {
@@ -164,7 +167,7 @@ export class CaptureScheduler {
     let pause = Infinity;
     for (const [shard, { isReceiving, stopped }] of subscribers.entries()) {
       if (stopped.reason !== undefined || !isReceiving) continue;
-      if (engine.publish(shard)) pause = 0;
+      if (engine.publish(shard, isUrgent)) pause = 0;
       if (engine.publishers[shard]!.kind !== "ready") pause = Math.min(pause, PUBLISHER_POLL_MS);
     }
     return pause;

@@ -371,12 +371,12 @@ export class Engine {
    * Advances a shard's publisher through its startup, and sends the next part if it is ready.
    * @returns true if a part was sent
    */
-  publish(shard: number): boolean {
+  publish(shard: number, isUrgent = false): boolean {
     const publisher = this.publishers[shard]!;
     const cursor = this.applier.cursor(shard).sequence;
     publisher.step(cursor, this.applier.getLastAccepted(shard, this.nodeId));
     if (!publisher.canSend) return false;
-    const part = this.capture.read(shard, cursor, publisher.isCongested);
+    const part = this.capture.read(shard, cursor, publisher.isCongested && !isUrgent);
     if (part === undefined) return false;
     publisher.send(part);
     return true;

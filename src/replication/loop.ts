@@ -297,7 +297,7 @@ export class Replication {
       }
       const pause = Math.min(
         pollDelayMs,
-        this.captureScheduler.publish(),
+        this.captureScheduler.publish(this.lease.isPublishUrgent),
         this.applyScheduler.step(this.link.subscribers),
       );
       if (this.lease.fence.isFenced) return 0;

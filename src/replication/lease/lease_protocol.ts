@@ -152,6 +152,11 @@ export class LeaseProtocol implements LeaseSession {
     return lease.waiters.size > 0 && listOpenTickets(this.received)[0]?.origin === engine.nodeId;
   }
 
+  /** True if all leased work has ended, so that waiting for a fuller batch would only delay the handover. */
+  get isPublishUrgent(): boolean {
+    return this.options.lease.running.size === 0 && this.confirmations.hasLeased;
+  }
+
   readCommitCounter(): number {
     // After the connection has closed, any commit may go unnoticed, so report a change.
     return this.closed === undefined ? this.options.engine.dataVersion : -this.options.runtime.clock.now();
@@ -321,7 +326,7 @@ export class LeaseProtocol implements LeaseSession {
       this.watch.reset(now);
     }
     // A steady flow of barriers would otherwise keep the publisher congested, and small batches would never start.
-    const hasRoom = publisher!.canSend && !publisher!.isCongested;
+    const hasRoom = publisher!.canSend && (!publisher!.isCongested || this.isPublishUrgent);
     this.confirmations.assignMessages(publisher!.lastSent!, () => hasRoom ? this.send() : undefined);
     return this.confirmations.isEmpty ? delayMs : Math.min(delayMs, MIGRATION_POLL_MS);
   }
