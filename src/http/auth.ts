@@ -4,6 +4,7 @@
  */
 import { createHash, timingSafeEqual } from "node:crypto";
 import type { IncomingMessage } from "node:http";
+import { unescape } from "node:querystring";
 import type { HostPort } from "../config/value_parsers.ts";
 
 const LOOPBACK_HOSTS = ["127.0.0.1", "localhost", "::1"];
@@ -52,12 +53,12 @@ export class AccessControl {
   private readToken(request: IncomingMessage): string | undefined {
     const bearer = /^Bearer (.+)$/i.exec(request.headers.authorization ?? "")?.[1];
     const cookie = new RegExp(`(?:^|; )${COOKIE_NAME}=([^;]*)`).exec(request.headers.cookie ?? "")?.[1];
-    return bearer ?? readQueryToken(request) ?? (cookie === undefined ? undefined : decodeURIComponent(cookie));
+    return bearer ?? readQueryToken(request) ?? (cookie === undefined ? undefined : unescape(cookie));
   }
 }
 
 function readQueryToken({ url = "/" }: IncomingMessage): string | undefined {
-  return new URL(url, "http://marmot").searchParams.get("token") ?? undefined;
+  return URL.parse(url, "http://marmot")?.searchParams.get("token") ?? undefined;
 }
 
 /** Compares two strings in constant time. */

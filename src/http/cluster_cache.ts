@@ -1,4 +1,4 @@
-/** Caches the node list and snapshot list for the HTTP server, and estimates the age of pending changes. */
+/** Caches the nodes, snapshots and conflicts for the HTTP server, and estimates the age of pending changes. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { sleepUnlessAborted } from "../core/async.ts";
 import type { Node } from "../node/node.ts";
@@ -6,6 +6,7 @@ import type { ListedNode } from "../cluster/node_directory.ts";
 import { type Manifest, readManifests } from "../backup/snapshot/manifest.ts";
 import type { Store } from "../core/store_interface.ts";
 import { systemClock } from "../runtime/system_runtime.ts";
+import { DashboardConflicts } from "./dashboard_conflicts.ts";
 
 /** How long a request waits for a refresh before it gets the previous value. */
 const REFRESH_WAIT_MS = 500;
@@ -39,6 +40,7 @@ class CachedValue<T> {
 export class ClusterCache {
   /** Whether the last attempt to list the store succeeded; undefined if the node has no store. */
   storeUp: boolean | undefined;
+  readonly conflicts: DashboardConflicts;
   private lastListing: readonly Manifest[] = [];
   private readonly nodeList: CachedValue<readonly ListedNode[]>;
   private readonly manifests: CachedValue<readonly Manifest[]>;
@@ -47,6 +49,7 @@ export class ClusterCache {
   private publishedAt: number | undefined;
 
   constructor(private readonly node: Node, store: Store | undefined) {
+    this.conflicts = new DashboardConflicts(node.dbPath);
     // Nodes cannot be listed while the broker is unreachable.
     this.nodeList = new CachedValue([], () => node.nodes({ recent: true }).catch(() => []), NODES_TTL_MS);
     this.storeUp = store === undefined ? undefined : false;

@@ -62,8 +62,6 @@ function formatDuration(seconds) {
   if (seconds < 7200) return Math.round(seconds / 60) + " min";
   return seconds < 172800 ? Math.round(seconds / 3600) + " h" : Math.round(seconds / 86400) + " days";
 }
-/** Quotes a word for a POSIX shell. */
-const shellQuote = (word) => /^[\\w@%+=:,./-]+$/.test(word) ? word : "'" + word.replaceAll("'", "'\\\\''") + "'";
 const secondsSince = (time) => Math.max(0, (Date.now() - Date.parse(time)) / 1000);
 const ago = (time) => formatDuration(secondsSince(time)) + " ago";
 const count = (number, noun) => number.toLocaleString("en") + " " + noun + (number === 1 ? "" : "s");
@@ -135,7 +133,7 @@ const CONFLICT_DESCRIPTIONS = {
   "skipped": "a node whose table has another key skipped the change",
   "rewound": "an unconfirmed write was undone when its node lost the write lease",
 };
-function conflictCard({ id, table, kind, time, winner, loser }, database) {
+function conflictCard({ table, kind, time, winner, loser, restoreCommand, dismissCommand }) {
   const columns = [...new Set([...Object.keys(winner.row ?? {}), ...Object.keys(loser.row ?? {})])];
   const cellText = (row, column) => row === null ? "deleted" : column in row ? typeof row[column] === "string" ? row[column] : JSON.stringify(row[column]) : "";
   const rows = columns.map((column) => {
@@ -147,8 +145,8 @@ function conflictCard({ id, table, kind, time, winner, loser }, database) {
     element("h3", [element("span", table), element("span", ago(time), "soft")]),
     element("span", CONFLICT_DESCRIPTIONS[kind] ?? kind, "soft"),
     element("table", [head, ...rows]),
-    ...loser.row === null ? [] : [element("p", ["To restore the losing row: ", element("code", "marmot conflicts " + shellQuote(database) + " --restore " + shellQuote(id))])],
-    element("p", ["To keep the winner: ", element("code", "marmot conflicts " + shellQuote(database) + " --dismiss " + shellQuote(id))]),
+    ...loser.row === null ? [] : [element("p", ["To restore the losing row: ", element("code", restoreCommand)])],
+    element("p", ["To keep the winner: ", element("code", dismissCommand)]),
   ], "card");
 }
 function tableCard(titles, rows) {
@@ -204,7 +202,7 @@ function render({ report, nodes, conflicts, events, snapshots, ready }) {
   const busy = report.rows.toSorted((a, b) => b.in + b.out - a.in - a.out).slice(0, 8);
   const rows = busy.map((row) => [row.table, row.in.toLocaleString("en"), row.out.toLocaleString("en")]);
   section("rows", "Rows per second", [rateCard(), ...rows.length === 0 ? [] : [tableCard(["total since startup", "received", "sent"], rows)]]);
-  section("conflicts", "Unresolved conflicts", conflicts.map((conflict) => conflictCard(conflict, report.db)));
+  section("conflicts", "Unresolved conflicts", conflicts.map(conflictCard));
   const stored = snapshots.map(({ time, bytes, stored }) => [ago(time), formatBytes(bytes), formatBytes(stored)]);
   section("snapshots", "Snapshots", stored.length === 0 ? [] : [tableCard(["created", "database size", "stored size"], stored)]);
   section("events", "Events since startup", events.length === 0 ? [] : [

@@ -1,6 +1,5 @@
 /** Collects the node status that the dashboard, the readiness check and the metrics report. */
 import { setTimeout as sleep } from "node:timers/promises";
-import { listConflicts } from "../node/admin/conflicts.ts";
 import { MarmotError } from "../core/errors.ts";
 import { describeEvent } from "../core/events.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
@@ -10,8 +9,7 @@ import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readStatusInProcess, type StatusReport } from "../state/status.ts";
 import type { ClusterCache } from "./cluster_cache.ts";
 
-/** The dashboard shows only the most recent unresolved conflicts and snapshots. */
-const MAX_CONFLICTS = 50;
+/** The dashboard shows only the most recent snapshots. */
 const MAX_SNAPSHOTS = 10;
 /** How long to keep retrying while an application has the database locked. */
 const LOCK_TIMEOUT_MS = 5_000;
@@ -64,8 +62,7 @@ export async function renderDashboardState(node: Node | undefined, cache: Cluste
     ready: listNotReadyReasons(report).length === 0,
     nodes: await cache.nodes(),
     snapshots: (await cache.snapshots()).slice(-MAX_SNAPSHOTS).reverse(),
-    conflicts: (await listConflicts(node.dbPath, {})).filter(({ resolution }) => !resolution).slice(-MAX_CONFLICTS)
-      .reverse(),
+    conflicts: await retryWhileLocked(() => cache.conflicts.read()),
   };
   return JSON.stringify(state, (_, value) => typeof value === "bigint" ? String(value) : value);
 }

@@ -50,7 +50,7 @@ interface Reply {
   readonly text: string;
   readonly headers?: Readonly<Record<string, string>>;
   /** A streamed body, which is sent instead of `text` until the client disconnects. */
-  readonly lines?: AsyncIterable<string>;
+  readonly pieces?: AsyncIterable<string>;
 }
 
 interface AttachedNode {
@@ -145,7 +145,8 @@ async function handleRequest(
   if (request.method !== "GET" && request.method !== "HEAD") {
     return textReply(405, "method not allowed; use GET or HEAD");
   }
-  const url = new URL(request.url ?? "/", "http://marmot");
+  const url = URL.parse(request.url ?? "/", "http://marmot");
+  if (url === null) return textReply(400, `invalid path; the available paths are ${PATHS}`);
   const { pathname, searchParams: query } = url;
   switch (pathname) {
     case "/": {
@@ -217,7 +218,7 @@ function errorReply(error: unknown): Reply {
     : textReply(500, String(error));
 }
 
-async function send(response: ServerResponse, { status, type, text, headers = {}, lines }: Reply): Promise<void> {
+async function send(response: ServerResponse, { status, type, text, headers = {}, pieces }: Reply): Promise<void> {
   response.writeHead(status, {
     "content-type": type,
     "cache-control": "no-store",
@@ -228,9 +229,10 @@ async function send(response: ServerResponse, { status, type, text, headers = {}
     "referrer-policy": "no-referrer",
     ...headers,
   });
-  if (lines === undefined || response.req.method === "HEAD") return void response.end(text);
-  for await (const line of lines) {
-    if (!response.write(line)) await waitForDrain(response);
+  if (pieces === undefined || response.req.method === "HEAD") return void response.end(text);
+  for await (const piece of pieces) {
+    if (response.destroyed) return;
+    if (!response.write(piece)) await waitForDrain(response);
   }
   response.end();
 }

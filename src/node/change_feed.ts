@@ -6,7 +6,13 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import type { ChangeFeedRow, ChangeFeedTable } from "../sqlite/writer/change_feed_table.ts";
+import { fold } from "../sqlite/driver/quote.ts";
+import type {
+  ChangeFeedEntry,
+  ChangeFeedPage,
+  ChangeFeedRow,
+  ChangeFeedTable,
+} from "../sqlite/writer/change_feed_table.ts";
 import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import { SqlText, type SqlValue } from "../wire/change.ts";
 
@@ -35,6 +41,8 @@ export interface ArrivedTransaction {
   /** Pass this ID as `since` to resume after this transaction. */
   readonly id: string;
   readonly changes: readonly ArrivedChange[];
+  /** Set if `partBytes` has split the transaction and another part follows. Do not resume from its `id` yet. */
+  readonly more?: true;
 }
 
 export interface ChangesOptions {
@@ -44,6 +52,8 @@ export interface ChangesOptions {
   readonly tables?: readonly string[] | undefined;
   /** If set, the feed sends an empty transaction with the latest `id` at the start and at this interval while idle. */
   readonly heartbeatMs?: number | undefined;
+  /** If set, a transaction is delivered in parts that end with the first row that reaches this size. */
+  readonly partBytes?: number | undefined;
   /** Ends the feed when aborted. The feed also ends when the node stops. */
   readonly signal?: AbortSignal | undefined;
 }
@@ -115,35 +125,41 @@ function withFeedTable<T>(
 
 async function* readFeed(
   source: ChangeFeedSource,
-  { tables, heartbeatMs = Infinity, signal }: ChangesOptions,
+  { tables, heartbeatMs = Infinity, partBytes = Infinity, signal }: ChangesOptions,
   start: Promise<number>,
 ): AsyncGenerator<ArrivedTransaction> {
   const { clock } = source.runtime;
   const stop = signal === undefined ? source.signal : AbortSignal.any([source.signal, signal]);
-  const wanted = tables && new Set(tables.map((table) => table.toLowerCase()));
+  const wanted = tables && new Set(tables.map(fold));
   let position = await start;
   const formatId = () => `${getNodePrefix(source)}-${position}`;
   if (heartbeatMs !== Infinity) yield { id: formatId(), changes: [] };
   let [lastSentAt, yieldedAt] = [clock.now(), clock.now()];
   const alarm = new Alarm();
+  /** The unread rest of a transaction whose first parts have been delivered. */
+  let rest: ChangeFeedEntry | undefined;
   while (!stop.aborted) {
     const woken = alarm.next();
     const unsubscribe = source.replication().engine.changeFeed.subscribe(() => alarm.ring());
     try {
-      const entry = await withFeedTable(source, (table) => table.readAfter(position));
+      const entry: ChangeFeedEntry | "gone" | undefined = rest ??
+        await withFeedTable(source, (table) => table.readAfter(position));
       if (entry === "gone") throw cannotResumeError(formatId(), EXPIRED_REASON);
-      if (entry !== undefined) {
+      const page: ChangeFeedPage | undefined = entry &&
+        await withFeedTable(source, (table) => table.readPage(entry.tables, wanted, Math.max(1, partBytes)));
+      if (entry !== undefined && page !== undefined) {
+        const isContinued = rest !== undefined;
+        rest = page.unread.length === 0 ? undefined : { id: entry.id, tables: page.unread };
         position = entry.id;
-        const changes = entry.rows.filter(({ table }) => wanted?.has(table.toLowerCase()) ?? true).map(toArrivedChange);
-        if (changes.length > 0) {
-          yield { id: formatId(), changes };
+        if (page.rows.length > 0 || isContinued) {
+          yield { id: formatId(), changes: page.rows.map(toArrivedChange), ...rest && { more: true } };
           lastSentAt = clock.now();
         }
         if (clock.now() - yieldedAt > YIELD_INTERVAL_MS) {
           await clock.sleep(0, stop);
           yieldedAt = clock.now();
         }
-      } else if (clock.now() - lastSentAt >= heartbeatMs) {
+      } else if (rest === undefined && clock.now() - lastSentAt >= heartbeatMs) {
         yield { id: formatId(), changes: [] };
         lastSentAt = clock.now();
       } else {

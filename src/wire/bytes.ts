@@ -1,4 +1,5 @@
 /** Provides the growable buffer and bounds-checked reader that the codecs use. All numbers are little-endian. */
+import { Buffer } from "node:buffer";
 import { MessageFormatError } from "../core/errors.ts";
 
 const INITIAL_CAPACITY_BYTES = 16 * 1024;
@@ -190,5 +191,5 @@ export function malformedMessage(reason: string, options?: ErrorOptions): Messag
 }
 
 export function bytesToHex(bytes: Uint8Array): string {
-  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
+  return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length).toString("hex");
 }

@@ -1,4 +1,5 @@
 /** Defines the replicated data model: SQL values, row changes, table shapes and messages. */
+import { bytesToHex } from "./bytes.ts";
 import type { LeaseRecord } from "./lease_records.ts";
 
 /**
@@ -24,9 +25,7 @@ export function copyValue(value: SqlValue): SqlValue {
  */
 export function toDisplayValue(value: SqlValue): unknown {
   if (value instanceof SqlText) return new TextDecoder().decode(value.bytes);
-  if (value instanceof Uint8Array) {
-    return { hex: Array.from(value, (byte) => byte.toString(16).padStart(2, "0")).join("") };
-  }
+  if (value instanceof Uint8Array) return { hex: bytesToHex(value) };
   return typeof value === "bigint" && Number.isSafeInteger(Number(value)) ? Number(value) : value;
 }
 

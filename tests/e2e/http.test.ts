@@ -70,6 +70,7 @@ test("rejects requests with a foreign Host or Origin, an unsupported method or a
   assert.equal(await getStatus({ origin: "http://evil.example" }), 403);
   assert.equal(await getStatus({}, "POST"), 405);
   assert.equal((await get(port, "/none")).status, 404);
+  assert.equal((await get(port, "//")).status, 400);
 });
 
 plainTest("requires a token to listen on a non-loopback address", async () => {
@@ -105,4 +106,25 @@ plainTest("the dashboard shows nodes and conflicts, and escapes HTML in row valu
   assert.match(stdout, /a\.db \(this node\)[\s\S]*b\.db/);
   // Either write may win, so accept the value in any cell.
   assert.match(stdout, /<td[^>]*>&lt;img src=x/);
+});
+
+test("the dashboard's state has only unresolved conflicts, with long values shortened", async (cluster) => {
+  const { a, b, whileFrozen } = cluster;
+  const port = await restartWithHttp(cluster);
+  await whileFrozen(async () => {
+    for (const { app } of [a, b]) {
+      await app.run("INSERT INTO page VALUES (1, randomblob(100000)), (2, hex(randomblob(50000)))");
+    }
+  });
+  const readState = async () => (await get(port, "/state")).text;
+  await waitUntil("both conflicts are shown", async () => JSON.parse(await readState()).conflicts.length === 2, {
+    nodes: [a],
+  });
+  const state = await readState();
+  assert.match(state, /"blob \(100 KB\)"/);
+  assert.match(state, /"[0-9A-F]{500}… \(100 KB\)"/);
+  const [dismissed, kept] = JSON.parse(state).conflicts;
+  const { code, stderr } = await runProgram([...marmotCommand(), ...dismissed.dismissCommand.split(" ").slice(1)]);
+  assert.equal(code, 0, stderr);
+  assert.deepEqual(JSON.parse(await readState()).conflicts, [kept]);
 });

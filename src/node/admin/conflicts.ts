@@ -166,7 +166,7 @@ function withConflictLog<T>(dbPath: string, readOnly: boolean, action: (db: Data
   });
 }
 
-function toConflictReport(conflict: LoggedConflict): ConflictReport {
+export function toConflictReport(conflict: LoggedConflict): ConflictReport {
   const { id, time, table, kind, winnerNode, loserNode, winner, loser, resolution } = conflict;
   const shape = loser ?? winner;
   return {

@@ -290,6 +290,23 @@ export function readConflicts(db: Database, { table, since, id }: ConflictFilter
   return rows.map((row) => ({ ...parseConflict(row), resolution: row.at(-1) as Resolution | null }));
 }
 
+/**
+ * Lists the newest unresolved conflicts without reading their rows.
+ * @returns for each, its ID and a `version` that changes when another conflict replaces the entry
+ */
+export function listUnresolvedConflicts(
+  db: Database,
+  limit: number,
+): { readonly id: string; readonly version: string }[] {
+  if (!hasConflictLog(db)) return [];
+  const where = `kind <> '${CHECK}' AND ${RESOLUTION_SQL} IS NULL`;
+  const columns = `id, time, rowid, ${ENTRY_BYTES_SQL}`;
+  return db.prepare(
+    `SELECT ${columns} FROM ${CONFLICTS_TABLE} AS c WHERE ${where} ORDER BY time DESC, id DESC ${LIMIT}`,
+  )
+    .all(BigInt(limit)).map((row) => ({ id: String(row[0]), version: row.join() }));
+}
+
 /** Marks a conflict as resolved. The node publishes the mark, which expires with the conflict. */
 export function writeResolution(db: Database, id: string, resolution: Resolution): void {
   db.prepare(

@@ -4,7 +4,7 @@
  * read when a consumer requests the entry. Nothing is recorded unless the feed has a consumer.
  */
 import type { Database, Statement } from "../../core/database_interface.ts";
-import { NO_AFFINITY, OP_DELETE, type SqlValue, type TableChanges } from "../../wire/change.ts";
+import { estimateBytes, NO_AFFINITY, OP_DELETE, type SqlValue, type TableChanges } from "../../wire/change.ts";
 import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
 import { transaction } from "../driver/connection.ts";
@@ -41,7 +41,15 @@ export interface ChangeFeedRow {
 /** The rows that one apply transaction changed. */
 export interface ChangeFeedEntry {
   readonly id: number;
+  /** The keys of the rows, by table. */
+  readonly tables: readonly TableChanges[];
+}
+
+/** Some of an entry's rows with their current values. */
+export interface ChangeFeedPage {
   readonly rows: readonly ChangeFeedRow[];
+  /** The keys of the rows that did not fit. */
+  readonly unread: readonly TableChanges[];
 }
 
 export class ChangeFeedTable {
@@ -129,7 +137,7 @@ export class ChangeFeedTable {
   }
 
   /**
-   * Reads the first entry after an ID, with the current values of its rows. SQLite errors propagate.
+   * Reads the first entry after an ID. SQLite errors propagate.
    * @returns undefined if there is no such entry, or "gone" if entries after the ID have been pruned.
    */
   readAfter(id: number): ChangeFeedEntry | "gone" | undefined {
@@ -139,10 +147,56 @@ export class ChangeFeedTable {
       if (!this.isCompleteAfter(id)) return "gone";
       const found = this.selectNext.get(BigInt(id));
       if (found === undefined) return undefined;
-      return {
-        id: Number(found[0]),
-        rows: decodeFrame(found[1] as Uint8Array).flatMap((table) => this.readRows(table)),
-      };
+      return { id: Number(found[0]), tables: decodeFrame(found[1] as Uint8Array) };
+    });
+  }
+
+  /**
+   * Reads the current values of an entry's rows, until they have at least `maxBytes`. SQLite errors propagate.
+   * @param wanted the folded names of the tables to read, or undefined for all
+   * @returns undefined if the connection is being replaced
+   */
+  readPage(
+    tables: readonly TableChanges[],
+    wanted: ReadonlySet<string> | undefined,
+    maxBytes: number,
+  ): ChangeFeedPage | undefined {
+    if (this.closed) return undefined;
+    const { names, captured } = this.installed!;
+    return transaction(this.db, "DEFERRED", () => {
+      const rows: ChangeFeedRow[] = [];
+      let bytes = 0;
+      for (const [position, { table: name, changes }] of tables.entries()) {
+        const table = captured.get(fold(names.resolveTable(name)?.name ?? name));
+        // The table may have been dropped since the entry was recorded.
+        if (table === undefined || wanted?.has(fold(table.name)) === false) continue;
+        const keys = changes.map(({ values }) => values);
+        // The entry has no keys, or a migration has changed the key since it was recorded.
+        if (keys[0]?.length !== table.key.length) {
+          rows.push({ table: table.name, key: undefined, row: undefined });
+          continue;
+        }
+        const finder = this.getFinder(table);
+        let count = 0;
+        finder.withKeys(() => keys, () => {
+          for (; count < keys.length && bytes < maxBytes; count++) {
+            const key = keys[count]!;
+            const row = finder.read(key);
+            bytes += estimateBytes(key) + estimateBytes(row ?? []);
+            rows.push({
+              table: table.name,
+              key: table.key.map((column, index) => [column, key[index]!]),
+              row: row?.map((value, index) => [table.columns[index]!, value]),
+            });
+          }
+        });
+        if (count === keys.length) continue;
+        return {
+          rows,
+          unread: [{ ...tables[position]!, changes: changes.slice(count) }, ...tables.slice(position + 1)],
+        };
+      }
+      return { rows, unread: [] };
     });
   }
 
@@ -152,23 +206,10 @@ export class ChangeFeedTable {
     return oldestId !== undefined && id >= Number(oldestId);
   }
 
-  private readRows({ table: name, changes }: TableChanges): ChangeFeedRow[] {
-    const { names, captured, schema } = this.installed!;
-    const table = captured.get(fold(names.resolveTable(name)?.name ?? name));
-    // The table has been dropped since the entry was recorded.
-    if (table === undefined) return [];
-    if (changes.length === 0) return [{ table: table.name, key: undefined, row: undefined }];
-    const finder = this.finders.get(table) ?? new RowFinder(this.db, table, schema.encoding);
+  private getFinder(table: Table): RowFinder {
+    const finder = this.finders.get(table) ?? new RowFinder(this.db, table, this.installed!.schema.encoding);
     this.finders.set(table, finder);
-    const keys = changes.map(({ values }) => values);
-    // A migration has changed the key since the entry was recorded.
-    if (keys[0]!.length !== table.key.length) return [{ table: table.name, key: undefined, row: undefined }];
-    return finder.withKeys(() => keys, () =>
-      keys.map((values) => ({
-        table: table.name,
-        key: table.key.map((column, index) => [column, values[index]!]),
-        row: finder.read(values)?.map((value, index) => [table.columns[index]!, value]),
-      })));
+    return finder;
   }
 
   /** Returns true if the feed is recording. */
