@@ -40,7 +40,8 @@ Variables and TOML keys are named after the flag: \`--db-path\` is \`MARMOT_DB_P
 - **Lists:** repeat the flag, separate values with commas in a variable, or use a TOML array.
 - **Durations:** a whole number followed by \`ms\`, \`s\`, \`m\`, \`h\` or \`d\`.
 - **Sizes:** a number of bytes, or a whole number with a unit such as \`512MB\` or \`4GiB\`.
-- **Paths:** relative to the TOML file if set there, and otherwise to the working directory.
+- **Paths:** relative to the TOML file if set there, and otherwise to the working directory. A
+  configuration, invitation, secret or certificate file may have at most 1 MiB.
 - **Passwords and tokens** have no flags, because other processes can read a command line.`;
 
 /** Returns the content of each generated file by its path in the repository. */

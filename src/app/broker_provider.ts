@@ -92,7 +92,7 @@ function createAnnouncer(log: Log): Announce {
 /** Connects to the NATS servers listed in `nats_url`. */
 export async function connectServer(effective: EffectiveConfig, log: Log, signal: AbortSignal): Promise<NatsBroker> {
   const { config } = effective;
-  const auth = await resolveNatsAuth(effective);
+  const auth = resolveNatsAuth(effective);
   const options = { ...buildBrokerOptions(effective), urls: config.natsUrl, auth, tls: buildClientTls(config) };
   try {
     return await connectUnlessAborted(options, log, signal);

@@ -1,13 +1,13 @@
 /** Joins a cluster by invitation and saves the membership, so that later starts need no flags. */
 import { createHash } from "node:crypto";
-import { existsSync, lstatSync, mkdirSync, readFileSync, readlinkSync, realpathSync, rmSync } from "node:fs";
+import { existsSync, lstatSync, mkdirSync, readlinkSync, realpathSync, rmSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
 import { nkeys } from "@nats-io/transport-node";
 import type { Broker } from "../core/broker_interface.ts";
 import { findEmbeddedOnlyOptions } from "../config/validate.ts";
 import { type EffectiveConfig, nameAsGiven } from "../config/effective.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
-import { PRIVATE_DIRECTORY_MODE, readIfExists } from "../runtime/files.ts";
+import { PRIVATE_DIRECTORY_MODE, readIfExists, readOptionFile } from "../runtime/files.ts";
 import { type MemberFile, readFormerInvitation, readMemberFile, retireMemberFile } from "../state/membership_file.ts";
 import {
   GatewayUnavailableError,
@@ -221,7 +221,7 @@ function readInvitation(given: string, isMember: boolean, log: Log): Invitation 
 
 function readInvitationFile(path: string): Uint8Array {
   try {
-    return readFileSync(path === "-" ? STANDARD_INPUT : path);
+    return readOptionFile(path === "-" ? STANDARD_INPUT : path);
   } catch (cause) {
     const reason = path === "-" || existsSync(path) ? `is unreadable (${errorMessage(cause)})` : "does not exist";
     throw new MarmotError(

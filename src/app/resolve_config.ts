@@ -1,15 +1,16 @@
 /** Loads a command's configuration and resolves the files, secrets and store that it refers to. */
-import { readFile, stat } from "node:fs/promises";
+import { stat } from "node:fs/promises";
 import { resolve } from "node:path";
 import { platform } from "node:process";
 import { type EffectiveConfig, nameAsGiven, type Origin, secretOrigins } from "../config/effective.ts";
 import { type Flags, loadConfig } from "../config/load.ts";
 import { parseHostPort } from "../config/value_parsers.ts";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { errorCode, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { isLoopback } from "../http/auth.ts";
 import type { HttpOptions } from "../http/server.ts";
 import type { NatsAuth } from "../nats/credentials.ts";
 import type { Store } from "../core/store_interface.ts";
+import { readOptionFile } from "../runtime/files.ts";
 
 /** The permission bits that let the group or other users read a file. */
 const READABLE_BY_OTHERS = 0o044;
@@ -35,7 +36,7 @@ export async function readConfig(flags: Flags, { variables, directory }: Process
     const effective = loadConfig({ flags, variables, directory });
     return { ...effective, warnings: await collectSecurityWarnings(effective, directory) };
   }
-  const text = await readText(
+  const text = readText(
     resolve(directory, path),
     typeof flags.config === "string" ? "--config" : "MARMOT_CONFIG",
   );
@@ -72,20 +73,20 @@ export function requireBothOperands({ config }: EffectiveConfig, operand: string
  * Returns the credentials for an external NATS server, if any are configured.
  * @throws MarmotError (usage) if a secret file cannot be read
  */
-export async function resolveNatsAuth(effective: EffectiveConfig): Promise<NatsAuth | undefined> {
+export function resolveNatsAuth(effective: EffectiveConfig): NatsAuth | undefined {
   const { config } = effective;
-  const resolveSecret = async (key: "natsPasswordFile" | "natsTokenFile", value: string | undefined) =>
-    value ?? await readSecret(config[key] ?? "", nameAsGiven(effective, key));
+  const resolveSecret = (key: "natsPasswordFile" | "natsTokenFile", value: string | undefined) =>
+    value ?? readSecret(config[key] ?? "", nameAsGiven(effective, key));
   if (config.natsCredentials !== undefined) return { kind: "credentials", file: config.natsCredentials };
   if (config.natsUser !== undefined) {
     return {
       kind: "password",
       user: config.natsUser,
-      password: await resolveSecret("natsPasswordFile", config.natsPassword),
+      password: resolveSecret("natsPasswordFile", config.natsPassword),
     };
   }
   if (config.natsToken === undefined && config.natsTokenFile === undefined) return undefined;
-  return { kind: "token", token: await resolveSecret("natsTokenFile", config.natsToken) };
+  return { kind: "token", token: resolveSecret("natsTokenFile", config.natsToken) };
 }
 
 /**
@@ -104,11 +105,9 @@ export async function openConfiguredStore(
     );
   }
   const isInFile = storeSecret === undefined && storeSecretFile !== undefined;
-  const secret = isInFile ? await readSecret(storeSecretFile, nameAsGiven(effective, "storeSecretFile")) : storeSecret;
+  const secret = isInFile ? readSecret(storeSecretFile, nameAsGiven(effective, "storeSecretFile")) : storeSecret;
   const { storePassphraseFile: file } = effective.config;
-  const passphrases = file === undefined
-    ? []
-    : await readSecretVariants(file, nameAsGiven(effective, "storePassphraseFile"));
+  const passphrases = file === undefined ? [] : readSecretVariants(file, nameAsGiven(effective, "storePassphraseFile"));
   const { openStore } = await import("../backup/stores/open_store.ts");
   return openStore(store, { keyId, secret, passphrases, variables });
 }
@@ -117,12 +116,12 @@ export async function openConfiguredStore(
  * Returns the HTTP server's options, or undefined if --http is not set.
  * @throws MarmotError (usage) if the address is not a loopback address and no token is configured
  */
-export async function resolveHttpOptions(effective: EffectiveConfig): Promise<HttpOptions | undefined> {
+export function resolveHttpOptions(effective: EffectiveConfig): HttpOptions | undefined {
   const { http, httpTokenFile } = effective.config;
   const listen = http === undefined ? undefined : parseHostPort(http);
   if (listen === undefined) return undefined;
   if (httpTokenFile !== undefined) {
-    return { listen, token: await readSecret(httpTokenFile, nameAsGiven(effective, "httpTokenFile")) };
+    return { listen, token: readSecret(httpTokenFile, nameAsGiven(effective, "httpTokenFile")) };
   }
   if (isLoopback(listen)) return { listen };
   throw new MarmotError(
@@ -132,28 +131,28 @@ export async function resolveHttpOptions(effective: EffectiveConfig): Promise<Ht
   );
 }
 
-async function readSecret(path: string, name: string): Promise<string> {
-  return (await readSecretVariants(path, name))[0]!;
+function readSecret(path: string, name: string): string {
+  return readSecretVariants(path, name)[0]!;
 }
 
 /**
  * Returns a secret without the file's trailing blank lines and, if there are any, also with them. Before version 0.3,
  * they were part of the secret, so a store may be encrypted with them.
  */
-async function readSecretVariants(path: string, name: string): Promise<string[]> {
-  const text = await readText(path, name);
+function readSecretVariants(path: string, name: string): string[] {
+  const text = readText(path, name);
   const variants = new Set([text.replace(/\n[ \t\n]*$/, ""), text.replace(/\r?\n$/, "")]);
   variants.delete("");
   if (variants.size > 0) return [...variants];
   throw new MarmotError(`Cannot use ${path}: it is empty. Put the secret in the file given with ${name}.`, EXIT.usage);
 }
 
-export async function readText(path: string, name: string): Promise<string> {
+export function readText(path: string, name: string): string {
   let bytes: Uint8Array;
   try {
-    bytes = await readFile(path);
+    bytes = readOptionFile(path);
   } catch (cause) {
-    const code = cause instanceof Error && "code" in cause ? String(cause.code) : String(cause);
+    const code = errorCode(cause) ?? errorMessage(cause);
     const reasons: Record<string, string> = {
       ENOENT: "no such file",
       EISDIR: "it is a directory",

@@ -10,6 +10,7 @@ import type { EffectiveConfig } from "../config/effective.ts";
 import { readToml } from "../config/load.ts";
 import { type OptionKey, OPTIONS } from "../config/options.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { hasPassword } from "../core/redaction.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
@@ -22,7 +23,6 @@ const SETTINGS_FILE = "settings.json";
 const ADDRESS_VARIABLES = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_REGION", "AWS_DEFAULT_REGION"];
 /** A profile can also name the server. These variables select one, and contain no secrets. */
 const PROFILE_VARIABLES = ["AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"];
-const URL_WITH_PASSWORD = /:\/\/[^/]*:[^/]*@/;
 
 const optionalText = v.optional(v.string());
 const settingsSchema = v.object({
@@ -69,7 +69,7 @@ function selectStoreSettings({ config }: EffectiveConfig, { variables, directory
   if (store === undefined) return {};
   const address = store.startsWith("s3://") ? selectS3Variables(storeKeyId, { variables, directory }) : {};
   const endpoints = [...URL.parse(store)?.searchParams.values() ?? [], ...Object.values(address)];
-  if (endpoints.some((endpoint) => URL_WITH_PASSWORD.test(endpoint))) return {};
+  if (endpoints.some(hasPassword)) return {};
   const absolute = resolveSftpFiles(store, directory);
   return { store: absolute, storeKeyId, storeSecretFile, storePassphraseFile, variables: address };
 }
@@ -128,7 +128,7 @@ export async function openCommandStore(
     ...given,
     store: saved.store,
     storeKeyId: given.storeKeyId ?? saved.storeKeyId,
-    storeSecret: hasSecret ? given.storeSecret : await readNodeSecret(given.dbPath, "storeSecret"),
+    storeSecret: hasSecret ? given.storeSecret : readNodeSecret(given.dbPath, "storeSecret"),
     storeSecretFile: hasSecret ? given.storeSecretFile : saved.storeSecretFile,
     storePassphraseFile: given.storePassphraseFile ?? saved.storePassphraseFile,
   };
@@ -145,11 +145,11 @@ export async function openCommandStore(
  * Reads a secret from the node's configuration file. Returns undefined if the node did not get it from there.
  * @throws MarmotError (usage) if the file is no longer readable
  */
-export async function readNodeSecret(dbPath: string | undefined, key: OptionKey): Promise<string | undefined> {
+export function readNodeSecret(dbPath: string | undefined, key: OptionKey): string | undefined {
   const path = readSettings(dbPath).secretFiles?.[key];
   if (path === undefined) return undefined;
   const { tomlKey } = OPTIONS.find((option) => option.key === key)!;
-  const value = readToml(path, await readText(path, "the node's --config"))[tomlKey];
+  const value = readToml(path, readText(path, "the node's --config"))[tomlKey];
   return typeof value === "string" ? value : undefined;
 }
 

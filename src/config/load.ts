@@ -4,6 +4,7 @@ import { parse as parseToml, TomlError } from "smol-toml";
 import * as v from "valibot";
 import { type Config, type ConfigOption, type OptionKey, OPTIONS, VARIABLE_PREFIX } from "./options.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
+import { redactValue, stripUserInfo } from "../core/redaction.ts";
 import { findConflicts, separateCredentials } from "./validate.ts";
 import type { EffectiveConfig, Origin } from "./effective.ts";
 import { didYouMean, suggest } from "./suggest.ts";
@@ -92,7 +93,7 @@ function readFlags({ flags }: ConfigSources): Setting[] {
     const name = `--${option.flag}`;
     const written = option.kind === "flag"
       ? `${given === false ? "--no-" : "--"}${option.flag}`
-      : `${name} ${redactUrls(option, String(given))}`;
+      : `${name} ${redact(option, String(given))}`;
     const value = typeof given === "string"
       ? parseOptionText(option, given)
       : typeof given === "boolean"
@@ -115,7 +116,7 @@ function readVariables({ variables }: ConfigSources, problems: string[]): Settin
       const hint = suggestion === undefined ? "" : ` Did you mean ${VARIABLE_PREFIX}${suggestion.toUpperCase()}?`;
       problems.push(`Cannot use the variable ${name}: there is no such option.${hint}`);
     } else if (text !== undefined && text !== "") {
-      const written = option.secret ? `the variable ${name}` : `the variable ${name}=${redactUrls(option, text)}`;
+      const written = option.secret ? `the variable ${name}` : `the variable ${name}=${redact(option, text)}`;
       settings.push({ option, origin: { kind: "variable", name }, value: parseOptionText(option, text), written });
     }
   }
@@ -135,7 +136,7 @@ function readConfigFile({ file }: ConfigSources, problems: string[]): Setting[] 
       );
       continue;
     }
-    const written = option.secret ? key : `${key} = ${redactUrls(option, describeValue(value))}`;
+    const written = option.secret ? key : `${key} = ${describeValue(option, value)}`;
     const elements = option.kind === "list" && typeof value === "string" ? [value] : value;
     settings.push({ option, origin, value: elements, written });
   }
@@ -172,11 +173,13 @@ function splitAtCommas(text: string): string[] {
   return text.split(",").map((element) => element.trim()).filter((element) => element !== "");
 }
 
-/** Removes credentials from URLs. */
-function redactUrls(option: ConfigOption, text: string): string {
-  return option.url ? text.replace(/[^/\s",]*@/g, "") : text;
+/** Removes credentials from a value. In a list of servers, a comma may be part of a password, so it is not split. */
+function redact(option: ConfigOption, text: string): string {
+  if (option.secret) return "...";
+  return option.url ? stripUserInfo(text) : redactValue(text);
 }
 
-function describeValue(value: unknown): string {
-  return typeof value === "bigint" || value instanceof Date ? String(value) : JSON.stringify(value);
+function describeValue(option: ConfigOption, value: unknown): string {
+  const hide = (_: string, element: unknown) => typeof element === "string" ? redact(option, element) : element;
+  return typeof value === "bigint" || value instanceof Date ? String(value) : JSON.stringify(value, hide);
 }

@@ -1,4 +1,5 @@
-/** Formats counts, sizes and aligned columns for reports that operators read. */
+/** Formats counts, sizes, aligned columns, commands and untrusted text for reports that operators read. */
+import { Buffer } from "node:buffer";
 
 /** How many characters of a node, cluster or invitation ID are shown. */
 export const SHORT_ID_LENGTH = 8;
@@ -6,6 +7,24 @@ export const SHORT_ID_LENGTH = 8;
 /** Returns a number with its noun, as in "1 row" or "1,200 rows". */
 export function formatCount(count: number, noun: string): string {
   return `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
+}
+
+/** Control characters, line and paragraph separators, and the characters that change the direction of text. */
+const CONTROL_CHARACTER = /[\p{Cc}\p{Bidi_Control}\u2028\u2029]/gu;
+
+/** Escapes the characters that a terminal would obey. The escapes are also valid in JSON and TOML strings. */
+export function escapeLine(text: string): string {
+  return text.replace(CONTROL_CHARACTER, (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`);
+}
+
+/** Like `escapeLine`, but keeps line breaks and tabs. All output passes through it. */
+export function escapeText(text: string): string {
+  return text.replace(CONTROL_CHARACTER, (character) => "\n\t".includes(character) ? character : escapeLine(character));
+}
+
+/** Joins a report's lines, so that a name with a line break cannot add one. */
+export function joinLines(lines: readonly string[]): string {
+  return lines.map(escapeLine).join("\n");
 }
 
 const UNIT_FACTOR = 1_000;
@@ -18,19 +37,26 @@ export function formatBytes(bytes: number): string {
 }
 
 /** Returns one line for each row, with the cells padded to form columns. */
-export function alignColumns(rows: readonly (readonly string[])[]): string[] {
+export function alignColumns(cells: readonly (readonly string[])[]): string[] {
+  const rows = cells.map((row) => row.map(escapeLine));
   const widths: number[] = [];
   for (const row of rows) row.forEach((cell, column) => widths[column] = Math.max(widths[column] ?? 0, cell.length));
   return rows.map((row) => row.map((cell, column) => cell.padEnd(widths[column]!)).join("  ").trimEnd());
 }
 
-/** Quotes a word for a POSIX shell if necessary, so that a suggested command can be pasted. */
+/** Quotes a word for bash and zsh if necessary, so that a suggested command can be pasted. */
 export function quoteShellWord(word: string): string {
-  return /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
+  // zsh expands a word that starts with "=" to the path of a program.
+  if (/^(?!=)[\w@%+=:,./-]+$/.test(word)) return word;
+  if (escapeLine(word) === word) return `'${word.replaceAll("'", "'\\''")}'`;
+  // Bytes mean the same in every locale and version of bash.
+  const toBytes = (character: string) => Buffer.from(character).toString("hex").replace(/../g, "\\x$&");
+  return `$'${word.replace(/['\\!]/g, toBytes).replace(CONTROL_CHARACTER, toBytes)}'`;
 }
 
 /** Returns the start of a suggested command, such as "marmot doctor my.db". */
 export function formatCommand(command: string, dbPath: string): string {
-  // Only a word with a dot or a slash is recognized as a path.
+  // Only a word with a dot or a slash is recognized as a path, and only if it does not look like a flag.
+  if (dbPath.startsWith("-")) return formatCommand(command, `./${dbPath}`);
   return `marmot ${command} ${/[./]/.test(dbPath) ? "" : "--db-path "}${quoteShellWord(dbPath)}`;
 }

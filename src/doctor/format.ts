@@ -1,5 +1,5 @@
 /** Formats findings as the report of `marmot doctor` and as the summaries of other commands. */
-import { formatCommand, formatCount } from "../core/format.ts";
+import { formatCommand, formatCount, joinLines } from "../core/format.ts";
 import type { ExaminedStatus } from "./examine.ts";
 import type { Finding, FindingItem, Findings } from "./findings.ts";
 
@@ -14,7 +14,7 @@ unique names itself, computes values from earlier ones, or caches rows in memory
 concurrent writes, then run \`marmot conflicts\` and \`marmot verify\`.`;
 
 export function formatFindings(report: Findings, dbPath: string): string {
-  const blocks = report.findings.map((finding) => formatFinding(finding).join("\n"));
+  const blocks = report.findings.map((finding) => joinLines(formatFinding(finding)));
   const totals = blocks.length === 0
     ? `No problems found in ${dbPath}.`
     : `Found ${formatTotals(report)} in ${dbPath}.`;

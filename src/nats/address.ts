@@ -1,5 +1,6 @@
 /** Parses NATS addresses and separates credentials from the host and port, so that addresses are safe to log. */
 import { EXIT, MarmotError } from "../core/errors.ts";
+import { stripUserInfo } from "../core/redaction.ts";
 
 const DEFAULT_PORT = 4222;
 const FORMAT_ADVICE = "Use the form nats://host:4222, or tls://host:4222 to require TLS.";
@@ -19,11 +20,6 @@ export interface NatsAddress {
   /** The user name or token before the @. */
   readonly user?: string;
   readonly password?: string;
-}
-
-/** Removes everything between the scheme (or the start of the text) and the last `@`. */
-export function stripUserInfo(url: string): string {
-  return url.replace(/^([a-z]+:\/\/)?.*@/is, "$1");
 }
 
 /**

@@ -1,5 +1,4 @@
 /** Loads NATS credentials for nats.js and validates TLS files. */
-import { readFileSync } from "node:fs";
 import {
   type Authenticator,
   credsAuthenticator,
@@ -8,9 +7,10 @@ import {
   tokenAuthenticator,
   usernamePasswordAuthenticator,
 } from "@nats-io/transport-node";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { errorCode, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { NatsAddress } from "./address.ts";
 import type { NatsAuth, NatsTls } from "./options.ts";
+import { readOptionFile } from "../runtime/files.ts";
 
 export type { NatsAuth, NatsTls } from "./options.ts";
 
@@ -127,11 +127,12 @@ export function readPem(file: string, flag: string, label: string): string {
   );
 }
 
-function readText(file: string, flag: string): string {
+/** @throws MarmotError (usage) */
+export function readText(file: string, flag: string): string {
   try {
-    return readFileSync(file, "utf8");
+    return readOptionFile(file).toString();
   } catch (cause) {
-    const reason = cause instanceof Error && "code" in cause ? String(cause.code) : String(cause);
+    const reason = errorCode(cause) ?? errorMessage(cause);
     throw new MarmotError(`Cannot read ${file}: ${reason}. Check the path in ${flag}.`, EXIT.usage, { cause });
   }
 }

@@ -1,6 +1,6 @@
 /** Makes `fetch` trust the private CAs that the environment names. The runtimes each honor different variables. */
-import { readFileSync } from "node:fs";
 import { env, versions } from "node:process";
+import { readOptionFile } from "./files.ts";
 
 const VARIABLES = ["NODE_EXTRA_CA_CERTS", "AWS_CA_BUNDLE", "SSL_CERT_FILE"];
 const CERTIFICATE = /-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----/g;
@@ -20,7 +20,7 @@ async function createOptions(certificates: string[]): Promise<object> {
 
 function readCertificates(path: string | undefined): string[] {
   try {
-    return path ? readFileSync(path, "utf8").match(CERTIFICATE) ?? [] : [];
+    return path ? readOptionFile(path).toString().match(CERTIFICATE) ?? [] : [];
   } catch {
     // The variable may be meant for another program. If the CA is needed, the request fails and names the variable.
     return [];

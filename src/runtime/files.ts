@@ -1,10 +1,33 @@
-/** Defines the permissions of Marmot's own files, and reads files that may not exist. */
-import { readFileSync } from "node:fs";
+/** Defines the permissions of Marmot's own files, and reads files that may not exist or may be too large. */
+import { Buffer } from "node:buffer";
+import { closeSync, openSync, readFileSync, readSync } from "node:fs";
 import { errorCode } from "../core/errors.ts";
 
 /** Marmot's files contain keys and rows, so only their owner has access. */
 export const PRIVATE_FILE_MODE = 0o600;
 export const PRIVATE_DIRECTORY_MODE = 0o700;
+/** The limit for a file that an option names. The largest valid one, a bundle of all public CAs, is a quarter of it. */
+const MAX_OPTION_FILE_BYTES = 1024 * 1024;
+
+/**
+ * Reads a configuration, invitation, secret or certificate. It stops at the limit, because the path may be wrong, and
+ * pipes and devices have no size that could be checked first.
+ * @param file a path or an open descriptor
+ */
+export function readOptionFile(file: string | number): Buffer {
+  const descriptor = typeof file === "string" ? openSync(file, "r") : file;
+  try {
+    const buffer = Buffer.alloc(MAX_OPTION_FILE_BYTES + 1);
+    for (let size = 0; size < buffer.length;) {
+      const count = readSync(descriptor, buffer, size, buffer.length - size, null);
+      if (count === 0) return Buffer.from(buffer.subarray(0, size));
+      size += count;
+    }
+    throw new Error("it is larger than 1 MiB");
+  } finally {
+    if (descriptor !== file) closeSync(descriptor);
+  }
+}
 
 export function readIfExists(path: string): string | undefined {
   const bytes = readBytesIfExists(path);

@@ -8,6 +8,8 @@ import {
   type LogLevel as LogTapeLevel,
   type TextFormatter,
 } from "@logtape/logtape";
+import { escapeText } from "../core/format.ts";
+import { redactMessage } from "../core/redaction.ts";
 import type { Log, LogFields } from "../core/runtime_interface.ts";
 
 export type LogFormat = "text" | "json";
@@ -38,12 +40,13 @@ export function createLog(options: LogOptions): Log {
   const logger = (level: LogTapeLevel) => (message: string, properties: LogFields = {}) => {
     if (compareLogLevel(level, lowest) < 0) return;
     const definedFields = Object.fromEntries(Object.entries(properties).filter(([, value]) => value !== undefined));
+    const redacted = redactMessage(message);
     options.write(
       format({
         category: ["marmot"],
         level,
-        message: [message],
-        rawMessage: message,
+        message: [options.format === "json" ? redacted : escapeText(redacted)],
+        rawMessage: redacted,
         timestamp: Date.now(),
         properties: definedFields,
       }),
@@ -53,12 +56,15 @@ export function createLog(options: LogOptions): Log {
 }
 
 function createFormatter({ format, colors }: LogOptions): TextFormatter {
-  if (format === "json") return getJsonLinesFormatter({ properties: "flatten" });
+  if (format === "json") {
+    const formatJson = getJsonLinesFormatter({ properties: "flatten" });
+    return (record) => escapeText(formatJson(record));
+  }
   const layout = {
     timestamp: "rfc3339",
     level: (level: LogTapeLevel) => LEVEL_LABELS[level] ?? level,
     format: ({ timestamp, level, message, record }: FormattedValues) =>
-      [timestamp, level, message, ...formatFields(record.properties)].join(" "),
+      [timestamp, level, message, ...formatFields(record.properties).map(escapeText)].join(" "),
   } as const;
   return colors ? getAnsiColorFormatter(layout) : getTextFormatter(layout);
 }

@@ -169,7 +169,7 @@ test("listens on a requested wildcard address", async () => {
 
 test("accepts special characters in the data directory's name", async () => {
   await using folder = await tempFolder();
-  for (const name of [`a b'c"d.db-marmot`, "ü🦫$HOME.db-marmot", "x\\n;{}#.db-marmot"]) {
+  for (const name of [`a b'c"d.db-marmot`, "ü🦫$HOME.db-marmot", "x\\n;{}#\x1b\b.db-marmot"]) {
     await using embedded = await startEmbedded({ folder: folder.file(name) });
     await using client = await connectAs(embedded.server.url, embedded.server.credentialsFile);
     await client.manager.streams.add({ name: "s", subjects: ["s"] });

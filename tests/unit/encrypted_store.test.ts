@@ -129,6 +129,6 @@ test("ignores trailing blank lines in token files", async () => {
   writeFileSync(file, "token\n\n \n");
   const flags = { natsUrl: ["nats://127.0.0.1:1"], natsTokenFile: file, http: "127.0.0.1:1", httpTokenFile: file };
   const config = await readConfig(flags, { variables: {}, directory: folder.path });
-  assert.deepEqual(await resolveNatsAuth(config), { kind: "token", token: "token" });
-  assert.equal((await resolveHttpOptions(config))?.token, "token");
+  assert.deepEqual(resolveNatsAuth(config), { kind: "token", token: "token" });
+  assert.equal((resolveHttpOptions(config))?.token, "token");
 });

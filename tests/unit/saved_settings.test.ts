@@ -72,7 +72,7 @@ test("secrets are read from the node's files, are not saved, and are not sent to
   await node.start({ config: "marmot.toml", store: `webdav://${node.host}/node`, storeKeyId: "joe" });
   assert.doesNotMatch(readFileSync(node.file, "utf8"), /geheim/);
   assert.equal(statSync(node.file).mode & 0o777, 0o600);
-  assert.equal(await readNodeSecret(node.dbPath, "natsToken"), "geheim too");
+  assert.equal(readNodeSecret(node.dbPath, "natsToken"), "geheim too");
   assert.equal((await node.request()).authorization, `Basic ${btoa("joe:geheim")}`);
   assert.equal((await node.request({}, { MARMOT_STORE_SECRET: "own" })).authorization, `Basic ${btoa("joe:own")}`);
   assert.equal((await node.request({ store: `webdav://${node.host}/other` })).authorization, undefined);

@@ -60,7 +60,7 @@ export async function startNode(options: StartOptions): Promise<Node> {
 /** Starts the HTTP server if one is configured. As with the CLI, it responds while the node is still starting. */
 async function startHttpIfConfigured({ dbPath, http, httpTokenFile }: StartOptions): Promise<HttpServer | undefined> {
   if (http === undefined) return undefined;
-  const address = await resolveHttpOptions(buildConfig({ dbPath, http, httpTokenFile }));
+  const address = resolveHttpOptions(buildConfig({ dbPath, http, httpTokenFile }));
   return address && await startHttp(address);
 }
 

@@ -1,5 +1,6 @@
 /** Parses a store address and opens the directory, S3, WebDAV or SFTP store that it names. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { redactValue } from "../../core/redaction.ts";
 import type { Store } from "../../core/store_interface.ts";
 import {
   mayHaveProfileOrRole,
@@ -147,6 +148,6 @@ function selectSessionSource(
 
 /** Creates a usage error. The password and query string are removed from the address. */
 function addressError(address: string, reason: string): MarmotError {
-  const redacted = address.replace(/\?.*/s, "").replace(/(?<=^\w+:\/\/[^/]*?):[^/]*@/, "@");
+  const redacted = redactValue(address).replace(/\?.*/s, "");
   return new MarmotError(`Cannot use the store ${redacted}: ${reason}.`, EXIT.usage);
 }

@@ -1,5 +1,6 @@
 /** Retries store requests after transient server and network errors. */
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { redactMessage } from "../../core/redaction.ts";
 import { retry } from "../../core/retry.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 
@@ -74,5 +75,6 @@ export function storeError(
 export function rootCauseMessage(error: unknown): string {
   let deepest = error;
   while (deepest instanceof Error && deepest.cause instanceof Error) deepest = deepest.cause;
-  return errorMessage(deepest);
+  // An endpoint from a variable or a profile, or a proxy, may contain a password.
+  return redactMessage(errorMessage(deepest));
 }

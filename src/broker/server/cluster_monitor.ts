@@ -20,6 +20,7 @@ import {
   type LeaderTransfer,
 } from "./cluster_view.ts";
 import type { EmbeddedServer } from "./supervisor.ts";
+import { quoteShellWord } from "../../core/format.ts";
 
 export interface MonitorTimings {
   /** How often the cluster's state is polled. */
@@ -147,7 +148,7 @@ export class ClusterMonitor {
     const { peers, listen } = this.cluster;
     if (peers.length === 0) {
       return `Waiting for another broker to join the cluster with --cluster-peers ${
-        formatHostPort(listen)
+        quoteShellWord(formatHostPort(listen))
       }. ${WRITES_QUEUED_NOTE}.`;
     }
     const unreachable = await findUnreachablePeers(this.cluster, this.server.certificate);

@@ -1,9 +1,8 @@
 /** Discovers the settings that a leaf node needs for its hub: credentials, JetStream domain and message size limit. */
-import { readFile } from "node:fs/promises";
 import { resolve } from "node:path";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { stripUserInfo } from "../../nats/address.ts";
-import { checkTls, type NatsTls } from "../../nats/credentials.ts";
+import { stripUserInfo } from "../../core/redaction.ts";
+import { checkTls, type NatsTls, readText } from "../../nats/credentials.ts";
 import { classifyConnectError, type ConnectFailure } from "../../nats/errors.ts";
 import type { HostPort, Hub, LeafLogin, LeafOptions } from "./server_config.ts";
 import { type NatsServerInfo, readServerInfo, readWebSocketServerInfo } from "./server_info.ts";
@@ -34,7 +33,7 @@ export async function discoverHub(
   saved: SavedHubSettings | undefined,
   signal?: AbortSignal,
 ): Promise<Hub> {
-  const login = leaf.credentialsFile === undefined ? undefined : await readLeafLogin(leaf.credentialsFile);
+  const login = leaf.credentialsFile === undefined ? undefined : readLeafLogin(leaf.credentialsFile);
   const addresses = leaf.urls.map(parseHubAddress);
   const tls = leaf.tls ?? {};
   checkTls(tls);
@@ -52,10 +51,8 @@ export async function discoverHub(
   throw new MarmotError(`Cannot connect as a leaf node to ${reasons}. ${advice}`, EXIT.broker);
 }
 
-async function readLeafLogin(file: string): Promise<LeafLogin> {
-  const text = await readFile(file, "utf8").catch((cause: unknown) => {
-    throw new MarmotError(`Cannot read the credentials file ${file}: ${cause}. Check its path.`, EXIT.usage, { cause });
-  });
+function readLeafLogin(file: string): LeafLogin {
+  const text = readText(file, "--nats-credentials");
   if (text.includes("BEGIN NATS USER JWT")) return { kind: "creds", file: resolve(file) };
   const seed = NKEY_SEED_PATTERN.exec(text)?.[0];
   if (seed !== undefined) return { kind: "nkey", seed };

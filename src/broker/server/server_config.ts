@@ -2,7 +2,7 @@
 import { resolve } from "node:path";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { BrokerFiles } from "./files.ts";
-import { stripUserInfo } from "../../nats/address.ts";
+import { stripUserInfo } from "../../core/redaction.ts";
 import type { NatsTls } from "../../nats/options.ts";
 import type { BrokerCertificate, CertificateFiles } from "./certificate.ts";
 
@@ -87,8 +87,12 @@ export interface ServerConfiguration {
   readonly encryptsClients?: boolean;
 }
 
-/** JSON string syntax is also valid in nats-server's configuration format. */
-const quote = JSON.stringify;
+/** Quotes a string for nats-server's configuration format, which has `\xHH` but not JSON's `\uHHHH`, `\b` and `\f`. */
+function quote(text: string): string {
+  const escape = (character: string) =>
+    character < " " ? `\\x${character.charCodeAt(0).toString(16).padStart(2, "0")}` : character;
+  return `"${text.replace(/["\\]/g, "\\$&").replace(/\p{Cc}/gu, escape)}"`;
+}
 
 export function renderConfiguration(files: BrokerFiles, config: ServerConfiguration): string {
   const lines = [

@@ -56,8 +56,8 @@ async function loadSavedConnection(dbPath: string): Promise<EffectiveConfig | un
   const flags = member === undefined ? readJoinInfo(dbPath)?.flags : buildMemberFlags(folder, member);
   if (flags === undefined || !flags.includes("--nats-url")) return undefined;
   const variables = {
-    MARMOT_NATS_PASSWORD: await readNodeSecret(dbPath, "natsPassword"),
-    MARMOT_NATS_TOKEN: await readNodeSecret(dbPath, "natsToken"),
+    MARMOT_NATS_PASSWORD: readNodeSecret(dbPath, "natsPassword"),
+    MARMOT_NATS_TOKEN: readNodeSecret(dbPath, "natsToken"),
     ...process.env,
   };
   return await readConfig({ ...parseStoredFlags(flags), dbPath }, { variables, directory: process.cwd() });

@@ -1,5 +1,5 @@
 /** `marmot ids`: shows how each table's IDs are assigned, or changes how AUTOINCREMENT is added. */
-import { formatCommand } from "../../core/format.ts";
+import { alignColumns, formatCommand } from "../../core/format.ts";
 import {
   disableAutomaticAutoincrement,
   enableAutoincrement,
@@ -50,11 +50,10 @@ export function ids({ dbPath }: CommandContext, { autoincrement: table, manual, 
 }
 
 function formatIds(tables: readonly TableIdReport[], dbPath: string): string {
-  const width = Math.max(0, ...tables.map(({ table }) => table.length));
-  const lines = tables.map(({ table, kind, next }) => {
+  const lines = alignColumns(tables.map(({ table, kind, next }) => {
     const suffix = next === undefined ? "" : `; the next ID on this node is ${next}`;
-    return `${table.padEnd(width)}  ${KIND_DESCRIPTIONS[kind]}${suffix}`;
-  });
+    return [table, KIND_DESCRIPTIONS[kind] + suffix];
+  }));
   const colliding = tables.find(({ kind }) => kind === "colliding");
   if (tables.length === 0) return "There are no tables.";
   if (colliding === undefined) return lines.join("\n");

@@ -1,7 +1,7 @@
 /** `marmot invite`: creates an invitation with which a node on another machine can join the cluster. */
 import { parseDuration, parseHostPort } from "../../config/value_parsers.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { SHORT_ID_LENGTH } from "../../core/format.ts";
+import { quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { createGatewayCertificates } from "../../broker/gateway/certificate_authority.ts";
 import { computeInvitationId, type GatewaySettings, GatewayStore } from "../../broker/gateway/store.ts";
 import { encodeInvitation } from "../../broker/gateway/invitation.ts";
@@ -95,7 +95,7 @@ export async function invite(
   const actual = formatHostPort(settings.listen);
   const ignored = config.brokerAddr === undefined || actual === formatHostPort(listen) ? [] : [
     `The gateway listens on ${actual}, not on ${config.brokerAddr}. To move it, restart the node with ` +
-    `--broker-addr ${actual}, and then again with --broker-addr ${config.brokerAddr}.`,
+    `--broker-addr ${quoteShellWord(actual)}, and then again with --broker-addr ${quoteShellWord(config.brokerAddr)}.`,
   ];
   const json = { invitation: line, id, uses, expires: new Date(expiresAt).toISOString(), addresses };
   return { text: line, json, notes: [note, revocation, ...ignored, ...findings] };

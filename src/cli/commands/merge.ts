@@ -1,6 +1,7 @@
 /** `marmot merge`: shows and sets how concurrent updates are merged, for the cluster and for each table. */
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { alignColumns } from "../../core/format.ts";
 import { pollUntil } from "../../core/retry.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
@@ -161,16 +162,15 @@ function format({ mode }: MergePolicy, reports: readonly TableReport[], isAdopte
   const summary = mode === "column"
     ? "By default, concurrent updates are merged by column."
     : "By default, an update replaces the whole row. To merge by column, run `marmot merge --by column`.";
-  const width = Math.max(0, ...reports.map(({ table }) => table.length));
-  const lines = reports.map(({ table, merge, max, whole, groups, reason }) => {
+  const lines = alignColumns(reports.map(({ table, merge, max, whole, groups, reason }) => {
     const notes = [
       ...reason === undefined ? [] : [reason],
       ...max.length > 0 ? [`larger value wins: ${max.join(", ")}`] : [],
       ...groups.map((group) => `merged together: ${group.join(", ")}`),
       ...whole.length > 0 ? [`whole row if changed: ${whole.join(", ")}`] : [],
     ];
-    return `${table.padEnd(width)}  ${merge.padEnd("column".length)}  ${notes.join("; ")}`.trimEnd();
-  });
+    return [table, merge.padEnd("column".length), notes.join("; ")];
+  }));
   const adoption = isAdopted
     ? []
     : ["", "This node has not adopted the policy yet. It does so once it runs and is connected."];

@@ -1,6 +1,8 @@
 /** Prints a command's report, its notes and its log. */
 import process from "node:process";
 import type { EffectiveConfig } from "../../config/effective.ts";
+import { escapeText } from "../../core/format.ts";
+import { redactMessage } from "../../core/redaction.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { createLog } from "../../runtime/logger.ts";
 import { STDERR, STDOUT, writeStdio } from "../../runtime/stdio.ts";
@@ -25,18 +27,18 @@ export interface Report {
 }
 
 export function printReport({ text, json, notes = [], jsonWarning }: Report, asJson: boolean): void {
-  const output = asJson ? toJson(json) : text;
+  const output = escapeText(asJson ? toJson(json) : text);
   if (output !== "") writeStdio(STDOUT, output.endsWith("\n") ? output : `${output}\n`);
-  if (asJson && jsonWarning !== undefined) writeStdio(STDERR, `${jsonWarning}\n`);
+  if (asJson && jsonWarning !== undefined) writeStdio(STDERR, `${escapeText(jsonWarning)}\n`);
   for (const line of notes.flatMap((note) => note.split("\n"))) printNote(line);
 }
 
 export function printNote(line: string): void {
-  writeStdio(STDERR, `# ${line}\n`);
+  writeStdio(STDERR, `# ${escapeText(line)}\n`);
 }
 
 export function printError(text: string): void {
-  writeStdio(STDERR, `marmot: ${text}\n`);
+  writeStdio(STDERR, `marmot: ${escapeText(redactMessage(text))}\n`);
 }
 
 /** Does nothing unless the output is a terminal. */

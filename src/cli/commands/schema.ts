@@ -1,5 +1,5 @@
 /** `marmot schema`: compares the nodes' schemas, sets the schema mode and resolves differences. */
-import { alignColumns, SHORT_ID_LENGTH } from "../../core/format.ts";
+import { alignColumns, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { textKey } from "../../core/registry_client.ts";
@@ -143,7 +143,7 @@ function formatTable(state: ClusterSchema, nodes: readonly ListedNode[]): string
   const lines = alignColumns([["node", "location", "state", "schema"], ...rows]);
   const dropped = state.mode === "local" ? [] : state.agreed.dropped.filter(({ isConfirmed }) => !isConfirmed);
   const dropHints = dropped.map(({ name }) =>
-    `${name} was dropped on one node. To drop it on all nodes, run \`marmot schema --drop ${name}\`.`
+    `${name} was dropped on one node. To drop it on all nodes, run \`marmot schema --drop ${quoteShellWord(name)}\`.`
   );
-  return [`The schema is ${MODE_DESCRIPTIONS[state.mode]}.`, "", ...lines, ...dropHints].join("\n");
+  return joinLines([`The schema is ${MODE_DESCRIPTIONS[state.mode]}.`, "", ...lines, ...dropHints]);
 }

@@ -3,6 +3,8 @@ import type { CommanderError, Option } from "commander";
 import { OPTIONS } from "../../config/options.ts";
 import { didYouMean, suggest } from "../../config/suggest.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { quoteShellWord } from "../../core/format.ts";
+import { redactValue } from "../../core/redaction.ts";
 
 export function usageError(message: string): MarmotError {
   return new MarmotError(message, EXIT.usage);
@@ -56,7 +58,8 @@ function unknownFlagError(word: string, options: readonly Option[]): MarmotError
   return usageError(`Cannot use ${flag}: there is no such flag. ${hint}`);
 }
 
-export function unexpectedArgumentError(word: string, commands: readonly string[]): MarmotError {
-  const hint = didYouMean(word, commands) || ` To name a database, use --db-path ${word}.`;
+export function unexpectedArgumentError(given: string, commands: readonly string[]): MarmotError {
+  const word = redactValue(given);
+  const hint = didYouMean(word, commands) || ` To name a database, use --db-path ${quoteShellWord(word)}.`;
   return usageError(`Cannot parse ${JSON.stringify(word)}: it is neither a command nor a flag.${hint}`);
 }

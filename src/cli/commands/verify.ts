@@ -1,7 +1,7 @@
 /** `marmot verify`: requests a comparison of all nodes' tables from the local node and reports the result. */
 import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { formatCount, SHORT_ID_LENGTH } from "../../core/format.ts";
+import { formatCount, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { ProgressReporter } from "../../core/progress.ts";
 import { buildFindings, describeOrphans } from "../../doctor/findings.ts";
 import { formatFinding } from "../../doctor/format.ts";
@@ -144,10 +144,10 @@ function formatReport(report: VerifyReport, dbPath: string): string {
   if (differences > 0) {
     lines.push(
       "Marmot cannot determine which node is correct. To copy one node's rows to all nodes, run: " +
-        `marmot verify --db-path ${dbPath} --repair --from NODE`,
+        `marmot verify --db-path ${quoteShellWord(dbPath)} --repair --from NODE`,
     );
   }
-  return [...lines, ...formatOrphans(report, dbPath)].join("\n");
+  return joinLines([...lines, ...formatOrphans(report, dbPath)]);
 }
 
 function formatOrphans({ orphans = [], orphansSkipped }: VerifyReport, dbPath: string): string[] {
@@ -161,7 +161,9 @@ function formatOrphans({ orphans = [], orphansSkipped }: VerifyReport, dbPath: s
  */
 function suggestForget(node: string, name: string, dbPath: string): string {
   if (name.startsWith(node)) return "";
-  return `. If it is permanently lost, run: marmot forget --db-path ${dbPath} ${node.slice(0, SHORT_ID_LENGTH)}`;
+  return `. If it is permanently lost, run: marmot forget --db-path ${quoteShellWord(dbPath)} ${
+    node.slice(0, SHORT_ID_LENGTH)
+  }`;
 }
 
 /** Formats a differing row, grouping the nodes that have the same version of it. */

@@ -1,5 +1,12 @@
 /** Formats the text of `marmot conflicts`: a summary by table and kind, then the columns that differ in each entry. */
-import { alignColumns, formatCommand, formatCount, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
+import {
+  alignColumns,
+  formatCommand,
+  formatCount,
+  joinLines,
+  quoteShellWord,
+  SHORT_ID_LENGTH,
+} from "../../core/format.ts";
 import { findTimestampConflicts } from "../../doctor/timestamp_conflicts.ts";
 import { type ConflictKind, losesRecord } from "../../sqlite/metadata/conflicts.ts";
 import { COUNT_COLUMN } from "../../wire/counted_rows.ts";
@@ -44,7 +51,7 @@ export function formatConflicts(
     ...resolved > 0 && !all ? [`${resolved} resolved`] : [],
   ];
   if (hidden.length > 0) lines.push("", `Not shown: ${hidden.join(" and ")}. Use --all to list them.`);
-  if (unresolved.length === 0) return lines.join("\n");
+  if (unresolved.length === 0) return joinLines(lines);
   const command = dbPath === undefined ? "marmot conflicts" : formatCommand("conflicts", dbPath);
   const advice = alignColumns([
     ["To write a losing row back:", `${command} --restore ID`],
@@ -59,7 +66,7 @@ export function formatConflicts(
       advice.push(`  ${merge} ${quoteShellWord(table)} --max ${quoteShellWord(column)}`);
     }
   }
-  return [...lines, "", ...advice].join("\n");
+  return joinLines([...lines, "", ...advice]);
 }
 
 function formatSummary(unresolved: readonly ConflictReport[]): string[] {

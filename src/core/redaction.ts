@@ -1,0 +1,41 @@
+/**
+ * Keeps passwords and invitations out of messages. It does not rely on `URL`, because a password with an unescaped "/"
+ * or "#" makes an address invalid, and that is when the address appears in an error.
+ */
+
+/** An IPv6 address in the position of a host, whose colons do not start a password. */
+const IPV6_HOST = /(?<=^|@)\[[\da-f:.]+\]/i;
+const INVITATION = /(?<=marmot-invitation-)eyJ[\w-]*/g;
+
+/** Removes everything between an address's scheme (or its start) and its last `@`. */
+export function stripUserInfo(address: string): string {
+  return address.replace(/^(\w[\w-]*:\/\/)?.*@/s, "$1");
+}
+
+/**
+ * Returns true if the text contains a URL with a password. `webdav://host:8080/me@example.com` has none, so a password
+ * that starts with digits and a slash is not recognized, except for S3, whose buckets have no port.
+ */
+export function hasPassword(text: string): boolean {
+  return [...text.matchAll(/(s3)?:\/\/([^/?#]*)/gi)].some(({ 0: start, 1: s3, 2: authority = "", index }) => {
+    const userAndHost = authority.replace(IPV6_HOST, "host");
+    const colon = userAndHost.indexOf(":");
+    if (colon < 0) return false;
+    if (userAndHost.includes("@", colon)) return true;
+    const rest = text.slice(index + start.length);
+    const isPort = s3 === undefined && /^\d+$/.test(userAndHost.slice(colon + 1)) && rest.startsWith("/");
+    return !isPort && rest.includes("@");
+  });
+}
+
+/** Redacts a single value, such as an argument, that may be an address or an invitation. */
+export function redactValue(value: string): string {
+  const start = /\w[\w-]{0,20}:\/\//.exec(value)?.index ?? 0;
+  const redacted = hasPassword(value) ? value.slice(0, start) + stripUserInfo(value.slice(start)) : value;
+  return redacted.replace(INVITATION, "...");
+}
+
+/** Redacts each word of a message, which may quote input or another program's error. */
+export function redactMessage(message: string): string {
+  return message.replace(/\S+/g, redactValue);
+}
