@@ -37,6 +37,11 @@ export class Alarm {
   next(): Promise<void> {
     return this.nextRing.promise;
   }
+
+  /** Resolves at the next `ring`, or as soon as the signal is aborted. */
+  async nextUnlessAborted(signal: AbortSignal): Promise<void> {
+    if (!signal.aborted) await untilAborted(this.next(), signal).catch(() => {/* Only the abort can reject it. */});
+  }
 }
 
 /** A shared abort reason. Without one, every `abort()` would create an exception and capture a stack trace. */

@@ -8,6 +8,7 @@ import { type Cluster, isolatedClusterTests, waitForLog, waitUntil } from "../ha
 import { joinNode, SEED_NODE_OPTIONS, startWriting } from "../harness/autocluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { isCopyable } from "../harness/tmp.ts";
 
 const GROW_TIMEOUT_MS = 90_000;
 
@@ -26,7 +27,7 @@ test("forms a cluster despite crashes, shrinks and regrows it, and survives the 
   await a.kill();
   // Simulate a machine backup that excludes the streams.
   const backup = `${a.folder}.backup`;
-  cpSync(a.folder, backup, { recursive: true, filter: (path) => basename(path) !== "nats" });
+  cpSync(a.folder, backup, { recursive: true, filter: (path) => basename(path) !== "nats" && isCopyable(path) });
   await a.start();
   await a.marmot!.waitFor("streams migrated to the cluster", { timeoutMs: GROW_TIMEOUT_MS });
   await c.stop();

@@ -8,6 +8,7 @@ import { startCluster } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
+import { isCopyable } from "../harness/tmp.ts";
 
 const PREPARE = "PRAGMA journal_mode = WAL; CREATE TABLE note(id TEXT PRIMARY KEY)";
 
@@ -19,7 +20,7 @@ test("rejects a cloned machine, and restarts the original after a crash without 
   await a.freezeWhenUnlocked();
   mkdirSync(folder.file("image"));
   for (const name of ["a.db", "a.db-wal", "a.db-marmot"]) {
-    cpSync(folder.file(name), folder.file("image", name), { recursive: true });
+    cpSync(folder.file(name), folder.file("image", name), { recursive: true, filter: isCopyable });
   }
   a.thaw();
   const copy = new DatabaseSync(folder.file("image", "a.db"), { timeout: 30_000 });

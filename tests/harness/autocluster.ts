@@ -7,6 +7,7 @@ import { type Cluster, type ClusterOptions, TestNode, waitUntil } from "./cluste
 import { freePort, natsServerFlags } from "./nats.ts";
 import { runProgram, startProgram } from "./process.ts";
 import { marmotCommand } from "./runtime.ts";
+import { isCopyable } from "./tmp.ts";
 
 const WRITE_INTERVAL_MS = 50;
 
@@ -95,7 +96,8 @@ export function startWriting(node: TestNode, pauseMs = WRITE_INTERVAL_MS): { sto
 export async function takeDiskImage(node: TestNode): Promise<() => Promise<void>> {
   const files = [node.folder, node.path, `${node.path}-wal`];
   const image = (path: string) => `${path}.image`;
-  const copy = (from: string, to: string) => existsSync(from) && cpSync(from, to, { recursive: true });
+  const copy = (from: string, to: string) =>
+    existsSync(from) && cpSync(from, to, { recursive: true, filter: isCopyable });
   await node.restartApp(() => Promise.resolve(files.forEach((path) => copy(path, image(path)))));
   return async () => {
     await node.restartApp(() => {

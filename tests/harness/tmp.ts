@@ -1,4 +1,5 @@
 /** Creates temporary directories for tests. */
+import { lstatSync } from "node:fs";
 import { mkdtemp, realpath, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -18,4 +19,9 @@ export async function tempFolder(): Promise<TempFolder> {
     file: (...names) => join(path, ...names),
     [Symbol.asyncDispose]: () => rm(path, { recursive: true, force: true, maxRetries: 5, retryDelay: 50 }),
   };
+}
+
+/** A filter for `cpSync`, which rejects the socket in the data directory of a running or killed node. */
+export function isCopyable(path: string): boolean {
+  return !lstatSync(path).isSocket();
 }

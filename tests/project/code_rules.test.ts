@@ -21,7 +21,8 @@ const LAYERS = [
   ["replication", "cluster"],
   ["backup", "doctor"],
   ["node"],
-  ["http"],
+  ["channel"],
+  ["http", "proxy"],
   ["app"],
   ["cli"],
 ];

@@ -1,0 +1,110 @@
+/**
+ * Reads and writes a socket with promises and backpressure.
+ *
+ * On Deno 2.6, pausing and resuming a socket can start a second reader that corrupts the data, and a batch of two writes
+ * can be truncated. A connection therefore never pauses, and has one write in flight.
+ */
+import { Buffer } from "node:buffer";
+import { connect, type NetConnectOpts, type Socket } from "node:net";
+
+export class Connection {
+  /** Data that arrived before the connection closed can still be read. */
+  isClosed = false;
+  /** Called when the connection closes, possibly more than once. */
+  onClose: (() => void) | undefined;
+  /** True if the connection was reset or destroyed, so that its end does not mark the end of the data. */
+  isBroken = false;
+  /** True while a write waits for the peer. */
+  isWriting = false;
+  /** Counts reads and writes, so that the owner can detect a stall without a timer for each of them. */
+  progress = 0;
+  private next: Buffer | undefined;
+  private wakeReader: (() => void) | undefined;
+  private unsent: Buffer[] = [];
+  private flushed: (() => void)[] = [];
+
+  constructor(private readonly socket: Socket) {
+    // Reading one chunk ahead reveals the end of an idle connection.
+    socket.on("readable", () => {
+      this.next ??= socket.read() ?? undefined;
+      if (this.next !== undefined) this.wakeReader?.();
+    });
+    socket.on("error", () => this.isBroken = true);
+    socket.on("end", () => this.markClosed());
+    socket.on("close", () => this.markClosed());
+  }
+
+  /** @throws the socket's error if the connection cannot be established */
+  static open(options: NetConnectOpts): Promise<Connection> {
+    return new Promise((resolve, reject) => {
+      const socket = connect(options, () => {
+        if (!("path" in options)) socket.setNoDelay(true);
+        resolve(new Connection(socket));
+      });
+      socket.once("error", reject);
+    });
+  }
+
+  get hasUnreadData(): boolean {
+    return this.next !== undefined;
+  }
+
+  /** Returns the next chunk, or undefined at the end. Only one read may wait at a time. */
+  async read(): Promise<Buffer | undefined> {
+    for (;;) {
+      const chunk: Buffer | undefined = this.next ?? this.socket.read() ?? undefined;
+      this.next = undefined;
+      if (chunk !== undefined) this.progress++;
+      if (chunk !== undefined || this.isClosed) return chunk;
+      await new Promise<void>((resolve) => this.wakeReader = resolve);
+      this.wakeReader = undefined;
+    }
+  }
+
+  /** Makes the next read return `rest` first. */
+  unread(rest: Buffer): void {
+    if (rest.length > 0) this.next = this.next === undefined ? rest : Buffer.concat([rest, this.next]);
+  }
+
+  /** Resolves when the system has accepted the data or the connection has closed. Never rejects. */
+  write(...parts: Buffer[]): Promise<void> {
+    if (this.isClosed) return Promise.resolve();
+    this.unsent.push(...parts);
+    const written = new Promise<void>((resolve) => this.flushed.push(resolve));
+    if (!this.isWriting) this.flush();
+    return written;
+  }
+
+  /** Closes the connection once the data that was written has been sent. */
+  end(): void {
+    if (this.isClosed) return this.destroy();
+    if (this.isWriting) return void this.flushed.push(() => queueMicrotask(() => this.end()));
+    this.socket.end(() => this.socket.destroy());
+  }
+
+  destroy(): void {
+    this.isBroken ||= !this.isClosed;
+    this.socket.destroy();
+    this.markClosed();
+  }
+
+  private flush(): void {
+    const { unsent } = this;
+    const waiting = this.flushed.length;
+    this.unsent = [];
+    this.isWriting = true;
+    this.socket.write(unsent.length === 1 ? unsent[0]! : Buffer.concat(unsent), () => {
+      this.isWriting = false;
+      this.progress++;
+      for (const resolve of this.flushed.splice(0, waiting)) resolve();
+      if (this.flushed.length > 0) this.flush();
+    });
+  }
+
+  private markClosed(): void {
+    this.isClosed = true;
+    this.wakeReader?.();
+    for (const resolve of this.flushed.splice(0)) resolve();
+    this.onClose?.();
+  }
+}

@@ -1,0 +1,106 @@
+/**
+ * Defines the local channel, a socket in the data directory through which other threads and processes use the running
+ * node's leases. Each message is one line of JSON. Two releases share the channel during a rolling deploy.
+ */
+import { Buffer } from "node:buffer";
+import { createHash } from "node:crypto";
+import { closeSync, openSync } from "node:fs";
+import { join } from "node:path";
+import process from "node:process";
+import { EXIT, MarmotError } from "../core/errors.ts";
+import type { ProxyReport } from "../core/proxy_report.ts";
+import type { LeaseUse, UnavailableReason, UnknownOutcomeReason } from "../core/write_lease_interface.ts";
+import type { Connection } from "./connection.ts";
+
+const SOCKET_NAME = "channel.sock";
+/** The shortest limit of the supported systems, which is that of macOS. */
+const MAX_SOCKET_PATH_BYTES = 103;
+
+/** What to acquire: the write lease, or a named lock, which does not block writers. */
+export type Claim =
+  | { readonly use: LeaseUse; readonly holdLimitMs?: number | undefined }
+  | { readonly use: "named"; readonly name: string };
+
+/** The node's state when it replied. */
+export interface Progress {
+  /** Changes whenever the application commits. */
+  readonly commits: number;
+  /** Present if the call confirmed writes. */
+  readonly position?: string | undefined;
+}
+
+/** The argument and result of each call. A hold is identified by the ID of the call that acquired it. */
+export interface Calls {
+  acquire(claim: Claim): Progress;
+  confirm(argument: { readonly hold: number }): Progress;
+  release(argument: { readonly hold: number }): Progress;
+  catchUp(argument: { readonly position?: string | undefined; readonly isFresh?: boolean }): Progress & {
+    readonly isCaughtUp: boolean;
+  };
+  progress(argument: null): Progress;
+  confirmUnleased(argument: null): Progress;
+  health(argument: null): { readonly problem?: string | undefined };
+  report(argument: ProxyReport): null;
+}
+
+export type ClientMessage =
+  | {
+    [Name in keyof Calls]: { readonly id: number; readonly call: Name; readonly argument: Parameters<Calls[Name]>[0] };
+  }[
+    keyof Calls
+  ]
+  /** Aborts a call, which still gets a reply. */
+  | { readonly cancel: number };
+
+export type Failure =
+  | { readonly kind: "unavailable"; readonly reason: UnavailableReason; readonly message: string }
+  | { readonly kind: "unknown"; readonly reason: UnknownOutcomeReason; readonly message: string }
+  /** The node is stopping. Its successor may accept the same call. */
+  | { readonly kind: "stopping"; readonly message: string }
+  | { readonly kind: "other"; readonly message: string };
+
+export type NodeMessage =
+  | { readonly id: number; readonly result: unknown }
+  | { readonly id: number; readonly failure: Failure }
+  | { readonly lost: number; readonly failure: Failure }
+  /** The node may have changes to apply. It is sent on connection, and then at most once after each `catchUp`. */
+  | { readonly behind: true; readonly cluster: string };
+
+export function send(connection: Connection, message: ClientMessage | NodeMessage): Promise<void> {
+  return connection.write(Buffer.from(`${JSON.stringify(message)}\n`));
+}
+
+/**
+ * Passes each message to `handle` until the connection ends.
+ * @throws SyntaxError if the peer does not speak this protocol
+ */
+export async function receive<Message>(connection: Connection, handle: (message: Message) => void): Promise<void> {
+  const decoder = new TextDecoder();
+  let partial = "";
+  for (let chunk; (chunk = await connection.read()) !== undefined;) {
+    const lines = (partial + decoder.decode(chunk, { stream: true })).split("\n");
+    partial = lines.pop()!;
+    for (const line of lines) handle(JSON.parse(line));
+  }
+}
+
+/** The channel's address, which is valid until it is disposed. */
+export interface Address extends Disposable {
+  readonly path: string;
+}
+
+/** @param folder the data directory, whose permissions restrict the channel to its owner */
+export function openAddress(folder: string): Address {
+  const path = process.platform === "win32"
+    ? `\\\\.\\pipe\\marmot-${createHash("sha256").update(folder.toLowerCase()).digest("hex")}`
+    : join(folder, SOCKET_NAME);
+  if (Buffer.byteLength(path) <= MAX_SOCKET_PATH_BYTES) return { path, [Symbol.dispose]: () => {} };
+  if (process.platform !== "linux") {
+    throw new MarmotError(
+      `Cannot use the socket ${path}: its path is longer than ${MAX_SOCKET_PATH_BYTES} bytes. Move the database.`,
+      EXIT.database,
+    );
+  }
+  const directory = openSync(folder, "r");
+  return { path: `/proc/self/fd/${directory}/${SOCKET_NAME}`, [Symbol.dispose]: () => closeSync(directory) };
+}

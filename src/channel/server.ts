@@ -1,0 +1,269 @@
+/** Serves the local channel on behalf of the running node. */
+import { once } from "node:events";
+import { rmSync } from "node:fs";
+import { createServer, type Server } from "node:net";
+import process from "node:process";
+import { Alarm } from "../core/async.ts";
+import { errorMessage } from "../core/errors.ts";
+import type { ProxyReport } from "../core/proxy_report.ts";
+import type { Log } from "../core/runtime_interface.ts";
+import { LeaseUnavailableError, OutcomeUnknownError, type WriteLease } from "../core/write_lease_interface.ts";
+import { sqliteProblem } from "../sqlite/driver/connection.ts";
+import { Connection } from "./connection.ts";
+import {
+  type Address,
+  type Claim,
+  type ClientMessage,
+  type Failure,
+  openAddress,
+  type Progress,
+  receive,
+  send,
+} from "./protocol.ts";
+
+/** The part of a `LeaseHold` that a named lock also has. */
+export interface Hold {
+  readonly lost: AbortSignal;
+  confirm?(signal: AbortSignal): Promise<Pick<Progress, "position">>;
+  release(signal: AbortSignal): Promise<Pick<Progress, "position">>;
+}
+
+/** What the node offers on the channel. */
+export interface ChannelServices {
+  readonly lease: WriteLease;
+  acquireNamedLock(name: string, signal: AbortSignal): Promise<Hold>;
+  /** Returns the reason why a load balancer should avoid this node, if there is one. */
+  findHealthProblem(): string | undefined;
+  onProxyReport(report: ProxyReport): void;
+}
+
+/** Differs from every value of the commit counter. */
+const UNKNOWN_COMMITS = -1;
+
+class StoppingError extends Error {}
+
+export class ChannelServer {
+  private readonly clients = new Set<Client>();
+  private readonly holds = new Holds();
+  private readonly server: Server;
+  private readonly unsubscribe: () => void;
+
+  private constructor(private readonly address: Address, services: ChannelServices, log: Log) {
+    this.server = createServer((socket) => {
+      const client = new Client(new Connection(socket), services, this.holds, log);
+      this.clients.add(client);
+      void client.run().finally(() => this.clients.delete(client));
+    });
+    this.unsubscribe = services.lease.onBehind(() => this.clients.forEach((client) => client.reportBehind()));
+  }
+
+  /**
+   * Starts listening. The caller must hold the node lock, because a socket that a killed process left is replaced.
+   * @param folder the data directory
+   */
+  static async open(folder: string, services: ChannelServices, log: Log): Promise<ChannelServer> {
+    const channel = new ChannelServer(openAddress(folder), services, log);
+    try {
+      channel.removeSocket();
+      await once(channel.server.listen(channel.address.path), "listening");
+      return channel;
+    } catch (error) {
+      channel.unsubscribe();
+      channel.address[Symbol.dispose]();
+      throw error;
+    }
+  }
+
+  /** Leaves all waiting and future claims to the process that takes over. */
+  stopAdmitting(): void {
+    this.holds.admission.abort(new StoppingError("it is stopping"));
+  }
+
+  /** Lets running requests finish until the signal is aborted. Their holds, and all other ones, are then lost. */
+  async close(signal: AbortSignal): Promise<void> {
+    this.stopAdmitting();
+    await this.holds.waitForRequests(signal);
+    this.unsubscribe();
+    this.server.close();
+    this.removeSocket();
+    this.address[Symbol.dispose]();
+    for (const client of this.clients) client.close();
+  }
+
+  private removeSocket(): void {
+    if (process.platform !== "win32") rmSync(this.address.path, { force: true });
+  }
+}
+
+/** Counts the holds of all clients, including those that are being acquired or released. */
+class Holds {
+  readonly admission = new AbortController();
+  private readonly counts = { request: 0, command: 0, exclusive: 0, named: 0 };
+  /** Commands on one node share its grant, so they are put in order here. */
+  private readonly ended = new Alarm();
+
+  async enter({ use }: Claim, signal: AbortSignal): Promise<void> {
+    while ((use === "command" || use === "exclusive") && this.counts[use] > 0) {
+      if (signal.aborted) throw new LeaseUnavailableError("aborted", "another command on this node holds it.");
+      await this.ended.nextUnlessAborted(signal);
+    }
+    this.counts[use]++;
+  }
+
+  leave({ use }: Claim): void {
+    this.counts[use]--;
+    this.ended.ring();
+  }
+
+  async waitForRequests(signal: AbortSignal): Promise<void> {
+    while (this.counts.request > 0 && !signal.aborted) await this.ended.nextUnlessAborted(signal);
+  }
+}
+
+/** Serves one connection. */
+class Client {
+  private readonly calls = new Map<number, AbortController>();
+  private readonly held = new Map<number, { readonly claim: Claim; readonly hold: Hold }>();
+  private readonly replies = new Set<Promise<void>>();
+  private knowsOfBacklog = false;
+  private isClosing = false;
+
+  constructor(
+    private readonly connection: Connection,
+    private readonly services: ChannelServices,
+    private readonly holds: Holds,
+    private readonly log: Log,
+  ) {}
+
+  async run(): Promise<void> {
+    this.reportBehind();
+    await receive<ClientMessage>(this.connection, (message) => this.handle(message))
+      .catch((error) => this.log.warn("closing a local connection", { reason: errorMessage(error) }));
+    this.connection.destroy();
+    for (const call of this.calls.values()) call.abort();
+    await Promise.all(this.replies);
+    // A release would let a stopping node hand over the lease while the work still runs.
+    if (this.isClosing) return;
+    // The client is gone, so nobody waits for the confirmation.
+    await Promise.allSettled([...this.held.keys()].map((id) => this.release(id, AbortSignal.abort())));
+  }
+
+  close(): void {
+    this.isClosing = true;
+    this.connection.end();
+  }
+
+  reportBehind(): void {
+    if (this.knowsOfBacklog) return;
+    this.knowsOfBacklog = true;
+    void send(this.connection, { behind: true, cluster: this.services.lease.cluster });
+  }
+
+  private handle(message: ClientMessage): void {
+    if (this.isClosing) return;
+    if ("cancel" in message) return this.calls.get(message.cancel)?.abort();
+    const { id } = message;
+    const call = new AbortController();
+    this.calls.set(id, call);
+    const reply = this.execute(message, call).then(
+      (result) => send(this.connection, { id, result }),
+      (error) => send(this.connection, { id, failure: toFailure(error) }),
+    ).finally(() => {
+      this.calls.delete(id);
+      this.replies.delete(reply);
+    });
+    this.replies.add(reply);
+  }
+
+  private async execute(message: Exclude<ClientMessage, { cancel: number }>, call: AbortController): Promise<unknown> {
+    const { lease } = this.services;
+    const { signal } = call;
+    const progress = <T>(result: T) => ({ ...result, commits: readCommits(lease) });
+    switch (message.call) {
+      case "acquire":
+        return await this.acquire(message.id, message.argument, call);
+      case "confirm":
+        return progress(await this.find(message.argument.hold).hold.confirm?.(signal));
+      case "release":
+        return progress(await this.release(message.argument.hold, signal));
+      case "catchUp": {
+        this.knowsOfBacklog = false;
+        return progress({ isCaughtUp: await lease.catchUp({ ...message.argument, signal }) });
+      }
+      case "progress":
+        return progress({});
+      case "confirmUnleased":
+        return progress(await lease.confirmUnleased(signal));
+      case "health":
+        return { problem: this.services.findHealthProblem() };
+      case "report":
+        this.services.onProxyReport(message.argument);
+        return null;
+      default:
+        throw new Error("The running node is too old for this operation. Upgrade it.");
+    }
+  }
+
+  private async acquire(id: number, claim: Claim, call: AbortController): Promise<Progress> {
+    const { services, holds } = this;
+    const { signal } = call;
+    const admission = holds.admission.signal;
+    const cancel = () => call.abort();
+    admission.throwIfAborted();
+    admission.addEventListener("abort", cancel, { once: true });
+    try {
+      await holds.enter(claim, signal);
+      const acquiring = claim.use === "named"
+        ? services.acquireNamedLock(claim.name, signal)
+        : services.lease.acquire({ ...claim, signal });
+      const hold: Hold = await acquiring.catch((error) => {
+        holds.leave(claim);
+        throw error;
+      });
+      this.held.set(id, { claim, hold });
+      const reportLoss = () => void send(this.connection, { lost: id, failure: toFailure(hold.lost.reason) });
+      if (hold.lost.aborted) reportLoss();
+      else hold.lost.addEventListener("abort", reportLoss, { once: true });
+      return { commits: readCommits(services.lease) };
+    } catch (error) {
+      admission.throwIfAborted();
+      throw error;
+    } finally {
+      admission.removeEventListener("abort", cancel);
+    }
+  }
+
+  private find(id: number) {
+    const held = this.held.get(id);
+    if (held === undefined) throw new OutcomeUnknownError("aborted", "the lease has already been released");
+    return held;
+  }
+
+  private async release(id: number, signal: AbortSignal): Promise<Pick<Progress, "position">> {
+    const { claim, hold } = this.find(id);
+    this.held.delete(id);
+    try {
+      return await hold.release(signal);
+    } finally {
+      // The reply is sent first, in case the node waits for this hold to stop.
+      setImmediate(() => this.holds.leave(claim));
+    }
+  }
+}
+
+/** With a rollback journal, the read fails while the application commits, which must not fail the call. */
+function readCommits(lease: WriteLease): number {
+  try {
+    return lease.readCommitCounter();
+  } catch (error) {
+    if (sqliteProblem(error) !== "busy") throw error;
+    return UNKNOWN_COMMITS;
+  }
+}
+
+function toFailure(error: unknown): Failure {
+  const message = errorMessage(error);
+  if (error instanceof LeaseUnavailableError) return { kind: "unavailable", reason: error.reason, message };
+  if (error instanceof OutcomeUnknownError) return { kind: "unknown", reason: error.reason, message };
+  return { kind: error instanceof StoppingError ? "stopping" : "other", message };
+}

@@ -1,0 +1,23 @@
+/** Defines what the HTTP proxy reports to `marmot status`, the metrics and `marmot doctor`. */
+
+/**
+ * How a request ended. A "read" and a "confirmed" write got the application's response, and so did an "unleased" write,
+ * which `--proxy-offline accept` let through. A "rejected" request was not forwarded. An "unknown" one was, but has no
+ * confirmed response.
+ */
+export const PROXY_OUTCOMES = ["read", "confirmed", "unleased", "rejected", "unknown"] as const;
+export type ProxyOutcome = typeof PROXY_OUTCOMES[number];
+
+/** A route that is classified as a read, but during whose requests the application usually commits. */
+export interface WritingRoute {
+  /** A value for `--proxy-write`, such as "GET /login". */
+  readonly rule: string;
+  /** The number of requests during which the application committed. */
+  readonly writes: number;
+}
+
+export interface ProxyReport {
+  /** The number of requests since the proxy started. */
+  readonly requests: Readonly<Record<ProxyOutcome, number>>;
+  readonly writingRoutes: readonly WritingRoute[];
+}
