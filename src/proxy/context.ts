@@ -1,0 +1,86 @@
+/** Holds what the handlers of reads and writes share, including the cookie that carries a client's position. */
+import type { ChannelClient } from "../channel/client.ts";
+import type { Connection } from "../channel/connection.ts";
+import type { Progress } from "../channel/protocol.ts";
+import { untilAborted } from "../core/async.ts";
+import type { Clock } from "../core/runtime_interface.ts";
+import type { Exchange } from "./exchange.ts";
+import { getField, HttpError } from "./http.ts";
+import type { ProxySettings } from "./settings.ts";
+import type { SpoolSpace } from "./spool.ts";
+import { Upstream } from "./upstream.ts";
+
+/** Longer than a healthy node can lag. It also bounds the harm of a position from before the streams were recreated. */
+const COOKIE_SECONDS = 60;
+const MAX_WAITING_REQUESTS = 1_024;
+/** The spooled bodies may together use this many times the size of the largest one. */
+const SPOOL_BODIES = 4;
+const MIN_SPOOL_BYTES = 1024 ** 3;
+/** A shared abort reason, which saves a stack trace for each wait. */
+const GAVE_UP = new Error("the wait timed out or the client disconnected");
+
+export class ProxyContext {
+  readonly upstream: Upstream;
+  readonly space: SpoolSpace;
+  /** The node's commit counter, as of its last reply. */
+  commits: number | undefined;
+  runningWrites = 0;
+  finishedWrites = 0;
+  private waiting = 0;
+
+  constructor(readonly settings: ProxySettings, readonly node: ChannelClient, readonly clock: Clock) {
+    this.upstream = new Upstream(settings.target);
+    const freeBytes = Math.max(MIN_SPOOL_BYTES, SPOOL_BODIES * settings.maxBodyBytes);
+    this.space = { folder: settings.folder, freeBytes };
+  }
+
+  /** Runs `action` with a signal that is aborted after `ms`, or when `client` disconnects. */
+  async limit<T>(ms: number, action: (signal: AbortSignal) => Promise<T>, client?: Connection): Promise<T> {
+    const limit = new AbortController();
+    const abort = () => limit.abort(GAVE_UP);
+    const timer = setTimeout(abort, ms);
+    if (client !== undefined) client.onClose = abort;
+    if (client?.isClosed) abort();
+    try {
+      return await action(limit.signal);
+    } finally {
+      clearTimeout(timer);
+    }
+  }
+
+  /** Like `limit`, for a request that cannot be forwarded yet. @throws HttpError (503) if too many are waiting */
+  async queue<T>({ client }: Exchange, ms: number, action: (signal: AbortSignal) => Promise<T>): Promise<T> {
+    if (this.waiting >= MAX_WAITING_REQUESTS) throw new HttpError(503, "too many requests are waiting");
+    this.waiting++;
+    try {
+      return await this.limit(ms, (signal) => this.node.whenPresent(() => action(signal), signal), client.connection);
+    } finally {
+      this.waiting--;
+    }
+  }
+
+  /** Waits for the node's reply, but not after the signal is aborted, because the node's thread may be busy. */
+  async awaitReply<T extends Progress>(reply: Promise<T>, signal: AbortSignal): Promise<T> {
+    const recorded = reply.then((progress) => (this.commits = progress.commits, progress));
+    // `untilAborted` does not observe the promise if the signal is already aborted.
+    recorded.catch(() => {});
+    return await untilAborted(recorded, signal);
+  }
+
+  /** Returns the position that the client sent, if it is one of this cluster. */
+  findPosition({ request }: Exchange): string | undefined {
+    const { cluster } = this.node;
+    const sent = getField(request, "marmot-position") ??
+      getField(request, "cookie")?.split(`marmot_${cluster}=`, 2)[1]?.split(/[;,]/, 1)[0];
+    return sent !== undefined && /^\w{8}-\d{1,15}$/.test(sent) && sent.startsWith(`${cluster}-`) ? sent : undefined;
+  }
+}
+
+/** Returns the header lines that give a client its position. Each cluster behind one host name has its own cookie. */
+export function formatPositionFields({ isSecure }: Exchange, position: string | undefined): string {
+  if (position === undefined) return "";
+  const attributes = `Path=/; Max-Age=${COOKIE_SECONDS}; HttpOnly; SameSite=Lax${isSecure ? "; Secure" : ""}`;
+  return `Marmot-Position: ${position}\r\nSet-Cookie: marmot_${
+    position.split("-", 1)[0]
+  }=${position}; ${attributes}\r\n`;
+}

@@ -1,0 +1,211 @@
+/** Accepts the proxy's connections, and passes each request to the handler of reads or writes. */
+import { once } from "node:events";
+import { BlockList, createServer, isIPv6, type Server, type Socket } from "node:net";
+import { ChannelClient } from "../channel/client.ts";
+import { Connection } from "../channel/connection.ts";
+import { RouteRules } from "../config/route_rules.ts";
+import { Alarm, untilAborted } from "../core/async.ts";
+import { errorMessage } from "../core/errors.ts";
+import { LogThrottle } from "../core/log_throttle.ts";
+import { PROXY_OUTCOMES, type ProxyOutcome } from "../core/proxy_report.ts";
+import type { Clock, Log } from "../core/runtime_interface.ts";
+import { ProxyContext } from "./context.ts";
+import { type Client, Exchange, formatError } from "./exchange.ts";
+import { HttpError, readRequestHead } from "./http.ts";
+import { Reads } from "./reads.ts";
+import type { ProxySettings } from "./settings.ts";
+import { serveWrite } from "./writes.ts";
+
+const HEALTH_PATH = "/.marmot/health";
+const HEALTH_TIMEOUT_MS = 1_000;
+/** The health check tolerates a node that is busy or being replaced for this long. */
+const MAX_NODE_SILENCE_MS = 10_000;
+const MAX_CONNECTIONS = 10_000;
+const SWEEP_INTERVAL_MS = 1_000;
+/** Longer than the time for which common load balancers keep an idle connection, so that they close it first. */
+const CLIENT_TIMEOUT_MS = 120_000;
+/** Closing a connection with unread data resets it, and the client would lose the error that explains why. */
+const LINGER_MS = 2_000;
+const LOG_INTERVAL_MS = 10_000;
+
+interface TimedClient extends Client {
+  /** The connection's progress at the last sweep, and when it last changed. */
+  progress: number;
+  activeAt: number;
+}
+
+export class ProxyServer {
+  /** While this is true, another node or process runs the application, and every request is rejected. */
+  isStandby = false;
+  private readonly context: ProxyContext;
+  private readonly reads: Reads;
+  private readonly rules: RouteRules;
+  private readonly trusted = new BlockList();
+  private readonly clients = new Set<TimedClient>();
+  private readonly clientLeft = new Alarm();
+  private readonly requests = Object.fromEntries(PROXY_OUTCOMES.map((name) => [name, 0])) as Record<
+    ProxyOutcome,
+    number
+  >;
+  private readonly throttle = new LogThrottle(LOG_INTERVAL_MS);
+  private readonly sweeper = setInterval(() => this.sweep(), SWEEP_INTERVAL_MS);
+  private server: Server | undefined;
+  private reported = "";
+  private silentSince: number | undefined;
+
+  constructor(private readonly settings: ProxySettings, private readonly clock: Clock, private readonly log: Log) {
+    this.context = new ProxyContext(settings, new ChannelClient(settings.folder, clock), clock);
+    this.reads = new Reads(this.context);
+    this.rules = new RouteRules(settings.writeRules, settings.readRules);
+    for (const [address = "", bits] of settings.trusted.map((network) => network.split("/"))) {
+      this.trusted.addSubnet(address, Number(bits ?? (isIPv6(address) ? 128 : 32)), getFamily(address));
+    }
+  }
+
+  /** @throws the socket's error, after which it can be called again */
+  async listen(): Promise<void> {
+    const { context, settings: { listen } } = this;
+    // The node's first reply names the cluster, without which cookies would be ignored. It may not be running yet.
+    await context.limit(HEALTH_TIMEOUT_MS, (signal) => context.awaitReply(context.node.call("progress", null), signal))
+      .catch((error) => this.log.debug("the proxy has not reached the node yet", { reason: errorMessage(error) }));
+    const server = createServer((socket) => this.accept(socket));
+    await once(server.listen(listen.port, listen.host), "listening");
+    server.on("error", (error) => this.warn("the proxy cannot accept a connection", errorMessage(error)));
+    this.server = server;
+  }
+
+  /** Stops listening, and lets running requests finish until the signal is aborted. */
+  async close(signal: AbortSignal): Promise<void> {
+    this.server?.close();
+    const isBusy = ({ phase }: Client) => phase === "body" || phase === "response";
+    for (const client of this.clients) client.isLast = true;
+    while ([...this.clients].some(isBusy) && !signal.aborted) await this.clientLeft.nextUnlessAborted(signal);
+    for (const { connection } of this.clients) connection.destroy();
+    clearInterval(this.sweeper);
+    this.context.upstream.closeUnused();
+    this.context.upstream.closeUnused();
+    // Disconnecting would release the lease of a write that is still running.
+    if (this.context.runningWrites === 0) this.context.node.close();
+  }
+
+  private accept(socket: Socket): void {
+    const connection = new Connection(socket);
+    if (this.clients.size >= MAX_CONNECTIONS || socket.remoteAddress === undefined) return connection.destroy();
+    socket.setNoDelay(true);
+    const address = socket.remoteAddress.replace(/^::ffff:(?=\d+\.)/, "");
+    const isTrusted = this.settings.trusted.length > 0 && this.trusted.check(address, getFamily(address));
+    const activeAt = this.clock.now();
+    const client: TimedClient = { connection, address, isTrusted, phase: "head", isLast: false, progress: 0, activeAt };
+    this.clients.add(client);
+    void this.serveClient(client).catch((error) => {
+      connection.destroy();
+      this.warn("the proxy closed a connection after an unexpected error", errorMessage(error));
+    }).finally(() => {
+      this.clients.delete(client);
+      this.clientLeft.ring();
+    });
+  }
+
+  private async serveClient(client: TimedClient): Promise<void> {
+    const { connection } = client;
+    let hasUnreadRequest = false;
+    try {
+      for (let request; !client.isLast && (request = await readRequestHead(connection)) !== undefined;) {
+        const exchange = new Exchange(client, request);
+        client.phase = "response";
+        await this.serve(exchange);
+        hasUnreadRequest = exchange.outcome === "rejected" && request.framing !== 0;
+        client.phase = "head";
+        client.activeAt = this.clock.now();
+      }
+    } catch (error) {
+      if (!(error instanceof HttpError)) throw error;
+      this.requests.rejected++;
+      await connection.write(formatError(error, false));
+      hasUnreadRequest = true;
+    }
+    if (hasUnreadRequest) await linger(connection);
+    connection.end();
+  }
+
+  private async serve(exchange: Exchange): Promise<void> {
+    const { context, settings } = this;
+    const { method, target, framing } = exchange.request;
+    if (target === HEALTH_PATH && framing === 0) {
+      const problem = await this.findHealthProblem();
+      return await exchange.reply(problem === undefined ? 200 : 503, problem ?? "ok");
+    }
+    try {
+      if (method === "CONNECT") throw new HttpError(501, "CONNECT is not supported");
+      if (this.isStandby) throw new HttpError(503, "this node is a standby");
+      if (framing !== 0) await exchange.receiveBody(context.space, settings.maxBodyBytes);
+      if (this.rules.isWrite(method, target)) {
+        await serveWrite(context, exchange, (error) => this.fail(exchange, error));
+      } else await this.reads.serve(exchange);
+    } catch (error) {
+      await this.fail(exchange, error);
+    }
+    this.requests[exchange.outcome]++;
+    if (exchange.body !== undefined) await exchange.body.discard();
+  }
+
+  private async fail(exchange: Exchange, thrown: unknown): Promise<void> {
+    const status = exchange.outcome === "rejected" ? 503 : 502;
+    const error = thrown instanceof HttpError ? thrown : new HttpError(status, "the proxy failed", { cause: thrown });
+    if (error.status === 504 || (error.status >= 500 && !exchange.client.connection.isClosed && !this.isStandby)) {
+      const reason = error.cause === undefined ? error.message : `${error.message}: ${errorMessage(error.cause)}`;
+      const message = exchange.outcome === "rejected" ? "rejected a request" : "a request's outcome is unknown";
+      this.warn(message, reason, exchange.route);
+    }
+    await exchange.fail(error);
+  }
+
+  private async findHealthProblem(): Promise<string | undefined> {
+    const { context, clock } = this;
+    if (this.isStandby) return "this node is a standby";
+    const [application, node] = await context.limit(HEALTH_TIMEOUT_MS, (signal) =>
+      Promise.allSettled([
+        untilAborted(context.upstream.connect().then((connection) => connection.end()), signal),
+        untilAborted(context.node.call("health", null), signal),
+      ]));
+    this.silentSince = node.status === "fulfilled" ? undefined : this.silentSince ?? clock.now();
+    if (application.status === "rejected") return "the application is not accepting connections";
+    if (node.status === "fulfilled") return node.value.problem;
+    return clock.now() - this.silentSince! > MAX_NODE_SILENCE_MS ? "this node is not replicating" : undefined;
+  }
+
+  /** Closes stalled and unused connections, and sends the node a report if there is anything new. */
+  private sweep(): void {
+    const now = this.clock.now();
+    for (const client of this.clients) {
+      const { connection, phase } = client;
+      // A head must arrive as a whole in time. Everything else only has to make progress.
+      const isActive = phase !== "head" &&
+        (connection.progress !== client.progress || (phase !== "body" && !connection.isWriting));
+      if (isActive) Object.assign(client, { progress: connection.progress, activeAt: now });
+      else if (now - client.activeAt > CLIENT_TIMEOUT_MS) connection.destroy();
+    }
+    const { upstream, node } = this.context;
+    upstream.closeUnused();
+    const report = { requests: this.requests, writingRoutes: this.reads.routes.list() };
+    const text = JSON.stringify(report);
+    if (text === this.reported && node.isConnected) return;
+    this.reported = text;
+    // The next sweep repeats a report that no node has received.
+    node.call("report", report).catch(() => this.reported = "");
+  }
+
+  private warn(message: string, reason: string, route?: string): void {
+    if (this.throttle.shouldLog(reason, this.clock.now())) this.log.warn(message, { route, reason });
+  }
+}
+
+function getFamily(address: string): "ipv4" | "ipv6" {
+  return isIPv6(address) ? "ipv6" : "ipv4";
+}
+
+async function linger(connection: Connection): Promise<void> {
+  const timer = setTimeout(() => connection.destroy(), LINGER_MS);
+  while (await connection.read() !== undefined);
+  clearTimeout(timer);
+}

@@ -1,0 +1,100 @@
+/**
+ * Runs the proxy in a worker thread, so that a long SQLite call on the main thread does not stall requests.
+ *
+ * The worker loads the file that contains this module. In the Bun executable that is the whole program, whose entry
+ * point then imports this module.
+ */
+import { isMainThread, type MessagePort, parentPort, Worker, workerData } from "node:worker_threads";
+import { errorCode, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { retry } from "../core/retry.ts";
+import type { Log, LogFields } from "../core/runtime_interface.ts";
+import { systemClock } from "../runtime/system_runtime.ts";
+import { ProxyServer } from "./server.ts";
+import type { ProxySettings } from "./settings.ts";
+
+const LISTEN_RETRY_MS = 20;
+
+export interface ProxyStart {
+  readonly settings: ProxySettings;
+  readonly isStandby: boolean;
+  /** If the address is in use, listen when it becomes free. The process that this one replaces may still have it. */
+  readonly waitsForAddress: boolean;
+}
+
+type Command = { readonly isStandby: boolean } | { readonly drainMs: number };
+type Event =
+  | { readonly type: "started" | "drained" }
+  | { readonly type: "failed"; readonly message: string }
+  | { readonly type: "log"; readonly level: "debug" | "info" | "warn" | "error"; readonly args: [string, LogFields?] };
+
+export interface Proxy {
+  /** Resolves if the proxy stops working. */
+  readonly failed: Promise<MarmotError>;
+  setStandby(isStandby: boolean): void;
+  /** Stops accepting requests, and waits at most `timeoutMs` for the running ones. Later calls share the first wait. */
+  drain(timeoutMs: number): Promise<void>;
+  /** Ends the thread. Call it after the node has stopped, which otherwise releases the lease of unfinished writes. */
+  close(): Promise<void>;
+}
+
+/** @throws MarmotError (usage) if it cannot listen on the address */
+export async function startProxy(start: ProxyStart, log: Log): Promise<Proxy> {
+  const worker = new Worker(new URL(import.meta.url), { workerData: { proxy: start } });
+  const [started, drained] = [Promise.withResolvers<undefined>(), Promise.withResolvers<void>()];
+  const { promise: failed, resolve: fail } = Promise.withResolvers<MarmotError>();
+  worker.on("message", (event: Event) => {
+    if (event.type === "log") log[event.level](...event.args);
+    else if (event.type === "failed") fail(new MarmotError(event.message, EXIT.usage));
+    else (event.type === "started" ? started : drained).resolve(undefined);
+  });
+  worker.on("error", (cause) => {
+    fail(new MarmotError(`Cannot continue serving --proxy: ${errorMessage(cause)}`, EXIT.failure, { cause }));
+    drained.resolve();
+  });
+  const close = async () => void await worker.terminate();
+  const failure = await Promise.race([started.promise, failed]);
+  if (failure !== undefined) {
+    await close();
+    throw failure;
+  }
+  const post = (command: Command) => worker.postMessage(command);
+  return {
+    failed,
+    close,
+    setStandby: (isStandby) => post({ isStandby }),
+    drain: (drainMs) => (post({ drainMs }), drained.promise),
+  };
+}
+
+async function runWorker({ settings, isStandby, waitsForAddress }: ProxyStart, port: MessagePort): Promise<void> {
+  const post = (event: Event) => port.postMessage(event);
+  const logAt = (level: "debug" | "info" | "warn" | "error") => (...args: [string, LogFields?]) =>
+    post({ type: "log", level, args });
+  const log = { debug: logAt("debug"), info: logAt("info"), warn: logAt("warn"), error: logAt("error") };
+  const server = new ProxyServer(settings, systemClock, log);
+  server.isStandby = isStandby;
+  const closing = new AbortController();
+  port.on("message", (command: Command) => {
+    if ("isStandby" in command) return void (server.isStandby = command.isStandby);
+    if (closing.signal.aborted) return;
+    closing.abort();
+    void server.close(AbortSignal.timeout(command.drainMs)).then(() => post({ type: "drained" }));
+  });
+  const address = `${settings.listen.host}:${settings.listen.port}`;
+  const policy = (error: unknown, attempt: number) => {
+    if (!waitsForAddress || errorCode(error) !== "EADDRINUSE") return undefined;
+    if (attempt === 0) log.warn("the address for --proxy is in use; listening when it becomes free");
+    if (attempt === 0) post({ type: "started" });
+    return LISTEN_RETRY_MS;
+  };
+  try {
+    await retry(() => server.listen(), policy, systemClock, closing.signal);
+    log.info("proxy is listening", { address });
+    post({ type: "started" });
+  } catch (error) {
+    const message = `Cannot listen on ${address} for --proxy: ${errorMessage(error)}. Use a different address.`;
+    if (!closing.signal.aborted) post({ type: "failed", message });
+  }
+}
+
+if (!isMainThread && workerData?.proxy !== undefined) void runWorker(workerData.proxy, parentPort!);

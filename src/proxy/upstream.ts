@@ -1,0 +1,168 @@
+/** The application's side of a request: connects, forwards the request and reads the head of the response. */
+import { Connection } from "../channel/connection.ts";
+import { isSafeMethod } from "../config/route_rules.ts";
+import type { HostPort } from "../config/value_parsers.ts";
+import type { Exchange } from "./exchange.ts";
+import {
+  BodyReader,
+  formatEndToEnd,
+  getField,
+  HttpError,
+  keepsAlive,
+  readResponseHead,
+  type RequestHead,
+  type ResponseHead,
+  toBytes,
+} from "./http.ts";
+
+const MAX_IDLE_CONNECTIONS = 256;
+
+export interface Response {
+  readonly head: ResponseHead;
+  readonly connection: Connection;
+}
+
+/** True for a response that stays open for as long as the client wants. */
+export function isEndless(head: ResponseHead): boolean {
+  return head.status === 101 || getField(head, "content-type")?.startsWith("text/event-stream") === true;
+}
+
+export class Upstream {
+  /** Connections that can serve another read, with the most recently used one last. */
+  private readonly idle: Connection[] = [];
+  /** The number of idle connections that have not been used since the last `closeUnused`. */
+  private unused = 0;
+
+  constructor(private readonly target: HostPort) {}
+
+  /** @throws HttpError (503) */
+  async connect(): Promise<Connection> {
+    try {
+      return await Connection.open(this.target);
+    } catch (cause) {
+      throw new HttpError(503, "the application is not accepting connections", { cause });
+    }
+  }
+
+  /**
+   * Sends a request on a new connection. A reused one may turn out to be closed, and then nobody knows whether the
+   * application has seen the request.
+   * @throws HttpError (502)
+   */
+  async send(exchange: Exchange, connection: Connection): Promise<Response> {
+    return requireResponse(await this.transmit(exchange, connection, false), connection);
+  }
+
+  /** Sends a request that needs no lease. It is abandoned if the client disconnects. @throws HttpError */
+  async fetch(exchange: Exchange): Promise<Response> {
+    const client = exchange.client.connection;
+    const isRepeatable = exchange.body === undefined && isSafeMethod(exchange.request.method);
+    for (let reused = isRepeatable ? this.takeIdle() : undefined;; reused = undefined) {
+      const connection = reused ?? await this.connect();
+      client.onClose = () => connection.destroy();
+      if (client.isClosed) connection.destroy();
+      const head = await this.transmit(exchange, connection, isRepeatable);
+      if (head !== undefined || reused === undefined || client.isClosed) return requireResponse(head, connection);
+      connection.destroy();
+    }
+  }
+
+  /** Passes a response to the client as it arrives. @param added header lines to add */
+  async relay(exchange: Exchange, { head, connection }: Response, added: string): Promise<void> {
+    const { client, request } = exchange;
+    const body = new BodyReader(connection, head.framing);
+    client.connection.onClose = () => connection.destroy();
+    if (isEndless(head)) client.phase = "stream";
+    try {
+      if (head.status === 101) await exchange.tunnel(head, added, connection);
+      else await exchange.relay(head, added, body, connection.hasUnreadData);
+    } catch (error) {
+      throw toGatewayError(error);
+    } finally {
+      client.connection.onClose = undefined;
+      const isReusable = body.isDone && keepsAlive(head) && exchange.body === undefined && isSafeMethod(request.method);
+      if (isReusable && client.phase !== "stream" && this.idle.length < MAX_IDLE_CONNECTIONS) {
+        this.idle.push(connection);
+      } else connection.destroy();
+    }
+  }
+
+  /** Closes the connections that have been idle since the previous call. Some servers spend a process on each. */
+  closeUnused(): void {
+    for (const connection of this.idle.splice(0, this.unused)) connection.destroy();
+    this.unused = this.idle.length;
+  }
+
+  private takeIdle(): Connection | undefined {
+    for (let connection; (connection = this.idle.pop()) !== undefined; connection.destroy()) {
+      this.unused = Math.min(this.unused, this.idle.length);
+      if (!connection.isClosed && !connection.hasUnreadData) return connection;
+    }
+    return undefined;
+  }
+
+  private async transmit(exchange: Exchange, connection: Connection, keepAlive: boolean) {
+    const { request } = exchange;
+    exchange.outcome = "unknown";
+    // The application may respond before it has read the body.
+    sendRequest(exchange, this.formatRequest(exchange, keepAlive), connection).catch(() => connection.destroy());
+    try {
+      const head = await readResponseHead(connection, request.method);
+      if (head?.status === 101 && getUpgrade(request) === undefined) throw new Error("no upgrade was requested");
+      return head;
+    } catch (error) {
+      connection.destroy();
+      throw toGatewayError(error);
+    }
+  }
+
+  private formatRequest({ client, request, body }: Exchange, keepAlive: boolean): string {
+    const { isTrusted, address } = client;
+    const isReplaced = (name: string) =>
+      name === "expect" || name === "x-forwarded-for" || (!isTrusted && isForwardingField(name));
+    const kept = (name: string) => isTrusted ? getField(request, name) : undefined;
+    const host = getField(request, "host");
+    const earlier = kept("x-forwarded-for");
+    const upgrade = getUpgrade(request);
+    let text = `${request.method} ${request.target} HTTP/1.1\r\n${formatEndToEnd(request, isReplaced)}`;
+    if (host === undefined) text += "Host: localhost\r\n";
+    else if (kept("x-forwarded-host") === undefined) text += `X-Forwarded-Host: ${host}\r\n`;
+    if (kept("x-forwarded-proto") === undefined) text += "X-Forwarded-Proto: http\r\n";
+    text += `X-Forwarded-For: ${earlier === undefined ? "" : `${earlier}, `}${address}\r\n`;
+    if (request.framing === "chunked") text += `Content-Length: ${body!.length}\r\n`;
+    if (upgrade !== undefined) text += `Connection: Upgrade\r\nUpgrade: ${upgrade}\r\n`;
+    else if (!keepAlive) text += "Connection: close\r\n";
+    return `${text}\r\n`;
+  }
+}
+
+/** Reports a response that is malformed or incomplete. */
+export function toGatewayError(cause: unknown): HttpError {
+  return new HttpError(502, "the application's response is invalid or incomplete", { cause });
+}
+
+function requireResponse(head: ResponseHead | undefined, connection: Connection): Response {
+  if (head !== undefined) return { head, connection };
+  connection.destroy();
+  throw new HttpError(502, "the application closed the connection without a response");
+}
+
+async function sendRequest({ body }: Exchange, head: string, connection: Connection): Promise<void> {
+  const unsent = [toBytes(head)];
+  for (let piece; body !== undefined && !connection.isClosed && (piece = await body.read()) !== undefined;) {
+    await connection.write(...unsent.splice(0), piece);
+  }
+  if (unsent.length > 0) await connection.write(...unsent);
+}
+
+/** An upgrade to HTTP/2 is ignored, because its requests would pass through the tunnel without the lease. */
+function getUpgrade(request: RequestHead): string | undefined {
+  if (request.method !== "GET" || !request.options.includes("upgrade")) return undefined;
+  const protocols = getField(request, "upgrade");
+  return protocols === undefined || /\b(h2c?|http|tls)\b/i.test(protocols) ? undefined : protocols;
+}
+
+/** CGI and WSGI servers treat an underscore in a name like a dash. */
+function isForwardingField(name: string): boolean {
+  return name === "forwarded" || (name.startsWith("x") && /^x[-_](forwarded[-_]|real[-_]ip$)/.test(name));
+}

@@ -1,0 +1,163 @@
+/** Forwards a write request under the write lease, and holds its response until the broker has stored its changes. */
+import type { Buffer } from "node:buffer";
+import { NodeAbsentError, type RemoteHold } from "../channel/client.ts";
+import type { Connection } from "../channel/connection.ts";
+import type { Progress } from "../channel/protocol.ts";
+import { isSafeMethod } from "../config/route_rules.ts";
+import { sleepUntilWoken, untilAborted } from "../core/async.ts";
+import { LeaseUnavailableError, OutcomeUnknownError, type UnavailableReason } from "../core/write_lease_interface.ts";
+import { formatPositionFields, type ProxyContext } from "./context.ts";
+import type { Exchange } from "./exchange.ts";
+import { BodyReader, HttpError } from "./http.ts";
+import { Spool } from "./spool.ts";
+import { isEndless, type Response, toGatewayError } from "./upstream.ts";
+
+/** The longest wait for the lease or a confirmation, unless a request on another node may hold the lease longer. */
+const MIN_TIMEOUT_MS = 35_000;
+const HANDOVER_MS = 5_000;
+/** A response that takes longer to arrive is streamed, which needs a second confirmation. */
+const BUFFER_MS = 100;
+
+const UNAVAILABLE_MESSAGES: Record<UnavailableReason, string> = {
+  "unsupported": "this node cannot accept writes",
+  "unreachable": "this node cannot reach its cluster",
+  "not ready": "this node is not up to date",
+  "standby": "another node is running the application",
+  "aborted": "other writes are taking too long",
+};
+
+/**
+ * Resolves once the application has finished, which can be long after the client has received an error.
+ * @param fail reports an error to the client
+ * @throws HttpError if the request was not forwarded
+ */
+export async function serveWrite(
+  context: ProxyContext,
+  exchange: Exchange,
+  fail: (error: unknown) => Promise<void>,
+): Promise<void> {
+  const hold = await acquire(context, exchange);
+  context.runningWrites++;
+  try {
+    if (hold !== undefined) return await new LeasedWrite(context, exchange, hold).run(fail);
+    await context.upstream.relay(exchange, await context.upstream.fetch(exchange), "");
+    exchange.outcome = "unleased";
+  } finally {
+    context.runningWrites--;
+    context.finishedWrites++;
+  }
+}
+
+function getTimeoutMs({ settings }: ProxyContext): number {
+  return Math.max(MIN_TIMEOUT_MS, settings.maxHoldMs + HANDOVER_MS);
+}
+
+/** Returns undefined if the request may run without the lease. */
+async function acquire(context: ProxyContext, exchange: Exchange): Promise<RemoteHold | undefined> {
+  const { node, settings } = context;
+  const claim = { use: "request", holdLimitMs: settings.maxHoldMs } as const;
+  try {
+    return await context.queue(exchange, getTimeoutMs(context), (signal) => node.acquire(claim, signal));
+  } catch (cause) {
+    if (cause instanceof NodeAbsentError) throw new HttpError(503, "this node is not replicating", { cause });
+    if (!(cause instanceof LeaseUnavailableError)) throw cause;
+    if (cause.reason === "unreachable" && settings.acceptsOffline) return undefined;
+    throw new HttpError(503, UNAVAILABLE_MESSAGES[cause.reason], { cause });
+  }
+}
+
+class LeasedWrite {
+  private readonly body: Spool;
+
+  constructor(
+    private readonly context: ProxyContext,
+    private readonly exchange: Exchange,
+    private readonly hold: RemoteHold,
+  ) {
+    this.body = new Spool(context.space);
+  }
+
+  /** The application's side runs to its end whatever happens to the client or the lease, because it may still write. */
+  async run(fail: (error: unknown) => Promise<void>): Promise<void> {
+    const responding = this.forward();
+    const draining = responding.then((response) => isEndless(response.head) ? undefined : this.drain(response));
+    const release = () => this.confirm((signal) => this.hold.release(signal));
+    const released = draining.then(release, release);
+    const finished = Promise.allSettled([responding, released]);
+    try {
+      await this.respond(responding, draining, released);
+    } catch (error) {
+      await fail(error instanceof OutcomeUnknownError ? toTimeoutError(error) : error);
+    }
+    await this.body.discard();
+    const [response] = await finished;
+    if (response.status === "fulfilled") response.value.connection.destroy();
+  }
+
+  private async forward(): Promise<Response> {
+    const { upstream } = this.context;
+    const connection: Connection = await upstream.connect();
+    if (!this.hold.lost.aborted) return await upstream.send(this.exchange, connection);
+    connection.destroy();
+    throw new HttpError(503, UNAVAILABLE_MESSAGES.unreachable, { cause: this.hold.lost.reason });
+  }
+
+  /** Spools the body. If its length is known, returns the last piece instead, which would complete the response. */
+  private async drain({ head, connection }: Response): Promise<Buffer | undefined> {
+    const reader = new BodyReader(connection, head.framing);
+    const read = () => reader.read().catch((error) => Promise.reject(toGatewayError(error)));
+    let overflow: unknown;
+    let piece = await read();
+    for (; piece !== undefined && !reader.isDone; piece = await read()) {
+      if (overflow === undefined) await this.body.append(piece).catch((error) => overflow = error);
+    }
+    if (overflow !== undefined) throw new HttpError(502, "the response cannot be buffered", { cause: overflow });
+    return piece;
+  }
+
+  private async respond(
+    responding: Promise<Response>,
+    draining: Promise<Buffer | undefined>,
+    released: Promise<Progress>,
+  ): Promise<void> {
+    const { context, exchange, hold, body } = this;
+    const response = await untilAborted(responding, hold.lost);
+    const { head } = response;
+    let isDrained = false;
+    const drained = untilAborted(draining, hold.lost).then(() => void (isDrained = true));
+    // An HTTP/1.0 client could not tell an unconfirmed, truncated body from a complete one.
+    const mayStream = exchange.request.isHttp11 && head.framing !== 0;
+    await (mayStream ? sleepUntilWoken(drained, (stop) => context.clock.sleep(BUFFER_MS, stop)) : drained);
+    const { commits, position } = await (isDrained ? released : this.confirm((signal) => hold.confirm(signal)));
+    const isReadOnly = isSafeMethod(exchange.request.method) && commits === hold.commits;
+    const added = formatPositionFields(exchange, isReadOnly ? undefined : position);
+    if (isEndless(head)) {
+      exchange.outcome = "confirmed";
+      return await context.upstream.relay(exchange, response, added);
+    }
+    const completed = Promise.all([draining, drained, released]).then(async ([last]) => {
+      if (last !== undefined) await body.append(last).catch((error) => Promise.reject(toGatewayError(error)));
+      body.end();
+      exchange.outcome = "confirmed";
+    });
+    if (isDrained) await completed;
+    await Promise.all([completed, exchange.relay(head, added, body, isDrained)]);
+  }
+
+  private async confirm(call: (signal: AbortSignal) => Promise<Progress>): Promise<Progress> {
+    const { context } = this;
+    try {
+      return await context.limit(getTimeoutMs(context), (signal) => context.awaitReply(call(signal), signal));
+    } catch (cause) {
+      throw toTimeoutError(cause);
+    }
+  }
+}
+
+function toTimeoutError(cause: unknown): HttpError {
+  if (cause instanceof OutcomeUnknownError && cause.reason === "hold limit") {
+    const remedy = "if the route does not write, exempt it with --proxy-read; otherwise raise --proxy-max-hold";
+    return new HttpError(504, "it blocked other writes for too long", { cause: remedy });
+  }
+  return new HttpError(504, "its changes were not confirmed", { cause });
+}
