@@ -1,6 +1,7 @@
 #!/usr/bin/env -S deno run --allow-all
 /** The command-line entry point: parses the arguments, runs one command, prints its report and exits. */
 import process from "node:process";
+import { isMainThread } from "node:worker_threads";
 import { clearScreen, printError, printReport } from "./src/cli/commands/output.ts";
 import { parseArguments } from "./src/cli/parse.ts";
 import { EXIT, MarmotError } from "./src/core/errors.ts";
@@ -32,4 +33,5 @@ async function runAndExit(): Promise<void> {
   }
 }
 
-await runAndExit();
+// The Bun executable is a single file, so the proxy's thread also starts here.
+await (isMainThread ? runAndExit() : import("./src/proxy/thread.ts"));

@@ -124,6 +124,8 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "e2e/crash",
     "e2e/fts",
     "e2e/http",
+    "e2e/lock",
+    "e2e/proxy",
     "e2e/run_child",
     "e2e/smoke",
     "e2e/snapshot",
@@ -131,7 +133,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "e2e/store_network",
     "e2e/values",
   ],
-  "dist/marmot-bun": ["cluster/forwarding", "cluster/invite", "e2e/smoke", "e2e/values"],
+  "dist/marmot-bun": ["cluster/forwarding", "cluster/invite", "e2e/proxy", "e2e/smoke", "e2e/values"],
 };
 
 /** These tests compute continuously. */

@@ -26,6 +26,7 @@ export const COMMANDS: Readonly<Record<string, CommandDefinition>> = {
     usage: "--db-path FILE [options] -- COMMAND",
     options: {
       once: flag("if several nodes use --once at the same time, run the command on only one; for migrations"),
+      exclusive: flag("run the application on one node at a time, and on another one if that node fails"),
     },
     notes: `
 The application starts once the database exists and change capture is installed. Signals are forwarded to it. When it
@@ -34,18 +35,48 @@ exits, Marmot publishes the remaining changes and exits with the application's e
 If another Marmot process is replicating the database, the application starts anyway, and this process takes over when
 the other one stops.
 
-Example, for a container:
+With --exclusive, the application starts when this node gets the write lease. If the node loses it, the application is
+stopped, its unconfirmed writes are undone, and the node stands by again.
+
+Examples:
   marmot run --db-path /data/my.db --join /run/secrets/invitation -- node server.js
+  marmot run my.db --proxy 0.0.0.0:8080 --proxy-target http://127.0.0.1:3000 -- node server.js
 `,
     acceptsTrailing: true,
     withoutJson: true,
-    parse({ options: { once }, trailing: program }) {
-      if (!once || program.length > 0) return { program, once };
+    parse({ options: { once, exclusive }, trailing: program }) {
+      if (once && exclusive) throw usageError("Cannot use --once with --exclusive. Use only one of them.");
+      if (!(once || exclusive) || program.length > 0) return { program, once, exclusive };
+      const flag = once ? "--once" : "--exclusive";
       throw usageError(
-        "Cannot use --once without a command. Put it after --, as in `marmot run --once my.db -- COMMAND`.",
+        `Cannot use ${flag} without a command. Put it after --, as in \`marmot run ${flag} my.db -- COMMAND\`.`,
       );
     },
     run: async (request, flags) => (await import("./commands/run_entry.ts")).run(flags, request),
+  }),
+
+  lock: defineCommand({
+    description: "run a command while no other node writes, or on one node at a time",
+    usage: "--db-path FILE [options] -- COMMAND",
+    options: { name: value("NAME", "hold the lock with this name instead of the write lease; does not block writers") },
+    notes: `
+Marmot must be running on the database, as the same user. The command sees all confirmed writes. The exit code is the
+command's, but ${EXIT.ok} only if its writes are confirmed. If the lease is lost, the command is stopped.
+
+With --name, the command runs on one node, and the others stand by until it exits or its node fails.
+
+Examples:
+  marmot lock my.db -- ./manage.py clearsessions          a cron job or a migration
+  marmot lock my.db --name queue -- ./manage.py worker    a queue consumer, started on every node
+`,
+    acceptsTrailing: true,
+    withoutJson: true,
+    parse({ options: { name }, trailing: program }) {
+      if (name?.trim() === "") throw usageError("Cannot use an empty --name. Name the lock, as in `--name queue`.");
+      if (program.length > 0) return { program, name };
+      throw usageError("Cannot lock without a command. Put it after --, as in `marmot lock my.db -- COMMAND`.");
+    },
+    run: async (request, flags) => (await import("./commands/lock.ts")).lock(await loadContext(flags), request),
   }),
 
   status: defineCommand({

@@ -16,6 +16,7 @@ ${DESCRIPTION.split("\n")[0]}
   marmot doctor my.db                find what can lose data; also \`ids\`, \`keyless\`
   marmot my.db                       replicate until Ctrl-C; --create creates it
   marmot run my.db -- COMMAND        replicate and run an application
+  marmot lock my.db -- COMMAND       run a command while no other node writes
   marmot invite my.db                print an invitation for another machine
   marmot new.db --join INVITATION    join a cluster with that invitation
   marmot clone my.db other.db        create the database for another local node

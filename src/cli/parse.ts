@@ -146,7 +146,11 @@ function buildInvocation(program: Command, selected: Command, trailing: readonly
     );
   }
   if (trailing.length > 0 && !COMMANDS[name]!.acceptsTrailing) {
-    throw usageError(`Cannot use ${JSON.stringify(trailing[0])} after --: only \`marmot run\` starts an application.`);
+    throw usageError(
+      `Cannot use ${
+        JSON.stringify(trailing[0])
+      } after --: only \`marmot run\` starts an application, and \`marmot lock\` a command.`,
+    );
   }
   const values: OptionValues = { ...globalOptions, dbPath };
   const flags: Flags = Object.fromEntries(

@@ -25,6 +25,11 @@ const RULES: readonly Rule[] = [
     applies: ({ clusterAddr }) => clusterAddr === undefined,
     reason: "it requires --cluster-addr",
   },
+  {
+    keys: ["proxyWrite", "proxyRead", "proxyReads", "proxyOffline", "proxyMaxHold", "proxyMaxBody", "proxyTrust"],
+    applies: ({ proxy }) => proxy === undefined,
+    reason: "it requires --proxy",
+  },
   { keys: ["httpTokenFile"], applies: ({ http }) => http === undefined, reason: "it requires --http" },
   {
     keys: ["storeKeyId", "storeSecret", "storeSecretFile", "storePassphraseFile", "snapshotKeep", "snapshotMaxAge"],

@@ -91,6 +91,15 @@ export function strings(placeholder: string) {
   return list(placeholder, v.optional(v.array(v.pipe(v.string(allowed), v.trim(), v.nonEmpty(allowed)), allowed), []));
 }
 
+export function checkedString(placeholder: string, isValid: (text: string) => boolean, allowed: string) {
+  return text(placeholder, v.optional(v.pipe(v.string(allowed), v.check(isValid, allowed))));
+}
+
+export function checkedStrings(placeholder: string, isValid: (text: string) => boolean, allowed: string) {
+  const item = v.pipe(v.string(allowed), v.trim(), v.check(isValid, allowed));
+  return list(placeholder, v.optional(v.array(item, `${allowed}, or a list of them`), []));
+}
+
 export function matching(placeholder: string, pattern: RegExp, allowed: string, defaultValue: string) {
   return text(placeholder, v.optional(v.pipe(v.string(allowed), v.regex(pattern, allowed)), defaultValue));
 }

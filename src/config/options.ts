@@ -22,6 +22,7 @@ import {
   urls,
   wholeNumber,
 } from "./option_types.ts";
+import { proxyOptions } from "./proxy_options.ts";
 import { formatDuration, formatSize } from "./value_parsers.ts";
 import {
   DEFAULT_CONFLICT_BYTES,
@@ -325,6 +326,7 @@ export const configSchema = v.object({
     unset: "no age limit",
     example: "30d",
   }),
+  ...proxyOptions,
   http: option(hostPort(), {
     group: OUTPUT,
     help: "serve health checks (/healthz, /readyz), Prometheus metrics (/metrics) and a dashboard (/) on this address",

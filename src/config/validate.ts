@@ -1,7 +1,8 @@
 /** Validates combinations of options: mutually exclusive options and options that require others. */
 import { type Config, type OptionKey, OPTIONS } from "./options.ts";
 import { type EffectiveConfig, nameAsGiven } from "./effective.ts";
-import { parseServerUrl } from "./value_parsers.ts";
+import { parseTargetUrl } from "./proxy_options.ts";
+import { parseHostPort, parseServerUrl } from "./value_parsers.ts";
 
 const EXTERNAL_ONLY = [
   "natsUser",
@@ -18,6 +19,7 @@ const CLIENT_TLS: readonly OptionKey[] = ["natsCa", "natsCert", "natsKey"];
 const BROKER_TLS = ["tlsCert", "tlsKey", "tlsCa"] as const;
 const LISTENERS = ["listen", "clusterAddr", "leafAddr"] as const;
 const EMBEDDED_ONLY = [...LISTENERS, "clusterName", "clusterPeers", "leafUrl", ...BROKER_TLS] as const;
+const THIS_HOST: readonly unknown[] = ["0.0.0.0", "::", "127.0.0.1", "localhost"];
 /** The first option of each pair requires the second. */
 const DEPENDENCIES = [
   ["natsCert", "natsKey"],
@@ -26,6 +28,8 @@ const DEPENDENCIES = [
   ["tlsCert", "tlsKey"],
   ["tlsKey", "tlsCa"],
   ["tlsCa", "tlsCert"],
+  ["proxy", "proxyTarget"],
+  ["proxyTarget", "proxy"],
 ] as const;
 
 /**
@@ -57,7 +61,7 @@ export function findConflicts(effective: EffectiveConfig): string[] {
   const { config } = effective;
   const isSet = (key: OptionKey) => isOptionSet(effective, key);
   const name = (key: OptionKey) => nameAsGiven(effective, key);
-  const found = findAuthConflicts(effective);
+  const found = [...findAuthConflicts(effective), ...findProxyConflicts(effective)];
   if (config.store !== undefined && URL.parse(config.store)?.password) {
     found.push(`Cannot use ${name("store")} with a password in the URL: it would be printed. Use --store-secret-file.`);
   }
@@ -114,6 +118,24 @@ export function findConflicts(effective: EffectiveConfig): string[] {
 export function isOptionSet({ config, origins }: EffectiveConfig, key: OptionKey): boolean {
   const defaultValue = OPTIONS.find((option) => option.key === key)?.default;
   return origins.has(key) && JSON.stringify(config[key]) !== JSON.stringify(defaultValue);
+}
+
+function findProxyConflicts(effective: EffectiveConfig): string[] {
+  const { proxy, proxyTarget = "", shards } = effective.config;
+  if (proxy === undefined) return [];
+  const name = (key: OptionKey) => nameAsGiven(effective, key);
+  const [listen, target] = [parseHostPort(proxy), parseTargetUrl(proxyTarget)];
+  const isSameHost = listen?.host === target?.host || [listen, target].every((end) => THIS_HOST.includes(end?.host));
+  const found: string[] = [];
+  if (listen?.port === target?.port && isSameHost) {
+    found.push(`Cannot use ${name("proxyTarget")}: it is the proxy's own address. Give the application another port.`);
+  }
+  if (shards > 1) {
+    found.push(
+      `Cannot use ${name("proxy")} with ${name("shards")}: the write lease requires a cluster with one shard.`,
+    );
+  }
+  return found;
 }
 
 function findAuthConflicts(effective: EffectiveConfig): string[] {

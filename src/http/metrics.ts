@@ -58,9 +58,15 @@ export async function renderMetrics(
     addHealthMetrics(metrics, report);
     addVerificationMetrics(metrics, report);
     addDoctorMetrics(metrics, report);
+    addProxyMetrics(metrics, report);
   }
   if (cluster !== undefined) addClusterMetrics(metrics, cluster);
   return { type: metrics.registry.contentType, text: await metrics.registry.metrics() };
+}
+
+function addProxyMetrics(metrics: Metrics, { proxy }: StatusReport): void {
+  if (proxy === undefined) return;
+  metrics.counter("proxy_requests", "Requests to the proxy, by outcome.", Object.entries(proxy.requests), "outcome");
 }
 
 function addVerificationMetrics(metrics: Metrics, { verified }: StatusReport): void {

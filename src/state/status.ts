@@ -26,6 +26,8 @@ import type { LeaseUse } from "../core/write_lease_interface.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { formatPosition, readPosition } from "./position.ts";
+import { PROXY_OUTCOMES, type ProxyReport } from "../core/proxy_report.ts";
+import { readProxyReport } from "./proxy_report_file.ts";
 import { type LastVerified, readVerifyFile } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
@@ -138,6 +140,8 @@ export interface StatusReport {
   readonly position?: string | null;
   /** The time since the running node last wrote its status file, which it does at least every 20 seconds. */
   readonly silentMs?: number;
+  /** Present if a proxy has used the node since its last start. */
+  readonly proxy?: ProxyReport | undefined;
   /** Describes the problem while the disk is full. The node cannot update the rest of its status in that state. */
   readonly diskFull?: string | undefined;
 }
@@ -271,6 +275,7 @@ function buildReport<T>(
     conflicts: stored.conflicts,
     restored: stored.restored,
     diskFull: findFullDisk(place),
+    proxy: readProxyReport(place),
     verified: readVerifyFile(place).last,
     problems: isCurrent ? last.problems ?? [] : [],
     events: last?.events ?? [],
@@ -420,6 +425,7 @@ export function formatStatus(report: StatusReport): string {
   );
   if (report.position) lines.push(`position   ${report.position}`);
   if (report.lease !== undefined) lines.push(`lease      ${describeLease(report.lease, report.node)}`);
+  if (report.running && report.proxy !== undefined) lines.push(`proxy      ${describeRequests(report.proxy)}`);
   for (const { table, changes, reason } of report.parked) {
     lines.push(`parked     ${table}: ${changes} changes${since("table", table, reason)}: ${reason}`);
   }
@@ -479,4 +485,8 @@ function formatConsistencyLines(report: StatusReport): string[] {
     lines.push(`compared   ${rows} rows at ${finished}: ${found}`);
   }
   return lines;
+}
+
+function describeRequests({ requests }: ProxyReport): string {
+  return `requests: ${PROXY_OUTCOMES.map((outcome) => `${requests[outcome]} ${outcome}`).join(", ")}`;
 }

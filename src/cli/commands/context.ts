@@ -58,7 +58,8 @@ export async function openStore({ effective, runtime }: CommandContext): Promise
  * Returns a signal that SIGTERM or SIGINT aborts. A second signal or a shutdown timeout exits the process immediately,
  * which also terminates the embedded broker.
  */
-export function createStopSignal(log: Log): AbortSignal {
+export function createStopSignal(log: Log, extraTimeoutMs = 0): AbortSignal {
+  const timeoutMs = STOP_TIMEOUT_MS + extraTimeoutMs;
   const stop = new AbortController();
   let stoppedAt = 0;
   const forceExit = (reason: string) => {
@@ -72,7 +73,7 @@ export function createStopSignal(log: Log): AbortSignal {
       if (stop.signal.aborted) return forceExit(`received a second signal (${name})`);
       stoppedAt = now;
       log.info("stopping", { signal: name });
-      setTimeout(() => forceExit(`shutdown took more than ${STOP_TIMEOUT_MS} ms`), STOP_TIMEOUT_MS);
+      setTimeout(() => forceExit(`shutdown took more than ${timeoutMs} ms`), timeoutMs);
       stop.abort(new MarmotError(`Stopped by ${name}.`, EXIT.failure));
     });
   }

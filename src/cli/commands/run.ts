@@ -1,6 +1,6 @@
 /** `marmot --db-path FILE` and `marmot run`: runs a node until it is stopped or its application exits. */
 import { existsSync } from "node:fs";
-import { EXIT } from "../../core/errors.ts";
+import { EXIT, type MarmotError } from "../../core/errors.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import type { HttpServer } from "../../http/server.ts";
 import type { Broker } from "../../core/broker_interface.ts";
@@ -15,7 +15,12 @@ import { summarizeFindings } from "./status.ts";
 import type { Application } from "./run_child.ts";
 import { type StartedNode, startFromConfig, type StartRequest } from "../../app/start.ts";
 import { resolveHttpOptions } from "../../app/resolve_config.ts";
-import { isLocked, type Replicator, Standby, startOrStandBy } from "./run_standby.ts";
+import type { ChannelServer } from "../../channel/server.ts";
+import type { Proxy } from "../../proxy/thread.ts";
+import { runWhileHeld } from "./lock.ts";
+import { openChannel } from "./run_channel.ts";
+import { startConfiguredProxy } from "./run_proxy.ts";
+import { isLocked, type LocalNode, type Replicator, Standby, startOrStandBy } from "./run_standby.ts";
 import { CommandLease, waitUntilCaughtUp } from "./run_once.ts";
 
 /**
@@ -27,6 +32,8 @@ const SIGNAL_DRAIN_TIMEOUT_MS = 6_000;
 const CATCH_UP_TIMEOUT_MS = 60_000;
 /** How long to wait for the final changes to be published after the application exits without a signal. */
 const DRAIN_TIMEOUT_MS = 60_000;
+/** How long a node without an application waits for the requests of another process. Its own time is short. */
+const BRIEF_DRAIN_MS = 1_000;
 const POLL_INTERVAL_MS = 100;
 
 interface RunOptions extends Pick<StartRequest, "given" | "reconfigure"> {
@@ -37,6 +44,10 @@ interface RunOptions extends Pick<StartRequest, "given" | "reconfigure"> {
   readonly application: Application | undefined;
   /** Run the application on only one of the nodes that start it concurrently. */
   readonly once: boolean;
+  /** Run the application only while this node holds the write lease. */
+  readonly exclusive: boolean;
+  /** How long to wait for running requests before stopping. */
+  readonly drainMs: number;
   /** The database did not exist at startup, so it is fetched from the cluster. */
   readonly isNew: boolean;
 }
@@ -44,6 +55,12 @@ interface RunOptions extends Pick<StartRequest, "given" | "reconfigure"> {
 interface Replica extends Pick<StartedNode, "broker"> {
   readonly node: Replicator;
   readonly wasRestored?: boolean;
+}
+
+/** What this process serves besides replication. It has no channel while another process runs the node. */
+interface Services {
+  proxy?: Proxy | undefined;
+  channel?: ChannelServer | undefined;
 }
 
 /**
@@ -56,25 +73,52 @@ export async function runNode(options: RunOptions): Promise<number> {
   const runtime = systemRuntime(log);
   const isFirstStart = !existsSync(dbPath) || readStatusFile(findDatabase(dbPath, false)) === undefined;
   // The process that this one replaces may still be listening on the address.
-  const http = await startConfiguredHttp(given, application !== undefined && isLocked(dbPath) ? runtime : undefined);
-  const start = async (signal: AbortSignal) => {
+  const waitsForAddress = application !== undefined && isLocked(dbPath);
+  const http = await startConfiguredHttp(given, waitsForAddress ? runtime : undefined);
+  const services: Services = {};
+  const start = async (signal: AbortSignal): Promise<LocalNode> => {
     const started = await startNode(options, runtime, signal);
     http?.attachNode(started.node, started.store);
-    return started;
+    services.channel = await openChannel(started, runtime);
+    const drainMs = application === undefined ? BRIEF_DRAIN_MS : options.drainMs;
+    return { ...started, node: closeChannelOnStop(started.node, services.channel, drainMs) };
   };
-  let started: StartedNode | Standby | undefined;
+  let started: LocalNode | Standby | undefined;
   try {
     started = application === undefined ? await start(stop) : await startOrStandBy(dbPath, start, runtime, stop);
-    if (started instanceof Standby) return await runOnStandby(started, http, options, runtime);
+    if (!options.once) {
+      const isStandby = options.exclusive;
+      services.proxy = await startConfiguredProxy(given.config, dbPath, { isStandby, waitsForAddress }, log);
+    }
+    if (started instanceof Standby) return await runOnStandby(started, http, services, options, runtime);
     if (isFirstStart) await logFindings(options);
-    return await runUntilStopped(started, options, runtime);
+    return await runUntilStopped(started, services, options, runtime);
   } catch (error) {
     if (stop.aborted && started === undefined) return EXIT.ok;
+    if (!(started instanceof Standby)) await started?.node.stop();
     throw error;
   } finally {
     await started?.close();
+    await services.proxy?.close();
     await http?.close();
   }
+}
+
+/** During a rolling deploy, the next process has requests running under this node's lease. They finish first. */
+function closeChannelOnStop(node: Replicator, channel: ChannelServer | undefined, drainMs: number): Replicator {
+  const stop = async () => {
+    await channel?.close(AbortSignal.timeout(drainMs));
+    await node.stop();
+  };
+  let stopping: Promise<void> | undefined;
+  const { dbPath, failed } = node;
+  return {
+    dbPath,
+    failed,
+    status: () => node.status(),
+    settled: (signal) => node.settled(signal),
+    stop: () => stopping ??= stop(),
+  };
 }
 
 async function startConfiguredHttp(
@@ -112,12 +156,18 @@ async function startNode(
 async function runOnStandby(
   standby: Standby,
   http: HttpServer | undefined,
+  services: Services,
   options: RunOptions,
   runtime: Runtime,
 ): Promise<number> {
   http?.attachStandby({ dbPath: standby.dbPath, clock: runtime.clock });
   if (options.once) await standby.connect(options.given, options.stop);
-  return await runUntilStopped({ node: standby, broker: () => standby.broker }, { ...options, isNew: false }, runtime);
+  return await runUntilStopped(
+    { node: standby, broker: () => standby.broker },
+    services,
+    { ...options, isNew: false },
+    runtime,
+  );
 }
 
 /** Logs a summary of `marmot doctor`, so that a new user learns about risks before a second node writes. */
@@ -128,20 +178,24 @@ async function logFindings({ dbPath, given, log }: RunOptions): Promise<void> {
 
 async function runUntilStopped(
   { node, broker, wasRestored }: Replica,
-  { dbPath, log, stop, application, once, isNew }: RunOptions,
+  services: Services,
+  options: RunOptions,
   runtime: Runtime,
 ): Promise<number> {
+  const { dbPath, log, stop, application, once, isNew } = options;
+  const { proxy } = services;
   void runMemoryTrimmer(runtime.clock, stop);
   const service = createServiceManager(log);
   service.ready(`Capturing ${node.dbPath}`);
   if (once) return await runOnce({ application: application!, node, broker, runtime });
   if (application !== undefined) {
     if (isNew || wasRestored) await waitForInitialSync(node, broker, runtime, stop);
-    if (!stop.aborted) return await runWithApplication(application, node, log);
+    if (!stop.aborted) return await runWithApplication(application, node, services, options, runtime);
   }
-  const failure = await Promise.race([waitForAbort(stop), node.failed]);
+  const failure = await Promise.race([waitForAbort(stop), node.failed, ...proxy ? [proxy.failed] : []]);
   service.stopping();
   if (failure !== undefined) log.error(failure.message);
+  await proxy?.drain(options.drainMs);
   await node.stop();
   log.info("stopped", { db: dbPath });
   return failure?.exitCode ?? EXIT.ok;
@@ -171,14 +225,42 @@ async function waitForInitialSync(
   }
 }
 
-/** Runs the application and then publishes its final changes. The application keeps running even if the node fails. */
-async function runWithApplication(application: Application, node: Replicator, log: Log): Promise<number> {
-  void node.failed.then((failure) => log.error(failure.message));
-  const code = await application.run();
+/**
+ * Runs the application and then publishes its final changes. Unless it is exclusive, the application keeps running even
+ * if the node fails.
+ */
+async function runWithApplication(
+  application: Application,
+  node: Replicator,
+  services: Services,
+  { exclusive, drainMs }: RunOptions,
+  runtime: Runtime,
+): Promise<number> {
+  const { log } = runtime;
+  const { proxy } = services;
+  const failed = new AbortController();
+  const report = (failure: MarmotError, isFatal: boolean) => {
+    log.error(failure.message);
+    if (isFatal) failed.abort(failure);
+  };
+  void node.failed.then((failure) => report(failure, exclusive));
+  void proxy?.failed.then((failure) => report(failure, true));
+  application.beforeTermination = proxy && (() => proxy.drain(drainMs));
+  const code = !exclusive ? await application.run(proxy && failed.signal) : await runWhileHeld({
+    folder: findDatabase(node.dbPath, false).folder,
+    claim: { use: "exclusive" },
+    application,
+    runtime,
+    failed: failed.signal,
+    onActive: (isActive) => proxy?.setStandby(!isActive),
+    // Otherwise the process that replaces this one would start its application on a node that is about to stop.
+    onFinished: () => services.channel?.stopAdmitting(),
+  });
   log.info("application exited", { code });
+  await proxy?.drain(drainMs);
   await publishFinalChanges(application, node, log);
   await node.stop();
-  return code;
+  return failed.signal.aborted ? (failed.signal.reason as MarmotError).exitCode : code;
 }
 
 interface RunOnceContext {
@@ -195,7 +277,7 @@ async function runOnce({ application, node, broker, runtime }: RunOnceContext): 
   const { clock, log } = runtime;
   try {
     await pollUntil(() => broker() !== undefined, POLL_INTERVAL_MS, clock, stop);
-    const lease = new CommandLease(broker()!.registry, application.commandLine, runtime);
+    const lease = new CommandLease(broker()!.registry, "once", application.commandLine, runtime);
     if (!await lease.acquire(stop)) {
       log.info("another node ran the command", { command: application.commandLine });
       await waitUntilCaughtUp(node, broker()!, { clock, signal: stop });

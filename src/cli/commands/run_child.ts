@@ -1,12 +1,14 @@
-/** `marmot run -- COMMAND`: runs the application as a child process and forwards signals to it. */
+/** Runs the application of `marmot run` or the command of `marmot lock` as a child process, and forwards signals to it. */
 import { type ChildProcess, spawn } from "node:child_process";
 import { constants } from "node:os";
 import process from "node:process";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
+import { CAN_GROUP, ProcessGuard } from "./process_guard.ts";
 
 /** On a terminal, SIGINT is not forwarded, because Ctrl-C already reaches the whole foreground process group. */
 const FORWARDED_SIGNALS = ["SIGTERM", "SIGINT", "SIGHUP", "SIGUSR2", "SIGQUIT"] as const;
+const TERMINATING_SIGNALS: readonly NodeJS.Signals[] = ["SIGTERM", "SIGINT", "SIGQUIT"];
 /** Shells report termination by a signal as this value plus the signal number. */
 const SIGNAL_EXIT_CODE_BASE = 128;
 const NOT_FOUND_EXIT_CODE = 127;
@@ -16,32 +18,43 @@ export class Application {
   private readonly stopController = new AbortController();
   /** True once a signal has been passed to the application. The sender is unlikely to wait long for the exit. */
   wasSignaled = false;
+  /** True once a signal has asked the application to exit. */
+  isTerminating = false;
+  /** Delays the first signal that asks the application to exit. */
+  beforeTermination: (() => Promise<void>) | undefined;
 
   constructor(private readonly command: readonly string[], private readonly log: Log) {
-    for (const name of FORWARDED_SIGNALS) process.on(name, () => this.handleSignal(name));
+    for (const name of FORWARDED_SIGNALS) process.on(name, () => void this.handleSignal(name));
   }
 
   get commandLine(): string {
     return this.command.join(" ");
   }
 
-  /** Aborted if a signal arrives before the application starts or after it exits. */
+  /** Aborted if a signal arrives while the application is not running. */
   get stop(): AbortSignal {
     return this.stopController.signal;
   }
 
-  /** Starts the application, waits for it to exit and returns its exit code as a shell would report it. */
-  async run(): Promise<number> {
+  /**
+   * Starts the application, waits for it to exit and returns its exit code as a shell would report it.
+   * @param cancel Given for an application that writes under a lease. It is stopped when this signal is aborted, and
+   * neither it nor its own child processes outlive the call or Marmot.
+   */
+  async run(cancel?: AbortSignal): Promise<number> {
     const [program = "", ...args] = this.command;
     const { promise, resolve } = Promise.withResolvers<number>();
     const onSpawnError = ({ message }: Error) => {
       this.log.error("cannot start the application", { program, reason: message });
       resolve(NOT_FOUND_EXIT_CODE);
     };
+    // In a process group of its own, an interactive command would lose its terminal.
+    const detached = cancel !== undefined && CAN_GROUP && !process.stdin.isTTY;
+    this.child = undefined;
     try {
       // The child inherits the environment, except for the invitation, which is a secret.
       const { MARMOT_JOIN: _, ...env } = process.env;
-      this.child = spawn(program, args, { stdio: "inherit", env });
+      this.child = spawn(program, args, { stdio: "inherit", env, detached });
       this.child.once("error", onSpawnError);
       this.child.once(
         "exit",
@@ -51,17 +64,26 @@ export class Application {
       // Deno throws some spawn errors synchronously.
       onSpawnError(error as Error);
     }
+    const pid = this.child?.pid;
+    if (cancel === undefined || !pid) return await promise;
+    await using _guard = new ProcessGuard(detached ? -pid : pid, cancel, this.log);
+    this.log.debug("guarding the application", { pid });
     return await promise;
   }
 
-  private handleSignal(name: NodeJS.Signals): void {
+  private get isRunning(): boolean {
     const { child } = this;
-    const isRunning = child?.pid !== undefined && child.exitCode === null && child.signalCode === null;
-    if (!isRunning) return this.stopController.abort(new MarmotError(`Stopped by ${name}.`, EXIT.failure));
+    return child?.pid !== undefined && child.exitCode === null && child.signalCode === null;
+  }
+
+  private async handleSignal(name: NodeJS.Signals): Promise<void> {
+    if (!this.isRunning) return this.stopController.abort(new MarmotError(`Stopped by ${name}.`, EXIT.failure));
     this.wasSignaled = true;
-    if (name !== "SIGINT" || !process.stdin.isTTY) {
-      // Avoid child.kill(): after it is used to send a signal, Deno does not report the child's exit.
-      process.kill(child.pid!, name);
+    if (TERMINATING_SIGNALS.includes(name) && !this.isTerminating) {
+      this.isTerminating = true;
+      await this.beforeTermination?.();
     }
+    // Avoid child.kill(): after it is used to send a signal, Deno does not report the child's exit.
+    if (this.isRunning && (name !== "SIGINT" || !process.stdin.isTTY)) process.kill(this.child!.pid!, name);
   }
 }

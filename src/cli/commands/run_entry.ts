@@ -12,20 +12,37 @@ interface RunRequest {
   readonly program: readonly string[];
   /** Only one of the requesting nodes runs the application. */
   readonly once: boolean;
+  /** The application runs on one node at a time, which holds the write lease. */
+  readonly exclusive: boolean;
 }
 
+/** How long a stopping proxy waits for running requests. `docker stop` kills the process after ten seconds. */
+const REQUEST_DRAIN_MS = 5_000;
+
 /** Runs a node and, if configured, its HTTP server and application. All output goes to the log. */
-export async function run(flags: Flags, { program, once }: RunRequest): Promise<Report> {
+export async function run(flags: Flags, { program, once, exclusive }: RunRequest): Promise<Report> {
   const given = await readConfig(flags, ENVIRONMENT);
   const log = createCommandLog(given);
   for (const warning of given.warnings) log.warn(warning);
   const dbPath = requireDatabase(given);
   const application = program.length === 0 ? undefined : new Application(program, log);
-  const stop = application?.stop ?? createStopSignal(log);
+  const stop = application?.stop ?? createStopSignal(log, given.config.proxy === undefined ? 0 : REQUEST_DRAIN_MS);
   const isNew = !given.config.create && !existsSync(dbPath);
   const reconfigure = (memberFlags: Flags) => readConfig({ ...memberFlags, ...flags }, ENVIRONMENT);
   const { runNode } = await import("./run.ts");
-  const exitCode = await runNode({ given, reconfigure, dbPath, log, stop, application, once, isNew }).catch((error) => {
+  const options = {
+    given,
+    reconfigure,
+    dbPath,
+    log,
+    stop,
+    application,
+    once,
+    exclusive,
+    isNew,
+    drainMs: REQUEST_DRAIN_MS,
+  };
+  const exitCode = await runNode(options).catch((error) => {
     if (!(error instanceof MarmotError)) throw error;
     if (stop.aborted) return EXIT.ok;
     log.error(error.message);

@@ -18,7 +18,7 @@ import type { Replicator } from "./run_standby.ts";
 const POLL_INTERVAL_MS = 500;
 const HEARTBEAT_INTERVAL_MS = 3_000;
 /** Another node may take over the lease after this long without a heartbeat. */
-const LEASE_TIMEOUT_MS = 15_000;
+export const LEASE_TIMEOUT_MS = 15_000;
 const BROKER_TIMEOUT_MS = 15_000;
 
 interface WaitContext {
@@ -35,14 +35,19 @@ interface LeaseRecord {
   readonly beat: number;
 }
 
-/** The cluster-wide lease for running one command line. */
+/** The cluster-wide lease for running one command line, or for a named lock, which is never "done". */
 export class CommandLease {
   private readonly key: RegistryKey<LeaseRecord | undefined>;
   private readonly holder: string;
 
-  constructor(private readonly registry: Registry, command: string, private readonly runtime: Runtime) {
-    const digest = createHash("sha256").update(command).digest("hex").slice(0, 32);
-    this.key = jsonKey<LeaseRecord | undefined>(`once.${digest}`, undefined);
+  constructor(
+    private readonly registry: Registry,
+    kind: "once" | "lock",
+    name: string,
+    private readonly runtime: Runtime,
+  ) {
+    const digest = createHash("sha256").update(name).digest("hex").slice(0, 32);
+    this.key = jsonKey<LeaseRecord | undefined>(`${kind}.${digest}`, undefined);
     this.holder = bytesToHex(runtime.random.bytes(8));
   }
 
@@ -76,8 +81,7 @@ export class CommandLease {
     const heartbeat: Heartbeat = {
       clock,
       intervalMs: HEARTBEAT_INTERVAL_MS,
-      send: () =>
-        this.update((record) => record?.holder === this.holder ? { ...record, beat: record.beat + 1 } : undefined),
+      send: () => this.renew(),
       onError: (error) => log.debug("cannot renew the command's lease", { error: String(error) }),
     };
     let state: LeaseRecord["state"] = "failed";
@@ -86,20 +90,33 @@ export class CommandLease {
       if (code === 0) state = "done";
       return code;
     } finally {
-      await this.update((record) => record?.holder === this.holder ? { ...record, state } : undefined);
+      await this.finish(state);
     }
+  }
+
+  /** Sends a heartbeat. Returns false if another process has taken the lease. */
+  async renew(): Promise<boolean> {
+    const { holder } = await this.update((record) =>
+      record?.holder === this.holder ? { ...record, beat: record.beat + 1 } : undefined
+    );
+    return holder === this.holder;
+  }
+
+  /** After "failed", a waiting process takes the lease. */
+  async finish(state: LeaseRecord["state"]): Promise<void> {
+    await this.update((record) => record?.holder === this.holder ? { ...record, state } : undefined);
   }
 
   private async update(update: (record: LeaseRecord | undefined) => LeaseRecord | undefined): Promise<LeaseRecord> {
     const record = await this.key.update(this.registry, update);
     if (record !== undefined) return record;
-    throw new MarmotError("Cannot use --once: the broker has no cluster registry.", EXIT.refused);
+    throw new MarmotError("Cannot choose a node for the command: the broker has no cluster registry.", EXIT.refused);
   }
 }
 
 /** Waits until the node has applied everything published before the call, including replicated schema changes. */
 export async function waitUntilCaughtUp(
-  node: Replicator,
+  node: Pick<Replicator, "dbPath" | "status">,
   { streams, registry }: Broker,
   context: WaitContext,
 ): Promise<void> {

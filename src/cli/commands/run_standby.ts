@@ -24,8 +24,12 @@ export interface Replicator extends Pick<Node, "dbPath" | "settled" | "stop" | "
   status(): Pick<NodeStatus, "shards">;
 }
 
+export interface LocalNode extends Omit<StartedNode, "node"> {
+  readonly node: Replicator;
+}
+
 /** Starts a node in this process. The signal aborts only the startup. */
-type StartNode = (signal: AbortSignal) => Promise<StartedNode>;
+type StartNode = (signal: AbortSignal) => Promise<LocalNode>;
 
 /** Returns true if a process holds the database's node lock. */
 export function isLocked(dbPath: string): boolean {
@@ -38,7 +42,7 @@ export async function startOrStandBy(
   start: StartNode,
   runtime: Runtime,
   signal: AbortSignal,
-): Promise<StartedNode | Standby> {
+): Promise<LocalNode | Standby> {
   for (let hasLogged = false;; await runtime.clock.sleep(POLL_INTERVAL_MS, signal)) {
     const started = await startIfUnlocked(dbPath, start, signal);
     if (started !== undefined) return started;
@@ -67,7 +71,7 @@ export class Standby implements Replicator {
   private readonly shutdown = new AbortController();
   /** Resolves when the takeover has succeeded or failed, or `stop` has ended it. */
   private readonly takeover: Promise<void>;
-  private started: StartedNode | undefined;
+  private started: LocalNode | undefined;
   /** The error that ended the takeover. */
   private conflict: IdentityConflictError | undefined;
   /** Set by `connect`. It is independent of the node's connection, so it outlasts the takeover. */

@@ -1,0 +1,117 @@
+/** `marmot lock` and `marmot run --exclusive`: run a command while the node holds the write lease or a named lock. */
+import { ChannelClient, NodeAbsentError, type RemoteHold } from "../../channel/client.ts";
+import type { Claim } from "../../channel/protocol.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
+import type { CommandContext } from "./context.ts";
+import type { Report } from "./output.ts";
+import { Application } from "./run_child.ts";
+
+/** How long `marmot lock` waits for a node that is starting or being replaced. */
+const NODE_TIMEOUT_MS = 10_000;
+/** How long it waits for the confirmation, which for a migration can follow a large transfer. */
+const CONFIRM_TIMEOUT_MS = 600_000;
+/** The same for a long-running command, whose supervisor does not wait long. */
+const HANDOVER_TIMEOUT_MS = 3_000;
+/** A wait is logged once it has lasted this long, so that a cron job normally prints nothing. */
+const QUIET_WAIT_MS = 3_000;
+
+export interface LockRequest {
+  readonly program: readonly string[];
+  readonly name: string | undefined;
+}
+
+export async function lock({ dbPath, runtime }: CommandContext, { program, name }: LockRequest): Promise<Report> {
+  const place = findDatabase(dbPath, false);
+  const application = new Application(program, runtime.log);
+  const exitCode = name === undefined
+    ? await runUnderLease(place, application, runtime)
+    : await runWhileHeld({ folder: place.folder, claim: { use: "named", name }, application, runtime });
+  return { text: "", json: {}, exitCode };
+}
+
+/** Returns the command's exit code. @throws MarmotError if the command did not run, or its success is not confirmed */
+async function runUnderLease(place: NodePlace, application: Application, { clock, log }: Runtime): Promise<number> {
+  const { stop } = application;
+  const absent = (cause: string) =>
+    new MarmotError(`Cannot acquire the write lease: ${cause}. Start \`marmot ${place.dbPath}\` first.`, EXIT.failure);
+  if (!isRunning(place)) throw absent("Marmot is not running on this database");
+  const node = new ChannelClient(place.folder, clock);
+  const notice = setTimeout(() => log.info("waiting for the write lease"), QUIET_WAIT_MS);
+  const patience = AbortSignal.any([stop, AbortSignal.timeout(NODE_TIMEOUT_MS)]);
+  const hold = await node.whenPresent(() => node.acquire({ use: "command" }, stop), patience).catch((error) => {
+    stop.throwIfAborted();
+    throw error instanceof NodeAbsentError
+      ? absent("the node has stopped, is an older release or is a library")
+      : error;
+  }).finally(() => clearTimeout(notice));
+  const code = stop.aborted ? EXIT.failure : await application.run(hold.lost);
+  try {
+    await hold.release(AbortSignal.any([stop, AbortSignal.timeout(CONFIRM_TIMEOUT_MS)]));
+  } catch (error) {
+    if (code === EXIT.ok || hold.lost.aborted) throw error;
+    log.error(errorMessage(error));
+  }
+  return code;
+}
+
+export interface Singleton {
+  /** The node's data directory. */
+  readonly folder: string;
+  readonly claim: Claim;
+  readonly application: Application;
+  readonly runtime: Runtime;
+  /** Stops the application for good. */
+  readonly failed?: AbortSignal;
+  /** Called before the application starts, and as soon as it has exited or the claim is lost. */
+  onActive?(isActive: boolean): void;
+  /** Called after the application's last exit, before the claim is released. */
+  onFinished?(): void;
+}
+
+/**
+ * Runs the application whenever this node has the claim, and stands by otherwise. Returns the application's exit code
+ * once it exits by itself or on a signal.
+ */
+export async function runWhileHeld(singleton: Singleton): Promise<number> {
+  const { folder, claim, application, runtime: { clock, log }, failed = new AbortController().signal } = singleton;
+  const stop = AbortSignal.any([application.stop, failed]);
+  const node = new ChannelClient(folder, clock);
+  for (;;) {
+    log.info("standing by until this node may run the application");
+    let hold: RemoteHold;
+    try {
+      hold = await node.whenPresent(() => node.acquire(claim, stop), stop);
+    } catch (error) {
+      if (stop.aborted) return EXIT.ok;
+      throw error;
+    }
+    const code = stop.aborted || hold.lost.aborted ? EXIT.ok : await runActive(singleton, hold.lost, failed);
+    const isFinished = !hold.lost.aborted || application.isTerminating || stop.aborted;
+    if (isFinished) singleton.onFinished?.();
+    await hold.release(AbortSignal.timeout(HANDOVER_TIMEOUT_MS)).catch((error) => {
+      if (!hold.lost.aborted) {
+        log.warn("the application's last writes are not confirmed", { reason: errorMessage(error) });
+      }
+    });
+    if (isFinished) return code;
+  }
+}
+
+async function runActive(singleton: Singleton, lost: AbortSignal, failed: AbortSignal): Promise<number> {
+  const { application, runtime: { log } } = singleton;
+  const onLost = () => {
+    singleton.onActive?.(false);
+    log.warn("stopping the application, because another node may take over", { reason: errorMessage(lost.reason) });
+  };
+  log.info("starting the application on this node");
+  singleton.onActive?.(true);
+  lost.addEventListener("abort", onLost);
+  try {
+    return await application.run(AbortSignal.any([lost, failed]));
+  } finally {
+    lost.removeEventListener("abort", onLost);
+    singleton.onActive?.(false);
+  }
+}

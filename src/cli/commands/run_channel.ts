@@ -1,0 +1,120 @@
+/** Offers a running node's write lease, named locks and health on the local channel. */
+import { rmSync } from "node:fs";
+import type { StartedNode } from "../../app/start.ts";
+import { ChannelServer, type Hold } from "../../channel/server.ts";
+import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
+import { BrokerUnreachableError, errorMessage } from "../../core/errors.ts";
+import type { ProxyReport } from "../../core/proxy_report.ts";
+import { pollUntil, retryBroker } from "../../core/retry.ts";
+import type { Clock, Runtime } from "../../core/runtime_interface.ts";
+import type { Node } from "../../node/node.ts";
+import { writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { findDatabase } from "../../state/data_directory.ts";
+import { proxyReportPath } from "../../state/proxy_report_file.ts";
+import { CommandLease, LEASE_TIMEOUT_MS, waitUntilCaughtUp } from "./run_once.ts";
+
+/** A node is unhealthy if it has not applied what the stream held this long ago. */
+const MAX_LAG_MS = 10_000;
+const POLL_INTERVAL_MS = 100;
+const RENEW_INTERVAL_MS = 2_000;
+/** The holder of a named lock gives up early enough to stop its command before another node starts one. */
+const GIVE_UP_MS = LEASE_TIMEOUT_MS - 3_000;
+
+/** Returns undefined, after a warning, if the file system cannot hold the socket. Replication does not need it. */
+export async function openChannel(started: StartedNode, runtime: Runtime): Promise<ChannelServer | undefined> {
+  const { node } = started;
+  const { clock, log } = runtime;
+  const place = findDatabase(node.dbPath, false);
+  const onProxyReport = (report: ProxyReport) =>
+    writeFileAtomic(proxyReportPath(place), JSON.stringify(report), { sync: false });
+  try {
+    rmSync(proxyReportPath(place), { force: true });
+    return await ChannelServer.open(place.folder, {
+      lease: node.writeLease,
+      acquireNamedLock: (name, signal) => acquireNamedLock(started, name, runtime, signal),
+      findHealthProblem: createHealthCheck(node, clock),
+      onProxyReport,
+    }, log);
+  } catch (error) {
+    log.warn("cannot create a socket in the data directory, so --proxy, --exclusive and `marmot lock` will not work", {
+      reason: errorMessage(error),
+    });
+    return undefined;
+  }
+}
+
+/** An unreachable broker is no problem here, because a lost quorum would otherwise remove every reader. */
+function createHealthCheck(node: Node, clock: Clock): () => string | undefined {
+  /** The first goal has no grace period, so that a node that has been offline catches up before it gets traffic. */
+  let goal: { readonly sequence: number; readonly deadline: number } | undefined;
+  return () => {
+    const { connected, stops, parked, shards: [shard] } = node.status();
+    if (stops.length > 0 || parked.length > 0 || shard?.stopped) {
+      return "this node cannot apply changes; see marmot status";
+    }
+    if (!connected || shard === undefined) return undefined;
+    goal ??= { sequence: shard.end, deadline: -Infinity };
+    if (shard.cursor >= Math.min(goal.sequence, shard.end)) {
+      goal = { sequence: shard.end, deadline: Infinity };
+      if (shard.cursor < shard.end) goal = { ...goal, deadline: clock.now() + MAX_LAG_MS };
+    }
+    return clock.now() > goal.deadline ? "this node is catching up" : undefined;
+  };
+}
+
+/** Waits for the lock through outages, and then until the node has applied what the previous holder published. */
+async function acquireNamedLock(
+  { node, broker }: StartedNode,
+  name: string,
+  runtime: Runtime,
+  signal: AbortSignal,
+): Promise<Hold> {
+  const { clock } = runtime;
+  await pollUntil(() => broker() !== undefined, POLL_INTERVAL_MS, clock, signal);
+  const lease = new CommandLease(broker()!.registry, "lock", name, runtime);
+  await retryBroker(() => lease.acquire(signal), clock, signal);
+  const [lost, released] = [new AbortController(), new AbortController()];
+  const renewing = renew(lease, lost, released.signal, runtime);
+  const free = async () => {
+    released.abort();
+    await renewing;
+    await lease.finish("failed");
+  };
+  const either = AbortSignal.any([signal, lost.signal]);
+  try {
+    await retryBroker(() => waitUntilCaughtUp(node, broker()!, { clock, signal: either }), clock, either);
+  } catch (error) {
+    // A lost lock is returned, so that the caller stands by as after any other loss.
+    if (!lost.signal.aborted) await free().finally(() => Promise.reject(error));
+  }
+  return {
+    lost: lost.signal,
+    async release(signal) {
+      // The next holder must see this one's writes. The lock expires by itself if it cannot be freed.
+      await node.settled(signal).finally(() => {
+        return untilAborted(free().catch((error) => logFailure(runtime, error)), signal);
+      });
+      return {};
+    },
+  };
+}
+
+async function renew(lease: CommandLease, lost: AbortController, stop: AbortSignal, runtime: Runtime): Promise<void> {
+  const { clock } = runtime;
+  const giveUp = () => lost.abort(new BrokerUnreachableError("the lock could not be renewed"));
+  const signal = AbortSignal.any([stop, lost.signal]);
+  let timer = setTimeout(giveUp, GIVE_UP_MS);
+  while (await sleepUnlessAborted(clock, RENEW_INTERVAL_MS, signal)) {
+    const sentAt = clock.now();
+    const isHeld = await lease.renew().catch((error) => logFailure(runtime, error));
+    if (isHeld === undefined) continue;
+    if (!isHeld) lost.abort(new Error("another node has taken the lock"));
+    clearTimeout(timer);
+    timer = setTimeout(giveUp, Math.max(0, sentAt + GIVE_UP_MS - clock.now()));
+  }
+  clearTimeout(timer);
+}
+
+function logFailure({ log }: Runtime, error: unknown): undefined {
+  log.debug("cannot update a named lock", { reason: errorMessage(error) });
+}

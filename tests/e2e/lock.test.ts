@@ -1,0 +1,61 @@
+/** Runs commands under `marmot lock`, with the write lease and with a named lock. */
+import assert from "node:assert/strict";
+import { clusterTests, type TestNode } from "../harness/cluster.ts";
+import { runProgram, startProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const test = clusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE job(number INTEGER PRIMARY KEY)" });
+
+const APPEND = `import sqlite3, sys, time
+db = sqlite3.connect(sys.argv[1], timeout=30)
+[(last,)] = db.execute("SELECT count(*) FROM job")
+time.sleep(0.1)
+db.execute("INSERT INTO job VALUES (?)", (last + 1,))
+db.commit()`;
+/** The shell does not pass signals on to its child, which keeps the output open until it ends too. */
+const LONG_COMMAND = ["sh", "-c", "echo started; sleep 600; echo finished"];
+
+function lock(node: TestNode, command: readonly string[], ...flags: string[]): string[] {
+  return [...marmotCommand(), "lock", node.path, ...flags, "--", ...command];
+}
+
+test("locked commands take turns, on one node and across nodes", async ({ a, b, converged }) => {
+  const results = await Promise.all(
+    [a, b, a, b].map((node) => runProgram(lock(node, ["python3", "-c", APPEND, node.path]))),
+  );
+  assert.deepEqual(results.map(({ code, stderr }) => code === 0 || stderr), [true, true, true, true]);
+  await converged();
+  assert.equal(Number(await b.app.value("SELECT count(*) FROM job")), 4);
+  assert.equal((await runProgram(lock(a, ["sh", "-c", "exit 42"]))).code, 42);
+  assert.equal((await runProgram(lock(a, ["no-such-program"]))).code, 127);
+});
+
+test("killing marmot lock ends its command and frees the lease", async ({ a, b }) => {
+  await using holder = await startProgram(lock(a, LONG_COMMAND, "--log-level", "debug"));
+  await holder.waitFor("guarding the application");
+  // This also waits for the command's processes.
+  await holder.kill();
+  assert.equal((await runProgram(lock(b, ["true"]))).code, 0);
+});
+
+test("a command is stopped and fails when its node stops, and does not start without one", async ({ a }) => {
+  await using holder = await startProgram(lock(a, LONG_COMMAND));
+  await holder.waitFor("started");
+  await a.stop();
+  assert.equal((await holder.exited).code, 1);
+  assert.match(holder.stderr, /Cannot confirm the writes/);
+  assert.match((await runProgram(lock(a, ["true"]))).stderr, /Marmot is not running/);
+  await a.start();
+});
+
+test("a named lock runs its command on one node, blocks no writer, and moves on", async ({ a, b }) => {
+  await using first = await startProgram(lock(a, LONG_COMMAND, "--name", "queue"));
+  await first.waitFor("started");
+  await using second = await startProgram(lock(b, LONG_COMMAND, "--name", "queue"));
+  await second.waitFor("standing by");
+  assert.equal((await runProgram(lock(b, ["true"]))).code, 0);
+  assert.equal((await runProgram(lock(b, ["true"], "--name", "another"))).code, 0);
+  assert.equal(second.stdout, "");
+  await first.stop();
+  await second.waitFor("started");
+});
