@@ -15,6 +15,7 @@ import type { NatsLink } from "./connection.ts";
 import { JETSTREAM, jetStreamCode, wrapIfPermanent } from "./errors.ts";
 import { PublishBackpressure } from "./publish_backpressure.ts";
 import { computeMaxMessageBytes } from "./stream_setup.ts";
+import { LocalSubscription } from "./local_subscription.ts";
 import { readMessages } from "./fetch_messages.ts";
 import { type HeartbeatPatience, PushSubscription } from "./subscription.ts";
 import { countIncompleteBytes } from "./transport.ts";
@@ -94,7 +95,7 @@ export class JetStreamChangeStream implements ChangeStream {
     const releaseSlot = await this.#acquireCatchUpSlot(await this.#estimateBacklog(sequence));
     const gapCheck = (wanted: number, received: number) => this.#findGap(wanted, received);
     const source = { link: this.link, manager: this.manager, stream: this.name, gapCheck, patience: this.#patience };
-    const opened = await PushSubscription.open(source, sequence, releaseSlot);
+    const opened = new LocalSubscription(source, await PushSubscription.open(source, sequence, releaseSlot), sequence);
     this.#backpressure.startReadingAfter(sequence - 1);
     return {
       take: async (maxBytes, signal) => {

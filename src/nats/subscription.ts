@@ -73,6 +73,7 @@ export class PushSubscription implements Subscription {
   /** The stream sequence of the next expected message. */
   #nextSequence: number;
   #consumerSequence = 0;
+  #server: string | undefined;
   #endReason: Error | undefined;
   #isCheckingGap = false;
   #wake: (() => void) | undefined;
@@ -148,6 +149,16 @@ export class PushSubscription implements Subscription {
     }
   }
 
+  /** The name of the clustered server that runs the consumer. */
+  get server(): string | undefined {
+    return this.#server;
+  }
+
+  /** True until the subscription has caught up with a large backlog. */
+  get hasBacklog(): boolean {
+    return this.#releaseSlot !== undefined;
+  }
+
   async take(maxBytes: number, signal: AbortSignal): Promise<StreamMessage[]> {
     signal.throwIfAborted();
     this.#listen();
@@ -207,7 +218,8 @@ export class PushSubscription implements Subscription {
       num_replicas: 1,
     };
     try {
-      await this.link.request(() => this.source.manager.consumers.add(this.stream, config));
+      const { cluster } = await this.link.request(() => this.source.manager.consumers.add(this.stream, config));
+      this.#server = cluster?.leader;
     } catch (error) {
       throw wrapIfPermanent(`read the stream ${this.stream}`, error);
     }

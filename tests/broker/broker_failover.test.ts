@@ -7,6 +7,7 @@ import type { Subscription } from "../../src/core/change_stream_interface.ts";
 import { SubscriptionLostError } from "../../src/core/errors.ts";
 import { hedgedRequest } from "../../src/nats/hedged_request.ts";
 import { JetStreamChangeStream } from "../../src/nats/change_stream.ts";
+import { PushSubscription } from "../../src/nats/subscription.ts";
 import { eventually } from "../harness/embedded.ts";
 import { type TestBroker, ThreeBrokers } from "../harness/three_brokers.ts";
 
@@ -14,6 +15,7 @@ import { type TestBroker, ThreeBrokers } from "../harness/three_brokers.ts";
 const MONITOR_TIMINGS = { pollIntervalMs: 3_600_000, rebalanceAfterMs: 3_600_000, handoffTimeoutMs: 60_000 };
 const STREAM = "changes";
 const SUBSCRIPTIONS = 8;
+const MOVED_SUBSCRIPTIONS = 4;
 const TAKE_BYTES = 1_000_000;
 const TAKE_TIMEOUT_MS = 60_000;
 
@@ -21,7 +23,10 @@ async function openStream(broker: TestBroker) {
   const link = await broker.link();
   const manager = await jetstreamManager(link.connection, { checkAPI: false, timeout: 3_000 });
   const stream = new JetStreamChangeStream(link, manager, STREAM, STREAM, () => Promise.resolve());
-  return { stream, manager, [Symbol.asyncDispose]: () => link.close() };
+  const source = { link, manager, stream: STREAM, gapCheck: () => Promise.resolve(undefined), patience: { factor: 1 } };
+  /** Subscribes with a consumer that stays on the broker that nats-server has chosen. */
+  const subscribeAnywhere = () => PushSubscription.open(source, 1, undefined);
+  return { stream, manager, subscribeAnywhere, [Symbol.asyncDispose]: () => link.close() };
 }
 
 const text = (data: Uint8Array | undefined) => new TextDecoder().decode(data);
@@ -45,7 +50,7 @@ test("a stopping broker transfers its leadership and notifies its subscribers", 
   const leader = brokers.byName(cluster?.leader);
   await using other = await openStream(brokers.all.find((broker) => broker !== leader)!);
   await eventually(() => other.stream.publish(new TextEncoder().encode("before"), "1"));
-  const subscriptions = await Promise.all(Array.from({ length: SUBSCRIPTIONS }, () => other.stream.subscribe(1)));
+  const subscriptions = await Promise.all(Array.from({ length: SUBSCRIPTIONS }, other.subscribeAnywhere));
   for (const subscription of subscriptions) assert.equal(await readOutcome(subscription), "before");
   const { name } = leader.server;
   const leaderConsumers = (await other.manager.consumers.list(STREAM).next()).filter(({ cluster }) =>
@@ -83,6 +88,33 @@ test("publishes and reads through the other brokers while the stream leader hang
   } finally {
     process.kill(pid!, "SIGCONT");
   }
+});
+
+test("moves consumers to the connected broker without losing or repeating a message", async () => {
+  await using brokers = await ThreeBrokers.start(MONITOR_TIMINGS);
+  const local = brokers.all[0]!;
+  await using client = await local.client();
+  await eventually(() => client.manager.streams.add({ name: STREAM, subjects: [STREAM], num_replicas: 3 }));
+  await using opened = await openStream(local);
+  const subscriptions = await Promise.all(
+    Array.from({ length: MOVED_SUBSCRIPTIONS }, () => opened.stream.subscribe(1)),
+  );
+  const received = subscriptions.map(async (subscription) => {
+    const texts: string[] = [];
+    while (texts.at(-1) !== "end") texts.push(...(await next(subscription)).map(({ data }) => text(data)));
+    return texts;
+  });
+  const published: string[] = [];
+  const publish = (body: string) => opened.stream.publish(new TextEncoder().encode(body), `${published.push(body)}`);
+  const listServers = async () =>
+    (await opened.manager.consumers.list(STREAM).next()).map(({ cluster }) => cluster?.leader);
+  await eventually(async () => {
+    for (let count = 0; count < 10; count++) await publish(`${published.length}`);
+    assert.deepEqual(await listServers(), subscriptions.map(() => local.server.name));
+  });
+  await publish("end");
+  for (const texts of await Promise.all(received)) assert.deepEqual(texts, published);
+  await Promise.all(subscriptions.map((subscription) => subscription.close()));
 });
 
 test("repeats an unanswered request, returns the first response and discards later ones", async () => {
