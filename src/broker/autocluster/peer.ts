@@ -14,7 +14,8 @@ import { createGatewayCertificates } from "../gateway/certificate_authority.ts";
 import { Gateway } from "../gateway/server.ts";
 import { type GatewaySettings, GatewayStore } from "../gateway/store.ts";
 import { QuorumStatus } from "../server/cluster_monitor.ts";
-import type { HostPort } from "../server/server_config.ts";
+import { ClusterInspector } from "../server/cluster_view.ts";
+import { formatHostPort, type HostPort, toConnectableAddress } from "../server/server_config.ts";
 import { findStablePort, probePort } from "../server/ports.ts";
 import { ClusterBroker } from "./clustered_server.ts";
 import { buildRejoinState, listOtherGateways, predatesCluster } from "./seed_rejoin.ts";
@@ -30,7 +31,8 @@ import {
   updateTopology,
   withdrawCandidate,
 } from "../server/cluster_topology.ts";
-import { findTakeoverNode } from "./candidates.ts";
+import { BrokerSelector } from "./broker_selector.ts";
+import { findTakeoverNode, isCandidateReachable } from "./candidates.ts";
 import { BrokerReplacer } from "./replace_server.ts";
 
 /** Polling covers lost change notifications. */
@@ -40,6 +42,8 @@ const CLOSE_TIMEOUT_MS = 300;
 const REMOVAL_CHECK_INTERVAL_MS = 10_000;
 /** How long to wait for the gateway to listen. A gateway that cannot listen logs the error and retries. */
 const GATEWAY_OPEN_TIMEOUT_MS = 5_000;
+/** How long a switch of brokers tries only its target. */
+const SWITCH_TIMEOUT_MS = 5_000;
 
 export interface BrokerPeerOptions {
   /** The absolute path of the data directory, `<database>-marmot`. */
@@ -103,12 +107,15 @@ export class BrokerPeer {
   #gateway: Gateway | undefined;
   #broker: ClusterBroker | undefined;
   #replacer: BrokerReplacer | undefined;
+  #selector: BrokerSelector | undefined;
   readonly #changed = new Alarm();
   /** The last logged reason that the broker failed to start. */
   #lastFailure = "";
   #nextRemovalCheck = 0;
   /** The most recently stored gateways, serialized for comparison. */
   #savedGateways = "";
+  /** The addresses of all known gateways. */
+  #servers: readonly string[] = [];
 
   constructor(private readonly options: BrokerPeerOptions, private readonly log: Log) {
     this.#plans = new ClusterPlanStore(options.folder);
@@ -159,9 +166,44 @@ export class BrokerPeer {
   }
 
   #followMove({ addresses }: GatewayEntry): void {
-    const servers = this.options.saveMovedGateway(addresses);
-    this.#connection?.setServers(servers);
+    this.#setServers(this.options.saveMovedGateway(addresses));
     this.#broker?.refreshRoutes();
+  }
+
+  /** The local address of this node's gateway while it serves clients. An advertised one may lead through a router. */
+  get #ownAddress(): string | undefined {
+    const listen = this.#gateway?.listen;
+    if (listen === undefined || this.#broker === undefined || this.#plans.read()?.ready !== true) return undefined;
+    return formatHostPort(toConnectableAddress(listen));
+  }
+
+  #setServers(addresses: readonly string[]): void {
+    this.#servers = addresses;
+    const own = this.#ownAddress;
+    this.#connection?.setServers(own === undefined ? addresses : [...new Set([own, ...addresses])]);
+  }
+
+  #createSelector({ server }: ClusterBroker): BrokerSelector {
+    return new BrokerSelector({
+      inspector: new ClusterInspector(server),
+      clock: systemClock,
+      ownAddress: () => this.#ownAddress,
+      currentAddress: () => this.#connection!.address(),
+      findOtherGateways: async () => {
+        const others = this.#plans.read()?.members.filter(({ key }) => key !== this.options.key) ?? [];
+        const isReachable = await Promise.all(others.map(isCandidateReachable));
+        return others.filter((_, index) => isReachable[index]).flatMap(({ addresses }) => addresses);
+      },
+      switchTo: async (addresses) => {
+        this.#connection!.setServers(addresses);
+        try {
+          await this.#connection!.reconnect();
+          await sleepUnlessAborted(systemClock, SWITCH_TIMEOUT_MS, this.#shutdown.signal);
+        } finally {
+          this.#setServers(this.#servers);
+        }
+      },
+    }, this.log);
   }
 
   #followRevocations(): void {
@@ -215,8 +257,8 @@ export class BrokerPeer {
   /** Brings this node's candidacy, gateway list and broker into line with the topology in the registry. */
   async #reconcile(connection: PeerConnection): Promise<void> {
     const { registry } = connection;
-    // A node with a broker must notice when the registry becomes unreachable, so it bypasses the cache.
-    const stored = await (this.#plans.read() ? BROKERS_KEY.get(registry) : BROKERS_KEY.getWatched(registry));
+    // A broker without a quorum may have been removed, which is checked when the registry proves unreachable.
+    const stored = await (this.quorumStatus.isLost ? BROKERS_KEY.get(registry) : BROKERS_KEY.getWatched(registry));
     const localPlan = this.#plans.read();
     // The entry is only ever updated, never deleted, so its absence does not mean that the plan was canceled.
     if (stored === undefined && localPlan !== undefined) return;
@@ -243,7 +285,9 @@ export class BrokerPeer {
     await this.#applyPlan(cluster);
     if (cluster?.ready !== true) return;
     await this.#acknowledgePlan(topology, registry);
-    if (this.#broker !== undefined) await this.#maintainCluster(this.#broker, registry);
+    if (this.#broker === undefined) return;
+    this.#selector ??= this.#createSelector(this.#broker);
+    await this.#maintainCluster(this.#broker, registry);
   }
 
   /** Switches gateways if the seed was restored to a state before the cluster and still serves its old broker. */
@@ -355,14 +399,15 @@ export class BrokerPeer {
     this.#saveGateways({ running }, connection);
     await this.#stopBroker();
     this.#plans.retire();
+    this.#setServers(this.#servers);
     this.quorumStatus.update(undefined);
     this.log.info("this node's broker was removed from the cluster");
   }
 
   async #stopBroker(): Promise<void> {
-    const [broker, replacer] = [this.#broker, this.#replacer];
-    this.#broker = this.#replacer = undefined;
-    await replacer?.close();
+    const [broker, replacer, selector] = [this.#broker, this.#replacer, this.#selector];
+    this.#broker = this.#replacer = this.#selector = undefined;
+    await Promise.all([replacer?.close(), selector?.close()]);
     await broker?.stop();
   }
 
@@ -405,8 +450,7 @@ export class BrokerPeer {
   #saveGateways(gateways: KnownGateways, connection: PeerConnection | undefined): void {
     const text = JSON.stringify(gateways);
     if (text === this.#savedGateways) return;
-    const addresses = this.options.saveGateways(gateways, connection?.address() ?? "");
-    connection?.setServers(addresses);
+    this.#setServers(this.options.saveGateways(gateways, connection?.address() ?? ""));
     this.#savedGateways = text;
   }
 

@@ -57,6 +57,10 @@ export class QuorumStatus {
   readonly #listeners = new Set<QuorumListener>();
   #reason: string | undefined;
 
+  get isLost(): boolean {
+    return this.#reason !== undefined;
+  }
+
   subscribe(listener: QuorumListener): () => void {
     this.#listeners.add(listener);
     if (this.#reason !== undefined) listener(this.#reason);

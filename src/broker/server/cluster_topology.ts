@@ -130,7 +130,7 @@ export async function publishMemberReport(
   { key, admitted, server, addresses }: MemberReport,
   prepare: (topology: BrokerTopology) => BrokerTopology = (topology) => topology,
 ): Promise<BrokerTopology> {
-  return await updateTopology(registry, (before) => {
+  const merge = (before: BrokerTopology) => {
     const topology = prepare(before);
     if (topology.cluster?.ready !== true) return before;
     const admittedByGateway = {
@@ -143,7 +143,11 @@ export async function publishMemberReport(
     );
     const servers = server === undefined ? topology.servers : { ...topology.servers, [key]: server };
     return { ...topology, admitted: admittedByGateway, servers, cluster: { ...topology.cluster, members, users } };
-  });
+  };
+  // This runs every few seconds and rarely changes anything.
+  const known = await BROKERS_KEY.getWatched(registry);
+  if (known !== undefined && JSON.stringify(merge(known)) === JSON.stringify(known)) return known;
+  return await updateTopology(registry, merge);
 }
 
 /** Removes the node with this public nkey from the broker candidates. */
