@@ -48,7 +48,7 @@ test("forms a cluster despite crashes, shrinks and regrows it, and survives the 
   await cluster.converged();
   const totalRows = counts.reduce((sum, count) => sum + count, 1);
   assert.equal(await c.app.value("SELECT count(*) FROM note"), totalRows);
-  const complete = /^marmot-\S+ +\w{8} +runs +\d +\d +complete$/gm;
+  const complete = /^marmot-\S+ +\w{8} +running +\d +\d +complete$/gm;
   await waitUntil("three brokers have complete replicas", async () => (await nodes()).match(complete)?.length === 3);
 
   const marmot = async (command: string, node = a) => {

@@ -13,7 +13,7 @@ import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const NOTES = "SELECT id FROM note ORDER BY id";
-const COMPLETE_BROKER = /^marmot-\S+ +\w{8} +runs +\d +\d +complete\r?$/gm;
+const COMPLETE_BROKER = /^marmot-\S+ +\w{8} +running +\d +\d +complete\r?$/gm;
 
 const test = isolatedClusterTests(SEED_NODE_OPTIONS);
 

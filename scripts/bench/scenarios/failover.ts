@@ -20,7 +20,7 @@ const BEFORE_MS = 2_000;
 const AFTER_S = 12;
 const MAX_ROWS = 100_000;
 const STATUS_POLL_INTERVAL_MS = 250;
-const COMPLETE = /^marmot-\S+ +\w{8} +runs +\d+ +\d+ +complete$/gm;
+const COMPLETE = /^marmot-\S+ +\w{8} +running +\d+ +\d+ +complete$/gm;
 const CHANGE_STREAM = "marmot-changes-1";
 
 const BROKERS = 3;
