@@ -66,7 +66,8 @@ export class BacklogMonitor {
       incompleteBytes: streams[0]!.incompleteBytes ?? 0,
       published: sum(engine.publishers.map(({ progress }) => progress)),
       isBehind: link.subscribers.some(({ isReceiving, received }, shard) =>
-        !isReceiving || cursors[shard]! < Math.max(received, link.streamStates.get(streams[shard]!)?.lastSequence ?? 0)
+        !isReceiving || engine.publishers[shard]!.kind !== "ready" ||
+        cursors[shard]! < Math.max(received, link.streamStates.get(streams[shard]!)?.lastSequence ?? 0)
       ),
       hasPending: () => this.hasPendingEntries(),
     };

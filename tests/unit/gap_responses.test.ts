@@ -50,6 +50,10 @@ test("waits for a response that takes 30 seconds, as it may for a large table", 
   assert.equal((await runGapRepair(200, 30_000)).isSettled, true);
 });
 
+test("waits for a response that a slow link delays beyond the usual limit", async () => {
+  assert.equal((await runGapRepair(2_400, 700_000)).isSettled, true);
+});
+
 test("nodes that rebuild a table at the same time exchange their rows within seconds", async () => {
   let time = 0;
   await using pair = await corePair(SCHEMA, { now: () => time += 0.001 });

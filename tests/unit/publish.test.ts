@@ -237,3 +237,17 @@ test("starts a batch over with smaller messages if its next message repeatedly f
   await round([100_000]);
   assert.ok(publisher.progress > progress);
 });
+
+test("does not report requests that fail because the connection drops", async () => {
+  const stream = new MemoryStream("changes-1");
+  const { publisher, round } = createProcess(stream);
+  stream.state = () => {
+    stream.connected = false;
+    return Promise.reject(new Error("the connection is lost"));
+  };
+  for (let rounds = 0; rounds < 20; rounds++) {
+    stream.connected = true;
+    await round();
+  }
+  assert.equal(publisher.failing.reason, undefined);
+});

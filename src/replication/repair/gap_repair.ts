@@ -151,6 +151,9 @@ class ResponseComparison {
 export class GapRepair {
   private state: State = { kind: "idle", after: 0 };
   private attempts = 0;
+  /** The requests that timed out. Once a response to one arrives, the link is known to be slow and the timeout has no cap. */
+  private readonly expiredIds = new Set<string>();
+  private maxTimeoutMs = MAX_TIMEOUT_MS;
   /** The epoch in which this attempt has sent messages that may not have been read back. A new epoch loses them. */
   private sentInEpoch: number | undefined;
   /** True if every node has a gap, so that no response can be authoritative. */
@@ -167,6 +170,7 @@ export class GapRepair {
 
   /** Starts comparing rows if the response belongs to the outstanding request. */
   handleResponse(response: RepairResponse, frame: Uint8Array): void {
+    if (this.expiredIds.has(response.id)) this.maxTimeoutMs = Infinity;
     if ((this.state.kind !== "requested" && this.state.kind !== "awaiting response") || this.state.id !== response.id) {
       return;
     }
@@ -216,7 +220,10 @@ export class GapRepair {
       if (isLate && !this.allNodesHaveGap && node.haveAllPeersRequested(gap.shard, gap.table)) {
         this.allNodesHaveGap = true;
         this.state = { kind: "idle", after: 0 };
-      } else if (now >= state.until) this.scheduleRetry(0);
+      } else if (now >= state.until) {
+        this.expiredIds.add(state.id);
+        this.scheduleRetry(0);
+      }
       return Math.max(0, Math.min(isLate ? SLOW_POLL_INTERVAL_MS : AUTHORITATIVE_WAIT_MS, state.until - now));
     }
     if (state.kind === "unresolved") {
@@ -269,7 +276,7 @@ export class GapRepair {
   }
 
   private get timeoutMs(): number {
-    return Math.min(MAX_TIMEOUT_MS, INITIAL_TIMEOUT_MS * 2 ** this.attempts);
+    return Math.min(this.maxTimeoutMs, INITIAL_TIMEOUT_MS * 2 ** this.attempts);
   }
 
   private openScan(shape: TableShape): { reader: RowSource; projection: RowProjection } {

@@ -425,7 +425,8 @@ export class Publisher {
    */
   private handleFailure(attempt: number, error: unknown): void {
     if (attempt !== this.attempt) return;
-    if (++this.failures >= REPORT_AFTER_FAILURES) {
+    // A lost connection is reported by itself, and a link that drops out may still carry a backlog.
+    if (this.options.stream.connected && ++this.failures >= REPORT_AFTER_FAILURES) {
       this.failing.raise(`Cannot publish to the stream (retrying): ${String(error)}`);
     } else this.options.log.debug("publish failed", { stream: this.options.stream.name, error: String(error) });
     this.failedInState = this.state.kind;

@@ -15,7 +15,7 @@ export interface BacklogSample {
   readonly incompleteBytes: number;
   /** The sum of `Publisher.progress`. */
   readonly published: number;
-  /** True if a stream has messages that this node has not applied, or the node is not subscribed. */
+  /** True if a stream has messages that this node has not applied, or the node has not caught up since it connected. */
   readonly isBehind: boolean;
   /** Returns true if local changes have not been read back. Called only if publishing has not advanced. */
   readonly hasPending: () => boolean;
