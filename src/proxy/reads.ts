@@ -38,7 +38,11 @@ export class Reads {
     else if (context.node.mayBeBehind || this.catchingUp !== undefined) await this.catchUpBriefly();
     const { commits, finishedWrites } = context;
     const stamp = this.readStamp();
-    const response = await context.upstream.fetch(exchange);
+    const response = await context.upstream.fetch(exchange).catch((error) => {
+      // Browsers abandon reads all the time, which is no failure.
+      if (exchange.client.connection.isClosed) exchange.outcome = "read";
+      throw error;
+    });
     const isAlone = context.runningWrites === 0 && context.finishedWrites === finishedWrites;
     const mayHaveWritten = (isAlone || isRedirect(response.head)) && commits !== undefined &&
       (stamp === undefined || stamp !== this.readStamp());

@@ -4,7 +4,7 @@ import { BlockList, createServer, isIPv6, type Server, type Socket } from "node:
 import { ChannelClient } from "../channel/client.ts";
 import { Connection } from "../channel/connection.ts";
 import { RouteRules } from "../config/route_rules.ts";
-import { Alarm, untilAborted } from "../core/async.ts";
+import { Alarm, sleepUnlessAborted, untilAborted } from "../core/async.ts";
 import { errorMessage } from "../core/errors.ts";
 import { LogThrottle } from "../core/log_throttle.ts";
 import { PROXY_OUTCOMES, type ProxyOutcome } from "../core/proxy_report.ts";
@@ -26,6 +26,8 @@ const SWEEP_INTERVAL_MS = 1_000;
 const CLIENT_TIMEOUT_MS = 120_000;
 /** Closing a connection with unread data resets it, and the client would lose the error that explains why. */
 const LINGER_MS = 2_000;
+/** Lets the request of a client that has just connected arrive before a shutdown closes idle connections. */
+const CLOSE_GRACE_MS = 100;
 const LOG_INTERVAL_MS = 10_000;
 
 interface TimedClient extends Client {
@@ -79,6 +81,7 @@ export class ProxyServer {
     this.server?.close();
     const isBusy = ({ phase }: Client) => phase === "body" || phase === "response";
     for (const client of this.clients) client.isLast = true;
+    if (this.clients.size > 0) await sleepUnlessAborted(this.clock, CLOSE_GRACE_MS, signal);
     while ([...this.clients].some(isBusy) && !signal.aborted) await this.clientLeft.nextUnlessAborted(signal);
     for (const { connection } of this.clients) connection.destroy();
     clearInterval(this.sweeper);

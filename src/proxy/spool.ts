@@ -9,6 +9,8 @@ import { HttpError } from "./http.ts";
 
 /** A body continues in a file after this many bytes. */
 const MEMORY_BYTES = 64 * 1024;
+/** Pieces are counted as at least this large, so that a body of tiny chunks cannot exhaust the memory. */
+const MIN_PIECE_BYTES = 128;
 const READ_BYTES = 256 * 1024;
 
 /** The disk space that all spools of a proxy share. */
@@ -22,6 +24,7 @@ export class Spool {
   /** The number of bytes appended. */
   length = 0;
   private readonly memory: Buffer[] = [];
+  private memoryBytes = 0;
   private file: Promise<FileHandle> | undefined;
   private fileBytes = 0;
   private reservedBytes = 0;
@@ -42,7 +45,9 @@ export class Spool {
   async append(piece: Buffer): Promise<void> {
     if (this.state !== "open") return;
     this.length += piece.length;
-    if (this.length <= MEMORY_BYTES) this.memory.push(piece);
+    this.memoryBytes += Math.max(piece.length, MIN_PIECE_BYTES);
+    // A piece is a view of a larger buffer, which the copy does not keep alive.
+    if (this.memoryBytes <= MEMORY_BYTES) this.memory.push(Buffer.from(piece));
     else await this.appendToFile(piece);
     this.wakeReader?.();
   }

@@ -48,15 +48,16 @@ function createHealthCheck(node: Node, clock: Clock): () => string | undefined {
   /** The first goal has no grace period, so that a node that has been offline catches up before it gets traffic. */
   let goal: { readonly sequence: number; readonly deadline: number } | undefined;
   return () => {
-    const { connected, stops, parked, shards: [shard] } = node.status();
-    if (stops.length > 0 || parked.length > 0 || shard?.stopped) {
+    const { connected, stops, parked, lease, shards: [shard] } = node.status();
+    if (stops.length > 0 || parked.length > 0 || shard?.stopped || lease?.rewinding) {
       return "this node cannot apply changes; see marmot status";
     }
     if (!connected || shard === undefined) return undefined;
     goal ??= { sequence: shard.end, deadline: -Infinity };
-    if (shard.cursor >= Math.min(goal.sequence, shard.end)) {
-      goal = { sequence: shard.end, deadline: Infinity };
-      if (shard.cursor < shard.end) goal = { ...goal, deadline: clock.now() + MAX_LAG_MS };
+    const sequence = Math.min(goal.sequence, shard.end);
+    // The cursor can stay behind lease records, which change no rows.
+    if (shard.cursor >= sequence || node.writeLease.isCaughtUp(`${node.writeLease.cluster}-${sequence}`)) {
+      goal = { sequence: shard.end, deadline: clock.now() + MAX_LAG_MS };
     }
     return clock.now() > goal.deadline ? "this node is catching up" : undefined;
   };
