@@ -7,14 +7,18 @@ import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tabl
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { journalMode } from "../sqlite/driver/pragmas.ts";
+import { type Inclusion, readInclusions } from "../sqlite/metadata/included_tables.ts";
+import { SchemaHistory } from "../sqlite/metadata/schema_history.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { findDatabase, toCommandError, withDatabase } from "../state/data_directory.ts";
 import { readStatus, type StatusReport } from "../state/status.ts";
+import { readVerifyFile } from "../state/verify_report.ts";
 import { checkBackup } from "./backup_check.ts";
 import { buildFindings, describeOrphans, type Findings, type Observations } from "./findings.ts";
 import { findOrphans, isCaughtUp } from "./orphan_check.ts";
 import { checkSchema, type TableSettings } from "./schema_check.ts";
 import { checkTimestampConflicts } from "./timestamp_conflicts.ts";
+import { checkVerification } from "./verification_check.ts";
 
 /** The settings to assume where the node has not recorded its own. */
 export interface DoctorSettings extends TableSettings {
@@ -35,10 +39,15 @@ interface SummaryOptions {
   readonly schemaKey?: string | undefined;
 }
 
+interface SchemaResult {
+  readonly observations: Observations;
+  readonly inclusions: readonly Inclusion[];
+}
+
 export const DEFAULT_SETTINGS: DoctorSettings = { include: [], exclude: [], rowidTables: false };
 
 /** The last result of the schema check, by database path. Metrics and the dashboard ask for it every few seconds. */
-const schemaResults = new Map<string, { readonly key: string; readonly observations: Observations }>();
+const schemaResults = new Map<string, SchemaResult & { readonly key: string }>();
 
 /**
  * Runs all checks, including a scan for orphaned rows.
@@ -96,23 +105,26 @@ function observe(
   const key = JSON.stringify([schemaKey, report.excluded]);
   let result = schemaResults.get(report.db);
   if (schemaKey === undefined || result?.key !== key) {
-    result = { key, observations: observeDatabase(report, settings, busyTimeoutMs) };
+    result = { key, ...observeDatabase(report, settings, busyTimeoutMs) };
     if (schemaKey !== undefined) schemaResults.set(report.db, result);
   }
+  const place = findDatabase(report.db, false);
   const lost = report.conflicts?.lost ?? [];
   return {
     ...result.observations,
-    ...checkBackup(report, readBackupFile(findDatabase(report.db, false)), settings.store !== undefined),
+    ...checkVerification(readVerifyFile(place), result.inclusions),
+    ...checkBackup(report, readBackupFile(place), settings.store !== undefined),
     apply_delay: report.problems?.some(({ code }) => code === "apply_delay") ? [{}] : [],
     lost_records: lost.map(({ table, rows }) => ({ table, rows, detail: formatCount(rows, "record") })),
   };
 }
 
-function observeDatabase(report: StatusReport, settings: DoctorSettings, busyTimeoutMs: number): Observations {
+function observeDatabase(report: StatusReport, settings: DoctorSettings, busyTimeoutMs: number): SchemaResult {
   try {
     using db = openDatabase(report.db, { busyTimeoutMs });
     const isWal = journalMode(db) === "wal" || (settings.wal === true && !report.running);
-    return { ...checkSchema(db, settings, report.excluded), rollback_journal: isWal ? [] : [{}] };
+    const observations = { ...checkSchema(db, settings, report.excluded), rollback_journal: isWal ? [] : [{}] };
+    return { observations, inclusions: hasInternalTables(db) ? readInclusions(db, SchemaHistory.read(db)) : [] };
   } catch (error) {
     throw toCommandError(report.db, error);
   }

@@ -36,6 +36,16 @@ const ADVICE = {
       "or a node skipped a change while a migration replaced the table's key.",
     remedy: (command) => `Restore or dismiss each lost row: ${command("conflicts")}`,
   },
+  differing_rows: {
+    severity: "error",
+    title: (count) => `${formatCount(count, "row")} not the same on all nodes`,
+    consequence:
+      "The application sees different data on each node, and updates do not reach a node that lacks the row. " +
+      "The table was excluded for a time, a write bypassed the triggers, or a disk is damaged.",
+    remedy: (command) =>
+      "Copy the rows to keep to one node, and make the others match it with --repair --from NODE. To list the rows, " +
+      `and to confirm the repair: ${command("verify")}`,
+  },
   orphaned_rows: {
     severity: "error",
     title: (count) => `${formatCount(count, "row")} with a foreign key to a missing row`,
@@ -78,6 +88,13 @@ const ADVICE = {
     title: (count) => `${tables(count)} not replicated`,
     consequence: "Each node has different rows in these tables, so the application behaves differently on each.",
     remedy: () => "Remove the cause, or start Marmot with --exclude TABLE if the table is meant to be local.",
+  },
+  uncompared_tables: {
+    severity: "warning",
+    title: (count) => `${tables(count)} formerly excluded and not yet compared with all nodes`,
+    consequence: "Rows that were written during the exclusion exist only on the node that wrote them.",
+    remedy: (command) =>
+      `Start all nodes without the exclusion. Marmot then compares the tables. To do so now: ${command("verify")}`,
   },
   contended_unique: {
     severity: "warning",

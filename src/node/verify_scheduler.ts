@@ -12,9 +12,18 @@ import { listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { jsonKey, runWatchLoop, supportsWatch } from "../core/registry_client.ts";
 import { type Claim, TaskLease, TimestampClamp } from "../core/task_lease.ts";
-import { type LastVerified, readVerifyFile, type VerifyReport, writeVerifyFile } from "../state/verify_report.ts";
+import {
+  type DifferingTable,
+  findUncomparedInclusions,
+  type LastVerified,
+  readVerifyFile,
+  type VerifyFile,
+  type VerifyReport,
+  writeVerifyFile,
+} from "../state/verify_report.ts";
 import type { NodeStatus } from "../state/status.ts";
 import { findOrphans, isCaughtUp } from "../doctor/orphan_check.ts";
+import { isConclusive, updateDifferingTables } from "./differing_tables.ts";
 import { listUncomparedTables } from "./uncompared_tables.ts";
 import { toDisplayValue } from "../wire/change.ts";
 
@@ -42,8 +51,10 @@ const MAX_REPAIR_ROUNDS = 4;
 const REPAIR_ROUND_DELAY_MS = 1_000;
 /** Verification is aborted if a local shard has been stopped for this long. */
 const STOPPED_SHARD_TIMEOUT_MS = 30_000;
-/** Limits the size of the registry entry, which lists orphaned rows by foreign key. */
-const MAX_SHARED_ORPHANS = 100;
+/** Limits the size of the registry entry, which lists orphaned rows by foreign key and differing rows by table. */
+const MAX_SHARED_ITEMS = 100;
+/** The longest wait before a formerly excluded table is compared again, if some node could not take part. */
+const MAX_INCLUSION_RETRY_MS = 3_600_000;
 
 /** A request from `marmot verify` to the node that runs on its database, as stored in the registry. */
 export interface VerifyRequest {
@@ -62,6 +73,7 @@ interface VerifySchedule {
   readonly time: number;
   readonly claim?: Claim | undefined;
   readonly last?: LastVerified;
+  readonly differingTables?: readonly DifferingTable[] | undefined;
   /** The last sequence of each shard when the last verification ended. */
   readonly ends?: readonly number[];
 }
@@ -103,6 +115,7 @@ class VerifyScheduler {
   private running: ActiveRun | undefined;
   /** The ID of the last accepted request. */
   private acceptedRequestId: string | undefined;
+  private inclusionRetry = { at: 0, delayMs: 0 };
   private readonly commits = new CommitTracker();
   private readonly lastRunTime = new TimestampClamp();
   private readonly lease: TaskLease<VerifySchedule>;
@@ -146,10 +159,15 @@ class VerifyScheduler {
     }
     const schedule = await SCHEDULE_KEY.getWatched(this.registry);
     const stored = readVerifyFile(this.node.place);
-    if (schedule.last !== undefined && JSON.stringify(schedule.last) !== JSON.stringify(stored.last)) {
-      writeVerifyFile(this.node.place, { ...stored, last: schedule.last });
+    const shared = { ...stored, last: schedule.last ?? stored.last };
+    // A registry that was recreated knows of no results.
+    if (schedule.last ?? schedule.differingTables) shared.differingTables = schedule.differingTables;
+    if (JSON.stringify(shared) !== JSON.stringify(stored)) {
+      writeVerifyFile(this.node.place, shared);
+      // Another verification has ended, so its node is running again.
+      this.inclusionRetry.at = -Infinity;
     }
-    if (this.running !== undefined) return;
+    if (this.running !== undefined || this.startInclusionCheck(stored)) return;
     const isWritten = this.commits.hasCommitsSince(schedule, this.node.engine());
     if (schedule.time > 0 && !this.isDue(schedule, Date.now())) return;
     if (!isWritten && await this.areStreamsUnchanged(schedule.ends)) return;
@@ -173,13 +191,56 @@ class VerifyScheduler {
     return now - this.lastRunTime.clamp(time) >= this.intervalMs;
   }
 
+  /** Starts comparing the formerly excluded tables, if that is due. Returns true if it is. */
+  private startInclusionCheck(stored: VerifyFile): boolean {
+    const { node, inclusionRetry: retry } = this;
+    const { nodeId, inclusions } = node.engine().installed;
+    const uncompared = findUncomparedInclusions(stored, inclusions);
+    if (uncompared.length === 0 || node.runtime.clock.now() < retry.at) return false;
+    retry.at = node.runtime.clock.now() + retry.delayMs;
+    retry.delayMs = Math.min(MAX_INCLUSION_RETRY_MS, 2 * retry.delayMs || PROGRESS_INTERVAL_MS);
+    this.start(undefined, async (stop, signal) => {
+      const nodes = await this.listMembers(signal);
+      for (const { table } of uncompared) {
+        const run = new VerifyRun(node, nodes, { id: "", node: nodeId, time: 0, table }, () => {});
+        await this.recordDifferences(run, await run.execute(signal, stop, () => Promise.resolve()));
+      }
+    });
+    return true;
+  }
+
+  /** Shares the tables that differ with all nodes, and notes which formerly excluded tables have been compared. */
+  private async recordDifferences({ result }: VerifyRun, { finished, nodes }: VerifyReport): Promise<void> {
+    if (finished === null || result === undefined) return;
+    const { captured, inclusions } = this.node.engine().installed;
+    const { differingTables } = await SCHEDULE_KEY.update(this.registry, (stored) => {
+      const updated = updateDifferingTables(stored.differingTables ?? [], result, captured, nodes.length);
+      const differingTables = updated.slice(0, MAX_SHARED_ITEMS);
+      const isSame = JSON.stringify(differingTables) === JSON.stringify(stored.differingTables);
+      return isSame ? undefined : { ...stored, time: stored.time || Date.now(), differingTables };
+    });
+    const file = readVerifyFile(this.node.place);
+    const comparedInclusions = inclusions.filter(({ id, table }) =>
+      file.comparedInclusions?.includes(id) || isConclusive(result, table, nodes.length)
+    ).map(({ id }) => id);
+    writeVerifyFile(this.node.place, { ...file, differingTables, comparedInclusions });
+  }
+
   private startRun(request: VerifyRequest | undefined): void {
+    this.start(request?.id, (stop, signal) => this.runAndRecord(request, stop, signal));
+  }
+
+  private start(request: string | undefined, run: (stop: AbortController, signal: AbortSignal) => Promise<void>): void {
     const stop = new AbortController();
     const signal = AbortSignal.any([stop.signal, this.node.signal]);
-    const ended = this.runAndRecord(request, stop, signal).catch((error) => {
+    const logFailure = (error: unknown) =>
       this.node.runtime.log.debug("verification failed or its result could not be stored", { error: String(error) });
-    }).finally(() => this.running = undefined);
-    this.running = { request: request?.id, stop, ended };
+    const ended = run(stop, signal).catch(logFailure).then(() => {
+      this.running = undefined;
+      const isRetryWaiting = this.inclusionRetry.at === -Infinity && !signal.aborted;
+      if (isRetryWaiting) this.startInclusionCheck(readVerifyFile(this.node.place));
+    }).catch(logFailure);
+    this.running = { request, stop, ended };
   }
 
   private async runAndRecord(
@@ -209,10 +270,11 @@ class VerifyScheduler {
       renewedAt = Date.now();
       await this.lease.renew(this.node.engine().installed.nodeId);
     });
+    await this.recordDifferences(run, report);
     const { finished, rows, differences, silent } = report;
     const isAlone = report.nodes.length - silent.length < 2;
     if (finished === null || request?.table !== undefined) return;
-    const orphans = (report.orphans ?? readVerifyFile(this.node.place).last?.orphans)?.slice(0, MAX_SHARED_ORPHANS);
+    const orphans = (report.orphans ?? readVerifyFile(this.node.place).last?.orphans)?.slice(0, MAX_SHARED_ITEMS);
     if (request !== undefined && isAlone) {
       // Nothing was compared, but orphans that have been repaired must not remain in the status.
       await SCHEDULE_KEY.update(
@@ -225,7 +287,10 @@ class VerifyScheduler {
     const ends = (await Promise.all(this.broker.streams.map((stream) => stream.state()))).map((state) =>
       state.lastSequence
     );
-    await SCHEDULE_KEY.set(this.registry, { time: startedAt, last, ends });
+    await SCHEDULE_KEY.update(
+      this.registry,
+      ({ differingTables }) => ({ time: startedAt, last, ends, differingTables }),
+    );
     const { problems } = this.node;
     if (differences > 0 && request === undefined) problems.recordEvent("rowsDiffer", { rows: differences });
     for (const { table, node } of report.settled) problems.recordEvent("nodeDiverged", { table, node });
@@ -277,6 +342,8 @@ interface Member {
 
 /** One verification run and its progress reports. */
 class VerifyRun {
+  /** The result of the latest round. */
+  result: VerificationResult | undefined;
   private published = 0;
   private orphanResult: Pick<VerifyReport, "orphans" | "orphansSkipped"> = {};
 
@@ -294,9 +361,8 @@ class VerifyRun {
   async execute(signal: AbortSignal, stop: AbortController, onTick: () => Promise<void>): Promise<VerifyReport> {
     const { clock } = this.node.runtime;
     const engine = this.node.engine();
-    let found: VerificationResult | undefined;
     let failure: string | null = null;
-    const compared = this.compare(engine, signal, (now) => found = now);
+    const compared = this.compare(engine, signal, (result) => this.result = result);
     const done = compared.then(() => this.checkOrphans(signal)).then(() => true, (error) => {
       failure = errorMessage(error);
       return true;
@@ -304,7 +370,7 @@ class VerifyRun {
     const pause = () =>
       clock.sleep(this.request === undefined ? ABORT_CHECK_INTERVAL_MS : PROGRESS_INTERVAL_MS, signal);
     do {
-      this.onProgress(this.buildReport(found, null, null));
+      this.onProgress(this.buildReport(this.result, null, null));
       // The database was replaced or is being resynced, so a different engine now reads the streams.
       if (this.node.engine() !== engine) stop.abort(new Error("the node reopened its database"));
       const stoppedShard = this.node.problems.active.find(({ subject, stands, since }) =>
@@ -315,7 +381,7 @@ class VerifyRun {
       }
       await onTick();
     } while (!await Promise.race([done, pause().then(() => false, () => done)]));
-    const report = this.buildReport(found, failure === null ? new Date().toISOString() : null, failure);
+    const report = this.buildReport(this.result, failure === null ? new Date().toISOString() : null, failure);
     this.onProgress(report);
     return report;
   }

@@ -1,7 +1,8 @@
 /** Defines verification reports and stores the latest ones in verify.json in the data directory. */
 import { join } from "node:path";
 import { readIfExists } from "../runtime/files.ts";
-import { type NodePlace } from "./data_directory.ts";
+import type { Inclusion } from "../sqlite/metadata/included_tables.ts";
+import type { NodePlace } from "./data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 /** A summary of the last completed verification, regardless of which node started it. */
@@ -74,9 +75,19 @@ export interface VerifyReport {
   readonly orphansSkipped?: string | undefined;
 }
 
+/** A table that differed between nodes when it was last compared. */
+export interface DifferingTable {
+  readonly table: string;
+  readonly rows: number;
+}
+
 /** The contents of verify.json. */
 export interface VerifyFile {
   readonly last?: LastVerified | undefined;
+  /** Includes the results of verifications of a single table. Absent if the last verifying node was older. */
+  readonly differingTables?: readonly DifferingTable[] | undefined;
+  /** The IDs of the inclusions whose tables this node has since compared with all other nodes. */
+  readonly comparedInclusions?: readonly string[] | undefined;
   /** The most recent verification request and its report. */
   readonly asked?: { readonly request: string; readonly report: VerifyReport } | undefined;
 }
@@ -95,4 +106,9 @@ export function readVerifyFile(place: Pick<NodePlace, "folder">): VerifyFile {
 
 export function writeVerifyFile(place: Pick<NodePlace, "folder">, contents: VerifyFile): void {
   writeFileAtomic(verifyFilePath(place), JSON.stringify(contents));
+}
+
+/** Returns the formerly excluded tables that have not been compared with all other nodes. */
+export function findUncomparedInclusions(file: VerifyFile, inclusions: readonly Inclusion[]): Inclusion[] {
+  return inclusions.filter(({ id }) => !file.comparedInclusions?.includes(id));
 }

@@ -68,7 +68,7 @@ function resolveComparableTable(shard: number, { shape }: ChunkRequest, node: Re
 function readRowStates({ rows }: ChunkRequest, { table, columns }: ComparedTable, node: RepairContext): ResponseBody {
   const name = fold(table.name);
   const oldest = table.uniques.length === 0 ? 0 : node.oldestPendingSeq(name);
-  const states = node.readRows(table.name, rows.map(({ key }) => key)).map((row) => {
+  const states = node.readRows(name, rows.map(({ key }) => key)).map((row) => {
     if (row === "pending") return ROW_PENDING;
     return row === undefined ? ROW_MISSING : formatDigest(computeRowDigest(columns.map((column) => row[column]!)));
   });

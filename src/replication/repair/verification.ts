@@ -60,6 +60,8 @@ export interface VerificationResult {
   rows: number;
   /** The total number of differing rows. */
   differences: number;
+  /** The number of differing rows in each planned table, by case-folded name. */
+  readonly tableDifferences: Map<string, number>;
   /** The first differing rows, up to MAX_REPORTED_ROWS. */
   readonly differing: RowDifference[];
   /** Tables whose comparison stopped because too many rows differ. */
@@ -102,6 +104,7 @@ export class Verification {
     tablesDone: 0,
     rows: 0,
     differences: 0,
+    tableDifferences: new Map(),
     differing: [],
     unfinished: [],
     abandoned: new Set(),
@@ -122,6 +125,7 @@ export class Verification {
   async run(signal: AbortSignal): Promise<VerificationResult> {
     const { result, plan, context: { node } } = this;
     const tables = node.listTables().filter((table) => plan.table === undefined || table === fold(plan.table));
+    for (const table of tables) result.tableDifferences.set(table, 0);
     if (tables.length === 0 && plan.table !== undefined) {
       throw new Error(`table ${plan.table} is not replicated on this node`);
     }
@@ -263,6 +267,7 @@ export class Verification {
     const columns = shape.key.map((column) => shape.columns[column]!);
     result.differences += rows.length;
     for (const { key, rows: states } of rows) {
+      result.tableDifferences.set(fold(shape.table), result.tableDifferences.get(fold(shape.table))! + 1);
       this.outliers.add(findOutlier(states));
       if (result.differing.length >= MAX_REPORTED_ROWS) continue;
       result.differing.push({ table: shape.table, key: columns.map((column, i) => [column, key[i]!]), rows: states });

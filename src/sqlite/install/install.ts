@@ -12,9 +12,10 @@ import {
   findCollidingTables,
   storeRequestedPolicy,
 } from "../metadata/autoincrement_policy.ts";
-import { advanceCaptureGeneration, writeTableFilter } from "../metadata/backup_metadata.ts";
+import { advanceCaptureGeneration, readEffectiveFilter, writeTableFilter } from "../metadata/backup_metadata.ts";
 import { deleteTableGaps, hasRows, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
 import type { IdSequences } from "../metadata/id_partitions.ts";
+import { readInclusions, recordInclusion } from "../metadata/included_tables.ts";
 import { FIRST_INSTALL_KEY, type InstalledState, type InstallNote, isPartlyInstalled } from "./installed_state.ts";
 import { ChangeLogMigrator, type ColumnRename, findRecreatedColumns } from "../changelog/log_migration.ts";
 import { type KnownTable, SchemaHistory } from "../metadata/schema_history.ts";
@@ -158,6 +159,7 @@ class Installation {
   private nodeId!: string;
   private names!: SchemaHistory;
   private mergePolicy!: MergePolicy;
+  private previousPatterns!: TablePatterns;
   private readonly logs: ChangeLogMigrator;
   /**
    * Staging copies that replaced a table, by the table's case-folded name. Each value holds the name under which the
@@ -195,6 +197,7 @@ class Installation {
     this.mergePolicy = this.request.mergePolicy ?? readMergePolicy(this.db);
     this.nodeId = this.initializeIdentity();
     writeMergePolicy(this.db, this.mergePolicy);
+    this.previousPatterns = readEffectiveFilter(this.db, this.request.patterns);
     writeTableFilter(this.db, this.request.patterns);
     const keylessMode = chooseKeylessMode(this.db, this.request);
     if (keylessMode !== readKeylessMode(this.db)) writeMetadata(this.db, KEYLESS_METADATA_KEY, keylessMode!);
@@ -250,7 +253,8 @@ class Installation {
       this.listInternalTables().map((name) => parseLogName(fold(name))).filter((table) => table !== undefined),
     );
     const { nodeId, moved, renames } = this;
-    return { nodeId, schema, version, captured, excluded, names, logs, moved, renames, notes };
+    const inclusions = readInclusions(this.db, names);
+    return { nodeId, schema, version, captured, excluded, inclusions, names, logs, moved, renames, notes };
   }
 
   /** False if this transaction has moved logs or changed tables itself, which a later batch could not detect. */
@@ -517,6 +521,8 @@ class Installation {
     }
     const rows = this.logs.logRows(table);
     this.addNote(isFirstInstall ? "backfillQueued" : "tableAdded", table.name, `${rows} rows`);
+    // Other nodes' changes to an excluded name were skipped even while this node had no such table.
+    if (getExclusionReason(table.name, this.previousPatterns) !== undefined) recordInclusion(this.db, table.name);
   }
 
   /**
@@ -528,6 +534,7 @@ class Installation {
       const reason = "the table was previously excluded; its existing rows are not published, and changes that other " +
         "nodes made while it was excluded are missing on this node";
       this.addNote("tableIncluded", table, reason);
+      recordInclusion(this.db, table);
       return;
     }
     this.openGap(table, "the table was rebuilt or its capture triggers were dropped");

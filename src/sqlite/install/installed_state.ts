@@ -2,6 +2,7 @@
 import type { Database } from "../../core/database_interface.ts";
 import type { EventCode } from "../../core/events.ts";
 import { type IdSequences, readCapturedTables } from "../metadata/id_partitions.ts";
+import { type Inclusion, readInclusions } from "../metadata/included_tables.ts";
 import type { SchemaHistory } from "../metadata/schema_history.ts";
 import { hasInternalTables, readMetadata } from "../catalog/internal_tables.ts";
 import { fold } from "../driver/quote.ts";
@@ -28,6 +29,8 @@ export interface InstalledState {
   /** Captured tables by case-folded name. */
   readonly captured: ReadonlyMap<string, Table>;
   readonly excluded: readonly { name: string; reason: string }[];
+  /** The captured tables that were once excluded. */
+  readonly inclusions: readonly Inclusion[];
   readonly names: SchemaHistory;
   /** Case-folded names of the tables that have a change log, including dropped tables with pending entries. */
   readonly logs: ReadonlySet<string>;
@@ -49,6 +52,7 @@ export function readInstalledState(db: Database): InstalledState {
     version: schemaVersion(db),
     captured: new Map(tables.map((table) => [fold(table.name), table])),
     excluded: [],
+    inclusions: readInclusions(db, names),
     names,
     logs: new Set(tables.map(({ name }) => fold(name))),
     moved: new Set(),
