@@ -381,13 +381,9 @@ Examples:
   cleanup: defineCommand({
     description: "remove everything Marmot added to the database",
     acceptsForce: true,
-    parse: ({ force }) => ({ force }),
-    async run({ force }, flags) {
-      const { dbPath } = await loadContext(flags);
-      const { removed } = await (await import("../node/admin/cleanup.ts")).cleanUp({ dbPath, force });
-      const text = removed.length === 0 ? "Nothing to remove." : removed.map((name) => `Removed ${name}`).join("\n");
-      return { text, json: { removed } };
-    },
+    options: { keepSettings: flag("keep the cluster's settings for a new cluster that starts on this database") },
+    parse: ({ force, options }) => ({ force, ...options }),
+    run: async (request, flags) => (await import("./commands/cleanup.ts")).cleanup(await loadContext(flags), request),
   }),
 
   version: defineCommand({

@@ -5,6 +5,7 @@
  * node splits its own and releases one half. The partition of a lost node is never reclaimed.
  */
 import type { Registry } from "../core/broker_interface.ts";
+import { DEFAULT_ID_BLOCK } from "../core/defaults.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { openDatabase, transaction } from "../sqlite/driver/connection.ts";
@@ -20,7 +21,6 @@ import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import { jsonKey, supportsKeys, supportsWatch } from "../core/registry_client.ts";
 
 const PARTITIONS_KEY = jsonKey<PartitionMap | undefined>("lanes", undefined);
-export const DEFAULT_ID_BLOCK = 64;
 /** Poll interval while no partition is unassigned, or if the registry cannot be watched. */
 const POLL_INTERVAL_MS = 1_000;
 /** Poll interval otherwise. A custom registry may lose notifications. */
@@ -91,8 +91,9 @@ export class IdAllocator {
   /**
    * Acquires this node's partition and starts maintaining an unassigned one in the background. The registry takes
    * precedence over the database, which may be an older copy from before its partition was split.
+   * @param formerBlock the block size of the database's earlier cluster, which applies if the registry has none
    */
-  async acquirePartition(registry: Registry, holder: PartitionHolder): Promise<void> {
+  async acquirePartition(registry: Registry, holder: PartitionHolder, formerBlock?: number): Promise<void> {
     if (!supportsKeys(registry)) return;
     if (this.block !== undefined && (this.block < 2 || this.block % 2 !== 0)) {
       throw new MarmotError(
@@ -107,6 +108,7 @@ export class IdAllocator {
       name: nodeId,
       previousName: ids.partition?.holder,
       block: this.block,
+      formerBlock,
       floor: () => ids.floor(),
       runtime: this.runtime,
       signal: this.signal,
@@ -199,6 +201,7 @@ interface ClaimRequest {
   /** The name under which the database's current partition is registered. */
   readonly previousName: string | undefined;
   readonly block: number | undefined;
+  readonly formerBlock?: number | undefined;
   /** Returns the highest IDs used before partitioning began. Only called on the first node. */
   readonly floor: () => HighestIds;
   readonly runtime: Runtime;
@@ -225,7 +228,7 @@ function applyClaim(partitions: PartitionMap | undefined, request: ClaimRequest)
   if (partitions === undefined) {
     const floor = request.floor();
     return {
-      block: request.block ?? DEFAULT_ID_BLOCK,
+      block: request.block ?? request.formerBlock ?? DEFAULT_ID_BLOCK,
       nodes: { [name]: { place: 0, of: 2, floor } },
       offer: { place: 1, of: 2, floor },
     };

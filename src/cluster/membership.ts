@@ -30,7 +30,8 @@ import {
   type MergePolicy,
   ROW_POLICY,
 } from "../sqlite/metadata/merge_policy.ts";
-import { DEFAULT_SETTINGS, readInitialSettings } from "../sqlite/metadata/restored_settings.ts";
+import { DEFAULT_SETTINGS, readInitialSettings, readSettings } from "../sqlite/metadata/restored_settings.ts";
+import { followSettings } from "./setting_copies.ts";
 
 const CLUSTER_KEY = jsonKey<ClusterEntry | undefined>("cluster", undefined);
 /** Metadata key of the cluster ID in a database. */
@@ -120,6 +121,7 @@ export class Membership {
   /** True once the cluster is known to replicate tables without a primary key, or is expected to be new. */
   keylessTables = false;
   private settingWatch: AbortController | undefined;
+  private settingCopies: AbortController | undefined;
   /** The cluster's merge policy when this database was admitted, so that its first triggers already follow it. */
   mergePolicy: MergePolicy | undefined;
   /** The settings with which this node would create the cluster, unless its options override them. */
@@ -243,6 +245,7 @@ export class Membership {
     const initialDigests = localId === undefined
       ? await retryDatabase(() => readMetadata(db, INITIAL_DIGESTS_METADATA_KEY))
       : undefined;
+    const { idBlock } = await retryDatabase(() => readSettings(db));
     let hasKeylessSetting = await retryDatabase(() => readKeylessMode(db)) !== undefined;
     // A cluster whose registry was lost keeps its setting.
     this.keylessTables ||= hasKeylessSetting;
@@ -271,8 +274,11 @@ export class Membership {
     await Promise.all([
       this.agreeSchemaMode(registry, cluster.schema),
       merge !== undefined && agreeMergePolicy(registry, cluster).then((policy) => this.warnIfMergeDiffers(policy)),
-      readOnly !== true && this.idAllocator.acquirePartition(registry, node),
+      readOnly !== true && this.idAllocator.acquirePartition(registry, node, idBlock),
     ]);
+    this.settingCopies?.abort();
+    const signal = AbortSignal.any([(this.settingCopies = new AbortController()).signal, this.signal]);
+    void followSettings(registry, { db, node, runtime: this.runtime, signal, retryDatabase });
   }
 
   /** Tells the node when the cluster replicates tables without a primary key, which an operator can enable later. */
@@ -328,7 +334,7 @@ export class Membership {
 
   private async buildClusterEntry(readSeedDigests: () => Promise<TableDigests | null>): Promise<ClusterEntry> {
     const { mode, tables } = this.initialSettings.merge;
-    const { backfill, schema, merge = mode } = this.options;
+    const { backfill, schema = this.initialSettings.schema, merge = mode } = this.options;
     const rows = await readSeedDigests();
     return {
       id: this.newId(),

@@ -1,6 +1,8 @@
 /** Default settings shared by the library and the command line. */
 
 export const DEFAULT_SHARDS = 1;
+/** The number of consecutive IDs that belong to one node. */
+export const DEFAULT_ID_BLOCK = 64;
 export const DEFAULT_REPLICAS = 1;
 export const DEFAULT_STREAM_PREFIX = "marmot-changes";
 export const DEFAULT_SUBJECT_PREFIX = "marmot.changes";

@@ -1,6 +1,8 @@
 /** Removes Marmot's tables and triggers from a database. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { findDatabase, isRunning, toCommandError } from "../../state/data_directory.ts";
+import { readAutoincrementPolicy } from "../../sqlite/metadata/autoincrement_policy.ts";
+import { DEFAULT_SETTINGS, dropAllButSettings, readSettings } from "../../sqlite/metadata/restored_settings.ts";
+import { findDatabase, isRunning, toCommandError, withDatabase } from "../../state/data_directory.ts";
 import { countPending } from "../../sqlite/changelog/change_log.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openDatabase, transaction } from "../../sqlite/driver/connection.ts";
 import { dropInternalObjects } from "../../sqlite/catalog/internal_tables.ts";
@@ -9,6 +11,8 @@ export interface CleanUpOptions {
   readonly dbPath: string;
   /** Remove the change logs even if they contain pending changes. */
   readonly force: boolean;
+  /** Leave the settings of the cluster in views, for a new cluster that starts on the database. */
+  readonly keepSettings?: boolean | undefined;
 }
 
 /**
@@ -16,7 +20,7 @@ export interface CleanUpOptions {
  * @returns the names of the removed objects
  * @throws MarmotError (conflict) if Marmot is running on the database, or (refused) if changes are pending
  */
-export function cleanUp({ dbPath, force }: CleanUpOptions): Promise<{ removed: string[] }> {
+export function cleanUp({ dbPath, force, keepSettings }: CleanUpOptions): Promise<{ removed: string[] }> {
   const place = findDatabase(dbPath, false);
   if (isRunning(place)) {
     throw new MarmotError(
@@ -29,12 +33,32 @@ export function cleanUp({ dbPath, force }: CleanUpOptions): Promise<{ removed: s
     const removed = transaction(db, "IMMEDIATE", () => {
       const pending = countPending(db);
       if (pending.length > 0 && !force) throw pendingError(dbPath, pending);
-      return dropInternalObjects(db);
+      return keepSettings ? dropAllButSettings(db) : dropInternalObjects(db);
     });
     return Promise.resolve({ removed });
   } catch (error) {
     throw toCommandError(dbPath, error);
   }
+}
+
+/** Describes each setting that differs from those of a new cluster. */
+export function describeSettings(dbPath: string): string[] {
+  return withDatabase(dbPath, { readOnly: true }, (db) => {
+    const { schema, merge, keyless, idBlock } = readSettings(db);
+    const { all, reverted = [] } = readAutoincrementPolicy(db);
+    const tables = merge.tables.map(({ table, mode, max }) =>
+      `merge ${table} by ${mode}${max.length > 0 ? `, max ${max.join(", ")}` : ""}`
+    );
+    return [
+      schema && `schema ${schema}`,
+      merge.mode !== DEFAULT_SETTINGS.merge.mode && `merge by ${merge.mode}`,
+      ...tables,
+      !keyless && "tables without a primary key not replicated",
+      idBlock !== undefined && `ID block size ${idBlock}`,
+      all && "automatic AUTOINCREMENT",
+      reverted.length > 0 && `no AUTOINCREMENT in ${reverted.join(", ")}`,
+    ].filter((setting) => typeof setting === "string");
+  });
 }
 
 function pendingError(dbPath: string, pending: readonly { table: string; entries: number }[]): MarmotError {

@@ -1,10 +1,8 @@
 /** Checks and cleans a restored database, and prepares the existing database to be replaced by it. */
 import type { Database } from "../../core/database_interface.ts";
 import { transaction } from "../driver/connection.ts";
-import { dropInternalObjects, hasInternalTables } from "../catalog/internal_tables.ts";
 import { runInThread } from "../driver/worker_thread.ts";
-import { readAutoincrementPolicy, requestAutoincrementPolicy } from "../metadata/autoincrement_policy.ts";
-import { readClusterSettings, readInitialSettings, writeRestoredSettings } from "../metadata/restored_settings.ts";
+import { dropAllButSettings } from "../metadata/restored_settings.ts";
 
 /**
  * Runs an integrity check, which reads the whole file. Rejects with the SQLite error if the check cannot run, for
@@ -33,15 +31,7 @@ function integrityOfFile(path: string): string[] {
  */
 export function eraseInternalTables(db: Database): void {
   db.exec("PRAGMA secure_delete = ON");
-  transaction(db, "IMMEDIATE", () => {
-    const settings = hasInternalTables(db) ? readClusterSettings(db) : readInitialSettings(db);
-    const autoincrement = readAutoincrementPolicy(db);
-    dropInternalObjects(db);
-    writeRestoredSettings(db, settings);
-    if (autoincrement.all || autoincrement.tables.length > 0 || autoincrement.reverted?.length) {
-      requestAutoincrementPolicy(db, autoincrement);
-    }
-  });
+  transaction(db, "IMMEDIATE", () => dropAllButSettings(db));
 }
 
 /**

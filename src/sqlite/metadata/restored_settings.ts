@@ -1,31 +1,50 @@
 /**
- * Carries a cluster's settings from its backup to the cluster that starts on the restored database.
+ * Carries a cluster's settings from a backup or a surviving node to the new cluster that starts on that database.
  *
  * A restored database has no internal tables, so the settings are written as a view, and only if they differ from those
  * of a new cluster. The first installation moves them to the metadata table, because the cluster may form later.
  */
 import type { Database } from "../../core/database_interface.ts";
+import { DEFAULT_ID_BLOCK } from "../../core/defaults.ts";
+import { dropInternalObjects, hasInternalTables, readMetadata } from "../catalog/internal_tables.ts";
 import { PREFIX, readSchema, type Schema } from "../catalog/introspect.ts";
 import { readKeylessMode } from "../catalog/keyless_tables.ts";
 import { fold } from "../driver/quote.ts";
-import { isSamePolicy, type MergePolicy, readMergePolicy, resolveTablePolicy } from "./merge_policy.ts";
+import { readAutoincrementPolicy, requestAutoincrementPolicy } from "./autoincrement_policy.ts";
+import { type MergePolicy, readMergePolicy, resolveTablePolicy } from "./merge_policy.ts";
 import { SchemaHistory } from "./schema_history.ts";
 import { StagedValue } from "./staged_value.ts";
 
 const RESTORED = new StagedValue<ClusterSettings>("restored settings", `${PREFIX}restored_settings`, "settings");
+/** The metadata keys of the settings that nothing else needs in the database. Version 0.3 does not write them. */
+export const SCHEMA_MODE_METADATA_KEY = "schema mode";
+export const ID_BLOCK_METADATA_KEY = "id block";
 
 /** Stored as JSON. */
 export interface ClusterSettings {
   readonly merge: MergePolicy;
   /** True if tables without a primary key are replicated. */
   readonly keyless: boolean;
+  /** Absent if schemas are local. */
+  readonly schema?: "replicated" | undefined;
+  /** Absent if it is the default. */
+  readonly idBlock?: number | undefined;
 }
 
 export const DEFAULT_SETTINGS: ClusterSettings = { merge: { mode: "column", tables: [] }, keyless: true };
 
 /** Returns the settings of the cluster to which a database with internal tables belongs. */
-export function readClusterSettings(db: Database): ClusterSettings {
-  return { merge: useCurrentNames(db, readMergePolicy(db)), keyless: readKeylessMode(db) !== undefined };
+function readClusterSettings(db: Database): ClusterSettings {
+  // A restored database keeps its settings while it waits for its cluster to form.
+  const initial = readInitialSettings(db);
+  const schema = readMetadata(db, SCHEMA_MODE_METADATA_KEY) ?? initial.schema;
+  const idBlock = Number(readMetadata(db, ID_BLOCK_METADATA_KEY) ?? initial.idBlock ?? DEFAULT_ID_BLOCK);
+  return {
+    merge: useCurrentNames(db, readMergePolicy(db)),
+    keyless: readKeylessMode(db) !== undefined,
+    schema: schema === "replicated" ? schema : undefined,
+    idBlock: idBlock === DEFAULT_ID_BLOCK ? undefined : idBlock,
+  };
 }
 
 /** Resolves renamed tables and columns, because the record of renames is not restored. */
@@ -40,10 +59,28 @@ function useCurrentNames(db: Database, policy: MergePolicy): MergePolicy {
   return { ...policy, tables: renamed };
 }
 
+/** Returns the settings of the database's cluster or, if it has none, of the cluster that would start on it. */
+export function readSettings(db: Database): ClusterSettings {
+  return hasInternalTables(db) ? readClusterSettings(db) : readInitialSettings(db);
+}
+
+/**
+ * Drops Marmot's tables and triggers, and stages the settings that differ from those of a new cluster. Must be called
+ * inside a transaction.
+ * @returns the names of the dropped objects
+ */
+export function dropAllButSettings(db: Database): string[] {
+  const [settings, autoincrement] = [readSettings(db), readAutoincrementPolicy(db)];
+  const dropped = dropInternalObjects(db);
+  writeRestoredSettings(db, settings);
+  const { all, tables, reverted = [] } = autoincrement;
+  if (all || tables.length + reverted.length > 0) requestAutoincrementPolicy(db, autoincrement);
+  return dropped;
+}
+
 /** Writes the settings to a database without internal tables. */
 export function writeRestoredSettings(db: Database, settings: ClusterSettings): void {
-  if (settings.keyless === DEFAULT_SETTINGS.keyless && isSamePolicy(settings.merge, DEFAULT_SETTINGS.merge)) return;
-  RESTORED.stage(db, settings);
+  if (JSON.stringify(settings) !== JSON.stringify(DEFAULT_SETTINGS)) RESTORED.stage(db, settings);
 }
 
 /** Returns the settings for a cluster that starts on this database: those of its backup, or the defaults. */

@@ -1,0 +1,46 @@
+/**
+ * Copies the settings that only the registry needs into the database, so that they outlive the registry: in backups, and
+ * on a node that survives the broker.
+ */
+import type { Registry } from "../core/broker_interface.ts";
+import type { Database } from "../core/database_interface.ts";
+import { DEFAULT_ID_BLOCK } from "../core/defaults.ts";
+import { runWatchLoop } from "../core/registry_client.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
+import { SCHEMA_MODE_KEY } from "../schema/cluster_schema.ts";
+import { readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
+import { ID_BLOCK_METADATA_KEY, readSettings, SCHEMA_MODE_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
+import type { PartitionHolder } from "./id_allocator.ts";
+
+interface CopyContext {
+  readonly db: Database;
+  readonly node: PartitionHolder;
+  readonly runtime: Runtime;
+  readonly signal: AbortSignal;
+  readonly retryDatabase: <T>(action: () => T) => Promise<T>;
+}
+
+/** Copies the settings now and whenever they change, until the signal is aborted. */
+export function followSettings(registry: Registry, context: CopyContext): Promise<void> {
+  const { db, node, runtime: { log }, signal, retryDatabase } = context;
+  const store = (key: string, value: string) => node.inCommitWindow(() => writeMetadata(db, key, value));
+  const copy = async () => {
+    // A registry that was recreated gets the mode back from the first node that connects.
+    const wasReplicated = await retryDatabase(() => readMetadata(db, SCHEMA_MODE_METADATA_KEY)) === "replicated";
+    const mode =
+      await (wasReplicated ? SCHEMA_MODE_KEY.setIfAbsent(registry, "replicated") : SCHEMA_MODE_KEY.get(registry));
+    await retryDatabase(() => {
+      signal.throwIfAborted();
+      const { schema = "local", idBlock = DEFAULT_ID_BLOCK } = readSettings(db);
+      if (mode !== schema || (mode === "replicated" && !wasReplicated)) store(SCHEMA_MODE_METADATA_KEY, mode);
+      const block = node.ids.partition?.block ?? idBlock;
+      if (block !== idBlock) store(ID_BLOCK_METADATA_KEY, String(block));
+    });
+  };
+  return runWatchLoop(registry, {
+    keys: [SCHEMA_MODE_KEY],
+    signal,
+    handle: copy,
+    onError: (error) => log.debug("failed to copy the cluster's settings", { error: String(error) }),
+  });
+}
