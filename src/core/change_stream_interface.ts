@@ -15,6 +15,8 @@ export interface StreamState {
   readonly bytes: number;
   /** The size limit, or -1 if there is none. */
   readonly maxBytes: number;
+  /** The broker's time when it read the state, in milliseconds since 1970. Absent if the broker does not report it. */
+  readonly time?: number | undefined;
 }
 
 /** Identifies a message, so that a node can detect a stream that was truncated and has grown again. */

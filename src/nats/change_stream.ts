@@ -67,7 +67,7 @@ export class JetStreamChangeStream implements ChangeStream {
   }
 
   async state(): Promise<StreamState> {
-    const { state, config } = await this.#request(
+    const { state, config, ts } = await this.#request(
       `look up the stream ${this.name}`,
       () => hedgedRequest(this.link.connection, () => this.manager.streams.info(this.name)),
     );
@@ -79,6 +79,7 @@ export class JetStreamChangeStream implements ChangeStream {
       lastSequence: state.last_seq,
       bytes: state.bytes,
       maxBytes: config.max_bytes > 0 ? config.max_bytes : -1,
+      time: ts === undefined ? undefined : Date.parse(ts),
     };
   }
 

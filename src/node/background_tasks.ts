@@ -121,7 +121,7 @@ export class BackgroundTasks {
       this.archiving,
       monitor.run(),
       store.keepRenewed(node.signal),
-      runSnapshotScheduler({ ...plan, store }, broker.registry, { ...node, monitor, settled }),
+      runSnapshotScheduler({ ...plan, store }, broker.registry, { ...node, monitor, settled, streams: broker.streams }),
     ]);
   }
 

@@ -74,7 +74,10 @@ test("reads back each message's sequence, data and time, and deduplicates by mes
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream } = opened;
-  assert.deepEqual(await stream.state(), { firstSequence: 1, lastSequence: 0, bytes: 0, maxBytes: 2 ** 30 });
+  const startedAt = Date.now();
+  const { time = 0, ...state } = await stream.state();
+  assert.ok(time >= startedAt && time <= Date.now());
+  assert.deepEqual(state, { firstSequence: 1, lastSequence: 0, bytes: 0, maxBytes: 2 ** 30 });
   const before = Date.now();
   assert.equal(await stream.publish(data(1), "a"), 1);
   assert.equal(await stream.publish(data(1), "a"), 1);

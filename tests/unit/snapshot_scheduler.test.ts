@@ -2,11 +2,14 @@
 import assert from "node:assert/strict";
 import { mkdirSync, readdirSync, rmSync } from "node:fs";
 import { test } from "node:test";
+import { readManifests } from "../../src/backup/snapshot/manifest.ts";
 import type { Registry } from "../../src/core/broker_interface.ts";
 import { requestSnapshot, runSnapshotScheduler, type SnapshotRecord } from "../../src/backup/snapshot/scheduler.ts";
+import type { ChangeStream } from "../../src/core/change_stream_interface.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { createInternalTables, writeMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
 import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
+import { MemoryStream } from "../harness/memory_stream.ts";
 import { createProblems, createRecordingLog } from "../harness/recording_log.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
@@ -15,6 +18,7 @@ const HOUR_MS = 3_600_000;
 /** A cluster in which each node has its own store, and whose registry records a recent snapshot in another store. */
 class SchedulerWorld {
   readonly log = createRecordingLog();
+  streams: readonly ChangeStream[] = [];
   private text: string | undefined;
   private readonly registry = {
     change: (_: string, change: (text: string | undefined) => string | undefined) => {
@@ -58,6 +62,7 @@ class SchedulerWorld {
       >[2]["runtime"],
       problems: createProblems(this.log),
       signal: stop.signal,
+      streams: this.streams,
       status: () => ({
         id: name,
         connected: true,
@@ -93,4 +98,19 @@ test("takes a requested snapshot promptly after the store is emptied", async () 
     assert.equal(await world.requestSnapshot(), true);
   });
   assert.deepEqual(made, [1, 1, 1, 1]);
+});
+
+test("a node whose clock is ahead gives its snapshot the broker's time, and keeps its own schedule", async () => {
+  await using folder = await tempFolder();
+  const world = new SchedulerWorld(folder);
+  const brokerTime = () => Date.now() - 5 * HOUR_MS;
+  const stream = new MemoryStream("changes-1");
+  const readState = stream.state.bind(stream);
+  world.streams = [Object.assign(stream, { state: async () => ({ ...await readState(), time: brokerTime() }) })];
+  const before = brokerTime();
+  await world.run("a", 5);
+  const { manifests } = await readManifests(new FilesystemStore(folder.file("a")), new AbortController().signal);
+  assert.equal(manifests.length, 1);
+  const time = Date.parse(manifests[0]!.time);
+  assert.ok(time >= before && time < before + HOUR_MS, manifests[0]!.time);
 });

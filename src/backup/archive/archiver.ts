@@ -269,8 +269,9 @@ class Archiver {
   /** Records that the archive is up to date, if the streams confirm that there are no later messages. */
   private async recordWatermark(positions: Positions): Promise<void> {
     this.watermarkAt = this.context.runtime.clock.now();
-    const time = Date.now();
+    const now = Date.now();
     const states = await Promise.all(this.streams.map((stream) => stream.state()));
+    const time = Math.min(now, ...states.map(({ time = now }) => time));
     const sequences = positions.map(({ sequence }) => sequence);
     const isCaughtUp = states.every(({ lastSequence }, shard) => lastSequence === sequences[shard]);
     if (isCaughtUp) await this.archive.writeWatermark({ time, positions: sequences });

@@ -1,13 +1,14 @@
 /** Creates a snapshot of a live database and uploads it to a store. */
 import { readdirSync, rmSync, statSync } from "node:fs";
 import { basename, join } from "node:path";
+import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import { cloneDatabase } from "./clone.ts";
 import type { Database } from "../../core/database_interface.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { findDatabase, type NodePlace, removeDatabaseGradually, toCommandError } from "../../state/data_directory.ts";
 import { retryDatabase } from "../../sqlite/driver/retry.ts";
 import { ProgressReporter, redirectProgress } from "../../core/progress.ts";
-import type { Runtime } from "../../core/runtime_interface.ts";
+import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { compact, listExcludedTables } from "../../sqlite/copy/compact.ts";
 import { computeMigrationDigest } from "../../sqlite/copy/content_digest.ts";
@@ -47,6 +48,22 @@ export interface SnapshotOptions {
   readonly isThrottled?: boolean;
   /** See `Manifest.unscheduled`. */
   readonly unscheduled?: boolean;
+  /** The result of `measureClockLead`. */
+  readonly clockLeadMs?: number | undefined;
+}
+
+/**
+ * Returns how far this machine's clock is ahead of the broker's, or 0 if it is not. Archived changes have the earlier of
+ * the two times, and a snapshot that postdated them could not be restored to their time.
+ */
+export async function measureClockLead([stream]: readonly ChangeStream[], log: Log): Promise<number> {
+  const now = Date.now();
+  try {
+    return Math.max(0, now - ((await stream?.state())?.time ?? now));
+  } catch (error) {
+    log.debug("cannot read the broker's time; the snapshot gets the local time", { reason: errorMessage(error) });
+    return 0;
+  }
 }
 
 /**
@@ -54,7 +71,7 @@ export interface SnapshotOptions {
  * @throws MarmotError. A partially uploaded snapshot is never visible in the store.
  */
 export async function createSnapshot(
-  { dbPath, store, runtime, signal, isThrottled = false, unscheduled = false }: SnapshotOptions,
+  { dbPath, store, runtime, signal, isThrottled = false, unscheduled = false, clockLeadMs = 0 }: SnapshotOptions,
 ): Promise<Manifest> {
   const { clock, random } = runtime;
   const log = isThrottled ? redirectProgress(runtime.log, () => true) : runtime.log;
@@ -72,7 +89,7 @@ export async function createSnapshot(
   ];
   try {
     const isRebuilt = await cloneDatabase({ from: paths.dbPath, to: copy, log, clock, signal, isStep: true });
-    const times = { startedAt: startedAt.toISOString(), time: new Date().toISOString() };
+    const times = { startedAt: startedAt.toISOString(), time: new Date(Date.now() - clockLeadMs).toISOString() };
     const excluded = readStatusFile(paths)?.excluded ?? [];
     const { about: metadata, path } = await prepareUpload(copy, compacted, isRebuilt, excluded, {
       ...runtime,

@@ -2,6 +2,7 @@
 import { sleepUnlessAborted } from "../../core/async.ts";
 import type { Registry } from "../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
+import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Problems } from "../../core/problems.ts";
 import { redirectProgress } from "../../core/progress.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
@@ -10,7 +11,7 @@ import type { Store } from "../../core/store_interface.ts";
 import { type Heartbeat, withHeartbeat } from "../../core/heartbeat.ts";
 import { jsonKey, type RegistryKey, supportsKeys } from "../../core/registry_client.ts";
 import { type Claim, TaskLease, TimestampClamp } from "../../core/task_lease.ts";
-import { createSnapshot } from "./create.ts";
+import { createSnapshot, measureClockLead } from "./create.ts";
 import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
 import type { TableMonitor } from "./table_monitor.ts";
 import { TableReports } from "./table_reports.ts";
@@ -76,6 +77,8 @@ export interface SnapshotContext {
   status(): Pick<NodeStatus, "id" | "connected" | "shards" | "parked">;
   /** Set for a backup store, but not for the broker's snapshot cache. */
   readonly monitor?: Pick<TableMonitor, "demand" | "refresh">;
+  /** Supply the broker's time. */
+  readonly streams?: readonly ChangeStream[];
   /** Resolves once the changes committed so far have been read back from the stream. */
   settled?(): Promise<void>;
 }
@@ -247,8 +250,12 @@ export class SnapshotScheduler {
         const unscheduled = scheduledAt !== undefined;
         // A progress bar would overwrite the output of an application that shares the terminal.
         const background = { ...runtime, log: redirectProgress(runtime.log, undefined) };
-        const manifest = await createSnapshot({ dbPath, store, runtime: background, signal, isThrottled, unscheduled });
-        return { manifest, known: await this.createRecord(manifest) };
+        const clockLeadMs = await measureClockLead(this.context.streams ?? [], runtime.log);
+        const options = { dbPath, store, runtime: background, signal, isThrottled, unscheduled, clockLeadMs };
+        const manifest = await createSnapshot(options);
+        const record = await this.createRecord(manifest);
+        // The schedule follows the nodes' clocks.
+        return { manifest, known: { ...record, time: record.time + clockLeadMs } };
       });
       await this.key.set(this.registry, { ...record, scheduledAt, everyMs: this.plan.everyMs });
       const { id, bytes, stored } = manifest;

@@ -18,7 +18,7 @@ import { replayArchive } from "../../backup/restore/replay.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Manifest } from "../../backup/snapshot/manifest.ts";
-import { createSnapshot } from "../../backup/snapshot/create.ts";
+import { createSnapshot, measureClockLead } from "../../backup/snapshot/create.ts";
 import { findRecoveryPoint, type RecoveryPoint } from "../../backup/restore/recovery_points.ts";
 import { downloadSnapshot } from "../../backup/restore/restore.ts";
 import { waitForArchive } from "../../backup/restore/wait_for_archive.ts";
@@ -145,7 +145,8 @@ async function applyRestore(
       clock,
       signal,
     });
-    const before = await createSnapshot({ dbPath, store, runtime, signal });
+    const clockLeadMs = await measureClockLead(broker.streams, runtime.log);
+    const before = await createSnapshot({ dbPath, store, runtime, signal, clockLeadMs });
     const changed = await restore.run();
     runtime.log.info("rows restored; waiting for the other nodes to apply them");
     const rows = [...changed].map(([table, count]) => `${table} ${count}`).join(", ");

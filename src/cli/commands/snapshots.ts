@@ -1,6 +1,6 @@
 /** Implements `marmot snapshot`, `snapshots` and `restore` to a file. */
 import { readLastSnapshot } from "../../backup/snapshot/scheduler.ts";
-import { createSnapshot } from "../../backup/snapshot/create.ts";
+import { createSnapshot, measureClockLead } from "../../backup/snapshot/create.ts";
 import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts";
 import { listRecoveryRanges } from "../../backup/restore/recovery_points.ts";
 import { describeUnarchived, formatIncomplete } from "../../backup/restore/completeness.ts";
@@ -15,7 +15,7 @@ import { connectNodeBroker } from "./connect.ts";
 import { describeMissingPeriod, parseTimeArgument } from "./timestamps.ts";
 import type { Report } from "./output.ts";
 import { type CommandContext, openStore } from "./context.ts";
-import { requireStoreWriter } from "./store_writer.ts";
+import { connectIfRunning, requireStoreWriter } from "./store_writer.ts";
 
 const NO_SNAPSHOTS = "There are no snapshots.";
 
@@ -37,7 +37,9 @@ export async function snapshot(context: CommandContext, takeOver: boolean): Prom
   const { dbPath, runtime, signal } = context;
   const store = await openStore(context);
   await requireStoreWriter(context, store, takeOver);
-  const manifest = await createSnapshot({ dbPath, store, runtime, signal });
+  const broker = await connectIfRunning(context);
+  const clockLeadMs = await measureClockLead(broker?.streams ?? [], runtime.log).finally(() => broker?.close());
+  const manifest = await createSnapshot({ dbPath, store, runtime, signal, clockLeadMs });
   const summary = `Stored snapshot ${manifest.id} in ${store.description}: ${formatSnapshotSizes(manifest)}.`;
   return { text: [summary, ...describeOmissions(manifest)].join("\n"), json: manifest };
 }

@@ -6,6 +6,7 @@ import {
   recordWriter,
   removeWriter,
 } from "../../backup/stores/writer_record.ts";
+import type { Broker } from "../../core/broker_interface.ts";
 import { MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { hasInternalTables, readMetadata } from "../../sqlite/catalog/internal_tables.ts";
@@ -22,7 +23,7 @@ import type { CommandContext } from "./context.ts";
  * @throws MarmotError (conflict) if another copy of the cluster is the store's writer
  */
 export async function requireStoreWriter(context: CommandContext, store: Store, takeOver: boolean): Promise<void> {
-  const { effective, dbPath, runtime, signal } = context;
+  const { dbPath, runtime, signal } = context;
   const place = findDatabase(dbPath, false);
   const { cluster, node = "" } = await retryDatabase(() => readIdentity(place.dbPath), dbPath, runtime, signal).catch(
     (error) => {
@@ -33,11 +34,7 @@ export async function requireStoreWriter(context: CommandContext, store: Store, 
   const record = await readWriter(store, cluster, signal);
   if (record === undefined) return;
   const location = formatLeaseHolder(place);
-  const broker = !isRunning(place) ? undefined : await connectNodeBroker(effective, dbPath, signal).catch((error) => {
-    if (signal.aborted || !(error instanceof MarmotError)) throw error;
-    runtime.log.debug("checking the store's writer without the broker", { reason: error.message });
-    return undefined;
-  });
+  const broker = await connectIfRunning(context);
   if (broker === undefined) {
     // Snapshots must work without a broker. Only the location can identify a clone in that case.
     if (takeOver) await removeWriter(store, cluster, signal);
@@ -52,6 +49,18 @@ export async function requireStoreWriter(context: CommandContext, store: Store, 
   } finally {
     await broker.close();
   }
+}
+
+/** Connects to the broker of a running node. Returns undefined if that is not possible. */
+export async function connectIfRunning(
+  { effective, dbPath, runtime, signal }: CommandContext,
+): Promise<Broker | undefined> {
+  if (!isRunning(findDatabase(dbPath, false))) return undefined;
+  return await connectNodeBroker(effective, dbPath, signal).catch((error) => {
+    if (signal.aborted || !(error instanceof MarmotError)) throw error;
+    runtime.log.debug("continuing without the broker", { reason: error.message });
+    return undefined;
+  });
 }
 
 function readIdentity(dbPath: string): { readonly cluster?: string; readonly node?: string } {
