@@ -2,6 +2,7 @@
 import { VERSION } from "../core/version.ts";
 import { reportSchema, type SchemaReport } from "../schema/admin.ts";
 import { SchemaDigestCache } from "../sqlite/copy/content_digest.ts";
+import { readDroppedTables } from "../sqlite/metadata/schema_history.ts";
 import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
 import { readMemberFile } from "../state/membership_file.ts";
 import { type NodeStatus, readStatusInProcess } from "../state/status.ts";
@@ -11,6 +12,8 @@ import { readVersionVector, type VersionVector } from "./version_vector.ts";
 export const VERSION_5_FEATURE = "messages-5";
 /** These names are checked before a feature is used in the whole cluster. */
 const FEATURES = ["keyless", "merge", VERSION_5_FEATURE];
+/** Limits the size of a report. Changes to further tables stay parked on nodes that never had them. */
+const MAX_DROPPED_TABLES = 100;
 /** Caches the schema digest of each node in this process. */
 const digests = new WeakMap<NodePlace, SchemaDigestCache>();
 
@@ -40,6 +43,8 @@ export interface NodeReport {
   readonly schema: string;
   /** How the node's schema relates to the cluster schema. Older versions omit it. */
   readonly agreed?: SchemaReport | undefined;
+  /** The case-folded names of the tables that the node has dropped. Older versions omit it. */
+  readonly dropped?: readonly string[] | undefined;
   /** The reasons why the node, or one of its shards or tables, is not replicating. */
   readonly stops: readonly string[];
 }
@@ -70,6 +75,7 @@ export function buildReport(
     ),
     schema: digest.read(db),
     agreed: reportSchema(db),
+    dropped: readDroppedTables(db, MAX_DROPPED_TABLES),
   }));
   if (details === undefined) {
     throw new Error(

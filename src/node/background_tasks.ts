@@ -18,6 +18,7 @@ import { requestSnapshot, runSnapshotScheduler, type SnapshotPlan } from "../bac
 import { TableMonitor } from "../backup/snapshot/table_monitor.ts";
 import { runBrokerCacheScheduler } from "../backup/snapshot/broker_cache_scheduler.ts";
 import { readStatusFile } from "../state/status.ts";
+import { monitorAbandonedTables } from "./abandoned_tables.ts";
 import { observeBackup } from "./backup_observer.ts";
 import { monitorRetention } from "./retention_monitor.ts";
 import { runVerifyScheduler } from "./verify_scheduler.ts";
@@ -133,6 +134,7 @@ export class BackgroundTasks {
     const node = this.nodeContext;
     await Promise.all([
       monitorRetention(broker, context),
+      monitorAbandonedTables(broker, context),
       serveSnapshotRequests(broker, {
         ...node,
         needsResync: () => context.replication().engine.tablesToResync.length > 0,

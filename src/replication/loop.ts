@@ -8,8 +8,10 @@ import type { Database } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { SchemaReplicator } from "../schema/replicator.ts";
+import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
 import { BusyError } from "../sqlite/driver/connection.ts";
+import { deleteParkedChanges } from "../sqlite/metadata/parked_changes.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { MetadataBackup } from "../state/metadata_backup.ts";
 import { type NodeStatus, readStatusFile, StatusFile } from "../state/status.ts";
@@ -196,6 +198,18 @@ export class Replication {
       this.engine.configure({ keylessTables: false });
       this.install();
     });
+  }
+
+  /** Deletes the parked changes of a table that this node has never had, up to the given batch. */
+  discardParkedChanges(table: string, throughId: bigint): void {
+    if (this.captureScheduler.isHoldingForMigration) throw new BusyError("the schema is changing");
+    const { options: { db }, engine: { installed } } = this;
+    const apply = () => {
+      // A migration may have created the table since the last installation.
+      if (schemaVersion(db) !== installed.version) throw new BusyError("the schema is changing");
+      if (installed.names.resolveTable(table) === undefined) deleteParkedChanges(db, table, throughId);
+    };
+    this.inCommitWindow(() => this.captureScheduler.install({ apply, rebuilt: new Map() }));
   }
 
   useMergePolicy(policy: MergePolicy): void {

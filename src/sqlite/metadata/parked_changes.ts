@@ -168,3 +168,18 @@ export function renameParkedTables(db: Database, tables: readonly Rename[]): voi
   const update = db.prepare(`UPDATE ${PARKED_TABLE} SET table_name = ? WHERE table_name = ?`);
   renameAll(tables, fold, (from, to) => update.run(to, from));
 }
+
+/** Returns the nodes that made a table's parked changes, and the ID of its newest batch. */
+export function readParkedOrigins(
+  db: Database,
+  table: string,
+): { readonly origins: string[]; readonly newestId: bigint } {
+  const rows = db.prepare(`SELECT origin, max(id) FROM ${PARKED_TABLE} WHERE table_name = ? GROUP BY origin ORDER BY 2`)
+    .all(fold(table));
+  return { origins: rows.map(([origin]) => String(origin)), newestId: (rows.at(-1)?.[1] ?? 0n) as bigint };
+}
+
+/** Deletes a table's batches up to the given ID. A `ParkedChangeStore` must be reloaded afterwards. */
+export function deleteParkedChanges(db: Database, table: string, throughId: bigint): void {
+  db.prepare(`DELETE FROM ${PARKED_TABLE} WHERE table_name = ? AND id <= ?`).run(fold(table), throughId);
+}

@@ -409,3 +409,9 @@ function getOrCreate<K, V>(map: Map<K, V>, key: K, create: () => V): V {
   if (value === undefined) map.set(key, value = create());
   return value;
 }
+
+/** Returns the case-folded names of the tables that this node has dropped and has not created again. */
+export function readDroppedTables(db: Database, limit: number): string[] {
+  const sql = `SELECT name FROM ${TABLES_TABLE} WHERE state = 'dropped' LIMIT ${limit}`;
+  return db.prepare(sql).all().map(([name]) => fold(String(name)));
+}
