@@ -7,7 +7,8 @@
 #       marmot invite /data/app.db --uses 100 --expires 365d --address app-0.app:4223 > invitation
 #     kubectl create secret generic app-invitation --from-file=invitation
 #
-# Until then, the other pods keep restarting.
+# Until then, the other pods keep restarting. Keep the secret. If the pod that issued it loses its volume, that pod stays
+# unready until you replace the secret; see docs/guides/install.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -52,6 +53,8 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
+        # Otherwise each mount would make the keys in the data directory accessible to the group.
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       affinity:
@@ -71,9 +74,13 @@ spec:
           args:
             - |
                 case "$HOSTNAME" in
-                  *-0) exec marmot /data/app.db --create ;;
-                  *) exec marmot /data/app.db --join /cluster/invitation ;;
+                  *-0)
+                    # Once there is an invitation, the cluster exists, and an empty volume must not start another.
+                    [ -e /cluster/invitation ] || exec marmot /data/app.db --create
+                    [ ! -d /data/app.db-marmot/nats ] || exec marmot /data/app.db
+                    ;;
                 esac
+                exec marmot /data/app.db --join /cluster/invitation
           ports:
             - name: marmot
               containerPort: 4223

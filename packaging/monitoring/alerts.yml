@@ -77,14 +77,15 @@ groups:
           summary: "Another process holds the database lock most of the time on {{ $labels.instance }}"
           description: "Check for a long-running transaction."
 
+      # A full log stops growing, and drops a conflict for each new one.
       - alert: MarmotConflicts
-        expr: delta(marmot_conflicts[1h]) > 100
+        expr: delta(marmot_conflicts[1h]) + increase(marmot_conflicts_dropped_total[1h]) > 100
         labels: { severity: info }
         annotations:
           summary: "Nodes are overwriting each other's rows ({{ $value }} conflicts in the last hour)"
           description: "Use `marmot conflicts` to list the conflicts and restore overwritten values."
 
-      # All nodes report the same lost records and orphans, so the alert fires once for each kind.
+      # All nodes report the same lost records, differing rows and orphans, so the alert fires once for each kind.
       - alert: MarmotDataAtRisk
         expr: max by (kind) (marmot_doctor_errors) > 0
         for: 15m

@@ -212,6 +212,14 @@ function isOutOfStorage(code: number, text: string): boolean {
   return code === JETSTREAM.insufficientStorage || code === JETSTREAM.insufficientResources;
 }
 
+/**
+ * Like `wrapIfPermanent`, for the creation of a consumer. It needs no storage, so "insufficient resources" means that too
+ * few of the stream's servers are online.
+ */
+export function wrapConsumerError(action: string, error: unknown): unknown {
+  return jetStreamCode(error) === JETSTREAM.insufficientResources ? error : wrapIfPermanent(action, error);
+}
+
 /** Returns the subject of a permission violation in the error or its causes. */
 export function findDeniedSubject(error: unknown): string | undefined {
   for (let e: unknown = error; e instanceof Error; e = e.cause) {

@@ -5,7 +5,7 @@ import type { StreamMessage, Subscription } from "../core/change_stream_interfac
 import { errorMessage, MarmotError, StreamGapError, SubscriptionLostError } from "../core/errors.ts";
 import { hedgedRequest } from "./hedged_request.ts";
 import type { NatsLink } from "./connection.ts";
-import { wrapIfPermanent } from "./errors.ts";
+import { wrapConsumerError, wrapIfPermanent } from "./errors.ts";
 import type { ReleaseSlot } from "./catch_up_scheduler.ts";
 
 const HEARTBEAT_INTERVAL_MS = 2_000;
@@ -221,7 +221,7 @@ export class PushSubscription implements Subscription {
       const { cluster } = await this.link.request(() => this.source.manager.consumers.add(this.stream, config));
       this.#server = cluster?.leader;
     } catch (error) {
-      throw wrapIfPermanent(`read the stream ${this.stream}`, error);
+      throw wrapConsumerError(`read the stream ${this.stream}`, error);
     }
   }
 

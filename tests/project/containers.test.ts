@@ -2,13 +2,15 @@
  * Checks the container files in packaging/ with Marmot's argument parser and with linters, without running a container.
  */
 import assert from "node:assert/strict";
-import { readFileSync } from "node:fs";
+import { execFileSync } from "node:child_process";
+import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { parseArguments } from "../../src/cli/parse.ts";
 import { VERSION } from "../../src/core/version.ts";
 import { haveLinters, runInstalled } from "../harness/applications.ts";
 import { PROJECT } from "../harness/runtime.ts";
+import { tempFolder } from "../harness/tmp.ts";
 
 const FILES = ["Containerfile", "compose.yaml", "kubernetes.yaml"];
 const DATABASE = "/data/app.db";
@@ -43,6 +45,23 @@ test("the Kubernetes manifest uses the image of the current version", () => {
     readPackagingFile("kubernetes.yaml"),
     new RegExp(`image: \\S+/marmot:${VERSION.replaceAll(".", "\\.")}\\n`),
   );
+});
+
+test("the first pod creates a cluster only while there is no invitation", async () => {
+  await using folder = await tempFolder();
+  const [, script] = /args:\n +- \|\n(.*?)\n +ports:/s.exec(readPackagingFile("kubernetes.yaml"))!;
+  const local = script!.replaceAll(/exec marmot \S+/g, "exec echo").replaceAll(/ \/(data|cluster)\//g, " ");
+  const start = (pod: string) =>
+    execFileSync("sh", ["-c", local], {
+      cwd: folder.path,
+      env: { PATH: "/usr/bin:/bin", HOSTNAME: pod },
+      encoding: "utf8",
+    }).trim();
+  assert.deepEqual([start("app-0"), start("app-10")], ["--create", "--join invitation"]);
+  writeFileSync(folder.file("invitation"), "");
+  assert.equal(start("app-0"), "--join invitation");
+  mkdirSync(folder.file("app.db-marmot", "nats"), { recursive: true });
+  assert.equal(start("app-0"), "");
 });
 
 test("the container files pass their linters", async (context) => {
