@@ -10,6 +10,8 @@ import { DashboardConflicts } from "./dashboard_conflicts.ts";
 
 /** How long a request waits for a refresh before it gets the previous value. */
 const REFRESH_WAIT_MS = 500;
+/** The first poll of the nodes takes a few seconds if one does not respond. A scrape times out after ten by default. */
+const FIRST_SCRAPE_WAIT_MS = 5_000;
 /** Cached values older than these limits are refreshed. */
 const NODES_TTL_MS = 2_000;
 const SNAPSHOTS_TTL_MS = 60_000;
@@ -23,7 +25,8 @@ class CachedValue<T> {
 
   constructor(private value: T, private readonly load: () => Promise<T>, private readonly ttlMs: number) {}
 
-  async get(): Promise<T> {
+  /** @param firstWaitMs how long to wait if there is no previous value */
+  async get(firstWaitMs = REFRESH_WAIT_MS): Promise<T> {
     if (performance.now() - this.loadedAt > this.ttlMs) {
       this.loading ??= this.load().then((loaded) => {
         this.value = loaded;
@@ -31,7 +34,8 @@ class CachedValue<T> {
       }).finally(() => this.loading = undefined);
     }
     if (this.loading !== undefined) {
-      await Promise.race([this.loading, sleep(REFRESH_WAIT_MS, undefined, { ref: false })]);
+      const waitMs = this.loadedAt === -Infinity ? firstWaitMs : REFRESH_WAIT_MS;
+      await Promise.race([this.loading, sleep(waitMs, undefined, { ref: false })]);
     }
     return this.value;
   }
@@ -71,6 +75,11 @@ export class ClusterCache {
 
   nodes(): Promise<readonly ListedNode[]> {
     return this.nodeList.get();
+  }
+
+  /** Like `nodes`, but waits for the first result, because a scrape without a node hides that it is offline. */
+  nodesForMetrics(): Promise<readonly ListedNode[]> {
+    return this.nodeList.get(FIRST_SCRAPE_WAIT_MS);
   }
 
   /** Returns the snapshots in the store, oldest first. */

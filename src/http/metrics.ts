@@ -1,5 +1,6 @@
 /** Renders Prometheus metrics from the node's status on each scrape. Names and units follow Prometheus conventions. */
 import { Counter, Gauge, Registry } from "prom-client";
+import { SHORT_ID_LENGTH } from "../core/format.ts";
 import { msSince, type Problem } from "../core/problems.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import type { Manifest } from "../backup/snapshot/manifest.ts";
@@ -196,8 +197,12 @@ function addHealthMetrics(
 }
 
 function addClusterMetrics(metrics: Metrics, { nodes, snapshots, storeUp }: ClusterMetricsInput): void {
+  // A node that was rebuilt on the same host and path has the name of its predecessor, and must not hide it.
+  const runningFirst = nodes.toSorted((a, b) => Number(b.state === "runs") - Number(a.state === "runs"));
+  const toLabel = ({ id, name }: ListedNode) =>
+    runningFirst.find((node) => node.name === name)!.id === id ? name : `${name} (${id.slice(0, SHORT_ID_LENGTH)})`;
   const byNode = (name: string, help: string, value: (node: ListedNode) => number) => {
-    metrics.gauge(name, help, nodes.map((node) => [node.name, value(node)]), "node");
+    metrics.gauge(name, help, nodes.map((node) => [toLabel(node), value(node)]), "node");
   };
   byNode("node_up", "1 if the node is running, 0 otherwise.", ({ state }) => Number(state === "runs"));
   byNode("node_behind_messages", "Stream messages that the node has not yet applied.", ({ behind }) => behind.messages);

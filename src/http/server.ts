@@ -204,7 +204,7 @@ async function handleNodeRoute(
 }
 
 async function collectClusterMetrics(cache: ClusterCache) {
-  const [nodes, snapshots] = await Promise.all([cache.nodes(), cache.snapshots()]);
+  const [nodes, snapshots] = await Promise.all([cache.nodesForMetrics(), cache.snapshots()]);
   return { nodes, snapshots, storeUp: cache.storeUp, pendingSeconds: cache.pendingSeconds };
 }
 
