@@ -2,7 +2,7 @@
  * Completes change log entries whose blobs were reserved with `zeroblob()` and then filled by `sqlite3_blob_write`.
  * Incremental I/O fires no trigger, so the entry has the zeros and only the table has the contents.
  */
-import type { Database, Row, Statement } from "../../core/database_interface.ts";
+import type { Database, Statement } from "../../core/database_interface.ts";
 import type { SqlValue } from "../../wire/change.ts";
 import { schemaVersion, type Table } from "../catalog/introspect.ts";
 import { BusyError } from "../driver/connection.ts";
@@ -11,7 +11,7 @@ import { id, knownCollate } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
 import type { StoredEntry } from "./entry_reader.ts";
 import { type ClassifyingLog, PendingIndex } from "./pending_index.ts";
-import { logName, valueColumn } from "./triggers.ts";
+import { IS_ENTRY, logName, valueColumn } from "./triggers.ts";
 
 /** Only the end of a blob is examined. That takes constant time, and also finds a blob that was logged half written. */
 const ZERO_TAIL_BYTES = 16;
@@ -46,25 +46,29 @@ export class StreamedBlobs {
     for (let column = 0; column < columns.length; column++) {
       const candidates = entries.filter(({ values }) => endsInZeros(values[column]!));
       if (candidates.length === 0 || keyIndexes.includes(column)) continue;
-      for (const [index, contents] of this.readContents(candidates, column)) {
-        const { seq, values } = candidates[Number(index)]!;
+      for (const { seq, values, contents } of this.readContents(candidates, column)) {
         // Another node may have set a column that was added after the entry was logged.
         if (log.columnsAddedAfter(seq).includes(column)) continue;
         // This check follows the read, so that it detects a concurrent update of the row.
         const key = keyIndexes.map((index) => values[index]!);
-        if (this.newestEntry(key, column, log) === seq) values[column] = contents as Uint8Array;
+        if (this.newestEntry(key, column, log) === seq) values[column] = contents;
       }
     }
   }
 
   /**
-   * Returns the index of each entry whose row has a blob of the logged length but with different contents, and that
-   * blob. Many ordinary blobs end in zeros too, so all entries are compared in one query.
+   * Returns the entries whose row has a blob of the logged length but with different contents, and that blob. Many
+   * ordinary blobs end in zeros too, so all entries are compared in one query.
    */
-  private readContents(entries: readonly StoredEntry[], column: number): Row[] {
+  private readContents(entries: readonly StoredEntry[], column: number): (StoredEntry & { contents: Uint8Array })[] {
     const lookup = this.lookups[column] ??= new LazyStatement(this.db, () => lookupSql(this.table, column));
     try {
-      return lookup.all(JSON.stringify(entries.map(({ seq }) => seq)));
+      const rows = lookup.all(BigInt(entries[0]!.seq), BigInt(entries.at(-1)!.seq));
+      const found = new Map(rows.map(([seq, contents]) => [Number(seq), contents as Uint8Array]));
+      return entries.filter(({ seq }) => found.has(seq)).map((entry) => ({
+        ...entry,
+        contents: found.get(entry.seq)!,
+      }));
     } finally {
       // After a rename, the lookup may have failed or read a different table.
       this.checkSchema();
@@ -101,8 +105,7 @@ function lookupSql({ name, columns, key, collations }: Table, column: number): s
   const [stored, logged] = [`t.${id(columns[column]!)}`, `l.${id(valueColumn(columns[column]!))}`];
   const sameRow = key.map((part, i) => `t.${id(part)}${knownCollate(collations[i]!)} = +l.${id(valueColumn(part))}`)
     .join(" AND ");
-  return `SELECT s.key, ${stored}
-    FROM json_each(?) AS s CROSS JOIN main.${id(logName(name))} AS l CROSS JOIN main.${id(name)} AS t
-    WHERE l.seq = s.value AND ${sameRow} AND typeof(${stored}) = 'blob' AND length(${stored}) = length(${logged})
-    AND ${stored} COLLATE BINARY <> ${logged}`;
+  return `SELECT l.seq, ${stored} FROM main.${id(logName(name))} AS l CROSS JOIN main.${id(name)} AS t
+    WHERE l.seq BETWEEN ? AND ? AND l.${IS_ENTRY} AND ${sameRow} AND typeof(${stored}) = 'blob'
+    AND length(${stored}) = length(${logged}) AND ${stored} COLLATE BINARY <> ${logged}`;
 }
