@@ -18,6 +18,7 @@ export interface MemoryMember {
 }
 
 export interface MemoryCluster extends AsyncDisposable {
+  readonly stream: MemoryStream;
   readonly registry: ReturnType<typeof memoryRegistry>;
   /** Creates a database in WAL mode. Its node is not started. */
   add(schema: string): MemoryMember;
@@ -29,6 +30,7 @@ export async function memoryCluster(): Promise<MemoryCluster> {
   const connect = () => Promise.resolve({ ...memoryBroker(stream), registry });
   const members: MemoryMember[] = [];
   return {
+    stream,
     registry,
     add(schema) {
       const path = folder.file(`node${members.length}.db`);

@@ -1,13 +1,18 @@
-/** Tests commit windows against an application whose read transactions overlap continuously, on a virtual clock. */
+/** Tests commit windows against an application whose read transactions overlap continuously. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Runtime } from "../../src/core/runtime_interface.ts";
 import { CommitWindows } from "../../src/replication/apply/commit_windows.ts";
 import { ApplyDelayMonitor } from "../../src/replication/apply/delay_monitor.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { createProblems } from "../harness/recording_log.ts";
+import { DEFAULT_SETTINGS, examine } from "../../src/doctor/examine.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { formatStatus, readStatus } from "../../src/state/status.ts";
+import { waitUntil } from "../harness/cluster.ts";
+import { memoryCluster, type MemoryMember } from "../harness/memory_cluster.ts";
+import { createProblems, createRecordingLog } from "../harness/recording_log.ts";
 
-/** A replicated row arrives every millisecond, and some reader has always seen the latest commit. */
+/** A replicated row arrives every virtual millisecond, and some reader has always seen the latest commit. */
 function createReceiver(maxDelayMs?: number, hadOnlyReaders = false) {
   const app = { now: 0, commits: 0, lastCommitAt: -Infinity, isFarBehind: false };
   const runtime = {
@@ -20,7 +25,7 @@ function createReceiver(maxDelayMs?: number, hadOnlyReaders = false) {
     isFarBehind: () => app.isFarBehind,
     lastAppCommitAt: () => app.lastCommitAt,
   });
-  const problems = createProblems({ debug() {}, info() {}, warn() {}, error() {} });
+  const problems = createProblems(createRecordingLog());
   const monitor = new ApplyDelayMonitor(problems);
   /**
    * Advances the clock. With `transactionMs`, the application also retries a transaction that reads and then writes.
@@ -114,4 +119,36 @@ test("does not warn about readers that never write, short waits, or lag with ano
   shortWaits.run(10_000, 20);
   otherCause.run(10_000, 20, 60_000);
   assert.deepEqual([readers, shortWaits, otherCause].flatMap(({ listProblems }) => listProblems()), []);
+});
+
+/** Returns a runtime in which some reader has always seen the latest commit. */
+function createRuntimeWithReaders(): Runtime {
+  const openTransactions = () => ({ reading: () => 1, writing: () => false });
+  return { ...systemRuntime(createRecordingLog()), openTransactions };
+}
+
+test("a node keeps what it detected across a restart, and status and doctor report waits once it writes", async () => {
+  await using cluster = await memoryCluster();
+  cluster.stream.clock = Date.now;
+  const schema = "CREATE TABLE t(id TEXT PRIMARY KEY)";
+  const [a, b] = [cluster.add(schema), cluster.add(schema)];
+  const options = { runtime: createRuntimeWithReaders(), maxApplyDelayMs: 500 };
+  const write = (...members: MemoryMember[]) =>
+    members.forEach(({ app }) => app.exec("INSERT INTO t VALUES (random())"));
+  await a.start();
+  const first = await b.start(options);
+  await waitUntil("readers are detected", () => {
+    write(a);
+    return Promise.resolve(first.status().onlyReaders === true);
+  });
+  await b.stop();
+  const second = await b.start(options);
+  assert.equal(second.status().onlyReaders, true);
+
+  await waitUntil("the waits are reported", async () => {
+    write(a, b);
+    return formatStatus(await readStatus(b.path)).includes("--max-apply-delay 0ms");
+  });
+  const { findings } = await examine(b.path, DEFAULT_SETTINGS, { ...options, signal: new AbortController().signal });
+  assert.match(findings.find(({ kind }) => kind === "apply_delay")!.remedy, /--max-apply-delay 0ms/);
 });
