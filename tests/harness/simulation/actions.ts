@@ -35,7 +35,7 @@ type Action = (world: World, node: SimulatedNode) => void | Promise<void>;
  * - `save` copies a database file, and `travel` rolls the file back to such a copy.
  * - `change` runs the node's next schema change.
  * - `switch` changes the node's merge mode.
- * - `request` runs a request under the write lease, and `revoke` makes a waiting node revoke the lease.
+ * - `request` runs requests under the write lease.
  * - `twin` starts Marmot on a plain copy of a running node's file.
  */
 const ACTIONS: Readonly<Record<string, Action>> = {
@@ -122,8 +122,7 @@ const ACTIONS: Readonly<Record<string, Action>> = {
     counters.add("merge policy switches");
     alive.running["active"]!.replication.useMergePolicy(buildPolicy(scenario, random.pick(["row", "column"] as const)));
   },
-  request: ({ leases }, node) => leases.startRequest(node),
-  revoke: ({ leases }, node) => leases.revoke(node),
+  request: ({ leases }) => leases.startRequests(),
   travel: rollBackFile,
   clone,
   compare: verifyTables,

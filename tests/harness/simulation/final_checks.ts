@@ -11,6 +11,7 @@ import { checkIntent } from "./intent.ts";
 
 /** Returns the reason why the cluster has not yet settled. Once it has, runs the final checks and returns undefined. */
 export function checkSettled(world: World): string | undefined {
+  if (world.leases.outages > 0) return "a holder of the write lease is still cut off";
   const cutOffs = world.nodes.map((node) => cutOff(world, node));
   const following = world.nodes.filter((_, index) => !cutOffs[index]!.includes(true));
   // A rewind needs a peer that is not rewinding itself. Without one, the node only has to report it.

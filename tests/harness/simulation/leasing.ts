@@ -19,9 +19,18 @@ const COUNTER = twoColumnTable("counter", "INTEGER PRIMARY KEY");
 export const LEASED_TABLES = [ISSUE, COUNTER];
 
 /** The upper bounds for the time before and after a request's transaction. The longest outlasts the silence limit. */
-const WORK_MS = [0, 0, 2, 2, 30, 30, 400, 5_000];
+const WORK_MS = [0, 0, 0, 2, 2, 2, 10, 30, 30, 100, 400, 5_000];
 const HOLD_LIMITS_MS = [Infinity, Infinity, Infinity, 20];
 const LOCK_POLL_MS = 5;
+/** One action starts up to this many requests on random nodes, spread over a few round trips. */
+const MAX_BURST_REQUESTS = 4;
+const BURST_ROUND_TRIPS = 3;
+/** Faults at random times rarely hit a holder, so one request in this many suffers one. */
+const FAULT_INTERVAL = 6;
+/** The time after which the other nodes have revoked the lease of a node that is down or cut off. */
+const OUTAGE_MS = 5_000;
+/** A fault also starts a request on another node, up to this many times. */
+const MAX_FOLLOW_UPS = 10;
 
 const IS_FENCED_SQL =
   `SELECT 1 FROM __marmot__node WHERE name = 'lease ' || (SELECT value FROM __marmot__node WHERE name = 'id')
@@ -34,14 +43,13 @@ export function withLeases(scenario: Scenario, random: Random): Scenario {
     ...scenario,
     hasLeases: true,
     shards: 1,
-    steps: 2 * scenario.steps + 10,
+    steps: scenario.steps + 6,
     tables: [...scenario.tables, ...LEASED_TABLES],
     sql: [...scenario.sql, ...LEASED_TABLES.flatMap(({ sql }) => sql)],
     weights: {
       ...weights,
       write: 12,
-      request: 70,
-      revoke: random.pick([0, 10, 25]),
+      request: 50,
       // The guarantees assume that the broker keeps what it has stored. A restore writes without the lease.
       loseTail: 0,
       restore: 0,
@@ -58,16 +66,27 @@ export function isFenced({ world, file }: SimulatedNode): boolean {
 }
 
 export class LeaseChecker {
+  /** The number of holders whose outage has not ended. */
+  outages = 0;
   /** The number of requests that have not ended, by process. */
   private readonly running = new Map<SimulatedProcess, number>();
   /** The issue number that each request has committed. */
   private readonly committed = new Map<number, { readonly number: number; readonly node: SimulatedNode }>();
   private readonly confirmed = new Set<number>();
   private highestConfirmed = 0;
+  private followUps = MAX_FOLLOW_UPS;
 
   constructor(private readonly world: World) {}
 
-  startRequest(node: SimulatedNode): void {
+  startRequests(): void {
+    const { random, time, nodes, scenario } = this.world;
+    for (let count = 1 + random.below(MAX_BURST_REQUESTS); count > 0; count--) {
+      const node = random.pick(nodes);
+      time.after(random.next() * BURST_ROUND_TRIPS * scenario.network.latency, () => this.startRequest(node));
+    }
+  }
+
+  private startRequest(node: SimulatedNode): void {
     const process = node.alive;
     if (!process?.started) return;
     const count = (change: number) => this.running.set(process, (this.running.get(process) ?? 0) + change);
@@ -88,6 +107,7 @@ export class LeaseChecker {
       if (process.dead || !process.started) await never();
     };
     const hold = await process.running.writeLease.acquire({ use: id % 8 === 0 ? "command" : "request", holdLimitMs });
+    if (random.below(FAULT_INTERVAL) === 0) time.after((beforeMs + afterMs) * random.next(), () => this.disturb(node));
     await sleep(beforeMs);
     while (node.application.isHoldingLock) await sleep(LOCK_POLL_MS);
     const count = Number(node.file.rows("SELECT n FROM counter")[0]?.[0] ?? 0);
@@ -110,12 +130,31 @@ export class LeaseChecker {
     this.highestConfirmed = Math.max(this.highestConfirmed, count + 1);
   }
 
-  /** Makes a waiting node revoke the lease at once. Safety must not depend on the timers. */
-  revoke({ alive }: SimulatedNode): void {
-    const protocol = alive?.started ? alive.running["active"]!.replication.lease : undefined;
-    if (protocol?.["watch"] === undefined) return;
-    protocol["watch"].isSilent = true;
-    protocol.wake();
+  /** Kills the holder, cuts it off or leaves it running, and lets the other nodes take the lease from it. */
+  private disturb(holder: SimulatedNode): void {
+    const { world, world: { random, time, nodes, broker, scenario } } = this;
+    const fault = random.pick(["none", "none", "kill", "partition", "partition"]);
+    world.trace(holder.name, () => `holds the lease; fault: ${fault}`);
+    if (fault === "kill") holder.kill();
+    if (fault === "partition") holder.setOffline(true);
+    const others = nodes.filter((node) => node !== holder);
+    // Safety must not depend on the timers, so a waiting node revokes at once.
+    for (const { alive } of others) {
+      const protocol = alive?.started ? alive.running["active"]!.replication.lease : undefined;
+      if (protocol?.["watch"] === undefined) continue;
+      protocol["watch"].isSilent = true;
+      protocol.wake();
+    }
+    if (this.followUps-- > 0) this.startRequest(random.pick(others));
+    if (fault === "none") return;
+    this.outages++;
+    time.after(OUTAGE_MS * random.pick([0.1, 1]), () => {
+      this.outages--;
+      const [stream] = broker.streams;
+      if (scenario.weights.purge! > 0 && random.below(2) === 0) stream!.purge(stream!.messages.length);
+      holder.setOffline(false);
+      if (holder.alive === undefined) holder.start();
+    });
   }
 
   /** Returns the reason why the lease has not settled on a node, if there is one. */
