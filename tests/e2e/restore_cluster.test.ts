@@ -1,6 +1,7 @@
 /** Tests `marmot restore --cluster`, which restores a running cluster without stopping its applications. */
 import assert from "node:assert/strict";
 import { mkdirSync, readdirSync } from "node:fs";
+import { readStatus } from "../../src/state/status.ts";
 import { isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { purgeStream } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
@@ -61,6 +62,11 @@ test("restores all nodes to a point in time and continues replicating", async (c
   for (const { app } of [a, b]) assert.deepEqual(await app.run("SELECT rowid FROM found('one')"), [[expected[0]![0]!]]);
   await b.app.run("INSERT INTO note(title) VALUES ('five')");
   assert.ok(Number(await b.app.value("SELECT id FROM note WHERE title = 'five'")) > highest);
+  // From its first use, a restore holds the write lease.
+  const waitForLease = (acquired: number) =>
+    waitUntil("the status shows the lease", async () => (await readStatus(a.path)).lease?.acquired === acquired);
+  assert.equal((await runProgram([...marmotCommand(), "lock", b.path, "--", "true"])).code, 0);
+  await waitForLease(0);
   // The restore overrides an offline node's unpublished changes, which remain available in the conflict log.
   await b.stop();
   await b.app.script(
@@ -69,6 +75,7 @@ test("restores all nodes to a point in time and continues replicating", async (c
   const withOfflineNode = await restore("--at", time, "--table", "note");
   assert.match(withOfflineNode.stderr, /some nodes are offline.*b\.db/, withOfflineNode.stderr);
   assert.equal(withOfflineNode.code, 0, withOfflineNode.stderr);
+  await waitForLease(1);
   await b.start();
   await cluster.converged();
   assert.deepEqual(await a.app.run(NOTES), expected);

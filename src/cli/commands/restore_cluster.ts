@@ -7,10 +7,13 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import {
   findDatabase,
   isRunning,
+  type NodePlace,
   removeDatabase,
   removeDatabaseGradually,
   toCommandError,
 } from "../../state/data_directory.ts";
+import { readStatusFile } from "../../state/status.ts";
+import { ChannelClient, NodeAbsentError } from "../../channel/client.ts";
 import { findStaleTables, formatIncomplete, mergeIncomplete } from "../../backup/restore/completeness.ts";
 import { diffTables, type IncompleteTable } from "../../backup/snapshot/table_reports.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -101,20 +104,37 @@ export async function restoreCluster(
           : await replayArchive(tempPath, recoveryPoint.messages, runtime);
         requireComplete(mergeIncomplete([], parked), recoveryPoint.snapshot, request.tables);
       });
-      return await applyRestore({ ...context, dbPath: place.dbPath }, {
-        broker,
-        store,
-        recoveryPoint,
-        path,
-        stale,
-        only: request.tables,
-      });
+      const plan = { broker, store, recoveryPoint, path, stale, only: request.tables };
+      const restore = (signal: AbortSignal) => applyRestore({ ...context, dbPath: place.dbPath, signal }, plan);
+      return await underWriteLease(place, context, restore);
     } catch (error) {
       throw toCommandError(place.dbPath, error);
     } finally {
       await removeDatabaseGradually(path, runtime.clock, signal);
     }
   });
+}
+
+/** Holds the write lease if the cluster uses it, so that no confirmed write is overridden without being in the snapshot. */
+async function underWriteLease<T>(
+  place: NodePlace,
+  { runtime: { clock, log }, signal }: CommandContext,
+  action: (signal: AbortSignal) => Promise<T>,
+): Promise<T> {
+  if (readStatusFile(place)?.lease === undefined) return await action(signal);
+  const node = new ChannelClient(place.folder, clock);
+  try {
+    const hold = await node.acquire({ use: "command" }, signal).catch((error) => {
+      if (!(error instanceof NodeAbsentError)) throw error;
+      log.warn("restoring without the write lease, because this node runs inside a program", {});
+    });
+    const result = await action(AbortSignal.any([signal, ...hold === undefined ? [] : [hold.lost]]));
+    await hold?.release(signal);
+    return result;
+  } finally {
+    // This also releases the lease after a failure.
+    node.close();
+  }
 }
 
 interface RestorePlan {
