@@ -125,6 +125,17 @@ function nodeCard(node, ownId) {
     ]),
   ], "card");
 }
+function leaseCard({ holder, use, queue, acquired, waitSeconds, rewinds, rewinding, writesOutside }, nodes, ownId) {
+  const name = (id) => id === ownId ? "this node" : nodes.find((node) => node.id === id)?.name ?? id;
+  const average = acquired === 0 ? "" : ", after " + Math.round(1000 * waitSeconds / acquired) + " ms on average";
+  return element("div", [list([
+    ["holder", holder === null ? "none" : name(holder) + " (" + use + ")"],
+    ["waiting", queue.map(name).join(", ") || "none"],
+    ["acquired here", count(acquired, "time") + average],
+    ["rewinds", rewinds + (rewinding ? ", and one in progress" : ""), rewinds > 0 || rewinding ? "warn" : undefined],
+    ["writes outside it", writesOutside.toLocaleString("en"), writesOutside > 0 ? "warn" : undefined],
+  ])], "card");
+}
 const CONFLICT_DESCRIPTIONS = {
   "insert/insert": "two nodes inserted rows with the same ID",
   "update/update": "two nodes updated the same row",
@@ -199,6 +210,7 @@ function render({ report, nodes, conflicts, events, snapshots, ready }) {
   section("risks", "Data at risk (marmot doctor)", findings("error"));
   section("warnings", "Warnings (marmot doctor)", findings("warning"));
   section("nodes", "Nodes", nodes.map((node) => nodeCard(node, report.node)));
+  section("lease", "Write lease", report.lease === undefined ? [] : [leaseCard(report.lease, nodes, report.node)]);
   const busy = report.rows.toSorted((a, b) => b.in + b.out - a.in - a.out).slice(0, 8);
   const rows = busy.map((row) => [row.table, row.in.toLocaleString("en"), row.out.toLocaleString("en")]);
   section("rows", "Rows per second", [rateCard(), ...rows.length === 0 ? [] : [tableCard(["total since startup", "received", "sent"], rows)]]);
@@ -243,6 +255,7 @@ export const DASHBOARD_HTML = `<!doctype html>
 <section id="problems"></section>
 <section id="risks"></section>
 <section id="nodes"></section>
+<section id="lease"></section>
 <section id="rows"></section>
 <section id="conflicts"></section>
 <section id="warnings"></section>

@@ -59,10 +59,21 @@ export async function renderMetrics(
     addHealthMetrics(metrics, report);
     addVerificationMetrics(metrics, report);
     addDoctorMetrics(metrics, report);
+    addLeaseMetrics(metrics, report);
     addProxyMetrics(metrics, report);
   }
   if (cluster !== undefined) addClusterMetrics(metrics, cluster);
   return { type: metrics.registry.contentType, text: await metrics.registry.metrics() };
+}
+
+function addLeaseMetrics(metrics: Metrics, { lease, node }: StatusReport): void {
+  if (lease === undefined) return;
+  metrics.gauge("lease_held", "1 if this node holds the write lease, 0 otherwise.", Number(lease.holder === node));
+  metrics.gauge("lease_waiting", "Requests and commands that wait for the write lease on this node.", lease.waiting);
+  metrics.counter("lease_acquired", "Requests and commands that have run under the write lease.", lease.acquired);
+  metrics.counter("lease_wait_seconds", "Time for which they waited for the write lease.", lease.waitSeconds);
+  metrics.counter("lease_rewinds", "Times that this node has discarded unconfirmed writes.", lease.rewinds);
+  metrics.counter("writes_outside_lease", "Commits while no leased work ran on this node.", lease.writesOutside);
 }
 
 function addProxyMetrics(metrics: Metrics, { proxy }: StatusReport): void {

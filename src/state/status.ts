@@ -448,7 +448,7 @@ export function formatStatus(report: StatusReport): string {
 }
 
 /** Summarizes the write lease in one line. */
-export function describeLease(lease: LeaseStatus, node: string | undefined): string {
+function describeLease(lease: LeaseStatus, node: string | undefined): string {
   const { holder, use, queue, acquired, waitSeconds, rewinds, writesOutside } = lease;
   const name = holder === node ? "this node" : `node ${holder?.slice(0, SHORT_ID_LENGTH)}`;
   const averageMs = Math.round(1_000 * waitSeconds / acquired);

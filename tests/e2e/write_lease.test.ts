@@ -5,11 +5,13 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
 import { readNodeReports } from "../../src/cluster/node_directory.ts";
+import { renderMetrics } from "../../src/http/metrics.ts";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { listConflicts, restoreConflict } from "../../src/node/admin/conflicts.ts";
 import { type Node, type NodeOptions, startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { waitUntilPublished } from "../../src/state/position.ts";
+import { formatStatus, readStatus } from "../../src/state/status.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
@@ -104,7 +106,19 @@ test("work on three nodes is serialized, and the lease is free afterwards", asyn
   assert.deepEqual({ acquired, rewinds, writesOutside }, { acquired: 30, rewinds: 0, writesOutside: 0 });
   members[0].app.exec("UPDATE project SET issues = 0");
   await members[0].node.writeLease.confirmUnleased(NEVER);
-  assert.equal(members[0].node.status().lease!.writesOutside, 1);
+  await waitUntil(
+    "the status file is current",
+    async () => (await readStatus(members[0].path)).lease?.writesOutside === 1,
+  );
+  const report = await readStatus(members[0].path);
+  assert.match(
+    formatStatus(report),
+    /^lease +free; acquired 30 times here, after \d+ ms .*; 1 write outside the lease$/m,
+  );
+  const { text } = await renderMetrics(report, undefined);
+  for (const line of ["lease_held 0", "lease_acquired_total 30", "writes_outside_lease_total 1"]) {
+    assert(text.includes(`\nmarmot_${line}\n`), line);
+  }
 });
 
 test("a holder that is cut off rewinds, fails the waits for its writes, and keeps them in the conflict log", async () => {
