@@ -16,6 +16,7 @@ import { readVerifyFile } from "../state/verify_report.ts";
 import { checkBackup } from "./backup_check.ts";
 import { buildFindings, describeOrphans, type Findings, type Observations } from "./findings.ts";
 import { findOrphans, isCaughtUp } from "./orphan_check.ts";
+import { checkProxy } from "./proxy_check.ts";
 import { checkSchema, type TableSettings } from "./schema_check.ts";
 import { checkTimestampConflicts } from "./timestamp_conflicts.ts";
 import { checkVerification } from "./verification_check.ts";
@@ -24,6 +25,7 @@ import { checkVerification } from "./verification_check.ts";
 export interface DoctorSettings extends TableSettings {
   readonly store?: unknown;
   readonly wal?: boolean;
+  readonly proxy?: string | undefined;
 }
 
 /** A status report with the findings that need no scan of the tables. */
@@ -112,6 +114,7 @@ function observe(
   const lost = report.conflicts?.lost ?? [];
   return {
     ...result.observations,
+    ...checkProxy(report, settings.proxy !== undefined),
     ...checkVerification(readVerifyFile(place), result.inclusions),
     ...checkBackup(report, readBackupFile(place), settings.store !== undefined),
     apply_delay: report.problems?.some(({ code }) => code === "apply_delay") ? [{}] : [],

@@ -25,6 +25,8 @@ interface Advice {
   readonly fixable?: true;
 }
 
+const USE_PROXY = "Serve a web application through --proxy, so that its writes on all nodes take turns.";
+
 const tables = (count: number) => formatCount(count, "table");
 
 /** The keys appear in JSON output and metrics, and must not change. */
@@ -66,8 +68,8 @@ const ADVICE = {
     title: (count) => `Keys can collide in ${tables(count)} that --fix does not change`,
     consequence: "Two nodes that insert at the same time choose the same key, and one of the rows is overwritten.",
     remedy: () =>
-      "Insert into each table on only one node, or rebuild it with INTEGER PRIMARY KEY AUTOINCREMENT. If it accepts IDs " +
-      "with gaps, `marmot ids --autoincrement TABLE` converts it.",
+      `${USE_PROXY} Or insert into each table on only one node, or rebuild it with INTEGER PRIMARY KEY AUTOINCREMENT. ` +
+      "If it accepts IDs with gaps, `marmot ids --autoincrement TABLE` converts it.",
   },
   backup_failing: {
     severity: "error",
@@ -101,13 +103,15 @@ const ADVICE = {
     title: (count) => `Two nodes are likely to choose the same UNIQUE value in ${tables(count)}`,
     consequence:
       "If the application takes the next free number or slug on two nodes at once, one of the two rows is deleted.",
-    remedy: () => "Send the requests that create these rows to one node.",
+    remedy: () => `${USE_PROXY} Or send the requests that create these rows to one node.`,
   },
   application_ids: {
     severity: "warning",
     title: (count) => `The application appears to choose the IDs in ${tables(count)}`,
     consequence: "If it counts them up, two nodes choose the same ID, and one of the rows is overwritten.",
-    remedy: () => "Unless the IDs are random or come from one source, run the application's writes on only one node.",
+    remedy: () =>
+      "Unless the IDs are random, use --proxy if the application reads the last ID from the database, or " +
+      "`marmot run --exclusive` if it counts in memory.",
   },
   restricted_ids: {
     severity: "warning",
@@ -119,7 +123,7 @@ const ADVICE = {
     severity: "warning",
     title: (count) => `Counters can lose increments in ${tables(count)}`,
     consequence: "Marmot replicates a column's new value. If two nodes add to it at once, only one addition remains.",
-    remedy: () => "Update each counter on only one node, or recompute it periodically from the rows that it counts.",
+    remedy: () => `${USE_PROXY} Or update each counter on only one node, or recompute it from the rows that it counts.`,
   },
   timestamp_conflicts: {
     severity: "warning",
@@ -131,13 +135,27 @@ const ADVICE = {
     severity: "warning",
     title: (count) => `Two nodes can give different rows the same number in ${tables(count)}`,
     consequence: "Both rows are kept, but the application confuses them.",
-    remedy: () => "Write the rows that share a numbering, such as one tree or the trials of one study, on one node.",
+    remedy: () => `${USE_PROXY} Or write the rows that share a numbering, such as one tree or one study, on one node.`,
   },
   queue_tables: {
     severity: "warning",
     title: (count) => `Job queues or locks in ${tables(count)}`,
     consequence: "Two nodes can claim the same job or take the same lock, so work can run twice.",
-    remedy: () => "Run workers and schedulers on only one node, or give each node its own queue with --exclude TABLE.",
+    remedy: () =>
+      "Run workers and schedulers on one node at a time with `marmot lock --name NAME`, or give each node its own " +
+      "queue with --exclude TABLE.",
+  },
+  writing_reads: {
+    severity: "warning",
+    title: (count) => `The application writes during read requests to ${formatCount(count, "route")}`,
+    consequence: "These writes do not take turns with those of other nodes, so they can conflict.",
+    remedy: () => "Start Marmot with the options above on every node.",
+  },
+  unleased_writes: {
+    severity: "warning",
+    title: () => "The database is also written without the write lease",
+    consequence: "Background threads, jobs and read requests that write can still conflict with other nodes.",
+    remedy: () => "Run cron jobs and migrations with `marmot lock`, and background work on only one node.",
   },
   application_functions: {
     severity: "warning",

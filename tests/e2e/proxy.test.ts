@@ -59,6 +59,7 @@ test("concurrent writes on two nodes are all kept, can be read on the other node
   assert.deepEqual(await listTitles(cluster.b), [...titles, "1", "2", "3"].sort());
   const report = async (command: string) => (await runProgram([...marmotCommand(), command, cluster.a.path])).stdout;
   await waitUntil("the status counts the requests", async () => /23 read, 20 confirmed/.test(await report("status")));
+  assert.match(await report("doctor"), /--proxy-write "GET \/import\/\*"/);
 });
 
 test("large bodies reach a slow reader intact, as a write and as a read", async () => {

@@ -9,9 +9,11 @@ import { DEFAULT_SETTINGS, type DoctorSettings, examine } from "../../src/doctor
 import type { FindingKind, Findings } from "../../src/doctor/findings.ts";
 import { formatFindings } from "../../src/doctor/format.ts";
 import { findOrphans } from "../../src/doctor/orphan_check.ts";
+import { checkProxy } from "../../src/doctor/proxy_check.ts";
 import { readReportIfStarted } from "../../src/http/dashboard_state.ts";
 import { renderMetrics } from "../../src/http/metrics.ts";
 import { type BackupState, readBackupFile } from "../../src/state/backup_file.ts";
+import type { StatusReport } from "../../src/state/status.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { corePair } from "../harness/core_pair.ts";
 import { memoryCluster, type MemoryMember } from "../harness/memory_cluster.ts";
@@ -86,6 +88,23 @@ test("warns about slugs, counters and IDs that the application chooses", async (
   const report = await runDoctor(a);
   const kinds = ["contended_unique", "counter_columns", "application_ids"] as const;
   assert.deepEqual(kinds.map((kind) => listTables(report, kind)), [["posts"], ["wp_posts"], ["events", "tokens"]]);
+});
+
+test("recommends the proxy for the risks that it removes, and omits them once it is configured", async () => {
+  await using cluster = await memoryCluster();
+  const a = cluster.add(`CREATE TABLE post(id INTEGER PRIMARY KEY, slug TEXT UNIQUE, views INT);
+    CREATE TABLE locks(name TEXT PRIMARY KEY)`);
+  const { findings } = await runDoctor(a);
+  const recommending = findings.filter(({ remedy }) => remedy.includes("--proxy")).map(({ kind }) => kind);
+  assert.deepEqual(recommending, ["contended_unique", "counter_columns"]);
+  const remaining = (await runDoctor(a, { proxy: "0.0.0.0:8080" })).findings.map(({ kind }) => kind);
+  assert.deepEqual(remaining, ["queue_tables", "no_backup"]);
+});
+
+test("writes without the lease are reported, and bring back the risk of colliding IDs", () => {
+  const observed = checkProxy({ lease: { use: "exclusive", writesOutside: 2 } } as StatusReport, false);
+  assert.deepEqual(observed.unleased_writes, [{ detail: "2 commits since the node started" }]);
+  assert.deepEqual([observed.colliding_ids, observed.queue_tables], [undefined, []]);
 });
 
 test("suggests --max for a last-modified column once it has caused a conflict", async () => {

@@ -1,0 +1,25 @@
+/** Adjusts the findings to a node whose application writes under the write lease. */
+import { formatCount } from "../core/format.ts";
+import type { StatusReport } from "../state/status.ts";
+import type { Observations } from "./findings.ts";
+
+/** The risks of writing on two nodes at once, which do not arise while writes take turns. */
+const COVERED: Observations = { colliding_keys: [], contended_unique: [], counter_columns: [], duplicate_numbers: [] };
+
+/**
+ * Returns observations that replace those of the schema check.
+ * @param isConfigured whether the settings have --proxy, for a node that has not used it yet
+ */
+export function checkProxy({ proxy, lease }: StatusReport, isConfigured: boolean): Observations {
+  const isExclusive = lease?.use === "exclusive";
+  if (!isExclusive && proxy === undefined && !isConfigured) return {};
+  const outside = lease?.writesOutside ?? 0;
+  const routes = (proxy?.writingRoutes ?? []).map(({ rule }) => ({ detail: `--proxy-write "${rule}"` }));
+  return {
+    ...COVERED,
+    // Any insert can collide, so a single writer without the lease brings this risk back.
+    ...outside === 0 && { colliding_ids: [] },
+    ...isExclusive ? { application_ids: [], queue_tables: [] } : { writing_reads: routes },
+    unleased_writes: outside === 0 ? [] : [{ detail: `${formatCount(outside, "commit")} since the node started` }],
+  };
+}
