@@ -136,6 +136,10 @@ function leaseCard({ holder, use, queue, acquired, waitSeconds, rewinds, rewindi
     ["writes outside it", writesOutside.toLocaleString("en"), writesOutside > 0 ? "warn" : undefined],
   ])], "card");
 }
+function proxyCard({ requests }) {
+  const row = ([outcome, total]) => [outcome, total.toLocaleString("en"), outcome === "unknown" && total > 0 ? "warn" : undefined];
+  return element("div", [list(Object.entries(requests).map(row))], "card");
+}
 const CONFLICT_DESCRIPTIONS = {
   "insert/insert": "two nodes inserted rows with the same ID",
   "update/update": "two nodes updated the same row",
@@ -211,6 +215,7 @@ function render({ report, nodes, conflicts, events, snapshots, ready }) {
   section("warnings", "Warnings (marmot doctor)", findings("warning"));
   section("nodes", "Nodes", nodes.map((node) => nodeCard(node, report.node)));
   section("lease", "Write lease", report.lease === undefined ? [] : [leaseCard(report.lease, nodes, report.node)]);
+  section("proxy", "Proxy requests", report.proxy === undefined ? [] : [proxyCard(report.proxy)]);
   const busy = report.rows.toSorted((a, b) => b.in + b.out - a.in - a.out).slice(0, 8);
   const rows = busy.map((row) => [row.table, row.in.toLocaleString("en"), row.out.toLocaleString("en")]);
   section("rows", "Rows per second", [rateCard(), ...rows.length === 0 ? [] : [tableCard(["total since startup", "received", "sent"], rows)]]);
@@ -256,6 +261,7 @@ export const DASHBOARD_HTML = `<!doctype html>
 <section id="risks"></section>
 <section id="nodes"></section>
 <section id="lease"></section>
+<section id="proxy"></section>
 <section id="rows"></section>
 <section id="conflicts"></section>
 <section id="warnings"></section>

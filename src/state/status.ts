@@ -254,6 +254,7 @@ function buildReport<T>(
   const place = findDatabase(dbPath, false);
   const running = isRunning(place);
   const last = readStatusFile(place);
+  const proxy = readProxyReport(place);
   const [stored, extra] = readStoredStatus(place, busyTimeoutMs, count, (db) => readExtra(db, last?.shards ?? []));
   const isCurrent = running && last !== undefined && last.ended !== true;
   return [{
@@ -275,7 +276,7 @@ function buildReport<T>(
     conflicts: stored.conflicts,
     restored: stored.restored,
     diskFull: findFullDisk(place),
-    proxy: readProxyReport(place),
+    ...proxy && { proxy },
     verified: readVerifyFile(place).last,
     problems: isCurrent ? last.problems ?? [] : [],
     events: last?.events ?? [],
