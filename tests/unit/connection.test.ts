@@ -51,3 +51,18 @@ test("blocking writers allows nested reads and keeps other connections' snapshot
   app.close();
   db.close();
 });
+
+test("iterating over a locked table fails instead of returning no rows, and releases its lock", async () => {
+  await using folder = await tempFolder();
+  using app = new DatabaseSync(folder.file("app.db"));
+  app.exec("CREATE TABLE t(v); INSERT INTO t VALUES (1), (2)");
+  using db = openDatabase(folder.file("app.db"));
+  const select = db.prepare("SELECT v FROM t WHERE v > ?");
+  assert.deepEqual([...select.iterate(2n)], []);
+  const [first] = select.iterate(0n);
+  assert.deepEqual(first, [1n]);
+  app.exec("BEGIN EXCLUSIVE");
+  assert.throws(() => [...select.iterate(0n)], (error) => sqliteProblem(error) === "busy");
+  app.exec("COMMIT");
+  assert.deepEqual([...select.iterate(0n)], [[1n], [2n]]);
+});

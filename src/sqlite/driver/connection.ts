@@ -97,6 +97,7 @@ function createDispatcher(
 class NodeSqliteDatabase implements Database {
   beforeCommit: (() => void) | undefined;
   private readonly functions = new Map<string, Implementation>();
+  private selectOneRow: StatementSync | undefined;
   readonly walGuard: ReaderWalGuard;
 
   constructor(readonly path: string, readonly inode: bigint, private readonly db: DatabaseSync) {
@@ -111,8 +112,18 @@ class NodeSqliteDatabase implements Database {
     const statement = this.db.prepare(sql);
     statement.setReadBigInts(true);
     statement.setReturnArrays(true);
-    return new NodeStatement(statement);
+    return new NodeStatement(statement, this.takeReadLock);
   }
+
+  /** Takes the read lock, and returns the function that releases it unless another statement has taken it too. */
+  private readonly takeReadLock = (): () => void => {
+    this.selectOneRow ??= this.db.prepare("SELECT EXISTS (SELECT 1 FROM sqlite_schema)");
+    const rows = this.selectOneRow.iterate();
+    if (!rows.next().done) return () => void rows.return?.();
+    // Repeat the query to get its error.
+    this.selectOneRow.get();
+    throw new BusyError("database is locked");
+  };
 
   exec(sql: string): void {
     this.db.exec(sql);
@@ -146,7 +157,7 @@ class NodeSqliteDatabase implements Database {
 }
 
 class NodeStatement implements Statement {
-  constructor(private readonly statement: StatementSync) {}
+  constructor(private readonly statement: StatementSync, private readonly takeReadLock: () => () => void) {}
 
   run(...params: DriverValue[]): number {
     return Number(this.statement.run(...params as SQLInputValue[]).changes);
@@ -160,8 +171,18 @@ class NodeStatement implements Statement {
     return this.statement.all(...params as SQLInputValue[]) as unknown as Row[];
   }
 
-  iterate(...params: DriverValue[]): Iterable<Row> {
-    return this.statement.iterate(...params as SQLInputValue[]) as unknown as Iterable<Row>;
+  /** Deno ends an iteration silently on an error. Without the lock, a locked table would appear to be empty. */
+  *iterate(...params: DriverValue[]): Iterable<Row> {
+    let release: (() => void) | undefined = this.takeReadLock();
+    try {
+      for (const row of this.statement.iterate(...params as SQLInputValue[])) {
+        release?.();
+        release = undefined;
+        yield row as unknown as Row;
+      }
+    } finally {
+      release?.();
+    }
   }
 }
 
@@ -210,6 +231,15 @@ export function sqliteProblem(error: unknown): SqliteProblem {
   if (code === SQLITE_CORRUPT_VTAB) return "other";
   if (typeof code === "number") return PROBLEMS_BY_CODE.get(code & 0xff) ?? "other";
   return PROBLEMS_BY_MESSAGE.find(([pattern]) => pattern.test(error.message))?.[1] ?? "other";
+}
+
+/**
+ * Returns true if SQLite rejected a statement because of its text, its values or the schema. This excludes conditions of
+ * the file, such as a lock or a full disk, and errors that do not come from SQLite.
+ */
+export function isStatementRejected(error: unknown): error is Error {
+  const isSqliteError = error instanceof Error && (error as { code?: unknown }).code === "ERR_SQLITE_ERROR";
+  return isSqliteError && sqliteProblem(error) === "other";
 }
 
 /** Returns a user-facing explanation of why a row could not be written. */
@@ -293,8 +323,7 @@ export function tryInSavepoint(db: Database, body: () => void): Error | undefine
   try {
     body();
   } catch (error) {
-    const isSqliteError = error instanceof Error && (error as { code?: unknown }).code === "ERR_SQLITE_ERROR";
-    if (!isSqliteError || sqliteProblem(error) !== "other") throw error;
+    if (!isStatementRejected(error)) throw error;
     db.exec("ROLLBACK TO refusal");
     db.exec("RELEASE refusal");
     return error;
