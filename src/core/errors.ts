@@ -68,6 +68,11 @@ export class IdentityConflictError extends MarmotError {
   }
 }
 
+/** Throws if an invariant of Marmot's own code does not hold. These checks also run in production. */
+export function assertInvariant(condition: boolean, invariant: string): asserts condition {
+  if (!condition) throw new Error(`violated invariant: ${invariant}`);
+}
+
 /** Returns the message of a thrown value, which need not be an `Error`. */
 export function errorMessage(error: unknown): string {
   return error instanceof Error ? error.message : String(error);

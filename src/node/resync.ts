@@ -267,7 +267,9 @@ export class Resync {
         batch.push(frame);
         if (!last) continue;
         for (const batchFrame of batch) {
-          for (const [log, { seqs }] of new LocalEntries(engine.mapping, batchFrame).logs) work.acknowledge(log, seqs);
+          for (const [log, { seqs }] of new LocalEntries(engine.mapping, batchFrame).logs) {
+            work.discardEntries(log, seqs);
+          }
         }
         batch = [];
       }

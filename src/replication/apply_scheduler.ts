@@ -12,6 +12,7 @@ import { AckBatcher, chooseLimits, computeNextStart, LagEstimator, OVERDUE_LIMIT
 import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { type CaptureScheduler, OLDER_COPY_REASON } from "./capture_scheduler.ts";
 import type { Engine } from "./engine.ts";
+import { ShardFailures } from "./step_errors.ts";
 import type { Subscriber } from "./stream/subscriber.ts";
 
 /** Apply transactions that take longer than this are logged. */
@@ -36,6 +37,7 @@ export class ApplyScheduler {
   private readonly ackBatcher = new AckBatcher();
   private readonly lag = new LagEstimator();
   private readonly delays: ApplyDelayMonitor;
+  private readonly failures = new ShardFailures();
   private applyAfter = 0;
   /** True if time that was lost waiting for the lock has canceled the pause after the last transaction. */
   private hasCredit = false;
@@ -65,16 +67,17 @@ export class ApplyScheduler {
   /** Runs at most one transaction. Returns 0 if it did, and otherwise the time to wait. */
   private applyNext(subscribers: readonly Subscriber[]): number {
     const { runtime: { clock, log }, engine, commits, windows, metadataBackup, capture } = this.options;
-    const queues = rotateQueues(subscribers.map(({ queue }) => queue), this.nextShard);
-    const [first] = queues.keys();
     const start = clock.now();
+    const queues = rotateQueues(this.failures.selectQueues(subscribers, start), this.nextShard);
+    const [first] = queues.keys();
     if (first === undefined) return Infinity;
     const delay = this.delayMs(queues, start);
     if (delay > 0) return delay;
     this.nextShard = first + 1;
     const lagMs = this.lag.measureLagMs(start, queues);
     const limits = chooseLimits(commits.isWriting(start), lagMs);
-    const result = windows.tryRun((isUnthrottled) => engine.applyNext(queues, isUnthrottled ? OVERDUE_LIMITS : limits));
+    const apply = (isUnthrottled: boolean) => engine.applyNext(queues, isUnthrottled ? OVERDUE_LIMITS : limits);
+    const result = this.failures.guard(subscribers, [...queues.keys()], start, () => windows.tryRun(apply));
     if (result === undefined) return windows.retryDelayMs;
     if (result.kind === "replaced") throw new ReplacedError(OLDER_COPY_REASON);
     if (result.kind !== "applied") {

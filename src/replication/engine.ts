@@ -4,7 +4,7 @@
  */
 import { AckWaiters } from "./ack_waiters.ts";
 import { InstallLogger } from "./event_logging.ts";
-import type { RowCounters } from "./apply/row_counters.ts";
+import type { RowCounters } from "./apply/transaction.ts";
 import { Applier, type ApplyResult } from "./apply/applier.ts";
 import { type ApplyLimits, IDLE_LIMITS } from "./apply/throttle.ts";
 import type { ShardQueues } from "./apply/shard_queues.ts";

@@ -54,7 +54,7 @@ export class StatusReporter {
     const { engine, link } = this.options;
     const [subscriber, publisher] = [link.subscribers[shard]!, engine.publishers[shard]!];
     const stream = link.broker!.streams[shard]!;
-    const causes = [subscriber.stopped, subscriber.failing, publisher.failing];
+    const causes = [subscriber.stopped, subscriber.applyFailed, subscriber.failing, publisher.failing];
     const stopped = causes.find(({ reason }) => reason !== undefined)?.reason ?? null;
     const cursor = engine.resumePoint(shard).cursor.sequence;
     const state = link.streamStates.get(stream);

@@ -67,3 +67,28 @@ function toBytes(value: SqlValue): Uint8Array {
 export function larger(a: SqlValue, b: SqlValue): SqlValue {
   return isLarger(b, a) ? b : a;
 }
+
+/** The combined effect of patches on a column. If `isRaised`, a larger existing value stays. */
+export interface PatchedColumn {
+  readonly value: SqlValue;
+  readonly isRaised: boolean;
+}
+
+/** The effect of a row's patches, by column index. */
+export type PatchedColumns = ReadonlyMap<number, PatchedColumn>;
+
+/** Returns the effect of two consecutive patches on one column. */
+export function composePatches(older: PatchedColumn | undefined, newer: PatchedColumn): PatchedColumn {
+  if (older === undefined || !newer.isRaised) return newer;
+  return { value: larger(older.value, newer.value), isRaised: older.isRaised };
+}
+
+/** Returns the effect of two consecutive series of patches on one row. */
+export function composeColumns(
+  older: PatchedColumns | undefined,
+  newer: PatchedColumns | undefined,
+): PatchedColumns | undefined {
+  if (newer === undefined || older === undefined) return newer ?? older;
+  const composed = [...newer].map(([column, patch]) => [column, composePatches(older.get(column), patch)] as const);
+  return new Map([...older, ...composed]);
+}

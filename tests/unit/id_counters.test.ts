@@ -1,6 +1,7 @@
 /** Tests that the ID counters of idle tables cause no work, and are still corrected when they change. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { applyChanges } from "../../src/replication/apply/pipeline.ts";
 import { OP_INSERT } from "../../src/wire/change.ts";
 import { type CoreMember, corePair } from "../harness/core_pair.ts";
 import { StatementLog } from "../harness/statement_log.ts";
@@ -85,7 +86,7 @@ test("corrects a counter that the application sets back to its value before an a
   const target = b.node.mapping.resolve(b.node.mapping.logs.get("t1")!.shape);
   assert.ok(target.kind === "write");
   const row = { op: OP_INSERT, seq: 0, stamp: 0n, values: [2_100n, null] } as const;
-  assert.ok(b.node.applier.applyOutOfBand((tx) => tx.applyChanges([row], target.local, target.mapping)));
+  assert.ok(b.node.applier.applyOutOfBand((tx) => applyChanges(tx, [row], target, { kind: "own", node: "", time: 0 })));
   settleCounters(b);
   b.run(`UPDATE sqlite_sequence SET seq = ${BLOCK - 1}`);
   assert.ok(b.node.ids.checkCounters());

@@ -1,6 +1,7 @@
 /** Tests the allocation of ID partitions and the IDs that a node generates within its partition. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { applyChanges } from "../../src/replication/apply/pipeline.ts";
 import type { Registry } from "../../src/core/broker_interface.ts";
 import { IdAllocator } from "../../src/cluster/id_allocator.ts";
 import type { Clock, Runtime } from "../../src/core/runtime_interface.ts";
@@ -219,7 +220,9 @@ test("keeps IDs in the node's partition after a resync writes another node's row
   const target = node.mapping.resolve(node.mapping.logs.get("t")!.shape);
   assert.ok(target.kind === "write");
   const row = { op: OP_INSERT, seq: 0, stamp: 0n, values: [2100n, null] } as const;
-  assert.ok(node.applier.applyOutOfBand((work) => work.applyChanges([row], target.local, target.mapping)));
+  assert.ok(
+    node.applier.applyOutOfBand((work) => applyChanges(work, [row], target, { kind: "own", node: "", time: 0 })),
+  );
   app.exec("INSERT INTO t(v) VALUES ('next')");
   assert.deepEqual(pair.b.rows("SELECT id FROM t"), [[2100], [3000]]);
 });

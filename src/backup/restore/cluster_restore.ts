@@ -3,7 +3,7 @@
  * replicate as ordinary changes and supersede earlier writes on other nodes. Tables are compared without a lock, and
  * rows that change during the comparison are rechecked under the write lock.
  */
-import { applyChanges } from "../../replication/apply/row_applier.ts";
+import { overwriteRows } from "../../replication/apply/pipeline.ts";
 import { columnIndexes, DiffSource, diffTable, haveSameSchema, isEqual } from "../../replication/repair/table_diff.ts";
 import { type ColumnMapping, type LocalTable, TableMapping } from "../../replication/apply/table_mapping.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
@@ -244,7 +244,7 @@ export class ClusterRestore {
       const changes = this.computeChanges(pair);
       lastSeqByTable.set(name, 0);
       if (changes.length === 0) continue;
-      applyChanges(changes, pair.local, pair.mapping, undefined, () => {});
+      overwriteRows(changes, pair.local, pair.mapping);
       for (const change of changes) pair.entries.add(change);
       lastSeqByTable.set(name, pair.local.log.highest());
       changed.set(pair.liveTable.name, changes.length);

@@ -16,7 +16,7 @@ import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { DATABASE_FILE_SUFFIXES, isRunning, toCommandError } from "../../state/data_directory.ts";
 import { withProgress } from "../../core/progress.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
-import { openDatabase, sqliteProblem } from "../../sqlite/driver/connection.ts";
+import { isStatementRejected, openDatabase, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { switchToWal } from "../../sqlite/driver/pragmas.ts";
 import { checkIntegrity, disableWal, eraseInternalTables } from "../../sqlite/copy/finalize_restore.ts";
 import type { Store } from "../../core/store_interface.ts";
@@ -186,7 +186,7 @@ async function requireIntegrity(
   signal: AbortSignal,
 ): Promise<void> {
   const found = await checkIntegrity(path, signal).catch((error) => {
-    if (sqliteProblem(error) !== "other") throw error;
+    if (!isStatementRejected(error)) throw error;
     log.warn(UNCHECKED_WARNING, { reason: errorMessage(error) });
     return [];
   });

@@ -7,8 +7,10 @@ import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { TableChanges } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { ConflictRecorder } from "./conflict_recorder.ts";
-import type { ControlEvent } from "./control_events.ts";
-import { decodeItems, type FrameItem } from "./frame_items.ts";
+import { assertInvariant } from "../../core/errors.ts";
+import { type ControlEvent, decodeItems, type FrameItem } from "./control_messages.ts";
+import { applyChanges } from "./pipeline.ts";
+import type { ChangeOrigin } from "./precedence.ts";
 import { RepairMessageHandler } from "./repair_messages.ts";
 import type { LocalEntries } from "./acknowledgements.ts";
 import { type ApplyLimits, IDLE_LIMITS } from "./throttle.ts";
@@ -18,13 +20,12 @@ import type { Clock } from "../../core/runtime_interface.ts";
 import type { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { type Cursor, CursorStore, readPartiallyAppliedShards } from "../../sqlite/metadata/cursors.ts";
-import { RowRejectedError } from "./row_applier.ts";
+import { RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import type { TableMapping } from "./table_mapping.ts";
-import { RowCounters } from "./row_counters.ts";
-import { ApplyTransaction, ShardProgress } from "./transaction.ts";
+import { ApplyTransaction, RowCounters, ShardProgress } from "./transaction.ts";
 import { type NotAppliedListener, ParkedTables } from "./parked_tables.ts";
 import { PendingUpdates } from "./pending_updates.ts";
 
@@ -192,6 +193,8 @@ export class Applier {
       const needsPreparation = !message.needsDecoding && this.preparer.mustDecodeAll(message.shard) &&
         completesBatch(message.delivery);
       if (tx.shards.size > 0 && (isOutOfTime || needsPreparation)) return;
+      const cursor = (progress.last ?? this.cursor(message.shard)).sequence;
+      assertInvariant(message.delivery.sequence > cursor, "a cursor only advances");
       if (!this.applyMessage(message, tx, progress, lockedAt)) return;
       tx.advance(message.shard, progress, message.delivery);
       if (tx.mustCommit) return;
@@ -230,7 +233,13 @@ export class Applier {
       this.cursors.storePart(shard, message.origin, message);
       return true;
     }
-    let [appliedFrames, part] = [0, undefined as bigint | undefined];
+    // The first parts of a partially applied batch have been deleted.
+    if (message.part > 1 && !this.partialShards.has(shard)) {
+      const isWhole = this.cursors.countParts(shard, message.origin) === message.part - 1;
+      assertInvariant(isWhole, "a batch is applied only with all of its parts");
+    }
+    let appliedFrames = 0;
+    let part: bigint | undefined;
     for (const frame of this.cursors.readBatchFrames(shard, message)) {
       if (part !== undefined && (appliedFrames === frames.length || this.wouldExceedMaxLock(lockedAt, appliedFrames))) {
         tx.split = { shard, delivery, part };
@@ -263,7 +272,7 @@ export class Applier {
     if (localEntries !== undefined) this.checkAddedColumns(items, localEntries, tx);
     for (const [log, { seqs }] of localEntries?.logs ?? []) {
       tx.updates.checkAcknowledged(log, seqs, localEntries!.withdrawn.get(log) ?? []);
-      tx.acknowledge(log, seqs);
+      tx.acknowledge(log, seqs, delivery);
     }
     for (const item of items) {
       if ("changes" in item) repairs.trackChanges(shard, message.origin, sequence, item.changes, mapping);
@@ -314,7 +323,6 @@ export class Applier {
   ): void {
     this.mapping.installed.ids?.observeIds(changes);
     const target = this.mapping.resolve(changes);
-    const isOwn = origin === this.options.nodeId;
     const runs = localEntries?.splitIntoRuns(changes) ??
       [{ changes: changes.changes, wasPending: false, isInTable: false }];
     for (const { changes: rows, wasPending, isInTable } of runs) {
@@ -322,26 +330,31 @@ export class Applier {
       if (this.parkedTables.parkIfNeeded(run, target, origin, wasPending)) continue;
       if (target.kind === "skip") {
         this.parkedTables.reportSkipped(changes.table, target.reason);
-        if (target.isConflict) this.conflictRecorder.recordSkipped(run, { origin, time });
+        if (target.isConflict) this.conflictRecorder.recordSkipped(run, { node: origin, time });
       } else if (target.kind === "write" && !isInTable) {
-        // The application has seen this node's entries and repair ranges, but not the changes that a rollback undid.
         const isReplayed = localEntries !== undefined && !wasPending;
-        const source = { origin, time, isReplayed, precedesRows: this.precedesRows(shard, sequence) };
-        tx.applyChanges(rows, target.local, target.mapping, isOwn && !isReplayed ? undefined : source);
+        applyChanges(tx, rows, target, {
+          kind: this.classifyOrigin(origin, isReplayed, shard, sequence),
+          node: origin,
+          time,
+        });
       }
     }
   }
 
-  /** See `ChangeSource.precedesRows`. The rest of a partially applied batch is not in the tables yet. */
-  private precedesRows(shard: number, sequence: number): boolean {
+  /** @param isReplayed true for this node's own change that has no pending entry */
+  private classifyOrigin(origin: string, isReplayed: boolean, shard: number, sequence: number): ChangeOrigin["kind"] {
+    if (origin === this.options.nodeId && !isReplayed) return "own";
     const ahead = this.cursors.ahead.get(shard)?.sequence ?? 0;
-    return sequence < ahead || sequence === ahead && !this.partialShards.has(shard);
+    // The rest of a partially applied batch is not in the tables yet.
+    if (sequence < ahead || sequence === ahead && !this.partialShards.has(shard)) return "catch-up";
+    return isReplayed ? "replayed" : "remote";
   }
 
   /**
    * Runs `body` in a write transaction, unless the schema or the database file has changed. Rows, ID counters, cursors and
    * acknowledgements commit together, and the in-memory state is updated after the commit.
-   * @param body may return an obstacle, but only before it has written anything
+   * @param body may return a reason to abort, but only before it has written anything
    */
   private runTransaction(
     lockAttempts: number,

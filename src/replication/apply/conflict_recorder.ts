@@ -22,10 +22,10 @@ import {
   type TableChanges,
 } from "../../wire/change.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
+import { computeRowDigest } from "../../wire/row_digest.ts";
 import { hashKey } from "../../wire/row_key.ts";
 import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
-import type { ChangeSource, Winner } from "./parked_conflicts.ts";
-import { describeSkippedChange } from "./skipped_changes.ts";
+import type { ChangeSource } from "./precedence.ts";
 
 /** The minimum interval between checks for a restore check row, which a command writes to the conflict log. */
 const POLL_INTERVAL_MS = 1_000;
@@ -43,6 +43,22 @@ interface MessageIdentity {
   readonly origin: string;
   readonly epoch: number;
   readonly base: number;
+}
+
+/** The local change that conflicts with a remote change. */
+export interface Rival {
+  /** The remote operation. On either side, an insert followed by updates counts as an insert. */
+  readonly remoteOp: Op;
+  /** The local operation, or undefined if it affected another row with the same UNIQUE value. */
+  readonly localOp: Op | undefined;
+  /** The number of the local entry. */
+  readonly seq: number | undefined;
+  /** The local row in table column order, or undefined if it was deleted. */
+  readonly row: readonly SqlValue[] | undefined;
+  /** The row was not kept in memory because no conflict log can hold that many. The conflict counts as dropped. */
+  readonly isRowOmitted?: boolean;
+  /** The local change is a patch that follows a remote delete. It has no effect, so the roles are reversed. */
+  readonly isLocalLoser?: boolean;
 }
 
 /** The two rows of a conflict, in table column order. A row is undefined if it was deleted. */
@@ -80,6 +96,8 @@ export class ConflictRecorder {
   readonly store: ConflictStore;
   /** Conflicts by kind since the last call of `takeCounts`, including dropped conflicts. */
   private counts = new Map<ConflictKind, number>();
+  /** The current transaction's conflicts by kind. A rollback discards them, because the retry finds them again. */
+  private readonly newCounts = new Map<ConflictKind, number>();
   private readonly budget: Budget = { entries: 0, bytes: 0, isMeasured: false, recorded: new Map() };
   /** Conflicts of the current transaction that did not fit, and the time of the last one. */
   private dropped = { count: 0, time: 0 };
@@ -105,11 +123,13 @@ export class ConflictRecorder {
     budget.entries -= budget.recorded.size;
     budget.recorded.clear();
     budget.isMeasured = false;
+    this.newCounts.clear();
     this.dropped = { count: 0, time: 0 };
   }
 
   /** Stores the number of dropped conflicts. Must be called before the apply transaction commits. */
   finish(): void {
+    for (const [kind, count] of this.newCounts) addCount(this.counts, kind, count);
     const { count, time } = this.dropped;
     if (count > 0) {
       this.store.addDropped(this.nodeId, count, time);
@@ -191,7 +211,7 @@ export class ConflictRecorder {
   recordConflict(
     change: Change,
     key: readonly SqlValue[],
-    { remoteOp, localOp, seq, row: winner, isRowOmitted, isLocalLoser }: Winner,
+    { remoteOp, localOp, seq, row: winner, isRowOmitted, isLocalLoser }: Rival,
     source: ChangeSource,
     local: LocalTable,
     mapping: ColumnMapping,
@@ -209,7 +229,7 @@ export class ConflictRecorder {
     if (hasRoom && remoteOp === OP_INSERT && localOp === OP_UPDATE && local.log.hasRecentInsert(seq!)) {
       kind = "insert/insert";
     }
-    this.counts.set(kind, (this.counts.get(kind) ?? 0) + 1);
+    addCount(this.newCounts, kind);
     if (!hasRoom) return this.countDropped(source);
     const mergedRow = change.op === OP_DELETE
       ? undefined
@@ -231,7 +251,7 @@ export class ConflictRecorder {
   ): void {
     if (loser === undefined || winner?.every((value, i) => isIdenticalValue(value ?? null, loser[i]!))) return;
     const id = this.makeConflictId(local.writer.extractKey(loser), seq, local) + LOCAL_LOSER_SUFFIX;
-    this.counts.set(kind, (this.counts.get(kind) ?? 0) + 1);
+    addCount(this.newCounts, kind);
     if (!this.hasRoomFor(id)) return this.countDropped(source);
     this.writeWithinBudget(kind, {
       id,
@@ -252,10 +272,10 @@ export class ConflictRecorder {
 
   /** Records changes that do not identify local rows. This node's own changes are already in its table. */
   recordSkipped(changes: TableChanges, source: ChangeSource): void {
-    if (source.origin === this.nodeId) return;
+    if (source.node === this.nodeId) return;
     for (const change of changes.changes.filter(({ isWithdrawn }) => !isWithdrawn)) {
       const conflict = describeSkippedChange(changes, change, source, this.nodeId);
-      this.counts.set(conflict.kind, (this.counts.get(conflict.kind) ?? 0) + 1);
+      addCount(this.newCounts, conflict.kind);
       this.mayHaveUnsent = true;
       if (!this.hasRoomFor(conflict.id)) this.countDropped(source);
       else this.spendBudget(conflict.id, source, (maxBytes) => this.store.record(conflict, maxBytes));
@@ -297,11 +317,11 @@ export class ConflictRecorder {
     { removed, survivor }: { removed: readonly SqlValue[]; survivor: readonly SqlValue[] },
     time: number,
     local: LocalTable,
-  ) {
+  ): void {
     const id = this.makeConflictId(local.writer.extractKey(removed), undefined, local);
     this.writeRecord(
       "displaced",
-      { id, source: { origin: this.nodeId, time }, winner: survivor, loser: removed },
+      { id, source: { node: this.nodeId, time }, winner: survivor, loser: removed },
       local,
     );
     this.markMerged({ id, time });
@@ -331,8 +351,8 @@ export class ConflictRecorder {
       time: source.time,
       table: table.name,
       kind,
-      winnerNode: isLocalLoser ? source.origin : this.nodeId,
-      loserNode: isLocalLoser ? this.nodeId : source.origin,
+      winnerNode: isLocalLoser ? source.node : this.nodeId,
+      loserNode: isLocalLoser ? this.nodeId : source.node,
       winner: toChanges(winner),
       loser: toChanges(loser),
     }, maxBytes);
@@ -364,6 +384,10 @@ export class ConflictRecorder {
   }
 }
 
+function addCount(counts: Map<ConflictKind, number>, kind: ConflictKind, count = 1): void {
+  counts.set(kind, (counts.get(kind) ?? 0) + count);
+}
+
 /** Returns the part of a conflict ID that distinguishes entries whose number was reused after a rollback (I8). */
 function formatStamp(stamp: bigint | undefined): string {
   return stamp === undefined ? "" : String(BigInt.asUintN(64, stamp)).padStart(STAMP_DIGITS, "0").slice(-STAMP_DIGITS);
@@ -381,4 +405,34 @@ function classifyConflict(remoteOp: Op, localOp: Op | undefined): ConflictKind |
 function matchesRow({ op, values }: Change, row: readonly SqlValue[], { carried }: ColumnMapping): boolean {
   return op !== OP_DELETE &&
     carried.columns.every((column, i) => isIdenticalValue(row[column]!, values[carried.valueIndexes[i]!]!));
+}
+
+/**
+ * Returns the record for a change that identifies no local row, because the origin's table has an unrelated key. Gap
+ * repair may undo such a change on every node. An upsert is the losing row. For a delete, the key is the winning row.
+ * The ID depends only on the row's key, so the log keeps its last change, however many nodes skip it.
+ */
+function describeSkippedChange(
+  { table, columns, key, fingerprint, affinities }: TableChanges,
+  { op, values }: Change,
+  source: ChangeSource,
+  nodeId: string,
+): Conflict {
+  const isDelete = op === OP_DELETE;
+  const digest = computeRowDigest(isDelete ? values : key.map((column) => values[column]!));
+  const pickKey = (all: readonly string[]) => key.map((column) => all[column]!);
+  const shape = isDelete
+    ? { columns: pickKey(columns), key: [...key.keys()], affinities: pickKey(affinities) }
+    : { columns, key, affinities };
+  const row: TableChanges = { table, fingerprint, ...shape, changes: [{ op: OP_UPDATE, seq: 0, stamp: 0n, values }] };
+  return {
+    id: `skipped-${table}-${BigInt.asUintN(64, digest).toString(16)}`,
+    time: source.time,
+    table,
+    kind: "skipped",
+    winnerNode: nodeId,
+    loserNode: source.node,
+    winner: isDelete ? row : undefined,
+    loser: isDelete ? undefined : row,
+  };
 }

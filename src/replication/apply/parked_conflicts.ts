@@ -1,60 +1,32 @@
 /**
- * Detects conflicts among a table's parked changes. The application cannot see a parked remote change, so a later local
- * change to the same row or UNIQUE value conflicts with it. The later change wins, as it does everywhere, unless it is
- * a patch of a deleted or displaced row.
+ * Finds the pairs of concurrent changes among a table's parked changes. The application cannot see a parked remote change,
+ * so a later local change to the same row or UNIQUE value is concurrent with it, like a pending entry. precedence.ts
+ * decides whether they conflict.
  */
 import { MAX_CONFLICT_LIMIT } from "../../core/defaults.ts";
 import type { ParkedBatch, ParkedChangeStore } from "../../sqlite/metadata/parked_changes.ts";
 import { type Change, copyValue, type Op, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
-import { CHANGES_PER_STEP, computePosition } from "./parked_lookahead.ts";
+import type { Rival } from "./conflict_recorder.ts";
+import { CHANGES_PER_STEP, isAtOrAfter, type ParkedPosition } from "./parked_lookahead.ts";
+import { type ChangeKind, classifyChange, decide, UNCONTESTED } from "./precedence.ts";
+import { toRow } from "./row_writes.ts";
 import { type ColumnMapping, extractKey, type LocalTable, type TableMapping } from "./table_mapping.ts";
 import { ASSIGN } from "../../wire/patch.ts";
 
-/** The origin and time of a remote change. */
-export interface ChangeSource {
-  readonly origin: string;
-  /** Milliseconds since the Unix epoch. */
-  readonly time: number;
-  /** True if the tables may already contain later changes, as in a new clone. Local updates may then follow those. */
-  readonly precedesRows?: boolean;
-  /** True for the rows of another node's snapshot, whose origins are unknown. */
-  readonly isSnapshot?: boolean;
-  /** True for this node's own change if it had no pending entry, as after a rollback (I8). It counts as remote. */
-  readonly isReplayed?: boolean;
+/** A change with the local change that was parked after it and conflicts with it, if there is one. */
+export interface ParkedChange extends Change {
+  readonly rival?: Rival;
 }
 
-/** The local change that superseded a remote change. */
-export interface Winner {
-  /** The remote operation. On either side, an insert followed by updates counts as an insert. */
-  readonly remoteOp: Op;
-  /** The local operation, or undefined if it affected another row with the same UNIQUE value. */
-  readonly localOp: Op | undefined;
-  /** The number of the local entry. */
-  readonly seq: number | undefined;
-  /** The winning row in table column order, or undefined if it was deleted. */
-  readonly row: readonly SqlValue[] | undefined;
-  /** The row was not kept in memory because no conflict log can hold that many. The conflict counts as dropped. */
-  readonly isRowOmitted?: boolean;
-  /** The local change is a patch that follows a remote delete. It has no effect, so the roles are reversed. */
-  readonly isLocalLoser?: boolean;
-}
-
-/** The information needed to record conflicts while parked changes are applied. */
-export interface BatchConflicts {
-  /** Undefined for local changes that were pending. */
-  readonly source: ChangeSource | undefined;
-  /** Maps each superseded change to the local change that superseded it. */
-  readonly superseded: ReadonlyMap<Change, Winner>;
-  /** Finds the parked local patches that are lost if the changes displace a row. Undefined if there are none. */
-  readonly findLaterPatch: ((key: readonly SqlValue[], local: LocalTable) => LocalPatch | undefined) | undefined;
-}
+/** Finds the parked local patches that are lost if their row is displaced. */
+export type PatchFinder = (key: readonly SqlValue[], local: LocalTable) => LocalPatch | undefined;
 
 /** The latest of a row's parked local patches. */
 interface LocalPatch {
-  readonly position: number;
-  /** The position of the last whole change to the row before the first of the patches, or 0 if there is none. */
-  readonly since: number;
+  readonly position: ParkedPosition;
+  /** The position of the last whole change to the row before the first of the patches, if there is one. */
+  readonly since: ParkedPosition | undefined;
   readonly seq: number;
   /** The patched row in table column order. It is omitted once there are more than a conflict log can hold. */
   readonly row: readonly SqlValue[] | undefined;
@@ -62,7 +34,8 @@ interface LocalPatch {
 
 /** The latest remote change to a row. */
 interface RemoteChange {
-  readonly position: number;
+  readonly position: ParkedPosition;
+  readonly kind: ChangeKind;
   readonly op: Op;
   /** The row's UNIQUE values after the change, in canonical form. */
   readonly uniques: readonly string[];
@@ -77,12 +50,12 @@ export class ParkedConflicts {
    * constraint.
    */
   private readonly holders = new Map<string, Set<string>>();
-  /** Keyed by the position of the superseded change. */
-  private readonly winners = new Map<number, Winner>();
+  /** Keyed by the position of the remote change, as `formatPosition` returns it. */
+  private readonly rivals = new Map<string, Rival>();
   /** The patches that follow a row's last local whole change. Only kept for a table with UNIQUE constraints. */
   private readonly localPatches = new Map<string, LocalPatch>();
   /** The position of each row's last whole change, by any node. Only kept for a table with UNIQUE constraints. */
-  private readonly wholeChanges = new Map<string, number>();
+  private readonly wholeChanges = new Map<string, ParkedPosition>();
   /** The ID of each origin's last batch that was skipped because it does not match the local schema. */
   readonly skipped = new Map<string, bigint>();
   private lastIndexedId = 0n;
@@ -126,26 +99,21 @@ export class ParkedConflicts {
     this.lastSearchedId = newest;
   }
 
-  /**
-   * Returns the changes in a batch that a local change superseded, each with its winner.
-   * @param changes all changes to one of the batch's tables
-   */
-  findSuperseded(batch: ParkedBatch, changes: readonly Change[]): ReadonlyMap<Change, Winner> {
-    const superseded = new Map<Change, Winner>();
-    if (this.winners.size === 0) return superseded;
-    for (const [index, change] of changes.entries()) {
-      const winner = this.winners.get(computePosition(batch, index, changes.length));
-      if (winner !== undefined) superseded.set(change, winner);
-    }
-    return superseded;
+  /** Returns a batch's changes with their rivals. */
+  addRivals(batch: ParkedBatch, changes: readonly Change[]): readonly ParkedChange[] {
+    if (this.rivals.size === 0) return changes;
+    return changes.map((change, index) => {
+      const rival = this.rivals.get(formatPosition({ batch: batch.id, index }));
+      return rival === undefined ? change : { ...change, rival };
+    });
   }
 
-  /** Returns `BatchConflicts.findLaterPatch` for the changes that end before `position`. */
-  createPatchFinder(position: number): BatchConflicts["findLaterPatch"] {
+  /** Returns the finder for the changes that end before `next`, or undefined if no local patch is parked. */
+  createPatchFinder(next: ParkedPosition): PatchFinder | undefined {
     if (this.localPatches.size === 0) return undefined;
     return (key, { table }) => {
       const patch = this.localPatches.get(serializeKey(key, table.collations));
-      return patch !== undefined && patch.since < position && position <= patch.position ? patch : undefined;
+      return isAtOrAfter(patch?.position, next) && !isAtOrAfter(patch?.since, next) ? patch : undefined;
     };
   }
 
@@ -166,7 +134,7 @@ export class ParkedConflicts {
       for (const [index, change] of changes.entries()) {
         if (change.isWithdrawn) continue;
         const row = serializeKey(extractKey(change, mapping), local.table.collations);
-        const position = computePosition(batch, index, changes.length);
+        const position = { batch: batch.id, index };
         if (batch.wasPending) this.indexLocalChange(change, row, local, mapping);
         else this.indexRemoteChange(change, row, position, local, mapping);
         if (local.table.uniques.length === 0) continue;
@@ -179,8 +147,14 @@ export class ParkedConflicts {
     return count;
   }
 
-  private indexLocalPatch(change: Change, row: string, position: number, local: LocalTable, mapping: ColumnMapping) {
-    const since = this.localPatches.get(row)?.since ?? this.wholeChanges.get(row) ?? 0;
+  private indexLocalPatch(
+    change: Change,
+    row: string,
+    position: ParkedPosition,
+    local: LocalTable,
+    mapping: ColumnMapping,
+  ) {
+    const { since } = this.localPatches.get(row) ?? { since: this.wholeChanges.get(row) };
     const values = this.localPatches.size < MAX_CONFLICT_LIMIT ? computeRow(change, local, mapping) : undefined;
     const patch = { position, since, seq: change.seq, row: values?.map((value) => copyValue(value ?? null)) };
     this.localPatches.set(row, patch);
@@ -189,7 +163,7 @@ export class ParkedConflicts {
   private indexRemoteChange(
     change: Change,
     row: string,
-    position: number,
+    position: ParkedPosition,
     local: LocalTable,
     mapping: ColumnMapping,
   ): void {
@@ -198,12 +172,12 @@ export class ParkedConflicts {
       // The row keeps its UNIQUE values, and still counts as inserted or deleted if an earlier parked change did that.
       const isWhole = previous !== undefined && previous.assigned === undefined;
       const assigned = listAssignedColumns(change, mapping);
-      if (!isWhole) this.remoteChanges.set(row, { position, op: OP_UPDATE, uniques: [], assigned });
+      if (!isWhole) this.remoteChanges.set(row, { position, kind: "patch", op: OP_UPDATE, uniques: [], assigned });
       return;
     }
-    const winner = previous && this.winners.get(previous.position);
+    const rival = previous && this.getRival(previous);
     // This change brings a displaced row back, so its displacement is no longer a conflict.
-    if (winner !== undefined && winner.localOp === undefined) this.winners.delete(previous!.position);
+    if (rival !== undefined && rival.localOp === undefined) this.rivals.delete(formatPosition(previous!.position));
     this.removeRow(row);
     const newRow = local.table.uniques.length === 0 ? undefined : computeRow(change, local, mapping);
     const uniques = local.pending.encodeUniqueValues(newRow);
@@ -214,7 +188,8 @@ export class ParkedConflicts {
     }
     this.remoteChanges.set(row, {
       position,
-      op: winner === undefined ? combineOps(previous?.op, change.op) : change.op,
+      kind: classifyChange(change),
+      op: rival === undefined ? combineOps(previous?.op, change.op) : change.op,
       uniques,
     });
   }
@@ -224,34 +199,46 @@ export class ParkedConflicts {
     const previous = this.remoteChanges.get(row);
     if (previous === undefined && local.table.uniques.length === 0) return;
     const assigned = listAssignedColumns(change, mapping);
-    if (assigned !== undefined && previous?.op === OP_DELETE) {
-      // An earlier local change may have brought the row back.
-      const existing = this.winners.get(previous.position);
-      if (existing !== undefined && !existing.isLocalLoser) return;
-      return this.setWinner(previous.position, describeLostPatch(seq, computeRow(change, local, mapping)!));
-    }
-    if (assigned !== undefined && !assigned.some((column) => previous?.assigned?.includes(column))) return;
     const newRow = computeRow(change, local, mapping);
-    const displaced = local.pending.encodeUniqueValues(newRow, mapping.displaces)
-      .flatMap((name) => [...this.holders.get(name) ?? []])
-      .filter((holder) => holder !== row);
-    if (previous === undefined && displaced.length === 0) return;
-    const winner = { seq, row: newRow?.map((value) => copyValue(value ?? null)) };
-    if (previous !== undefined) {
-      const localOp = combineOps(this.winners.get(previous.position)?.localOp, op);
-      this.setWinner(previous.position, { ...winner, remoteOp: previous.op, localOp });
+    const describe = () => ({ seq, row: newRow?.map((value) => copyValue(value ?? null)) });
+    const conflict = previous && decide(previous.kind, "parked", {
+      ...UNCONTESTED,
+      pending: assigned !== undefined ? "patches" : op === OP_UPDATE ? "update" : "insert or delete",
+      // Without its before-image, a patch does not show which values a remote whole row has changed.
+      isOverridden: assigned?.some((column) => previous.assigned?.includes(column)) === true,
+      // An earlier local change may have brought a deleted row back.
+      parkedRival: previous.kind === "delete" && this.getRival(previous)?.isLocalLoser === false ? "won" : "none",
+    }).conflict;
+    if (previous !== undefined && conflict !== undefined && conflict !== "parked rival") {
+      const localOp = combineOps(this.getRival(previous)?.localOp, op);
+      this.setRival(previous, {
+        ...describe(),
+        remoteOp: previous.op,
+        localOp,
+        isLocalLoser: conflict === "updates lost",
+      });
       this.releaseUniqueValues(row, previous);
     }
-    for (const holder of displaced) {
-      const { position, op: remoteOp } = this.remoteChanges.get(holder)!;
-      this.setWinner(position, { ...winner, remoteOp, localOp: undefined });
+    // A patch takes no UNIQUE values.
+    if (assigned !== undefined) return;
+    for (const name of local.pending.encodeUniqueValues(newRow, mapping.displaces)) {
+      for (const holder of this.holders.get(name) ?? []) {
+        const displaced = this.remoteChanges.get(holder)!;
+        if (holder !== row) {
+          this.setRival(displaced, { ...describe(), remoteOp: displaced.op, localOp: undefined, isLocalLoser: false });
+        }
+      }
     }
   }
 
-  private setWinner(position: number, winner: Winner): void {
-    const existing = this.winners.get(position);
-    const isRowOmitted = existing === undefined ? this.winners.size >= MAX_CONFLICT_LIMIT : existing.isRowOmitted;
-    this.winners.set(position, isRowOmitted ? { ...winner, row: undefined, isRowOmitted } : winner);
+  private getRival({ position }: RemoteChange): Rival | undefined {
+    return this.rivals.get(formatPosition(position));
+  }
+
+  private setRival(change: RemoteChange, rival: Rival): void {
+    const existing = this.getRival(change);
+    const isRowOmitted = existing === undefined ? this.rivals.size >= MAX_CONFLICT_LIMIT : existing.isRowOmitted;
+    this.rivals.set(formatPosition(change.position), isRowOmitted ? { ...rival, row: undefined, isRowOmitted } : rival);
   }
 
   private removeRow(row: string): void {
@@ -265,10 +252,8 @@ export class ParkedConflicts {
   }
 }
 
-/** Describes the local entry `seq`, a patch that produced `row` but loses to a remote delete. */
-export function describeLostPatch(seq: number, row: readonly (SqlValue | undefined)[]): Winner {
-  const values = row.map((value) => copyValue(value ?? null));
-  return { remoteOp: OP_DELETE, localOp: OP_UPDATE, seq, row: values, isLocalLoser: true };
+function formatPosition({ batch, index }: ParkedPosition): string {
+  return `${batch}:${index}`;
 }
 
 /** Returns the local columns that a patch assigns, or undefined for any other change. */
@@ -282,13 +267,7 @@ function combineOps(first: Op | undefined, second: Op): Op {
 }
 
 /** Returns the row that a change produces, in table column order, or undefined for a delete. */
-function computeRow(
-  change: Change,
-  { table, writer }: LocalTable,
-  mapping: ColumnMapping,
-): (SqlValue | undefined)[] | undefined {
+function computeRow(change: Change, local: LocalTable, mapping: ColumnMapping): (SqlValue | undefined)[] | undefined {
   if (change.op === OP_DELETE) return undefined;
-  const hasAllColumns = mapping.carried.columns.length === table.columns.length;
-  const previous = hasAllColumns ? undefined : writer.read(extractKey(change, mapping));
-  return writer.mergeRow(previous, mapping.carried, change.values);
+  return toRow(local, { key: extractKey(change, mapping), carried: mapping.carried, values: change.values });
 }

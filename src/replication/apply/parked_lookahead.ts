@@ -7,16 +7,42 @@ import { type CarriedColumns, isUniqueViolation } from "../../sqlite/writer/row_
 import type { ParkedBatch, ParkedChangeStore } from "../../sqlite/metadata/parked_changes.ts";
 import { type Change, copyValue, OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
-import { composePatches, type DeferredRow, type NewerChanges, type PatchedColumns } from "./row_applier.ts";
+import type { NewerChanges } from "./pending_rows.ts";
 import { type ApplyTarget, extractKey, type LocalTable, type TableMapping } from "./table_mapping.ts";
-import { KEEP, larger, RAISE } from "../../wire/patch.ts";
+import { composeColumns, composePatches, KEEP, larger, type PatchedColumns, RAISE } from "../../wire/patch.ts";
 
 /** The number of changes indexed per step. A step takes 60 ms if each change arrived in its own message. */
 export const CHANGES_PER_STEP = 1_000;
 
-/** Returns a change's position among all parked changes: its batch ID plus a fraction for its index in the batch. */
-export const computePosition = ({ id }: ParkedBatch, index: number, count: number): number =>
-  Number(id) + index / count;
+/** A change's position among a table's parked changes. */
+export interface ParkedPosition {
+  readonly batch: bigint;
+  readonly index: number;
+}
+
+/** Returns true if `position` exists and is at or after `start`. */
+export function isAtOrAfter(position: ParkedPosition | undefined, start: ParkedPosition): boolean {
+  if (position === undefined) return false;
+  return position.batch === start.batch ? position.index >= start.index : position.batch > start.batch;
+}
+
+/** The parked changes that follow the changes being applied. */
+export interface LaterParkedChanges extends NewerChanges {
+  /**
+   * Applies a row's last parked change ahead of its position, so that the row may free a UNIQUE value for another row.
+   * @returns the new row if it conflicts with other rows. It has been deleted, and the caller must write it once they
+   * have moved.
+   */
+  applyEarly(key: readonly SqlValue[]): DeferredRow | undefined;
+}
+
+/** A row that is written only after the rows that hold its UNIQUE values have moved. */
+export interface DeferredRow {
+  /** The values in table column order. */
+  readonly row: readonly (SqlValue | undefined)[];
+  /** For each UNIQUE constraint, true if the row may displace others through it. */
+  readonly byConstraint: readonly boolean[];
+}
 
 /** A row that parked changes affect, as of the last of them. */
 export interface ParkedRow {
@@ -26,7 +52,8 @@ export interface ParkedRow {
 
 /** The last parked change to a row. */
 interface LastChange extends ParkedRow {
-  readonly position: number;
+  /** Undefined for a row that has only patches, which supersede no change. */
+  readonly position: ParkedPosition | undefined;
   /** The indexes of the columns that the change does not set. */
   readonly unsetColumns: readonly number[];
 }
@@ -34,19 +61,17 @@ interface LastChange extends ParkedRow {
 /** The effect on a column of the patches that follow a row's last whole change. */
 interface ParkedColumn {
   readonly value: SqlValue;
-  /** The positions of the last patch and of the last one that assigns the column, or 0 if all of them raise it. */
-  readonly position: number;
-  readonly assignedAt: number;
+  /** The position of the last patch. */
+  readonly position: ParkedPosition;
+  /** The position of the last patch that assigns the column, or undefined if all of them raise it. */
+  readonly assignedAt: ParkedPosition | undefined;
 }
-
-/** The position of a row that has only patches. No change precedes it, so it supersedes none. */
-const NO_POSITION = -1;
 
 export class ParkedLookahead {
   private readonly patches = new Map<string, Map<number, ParkedColumn>>();
   private readonly rows = new Map<string, LastChange>();
   /** Maps a canonical UNIQUE value to the position of the last change that writes it. */
-  private readonly uniques = new Map<string, number>();
+  private readonly uniques = new Map<string, ParkedPosition>();
   private lastIndexedId = 0n;
   private local: LocalTable | undefined;
   /** The batch that `applyEarly` last read. Rows that exchange UNIQUE values are usually in the same batch. */
@@ -96,12 +121,12 @@ export class ParkedLookahead {
   }
 
   /** Returns the indexed changes at or after a position, or undefined if none have been indexed. */
-  changesFrom(position: number): NewerChanges | undefined {
+  changesFrom(position: ParkedPosition): LaterParkedChanges | undefined {
     const { local } = this;
     if (local === undefined) return undefined;
     const findLast = (key: readonly SqlValue[]) => {
       const last = this.rows.get(serializeKey(key, local.table.collations));
-      if (last === undefined || last.position < position) return undefined;
+      if (last === undefined || !isAtOrAfter(last.position, position)) return undefined;
       // After a database rollback, the row of a local change may be missing. If that change leaves columns unset, it
       // must not supersede the earlier changes, whose values for those columns would have no row to go into.
       const isRowMissing = this.origin !== undefined && last.unsetColumns.length > 0 &&
@@ -109,16 +134,19 @@ export class ParkedLookahead {
       return isRowMissing ? undefined : last;
     };
     const patchedColumns = (key: readonly SqlValue[]): PatchedColumns | undefined => {
+      if (this.patches.size === 0) return undefined;
       const columns = [...this.patches.get(serializeKey(key, local.table.collations)) ?? []]
-        .filter(([, parked]) => parked.position >= position)
-        .map(([column, { value, assignedAt }]) => [column, { value, isRaised: assignedAt < position }] as const);
+        .filter(([, parked]) => isAtOrAfter(parked.position, position))
+        .map(([column, { value, assignedAt }]) =>
+          [column, { value, isRaised: !isAtOrAfter(assignedAt, position) }] as const
+        );
       return columns.length === 0 ? undefined : new Map(columns);
     };
     return {
-      openColumns: (key) => findLast(key)?.unsetColumns,
-      patchedColumns: this.patches.size > 0 ? patchedColumns : undefined,
+      findUnsetColumns: (key) => findLast(key)?.unsetColumns,
+      findPatchedColumns: patchedColumns,
       hasUniqueValueOf: (row) =>
-        local.pending.encodeUniqueValues(row).some((name) => (this.uniques.get(name) ?? 0) >= position),
+        local.pending.encodeUniqueValues(row).some((name) => isAtOrAfter(this.uniques.get(name), position)),
       applyEarly: (key) => {
         const [last, patched] = [findLast(key), patchedColumns(key)];
         return (last ?? patched) && this.applyEarly(key, last, patched, local);
@@ -137,13 +165,13 @@ export class ParkedLookahead {
       const missing = table.columns.map((_, column) => column).filter((column) => !carried.columns.includes(column));
       for (const [index, change] of changes.entries()) {
         const { op, values } = change;
-        const position = computePosition(batch, index, changes.length);
+        const position = { batch: batch.id, index };
         const key = extractKey(change, target.mapping).map(copyValue);
         const name = serializeKey(key, table.collations);
         if (change.isWithdrawn) continue;
         if (change.patch !== undefined) {
           if (!this.rows.has(name)) {
-            this.rows.set(name, { key, isDeleted: false, position: NO_POSITION, unsetColumns: [] });
+            this.rows.set(name, { key, isDeleted: false, position: undefined, unsetColumns: [] });
           }
           this.indexPatch(name, change, carried, position);
           continue;
@@ -166,7 +194,7 @@ export class ParkedLookahead {
     return count;
   }
 
-  private indexPatch(row: string, { patch, values }: Change, carried: CarriedColumns, position: number): void {
+  private indexPatch(row: string, { patch, values }: Change, carried: CarriedColumns, position: ParkedPosition): void {
     const columns = this.patches.get(row) ?? new Map<number, ParkedColumn>();
     this.patches.set(row, columns);
     for (const [i, index] of carried.valueIndexes.entries()) {
@@ -174,11 +202,11 @@ export class ParkedLookahead {
       const [older, isRaised] = [columns.get(carried.columns[i]!), patch![index] === RAISE];
       const newer = { value: copyValue(values[index]!), isRaised };
       const { value } = composePatches(older && { value: older.value, isRaised: false }, newer);
-      columns.set(carried.columns[i]!, { value, position, assignedAt: isRaised ? older?.assignedAt ?? 0 : position });
+      columns.set(carried.columns[i]!, { value, position, assignedAt: isRaised ? older?.assignedAt : position });
     }
   }
 
-  /** See `NewerChanges.applyEarly`. */
+  /** See `LaterParkedChanges.applyEarly`. */
   private applyEarly(
     key: readonly SqlValue[],
     last: LastChange | undefined,
@@ -188,7 +216,7 @@ export class ParkedLookahead {
     let row: (SqlValue | undefined)[] | undefined = writer.read(key);
     // A patch changes a UNIQUE value only if its origin lacks the constraint, so it displaces nothing.
     let byConstraint: readonly boolean[] = table.uniques.map(() => false);
-    if (last !== undefined) {
+    if (last?.position !== undefined) {
       const { change: { op, values }, target } = this.readChange(last.position);
       if (target.kind !== "write" || op === OP_DELETE) {
         writer.remove(key);
@@ -212,12 +240,26 @@ export class ParkedLookahead {
     return { row, byConstraint };
   }
 
-  private readChange(position: number): { change: Change; target: ApplyTarget } {
-    const id = BigInt(Math.floor(position));
+  private readChange({ batch: id, index }: ParkedPosition): { change: Change; target: ApplyTarget } {
     const batch = this.cachedBatch?.id === id ? this.cachedBatch : this.store.read(id, this.name)!;
     this.cachedBatch = batch;
     const [{ changes, ...shape }] = batch.tables as [ParkedBatch["tables"][number]];
-    const change = changes[Math.round((position - Math.floor(position)) * changes.length)]!;
-    return { change, target: this.mapping.resolve(shape, batch.originSchemaKnown) };
+    return { change: changes[index]!, target: this.mapping.resolve(shape, batch.originSchemaKnown) };
   }
+}
+
+/**
+ * Combines this node's own later changes with all later changes that can be indexed, which may end before them. Only
+ * tables without UNIQUE constraints have both.
+ */
+export function combineLater(
+  own: LaterParkedChanges | undefined,
+  all: LaterParkedChanges | undefined,
+): LaterParkedChanges | undefined {
+  if (own === undefined || all === undefined) return own ?? all;
+  return {
+    ...all,
+    findUnsetColumns: (key) => own.findUnsetColumns(key) ?? all.findUnsetColumns(key),
+    findPatchedColumns: (key) => composeColumns(all.findPatchedColumns(key), own.findPatchedColumns(key)),
+  };
 }

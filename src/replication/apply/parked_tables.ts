@@ -8,8 +8,10 @@ import { CONFLICT_SHAPE } from "../../sqlite/metadata/conflicts.ts";
 import { type ParkedBatch, ParkedChangeStore, type ParkedTable } from "../../sqlite/metadata/parked_changes.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { TableChanges } from "../../wire/change.ts";
-import { computePosition, ParkedLookahead, type ParkedRow } from "./parked_lookahead.ts";
-import { combineNewer, RowRejectedError } from "./row_applier.ts";
+import { combineLater, ParkedLookahead, type ParkedRow } from "./parked_lookahead.ts";
+import { RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
+import { applyChanges } from "./pipeline.ts";
+import type { ChangeOrigin } from "./precedence.ts";
 import type { ApplyTarget, TableMapping } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
 import { ParkedConflicts } from "./parked_conflicts.ts";
@@ -258,7 +260,6 @@ export class ParkedTables {
           this.applyBatch(batch, tx, indexes);
           applied.push(batch);
         }
-        tx.recordParkedConflicts();
         this.store.removeOldest(name, applied);
       });
       // Unpark the table immediately. Otherwise, under steady remote writes, a new change could be parked before every
@@ -276,27 +277,26 @@ export class ParkedTables {
     tx: ApplyTransaction,
     { localLookahead, conflicts, lookahead }: ParkedIndexes,
   ): void {
-    const { origin, wasPending } = batch;
-    const source = wasPending ? undefined : { origin, time: this.getStreamTime(), isReplayed: origin === this.nodeId };
+    const origin: ChangeOrigin = {
+      kind: batch.wasPending ? "own" : "parked",
+      node: batch.origin,
+      time: this.getStreamTime(),
+    };
+    const isLocal = batch.origin === this.nodeId;
     for (const { changes, ...shape } of batch.tables) {
       // The table may not have existed when these changes arrived, so their IDs may not have been recorded.
       this.mapping.installed.ids?.observeIds({ ...shape, changes });
       const target = this.mapping.resolve(shape, batch.originSchemaKnown);
-      if (target.kind === "skip" && target.isConflict && source !== undefined) {
-        tx.conflictRecorder.recordSkipped({ ...shape, changes }, source);
+      if (target.kind === "skip" && target.isConflict) {
+        tx.conflictRecorder.recordSkipped({ ...shape, changes }, origin);
       }
       if (target.kind !== "write") continue;
-      const superseded = conflicts.findSuperseded(batch, changes);
+      const parked = conflicts.addRivals(batch, changes);
       let applied = 0;
-      for (const group of lookahead === undefined ? [changes] : changes.map((change) => [change])) {
-        const nextPosition = computePosition(batch, applied += group.length, changes.length);
-        tx.applyParkedChanges(
-          group,
-          target.local,
-          target.mapping,
-          { source, superseded, findLaterPatch: conflicts.createPatchFinder(nextPosition) },
-          combineNewer(localLookahead?.changesFrom(nextPosition), lookahead?.changesFrom(nextPosition)),
-        );
+      for (const group of lookahead === undefined ? [parked] : parked.map((change) => [change])) {
+        const next = { batch: batch.id, index: applied += group.length };
+        const later = combineLater(localLookahead?.changesFrom(next), lookahead?.changesFrom(next));
+        applyChanges(tx, group, target, origin, { isLocal, later, findLaterPatch: conflicts.createPatchFinder(next) });
       }
     }
   }
@@ -314,10 +314,10 @@ export class ParkedTables {
     this.conflicts.delete(name);
   }
 
-  private reportOnce(table: string, reason: string, store: boolean): void {
+  private reportOnce(table: string, reason: string, isParked: boolean): void {
     const key = `${table}\n${reason}`;
     if (this.reported.has(key)) return;
     this.reported.add(key);
-    this.onNotApplied(table, reason, store);
+    this.onNotApplied(table, reason, isParked);
   }
 }

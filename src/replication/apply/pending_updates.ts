@@ -6,7 +6,6 @@ import type { Database } from "../../core/database_interface.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { EntryWriter } from "../../sqlite/changelog/entry_writer.ts";
-import type { FlushAcks } from "../../sqlite/changelog/pending_index.ts";
 import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
 import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -25,7 +24,6 @@ import {
 import { isLarger, KEEP } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { LostUpdates } from "./conflict_recorder.ts";
-import type { PatchedColumns } from "./row_applier.ts";
 import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
 
 type Key = readonly SqlValue[];
@@ -48,37 +46,6 @@ export class PendingUpdates {
 
   /** @param publishes false for a copy that only replays messages and must never have pending entries */
   constructor(private readonly db: Database, private readonly installed: InstalledState, readonly publishes: boolean) {}
-
-  /** Returns the values that a row's patches after entry `after` set, or undefined if there are none. */
-  findPatchedColumns({ pending, log }: LocalTable, key: Key, after: number, flushAcks: FlushAcks) {
-    let patched: Map<number, { value: SqlValue; isRaised: boolean }> | undefined;
-    for (const { column, seq, isRaised } of pending.findPatchedColumns(key, flushAcks)) {
-      if (seq <= after) continue;
-      const [entry] = log.read(seq - 1, seq, 1);
-      (patched ??= new Map()).set(column, { value: entry!.values[column]!, isRaised });
-    }
-    return patched as PatchedColumns | undefined;
-  }
-
-  /**
-   * Returns the newest pending patch that overrides one of a change's values, or undefined if nothing is lost. A whole
-   * row loses nothing in a column that still has the value that this node replaced.
-   */
-  findOverridingEntry(
-    { pending, log }: LocalTable,
-    { patch }: Change,
-    key: Key,
-    cells: ReadonlyMap<number, SqlValue>,
-    flushAcks: FlushAcks,
-  ): number | undefined {
-    const seqs = pending.findPatchedColumns(key, flushAcks).filter(({ column }) => {
-      if (patch !== undefined || !cells.has(column)) return cells.has(column);
-      const oldest = pending.findOldestAssignment(key, column, flushAcks());
-      const [entry] = log.readEntries(oldest - 1, oldest);
-      return entry?.before === undefined || !isIdenticalValue(entry.before[column]!, cells.get(column)!);
-    }).map(({ seq }) => seq);
-    return seqs.length === 0 ? undefined : Math.max(...seqs);
-  }
 
   /**
    * Keeps the larger `--max` values of a change that the pending whole row `seq` supersedes. They are published again

@@ -3,7 +3,7 @@
  * matching acknowledgements, decoding frames, compiling statements and updating the index of pending rows.
  */
 import { AcknowledgementSet, LocalEntries } from "./acknowledgements.ts";
-import { decodeItems, type FrameItem, listTables } from "./frame_items.ts";
+import { decodeItems, type FrameItem, listTables } from "./control_messages.ts";
 import type { RepairMessageHandler } from "./repair_messages.ts";
 import type { ApplyLimits } from "./throttle.ts";
 import { interleaveQueues, type ShardQueues } from "./shard_queues.ts";

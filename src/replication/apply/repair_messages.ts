@@ -9,18 +9,19 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import {
   type LatestRowChange,
   type OpenRepairRequest,
+  type PatchedValues,
   RepairRequestStore,
 } from "../../sqlite/metadata/repair_requests.ts";
 import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { type Change, OP_DELETE, replacesRow, type TableChanges } from "../../wire/change.ts";
 import { NO_GAP, NO_GAP_REQUEST_PREFIX } from "../../wire/gap_repair_codec.ts";
+import { composePatches, KEEP, larger, RAISE } from "../../wire/patch.ts";
 import type { RestoreBarrierMessage, VerifyMessage } from "../../wire/verify_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { ConflictRecorder } from "./conflict_recorder.ts";
-import type { RepairRangeItem, RepairRequestItem } from "./frame_items.ts";
-import type { ChangeSource } from "./parked_conflicts.ts";
-import { combinePatches, overridesPatches, patchRangeChange } from "./range_patches.ts";
+import type { RepairRangeItem, RepairRequestItem } from "./control_messages.ts";
+import type { ChangeSource } from "./precedence.ts";
 import type { TableMapping } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
 
@@ -92,7 +93,10 @@ export class RepairMessageHandler {
     this.requests.writePatchedValues(request, row, combinePatches(earlier, columns, change));
   }
 
-  /** Returns the changes of a range with the patches since its request applied. Records those that cannot be kept. */
+  /**
+   * Returns the changes of a range with the patches since its request applied, which the requester may not have received
+   * when it built the range. Records the patches that cannot be kept.
+   */
   private applyTrackedPatches(
     request: OpenRepairRequest,
     range: TableChanges,
@@ -172,21 +176,15 @@ export class RepairMessageHandler {
     if (request === undefined) return [];
     const remoteChanges = this.requests.getRemoteChanges(request);
     const isLocal = message.origin === this.nodeId;
+    const source = { node: message.origin, time };
     const tables = received.map((range) => {
-      const changes = this.applyTrackedPatches(request, range, { origin: message.origin, time }, mapping);
+      const changes = this.applyTrackedPatches(request, range, source, mapping);
       const rangeRows = describeRows(this.useLocalTableName(changes, shard, mapping), "", mapping);
       return filterSuperseded(changes, rangeRows, remoteChanges, (change) => {
         const target = mapping.resolve(changes);
         if (!isLocal || header.gap !== NO_GAP || target.kind !== "write") return;
         const key = changes.key.map((column) => change.values[column]!);
-        this.conflictRecorder.recordSuperseded(
-          change,
-          key,
-          undefined,
-          { origin: message.origin, time },
-          target.local,
-          target.mapping,
-        );
+        this.conflictRecorder.recordSuperseded(change, key, undefined, source, target.local, target.mapping);
       });
     });
     if (header.isLast) {
@@ -251,4 +249,38 @@ function describeRows({ changes, ...shape }: TableChanges, origin: string, mappi
     const fullRow = target.local.writer.mergeRow(undefined, target.mapping.carried, values);
     return { row, origin, uniques: target.local.pending.encodeUniqueValues(fullRow) };
   });
+}
+
+/**
+ * Returns the combined effect of a row's earlier patches and one more. Columns are matched by the names in the messages,
+ * because local names can differ between nodes.
+ */
+function combinePatches(
+  earlier: PatchedValues,
+  columns: readonly string[],
+  { patch, values }: Change,
+): PatchedValues {
+  const combined = new Map(earlier);
+  for (const [index, column] of columns.entries()) {
+    if (patch![index] === KEEP) continue;
+    const name = fold(column);
+    combined.set(name, composePatches(earlier.get(name), { value: values[index]!, isRaised: patch![index] === RAISE }));
+  }
+  return combined;
+}
+
+/** Returns a change of a range with its row's patches applied. A delete is returned unchanged. */
+function patchRangeChange(change: Change, columns: readonly string[], patched: PatchedValues): Change {
+  if (change.op === OP_DELETE || patched.size === 0) return change;
+  const values = change.values.map((value, index) => {
+    const newer = patched.get(fold(columns[index]!));
+    if (newer === undefined) return value;
+    return newer.isRaised ? larger(value, newer.value) : newer.value;
+  });
+  return { ...change, values };
+}
+
+/** Returns true if a change of a range cannot keep its row's patches: it deletes the row or lacks a patched column. */
+function overridesPatches({ op }: Change, columns: readonly string[], patched: PatchedValues): boolean {
+  return [...patched.keys()].some((name) => op === OP_DELETE || !columns.some((column) => fold(column) === name));
 }

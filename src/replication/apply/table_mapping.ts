@@ -1,21 +1,19 @@
 /**
  * Maps the origin's table and columns to the local schema, and decides whether changes are written, skipped or parked.
  */
-import { errorMessage } from "../../core/errors.ts";
 import { type Change, NO_AFFINITY, OP_DELETE, type SqlValue, type TableShape } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { ProblemCode } from "../../core/problems.ts";
 import { getExclusionReason, type TablePatterns } from "../../core/table_filter.ts";
 import { hasReachedAffinity, typeForAffinity } from "../../sqlite/catalog/affinity.ts";
 import { ChangeLog } from "../../sqlite/changelog/change_log.ts";
-import { sqliteProblem } from "../../sqlite/driver/connection.ts";
+import { isStatementRejected } from "../../sqlite/driver/connection.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { PendingIndex } from "../../sqlite/changelog/pending_index.ts";
 import { StreamedBlobs } from "../../sqlite/changelog/streamed_blobs.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
-import { ChangeFeedWriter } from "../../sqlite/writer/change_feed_writer.ts";
-import type { CarriedColumns, RowWriter } from "../../sqlite/writer/row_writer.ts";
+import { type CarriedColumns, RowWriter } from "../../sqlite/writer/row_writer.ts";
 import { constraintName, type Table } from "../../sqlite/catalog/introspect.ts";
 import { TriggerPolicy } from "../../sqlite/writer/trigger_policy.ts";
 import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
@@ -23,10 +21,11 @@ import { hasDerivedKey } from "../../sqlite/catalog/keyless_tables.ts";
 import { CopyCounter } from "../../sqlite/changelog/copy_counter.ts";
 import { CountedRowWriter } from "../../sqlite/writer/counted_row_writer.ts";
 import { KeyTranslator } from "../../sqlite/writer/key_translator.ts";
-import { compareKeys, UNMATCHED_ROWS_REASON } from "./key_changes.ts";
 import { findUniqueInputs } from "../../sqlite/catalog/merge_rules.ts";
 
 export const MISSING_TABLE_REASON = "the table does not exist on this node";
+const UNMATCHED_ROWS_REASON = "the origin node identifies the table's rows by different columns; run the " +
+  "same migration on every node, then review the skipped changes with `marmot conflicts`";
 
 /** The objects needed to apply changes to one captured table. */
 export interface LocalTable {
@@ -57,13 +56,14 @@ export interface ColumnMapping {
 export function translateChanges(
   changes: readonly Change[],
   mapping: ColumnMapping,
-): [readonly Change[], ColumnMapping] {
-  if (mapping.translator === undefined) return [changes, mapping];
+): { changes: readonly Change[]; mapping: ColumnMapping } {
+  if (mapping.translator === undefined) return { changes, mapping };
   const { translator, ...rest } = mapping;
   const { columns } = translator;
   // Under another key, a patch cannot be matched with the columns that it leaves alone, so it replaces the row.
   const rows = changes.filter(({ isWithdrawn }) => !isWithdrawn).map(({ patch: _, ...change }) => change);
-  return [translator.translate(rows), { ...rest, carried: { columns, valueIndexes: [...columns.keys()] } }];
+  const carried = { columns, valueIndexes: [...columns.keys()] };
+  return { changes: translator.translate(rows), mapping: { ...rest, carried } };
 }
 
 /** Returns the primary key of the changed row, in local key column order. */
@@ -73,17 +73,32 @@ export function extractKey(change: Change, { deleteKey, upsertKey, translator }:
   return (op === OP_DELETE ? deleteKey : upsertKey).map((index) => values[index]!);
 }
 
+export interface WriteTarget {
+  readonly kind: "write";
+  readonly local: LocalTable;
+  readonly mapping: ColumnMapping;
+}
+
+/** The changes cannot be applied under the local schema. They are parked under the name `table`. */
+interface ParkTarget {
+  readonly kind: "park";
+  readonly table: string;
+  readonly reason: string;
+  readonly code: ProblemCode | undefined;
+}
+
 export type ApplyTarget =
-  | { readonly kind: "write"; readonly local: LocalTable; readonly mapping: ColumnMapping }
+  | WriteTarget
+  | ParkTarget
   /** `isConflict` is true if the table is replicated, so that skipping a remote change may lose it. */
-  | { readonly kind: "skip"; readonly reason: string; readonly isConflict?: true }
-  /** The changes cannot be applied under the local schema. They are parked under the name `table`. */
-  | { readonly kind: "park"; readonly table: string; readonly reason: string; readonly code: ProblemCode | undefined };
+  | { readonly kind: "skip"; readonly reason: string; readonly isConflict?: true };
+
+type LocalTableResult = { readonly kind: "ready"; readonly local: LocalTable } | ParkTarget;
 
 /** The mapping for one installed schema. It is replaced after every schema change. */
 export class TableMapping {
   private readonly targets = new Map<string, ApplyTarget>();
-  private readonly localTables = new Map<string, LocalTable | string>();
+  private readonly localTables = new Map<string, LocalTableResult>();
   private readonly logsByName = new Map<string, readonly ChangeLog[]>();
   private readonly policy: TriggerPolicy;
   /** The change logs by folded table name, including those of dropped or excluded tables that still hold entries. */
@@ -140,8 +155,8 @@ export class TableMapping {
    * @param lowest the oldest remaining entry, or undefined if the log is empty
    */
   onAcknowledged(name: string, lowest: number | undefined): void {
-    const local = this.localTables.get(name);
-    if (local !== undefined && typeof local !== "string") local.pending.discardBefore(lowest);
+    const result = this.localTables.get(name);
+    if (result?.kind === "ready") result.local.pending.discardBefore(lowest);
   }
 
   /**
@@ -182,35 +197,33 @@ export class TableMapping {
     if (excluded !== undefined) return { kind: "skip", reason: excluded };
     const { names, captured, schema } = this.installed;
     const known = names.resolveTable(shape.table);
-    const park = (reason: string, code?: ProblemCode): ApplyTarget => {
-      return { kind: "park", table: known?.name ?? shape.table, reason, code };
-    };
-    if (known === undefined) return park(MISSING_TABLE_REASON, "missing_table");
+    if (known === undefined) return park(shape.table, MISSING_TABLE_REASON, "missing_table");
     if (known.state === "dropped") return { kind: "skip", reason: "the table was dropped on this node" };
     if (known.state === "excluded") return { kind: "skip", reason: "the table is excluded on this node" };
     const table = captured.get(fold(known.name));
     if (table === undefined) {
       const skipped = schema.skipped.find(({ name }) => fold(name) === fold(known.name));
-      if (skipped === undefined) return park(MISSING_TABLE_REASON, "missing_table");
-      return park(`the table is not captured on this node: ${skipped.reason}`);
+      if (skipped === undefined) return park(known.name, MISSING_TABLE_REASON, "missing_table");
+      return park(known.name, `the table is not captured on this node: ${skipped.reason}`);
     }
     const differs = shape.fingerprint !== table.fingerprint && !names.hadFingerprint(table.name, shape.fingerprint);
     if (differs && !originSchemaKnown) {
-      return park("the primary key or UNIQUE constraints differ from those on the origin node", "schema_mismatch");
+      return park(
+        known.name,
+        "the primary key or UNIQUE constraints differ from those on the origin node",
+        "schema_mismatch",
+      );
     }
-    const mapping = this.mapColumns(shape, table);
-    if (mapping === undefined) return { kind: "skip", reason: UNMATCHED_ROWS_REASON, isConflict: true };
-    if (typeof mapping === "string") return park(mapping, "schema_mismatch");
-    const local = this.getLocalTable(table);
-    return typeof local === "string" ? park(local) : { kind: "write", local, mapping };
+    return this.mapColumns(shape, table, known.name);
   }
 
   private getAffinityHistories(table: string, columns: readonly string[]): string[] {
     return columns.map((column) => this.installed.names.affinities(table, column));
   }
 
-  /** Returns the column mapping, the reason why the changes must be parked, or undefined if they must be skipped. */
-  private mapColumns(shape: TableShape, table: Table): ColumnMapping | string | undefined {
+  /** @param knownName the name under which the changes are parked if their columns do not match */
+  private mapColumns(shape: TableShape, table: Table, knownName: string): ApplyTarget {
+    const mismatch = (reason: string) => park(knownName, reason, "schema_mismatch");
     const byName = new Map(table.columns.map((column, index) => [fold(column), index]));
     const present = new Set(byName.keys());
     const columns: number[] = [];
@@ -219,19 +232,20 @@ export class TableMapping {
     for (const [index, name] of shape.columns.entries()) {
       if (name === COUNT_COLUMN && !isCounted(table)) continue;
       const localName = this.installed.names.resolveColumn(table.name, name, present);
-      if (localName === undefined) return `column ${name} does not exist on this node`;
+      if (localName === undefined) return mismatch(`column ${name} does not exist on this node`);
       const originHistory = shape.affinities[index]!;
       const follows = hasReachedAffinity(originHistory, this.installed.names.affinities(table.name, localName ?? name));
       if (localName === null && !follows) {
-        return `column ${name} was dropped on this node but has a different type on the origin node`;
+        return mismatch(`column ${name} was dropped on this node but has a different type on the origin node`);
       }
       if (localName === null) continue;
       const column = byName.get(localName)!;
       const localAffinity = table.affinities[column]!;
       if (!follows && localAffinity !== NO_AFFINITY) {
-        return `column ${name} is ${typeForAffinity(originHistory.at(-1)!)} on the origin node but ${
+        const types = `${typeForAffinity(originHistory.at(-1)!)} on the origin node but ${
           typeForAffinity(localAffinity)
-        } on this node`;
+        }`;
+        return mismatch(`column ${name} is ${types} on this node`);
       }
       columns.push(column);
       valueIndexes.push(index);
@@ -239,20 +253,18 @@ export class TableMapping {
     }
     if (hasDerivedKey(table) || isCounted(shape) || this.installed.names.hadDerivedKey(table.name, shape.fingerprint)) {
       const keys = compareKeys(shape, table, { columns, valueIndexes });
-      if (keys === "unrelated") return undefined;
-      if (keys === "translatable") return this.mapTranslated(shape, table, { columns, valueIndexes });
+      if (keys === "unrelated") return { kind: "skip", reason: UNMATCHED_ROWS_REASON, isConflict: true };
+      if (keys === "translatable") {
+        return this.createTarget(table, this.mapTranslated(shape, table, { columns, valueIndexes }));
+      }
     }
     const upsertKey = table.keyIndexes.map((column) => valueIndexByColumn.get(column) ?? -1);
     const deleteKey = upsertKey.map((index) => shape.key.indexOf(index));
     if (upsertKey.includes(-1) || deleteKey.includes(-1)) {
-      return "the primary key has different columns on the origin node";
+      return mismatch("the primary key has different columns on the origin node");
     }
-    return {
-      carried: { columns, valueIndexes },
-      upsertKey,
-      deleteKey,
-      displaces: this.findSharedConstraints(shape, table),
-    };
+    const displaces = this.findSharedConstraints(shape, table);
+    return this.createTarget(table, { carried: { columns, valueIndexes }, upsertKey, deleteKey, displaces });
   }
 
   private mapTranslated(shape: TableShape, table: Table, carried: CarriedColumns): ColumnMapping {
@@ -268,37 +280,61 @@ export class TableMapping {
     return table.uniques.map((unique) => known === undefined || known.includes(constraintName(unique)));
   }
 
-  /**
-   * Returns the objects for applying changes to a table, or the reason why that is impossible. Transient errors, such
-   * as a lock or a full disk, are thrown and not cached.
-   */
-  private getLocalTable(table: Table): LocalTable | string {
-    let getLocalTable = this.localTables.get(fold(table.name));
-    if (getLocalTable === undefined) {
-      this.localTables.set(fold(table.name), getLocalTable = this.createLocalTable(table));
-    }
-    return getLocalTable;
+  /** Transient errors, such as a lock or a full disk, are thrown and not cached. */
+  private createTarget(table: Table, mapping: ColumnMapping): ApplyTarget {
+    const result = this.localTables.get(fold(table.name)) ?? this.createLocalTable(table);
+    this.localTables.set(fold(table.name), result);
+    return result.kind === "ready" ? { kind: "write", local: result.local, mapping } : result;
   }
 
-  private createLocalTable(table: Table): LocalTable | string {
+  private createLocalTable(table: Table): LocalTableResult {
     const policy = this.policy.getTablePolicy(table);
-    if (policy.problem !== undefined) return policy.problem;
+    if (policy.problem !== undefined) return park(table.name, policy.problem);
     const { encoding } = this.installed.schema;
     try {
       const log = this.logs.get(fold(table.name))!;
-      const writer = new (isCounted(table) ? CountedRowWriter : ChangeFeedWriter)(
+      const onWritten = (keys: readonly (readonly SqlValue[])[]) => this.changeFeed.trackKeys(table, keys);
+      const writer = new (isCounted(table) ? CountedRowWriter : RowWriter)(
         this.db,
         table,
         this.policy,
         encoding,
-        this.changeFeed,
+        onWritten,
       );
       const pending = new PendingIndex(this.db, table, encoding, writer.uniqueValues, log);
       const uniqueInputs = new Set(findUniqueInputs(table).map((name) => table.columns.map(fold).indexOf(name)));
-      return { table, writer, log, pending, hasTriggers: policy.hasTriggers, uniqueInputs };
+      return { kind: "ready", local: { table, writer, log, pending, hasTriggers: policy.hasTriggers, uniqueInputs } };
     } catch (error) {
-      if (sqliteProblem(error) !== "other") throw error;
-      return errorMessage(error);
+      if (!isStatementRejected(error)) throw error;
+      return park(table.name, error.message);
     }
   }
+}
+
+function park(table: string, reason: string, code?: ProblemCode): ParkTarget {
+  return { kind: "park", table, reason, code };
+}
+
+/**
+ * Compares the origin's key with the local key, which can differ for a table without a primary key.
+ * @returns "same" if changes apply as they are, "translatable" if a KeyTranslator can convert them, and "unrelated" if
+ * they do not identify local rows. Such changes are skipped and recorded in the conflict log.
+ */
+function compareKeys(
+  origin: TableShape,
+  table: Table,
+  { columns, valueIndexes }: CarriedColumns,
+): "same" | "translatable" | "unrelated" {
+  const shared = columns.filter((_, i) => origin.key.includes(valueIndexes[i]!));
+  const usesWholeOriginKey = shared.length === origin.key.length;
+  const hasLocalKey = table.keyIndexes.every((column) => columns.includes(column));
+  if (shared.length === 0) return "unrelated";
+  // Columns that are missing on both sides may be an undetected rename. Ignoring them would merge distinct rows.
+  if (!hasLocalKey) return isCounted(table) && usesWholeOriginKey ? "translatable" : "unrelated";
+  const isSameKey = usesWholeOriginKey && shared.length === table.key.length &&
+    shared.every((column) => table.keyIndexes.includes(column)) && isCounted(origin) === isCounted(table);
+  // Copies are compared exactly, so values of another affinity must be converted first.
+  const needsConversion = isCounted(table) &&
+    columns.some((column, i) => !origin.affinities[valueIndexes[i]!]!.endsWith(table.affinities[column]!));
+  return isSameKey && !needsConversion ? "same" : "translatable";
 }

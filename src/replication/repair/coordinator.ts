@@ -1,6 +1,6 @@
 /** Drives table comparisons: repairs of local capture gaps, responses to other nodes' repairs, and verification. */
 import type { Clock } from "../../core/runtime_interface.ts";
-import type { ControlEvent } from "../apply/control_events.ts";
+import type { ControlEvent } from "../apply/control_messages.ts";
 import { GapResponder } from "./gap_responder.ts";
 import { GapRepair } from "./gap_repair.ts";
 import { ChunkExchange } from "./chunk_exchange.ts";

@@ -10,6 +10,7 @@ import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import type { TextEncoding } from "../../sqlite/driver/values.ts";
 import { RowFinder, TableReader } from "../../sqlite/catalog/table_reader.ts";
 import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { applyChanges } from "../apply/pipeline.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
@@ -81,8 +82,7 @@ export class TableDiff {
     if (target.kind !== "write") throw new Error(`Cannot write to table ${table.name}: ${target.reason}`);
     while (!target.local.pending.indexNextBatch()) { /* Index all pending entries. */ }
     const time = Math.max(0, ...readPositions(this.snapshot).values().map((cursor) => cursor.time));
-    const source = { origin: UNKNOWN_ORIGIN, time, isSnapshot: true };
-    return (work) => work.applyChanges(changes, target.local, target.mapping, source);
+    return (work) => applyChanges(work, changes, target, { kind: "snapshot", node: UNKNOWN_ORIGIN, time });
   }
 }
 

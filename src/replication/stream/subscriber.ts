@@ -65,6 +65,8 @@ export class Subscriber {
   private queueDrained = Promise.withResolvers<void>();
   /** Raised while the shard is stopped and needs recovery or an operator. The subscriber keeps retrying. */
   readonly stopped: Condition;
+  /** Raised while the queued messages cannot be applied because of an internal error. See `ShardFailures`. */
+  readonly applyFailed: Condition;
   private subscribed = false;
   private failures = 0;
   /** Raised while subscribing fails persistently. */
@@ -84,6 +86,7 @@ export class Subscriber {
     this.position = cursor;
     const shard = { subject: "shard", name: options.stream.name } as const;
     this.stopped = options.problems.condition({ ...shard, message: "shard stopped" });
+    this.applyFailed = options.problems.condition({ ...shard, message: "shard stopped by an internal error" });
     this.failing = options.problems.condition({ ...shard, message: "subscription lost", level: "warn" });
   }
 

@@ -2,7 +2,7 @@
  * Determines which columns an application could drop. The capture triggers need extra SQL for these columns; see
  * changelog/triggers.ts.
  */
-import { openDatabase, sqliteProblem } from "../driver/connection.ts";
+import { isStatementRejected, openDatabase } from "../driver/connection.ts";
 import { findTopLevel, stripComments } from "./sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
 import { PREFIX, type Table } from "./introspect.ts";
@@ -65,7 +65,7 @@ function tryDroppingColumns(table: Table, columns: readonly string[]): string[] 
         copy.prepare(sql).run();
         return false;
       } catch (error) {
-        if (sqliteProblem(error) !== "other") throw error;
+        if (!isStatementRejected(error)) throw error;
         return true;
       }
     };

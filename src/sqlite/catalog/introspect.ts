@@ -3,7 +3,7 @@ import { createHash } from "node:crypto";
 import { NO_AFFINITY } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { determineAffinity } from "./affinity.ts";
-import { sqliteProblem } from "../driver/connection.ts";
+import { isStatementRejected } from "../driver/connection.ts";
 import { parseGeneratedExpressions, parseIndexSql, stripComments } from "./sql_scanner.ts";
 import { fold, id, knownCollate, quoteString } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
@@ -407,7 +407,7 @@ function compilableOrNull(db: Database, sql: string): string {
     db.prepare(`SELECT (${sql})`);
     return sql;
   } catch (error) {
-    if (sqliteProblem(error) !== "other") throw error;
+    if (!isStatementRejected(error)) throw error;
     return "NULL";
   }
 }

@@ -2,7 +2,7 @@
 import { OP_DELETE, OP_UPDATE } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { renameAll } from "../catalog/renames.ts";
-import { sqliteProblem } from "../driver/connection.ts";
+import { isStatementRejected } from "../driver/connection.ts";
 import { fold, id, knownCollate } from "../driver/quote.ts";
 import { constraintName, type Table } from "../catalog/introspect.ts";
 import { DROPPED_COLUMN_MARKER, IS_ENTRY, logName, valueColumn } from "./triggers.ts";
@@ -317,7 +317,7 @@ export class ChangeLogMigrator {
       return;
     } catch (error) {
       // After a disk-full or I/O error, SQLite may have rolled back the transaction. Do not write outside it.
-      if (sqliteProblem(error) !== "other") throw error;
+      if (!isStatementRejected(error)) throw error;
       this.db.exec(`CREATE TEMP TABLE ${TEMP_COPY_TABLE} AS SELECT * FROM main.${id(oldName)}`);
     }
     const kept = this.readColumnNames(oldName).slice(3).flatMap((column) => {

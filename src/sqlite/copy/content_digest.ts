@@ -9,7 +9,7 @@ import {
   type TablePatterns,
 } from "../../core/table_filter.ts";
 import { SqlText, type SqlValue } from "../../wire/change.ts";
-import { sqliteProblem } from "../driver/connection.ts";
+import { isStatementRejected } from "../driver/connection.ts";
 import { readCapturedTables } from "../metadata/id_partitions.ts";
 import { TABLES_TABLE } from "../catalog/internal_tables.ts";
 import { prepareDataVersion } from "../driver/pragmas.ts";
@@ -143,7 +143,7 @@ function rowCountDiffers(table: string, current: Database, replacement: Database
       (!listTables(replacement, "virtual").some((name) => fold(name) === fold(table)) || rows !== count(replacement));
   } catch (error) {
     // The table's module is available only to the application.
-    if (sqliteProblem(error) === "other") return false;
+    if (isStatementRejected(error)) return false;
     throw error;
   }
 }

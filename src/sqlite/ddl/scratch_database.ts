@@ -1,6 +1,6 @@
 /** Tests schema changes on an empty in-memory database before they are applied to real data. */
 import type { Database } from "../../core/database_interface.ts";
-import { openDatabase, sqliteProblem } from "../driver/connection.ts";
+import { isStatementRejected, openDatabase } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
 import { normalizeObjects, OBJECT_TYPES, readSchemaObjects, type SchemaObject } from "./schema_objects.ts";
@@ -64,7 +64,7 @@ export class ScratchDatabase implements Disposable {
       for (const sql of statements) this.db.exec(sql);
       succeeded = verify();
     } catch (error) {
-      if (sqliteProblem(error) !== "other") throw error;
+      if (!isStatementRejected(error)) throw error;
     }
     if (!succeeded) this.db.exec("ROLLBACK TO attempt");
     this.db.exec("RELEASE attempt");

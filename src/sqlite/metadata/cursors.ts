@@ -98,6 +98,7 @@ export class CursorStore {
   private readonly writeLease: Statement;
   private readonly writePart: Statement;
   private readonly readPart: Statement;
+  private readonly selectPartCount: Statement;
   private readonly deleteParts: Statement;
   private readonly deletePartialMark: Statement;
   private readonly hasParts: Statement;
@@ -124,6 +125,7 @@ export class CursorStore {
     this.readPart = db.prepare(
       `SELECT id, continues, frame FROM ${PARTS_TABLE} WHERE id > ? AND shard = ? AND origin = ? ORDER BY id LIMIT 1`,
     );
+    this.selectPartCount = db.prepare(`SELECT count(*) FROM ${PARTS_TABLE} WHERE shard = ? AND origin = ?`);
     this.deleteParts = db.prepare(`DELETE FROM ${PARTS_TABLE} WHERE id <= ? AND shard = ? AND origin = ?`);
     this.deletePartialMark = db.prepare(`DELETE FROM ${NODE_TABLE} WHERE name = ?`);
     this.hasParts = db.prepare(`SELECT 1 FROM ${PARTS_TABLE} LIMIT 1`);
@@ -172,6 +174,10 @@ export class CursorStore {
   storePart(shard: number, origin: string, part: StoredPart): void {
     this.mayHaveParts = true;
     this.writePart.run(BigInt(shard), origin, part.continues ? 1n : 0n, part.frame);
+  }
+
+  countParts(shard: number, origin: string): number {
+    return Number(this.selectPartCount.get(BigInt(shard), origin)![0]);
   }
 
   /** Returns the IDs of the nodes that have an incomplete batch on a shard. */

@@ -6,8 +6,13 @@ import type { Table } from "../catalog/introspect.ts";
 import { buildCountedRow, CopyFinder, type Tuple } from "../catalog/row_matcher.ts";
 import { id } from "../driver/quote.ts";
 import { placeholder, type TextEncoding, toDriver } from "../driver/values.ts";
-import type { ChangeFeedTable } from "./change_feed_table.ts";
-import { type CarriedColumns, type DisplacementRules, isUniqueViolation, RowWriter } from "./row_writer.ts";
+import {
+  type CarriedColumns,
+  type DisplacementRules,
+  isUniqueViolation,
+  RowWriter,
+  type WriteListener,
+} from "./row_writer.ts";
 import type { TriggerPolicy } from "./trigger_policy.ts";
 
 const MAX_CACHED_INSERTS = 256;
@@ -24,11 +29,11 @@ export class CountedRowWriter extends RowWriter {
     db: Database,
     table: Table,
     policy: TriggerPolicy,
-    private readonly textEncoding: TextEncoding,
-    private readonly feed: ChangeFeedTable,
+    encoding: TextEncoding,
+    onWritten: WriteListener,
   ) {
-    super(db, table, policy, textEncoding);
-    this.copies = new CopyFinder(db, table, textEncoding);
+    super(db, table, policy, encoding, onWritten);
+    this.copies = new CopyFinder(db, table, encoding);
     const name = `main.${id(table.name)}`;
     const insert = `INSERT${table.conflictClause ? " OR ABORT" : ""} INTO ${name}(${table.key.map(id).join(", ")})`;
     this.prepareInsert = (placeholders) => db.prepare(`${insert} VALUES (${placeholders})`);
@@ -68,10 +73,7 @@ export class CountedRowWriter extends RowWriter {
       this.insertOrUpdate(carried, values, key);
     } catch (error) {
       if (!isUniqueViolation(error)) throw error;
-      const isClear = this.displaceOthers(buildCountedRow(this.table, key, 1), rules);
-      if (typeof isClear === "string") throw new Error(isClear);
-      if (isClear) this.insertOrUpdate(carried, values, key);
-      else this.remove(key);
+      if (this.makeRoomFor(buildCountedRow(this.table, key, 1), rules)) this.insertOrUpdate(carried, values, key);
     }
   }
 
@@ -88,23 +90,23 @@ export class CountedRowWriter extends RowWriter {
     if (rowids.length === count) return false;
     while (rowids.length > count) {
       if (this.deleteCopy(rowids.pop()!) === 0) {
-        throw new Error("an application trigger prevents the row from being deleted");
+        throw this.reject("an application trigger prevents the row from being deleted");
       }
     }
     while (rowids.length < count) rowids.push(this.insertCopy(key));
-    this.feed.trackKeys(this.table, [key]);
+    this.onWritten([key]);
     return true;
   }
 
   private insertCopy(key: Tuple): bigint {
-    const placeholders = key.map((value) => placeholder(value, this.textEncoding)).join(", ");
+    const placeholders = key.map((value) => placeholder(value, this.encoding)).join(", ");
     let statement = this.inserts.get(placeholders);
     if (statement === undefined) {
       if (this.inserts.size >= MAX_CACHED_INSERTS) this.inserts.clear();
       this.inserts.set(placeholders, statement = this.prepareInsert(placeholders));
     }
-    if (statement.run(...key.map((value) => toDriver(value, this.textEncoding))) === 0) {
-      throw new Error("an application trigger prevents the row from being written");
+    if (statement.run(...key.map((value) => toDriver(value, this.encoding))) === 0) {
+      throw this.reject("an application trigger prevents the row from being written");
     }
     return this.selectLastRowid.get()![0] as bigint;
   }

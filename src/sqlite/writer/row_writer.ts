@@ -5,8 +5,10 @@ import { type Change, isIdenticalValue, OP_DELETE, SqlText, type SqlValue } from
 import type { Database, DriverValue, Statement } from "../../core/database_interface.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
 import type { UniqueValues } from "../changelog/pending_index.ts";
+import { isStatementRejected } from "../driver/connection.ts";
 import { id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
+import { RowRejectedError } from "./row_rejection.ts";
 import type { TriggerPolicy } from "./trigger_policy.ts";
 import { buildFillValues, UniqueProbe } from "./unique_probe.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
@@ -49,6 +51,17 @@ export interface DisplacementRules {
 /** Called before the row with the key `key` is deleted because `row` has one of its UNIQUE values. */
 export type DisplacementListener = (key: readonly SqlValue[], row: readonly (SqlValue | undefined)[]) => void;
 
+/** Whether a row can be written after the rows that it displaces have been deleted. */
+type Displacement =
+  | { readonly kind: "clear" }
+  /** A row with a newer change holds one of its UNIQUE values. */
+  | { readonly kind: "held by newer row" }
+  /** It conflicts with another row under a constraint that its origin lacked. */
+  | { readonly kind: "violation"; readonly constraint: number };
+
+/** Called with the keys of the rows that were written or deleted, including displaced rows. */
+export type WriteListener = (keys: readonly (readonly SqlValue[])[]) => void;
+
 export class RowWriter {
   private readonly statements = new Map<string, Statement>();
   private readonly probe: UniqueProbe | undefined;
@@ -61,7 +74,8 @@ export class RowWriter {
     private readonly db: Database,
     readonly table: Table,
     private readonly policy: TriggerPolicy,
-    private readonly encoding: TextEncoding,
+    protected readonly encoding: TextEncoding,
+    protected readonly onWritten: WriteListener,
   ) {
     this.name = `main.${id(table.name)}`;
     this.keyTerms = table.key.map((column, i) => id(column) + table.keyCollates[i]!);
@@ -94,6 +108,7 @@ export class RowWriter {
    */
   insertOrUpdate(carried: CarriedColumns, values: readonly SqlValue[], key: readonly SqlValue[]): void {
     this.insertRows(carried, [values], !this.keyIsExact(key));
+    this.onWritten([key]);
   }
 
   /** True if one statement can write several rows. Guard triggers allow only one row per statement. */
@@ -124,8 +139,9 @@ export class RowWriter {
   /**
    * Performs `insertOrUpdate` for a run found by `getRunLength`. If a row occurs more than once, its last change wins.
    */
-  insertRun(carried: CarriedColumns, changes: readonly Change[], keys: readonly SqlValue[][]): void {
+  insertRun(carried: CarriedColumns, changes: readonly Change[], keys: readonly (readonly SqlValue[])[]): void {
     this.insertRows(carried, changes.map(({ values }) => values), !keys.every((key) => this.keyIsExact(key)));
+    this.onWritten(keys);
   }
 
   /** Updates the columns in the message without comparing their current values. Returns true if the row exists. */
@@ -134,8 +150,11 @@ export class RowWriter {
     const set = carried.columns.map((_, i) => i).filter((i) =>
       withKey || !this.table.keyIndexes.includes(carried.columns[i]!)
     );
-    if (set.length === 0) return this.read(key) !== undefined;
-    return this.update(set.map((i) => carried.columns[i]!), set.map((i) => values[carried.valueIndexes[i]!]!), key) > 0;
+    const exists = set.length === 0
+      ? this.read(key) !== undefined
+      : this.update(set.map((i) => carried.columns[i]!), set.map((i) => values[carried.valueIndexes[i]!]!), key) > 0;
+    if (exists) this.onWritten([key]);
+    return exists;
   }
 
   /** Assigns the same columns in several rows, in order. Missing rows are skipped. No UNIQUE value may change. */
@@ -171,7 +190,7 @@ export class RowWriter {
   }
 
   /** Writes a run found by `getPatchRunLength` with one statement. */
-  protected patchRows(
+  private patchRows(
     carried: CarriedColumns,
     changes: readonly Change[],
     keys: readonly (readonly SqlValue[])[],
@@ -191,6 +210,7 @@ export class RowWriter {
       for (const index of carried.valueIndexes) bound.push(toDriver(values[index]!, this.encoding));
     });
     statement.run(...bound);
+    this.onWritten(keys);
   }
 
   /**
@@ -214,6 +234,7 @@ export class RowWriter {
         this.writeDisplacing(row, rules, () => this.update(changed, changed.map((column) => row[column]!), key));
       }
     }
+    this.onWritten([key]);
   }
 
   /**
@@ -233,36 +254,31 @@ export class RowWriter {
   /** Has SQLite compute a row's values for each UNIQUE constraint. */
   readonly uniqueValues: UniqueValues = (row) => this.probe!.uniqueValues(row);
 
-  /**
-   * Deletes the other rows that share a UNIQUE value with `row`.
-   * @returns true if `row` can be written, false if a newer change holds one of its UNIQUE values, or an error message
-   * if it conflicts with a row that it may not displace.
-   */
-  displaceOthers(row: readonly (SqlValue | undefined)[], rules: DisplacementRules): boolean | string {
+  /** Deletes the other rows that share a UNIQUE value with `row`, as far as the rules allow. */
+  displaceOthers(row: readonly (SqlValue | undefined)[], rules: DisplacementRules): Displacement {
     const { newer, byConstraint, onDisplace } = rules;
-    if (this.probe === undefined) return true;
+    let result: Displacement = { kind: "clear" };
+    if (this.probe === undefined) return result;
     const own = this.canonicalizeKey(this.extractKey(row));
-    let isClear = true;
-    let uniqueViolationMessage: string | undefined;
     for (const { key, constraints } of this.probe.findConflicts(row)) {
       if (this.canonicalizeKey(key) === own) continue;
       const open = newer(key);
       if (open !== undefined) {
-        if (open.length === 0) isClear = false;
-        else this.resetColumns(key, open);
+        if (open.length > 0) this.resetColumns(key, open);
+        else if (result.kind === "clear") result = { kind: "held by newer row" };
       } else if (!constraints.some((constraint) => byConstraint[constraint])) {
-        uniqueViolationMessage = this.uniqueViolationMessage(constraints[0]!);
+        result = { kind: "violation", constraint: constraints[0]! };
       } else {
         onDisplace?.(key, row);
         if (!this.remove(key) && this.read(key) !== undefined) {
-          throw new Error(
+          throw this.reject(
             "a row with the same UNIQUE value cannot be deleted because an application trigger prevents it; " +
               "change that row's value or drop the trigger on this node",
           );
         }
       }
     }
-    return uniqueViolationMessage ?? isClear;
+    return result;
   }
 
   /** Returns the first existing row that shares a UNIQUE value with `row`. */
@@ -276,9 +292,24 @@ export class RowWriter {
     return [...this.probe?.findConflicts(row) ?? []].map(({ key }) => key);
   }
 
-  private uniqueViolationMessage(constraint: number): string {
-    const { name } = this.table.uniques[constraint]!;
-    return `two rows have the same value under ${name}, a UNIQUE constraint that was missing on the node that wrote one of them; change or delete one of the rows on that node`;
+  /**
+   * Displaces the rows that prevent `row` from being written.
+   * @returns false if a newer change holds one of its UNIQUE values, in which case the row itself has been deleted
+   */
+  protected makeRoomFor(row: readonly (SqlValue | undefined)[], rules: DisplacementRules): boolean {
+    const result = this.displaceOthers(row, rules);
+    if (result.kind === "violation") {
+      throw this.reject(
+        `two rows have the same value under ${this.table.uniques[result.constraint]!.name}, a UNIQUE constraint that ` +
+          "was missing on the node that wrote one of them; change or delete one of the rows on that node",
+      );
+    }
+    if (result.kind === "held by newer row") this.remove(this.extractKey(row));
+    return result.kind === "clear";
+  }
+
+  protected reject(reason: string): RowRejectedError {
+    return new RowRejectedError(this.table.name, reason);
   }
 
   /** Resets columns of a row to their defaults by deleting the row and inserting it without them. */
@@ -297,11 +328,14 @@ export class RowWriter {
       key,
       (placeholders) => `DELETE FROM ${this.name} WHERE ${this.buildKeyCondition(placeholders)}`,
     );
-    return this.policy.runGuarded(this.table, () => statement.run(...this.bind(key))) > 0;
+    const existed = this.policy.runGuarded(this.table, () => statement.run(...this.bind(key))) > 0;
+    if (existed) this.onWritten([key]);
+    return existed;
   }
 
   /** Deletes several rows. The keys must not contain NULL. */
   removeRun(keys: readonly (readonly SqlValue[])[]): void {
+    this.onWritten(keys);
     const ids = new Set(keys.map(([id]) => id).filter((id) => typeof id === "bigint"));
     if (this.table.assignedKey && ids.size > 1) {
       this.removeIds([...ids]);
@@ -398,15 +432,10 @@ export class RowWriter {
       changed = write();
     } catch (error) {
       if (this.probe === undefined || !isUniqueViolation(error)) throw error;
-      const isClear = this.displaceOthers(row, rules);
-      if (typeof isClear === "string") throw new Error(isClear);
-      if (!isClear) {
-        this.remove(this.extractKey(row));
-        return;
-      }
+      if (!this.makeRoomFor(row, rules)) return;
       changed = write();
     }
-    if (changed === 0) throw new Error("an application trigger prevents the row from being written");
+    if (changed === 0) throw this.reject("an application trigger prevents the row from being written");
   }
 
   /**
@@ -430,7 +459,7 @@ export class RowWriter {
         (placeholders) => `${deletePrefix}${this.buildKeyCondition(placeholders)})`,
       );
       const deleted = this.policy.runGuarded(this.table, () => statement.run(...this.bind(key)));
-      if (deleted === 0) throw new Error("a duplicate row with a NULL key cannot be deleted");
+      if (deleted === 0) throw this.reject("a duplicate row with a NULL key cannot be deleted");
     }
   }
 
@@ -497,5 +526,5 @@ function hasTextInSameColumns(a: readonly SqlValue[], b: readonly SqlValue[], in
 }
 
 export function isUniqueViolation(error: unknown): boolean {
-  return error instanceof Error && /UNIQUE constraint failed|PRIMARY KEY must be unique/.test(error.message);
+  return isStatementRejected(error) && /UNIQUE constraint failed|PRIMARY KEY must be unique/.test(error.message);
 }

@@ -9,7 +9,7 @@
 import { constants } from "node:sqlite";
 import { errorMessage } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
-import { sqliteProblem } from "../driver/connection.ts";
+import { isStatementRejected } from "../driver/connection.ts";
 import { parseGeneratedExpressions, parseIndexSql } from "../catalog/sql_scanner.ts";
 import { isPartitionTrigger } from "../metadata/id_partitions.ts";
 import { fold, id } from "../driver/quote.ts";
@@ -199,7 +199,7 @@ export class TriggerPolicy {
       for (const sql of buildProbeStatements(table)) this.withStubs(() => this.db.prepare(sql));
       return undefined;
     } catch (error) {
-      if (sqliteProblem(error) !== "other") throw error;
+      if (!isStatementRejected(error)) throw error;
       return errorMessage(error);
     } finally {
       this.analyzing = false;
@@ -287,7 +287,7 @@ export class TriggerPolicy {
       }
       return selects;
     } catch (error) {
-      if (sqliteProblem(error) !== "other") throw error;
+      if (!isStatementRejected(error)) throw error;
       return undefined;
     } finally {
       this.counted = undefined;

@@ -2,7 +2,7 @@
 import type { SqlValue } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
-import { sqliteProblem } from "../driver/connection.ts";
+import { isStatementRejected } from "../driver/connection.ts";
 import { findTopLevel } from "../catalog/sql_scanner.ts";
 import { COLUMNS_TABLE } from "../catalog/internal_tables.ts";
 import { fold, id } from "../driver/quote.ts";
@@ -124,7 +124,7 @@ function ignoreRowErrors<T>(compute: () => T): T | undefined {
   try {
     return compute();
   } catch (error) {
-    if (sqliteProblem(error) !== "other") throw error;
+    if (!isStatementRejected(error)) throw error;
     return undefined;
   }
 }

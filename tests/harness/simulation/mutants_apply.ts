@@ -20,23 +20,23 @@ export const APPLY: readonly Mutant[] = [
   mutant(
     "pending change overwritten",
     "a pending change supersedes incoming changes to its row",
-    "replication/apply/row_applier",
-    "if (this.openColumns(key) !== undefined) return true;",
-    "",
+    "replication/apply/precedence",
+    "  if (hasWholeEntry(row)) {",
+    "  if (hasWholeEntry(row) && row.isMissing) {",
   ),
   mutant(
     "row displaced by a pending change kept",
     "an incoming row is removed if a pending change has one of its UNIQUE values",
-    "replication/apply/row_applier",
-    "if (unsetColumns === undefined) writer.remove(key);\n    else if",
-    "if (unsetColumns === undefined) this.write(change, key);\n    else if",
+    "replication/apply/pipeline",
+    "return void local.writer.remove(key);",
+    "return writes.write(write);",
   ),
   mutant(
     "superseded change displaces nothing",
     "a superseded change still displaces rows that have its UNIQUE values",
-    "replication/apply/row_applier",
-    "if (table.uniques.length > 0) writer.displaceOthers(this.computeRow(change, key), this.displacing);",
-    "",
+    "replication/apply/pipeline",
+    'case "keep newer":\n        writes.displaceOthers(write);',
+    'case "keep newer":',
   ),
   mutant(
     "pending row displaced",
@@ -76,15 +76,15 @@ export const APPLY: readonly Mutant[] = [
   mutant(
     "pending index out of date",
     "the index of pending entries is complete before rows are applied",
-    "replication/apply/transaction",
-    "if (isPending) { while (!local.pending.indexNextBatch()); }",
+    "replication/apply/pending_rows",
+    "while (!local.pending.indexNextBatch()) continue;",
     "",
   ),
   mutant(
     "acknowledged entries treated as pending",
     "an entry stops being pending as soon as the transaction acknowledges it",
-    "replication/apply/transaction",
-    "findNewestEntry(key, () => this.findOldestPending(local))",
+    "replication/apply/pending_rows",
+    "findNewestEntry(key, this.flushAcks)",
     "findNewestEntry(key)",
   ),
   mutant(
@@ -94,7 +94,7 @@ export const APPLY: readonly Mutant[] = [
     "    if (!message.last) {\n",
     `    if (!message.last) {
       if (message.origin === this.options.nodeId && message.kind === "changes" && message.part === 1 && !message.continues) {
-        for (const [log, { seqs }] of this.preparer["matchLocalEntries"](message.frame).logs) tx.acknowledge(log, seqs);
+        for (const [log, { seqs }] of this.preparer["matchLocalEntries"](message.frame).logs) tx.discardEntries(log, seqs);
       }
 `,
   ),

@@ -82,9 +82,9 @@ export const MIGRATIONS: readonly Mutant[] = [
   mutant(
     "backfilled value supersedes remote changes",
     "a pending entry does not supersede changes to a column that was added after it",
-    "replication/apply/row_applier",
-    "else if (unsetColumns.length > 0 && writer.read(key) !== undefined) {",
-    "else if (unsetColumns.length < 0 && writer.read(key) !== undefined) {",
+    "replication/apply/row_writes",
+    "if (unset.columns.length > 0 &&",
+    "if (unset.columns.length < 0 &&",
   ),
   mutant(
     "backfilled entries not reapplied",
@@ -104,14 +104,14 @@ export const MIGRATIONS: readonly Mutant[] = [
     "unknown column ignored",
     "a change with a column that this node never had is parked",
     "replication/apply/table_mapping",
-    "if (localName === undefined) return `column ${name} does not exist on this node`;",
+    "if (localName === undefined) return mismatch(`column ${name} does not exist on this node`);",
     "if (localName === undefined) continue;",
   ),
   mutant(
     "unknown table skipped",
     "a change to a table that this node never had is parked",
     "replication/apply/table_mapping",
-    'if (known === undefined) return park(MISSING_TABLE_REASON, "missing_table");',
+    'if (known === undefined) return park(shape.table, MISSING_TABLE_REASON, "missing_table");',
     'if (known === undefined) return { kind: "skip", reason: MISSING_TABLE_REASON };',
   ),
   mutant(

@@ -97,7 +97,7 @@ export const SCHEMA: readonly Mutant[] = [
     "transient error parks a table",
     "a lock or a full disk never parks a table",
     "replication/apply/table_mapping",
-    '      if (sqliteProblem(error) !== "other") throw error;\n      return errorMessage(error)',
-    "      return errorMessage(error)",
+    "if (!isStatementRejected(error)) throw error;",
+    "",
   ),
 ];

@@ -1,8 +1,9 @@
 /**
- * Decodes a frame into a tagged union. The wire format identifies control messages in two ways, by the message kind and by
- * pseudo-table names, and this module hides that difference from the applier.
+ * Decodes a frame into a tagged union, and defines the events that its control messages cause. The wire format identifies
+ * control messages in two ways, by the message kind and by pseudo-table names, and this module hides that difference.
  */
 import { CONFLICT_SHAPE } from "../../sqlite/metadata/conflicts.ts";
+import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts";
 import type { MessageKind, TableChanges } from "../../wire/change.ts";
 import {
   decodePayload,
@@ -50,6 +51,22 @@ export interface RepairRangeItem {
   readonly header: RepairRangeHeader;
   readonly tables: readonly TableChanges[];
 }
+
+/**
+ * An event for the repair and verification protocols. It must be handled after the commit and before the next transaction, because its handler reads the tables at
+ * that stream position.
+ */
+export type ControlEvent =
+  | {
+    readonly kind: "repair request";
+    readonly request: OpenRepairRequest;
+    readonly header: RepairRequestHeader;
+    readonly digests: BigUint64Array;
+  }
+  | { readonly kind: "repair response"; readonly response: RepairResponse; readonly frame: Uint8Array }
+  /** This node or another node has finished repairing the table. */
+  | { readonly kind: "repair finished"; readonly table: string }
+  | { readonly kind: "verification"; readonly shard: number; readonly origin: string; readonly message: VerifyMessage };
 
 export function decodeItems(kind: MessageKind, payload: Uint8Array): FrameItem[] {
   switch (kind) {

@@ -1,0 +1,114 @@
+/** Answers questions about one table's pending entries, by row, for the duration of an apply transaction. */
+import type { FlushAcks } from "../../sqlite/changelog/pending_index.ts";
+import { isAutoincrement } from "../../sqlite/metadata/id_partitions.ts";
+import { type Change, isIdenticalValue, type SqlValue } from "../../wire/change.ts";
+import type { PatchedColumn, PatchedColumns } from "../../wire/patch.ts";
+import type { RowState } from "./precedence.ts";
+import type { LocalTable } from "./table_mapping.ts";
+
+type Key = readonly SqlValue[];
+
+/** Changes that are newer than the change being applied: pending entries or later parked changes. */
+export interface NewerChanges {
+  /**
+   * Returns the columns that the newest change to a row does not set, or undefined if no newer change replaces or
+   * deletes the row.
+   */
+  findUnsetColumns(key: Key): readonly number[] | undefined;
+  /** Returns what the patches after that change set, or undefined if there are none. */
+  findPatchedColumns(key: Key): PatchedColumns | undefined;
+  /** Returns true if a newer upsert has one of the UNIQUE values of `row`, which is in table column order. */
+  hasUniqueValueOf(row: readonly (SqlValue | undefined)[]): boolean;
+}
+
+export class PendingRows implements NewerChanges {
+  /** The last result of `findWholeEntry`, which one change needs repeatedly. */
+  private lastLookup: { readonly key: Key; readonly seq: number | undefined } | undefined;
+
+  /** The write lock must be held, so that no entries are added. */
+  constructor(private readonly local: LocalTable, private readonly flushAcks: FlushAcks) {
+    // With a complete index, a row that is missing from it is known not to be pending.
+    while (!local.pending.indexNextBatch()) continue;
+  }
+
+  /** Returns the newest entry that replaces or deletes the row. */
+  findWholeEntry(key: Key): number | undefined {
+    if (this.lastLookup?.key !== key) {
+      this.lastLookup = { key, seq: this.local.pending.findNewestEntry(key, this.flushAcks) };
+    }
+    return this.lastLookup.seq;
+  }
+
+  findNewestPatch(key: Key): number | undefined {
+    if (!this.local.pending.mayHaveUpdates) return undefined;
+    return findHighest(this.local.pending.findPatchedColumns(key, this.flushAcks));
+  }
+
+  classify(key: Key): RowState["pending"] {
+    if (this.findWholeEntry(key) === undefined) return this.findNewestPatch(key) === undefined ? "none" : "patches";
+    const { pending } = this.local;
+    const isUpdate = pending.mayHaveUpdates && pending.findNewestUnconditional(key, this.flushAcks) === undefined;
+    return isUpdate ? "update" : "insert or delete";
+  }
+
+  findUnsetColumns(key: Key): readonly number[] | undefined {
+    const seq = this.findWholeEntry(key);
+    const added = seq === undefined ? undefined : this.local.log.columnsAddedAfter(seq);
+    if (added === undefined || added.length === 0) return added;
+    const patched = this.findPatchedColumns(key);
+    return added.filter((column) => patched?.get(column)?.isRaised !== false);
+  }
+
+  findPatchedColumns(key: Key): PatchedColumns | undefined {
+    const { pending, log } = this.local;
+    if (!pending.mayHaveUpdates) return undefined;
+    let patched: Map<number, PatchedColumn> | undefined;
+    for (const { column, seq, isRaised } of pending.findPatchedColumns(key, this.flushAcks)) {
+      if (seq <= (this.findWholeEntry(key) ?? 0)) continue;
+      const [entry] = log.read(seq - 1, seq, 1);
+      (patched ??= new Map()).set(column, { value: entry!.values[column]!, isRaised });
+    }
+    return patched;
+  }
+
+  hasUniqueValueOf(row: readonly (SqlValue | undefined)[]): boolean {
+    return this.local.pending.holdsUniqueOf(row, this.flushAcks);
+  }
+
+  /**
+   * Returns the newest patch that overrides a value that the change has changed. A whole row has not changed a column
+   * that still has the value that this node replaced.
+   * @param cells the change's values that differ from the patched ones, by column
+   */
+  findOverridingPatch({ patch }: Change, key: Key, cells: ReadonlyMap<number, SqlValue>): number | undefined {
+    if (cells.size === 0) return undefined;
+    const { pending, log } = this.local;
+    return findHighest(
+      pending.findPatchedColumns(key, this.flushAcks).filter(({ column }) => {
+        if (patch !== undefined || !cells.has(column)) return cells.has(column);
+        const oldest = pending.findOldestAssignment(key, column, this.flushAcks());
+        const [entry] = log.readEntries(oldest - 1, oldest);
+        return entry?.before === undefined || !isIdenticalValue(entry.before[column]!, cells.get(column)!);
+      }),
+    );
+  }
+
+  /** See `RowState.mayBeOtherRecord`. Updates that only raise `--max` columns are exempt: the larger value wins anyway. */
+  mayBeOtherRecord(key: Key): boolean {
+    const { table, pending } = this.local;
+    if (!table.assignedKey || !pending.mayHaveUpdates) return false;
+    const assigns = this.findWholeEntry(key) !== undefined ||
+      pending.findPatchedColumns(key, this.flushAcks).some(({ isRaised }) => !isRaised);
+    return assigns && !isAutoincrement(table);
+  }
+
+  /** Returns the row's updates in order to withdraw them, which changes the result of later lookups. */
+  takeUpdates(key: Key): { patches: ReadonlySet<number>; wholeRows: ReadonlySet<number> } {
+    this.lastLookup = undefined;
+    return this.local.pending.listUpdates(key, this.flushAcks);
+  }
+}
+
+function findHighest(patches: readonly { readonly seq: number }[]): number | undefined {
+  return patches.length === 0 ? undefined : Math.max(...patches.map(({ seq }) => seq));
+}

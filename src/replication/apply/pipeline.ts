@@ -1,0 +1,210 @@
+/**
+ * Applies changes to one table. Each change passes through the same steps, whatever its origin:
+ *
+ * 1. Map its values to the local columns and look up the row's local state (row_lookup.ts).
+ * 2. Decide on an action and a conflict (precedence.ts).
+ * 3. Write (row_writes.ts).
+ * 4. Record the conflict (conflict_recorder.ts).
+ *
+ * A change to a row that nothing newer concerns goes directly to step 3. See docs/internals/apply.md.
+ */
+import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
+import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import type { LostUpdates } from "./conflict_recorder.ts";
+import type { ParkedChange, PatchFinder } from "./parked_conflicts.ts";
+import type { LaterParkedChanges } from "./parked_lookahead.ts";
+import type { PendingRows } from "./pending_rows.ts";
+import { type Action, type ChangeOrigin, type Conflict, decide, isConcurrent } from "./precedence.ts";
+import { type ExaminedChange, RowLookup } from "./row_lookup.ts";
+import { RowWrites } from "./row_writes.ts";
+import {
+  type ColumnMapping,
+  extractKey,
+  type LocalTable,
+  translateChanges,
+  type WriteTarget,
+} from "./table_mapping.ts";
+import type { ApplyTransaction } from "./transaction.ts";
+
+type Key = readonly SqlValue[];
+
+/** The context of changes that were parked. */
+export interface ParkedContext {
+  /** True if this node made the changes. */
+  readonly isLocal: boolean;
+  /** The later parked changes that take precedence. */
+  readonly later: LaterParkedChanges | undefined;
+  readonly findLaterPatch: PatchFinder | undefined;
+}
+
+/**
+ * Applies changes in order.
+ * @throws RowRejectedError if the table rejects a row
+ */
+export function applyChanges(
+  tx: ApplyTransaction,
+  received: readonly ParkedChange[],
+  { local, mapping: receivedMapping }: WriteTarget,
+  origin: ChangeOrigin,
+  parked?: ParkedContext,
+): void {
+  rejectRowErrors(local.table.name, () => {
+    const { changes, mapping } = translateChanges(received, receivedMapping);
+    const pipeline = new Pipeline(tx, local, mapping, origin, parked);
+    local.writer.withKeys(() => changes.map((change) => extractKey(change, mapping)), () => pipeline.run(changes));
+    if (parked?.isLocal) tx.updates.checkReapplied(changes, local, mapping);
+    tx.changes += changes.length;
+  });
+  // This node's own parked changes were counted as outgoing when they were acknowledged.
+  if (parked === undefined || origin.kind !== "own") tx.rowCounters.count("in", local.table.name, received.length);
+  tx.writtenTables.add(local.table.name);
+}
+
+/**
+ * Writes whole rows and deletes without regard to pending entries.
+ * @throws RowRejectedError if the table rejects a row
+ */
+export function overwriteRows(changes: readonly Change[], local: LocalTable, mapping: ColumnMapping): void {
+  const writes = new RowWrites(local, mapping, { newer: () => undefined, byConstraint: mapping.displaces });
+  const keys = changes.map((change) => extractKey(change, mapping));
+  changes.forEach((change, index) => writes.queue(change, keys[index]!));
+  rejectRowErrors(local.table.name, () => local.writer.withKeys(() => keys, () => writes.flush()));
+}
+
+class Pipeline {
+  /** Undefined if the table has no pending entries. */
+  private readonly pending: PendingRows | undefined;
+  private readonly lookup: RowLookup;
+  private readonly writes: RowWrites;
+  /** The updates that inserts have withdrawn. */
+  private readonly replaced: LostUpdates[] = [];
+  /** The displaced rows that have parked local patches. */
+  private readonly displaced: { readonly key: Key; readonly lost: LostUpdates }[] = [];
+
+  constructor(
+    private readonly tx: ApplyTransaction,
+    private readonly local: LocalTable,
+    private readonly mapping: ColumnMapping,
+    private readonly origin: ChangeOrigin,
+    private readonly parked: ParkedContext | undefined,
+  ) {
+    const pending = this.pending = tx.getPendingRows(local);
+    this.lookup = new RowLookup(local, mapping, tx.updates, pending, parked?.later);
+    this.writes = new RowWrites(local, mapping, {
+      newer: (key) => pending?.findUnsetColumns(key),
+      byConstraint: mapping.displaces,
+      onDisplace: (key, winner) => this.recordDisplacedPatches(key, winner),
+    }, parked?.later);
+  }
+
+  run(changes: readonly ParkedChange[]): void {
+    const { tx, local, mapping, lookup, writes } = this;
+    for (const change of changes) {
+      const key = extractKey(change, mapping);
+      if (!lookup.isUncontested(change, key)) this.applyContested(change, key);
+      else writes.queue(change, key, change.patch === undefined ? undefined : lookup.mapPatch(change.patch).carried);
+    }
+    writes.flush();
+    for (const lost of this.replaced) tx.updates.settleReplaced(local, mapping, lost);
+    // The parked patches still take effect if one of the changes has brought their row back.
+    for (const { lost } of this.displaced.filter(({ key }) => local.writer.read(key) === undefined)) {
+      tx.conflictRecorder.recordLostUpdates("displaced", lost, this.origin, local);
+    }
+  }
+
+  private applyContested(change: ParkedChange, key: Key): void {
+    this.writes.flush();
+    const examined = this.lookup.examine(change, key);
+    const { action, conflict } = decide(examined.kind, this.origin.kind, examined.state);
+    // The record of lost updates shows the local row and its entries, which the write removes.
+    if (conflict === "updates lost") this.record(conflict, examined);
+    this.write(action, examined);
+    if (conflict !== "updates lost" && conflict !== undefined) this.record(conflict, examined);
+    if (action === "withdraw") this.applyContested(change, key);
+  }
+
+  private write(action: Action, examined: ExaminedChange): void {
+    const { tx, local, mapping, writes } = this;
+    const { change, write, write: { key }, unsetColumns } = examined;
+    if (examined.mustRepublish) tx.updates.republish(local.table, key);
+    // A later parked patch may change a UNIQUE value, but not before this row has displaced its holder.
+    if (examined.isPatched && change.patch === undefined && this.parked?.later !== undefined) {
+      writes.displaceOthers({ ...write, carried: mapping.carried, values: change.values });
+    }
+    switch (action) {
+      case "write":
+      case "delete":
+        return writes.write(write);
+      case "withdraw":
+        return this.withdrawUpdates(examined);
+      case "keep newer and raise":
+        tx.updates.raise(local, mapping, change, key, this.pending!.findWholeEntry(key)!);
+        /* falls through */
+      case "keep newer":
+        writes.displaceOthers(write);
+        return writes.writeUnsetColumns(write, unsetColumns!);
+      case "yield unique value":
+        writes.displaceOthers(write);
+        return void local.writer.remove(key);
+      case "displace others":
+        return writes.displaceOthers(write);
+      case "ignore":
+        return;
+    }
+  }
+
+  /**
+   * A delete removes patches, so that they cannot reach a new row with the same key. An insert only marks them, because
+   * the new row must be restored if they are already in flight.
+   */
+  private withdrawUpdates(examined: ExaminedChange): void {
+    const { tx, local: { log } } = this;
+    const isDelete = examined.change.op === OP_DELETE;
+    if (!isDelete) this.replaced.push(this.describeLostUpdates(examined));
+    const { patches, wholeRows } = this.pending!.takeUpdates(examined.write.key);
+    for (const seq of wholeRows) log.withdraw(seq);
+    if (isDelete) tx.discardEntries(log, [...patches]);
+    else for (const seq of patches) log.withdrawPatch(seq);
+    tx.mustCommit = tx.updates.hasWithdrawn = true;
+  }
+
+  private record(conflict: Conflict, examined: ExaminedChange): void {
+    const { tx: { conflictRecorder: recorder }, local, mapping, origin } = this;
+    const { change, write: { key } } = examined;
+    switch (conflict) {
+      case "superseded":
+        return recorder.recordSuperseded(change, key, this.pending!.findWholeEntry(key), origin, local, mapping);
+      case "overridden":
+        return recorder.recordSuperseded(change, key, examined.overridingPatch, origin, local, mapping);
+      case "displaced":
+        return recorder.recordSuperseded(change, key, undefined, origin, local, mapping);
+      case "parked rival":
+        return recorder.recordConflict(change, key, change.rival!, origin, local, mapping);
+      case "updates lost": {
+        const kind = change.op === OP_DELETE ? "update/delete" : "update/update";
+        return recorder.recordLostUpdates(kind, this.describeLostUpdates(examined), origin, local);
+      }
+    }
+  }
+
+  private describeLostUpdates({ change: { op, values }, write: { key } }: ExaminedChange): LostUpdates {
+    const { local: { writer }, mapping: { carried }, pending } = this;
+    const winner = op === OP_DELETE ? undefined : writer.mergeRow(undefined, carried, values);
+    const seq = Math.max(pending!.findWholeEntry(key) ?? 0, pending!.findNewestPatch(key) ?? 0);
+    return { winner, loser: writer.read(key), seq };
+  }
+
+  /** Called before a row is displaced. Patches do not protect their row from that, so they are lost with it. */
+  private recordDisplacedPatches(key: Key, winner: LostUpdates["winner"]): void {
+    const { tx, local, origin } = this;
+    if (!isConcurrent(origin.kind)) return;
+    const seq = this.pending?.findNewestPatch(key);
+    if (seq !== undefined) {
+      const lost = { winner, loser: local.writer.read(key), seq };
+      return tx.conflictRecorder.recordLostUpdates("displaced", lost, origin, local);
+    }
+    const patch = this.parked?.findLaterPatch?.(key, local);
+    if (patch === undefined) return;
+    this.displaced.push({ key, lost: { winner, loser: patch.row ?? local.writer.read(key), seq: patch.seq } });
+  }
+}

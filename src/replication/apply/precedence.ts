@@ -1,0 +1,169 @@
+/**
+ * Decides what a change does to a row that also has newer local changes, and which conflict that causes. The decision
+ * is a pure function, and the same for live, parked, replayed and snapshot changes. See docs/internals/apply.md.
+ *
+ * A pending entry follows the change in the stream and will win on every node, so it normally takes precedence here too
+ * (I1). The exception is a pending update of a row that the change deletes.
+ */
+import { type Change, OP_DELETE, OP_INSERT } from "../../wire/change.ts";
+
+/** The node that made a change, and its time in milliseconds since the Unix epoch. */
+export interface ChangeSource {
+  readonly node: string;
+  readonly time: number;
+}
+
+export type ChangeOrigin =
+  & ChangeSource
+  & (
+    /** Another node's change, applied as it arrives. */
+    | { readonly kind: "remote" }
+    /** This node's change, which the application has seen. Later local changes build on it, so it never conflicts. */
+    | { readonly kind: "own" }
+    /** This node's change, which a rollback of the database undid (I8). The application has not seen it since. */
+    | { readonly kind: "replayed" }
+    /** A remote or replayed change while the tables may already contain later changes, as in a new clone. */
+    | { readonly kind: "catch-up" }
+    /** A remote or replayed change that was parked. */
+    | { readonly kind: "parked" }
+    /** A difference from another node's snapshot during a resync. Its node is unknown. */
+    | { readonly kind: "snapshot" }
+  );
+
+export type ChangeKind =
+  | "insert"
+  /** An update that replaces the whole row. */
+  | "update"
+  | "patch"
+  /** A patch that sets no column of the local table. */
+  | "empty patch"
+  | "delete"
+  | "withdrawn update"
+  | "withdrawn patch";
+
+/** What this node knows about the changed row. */
+export interface RowState {
+  /** The strongest of the row's pending entries. An "update" replaces the whole row, unlike "patches". */
+  readonly pending: "none" | "patches" | "update" | "insert or delete";
+  /** True if a pending patch overrides a value that the change has changed. */
+  readonly isOverridden: boolean;
+  /** True if the row's pending updates may belong to another record with the same ID, because nodes can assign it twice. */
+  readonly mayBeOtherRecord: boolean;
+  /** True if the change is a patch of a row that does not exist. */
+  readonly isMissing: boolean;
+  /** The newer change, if any, that gives one of the row's UNIQUE values to another row. */
+  readonly uniqueHolder: "none" | "pending" | "parked";
+  /** True if a later parked change replaces or deletes the row. */
+  readonly isReplacedLater: boolean;
+  /** The outcome for a local change that conflicts with this one and was parked after it. */
+  readonly parkedRival: "none" | "won" | "lost";
+}
+
+export const UNCONTESTED: RowState = {
+  pending: "none",
+  isOverridden: false,
+  mayBeOtherRecord: false,
+  isMissing: false,
+  uniqueHolder: "none",
+  isReplacedLater: false,
+  parkedRival: "none",
+};
+
+export type Action =
+  /** Writes the row, keeping the columns that newer patches set. */
+  | "write"
+  | "delete"
+  /** Withdraws the row's pending updates. The change is then decided again without them. */
+  | "withdraw"
+  /** Keeps the newer row. The change still displaces other rows, and affects the columns that the newer row lacks. */
+  | "keep newer"
+  /** Like "keep newer", but also keeps the change's larger `--max` values and publishes them again. */
+  | "keep newer and raise"
+  /** Displaces other rows and then deletes the row, as the newer holder of its UNIQUE value will on every node. */
+  | "yield unique value"
+  /** Only deletes the other rows that have the change's UNIQUE values. */
+  | "displace others"
+  | "ignore";
+
+export type Conflict =
+  /** The change loses to a pending entry that replaces or deletes its row. */
+  | "superseded"
+  /** The change loses some of its values to a pending patch. */
+  | "overridden"
+  /** The change loses its row to a pending row with the same UNIQUE value. */
+  | "displaced"
+  /** The row's pending updates lose to the change. */
+  | "updates lost"
+  /** The conflict with the parked rival. */
+  | "parked rival";
+
+export interface Decision {
+  readonly action: Action;
+  /** The record for the conflict log. It is omitted there if both sides wrote the same values or deleted the row. */
+  readonly conflict: Conflict | undefined;
+}
+
+type OriginKind = ChangeOrigin["kind"];
+
+export function decide(change: ChangeKind, origin: OriginKind, row: RowState): Decision {
+  if (change === "withdrawn patch") return { action: "ignore", conflict: undefined };
+  if (change === "withdrawn update") return { action: "displace others", conflict: undefined };
+  const action = chooseAction(change, origin, row);
+  const conflict = change === "empty patch" ? undefined : findConflict(action, row);
+  const isLogged = isConcurrent(origin) || origin === "snapshot" && isProvenBySnapshot(conflict);
+  return { action, conflict: isLogged ? conflict : undefined };
+}
+
+function chooseAction(change: ChangeKind, origin: OriginKind, row: RowState): Action {
+  if (withdrawsUpdates(change, origin, row)) return "withdraw";
+  if (row.isMissing) return "ignore";
+  if (hasWholeEntry(row)) {
+    return change === "delete" || origin === "own" || origin === "parked" ? "keep newer" : "keep newer and raise";
+  }
+  if (row.isReplacedLater) return "keep newer";
+  if (change === "delete") return "delete";
+  return row.uniqueHolder === "none" ? "write" : "yield unique value";
+}
+
+/** An update does not bring back a deleted row, and does not change a different record that has the same ID. */
+function withdrawsUpdates(change: ChangeKind, origin: OriginKind, row: RowState): boolean {
+  if (row.pending !== "patches" && row.pending !== "update") return false;
+  // After a parked or catch-up delete, a later change may insert the row again, and the updates may belong to that row.
+  if (change === "delete") return origin === "remote" || origin === "replayed" || origin === "snapshot";
+  // An insert of any other origin may be the one that created the updated row.
+  return change === "insert" && origin === "remote" && row.mayBeOtherRecord;
+}
+
+function findConflict(action: Action, row: RowState): Conflict | undefined {
+  if (action === "withdraw") return "updates lost";
+  if (hasWholeEntry(row)) return "superseded";
+  // Patches that are not withdrawn stay pending, but have no effect unless the row is inserted again.
+  if (action === "delete" && row.pending === "patches" && row.parkedRival !== "won") return "updates lost";
+  if (row.parkedRival !== "none") return "parked rival";
+  if (row.uniqueHolder === "pending") return "displaced";
+  return action === "write" && row.isOverridden ? "overridden" : undefined;
+}
+
+/** Returns true if the application made its newer changes without having seen a change of this origin. */
+export function isConcurrent(origin: OriginKind): boolean {
+  return origin !== "own" && origin !== "snapshot";
+}
+
+/**
+ * A snapshot does not show whether a row was changed concurrently or is only older than the pending entry. A missing row
+ * or a value that differs from the patch's before-image does show it.
+ */
+function isProvenBySnapshot(conflict: Conflict | undefined): boolean {
+  return conflict === "updates lost" || conflict === "overridden";
+}
+
+function hasWholeEntry({ pending }: RowState): boolean {
+  return pending === "update" || pending === "insert or delete";
+}
+
+/** @param setsColumns for a patch, true if it sets a column of the local table */
+export function classifyChange({ op, patch, isWithdrawn }: Change, setsColumns = true): ChangeKind {
+  if (isWithdrawn) return patch === undefined ? "withdrawn update" : "withdrawn patch";
+  if (patch !== undefined) return setsColumns ? "patch" : "empty patch";
+  return op === OP_DELETE ? "delete" : op === OP_INSERT ? "insert" : "update";
+}
