@@ -8,7 +8,11 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 const DURATION_MS = 120_000;
 
 /** Returns the times and targets of the switches in two minutes, given when the node's broker has a leader. */
-async function listSwitches(start: string, hasLeader: (ms: number) => boolean, others = ["other"]): Promise<string[]> {
+async function listSwitches(
+  start: string,
+  hasLeader: (ms: number) => boolean,
+  reachesOthers = (_ms: number) => true,
+): Promise<string[]> {
   const clock = new InstantClock();
   const switches: string[] = [];
   const finished = Promise.withResolvers<void>();
@@ -31,7 +35,7 @@ async function listSwitches(start: string, hasLeader: (ms: number) => boolean, o
       return "own";
     },
     currentAddress: () => current,
-    findOtherGateways: () => Promise.resolve(others),
+    findOtherGateways: () => Promise.resolve(reachesOthers(clock.now()) ? ["other"] : []),
     switchTo: ([address]) => Promise.resolve(void switches.push(`${clock.now() / 1_000} s: ${current = address}`)),
   }, createRecordingLog());
   await finished.promise;
@@ -50,6 +54,6 @@ test("leaves a broker that is cut off from its leader, and returns when it has r
   assert.deepEqual(await listSwitches("own", (ms) => ms >= 60_000), ["18 s: other", "60 s: own"]);
 });
 
-test("keeps its connection if no other gateway responds", async () => {
-  assert.deepEqual(await listSwitches("own", () => false, []), []);
+test("stays with its own broker during a partition and the election after it", async () => {
+  assert.deepEqual(await listSwitches("own", (ms) => ms >= 69_000, (ms) => ms >= 60_000), []);
 });

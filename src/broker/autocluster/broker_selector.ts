@@ -28,7 +28,7 @@ export interface BrokerSelectorOptions {
 
 export class BrokerSelector {
   readonly #shutdown = new AbortController();
-  #leaderlessSince: number | undefined;
+  #cutOffSince: number | undefined;
 
   constructor(private readonly options: BrokerSelectorOptions, private readonly log: Log) {
     void this.#run();
@@ -46,7 +46,7 @@ export class BrokerSelector {
       try {
         const addresses = await this.#chooseAddresses();
         if (addresses.length === 0 || signal.aborted) continue;
-        [delayMs, this.#leaderlessSince] = [SWITCH_INTERVAL_MS, undefined];
+        [delayMs, this.#cutOffSince] = [SWITCH_INTERVAL_MS, undefined];
         const isOwn = addresses[0] === this.options.ownAddress();
         this.log.info(
           isOwn ? "reconnecting to this node's own broker" : "this node's broker has no leader; trying another",
@@ -66,9 +66,9 @@ export class BrokerSelector {
     if (own === undefined) return [];
     if (current !== own) return await inspector.isHealthy() ? [own] : [];
     // A broker can be cut off from a leader that the other brokers still reach.
-    const { isElecting } = await inspector.fetchRoles();
-    this.#leaderlessSince = isElecting ? this.#leaderlessSince ?? clock.now() : undefined;
-    const isCutOff = clock.now() - (this.#leaderlessSince ?? Infinity) >= LEADERLESS_LIMIT_MS;
-    return isCutOff ? await this.options.findOtherGateways() : [];
+    const others = (await inspector.fetchRoles()).isElecting ? await this.options.findOtherGateways() : [];
+    // Time without any other gateway does not count, because the broker needs some to recover from a partition.
+    this.#cutOffSince = others.length > 0 ? this.#cutOffSince ?? clock.now() : undefined;
+    return clock.now() - (this.#cutOffSince ?? Infinity) >= LEADERLESS_LIMIT_MS ? others : [];
   }
 }

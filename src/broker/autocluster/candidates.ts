@@ -17,9 +17,13 @@ export async function deliverClusterSecret(
   while (!await sendClusterSecret(addresses, authority, secret)) await sleep(DELIVERY_RETRY_MS, undefined, { signal });
 }
 
-export async function isCandidateReachable({ addresses, authority }: BrokerCandidate): Promise<boolean> {
-  const found = await Promise.all(addresses.map((address) => probeGateway(address, authority)));
-  return found.includes(true);
+export async function isCandidateReachable(candidate: BrokerCandidate): Promise<boolean> {
+  return (await findReachableAddresses(candidate)).length > 0;
+}
+
+export async function findReachableAddresses({ addresses, authority }: BrokerCandidate): Promise<string[]> {
+  const isReachable = await Promise.all(addresses.map((address) => probeGateway(address, authority)));
+  return addresses.filter((_, index) => isReachable[index]);
 }
 
 /** A candidate's report that this node is a member of its cluster. */

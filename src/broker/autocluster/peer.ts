@@ -32,7 +32,7 @@ import {
   withdrawCandidate,
 } from "../server/cluster_topology.ts";
 import { BrokerSelector } from "./broker_selector.ts";
-import { findTakeoverNode, isCandidateReachable } from "./candidates.ts";
+import { findReachableAddresses, findTakeoverNode } from "./candidates.ts";
 import { BrokerReplacer } from "./replace_server.ts";
 
 /** Polling covers lost change notifications. */
@@ -191,8 +191,7 @@ export class BrokerPeer {
       currentAddress: () => this.#connection!.address(),
       findOtherGateways: async () => {
         const others = this.#plans.read()?.members.filter(({ key }) => key !== this.options.key) ?? [];
-        const isReachable = await Promise.all(others.map(isCandidateReachable));
-        return others.filter((_, index) => isReachable[index]).flatMap(({ addresses }) => addresses);
+        return (await Promise.all(others.map(findReachableAddresses))).flat();
       },
       switchTo: async (addresses) => {
         this.#connection!.setServers(addresses);
