@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
 import { readNodeReports } from "../../src/cluster/node_directory.ts";
 import { renderMetrics } from "../../src/http/metrics.ts";
@@ -154,6 +155,25 @@ test("a holder that is cut off rewinds, fails the waits for its writes, and keep
   await waitForIssues(cluster.members, "1 taken,2 later,7 a");
 });
 
+test("a rewind ends while the application keeps writing, also to a table without a key", async () => {
+  await using cluster = await startMembers(2);
+  const [busy, other] = cluster.members;
+  await other.node.withWriteLease(() => other.app.exec("INSERT INTO visit VALUES ('kept'), ('kept')"));
+  const hold = await busy.node.writeLease.acquire({ use: "request", holdLimitMs: 0 });
+  await other.node.withWriteLease(() => other.createIssue("confirmed"));
+  busy.app.exec("DELETE FROM visit WHERE rowid = 1; INSERT INTO visit VALUES ('late')");
+  await assert.rejects(hold.release(), { name: "OutcomeUnknownError" });
+  // Each of these writes builds on a row that is being discarded, and none takes the lease.
+  while (busy.node.status().lease!.rewinds === 0) {
+    busy.app.exec("INSERT INTO visit SELECT 'late' FROM visit WHERE page = 'late' LIMIT 1");
+    busy.app.exec("UPDATE project SET issues = issues + 100");
+    await sleep(1);
+  }
+  await busy.node.withWriteLease(() => busy.createIssue("next"));
+  await waitForIssues(cluster.members, "1 confirmed,2 next");
+  for (const member of cluster.members) assert.deepEqual(member.column("SELECT page FROM visit"), ["kept", "kept"]);
+});
+
 test("an idle holder that is revoked keeps what it wrote without the lease, even after a restart", async () => {
   await using cluster = await startMembers(2);
   const [idle, other] = cluster.members;
@@ -186,6 +206,20 @@ test("heartbeats keep a long command's lease, and the hold limit ends a long req
   slow.createIssue("too late");
   await assert.rejects(request.release(), { name: "OutcomeUnknownError", reason: "hold limit" });
   await waitForIssues(cluster.members, "1 first,2 second,3 third");
+});
+
+test("a node that cannot apply its grant lets the other nodes write, and resumes later", async () => {
+  await using cluster = await startMembers(2);
+  const [locked, other] = cluster.members;
+  await other.node.withWriteLease(() => other.createIssue("first"));
+  locked.app.exec("BEGIN IMMEDIATE");
+  const waiting = locked.node.withWriteLease(() => locked.createIssue("third"));
+  await until("the locked node has the lease", () => other.node.status().lease?.holder === locked.node.id);
+  await other.node.withWriteLease(() => other.createIssue("second"));
+  locked.app.exec("ROLLBACK");
+  await waiting;
+  await waitForIssues(cluster.members, "1 first,2 second,3 third");
+  assert.deepEqual(locked.node.status().events!.filter(({ event }) => event.includes("lease")), []);
 });
 
 test("an exclusive holder shares its lease locally, makes other nodes refuse, and hands over when it stops", async () => {

@@ -32,6 +32,8 @@ const TURN_MS = 10;
 const LINGER_MS = 1_000;
 /** After refusing work because of an exclusive holder, the node checks for this long whether that holder is alive. */
 const STANDBY_WATCH_MS = 30_000;
+/** After its work has ended, a holder sends heartbeats for at most this long. Then only its messages keep the lease. */
+const MAX_CONFIRMING_MS = 90_000;
 /** The polling interval for a confirmation that waits for a migration. */
 const MIGRATION_POLL_MS = 1_000;
 
@@ -48,6 +50,8 @@ interface Intent extends MessageNumber {
 interface Turn {
   readonly ticket: number;
   firstAdmittedAt: number | undefined;
+  /** The last times at which work was running, and at which it was running or unconfirmed. */
+  lastRunningAt: number;
   lastBusyAt: number;
   /** Set while another node waits. */
   contendedSince: number | undefined;
@@ -218,7 +222,9 @@ export class LeaseProtocol implements LeaseSession {
       engine.restartPublishers("the write lease was revoked");
       this.wake();
     }
-    const delayMs = Math.min(this.obstacles.step(now, this.isInUse, this.isRewinding), this.checkLiveness(now));
+    const isGrantQueued = this.turn !== undefined && !this.isApplied(this.turn);
+    const state = { isInUse: this.isInUse, isRewinding: this.isRewinding, isGrantQueued };
+    const delayMs = Math.min(this.obstacles.step(now, state), this.checkLiveness(now));
     this.rejectOnStandby(now);
     if (this.fence.isFenced) return Math.min(delayMs, this.fence.step());
     return Math.min(delayMs, this.advance(now), this.recordIdleTicket(now));
@@ -255,9 +261,10 @@ export class LeaseProtocol implements LeaseSession {
     if (this.turn?.ticket !== holder.ticket) {
       const unset = { firstAdmittedAt: undefined, contendedSince: undefined, revokedInEpoch: undefined };
       const check = this.hasSeenCommand ? "unchecked" : "checked";
-      this.turn = { ticket: holder.ticket, lastBusyAt: now, schema: check, ...unset };
+      this.turn = { ticket: holder.ticket, lastRunningAt: now, lastBusyAt: now, schema: check, ...unset };
       this.hasSeenCommand = false;
     }
+    if (lease.running.size > 0) this.turn.lastRunningAt = now;
     if (lease.mayHaveUnconfirmed) this.turn.lastBusyAt = now;
     this.turn.contendedSince = next === undefined ? undefined : this.turn.contendedSince ?? now;
   }
@@ -267,7 +274,8 @@ export class LeaseProtocol implements LeaseSession {
     const { lease, engine, link: { broker } } = this.options;
     const [holder] = this.queue;
     const place = this.queue.findIndex(({ origin }) => origin === engine.nodeId);
-    const mustBeat = place === 0 && (this.queue.length > 1 || holder!.use === "exclusive");
+    const isMakingProgress = this.turn !== undefined && now - this.turn.lastRunningAt < MAX_CONFIRMING_MS;
+    const mustBeat = isMakingProgress && (this.queue.length > 1 || holder!.use === "exclusive");
     const mustWatch = holder !== undefined && (place > 0 || place < 0 && now < this.watchUntil);
     if (!mustBeat || this.heartbeat?.ticket !== holder!.ticket) this.heartbeat = undefined;
     if (!mustWatch || this.watch?.holder.ticket !== holder.ticket || this.watch.holder.use !== holder.use) {
@@ -342,9 +350,12 @@ export class LeaseProtocol implements LeaseSession {
   private findOpenTurn(intent: Intent): Turn | undefined {
     const { turn, options: { engine: { applier, nodeId } } } = this;
     if (turn === undefined || intent.use === null || turn.revokedInEpoch === intent.epoch) return undefined;
-    const isApplied = applier.getLastAccepted(0, nodeId)!.number >= intent.number &&
-      listOpenTickets(applier.getAcceptanceState(0))[0]?.ticket === turn.ticket;
+    const isApplied = applier.getLastAccepted(0, nodeId)!.number >= intent.number && this.isApplied(turn);
     return isApplied ? turn : undefined;
+  }
+
+  private isApplied({ ticket }: Turn): boolean {
+    return listOpenTickets(this.options.engine.applier.getAcceptanceState(0))[0]?.ticket === ticket;
   }
 
   /** Returns true if the turn takes no more work. Turns do not apply while a command or an exclusive application runs. */

@@ -10,6 +10,8 @@ const GRACE_MS = 5_000;
 /** A node that has just started may not have reported its version yet. */
 const VERSION_GRACE_MS = 2_000;
 const VERSION_RETRY_MS = 500;
+/** A node that cannot apply its grant for this long lets the other nodes go first. */
+const MAX_STALL_MS = 2_000;
 
 export interface Obstacle {
   readonly reason: UnavailableReason;
@@ -17,6 +19,15 @@ export interface Obstacle {
   /** The uses that fail once the obstacle has lasted for `graceMs`. The others keep waiting. */
   readonly fails: readonly LeaseUse[];
   readonly graceMs: number;
+}
+
+/** The state of the protocol that obstacles depend on. */
+export interface ProtocolState {
+  /** True if the stream has lease records, at which an old node has stopped already. */
+  readonly isInUse: boolean;
+  readonly isRewinding: boolean;
+  /** True if this node has received its grant, but has not applied it. */
+  readonly isGrantQueued: boolean;
 }
 
 export interface ObstacleOptions {
@@ -51,6 +62,8 @@ export class Obstacles {
   /** The result of the last version check. */
   private oldNodes: readonly string[] | undefined;
   private nextCheckAt = -Infinity;
+  /** The cursor at which a grant is waiting to be applied. */
+  private stall: { readonly cursor: number; readonly since: number } | undefined;
   private current: { readonly reason: UnavailableReason; readonly since: number } | undefined;
 
   constructor(private readonly options: ObstacleOptions) {}
@@ -60,13 +73,11 @@ export class Obstacles {
     return this.current !== undefined;
   }
 
-  /**
-   * Updates `isBlocked` and fails waiters. Returns the time until the next call is due, in milliseconds.
-   * @param isInUse true if the stream has lease records, at which an old node has stopped already
-   */
-  step(now: number, isInUse: boolean, isRewinding: boolean): number {
+  /** Updates `isBlocked` and fails waiters. Returns the time until the next call is due, in milliseconds. */
+  step(now: number, { isInUse, isRewinding, isGrantQueued }: ProtocolState): number {
     const { lease } = this.options;
-    const obstacle = this.findLocalObstacle(isRewinding) ?? (isInUse ? undefined : this.checkVersions(now));
+    const obstacle = this.findLocalObstacle(isRewinding) ?? this.checkStall(now, isGrantQueued) ??
+      (isInUse ? undefined : this.checkVersions(now));
     if (obstacle === undefined) this.current = undefined;
     else if (this.current?.reason !== obstacle.reason) this.current = { reason: obstacle.reason, since: now };
     if (obstacle === undefined || lease.waiters.size === 0) return Infinity;
@@ -98,6 +109,14 @@ export class Obstacles {
     }
     if (schema.isOutdated) return lasting("not ready", "this node lacks the cluster's schema. Run `marmot schema`.");
     return undefined;
+  }
+
+  /** A full disk or a long lock on one node must not keep the whole cluster from writing. */
+  private checkStall(now: number, isGrantQueued: boolean): Obstacle | undefined {
+    const cursor = this.options.engine.applier.cursor(0).sequence;
+    if (this.stall?.cursor !== cursor) this.stall = isGrantQueued ? { cursor, since: now } : undefined;
+    if (this.stall === undefined || now - this.stall.since < MAX_STALL_MS) return undefined;
+    return temporary("this node cannot apply changes, for example because its database is locked. Use another node.");
   }
 
   private checkVersions(now: number): Obstacle | undefined {
