@@ -80,6 +80,9 @@ export function translateLogLine(line: ServerLogLine, files: BrokerFiles): Trans
         `copy ${files.clusterSecret} from an existing cluster node to the new node`,
     };
   }
+  // Brokers tell each other their route addresses, which in an automatic cluster are valid only on their own machines.
+  const isLoopbackRoute = /connect to route.*dial tcp 127\.0\.0\.1:/.test(line.text);
+  if (isLoopbackRoute) return { level: "debug", message: "embedded broker reported an error" };
   if (line.level === "error") return { level: "warn", message: "embedded broker reported an error" };
   return line.level === "warn" ? { level: "debug", message: "embedded broker reported a warning" } : undefined;
 }
