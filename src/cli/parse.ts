@@ -2,6 +2,7 @@
 import { Command, CommanderError, Option, type OptionValues } from "commander";
 import { type ConfigOption, OPTIONS } from "../config/options.ts";
 import type { Flags } from "../config/load.ts";
+import { quoteShellWord } from "../core/format.ts";
 import type { CommandDefinition } from "./command_definition.ts";
 import { COMMANDS } from "./command_table.ts";
 import {
@@ -131,7 +132,7 @@ function buildInvocation(program: Command, selected: Command, trailing: readonly
   const { dbPath, operand, extra } = splitOperands(selected.args, COMMANDS[name]!, { ...given, ...globalOptions });
   if (extra !== undefined) {
     if (selected.name() !== "run") throw unexpectedArgumentError(extra, Object.keys(COMMANDS));
-    const example = `as in \`marmot run my.db -- ${extra}\``;
+    const example = `as in \`marmot run my.db -- ${quoteShellWord(extra)}\``;
     throw usageError(`Cannot parse ${JSON.stringify(extra)}: put the application after --, ${example}.`);
   }
   if (globalOptions.cleanup && name !== "run") {

@@ -1,4 +1,5 @@
 /** Validates combinations of options: mutually exclusive options and options that require others. */
+import { hasPassword } from "../core/redaction.ts";
 import { type Config, type OptionKey, OPTIONS } from "./options.ts";
 import { type EffectiveConfig, nameAsGiven } from "./effective.ts";
 import { parseTargetUrl } from "./proxy_options.ts";
@@ -62,7 +63,7 @@ export function findConflicts(effective: EffectiveConfig): string[] {
   const isSet = (key: OptionKey) => isOptionSet(effective, key);
   const name = (key: OptionKey) => nameAsGiven(effective, key);
   const found = [...findAuthConflicts(effective), ...findProxyConflicts(effective)];
-  if (config.store !== undefined && URL.parse(config.store)?.password) {
+  if (config.store !== undefined && hasStorePassword(config.store)) {
     found.push(`Cannot use ${name("store")} with a password in the URL: it would be printed. Use --store-secret-file.`);
   }
   if (config.readOnly && config.backfill) {
@@ -112,6 +113,11 @@ export function findConflicts(effective: EffectiveConfig): string[] {
     }
   }
   return found;
+}
+
+/** Also checks the parameters, because an endpoint's URL may be percent-encoded. */
+function hasStorePassword(address: string): boolean {
+  return [address, ...URL.parse(address)?.searchParams.values() ?? []].some(hasPassword);
 }
 
 /** An option at its default counts as unset, so that the output of `marmot config` can be loaded. */

@@ -6,7 +6,7 @@ import { findDatabase, isRunning, type NodePlace, toCommandError } from "./data_
 import { type Condition, type EventCount, msSince, type Problem, type Problems } from "../core/problems.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { formatCount, SHORT_ID_LENGTH } from "../core/format.ts";
+import { formatCount, joinLines, SHORT_ID_LENGTH } from "../core/format.ts";
 import { describeEvent } from "../core/events.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readNextIds } from "../sqlite/metadata/id_partitions.ts";
@@ -445,7 +445,7 @@ export function formatStatus(report: StatusReport): string {
     lines.push(`event      ${describeEvent(event)} (count ${times}, last at ${last})`);
   }
   for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${reason}`);
-  return lines.join("\n");
+  return joinLines(lines);
 }
 
 /** Summarizes the write lease in one line. */

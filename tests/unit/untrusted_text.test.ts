@@ -35,6 +35,9 @@ test("no part of a password in an address is printed, whether or not the address
     ["MARMOT_NATS_URL", "nats://user:PASSWORD@host:4222"],
     ["MARMOT_NATS_URL", "nats://one,tls://user:PASSWORD@[::1]"],
     ["MARMOT_LEAF_URL", "nats-leaf://user:PASSWORD@hub"],
+    ["MARMOT_STORE", "s3://key:PASSWORD@bucket/prefix"],
+    ["MARMOT_STORE", "webdavs://me@example.com:PASSWORD@host/path"],
+    ["MARMOT_STORE", "s3://bucket?endpoint=http://user:PASSWORD@host"],
     ["MARMOT_SHARDS", "nats://user:PASSWORD@host"],
   ];
   fc.assert(

@@ -125,7 +125,7 @@ async function startConfiguredHttp(
   config: EffectiveConfig,
   waitContext: Runtime | undefined,
 ): Promise<HttpServer | undefined> {
-  const options = await resolveHttpOptions(config);
+  const options = resolveHttpOptions(config);
   return options && await (await import("../../http/server.ts")).startHttp(options, waitContext);
 }
 
