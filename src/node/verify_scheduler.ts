@@ -8,6 +8,7 @@ import type { RowDifference, VerificationResult } from "../replication/repair/ve
 import type { Engine } from "../replication/engine.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { msSince, type Problems } from "../core/problems.ts";
+import { BacklogTracker } from "../cluster/backlog_tracker.ts";
 import { listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { jsonKey, runWatchLoop, supportsWatch } from "../core/registry_client.ts";
@@ -202,7 +203,7 @@ class VerifyScheduler {
     this.start(undefined, async (stop, signal) => {
       const nodes = await this.listMembers(signal);
       for (const { table } of uncompared) {
-        const run = new VerifyRun(node, nodes, { id: "", node: nodeId, time: 0, table }, () => {});
+        const run = new VerifyRun(node, this.broker, nodes, { id: "", node: nodeId, time: 0, table }, () => {});
         await this.recordDifferences(run, await run.execute(signal, stop, () => Promise.resolve()));
       }
     });
@@ -259,7 +260,7 @@ class VerifyScheduler {
       await SCHEDULE_KEY.update(this.registry, (schedule) => ({ ...schedule, claim: undefined, time: startedAt }));
       return;
     }
-    const run = new VerifyRun(this.node, nodes, request, (found) => {
+    const run = new VerifyRun(this.node, this.broker, nodes, request, (found) => {
       if (request === undefined) return;
       const asked = { request: request.id, report: found };
       writeVerifyFile(this.node.place, { ...readVerifyFile(this.node.place), asked });
@@ -349,6 +350,7 @@ class VerifyRun {
 
   constructor(
     private readonly node: VerifyContext,
+    private readonly broker: Broker,
     private readonly nodes: readonly Member[],
     private readonly request: VerifyRequest | undefined,
     private readonly onProgress: (report: VerifyReport) => void,
@@ -393,9 +395,11 @@ class VerifyRun {
   ): Promise<void> {
     const { table, from } = this.request ?? {};
     const ids = (runs: boolean) => this.nodes.filter((node) => node.runs === runs).map(({ id }) => id);
+    const backlogs = new BacklogTracker(this.broker, this.node.runtime, signal);
     const plan = {
       members: ids(true),
       absent: ids(false),
+      isCatchingUp: (nodes: readonly string[]) => backlogs.isCatchingUp(nodes),
       table,
       from,
       rest: this.request === undefined ? THROTTLE_FACTOR : 0,

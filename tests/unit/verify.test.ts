@@ -1,6 +1,7 @@
 /** Tests verification, which compares tables between nodes to find and repair uncaptured writes. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setImmediate } from "node:timers/promises";
 import type { VerificationResult } from "../../src/replication/repair/verification.ts";
 import { decodeFrame, decodeMessage } from "../../src/wire/message_codec.ts";
 import { decodeVerifyMessage, VERIFY_SHAPE } from "../../src/wire/verify_codec.ts";
@@ -195,3 +196,70 @@ test("reports a displaced row that survived on a node that had already dropped t
   const { differing } = await runVerification(pair);
   assert.deepEqual(differing.map(({ key, rows }) => [key, rows[a.node.id]]), [[[["id", 1n]], "missing"]]);
 });
+
+/** Starts a verification on a clock that only `step` advances. Requests reach the stream only when it is flushed. */
+async function startSlowVerification(rows: number, isCatchingUp?: () => Promise<boolean>) {
+  let time = 0;
+  const pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)", { now: () => time += 0.01 });
+  const { a: { node: a }, b: { node: b }, stream } = pair;
+  pair.a.run(
+    `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${rows}) INSERT INTO t SELECT i, i FROM n`,
+  );
+  await pair.converged("t");
+  const verification = a.engine.createVerification({ members: [a.id, b.id], rest: 0, isCatchingUp });
+  const state = { isDone: false };
+  const running = verification.run(new AbortController().signal).finally(() => state.isDone = true);
+  /** Lets `ms` pass, in which the node receives up to `messages` messages and sends what is due. */
+  const step = async (node: CoreNode, ms: number, messages = Infinity) => {
+    time += ms;
+    if (messages > 0) node.receive(0, messages);
+    while (node.apply(0) !== undefined);
+    await setImmediate();
+    node.engine.advanceRepairs();
+    await setImmediate();
+  };
+  return { a, b, stream, state, running, step, [Symbol.asyncDispose]: () => pair[Symbol.asyncDispose]() };
+}
+
+test("compares more than 1,000 equal rows per round trip", async () => {
+  await using run = await startSlowVerification(20_000);
+  const { a, b, stream, state, step } = run;
+  let roundTrips = 0;
+  for (; !state.isDone; roundTrips++) {
+    await step(roundTrips % 2 === 0 ? a : b, 100);
+    stream.flush();
+  }
+  const { rows, differences } = await run.running;
+  assert.deepEqual([rows, differences], [20_000, 0]);
+  assert.ok(roundTrips <= 10, `${roundTrips} round trips`);
+});
+
+test("finishes although each request takes longer than the response timeout to reach the stream", async () => {
+  await using run = await startSlowVerification(10);
+  const { a, b, stream, state, step } = run;
+  for (let round = 0; round < 10 && !state.isDone; round++) {
+    await step(a, 0);
+    if (!state.isDone) await step(a, 60_000);
+    stream.flush();
+    await step(b, 0);
+    stream.flush();
+  }
+  assert.ok(state.isDone);
+  assert.deepEqual([...(await run.running).silent], []);
+});
+
+for (const isCatchingUp of [true, false]) {
+  test(`${isCatchingUp ? "waits for a node that is catching up" : "omits a node that is stuck"}`, async () => {
+    await using run = await startSlowVerification(10, () => Promise.resolve(isCatchingUp));
+    const { a, b, stream, state, step } = run;
+    for (let second = 0; second < 300 && !state.isDone; second++) {
+      await step(a, 1_000);
+      // After two minutes, b responds to the first copy of the request, which has been repeated since.
+      await step(b, 0, second === 120 ? 1 : 0);
+      stream.flush();
+    }
+    assert.ok(state.isDone);
+    const { rows, silent } = await run.running;
+    assert.deepEqual([rows, [...silent]], isCatchingUp ? [10, []] : [0, [b.id]]);
+  });
+}

@@ -4,6 +4,7 @@
  * Each node reads the chunk right after it applies the request and before it applies the next message, so all nodes
  * compare the same stream position.
  */
+import { untilAborted } from "../../core/async.ts";
 import {
   type ChunkRequest,
   type ChunkResponse,
@@ -14,30 +15,48 @@ import {
 import { buildChunkResponse } from "./chunk_digest.ts";
 import type { CommitWindowRunner, RepairContext } from "./context.ts";
 
-/** The response timeout, which doubles with each attempt. A node that misses the last attempt is omitted. */
+/**
+ * A request is repeated if no response to any request has arrived for this long. The time doubles with each attempt. A
+ * node that misses the last attempt is omitted, unless it is catching up.
+ */
 const RESPONSE_TIMEOUT_MS = 4_000;
 const MAX_ATTEMPTS = 3;
 /** The retry delay while the publisher is ready but cannot accept a message yet. */
 const RETRY_MS = 20;
 /** Further requests are ignored while this many messages are queued. The requester will retry. */
-const MAX_QUEUED_MESSAGES = 20;
+export const MAX_QUEUED_MESSAGES = 20;
 
-interface OutstandingRequest {
-  readonly shard: number;
-  readonly request: ChunkRequest;
+export type Responses = ReadonlyMap<string, ChunkResponse>;
+
+export interface Recipients {
+  /** The IDs of the nodes to wait for, including this node. */
   readonly members: readonly string[];
-  readonly responses: Map<string, ChunkResponse>;
-  readonly done: (responses: ReadonlyMap<string, ChunkResponse>) => void;
-  attempts: number;
-  /** The publisher's epoch when the request was sent, or undefined if it has not been sent. */
-  epoch: number | undefined;
-  /** True once the request has been read back from the stream, which means that other nodes can receive it. */
-  isReadBack: boolean;
-  deadline: number;
+  /** Returns true if one of these nodes is late because it is working through a backlog. Must not reject. */
+  readonly isCatchingUp?: ((nodes: readonly string[]) => Promise<boolean>) | undefined;
 }
 
+interface OutstandingRequest extends Recipients {
+  readonly shard: number;
+  readonly fields: Omit<ChunkRequest, "id">;
+  /** The responses to each copy that was sent, by its ID. Each has its own stream position, so they cannot be mixed. */
+  readonly responses: Map<string, Map<string, ChunkResponse>>;
+  readonly done: (responses: Responses) => void;
+  attempts: number;
+  state: RequestState;
+}
+
+type RequestState =
+  | { readonly kind: "unsent" }
+  /** The request may wait behind a backlog for any time. It is lost only if the publisher's epoch changes. */
+  | { readonly kind: "sent"; readonly id: string; readonly epoch: number | undefined }
+  /** The request has been read back from the stream, so the other nodes can receive it. */
+  | { readonly kind: "stored"; readonly id: string; readonly since: number }
+  /** The last attempt has timed out, and `isCatchingUp` has not returned yet. */
+  | { readonly kind: "overdue" };
+
 export class ChunkExchange {
-  private outstanding: OutstandingRequest | undefined;
+  private readonly outstanding = new Set<OutstandingRequest>();
+  private lastResponseAt = -Infinity;
   private readonly outbox: { readonly shard: number; readonly message: VerifyMessage }[] = [];
   /** Publish commands that this node must execute. */
   private commands: readonly { readonly shard: number; readonly command: PublishCommand }[] = [];
@@ -59,21 +78,25 @@ export class ChunkExchange {
   ) {}
 
   /**
-   * Sends a request to all nodes. Only one request may be outstanding.
-   * @param members The IDs of the nodes to wait for, including this node.
-   * @returns The responses by node ID, without the nodes that timed out.
+   * Sends a request to all nodes.
+   * @returns The responses by node ID, without the nodes that timed out. Rejects if the signal is aborted.
    */
-  sendRequest(
+  async sendRequest(
     shard: number,
     fields: Omit<ChunkRequest, "id">,
-    members: readonly string[],
-  ): Promise<ReadonlyMap<string, ChunkResponse>> {
-    const { promise, resolve } = Promise.withResolvers<ReadonlyMap<string, ChunkResponse>>();
-    const request = { ...fields, id: this.node.newId() };
-    const initial = { attempts: 1, epoch: undefined, isReadBack: false, deadline: Infinity };
-    this.outstanding = { shard, request, members, responses: new Map(), done: resolve, ...initial };
+    recipients: Recipients,
+    signal: AbortSignal,
+  ): Promise<Responses> {
+    const { promise, resolve } = Promise.withResolvers<Responses>();
+    const initial = { responses: new Map(), attempts: 1, state: { kind: "unsent" } } as const;
+    const request: OutstandingRequest = { ...recipients, ...initial, shard, fields, done: resolve };
+    this.outstanding.add(request);
     this.wake();
-    return promise;
+    try {
+      return await untilAborted(promise, signal);
+    } finally {
+      this.outstanding.delete(request);
+    }
   }
 
   /** Queues a command that instructs one node to republish rows. */
@@ -84,12 +107,13 @@ export class ChunkExchange {
 
   /** Handles a verification message. Call this after applying it and before applying the next message. */
   handleMessage(shard: number, origin: string, message: VerifyMessage): void {
-    const { outstanding, node } = this;
+    const { node } = this;
+    const request = this.outstanding.values().find(({ responses }) => responses.has(message.id));
     // A node that is catching up, perhaps from an old copy of its database, must ignore obsolete messages.
     const isCaughtUp = node.epoch(shard) !== undefined;
     if (isCaughtUp) this.caughtUpShards.add(shard);
     if (message.kind === "answer") {
-      if (message.id === outstanding?.request.id) this.recordResponse(outstanding, origin, message);
+      if (request !== undefined) this.recordResponse(request, origin, message);
     } else if ("node" in message) {
       if (origin === node.nodeId) {
         this.sentCommands = this.sentCommands.filter((sent) => sent.message.id !== message.id);
@@ -98,12 +122,8 @@ export class ChunkExchange {
         this.commands = [...this.commands, { shard, command: message }];
       }
     } else if (origin === node.nodeId) {
-      // Ignore a request that has timed out or was sent by an earlier process.
-      if (message.id !== outstanding?.request.id) return;
-      outstanding.isReadBack = true;
-      const response = buildChunkResponse(shard, message, node);
-      if (response === undefined) outstanding.deadline = node.now();
-      else this.recordResponse(outstanding, origin, response);
+      // Ignore a request that has ended or was sent by an earlier process.
+      if (request !== undefined) this.handleOwnRequest(request, message);
     } else if (isCaughtUp && this.outbox.length < MAX_QUEUED_MESSAGES) {
       const response = buildChunkResponse(shard, message, node);
       if (response !== undefined) this.outbox.push({ shard, message: response });
@@ -112,7 +132,7 @@ export class ChunkExchange {
 
   /** Performs one unit of work. Returns the time until the next call is due, in milliseconds. */
   step(now: number, inCommitWindow: CommitWindowRunner): number {
-    if (this.outstanding !== undefined) this.advanceRequest(this.outstanding, now);
+    const delays = [...this.outstanding].map((request) => this.advanceRequest(request, now));
     // Execute a command only after catching up. Otherwise the republished rows could overwrite newer, unapplied
     // changes.
     const next = this.commands.find(({ shard }) => this.node.epoch(shard) !== undefined);
@@ -130,12 +150,7 @@ export class ChunkExchange {
         this.sentCommands = [...this.sentCommands, { shard, message, epoch: this.node.epoch(shard) }];
       }
     }
-    const { outstanding } = this;
-    if (outstanding === undefined) {
-      return this.sentCommands.length + this.commands.length > 0 ? RESPONSE_TIMEOUT_MS : Infinity;
-    }
-    if (outstanding.epoch === undefined) return this.getRetryDelayMs(outstanding.shard);
-    return Math.max(1, Math.min(outstanding.deadline - now, RESPONSE_TIMEOUT_MS));
+    return Math.min(...delays, this.sentCommands.length + this.commands.length > 0 ? RESPONSE_TIMEOUT_MS : Infinity);
   }
 
   /** Requeues lost commands. A command is known to be lost only if the next epoch begins before it is read back. */
@@ -155,35 +170,58 @@ export class ChunkExchange {
     return this.node.epoch(shard) === undefined ? RESPONSE_TIMEOUT_MS : RETRY_MS;
   }
 
-  /** Sends the request if it is unsent. After a timeout or a new epoch, resends it under a new ID or gives up. */
-  private advanceRequest(outstanding: OutstandingRequest, now: number): void {
-    const { shard, request } = outstanding;
+  /** Sends a request that is unsent, was lost or has timed out. Returns the time until the next check is due. */
+  private advanceRequest(request: OutstandingRequest, now: number): number {
+    const { shard, state } = request;
     const epoch = this.node.epoch(shard);
-    if (outstanding.epoch !== undefined && (epoch !== outstanding.epoch || now >= outstanding.deadline)) {
-      // An attempt counts only if the request reached the stream, so a broker outage causes no timeouts.
-      if (outstanding.isReadBack && outstanding.attempts++ >= MAX_ATTEMPTS) return this.finishRequest(outstanding);
-      const retry: OutstandingRequest = {
-        ...outstanding,
-        request: { ...request, id: this.node.newId() },
-        epoch: undefined,
-        isReadBack: false,
-      };
-      this.outstanding = { ...retry, responses: new Map() };
+    if (state.kind === "overdue" || (state.kind === "sent" && state.epoch === epoch)) return RESPONSE_TIMEOUT_MS;
+    // Responses cannot arrive during a broker outage, so that time does not count as an attempt.
+    if (state.kind === "stored" && epoch !== undefined) {
+      const timeoutMs = RESPONSE_TIMEOUT_MS * 2 ** (request.attempts - 1);
+      const remainingMs = Math.max(state.since, this.lastResponseAt) + timeoutMs - now;
+      if (remainingMs > 0) return Math.min(remainingMs, RESPONSE_TIMEOUT_MS);
+      if (request.attempts >= MAX_ATTEMPTS) {
+        void this.giveUpUnlessCatchingUp(request, request.responses.get(state.id)!);
+        return RESPONSE_TIMEOUT_MS;
+      }
+      request.attempts++;
     }
-    const current = this.outstanding!;
-    if (current.epoch !== undefined || !this.node.hasSent(shard, "", 0)) return;
-    this.node.sendVerifyMessage(shard, encodeVerifyMessage(current.request));
-    [current.epoch, current.deadline] = [epoch, now + RESPONSE_TIMEOUT_MS * 2 ** (current.attempts - 1)];
+    request.state = { kind: "unsent" };
+    if (!this.node.hasSent(shard, "", 0)) return this.getRetryDelayMs(shard);
+    const id = this.node.newId();
+    request.responses.set(id, new Map());
+    request.state = { kind: "sent", id, epoch };
+    this.node.sendVerifyMessage(shard, encodeVerifyMessage({ ...request.fields, id }));
+    return RESPONSE_TIMEOUT_MS;
   }
 
-  private recordResponse(outstanding: OutstandingRequest, node: string, response: ChunkResponse): void {
-    outstanding.responses.set(node, response);
-    if (outstanding.members.every((member) => outstanding.responses.has(member))) this.finishRequest(outstanding);
+  private async giveUpUnlessCatchingUp(request: OutstandingRequest, responses: Responses): Promise<void> {
+    request.state = { kind: "overdue" };
+    if (!await request.isCatchingUp?.(request.members.filter((member) => !responses.has(member)))) {
+      return this.finishRequest(request, responses);
+    }
+    request.state = { kind: "unsent" };
+    this.wake();
   }
 
-  private finishRequest(outstanding: OutstandingRequest): void {
-    this.outstanding = undefined;
-    outstanding.done(outstanding.responses);
+  private handleOwnRequest(request: OutstandingRequest, message: ChunkRequest): void {
+    const { id } = message;
+    const response = buildChunkResponse(request.shard, message, this.node);
+    if (request.state.kind === "sent" && request.state.id === id) {
+      request.state = { kind: "stored", id, since: this.node.now() };
+    }
+    if (response !== undefined) this.recordResponse(request, this.node.nodeId, response);
+  }
+
+  private recordResponse(request: OutstandingRequest, node: string, response: ChunkResponse): void {
+    const responses = request.responses.get(response.id)!.set(node, response);
+    if (node !== this.node.nodeId) this.lastResponseAt = this.node.now();
+    if (request.members.every((member) => responses.has(member))) this.finishRequest(request, responses);
+  }
+
+  private finishRequest(request: OutstandingRequest, responses: Responses): void {
+    this.outstanding.delete(request);
+    request.done(responses);
   }
 
   /**

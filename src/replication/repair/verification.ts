@@ -2,16 +2,25 @@
 import type { Clock } from "../../core/runtime_interface.ts";
 import { sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { untilAborted } from "../../core/async.ts";
+import { sleepUntilWoken } from "../../core/async.ts";
 import type { SqlValue, TableShape } from "../../wire/change.ts";
 import { type ChunkResponse, type KeyDigest, ROW_MISSING, ROW_PENDING } from "../../wire/verify_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
-import type { ChunkExchange } from "./chunk_exchange.ts";
+import { type ChunkExchange, MAX_QUEUED_MESSAGES, type Recipients } from "./chunk_exchange.ts";
 import { type RepairContext, SchemaChangedError } from "./context.ts";
 
 /** The initial and maximum chunk size. A chunk shrinks if a node cannot read it in time. */
 const FIRST_CHUNK_ROWS = 200;
 const MAX_CHUNK_ROWS = 2_000;
+/** After a chunk of a table has been cut, its chunks grow this slowly, because each cut wastes a request. */
+const GROWTH_AFTER_CUT = 1.05;
+/**
+ * The next chunk starts after this time even if the previous one has not finished, so that a distant node does not cost
+ * a round trip per chunk. Reading a chunk takes half as long at most, which leaves time for replication.
+ */
+const CHUNK_INTERVAL_MS = 50;
+/** Limits concurrent chunks. Every node receives every response, and on a slow link they delay replication. */
+const MAX_AWAITED_RESPONSES = 32;
 /** The maximum number of keys in one row check or publish command. */
 const MAX_KEYS_PER_MESSAGE = 100;
 /** A differing row is checked this many times, so that a partially replicated change is not reported. */
@@ -30,9 +39,7 @@ const MAX_REPORTED_ROWS = 1_000;
 
 type Key = readonly SqlValue[];
 
-export interface VerificationPlan {
-  /** The IDs of the running nodes, including this node. */
-  readonly members: readonly string[];
+export interface VerificationPlan extends Recipients {
   /** The IDs of offline nodes. They are reported as not responding, without waiting for them. */
   readonly absent?: readonly string[] | undefined;
   /** The table to compare. The default is all captured tables. */
@@ -90,6 +97,16 @@ interface TableShard {
   readonly name: string;
   readonly shape: TableShape;
   readonly collations: readonly string[];
+  readonly scan: Scan;
+}
+
+/** The state of one table's comparison on one shard. */
+interface Scan {
+  chunkRows: number;
+  growth: number;
+  differences: number;
+  /** True once further chunks would be pointless. */
+  isOver: boolean;
 }
 
 /** A row and the state that each node reported for it. */
@@ -117,6 +134,9 @@ export class Verification {
   /** The outlier node of each differing row in the current table. Contains undefined if some row has no outlier. */
   private outliers = new Set<string | undefined>();
 
+  /** One promise per recent step, which resolves when that step and all earlier ones have finished. */
+  private readonly steps: Promise<unknown>[] = [];
+
   constructor(private readonly context: VerificationContext, private readonly plan: VerificationPlan) {
     for (const node of plan.absent ?? []) this.result.silent.add(node);
   }
@@ -131,28 +151,51 @@ export class Verification {
     }
     for (const table of tables) {
       result.table = table;
-      this.outliers = new Set();
       for (const shard of node.listShards(table)) await this.compareTable(table, shard, signal);
-      await this.reportOutlier(table, signal);
-      if (!result.abandoned.has(table)) result.tablesDone++;
+      this.startStep(async (earlier) => {
+        await earlier;
+        await this.reportOutlier(table, signal);
+        this.outliers = new Set();
+        if (!result.abandoned.has(table)) result.tablesDone++;
+      });
     }
+    await this.steps.at(-1);
     result.table = undefined;
     return result;
   }
 
+  /** Runs a step concurrently with earlier ones. It receives a promise that resolves when those have finished. */
+  private startStep(step: (earlier: Promise<unknown>) => Promise<void>): void {
+    const earlier = this.steps.at(-1) ?? Promise.resolve();
+    const finished = Promise.all([earlier, step(earlier)]);
+    finished.catch(() => {/* `run` rejects with this error when it waits for any later step. */});
+    this.steps.push(finished);
+  }
+
+  /** Waits until the chunk after the one that has just started is due. */
+  private async waitForNextChunk(signal: AbortSignal): Promise<void> {
+    const { steps, plan: { rest, members }, context: { node, clock } } = this;
+    const [start, latest] = [node.now(), steps.at(-1)!];
+    const window = rest > 0 ? 1 : Math.min(MAX_QUEUED_MESSAGES, Math.max(2, MAX_AWAITED_RESPONSES / members.length));
+    while (steps.length >= window) await steps.shift();
+    if (rest > 0) return await clock.sleep(rest * (node.now() - start), signal);
+    const pause = (stop: AbortSignal) => clock.sleep(CHUNK_INTERVAL_MS, AbortSignal.any([stop, signal]));
+    await sleepUntilWoken(latest.then(() => {}), pause);
+  }
+
+  /** Starts the comparison of every chunk of a table. The last ones may still be running when this method returns. */
   private async compareTable(name: string, shard: number, signal: AbortSignal): Promise<void> {
-    const { node, clock } = this.context;
-    let after: Key | undefined;
-    let count = FIRST_CHUNK_ROWS;
-    const differenceLimit = this.result.differences + MAX_TABLE_DIFFERENCES;
-    for (;;) {
-      const start = node.now();
+    const { node } = this.context;
+    const scan: Scan = { chunkRows: FIRST_CHUNK_ROWS, growth: 2, differences: 0, isOver: false };
+    let next: Key | undefined;
+    do {
+      const after = next;
       // Resolve the table on every attempt, because it may be dropped while waiting for a lock.
       const resolved = await this.readWithRetry(() => {
         const shape = node.getShape(name);
         if (shape === undefined) return undefined;
         const { table } = node.resolveTable(shape)!;
-        return { shape, table, upTo: node.findKeyAtOffset(table, { after, count }) };
+        return { shape, table, upTo: node.findKeyAtOffset(table, { after, count: scan.chunkRows }) };
       }, signal);
       if (resolved === undefined) {
         this.recordSkipped(name, node.nodeId, "the table has parked changes or no longer exists");
@@ -160,17 +203,32 @@ export class Verification {
         return;
       }
       const { shape, table, upTo } = resolved;
-      const target = { shard, name, shape, collations: table.collations };
-      const chunk = await this.compareChunk(target, after, upTo, signal);
+      const target = { shard, name, shape, collations: table.collations, scan };
+      scan.chunkRows = Math.min(MAX_CHUNK_ROWS, Math.ceil(scan.growth * scan.chunkRows));
+      this.startStep((earlier) => this.compareRange(target, after, upTo, earlier, signal));
+      await this.waitForNextChunk(signal);
+      next = upTo;
+    } while (next !== undefined && !scan.isOver);
+  }
+
+  /** Compares a key range, in several chunks if a node cannot read it at once. */
+  private async compareRange(
+    target: TableShard,
+    after: Key | undefined,
+    upTo: Key | undefined,
+    earlier: Promise<unknown>,
+    signal: AbortSignal,
+  ): Promise<void> {
+    const { scan, name, shape } = target;
+    while (!scan.isOver) {
+      const chunk = await this.compareChunk(target, after, upTo, earlier, signal);
+      if (scan.isOver) return;
       if (chunk === undefined) this.result.abandoned.add(name);
-      if (chunk === undefined || chunk.end === undefined) return;
-      if (this.result.differences >= differenceLimit && this.plan.from === undefined) {
-        this.result.unfinished.push(shape.table);
-        return;
-      }
-      after = chunk.end;
-      count = Math.min(MAX_CHUNK_ROWS, chunk.isCut ? Math.max(1, chunk.rows) : 2 * count);
-      await clock.sleep(this.plan.rest * (node.now() - start), signal);
+      const isUnrelated = scan.differences >= MAX_TABLE_DIFFERENCES && this.plan.from === undefined;
+      if (chunk?.end !== undefined && isUnrelated) this.result.unfinished.push(shape.table);
+      scan.isOver = chunk === undefined || isUnrelated;
+      if (!chunk?.isCut) return;
+      [after, scan.chunkRows, scan.growth] = [chunk.end, Math.max(1, chunk.rows), GROWTH_AFTER_CUT];
     }
   }
 
@@ -188,12 +246,14 @@ export class Verification {
 
   /**
    * Compares one chunk. In the result, `end` is the last key compared, or undefined at the end of the table.
-   * @returns undefined if fewer than two nodes can compare the table.
+   * @param earlier Resolves when the earlier chunks have finished. Differences are examined in order.
+   * @returns undefined if fewer than two nodes can compare the table, or the scan is over.
    */
   private async compareChunk(
     target: TableShard,
     after: Key | undefined,
     upTo: Key | undefined,
+    earlier: Promise<unknown>,
     signal: AbortSignal,
   ): Promise<{ end: Key | undefined; rows: number; isCut: boolean } | undefined> {
     let [end, isCut] = [upTo, false];
@@ -208,6 +268,8 @@ export class Verification {
       );
       let truncatedAt = findTruncationKey(sums);
       if (truncatedAt === undefined && buckets.length > 0) {
+        await earlier;
+        if (target.scan.isOver) return undefined;
         const listed = await this.queryNodes(target, { ...chunk, kind: "keys", buckets }, signal);
         truncatedAt = findTruncationKey(listed);
         if (truncatedAt === undefined) {
@@ -260,12 +322,13 @@ export class Verification {
 
   /** Adds confirmed differences to the result. When repairing, also instructs the `from` node to republish the rows. */
   private recordDifferences(
-    { shard, shape }: TableShard,
+    { shard, shape, scan }: TableShard,
     rows: readonly CheckedRow[],
   ): void {
     const { result, plan: { from }, context: { exchange } } = this;
     const columns = shape.key.map((column) => shape.columns[column]!);
     result.differences += rows.length;
+    scan.differences += rows.length;
     for (const { key, rows: states } of rows) {
       result.tableDifferences.set(fold(shape.table), result.tableDifferences.get(fold(shape.table))! + 1);
       this.outliers.add(findOutlier(states));
@@ -313,7 +376,7 @@ export class Verification {
   ): Promise<ReadonlyMap<string, ChunkResponse>> {
     const { result, plan, context: { exchange } } = this;
     const members = plan.members.filter((member) => !result.silent.has(member));
-    const responses = await untilAborted(exchange.sendRequest(shard, { ...request, shape }, members), signal);
+    const responses = await exchange.sendRequest(shard, { ...request, shape }, { ...plan, members }, signal);
     for (const member of members) if (!responses.has(member)) result.silent.add(member);
     const usable = new Map(responses);
     for (const [node, { cannot }] of responses) {
