@@ -207,7 +207,7 @@ export class Membership {
     this.isSeed = cluster.id === this.proposedEntry?.id;
     if (this.isSeed) return;
     const hasFullHistory = streamStates.every(({ firstSequence }) => firstSequence <= 1);
-    const isUnused = options.backfill && isEmpty(cluster.rows) && !await hasChanges(streams);
+    const isUnused = options.backfill && isEmpty(cluster.rows) && !await hasChanges(streams, this.signal);
     const rows = await readOwnDigests(cluster);
     const isIncluded = cluster.inStreams && isEmpty(rows);
     const reasons = isIncluded || isUnused ? [] : describeDifferences(rows, cluster.rows, options);
@@ -511,16 +511,14 @@ function wrongClusterError(): MarmotError {
 }
 
 /** Returns true if a stream contains any message other than the marker that each publisher sends first. */
-async function hasChanges(streams: readonly ChangeStream[]): Promise<boolean> {
+async function hasChanges(streams: readonly ChangeStream[], signal: AbortSignal): Promise<boolean> {
   for (const stream of streams) {
     const { firstSequence, lastSequence } = await queryStream(() => stream.state());
     if (lastSequence < firstSequence) continue;
     const subscription = await queryStream(() => stream.subscribe(firstSequence));
     try {
       for (let sequence = 0; sequence < lastSequence;) {
-        const messages = await queryStream(() =>
-          subscription.take(READ_BATCH_BYTES, AbortSignal.timeout(INITIAL_READ_TIMEOUT_MS))
-        );
+        const messages = await queryStream(() => subscription.take(READ_BATCH_BYTES, signal));
         if (messages.some(({ data }) => decodeMessage(data).number > 1)) return true;
         sequence = messages.at(-1)!.sequence;
       }
