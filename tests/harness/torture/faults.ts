@@ -25,6 +25,8 @@ type FaultFactory = (targets: FaultTargets, random: Random) => Fault;
 
 const MAX_SHORT_FAULT_MS = 1_500;
 const MAX_LONG_FAULT_MS = 7_000;
+/** Longer than the timeouts of requests and heartbeats. */
+const MAX_SLOW_LINK_MS = 15_000;
 const LOSS_STEPS = 12;
 const RECOVERY_TIMEOUT_MS = 90_000;
 const POLL_INTERVAL_MS = 500;
@@ -244,6 +246,25 @@ function delay(targets: FaultTargets, random: Random): Fault {
   };
 }
 
+/** Limits bandwidth and adds delay, down to 64 kbit/s with a round trip of one second. */
+function slowLink(targets: FaultTargets, random: Random): Fault {
+  const links = pickLinks(targets, random);
+  const ms = randomBetween(random, MAX_LONG_FAULT_MS, MAX_SLOW_LINK_MS);
+  const [bytesPerSecond, delayMs] = [random.pick([8_000, 32_000, 128_000]), random.pick([40, 150, 500])];
+  return {
+    kind: "slow link",
+    resources: linkResources(links),
+    async run() {
+      for (const link of links) {
+        link.throttle(bytesPerSecond);
+        link.delay(delayMs, 0);
+      }
+      await targets.pause(ms);
+      restoreLinks(links, false);
+    },
+  };
+}
+
 /** Simulates packet loss as TCP exposes it: delayed data and dropped connections. */
 function packetLoss(targets: FaultTargets, random: Random): Fault {
   const links = pickLinks(targets, random);
@@ -328,6 +349,8 @@ const EXTERNAL_BROKER_FAULTS: readonly FaultFactory[] = [
   oneWayPartition,
   oneWayPartition,
   delay,
+  slowLink,
+  slowLink,
   packetLoss,
 ];
 const ALL_FAULTS: readonly FaultFactory[] = [

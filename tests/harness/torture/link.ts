@@ -1,8 +1,13 @@
-/** Simulates an unreliable network link between two programs with TCP proxies that can delay, stall or drop traffic. */
+/** Simulates an unreliable network link between two programs with TCP proxies that delay, limit, stall or drop data. */
 import { connect, createServer, type Server, type Socket } from "node:net";
 
 /** The number of bytes that a delayed or stalled direction buffers before it applies backpressure. */
 const MAX_BUFFERED_BYTES = 4 * 1024 * 1024;
+/** With limited bandwidth, the buffer is that of a small router, and data is forwarded in packets. */
+const MAX_THROTTLED_BYTES = 64 * 1024;
+const PACKET_BYTES = 1_400;
+/** Late timers are made up for by sending packets that were due up to this long ago. */
+const MAX_BURST_MS = 20;
 
 /** "forward" is the direction from the first endpoint in the link's name to the second. */
 export type Direction = "forward" | "backward";
@@ -12,14 +17,20 @@ interface DirectionState {
   delayMs: number;
   /** The maximum random addition to the delay. */
   jitterMs: number;
+  /** The bandwidth, which all connections share. */
+  bytesPerSecond: number;
+  /** The time at which the last packet has been transmitted. */
+  freeAt: number;
 }
+
+const NO_FAULTS: DirectionState = { stalled: false, delayMs: 0, jitterMs: 0, bytesPerSecond: Infinity, freeAt: 0 };
 
 /** A link between two programs. Either program may open connections to the other. */
 export class Link implements AsyncDisposable {
   #refused = false;
   readonly #directions: Record<Direction, DirectionState> = {
-    forward: { stalled: false, delayMs: 0, jitterMs: 0 },
-    backward: { stalled: false, delayMs: 0, jitterMs: 0 },
+    forward: { ...NO_FAULTS },
+    backward: { ...NO_FAULTS },
   };
   readonly #servers: Server[] = [];
   readonly #pipes = new Set<Pipe>();
@@ -64,12 +75,14 @@ export class Link implements AsyncDisposable {
     for (const state of Object.values(this.#directions)) Object.assign(state, { delayMs: ms, jitterMs });
   }
 
+  throttle(bytesPerSecond: number): void {
+    for (const state of Object.values(this.#directions)) state.bytesPerSecond = bytesPerSecond;
+  }
+
   /** Clears all faults and delivers the buffered data. */
   clearFaults(): void {
     this.#refused = false;
-    for (const state of Object.values(this.#directions)) {
-      Object.assign(state, { stalled: false, delayMs: 0, jitterMs: 0 });
-    }
+    for (const state of Object.values(this.#directions)) Object.assign(state, NO_FAULTS);
     for (const pipe of this.#pipes) pipe.flush();
   }
 
@@ -151,15 +164,22 @@ class Flow {
   flush(): void {
     clearTimeout(this.#timer);
     if (this.#stopped || this.state.stalled) return;
-    const now = performance.now();
-    while (this.#queue.length > 0 && this.#queue[0]!.due <= now) {
-      const { chunk } = this.#queue.shift()!;
-      this.#bytes -= chunk.length;
-      this.to.write(chunk);
+    const [now, { state }] = [performance.now(), this];
+    while (this.#queue.length > 0 && Math.max(this.#queue[0]!.due, state.freeAt) <= now) {
+      const { chunk, due } = this.#queue.shift()!;
+      const packet = state.bytesPerSecond < Infinity ? chunk.subarray(0, PACKET_BYTES) : chunk;
+      if (packet.length < chunk.length) this.#queue.unshift({ chunk: chunk.subarray(packet.length), due });
+      state.freeAt = Math.max(state.freeAt, now - MAX_BURST_MS) + packet.length * 1_000 / state.bytesPerSecond;
+      this.#bytes -= packet.length;
+      this.to.write(packet);
     }
-    if (this.#bytes < MAX_BUFFERED_BYTES && this.from.isPaused()) this.from.resume();
+    if (!this.#isFull && this.from.isPaused()) this.from.resume();
     const next = this.#queue[0];
-    if (next !== undefined) this.#timer = setTimeout(() => this.flush(), next.due - now);
+    if (next !== undefined) this.#timer = setTimeout(() => this.flush(), Math.max(next.due, state.freeAt) - now);
+  }
+
+  get #isFull(): boolean {
+    return this.#bytes >= (this.state.bytesPerSecond < Infinity ? MAX_THROTTLED_BYTES : MAX_BUFFERED_BYTES);
   }
 
   stop(): void {
@@ -173,7 +193,7 @@ class Flow {
     const previousDue = this.#queue.at(-1)?.due ?? 0;
     this.#queue.push({ chunk, due: Math.max(previousDue, performance.now() + delayMs + Math.random() * jitterMs) });
     this.#bytes += chunk.length;
-    if (this.#bytes >= MAX_BUFFERED_BYTES) this.from.pause();
+    if (this.#isFull) this.from.pause();
     this.flush();
   }
 }
