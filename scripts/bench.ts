@@ -18,6 +18,7 @@ import { IDLE } from "./bench/scenarios/idle.ts";
 import { KEYLESS } from "./bench/scenarios/keyless.ts";
 import { LATENCY } from "./bench/scenarios/latency.ts";
 import { CONNECT, ONE_ACTIVE_TABLE } from "./bench/scenarios/many_tables.ts";
+import { ROUND_TRIPS, TRAFFIC } from "./bench/scenarios/network.ts";
 import { COUNTING_READER, OVERLAPPING_READERS, READERS_RESTART } from "./bench/scenarios/readers.ts";
 import { RECOVERY } from "./bench/scenarios/recovery.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
@@ -61,6 +62,8 @@ const SCENARIOS: readonly Scenario[] = [
   DEFAULT_CLUSTER,
   RECOVERY,
   FAILOVER,
+  ROUND_TRIPS,
+  TRAFFIC,
   SNAPSHOTS,
 ];
 

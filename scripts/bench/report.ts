@@ -179,6 +179,27 @@ const TABLES: Readonly<Record<string, Table>> = {
       commitP99: "Commit p99",
     }),
   },
+  "round-trips": {
+    scenarios: ["round-trips"],
+    heading: "Round trips",
+    columns: figures({
+      commitTrips: "Commit to visible",
+      restartTrips: "Restart",
+      nodesTrips: "`nodes`",
+      waitTrips: "`wait --nodes all`",
+      verifyTrips: "`verify`, 1,000 rows",
+    }),
+  },
+  traffic: {
+    scenarios: ["traffic"],
+    heading: "Cluster",
+    columns: figures({
+      idleEdgeTraffic: "Idle edge node",
+      idleBrokerTraffic: "Idle broker node",
+      idleCpu: "Its share of one core",
+      updateTraffic: "Small update",
+    }),
+  },
   failover: { scenarios: ["failover"], heading: "Event", columns: figures({ longest: "Longest row delay" }) },
 };
 

@@ -69,6 +69,14 @@ export const FIGURES = {
   restored: { title: "restore", unit: "s" },
   joined: { title: "new node join", unit: "s" },
   snapshotMemory: { title: "snapshot memory", unit: "MB" },
+  commitTrips: { title: "commit to visible", unit: "round trips" },
+  restartTrips: { title: "restart to visible", unit: "round trips" },
+  nodesTrips: { title: "nodes", unit: "round trips" },
+  waitTrips: { title: "wait --nodes all", unit: "round trips" },
+  verifyTrips: { title: "verify, per 1,000 rows", unit: "round trips" },
+  idleEdgeTraffic: { title: "idle edge node", unit: "MB/h" },
+  idleBrokerTraffic: { title: "idle broker node", unit: "MB/h" },
+  updateTraffic: { title: "small update of a large row", unit: "KB" },
   wal: { title: "peak WAL size", unit: "MB" },
 } as const satisfies Record<string, FigureDefinition>;
 

@@ -46,7 +46,7 @@ export function roundedFigure({ figures }: Result, name: FigureName): string | u
 function rounded(value: number, unit: string): string {
   const digits = (number: number) => number.toLocaleString("en-US", { maximumSignificantDigits: DOCUMENTED_DIGITS });
   if (unit.startsWith("share")) return `${digits(value * 100)}%`;
-  return unit === "rows/s" ? digits(value) : `${digits(value)} ${unit}`;
+  return unit === "rows/s" || unit === "round trips" ? digits(value) : `${digits(value)} ${unit}`;
 }
 
 export function renderSpeedTable(results: readonly Result[]): string {
