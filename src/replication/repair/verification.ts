@@ -12,8 +12,8 @@ import { type RepairContext, SchemaChangedError } from "./context.ts";
 /** The initial and maximum chunk size. A chunk shrinks if a node cannot read it in time. */
 const FIRST_CHUNK_ROWS = 200;
 const MAX_CHUNK_ROWS = 2_000;
-/** After a chunk of a table has been cut, its chunks grow this slowly, because each cut wastes a request. */
-const GROWTH_AFTER_CUT = 1.05;
+/** After a chunk has been cut, this many keep the smaller size, because each cut wastes a request. */
+const STEADY_CHUNKS_AFTER_CUT = 20;
 /**
  * The next chunk starts after this time even if the previous one has not finished, so that a distant node does not cost
  * a round trip per chunk. Reading a chunk takes half as long at most, which leaves time for replication.
@@ -103,7 +103,8 @@ interface TableShard {
 /** The state of one table's comparison on one shard. */
 interface Scan {
   chunkRows: number;
-  growth: number;
+  /** The number of chunks to start before their size doubles again. */
+  steadyChunks: number;
   differences: number;
   /** True once further chunks would be pointless. */
   isOver: boolean;
@@ -186,7 +187,7 @@ export class Verification {
   /** Starts the comparison of every chunk of a table. The last ones may still be running when this method returns. */
   private async compareTable(name: string, shard: number, signal: AbortSignal): Promise<void> {
     const { node } = this.context;
-    const scan: Scan = { chunkRows: FIRST_CHUNK_ROWS, growth: 2, differences: 0, isOver: false };
+    const scan: Scan = { chunkRows: FIRST_CHUNK_ROWS, steadyChunks: 0, differences: 0, isOver: false };
     let next: Key | undefined;
     do {
       const after = next;
@@ -204,7 +205,7 @@ export class Verification {
       }
       const { shape, table, upTo } = resolved;
       const target = { shard, name, shape, collations: table.collations, scan };
-      scan.chunkRows = Math.min(MAX_CHUNK_ROWS, Math.ceil(scan.growth * scan.chunkRows));
+      if (scan.steadyChunks-- <= 0) scan.chunkRows = Math.min(MAX_CHUNK_ROWS, 2 * scan.chunkRows);
       this.startStep((earlier) => this.compareRange(target, after, upTo, earlier, signal));
       await this.waitForNextChunk(signal);
       next = upTo;
@@ -228,7 +229,7 @@ export class Verification {
       if (chunk?.end !== undefined && isUnrelated) this.result.unfinished.push(shape.table);
       scan.isOver = chunk === undefined || isUnrelated;
       if (!chunk?.isCut) return;
-      [after, scan.chunkRows, scan.growth] = [chunk.end, Math.max(1, chunk.rows), GROWTH_AFTER_CUT];
+      [after, scan.chunkRows, scan.steadyChunks] = [chunk.end, Math.max(1, chunk.rows), STEADY_CHUNKS_AFTER_CUT];
     }
   }
 
