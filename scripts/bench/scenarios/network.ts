@@ -34,6 +34,8 @@ export const ROUND_TRIPS: Scenario = {
     ...await measureVariant(run, "round-trips", "Broker node, three brokers", 3, async (cluster) => {
       await cluster.edge.stop();
       await cluster.run(cluster.node(0), "forget", await findNodeId(cluster, cluster.edge));
+      // The nodes and their consumers move to their own brokers after the cluster has formed.
+      await sleep(SETTLE_MS);
       return await measureRoundTrips(cluster, cluster.node(1), cluster.brokers);
     }),
   ],
@@ -89,7 +91,7 @@ async function measureRoundTrips(cluster: DistantCluster, node: Node, writers: r
     verifyTrips: await timeCommand("verify")() / ROUND_TRIP_MS / (VERIFIED_ROWS / 1_000),
   };
   await cluster.requireRelayedRoutes();
-  return { ...figures, restartTrips: await countTrips(() => timeRestart(node, first)) };
+  return { ...figures, restartTrips: await timeRestart(cluster, node) / ROUND_TRIP_MS };
 }
 
 /** Returns the median time from a commit until a reader on another node sees it, over all writers and readers. */
@@ -110,14 +112,22 @@ async function timeCommits(cluster: DistantCluster, writers: readonly Node[]): P
   return median(delays) / NS_PER_MS;
 }
 
-/** Returns the time from starting a node until a row that was written while it was stopped is visible on `other`. */
-async function timeRestart(node: Node, other: Node): Promise<number> {
+/** Returns the time from a restarted node's first connection until its pending row is visible on the first node. */
+async function timeRestart(cluster: DistantCluster, node: Node): Promise<number> {
   await node.stop();
   await node.app.script("INSERT INTO mark SELECT coalesce(max(id), 0) + 1, 0 FROM mark");
   const query = "SELECT max(id) FROM mark";
-  const [[expected], start] = [await node.app.rows(query), await node.app.now()];
+  const [expected] = await node.app.rows(query);
+  // The other brokers keep trying to connect to a stopped one, so only the first node's relays show the restart.
+  const countConnections = () => cluster.gatewayLinks[0]!.connectionCount + cluster.edgeLink!.connectionCount;
+  const before = countConnections();
   await node.spawn();
-  const end = await other.reader.waitForRow(query, expected!, POLL_INTERVAL_S, TIMEOUT_S);
+  for (const deadline = performance.now() + WAIT.timeoutMs; countConnections() === before;) {
+    if (performance.now() > deadline) throw new Error(`${node.name} did not connect:\n${node.process?.output}`);
+    await sleep(POLL_INTERVAL_S * 1_000);
+  }
+  const start = await node.app.now();
+  const end = await cluster.node(0).reader.waitForRow(query, expected!, POLL_INTERVAL_S, TIMEOUT_S);
   if (end === null) throw new Error(`${node.name} published nothing after its restart:\n${node.process?.output}`);
   await node.waitUntilDrained();
   return (end - start) / NS_PER_MS;
