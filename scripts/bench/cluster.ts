@@ -47,6 +47,8 @@ export class Database implements AsyncDisposable {
 /** A database and the process that replicates it. */
 export class Node implements AsyncDisposable {
   process: Program | undefined;
+  /** Additional flags for this node alone. */
+  flags: readonly string[] = [];
 
   constructor(
     readonly database: Database,
@@ -66,7 +68,7 @@ export class Node implements AsyncDisposable {
 
   /** Starts the replication process without waiting for it to become ready. */
   async spawn(): Promise<Program> {
-    return this.process = await startProgram(this.command);
+    return this.process = await startProgram([...this.command, ...this.flags]);
   }
 
   /** Starts the replication process and waits until it captures `tables` tables. The reader must be idle. */

@@ -78,6 +78,18 @@ export const FIGURES = {
   idleBrokerTraffic: { title: "idle broker node", unit: "MB/h" },
   updateTraffic: { title: "small update of a large row", unit: "KB" },
   wal: { title: "peak WAL size", unit: "MB" },
+  addedP50: { title: "added read latency, p50", unit: "ms" },
+  haproxyAddedP50: { title: "with HAProxy", unit: "ms" },
+  loadedP99: { title: "read p99 during a bulk load", unit: "ms" },
+  readRate: { title: "reads", unit: "requests/s" },
+  haproxyShare: { title: "relative to HAProxy", unit: "share" },
+  aloneRate: { title: "writes, application alone", unit: "requests/s" },
+  writeRate: { title: "through the proxies", unit: "requests/s" },
+  slowestShare: { title: "share of the slowest node", unit: "share" },
+  aloneP50: { title: "one write, application alone, p50", unit: "ms" },
+  heldP50: { title: "on the lease holder", unit: "ms" },
+  handoverP50: { title: "on another node", unit: "ms" },
+  idleMessages: { title: "added to the stream when idle", unit: "messages" },
 } as const satisfies Record<string, FigureDefinition>;
 
 export type FigureName = keyof typeof FIGURES;

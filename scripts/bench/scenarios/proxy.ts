@@ -1,0 +1,217 @@
+/** Measures reads and writes through --proxy, next to HAProxy and to the application alone. Needs haproxy and wrk. */
+import { writeFile } from "node:fs/promises";
+import { dirname, join } from "node:path";
+import { setTimeout as sleep } from "node:timers/promises";
+import { waitUntil } from "../../../tests/harness/cluster.ts";
+import { freePort } from "../../../tests/harness/nats.ts";
+import { runProgram, startProgram } from "../../../tests/harness/process.ts";
+import { request } from "../../../tests/harness/raw_http.ts";
+import { scriptCommand } from "../../../tests/harness/runtime.ts";
+import { measurePublishLatency } from "../broker.ts";
+import { type Cluster, createCluster, type Node, SCHEMA, TABLE_COUNT } from "../cluster.ts";
+import { Measurement, median } from "../results.ts";
+import { createWorkload, measureSystems, type Scenario } from "../run.ts";
+import type { System } from "../systems.ts";
+
+const PAGE_BYTES = 8_192;
+const READ_CLIENTS = 32;
+const WRITE_CLIENTS = 48;
+const SINGLE_WRITES = 200;
+/** More than a node can apply, so that the load lasts for the whole measurement. */
+const BULK_ROWS_PER_SECOND = 800_000;
+const BULK_TRANSACTION_ROWS = 10_000;
+const MS_PER_SECOND = 1_000;
+const MS_PER_UNIT: Readonly<Record<string, number>> = { us: 0.001, ms: 1, s: MS_PER_SECOND };
+const ISSUE_SCHEMA = `${SCHEMA} CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT);`;
+
+export const PROXY_READS: Scenario = {
+  name: "proxy-reads",
+  about: "An 8 KB page from a static server: directly, through single-threaded HAProxy and through --proxy.",
+  measure: (run) =>
+    measureSystems(
+      run,
+      (system) => new Measurement("proxy-reads", system.name, "8 KB pages", 0),
+      (result, system) => measureReads(result, system, run.quick ? 1 : 3),
+    ),
+};
+
+export const PROXY_WRITES: Scenario = {
+  name: "proxy-writes",
+  about: "An issue tracker that takes the next number: alone, and through --proxy on three nodes.",
+  measure: (run) =>
+    measureSystems(
+      run,
+      (system) => new Measurement("proxy-writes", system.name, `${WRITE_CLIENTS} clients, three nodes`, 0),
+      (result, system) => measureWrites(result, system, run.quick ? 2 : 4),
+    ),
+};
+
+/** Starts the nodes, each with a proxy for the port at its index. Returns the proxies' ports. */
+async function startProxies(cluster: Cluster, targets: readonly number[]): Promise<number[]> {
+  const ports: number[] = [];
+  for (const [index, node] of cluster.nodes.entries()) {
+    ports.push(await freePort());
+    node.flags = ["--proxy", `127.0.0.1:${ports[index]}`, "--proxy-target", `http://127.0.0.1:${targets[index]}`];
+    await node.start(TABLE_COUNT + 1);
+  }
+  await cluster.waitUntilReplicating();
+  for (const port of ports) await waitUntilServing(port);
+  return ports;
+}
+
+function waitUntilServing(port: number): Promise<void> {
+  return waitUntil(
+    `port ${port} serves`,
+    () => request(port, "GET /").then(({ status }) => status === 200, () => false),
+  );
+}
+
+async function startHaproxy(folder: string, port: number, rule: string) {
+  const path = join(folder, `haproxy-${port}.cfg`);
+  const timeouts = ["connect", "client", "server"].map((name) => `timeout ${name} 30s`);
+  const lines = [
+    "global",
+    "nbthread 1",
+    "maxconn 500",
+    "listen site",
+    "mode http",
+    ...timeouts,
+    `bind 127.0.0.1:${port}`,
+  ];
+  await writeFile(path, `${[...lines, rule].join("\n")}\n`);
+  const haproxy = await startProgram(["haproxy", "-db", "-f", path]);
+  await waitUntilServing(port);
+  return haproxy;
+}
+
+/** Returns the requests per second, and the latencies in milliseconds. */
+async function runWrk(port: number, clients: number, seconds: number) {
+  const options = ["--latency", "-t1", `-c${clients}`, `-d${seconds}s`];
+  const { stdout, stderr } = await runProgram(["wrk", ...options, `http://127.0.0.1:${port}/`]);
+  const rate = Number(/Requests\/sec:\s+([\d.]+)/.exec(stdout)?.[1]);
+  if (!(rate > 0) || /Non-2xx|Socket errors/.test(stdout)) throw new Error(`Requests failed:\n${stdout}${stderr}`);
+  const [p50 = NaN, p99 = NaN] = [50, 99].map((percent) => {
+    const [, value, unit = ""] = new RegExp(` ${percent}%\\s+([\\d.]+)(\\w+)`).exec(stdout) ?? [];
+    return Number(value) * MS_PER_UNIT[unit]!;
+  });
+  return { rate, p50, p99 };
+}
+
+async function measureReads(result: Measurement, system: System, seconds: number): Promise<string> {
+  await using cluster = await createCluster({ system, schema: ISSUE_SCHEMA });
+  const folder = dirname(cluster.node(0).database.path);
+  const [server, balancer, page] = [await freePort(), await freePort(), join(folder, "page.html")];
+  await writeFile(page, "x".repeat(PAGE_BYTES));
+  await using _server = await startHaproxy(folder, server, `http-request return content-type text/html file ${page}`);
+  await using _balancer = await startHaproxy(folder, balancer, `server page 127.0.0.1:${server}`);
+  const [, proxy = 0] = await startProxies(cluster, [server, server]);
+  await runWrk(proxy, READ_CLIENTS, 1);
+  const [direct, viaHaproxy, viaProxy] = [
+    await runWrk(server, 1, 1),
+    await runWrk(balancer, 1, 1),
+    await runWrk(proxy, 1, 1),
+  ];
+  const haproxyRate = (await runWrk(balancer, READ_CLIENTS, seconds)).rate;
+  const readRate = (await runWrk(proxy, READ_CLIENTS, seconds)).rate;
+  // The rows are published from a backlog, so that the application that wrote them does not compete for the cores.
+  const writer = cluster.node(0);
+  await writer.stop();
+  await writer.app.write(createWorkload(BULK_ROWS_PER_SECOND * seconds), BULK_TRANSACTION_ROWS, 1);
+  await writer.start(TABLE_COUNT + 1);
+  const reader = cluster.node(1).reader;
+  await waitUntil("the load arrives", async () => (await reader.rows("SELECT 1 FROM rows LIMIT 1")).length > 0);
+  const loaded = await runWrk(proxy, 1, seconds);
+  if ((await reader.rows("SELECT 1 FROM mark")).length > 0) throw new Error("The bulk load ended too early");
+  const figures = {
+    addedP50: viaProxy.p50 - direct.p50,
+    haproxyAddedP50: viaHaproxy.p50 - direct.p50,
+    loadedP99: loaded.p99,
+    readRate,
+    haproxyShare: readRate / haproxyRate,
+  };
+  result.add(figures);
+  return `${figures.addedP50.toFixed(2)} ms added, ${readRate.toFixed(0)} of HAProxy's ${
+    haproxyRate.toFixed(0)
+  } requests/s`;
+}
+
+/** Returns the duration of the request in milliseconds. */
+async function createIssue(port: number): Promise<number> {
+  const start = performance.now();
+  const { status, body } = await request(port, "POST /new", "an issue");
+  if (status !== 303) throw new Error(`A write failed with ${status}: ${body}`);
+  return performance.now() - start;
+}
+
+/** Returns the median duration of consecutive writes, which take turns among the ports. */
+async function writeInTurn(ports: readonly number[]): Promise<number> {
+  const durations = [];
+  for (let index = 0; index < SINGLE_WRITES; index++) durations.push(await createIssue(ports[index % ports.length]!));
+  return median(durations);
+}
+
+/** Returns the requests per second at each port. */
+async function writeConcurrently(ports: readonly number[], seconds: number): Promise<number[]> {
+  const counts = ports.map(() => 0);
+  const start = performance.now();
+  await Promise.all(Array.from({ length: WRITE_CLIENTS }, async (_, client) => {
+    const index = client % ports.length;
+    for (; performance.now() < start + seconds * MS_PER_SECOND; counts[index]!++) await createIssue(ports[index]!);
+  }));
+  return counts.map((count) => count * MS_PER_SECOND / (performance.now() - start));
+}
+
+async function startTracker(path: string) {
+  const port = await freePort();
+  const program = await startProgram([...scriptCommand("tests/harness/issue_tracker.ts"), path, String(port)]);
+  await waitUntilServing(port);
+  return { port, [Symbol.asyncDispose]: async () => void await program.kill() };
+}
+
+async function measureAlone({ database, app }: Node, seconds: number) {
+  await using tracker = await startTracker(database.path);
+  const [aloneRate = NaN] = await writeConcurrently([tracker.port], seconds);
+  const aloneP50 = await writeInTurn([tracker.port]);
+  await app.script("DELETE FROM issue");
+  return { aloneRate, aloneP50 };
+}
+
+async function measureWrites(result: Measurement, system: System, seconds: number): Promise<string> {
+  await using cluster = await createCluster({ system, nodes: 3, schema: ISSUE_SCHEMA });
+  const alone = await measureAlone(cluster.node(0), seconds / 2);
+  await using first = await startTracker(cluster.node(0).database.path);
+  await using second = await startTracker(cluster.node(1).database.path);
+  await using third = await startTracker(cluster.node(2).database.path);
+  const ports = await startProxies(cluster, [first.port, second.port, third.port]);
+  await writeConcurrently(ports, seconds / 2);
+  const rates = await writeConcurrently(ports, seconds);
+  const writeRate = rates.reduce((sum, rate) => sum + rate);
+  const [handoverP50, heldP50] = [await writeInTurn(ports), await writeInTurn(ports.slice(0, 1))];
+  const answerP50 = median(await measurePublishLatency(cluster.broker.server.url, SINGLE_WRITES, 1));
+  // An idle holder would have released the lease by now.
+  await createIssue(ports[0]!);
+  await cluster.node(0).process!.kill();
+  const resumed = await createIssue(ports[1]!);
+  const idleMessages = await countIdleMessages(cluster);
+  const slowestShare = Math.min(...rates) / writeRate;
+  result.add({ ...alone, writeRate, slowestShare, heldP50, handoverP50, answerP50, resumed, idleMessages });
+  return `${writeRate.toFixed(0)} requests/s, ${alone.aloneRate.toFixed(0)} alone; resumed after ${
+    resumed.toFixed(0)
+  } ms`;
+}
+
+/** Counts the messages that are added to the change stream in two seconds, once the holder has released the lease. */
+async function countIdleMessages(cluster: Cluster): Promise<number> {
+  const readEnd = async () => {
+    await sleep(2 * MS_PER_SECOND);
+    const { stdout } = await runProgram([
+      ...cluster.system.program!,
+      "status",
+      cluster.node(1).database.path,
+      "--json",
+    ]);
+    return JSON.parse(stdout).shards[0].end as number;
+  };
+  const before = await readEnd();
+  return await readEnd() - before;
+}
