@@ -16,8 +16,9 @@ import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { MERGE_POLICY_KEY, type MergePolicy } from "../../src/sqlite/metadata/merge_policy.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
+import { runProgram } from "../harness/process.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
-import { PROJECT } from "../harness/runtime.ts";
+import { marmotCommand, PROJECT } from "../harness/runtime.ts";
 import { memoryRegistry } from "../harness/schema_pair.ts";
 import { sourceFiles } from "../harness/source.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
@@ -109,6 +110,16 @@ for (const [name, recover] of Object.entries(PROCEDURES)) {
     }
   });
 }
+
+test("cleanup succeeds if the stored settings are damaged, and says so", async () => {
+  await using folder = await tempFolder();
+  using db = openDatabase(folder.file("app.db"));
+  db.exec("CREATE VIEW __marmot__restored_settings AS SELECT '{' AS settings");
+  const { code, stderr } = await runProgram([...marmotCommand(), "cleanup", db.path]);
+  assert.equal(code, 0, stderr);
+  assert.match(stderr, /settings were removed too.*cannot be read/);
+  assert.deepEqual(db.prepare("SELECT name FROM sqlite_schema").all(), []);
+});
 
 test("every registry key is listed above, either as a setting or as state", () => {
   const keys = sourceFiles("src").flatMap(({ path }) => {

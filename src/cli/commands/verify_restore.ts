@@ -68,7 +68,7 @@ async function testRestore(
   try {
     const [now, started] = [new Date(), clock.now()];
     writeRestoreCheck(db, id, now.getTime());
-    const isReadBack = () => readRestoreCheck(db, id) === "came back";
+    const isReadBack = () => readRestoreCheck(db, id) === true;
     if (!await pollUntil(isReadBack, POLL_INTERVAL_MS, clock, signal, started + READ_BACK_TIMEOUT_MS - clock.now())) {
       throw verifyError("the test row was not replicated. Run `marmot status` to check for problems");
     }

@@ -262,13 +262,10 @@ export function writeRestoreCheck(db: Database, id: string, time: number): void 
   );
 }
 
-/**
- * Returns "came back" if a restore check row has been read back from the stream, "waits" if it has not, or undefined if
- * the row does not exist.
- */
-export function readRestoreCheck(db: Database, id: string): "waits" | "came back" | undefined {
+/** Returns true if a restore check row has been read back from the stream, or undefined if it does not exist. */
+export function readRestoreCheck(db: Database, id: string): boolean | undefined {
   const row = db.prepare(`SELECT sent FROM ${CONFLICTS_TABLE} WHERE id = ? AND kind = '${CHECK}'`).get(id);
-  return row === undefined ? undefined : Number(row[0]) === 1 ? "came back" : "waits";
+  return row === undefined ? undefined : Number(row[0]) === 1;
 }
 
 export interface ConflictFilter {
