@@ -63,6 +63,8 @@ export interface EngineOptions {
   readonly shards: number;
   /** The uncompressed size at which a frame is full. One row may exceed it. */
   readonly frameBytes?: number | undefined;
+  /** Returns true if every node is known to read message version 5. Without this option, none is sent. */
+  readonly maySendVersion5?: (() => boolean) | undefined;
   /** See `ApplierOptions.maxLockMs`. */
   readonly maxLockMs?: number | undefined;
   /** Returns the table placements agreed so far, by folded table name. The map may gain entries later. */
@@ -143,7 +145,7 @@ export class Engine {
     this.ids = new IdSequences(options.db);
     this.changeFeed = new ChangeFeedTable(options.db);
     this.restoreBarrier = new RestoreBarrier(options.db, this);
-    this.capture = new Capture(options.db, options.shards, options.clock, options.frameBytes);
+    this.capture = new Capture(options.db, options.shards, options.clock, options.frameBytes, options.maySendVersion5);
     this.repairContext = new RepairContext(this, options);
     this.repair = new RepairCoordinator(this.repairContext, () => random.bytes(1)[0]! / 256, wake);
     this.installLogger = new InstallLogger(problems, log);

@@ -67,8 +67,10 @@ export interface Change {
   readonly stamp: bigint;
   /** One value per entry of the shape's `columns`. For OP_DELETE, one value per key column, in key order. */
   readonly values: readonly SqlValue[];
-  /** Restricts an update to some columns of a row that exists; see patch.ts. `values` still has the whole row. */
+  /** Restricts an update to some columns of a row that exists; see patch.ts. `values` still has one per column. */
   readonly patch?: string;
+  /** The indexes of the large, unchanged values that a patch does not carry. `values` has NULL in their place. */
+  readonly omitted?: readonly number[];
   /**
    * Marks an update that a concurrent delete or insert has overridden. It does not write its row. A whole row still
    * displaces the other rows that have its UNIQUE values, because it may already have displaced them on its origin.

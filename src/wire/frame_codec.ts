@@ -10,7 +10,7 @@
  *
  * Frames that contain patches or withdrawn updates have kind 3 (raw) or 4 (zstd). Such a change has op 0, and its stamp
  * is followed by one byte: 0 for a withdrawn whole row, 1 for the table's previous patch, 2 and a new patch (patch.ts),
- * or 3 for a withdrawn patch.
+ * or 3 for a withdrawn patch. If a patch omits values, the frame has kind 5 or 6.
  *
  * The values section holds the values of all changes in the same order (value_codec.ts). The layout is row-oriented
  * because both ends work with rows, and a columnar layout saves little after zstd compression.
@@ -27,7 +27,7 @@ import {
   type TableChanges,
   type TableShape,
 } from "./change.ts";
-import { KEEP, readPatch, writePatch } from "./patch.ts";
+import { KEEP, markOmitted, readPatch, writePatch } from "./patch.ts";
 import { readShape, writeShape } from "./table_shape_codec.ts";
 import { readValue, writeValue } from "./value_codec.ts";
 
@@ -54,6 +54,8 @@ const KIND_RAW = 1;
 const KIND_ZSTD = 2;
 /** Added to the kind of a frame that contains a patch or a withdrawn update. */
 const KIND_PATCHES_OFFSET = 2;
+/** Added instead if a patch omits values. */
+const KIND_OMISSIONS_OFFSET = 4;
 /** The op of a patch or a withdrawn update, and the values of the byte that tells them apart. */
 const OP_EXTENDED = 0;
 const EXTENSION_WITHDRAWN = 0;
@@ -81,7 +83,7 @@ export interface TableSeqs {
 }
 
 /** The properties that distinguish a patch or a withdrawn update from a whole-row update. */
-type Extension = Pick<Change, "patch" | "isWithdrawn">;
+type Extension = Pick<Change, "patch" | "omitted" | "isWithdrawn">;
 
 const WITHDRAWN: Extension = { isWithdrawn: true };
 
@@ -102,7 +104,7 @@ export class FrameEncoder {
   private countOffset = 0;
   private previousSeq = 0;
   private previousPatch: string | undefined;
-  private hasPatches = false;
+  private kindOffset = 0;
 
   /** The uncompressed size so far, in bytes. It excludes a few bytes of framing. */
   get size(): number {
@@ -160,7 +162,7 @@ export class FrameEncoder {
       if (this.shape === undefined) return new Uint8Array(0);
       this.endTable();
       this.entries.byte(TABLES_END);
-      return assembleFrame(this.header, this.entries, this.values, mayCompress, this.hasPatches);
+      return assembleFrame(this.header, this.entries, this.values, mayCompress, this.kindOffset);
     } finally {
       this.reset();
     }
@@ -169,22 +171,23 @@ export class FrameEncoder {
   /** Discards the current frame. */
   reset(): void {
     this.shape = undefined;
-    this.hasPatches = false;
+    this.kindOffset = 0;
     this.isValid = true;
     this.entries.clear();
     this.values.clear();
   }
 
-  private writeExtension({ patch, isWithdrawn }: Extension, op: Op, { table, columns }: TableShape): void {
+  private writeExtension({ patch, omitted, isWithdrawn }: Extension, op: Op, { table, columns }: TableShape): void {
     if (op !== OP_UPDATE || (patch !== undefined && patch.length !== columns.length)) {
       throw new RangeError(`Cannot encode a change of ${table}: a patch must be an update with one action per column`);
     }
-    this.hasPatches = true;
+    this.kindOffset = Math.max(this.kindOffset, omitted === undefined ? KIND_PATCHES_OFFSET : KIND_OMISSIONS_OFFSET);
     if (patch === undefined) return this.entries.byte(EXTENSION_WITHDRAWN);
     if (isWithdrawn) return this.entries.byte(EXTENSION_WITHDRAWN_PATCH);
-    if (patch === this.previousPatch) return this.entries.byte(EXTENSION_SAME_PATCH);
+    const actions = omitted === undefined ? patch : markOmitted(patch, omitted);
+    if (actions === this.previousPatch) return this.entries.byte(EXTENSION_SAME_PATCH);
     this.entries.byte(EXTENSION_NEW_PATCH);
-    writePatch(this.entries, this.previousPatch = patch);
+    writePatch(this.entries, this.previousPatch = actions);
   }
 
   private endTable(): void {
@@ -216,12 +219,12 @@ function assembleFrame(
   entries: ByteWriter,
   values: ByteWriter,
   mayCompress: boolean,
-  hasPatches: boolean,
+  kindOffset: number,
 ): Uint8Array {
   const rows = values.written;
   const packed = mayCompress ? compress(rows) : undefined;
   header.clear();
-  header.byte((packed === undefined ? KIND_RAW : KIND_ZSTD) + (hasPatches ? KIND_PATCHES_OFFSET : 0));
+  header.byte((packed === undefined ? KIND_RAW : KIND_ZSTD) + kindOffset);
   header.varint(entries.length);
   header.varint(rows.length);
   if (packed !== undefined) header.varint(packed.length);
@@ -269,8 +272,10 @@ export function decodeFrame(frame: Uint8Array): TableChanges[] {
       const values = readValues(reader, countValues(shape, op));
       const extension = extensions[index];
       if (extension === undefined) return { op, seq, stamp, values };
-      const { patch, isWithdrawn } = extension;
-      return isWithdrawn ? { op, seq, stamp, values, ...extension } : { op, seq, stamp, values, patch: patch! };
+      const { patch, omitted, isWithdrawn } = extension;
+      return isWithdrawn || omitted
+        ? { op, seq, stamp, values, ...extension }
+        : { op, seq, stamp, values, patch: patch! };
     });
     return { ...shape, changes };
   });
@@ -295,13 +300,22 @@ export function hasPatches(frame: Uint8Array): boolean {
   return frame.length > 0 && frame[0]! > KIND_ZSTD;
 }
 
+/** Returns true if a complete frame contains a patch that omits values. */
+export function omitsValues(frame: Uint8Array): boolean {
+  return frame.length > 0 && frame[0]! > KIND_ZSTD + KIND_PATCHES_OFFSET;
+}
+
+function readKindOffset(frame: Uint8Array): number {
+  return omitsValues(frame) ? KIND_OMISSIONS_OFFSET : hasPatches(frame) ? KIND_PATCHES_OFFSET : 0;
+}
+
 /** Returns the frame without its values section. The result is sufficient for readFrameSeqs. */
 export function stripFrameValues(frame: Uint8Array): Uint8Array {
   if (frame.length === 0) return frame;
   const { entries } = splitSections(frame);
   const section = entries.raw(entries.remaining);
   const header = new ByteWriter(MAX_FRAME_HEADER_BYTES);
-  header.byte(KIND_RAW + (hasPatches(frame) ? KIND_PATCHES_OFFSET : 0));
+  header.byte(KIND_RAW + readKindOffset(frame));
   header.varint(section.length);
   header.varint(0);
   const stripped = new Uint8Array(header.length + section.length);
@@ -338,7 +352,7 @@ interface PackedValues {
 
 function splitSections(frame: Uint8Array): Sections {
   const reader = new ByteReader(frame);
-  const kind = reader.byte() - (hasPatches(frame) ? KIND_PATCHES_OFFSET : 0);
+  const kind = reader.byte() - readKindOffset(frame);
   if (kind !== KIND_RAW && kind !== KIND_ZSTD) {
     throw malformedMessage(`unknown frame kind ${frame[0]}. Upgrade this node.`);
   }
@@ -409,7 +423,7 @@ function readExtension(reader: ByteReader, { columns }: TableShape, previousPatc
   const code = reader.byte();
   if (code === EXTENSION_WITHDRAWN) return WITHDRAWN;
   if (code === EXTENSION_WITHDRAWN_PATCH) return { patch: KEEP.repeat(columns.length), isWithdrawn: true };
-  if (code === EXTENSION_NEW_PATCH) return { patch: readPatch(reader, columns.length) };
+  if (code === EXTENSION_NEW_PATCH) return readPatch(reader, columns.length);
   if (code === EXTENSION_SAME_PATCH && previousPatch !== undefined) return previousPatch;
   throw malformedMessage("unknown op");
 }

@@ -20,6 +20,7 @@ export {
   encodeFrame,
   FrameEncoder,
   hasPatches,
+  omitsValues,
   readFrameSeqs,
   readFrameShapes,
   readUncompressedSize as unpackedSize,

@@ -4,8 +4,8 @@
  * A patch has one character per column of its table's shape. It is a string so that it can serve as a cache key.
  */
 import { Buffer } from "node:buffer";
-import { type ByteReader, type ByteWriter, malformedMessage } from "./bytes.ts";
-import { SqlText, type SqlValue } from "./change.ts";
+import type { ByteReader, ByteWriter } from "./bytes.ts";
+import { type Change, SqlText, type SqlValue } from "./change.ts";
 
 /** The column keeps its value. */
 export const KEEP = ".";
@@ -13,9 +13,11 @@ export const KEEP = ".";
 export const ASSIGN = "=";
 /** The column takes the update's value only if that is larger. */
 export const RAISE = ">";
+/** The column keeps its value, which the message omits. This action occurs only in encoded patches. */
+const OMIT = "?";
 
 /** Messages encode an action as its index in this string. */
-const ACTIONS = KEEP + ASSIGN + RAISE;
+const ACTIONS = KEEP + ASSIGN + RAISE + OMIT;
 const ACTIONS_PER_BYTE = 4;
 
 /** Writes a patch with two bits per column, from the low bits up. Throws RangeError if it is invalid. */
@@ -31,15 +33,35 @@ export function writePatch(writer: ByteWriter, patch: string): void {
   }
 }
 
-export function readPatch(reader: ByteReader, columns: number): string {
+/** Returns the patch to encode for a change that omits values. */
+export function markOmitted(patch: string, omitted: readonly number[]): string {
+  return Array.from(patch, (action, index) => omitted.includes(index) ? OMIT : action).join("");
+}
+
+export function readPatch(reader: ByteReader, columns: number): Pick<Change, "patch" | "omitted"> {
   const bytes = reader.raw(Math.ceil(columns / ACTIONS_PER_BYTE));
   let patch = "";
   for (let column = 0; column < columns; column++) {
-    const action = ACTIONS[bytes[column >> 2]! >> 2 * (column & 3) & 3];
-    if (action === undefined) throw malformedMessage("a patch has an unknown action");
-    patch += action;
+    patch += ACTIONS[bytes[column >> 2]! >> 2 * (column & 3) & 3];
   }
-  return patch;
+  if (!patch.includes(OMIT)) return { patch };
+  const omitted = [...patch].flatMap((action, index) => action === OMIT ? [index] : []);
+  return { patch: patch.replaceAll(OMIT, KEEP), omitted };
+}
+
+/**
+ * Returns the indexes of the values of at least `minBytes` that a patch leaves unchanged. A patch that changes nothing
+ * has none, because applications use it to send a row again.
+ */
+export function findLargeUnchanged({ patch, values }: Change, minBytes: number): number[] | undefined {
+  if (patch === undefined) return undefined;
+  let large: number[] | undefined;
+  for (let index = 0; index < values.length; index++) {
+    const value = values[index]!;
+    const isLarge = typeof value === "object" && value !== null && toBytes(value).length >= minBytes;
+    if (isLarge && patch[index] === KEEP) (large ??= []).push(index);
+  }
+  return large !== undefined && (patch.includes(ASSIGN) || patch.includes(RAISE)) ? large : undefined;
 }
 
 /** Returns the rank of a value's type in SQLite's sort order: NULL, numbers, text, blobs. */

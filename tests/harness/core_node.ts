@@ -35,6 +35,7 @@ export interface CoreNodeOptions {
   readonly backfill?: boolean;
   readonly maxLockMs?: number | undefined;
   readonly frameBytes?: number;
+  readonly maySendVersion5?: () => boolean;
   /** If true, all rows of a table use one shard, as with UNIQUE constraints. Otherwise, rows are sharded by key. */
   readonly whole?: boolean;
   /** Wraps the node's connection, for example to interleave application writes or to inject lock errors. */
@@ -82,6 +83,7 @@ export class CoreNode {
       shards: options.streams.length,
       maxLockMs: options.maxLockMs,
       frameBytes: options.frameBytes,
+      maySendVersion5: options.maySendVersion5,
       random: { bytes: (length) => Buffer.from(hex(2 * length), "hex") },
       getPlacements: (installed) => buildPlacements(installed, options.whole === true ? "whole" : "rows"),
       onNotApplied: (table, reason) => this.notices.push(`${table}: ${reason}`),

@@ -44,9 +44,10 @@ const TABLE: readonly [ChangeKind[], Partial<RowState>, Outcomes][] = [
   [["insert"], { pending: "update", mayBeOtherRecord: true }, [WITHDRAW, ...NEWER_ROW_WINS.slice(1)]],
   [["insert"], { pending: "insert or delete", mayBeOtherRecord: true }, NEWER_ROW_WINS],
 
-  [["patch"], { isMissing: true }, "ignore"],
-  [["patch"], { isMissing: true, pending: "insert or delete" }, ifConcurrent("ignore", "superseded")],
-  [["patch"], { isMissing: true, uniqueHolder: "pending" }, ifConcurrent("ignore", "displaced")],
+  [["patch"], { missing: "everywhere" }, "ignore"],
+  [["patch"], { missing: "only here" }, "ignore, incomplete"],
+  [["patch"], { missing: "everywhere", pending: "insert or delete" }, ifConcurrent("ignore", "superseded")],
+  [["patch"], { missing: "everywhere", uniqueHolder: "pending" }, ifConcurrent("ignore", "displaced")],
 
   [["insert", "update", "patch"], { uniqueHolder: "pending" }, ifConcurrent(YIELD, "displaced")],
   [

@@ -19,6 +19,7 @@ import type { ShardQueues } from "./shard_queues.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import type { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
+import { listSkipped } from "../../sqlite/metadata/conflicts.ts";
 import { type Cursor, CursorStore, readPartiallyAppliedShards } from "../../sqlite/metadata/cursors.ts";
 import { RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -284,6 +285,7 @@ export class Applier {
           break;
         case "conflicts":
           this.conflictRecorder.storeReceived(item.changes, message);
+          this.resendRows(item.changes, tx);
           break;
         case "notes":
           repairs.applyVerifyMessages(shard, delivery, item.notes, tx);
@@ -299,6 +301,16 @@ export class Applier {
             this.applyTable(changes, undefined, shard, delivery, tx);
           }
       }
+    }
+  }
+
+  /** Answers the conflict records about this node's patches that another node skipped for lack of their values. */
+  private resendRows(records: TableChanges, tx: ApplyTransaction): void {
+    for (const { loser, ...conflict } of listSkipped(records, this.options.nodeId)) {
+      if (loser?.changes[0]?.omitted === undefined) continue;
+      const target = this.mapping.resolve(loser, true);
+      const isResent = target.kind === "write" && tx.updates.resendRow(loser.changes[0]!, target);
+      if (isResent) this.conflictRecorder.markMerged(conflict);
     }
   }
 

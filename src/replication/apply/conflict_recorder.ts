@@ -22,6 +22,7 @@ import {
   type TableChanges,
 } from "../../wire/change.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
+import { KEEP } from "../../wire/patch.ts";
 import { computeRowDigest } from "../../wire/row_digest.ts";
 import { hashKey } from "../../wire/row_key.ts";
 import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
@@ -67,6 +68,8 @@ interface ConflictRows {
   readonly source: ChangeSource;
   readonly winner: readonly SqlValue[] | undefined;
   readonly loser: readonly SqlValue[] | undefined;
+  /** The columns whose values the losing patch omitted. */
+  readonly omitted?: readonly number[] | undefined;
   /** True if the remote change won, which it can only do against an update. */
   readonly isLocalLoser?: boolean;
 }
@@ -235,7 +238,9 @@ export class ConflictRecorder {
       ? undefined
       : local.writer.mergeRow(undefined, mapping.carried, change.values);
     const loser = mergedRow?.map((value) => value ?? null);
-    const rows = isLocalLoser ? { winner: loser, loser: winner, isLocalLoser } : { winner, loser };
+    const rows = isLocalLoser
+      ? { winner: loser, loser: winner, isLocalLoser }
+      : { winner, loser, omitted: listOmitted(change, mapping) };
     this.writeWithinBudget(kind, { id, source, ...rows }, local);
   }
 
@@ -260,6 +265,19 @@ export class ConflictRecorder {
       loser,
       isLocalLoser: true,
     }, local);
+  }
+
+  /** Records a patch that this node cannot apply without the values that it omits. See `PendingUpdates.resendRow`. */
+  recordIncomplete(change: Change, source: ChangeSource, local: LocalTable, mapping: ColumnMapping): void {
+    const id = this.makeConflictId(extractKey(change, mapping), undefined, local) + `s${change.seq}`;
+    addCount(this.newCounts, "skipped");
+    if (!this.hasRoomFor(id)) return this.countDropped(source);
+    const loser = local.writer.mergeRow(undefined, mapping.carried, change.values).map((value) => value ?? null);
+    this.writeWithinBudget(
+      "skipped",
+      { id, source, winner: undefined, loser, omitted: listOmitted(change, mapping) },
+      local,
+    );
   }
 
   /** Records the local row before a repair range overrides its recent patches. Every node that has the row does so. */
@@ -336,14 +354,16 @@ export class ConflictRecorder {
   /** Writes a record. Returns its size in bytes, or undefined if it exceeds `maxBytes` and was not written. */
   private writeRecord(
     kind: ConflictKind,
-    { id, source, winner, loser, isLocalLoser }: ConflictRows,
+    { id, source, winner, loser, omitted, isLocalLoser }: ConflictRows,
     { table, log }: LocalTable,
     maxBytes?: number,
   ): number | undefined {
     const { columns, key: keyIndexes, fingerprint, affinities } = log.shape;
     const shape = { table: table.name, columns, key: keyIndexes, fingerprint, affinities };
-    const toChanges = (values: readonly SqlValue[] | undefined): TableChanges | undefined =>
-      values && { ...shape, changes: [{ op: OP_UPDATE, seq: 0, stamp: 0n, values }] };
+    const toChanges = (
+      values: readonly SqlValue[] | undefined,
+      omitted?: readonly number[],
+    ): TableChanges | undefined => values && { ...shape, changes: [toLoggedRow(values, omitted)] };
     this.mayHaveUnsent = true;
     if (kind === "displaced") this.displacementVersion++;
     const bytes = this.store.record({
@@ -354,7 +374,7 @@ export class ConflictRecorder {
       winnerNode: isLocalLoser ? source.node : this.nodeId,
       loserNode: isLocalLoser ? this.nodeId : source.node,
       winner: toChanges(winner),
-      loser: toChanges(loser),
+      loser: toChanges(loser, omitted),
     }, maxBytes);
     if (bytes !== undefined && kind === "insert/insert" && log.maxColumns.length > 0) {
       const isKept = (value: SqlValue, i: number) => log.maxColumns.includes(i) || isIdenticalValue(value, winner![i]!);
@@ -382,6 +402,17 @@ export class ConflictRecorder {
   private countDropped({ time }: ChangeSource): void {
     this.dropped = { count: this.dropped.count + 1, time };
   }
+}
+
+/** Returns a row in the form in which the log stores it. Only a patch can mark values as omitted. */
+function toLoggedRow(values: readonly SqlValue[], omitted: readonly number[] | undefined): Change {
+  const row = { op: OP_UPDATE, seq: 0, stamp: 0n, values } as const;
+  return omitted === undefined ? row : { ...row, patch: KEEP.repeat(values.length), omitted };
+}
+
+/** Returns the local columns whose values a patch omits. */
+function listOmitted({ omitted }: Change, { carried }: ColumnMapping): number[] | undefined {
+  return omitted && carried.columns.filter((_, i) => omitted.includes(carried.valueIndexes[i]!));
 }
 
 function addCount(counts: Map<ConflictKind, number>, kind: ConflictKind, count = 1): void {
@@ -414,7 +445,7 @@ function matchesRow({ op, values }: Change, row: readonly SqlValue[], { carried 
  */
 function describeSkippedChange(
   { table, columns, key, fingerprint, affinities }: TableChanges,
-  { op, values }: Change,
+  { op, values, omitted }: Change,
   source: ChangeSource,
   nodeId: string,
 ): Conflict {
@@ -424,7 +455,7 @@ function describeSkippedChange(
   const shape = isDelete
     ? { columns: pickKey(columns), key: [...key.keys()], affinities: pickKey(affinities) }
     : { columns, key, affinities };
-  const row: TableChanges = { table, fingerprint, ...shape, changes: [{ op: OP_UPDATE, seq: 0, stamp: 0n, values }] };
+  const row: TableChanges = { table, fingerprint, ...shape, changes: [toLoggedRow(values, omitted)] };
   return {
     id: `skipped-${table}-${BigInt.asUintN(64, digest).toString(16)}`,
     time: source.time,

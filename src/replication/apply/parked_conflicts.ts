@@ -11,7 +11,7 @@ import type { Rival } from "./conflict_recorder.ts";
 import { CHANGES_PER_STEP, isAtOrAfter, type ParkedPosition } from "./parked_lookahead.ts";
 import { type ChangeKind, classifyChange, decide, UNCONTESTED } from "./precedence.ts";
 import { toRow } from "./row_writes.ts";
-import { type ColumnMapping, extractKey, type LocalTable, type TableMapping } from "./table_mapping.ts";
+import { type ColumnMapping, extractKey, listCarried, type LocalTable, type TableMapping } from "./table_mapping.ts";
 import { ASSIGN } from "../../wire/patch.ts";
 
 /** A change with the local change that was parked after it and conflicts with it, if there is one. */
@@ -269,5 +269,9 @@ function combineOps(first: Op | undefined, second: Op): Op {
 /** Returns the row that a change produces, in table column order, or undefined for a delete. */
 function computeRow(change: Change, local: LocalTable, mapping: ColumnMapping): (SqlValue | undefined)[] | undefined {
   if (change.op === OP_DELETE) return undefined;
-  return toRow(local, { key: extractKey(change, mapping), carried: mapping.carried, values: change.values });
+  return toRow(local, {
+    key: extractKey(change, mapping),
+    carried: listCarried(change, mapping),
+    values: change.values,
+  });
 }

@@ -24,7 +24,7 @@ import {
 import { isLarger, KEEP } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { LostUpdates } from "./conflict_recorder.ts";
-import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
+import { type ColumnMapping, extractKey, type LocalTable, type WriteTarget } from "./table_mapping.ts";
 
 type Key = readonly SqlValue[];
 
@@ -131,6 +131,18 @@ export class PendingUpdates {
     for (const change of changes) {
       if (change.op === OP_UPDATE && replacesRow(change)) this.republish(table, extractKey(change, mapping));
     }
+  }
+
+  /**
+   * Publishes a whole row, because another node could not apply one of this node's patches without its omitted values.
+   * @param row the patched row, from that node's conflict record
+   * @returns false if the row does not exist here under that node's key
+   */
+  resendRow(row: Change, { local, mapping }: WriteTarget): boolean {
+    const key = extractKey(row, mapping);
+    if (!this.publishes || local.writer.read(key) === undefined) return false;
+    this.republish(local.table, key);
+    return true;
   }
 
   republish(table: Table, key: Key): void {

@@ -50,6 +50,9 @@ export function applyChanges(
 ): void {
   rejectRowErrors(local.table.name, () => {
     const { changes, mapping } = translateChanges(received, receivedMapping);
+    for (const change of receivedMapping.translator === undefined ? [] : received) {
+      if (change.omitted !== undefined) tx.conflictRecorder.recordIncomplete(change, origin, local, receivedMapping);
+    }
     const pipeline = new Pipeline(tx, local, mapping, origin, parked);
     local.writer.withKeys(() => changes.map((change) => extractKey(change, mapping)), () => pipeline.run(changes));
     if (parked?.isLocal) tx.updates.checkReapplied(changes, local, mapping);
@@ -120,12 +123,16 @@ class Pipeline {
     if (conflict === "updates lost") this.record(conflict, examined);
     this.write(action, examined);
     if (conflict !== "updates lost" && conflict !== undefined) this.record(conflict, examined);
+    // This comes last, because the record must show the values that this node will publish.
+    if (action === "keep newer" || action === "keep newer and raise") {
+      this.writes.writeUnsetColumns(examined.write, examined.unsetColumns!);
+    }
     if (action === "withdraw") this.applyContested(change, key);
   }
 
   private write(action: Action, examined: ExaminedChange): void {
     const { tx, local, mapping, writes } = this;
-    const { change, write, write: { key }, unsetColumns } = examined;
+    const { change, write, write: { key } } = examined;
     if (examined.mustRepublish) tx.updates.republish(local.table, key);
     // A later parked patch may change a UNIQUE value, but not before this row has displaced its holder.
     if (examined.isPatched && change.patch === undefined && this.parked?.later !== undefined) {
@@ -141,8 +148,7 @@ class Pipeline {
         tx.updates.raise(local, mapping, change, key, this.pending!.findWholeEntry(key)!);
         /* falls through */
       case "keep newer":
-        writes.displaceOthers(write);
-        return writes.writeUnsetColumns(write, unsetColumns!);
+        return writes.displaceOthers(write);
       case "yield unique value":
         writes.displaceOthers(write);
         return void local.writer.remove(key);
@@ -180,6 +186,8 @@ class Pipeline {
         return recorder.recordSuperseded(change, key, undefined, origin, local, mapping);
       case "parked rival":
         return recorder.recordConflict(change, key, change.rival!, origin, local, mapping);
+      case "incomplete":
+        return recorder.recordIncomplete(change, origin, local, mapping);
       case "updates lost": {
         const kind = change.op === OP_DELETE ? "update/delete" : "update/update";
         return recorder.recordLostUpdates(kind, this.describeLostUpdates(examined), origin, local);

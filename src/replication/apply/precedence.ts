@@ -49,8 +49,11 @@ export interface RowState {
   readonly isOverridden: boolean;
   /** True if the row's pending updates may belong to another record with the same ID, because nodes can assign it twice. */
   readonly mayBeOtherRecord: boolean;
-  /** True if the change is a patch of a row that does not exist. */
-  readonly isMissing: boolean;
+  /**
+   * Whether the change is a patch of a row that does not exist. It is missing "only here" if other nodes may have it,
+   * and the patch omits values that are needed to create it.
+   */
+  readonly missing: "no" | "everywhere" | "only here";
   /** The newer change, if any, that gives one of the row's UNIQUE values to another row. */
   readonly uniqueHolder: "none" | "pending" | "parked";
   /** True if a later parked change replaces or deletes the row. */
@@ -63,7 +66,7 @@ export const UNCONTESTED: RowState = {
   pending: "none",
   isOverridden: false,
   mayBeOtherRecord: false,
-  isMissing: false,
+  missing: "no",
   uniqueHolder: "none",
   isReplacedLater: false,
   parkedRival: "none",
@@ -94,6 +97,8 @@ export type Conflict =
   | "displaced"
   /** The row's pending updates lose to the change. */
   | "updates lost"
+  /** The change cannot be applied without its whole row. The record asks its origin to publish that row. */
+  | "incomplete"
   /** The conflict with the parked rival. */
   | "parked rival";
 
@@ -108,6 +113,7 @@ type OriginKind = ChangeOrigin["kind"];
 export function decide(change: ChangeKind, origin: OriginKind, row: RowState): Decision {
   if (change === "withdrawn patch") return { action: "ignore", conflict: undefined };
   if (change === "withdrawn update") return { action: "displace others", conflict: undefined };
+  if (row.missing === "only here") return { action: "ignore", conflict: "incomplete" };
   const action = chooseAction(change, origin, row);
   const conflict = change === "empty patch" ? undefined : findConflict(action, row);
   const isLogged = isConcurrent(origin) || origin === "snapshot" && isProvenBySnapshot(conflict);
@@ -116,7 +122,7 @@ export function decide(change: ChangeKind, origin: OriginKind, row: RowState): D
 
 function chooseAction(change: ChangeKind, origin: OriginKind, row: RowState): Action {
   if (withdrawsUpdates(change, origin, row)) return "withdraw";
-  if (row.isMissing) return "ignore";
+  if (row.missing !== "no") return "ignore";
   if (hasWholeEntry(row)) {
     return change === "delete" || origin === "own" || origin === "parked" ? "keep newer" : "keep newer and raise";
   }

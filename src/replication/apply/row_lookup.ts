@@ -43,7 +43,7 @@ export interface ExaminedChange {
 }
 
 /** The values that a change sets, before newer changes are considered. */
-type MappedChange = Pick<ExaminedChange, "change" | "write" | "mustRepublish"> & { readonly isMissing: boolean };
+type MappedChange = Pick<ExaminedChange, "change" | "write" | "mustRepublish"> & Pick<RowState, "missing">;
 
 export class RowLookup {
   private readonly patches = new Map<string, LocalPatch>();
@@ -85,9 +85,10 @@ export class RowLookup {
     const patch = received.patch === undefined ? undefined : this.mapPatch(received.patch);
     const kind = classifyChange(received, patch?.carried.columns.length !== 0);
     const unsetColumns = pending?.findUnsetColumns(key) ?? laterParked?.findUnsetColumns(key);
-    const { change, write: own, isMissing, mustRepublish } = patch === undefined || received.isWithdrawn
+    const { change, write: own, missing, mustRepublish } = patch === undefined || received.isWithdrawn
       ? this.mapWholeRow(received, key)
       : this.mapPatchedRow(received, key, patch, unsetColumns !== undefined);
+    const isMissing = missing !== "no";
     const setsValues = kind !== "delete" && !received.isWithdrawn;
     const patched = setsValues && !isMissing
       ? composeColumns(laterParked?.findPatchedColumns(key), pending?.findPatchedColumns(key))
@@ -100,7 +101,7 @@ export class RowLookup {
       pending: pending?.classify(key) ?? "none",
       isOverridden: overridingPatch !== undefined,
       mayBeOtherRecord: change.op === OP_INSERT && pending?.mayBeOtherRecord(key) === true,
-      isMissing,
+      missing,
       uniqueHolder: mayBeDisplaced ? this.findUniqueHolder(toRow(this.local, write)) : "none",
       isReplacedLater: laterParked?.findUnsetColumns(key) !== undefined,
       parkedRival: change.rival === undefined ? "none" : change.rival.isLocalLoser ? "lost" : "won",
@@ -139,7 +140,7 @@ export class RowLookup {
 
   private mapWholeRow(change: Change, key: Key): MappedChange {
     const write = { op: change.op, key, carried: this.mapping.carried, values: change.values };
-    return { change, write, isMissing: false, mustRepublish: false };
+    return { change, write, missing: "no", mustRepublish: false };
   }
 
   /** @param isReplaced true if a newer change replaces or deletes the row */
@@ -147,9 +148,11 @@ export class RowLookup {
     const { local: { writer, table }, mapping: { carried } } = this;
     const row = writer.read(key);
     if (row === undefined) {
+      const whole = this.mapWholeRow(change, key);
+      const isNeeded = !isReplaced && this.updates.publishes && this.mayExistElsewhere(patch);
+      if (!isNeeded) return { ...whole, missing: "everywhere" };
       // A row that may exist elsewhere is created and published, so that all nodes agree.
-      const isCreated = !isReplaced && this.updates.publishes && this.mayExistElsewhere(patch);
-      return { ...this.mapWholeRow(change, key), isMissing: !isCreated, mustRepublish: isCreated };
+      return change.omitted === undefined ? { ...whole, mustRepublish: true } : { ...whole, missing: "only here" };
     }
     const cells = toCells(patch.carried, change.values);
     let mustRepublish = false;
@@ -166,7 +169,8 @@ export class RowLookup {
     carried.columns.forEach((column, i) => {
       values[carried.valueIndexes[i]!] = cells.has(column) ? cells.get(column)! : row[column]!;
     });
-    return { change: { ...change, values }, write: fromCells(change.op, key, cells), isMissing: false, mustRepublish };
+    const { omitted: _, ...complete } = change;
+    return { change: { ...complete, values }, write: fromCells(change.op, key, cells), missing: "no", mustRepublish };
   }
 
   /** Applies newer patches on top of a write. Also returns the values that they override. */

@@ -61,9 +61,19 @@ export function translateChanges(
   const { translator, ...rest } = mapping;
   const { columns } = translator;
   // Under another key, a patch cannot be matched with the columns that it leaves alone, so it replaces the row.
-  const rows = changes.filter(({ isWithdrawn }) => !isWithdrawn).map(({ patch: _, ...change }) => change);
+  // One that omits values cannot do that, so the caller must request its row.
+  const rows = changes.filter(({ isWithdrawn, omitted }) => !isWithdrawn && omitted === undefined).map((
+    { patch: _, ...change },
+  ) => change);
   const carried = { columns, valueIndexes: [...columns.keys()] };
   return { changes: translator.translate(rows), mapping: { ...rest, carried } };
+}
+
+/** Returns the local columns for which a change has a value. */
+export function listCarried({ omitted }: Change, { carried }: ColumnMapping): CarriedColumns {
+  if (omitted === undefined) return carried;
+  const isCarried = (_: number, i: number) => !omitted.includes(carried.valueIndexes[i]!);
+  return { columns: carried.columns.filter(isCarried), valueIndexes: carried.valueIndexes.filter(isCarried) };
 }
 
 /** Returns the primary key of the changed row, in local key column order. */

@@ -5,6 +5,7 @@
  * marks, so transactions stay whole (I4) even during a broker outage, at the cost of one number per table and mark.
  */
 import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import { findLargeUnchanged } from "../../wire/patch.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { PublishBacklog } from "./publish_backlog.ts";
@@ -34,6 +35,8 @@ const ENTRIES_PER_CLOCK_CHECK = 64;
 const MAX_BACKLOG_CHANGES = 100_000;
 /** The default frame size before compression. */
 const FRAME_BYTES = 512 * 1024;
+/** A patch omits unchanged values of this size. It carries smaller ones, so that the conflict log can show them. */
+const LARGE_VALUE_BYTES = 8 * 1024;
 
 /** The end of one snapshot: the highest `seq` of each change log that grew. */
 interface Mark {
@@ -88,6 +91,8 @@ export class Capture {
     private readonly clock: Clock,
     /** The frame size before compression. The last row of a frame may exceed it. */
     private readonly frameBytes = FRAME_BYTES,
+    /** Returns true if every node can read patches that omit values. */
+    private readonly mayOmitValues = (): boolean => false,
   ) {
     this.heads = new LogHeads(db, []);
     this.restores = new RestoreBarrierStore(db);
@@ -371,7 +376,8 @@ export class Capture {
         }
         if (!begun) this.encoder.begin(source.log.shape);
         begun = true;
-        this.encoder.add(change.op, change.seq, change.stamp, change.values, change);
+        const sent = this.omitLargeValues(change, source.log);
+        this.encoder.add(sent.op, sent.seq, sent.stamp, sent.values, sent);
         newest = change;
         changes++;
         full = this.encoder.size >= this.frameBytes;
@@ -387,6 +393,14 @@ export class Capture {
       (reader.position.get(table) ?? 0) >= end || !this.sources.has(table)
     );
     return { frame, base: batch.base, last, changes, sent: batch.sent };
+  }
+
+  /** Removes a patch's large unchanged values. Keys and UNIQUE values stay, because they identify the row. */
+  private omitLargeValues(change: Change, { shape }: LogSource["log"]): Change {
+    const omitted = findLargeUnchanged(change, Math.min(LARGE_VALUE_BYTES, this.frameBytes))
+      ?.filter((index) => shape.merge?.whole.includes(fold(shape.columns[index]!)) === false);
+    if (omitted === undefined || omitted.length === 0 || !this.mayOmitValues()) return change;
+    return { ...change, omitted, values: change.values.map((value, index) => omitted.includes(index) ? null : value) };
   }
 
   private readShardChanges(

@@ -17,7 +17,7 @@
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { MessageHeader, MessageKind } from "../../wire/change.ts";
 import type { LeaseRecord } from "../../wire/lease_records.ts";
-import { encodeMessage, hasPatches, MAX_HEADER_BYTES } from "../../wire/message_codec.ts";
+import { encodeMessage, hasPatches, MAX_HEADER_BYTES, omitsValues } from "../../wire/message_codec.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
@@ -250,7 +250,7 @@ export class Publisher {
   send(part: PublishPart): void {
     if (this.state.kind !== "ready") throw new Error("Cannot publish: the publisher has not started");
     const maxFragmentBytes = Math.max(1, Math.floor(this.maxMessageBytes - MAX_HEADER_BYTES));
-    const version = part.kind === undefined && hasPatches(part.frame) ? { hasPatches: true as const } : {};
+    const version = part.kind === undefined ? describeVersion(part.frame) : {};
     for (let offset = 0; offset === 0 || offset < part.frame.length; offset += maxFragmentBytes) {
       const frame = part.frame.subarray(offset, offset + maxFragmentBytes);
       const continues = offset + maxFragmentBytes < part.frame.length;
@@ -434,4 +434,9 @@ export class Publisher {
     if (this.state.kind === "marking") this.state.sentAt = undefined;
     else this.interrupt("a publish failed");
   }
+}
+
+/** Returns the header fields that determine the message version of a frame of changes. */
+function describeVersion(frame: Uint8Array): { hasPatches?: true; omitsValues?: true } {
+  return omitsValues(frame) ? { omitsValues: true } : hasPatches(frame) ? { hasPatches: true } : {};
 }

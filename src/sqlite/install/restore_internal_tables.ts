@@ -136,7 +136,8 @@ class ChangeLogRestorer {
   private insertEntries(table: string, { columns, key, changes }: TableChanges): void {
     const log = logName(table);
     const logColumns = new Set(this.db.prepare("SELECT name FROM pragma_table_info(?)").all(log).map(([name]) => name));
-    // Patches become whole rows, because their before-images are lost. `recaptureStaleRows` corrects the difference.
+    // Patches become whole rows, because their before-images are lost. `recaptureStaleRows` corrects the difference,
+    // which includes omitted values.
     for (const { op, seq, stamp, values } of changes) {
       const indexes = op === OP_DELETE ? key : columns.map((_, index) => index);
       const cells = indexes.map((index, i) => [valueColumn(columns[index]!), values[i]!] as const)

@@ -328,9 +328,10 @@ export function countUnresolvedConflicts(db: Database): ConflictCount[] {
 
 /** Returns one side of a conflict by column name, or null for a deletion. */
 export function toRowRecord(changes: TableChanges | undefined): Record<string, unknown> | null {
-  const values = changes?.changes[0]?.values;
-  if (changes === undefined || values === undefined) return null;
-  return Object.fromEntries(changes.columns.map((column, index) => [column, toDisplayValue(values[index]!)]));
+  const [row] = changes?.changes ?? [];
+  if (changes === undefined || row === undefined) return null;
+  const entries = changes.columns.map((column, index) => [column, toDisplayValue(row.values[index]!)] as const);
+  return Object.fromEntries(entries.filter((_, index) => !row.omitted?.includes(index)));
 }
 
 function parseConflict([id, time, table, kind, winnerNode, loserNode, winner, loser]: Row): Conflict {
@@ -376,6 +377,13 @@ export function findFirstRecentRowid(db: Database, since: number): number {
 export function containsDisplacement({ changes }: TableChanges): boolean {
   const kindIndex = COLUMNS.indexOf("kind");
   return changes.some(({ values }) => fromSqlText(values[kindIndex]) === "displaced");
+}
+
+/** Returns the received entries that describe a skipped change of the given node. */
+export function listSkipped({ changes }: TableChanges, nodeId: string): Conflict[] {
+  return changes.filter(({ values }) => fromSqlText(values[COLUMNS.indexOf("kind")]) === "skipped")
+    .map(({ values }) => parseConflict(values.map((value) => value instanceof SqlText ? fromSqlText(value)! : value)))
+    .filter(({ loserNode }) => loserNode === nodeId);
 }
 
 /** Returns true if the conflict log exists. Databases used only by older versions do not have one. */

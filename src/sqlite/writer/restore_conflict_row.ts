@@ -51,6 +51,15 @@ export function restoreRow(
   const hasAssignedId = table.assignedKey || table.key[0] === table.rowid;
   const needsNewId = conflictKind === "insert/insert" && hasAssignedId;
   const fullRow = mapToCurrentColumns(row, table, names);
+  const omitted = row.changes[0]!.omitted?.map((index) => row.columns[index]!) ?? [];
+  if (omitted.length > 0 && conflictKind !== "update/update") {
+    throw new MarmotError(
+      `Cannot restore the row: the conflict log lacks the large value in ${omitted.join(", ")}, which the losing ` +
+        "update did not change. Take it from a backup and insert the row yourself. `marmot conflicts --json` shows " +
+        "the other values.",
+      EXIT.refused,
+    );
+  }
   if (isCounted(table)) return restoreCopies(db, schema, table, fullRow);
   if (conflictKind === "skipped") return restoreSkipped(db, schema, table, fullRow, row);
   if (conflictKind === "update/update" || (conflictKind === "rewound" && winner !== undefined)) {
@@ -118,7 +127,9 @@ function mapToCurrentColumns({ columns, changes }: TableChanges, table: Table, n
   const present = new Map(table.columns.map((column) => [fold(column), column]));
   return columns.flatMap((column, index) => {
     const currentName = names.resolveColumn(table.name, column, new Set(present.keys()));
-    return currentName == null ? [] : [[present.get(currentName)!, changes[0]!.values[index]!] as const];
+    return currentName == null || changes[0]!.omitted?.includes(index)
+      ? []
+      : [[present.get(currentName)!, changes[0]!.values[index]!] as const];
   });
 }
 

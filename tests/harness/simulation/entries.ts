@@ -80,11 +80,18 @@ export class Entries {
     stamp: string,
     op: number,
     columns: readonly string[],
-    values: readonly string[],
+    carried: readonly string[],
     { patch, isWithdrawn }: Pick<Entry, "patch" | "isWithdrawn">,
+    omitted: readonly number[] = [],
   ): Entry {
     const entry = this.byStamp.get(stamp);
     if (entry === undefined) throw new Violation("I5: a message contains an entry that no application created");
+    if (omitted.some((index) => patch?.has(columns[index]!) !== false)) {
+      throw new Violation("a change omits a value that it sets");
+    }
+    const values = carried.map((value, index) =>
+      omitted.includes(index) ? entry.values[entry.columns.indexOf(columns[index]!)] ?? value : value
+    );
     if (entry.values.length === 0) return { ...entry, op, columns, values, patch, isWithdrawn };
     const formatColumns = (names: readonly string[], literals: readonly string[]) =>
       names.map((name, i) => `${name}=${literals[i]}`).sort();

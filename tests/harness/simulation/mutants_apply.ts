@@ -22,7 +22,7 @@ export const APPLY: readonly Mutant[] = [
     "a pending change supersedes incoming changes to its row",
     "replication/apply/precedence",
     "  if (hasWholeEntry(row)) {",
-    "  if (hasWholeEntry(row) && row.isMissing) {",
+    "  if (hasWholeEntry(row) && row.isReplacedLater) {",
   ),
   mutant(
     "row displaced by a pending change kept",
@@ -35,8 +35,8 @@ export const APPLY: readonly Mutant[] = [
     "superseded change displaces nothing",
     "a superseded change still displaces rows that have its UNIQUE values",
     "replication/apply/pipeline",
-    'case "keep newer":\n        writes.displaceOthers(write);',
-    'case "keep newer":',
+    'case "keep newer":\n        return writes.displaceOthers(write);',
+    'case "keep newer":\n        return;',
   ),
   mutant(
     "pending row displaced",

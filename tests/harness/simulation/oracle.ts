@@ -234,13 +234,13 @@ export class StreamModel {
     return decodeFrame(frame).filter(({ table }) => !PSEUDO_TABLES.includes(table)).flatMap((
       { columns, key, changes },
     ) =>
-      changes.map(({ op, stamp, values, patch, isWithdrawn }) => {
+      changes.map(({ op, stamp, values, patch, omitted, isWithdrawn }) => {
         const names = op === 3 ? key.map((index) => columns[index]!) : columns;
         const actions = names.map((name, i) => [name, patch?.[i] ?? "."] as const).filter(([, action]) =>
           action !== "."
         );
         const effect = { patch: patch === undefined ? undefined : new Map(actions), isWithdrawn };
-        return this.entries.matchPublished(String(stamp), op, names, values.map(literal), effect);
+        return this.entries.matchPublished(String(stamp), op, names, values.map(literal), effect, omitted);
       })
     );
   }
