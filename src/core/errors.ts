@@ -48,6 +48,11 @@ export class MessageFormatError extends Error {
   override name = "MessageFormatError";
 }
 
+/** A schema cannot be parsed, or no migration leads to it. */
+export class UnsupportedSchemaError extends Error {
+  override name = "UnsupportedSchemaError";
+}
+
 /** The broker is unreachable or temporarily unavailable. The same request may succeed later. */
 export class BrokerUnreachableError extends MarmotError {
   override name = "BrokerUnreachableError";

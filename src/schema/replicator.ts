@@ -4,11 +4,11 @@
  */
 import type { Registry } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
-import { BrokerUnreachableError, errorMessage } from "../core/errors.ts";
+import { BrokerUnreachableError, errorMessage, UnsupportedSchemaError } from "../core/errors.ts";
 import type { Condition, Problems } from "../core/problems.ts";
 import type { FileOpenWatcher, Runtime } from "../core/runtime_interface.ts";
 import { supportsWatch } from "../core/registry_client.ts";
-import { BusyError, ReplacedError, sqliteProblem, transaction } from "../sqlite/driver/connection.ts";
+import { BusyError, isStatementRejected, transaction } from "../sqlite/driver/connection.ts";
 import { findMissingHistory, importHistory, readFormerSchema } from "../sqlite/metadata/schema_history_sync.ts";
 import type { SchemaChange } from "../sqlite/install/install.ts";
 import type { InstalledState } from "../sqlite/install/installed_state.ts";
@@ -377,7 +377,7 @@ export class SchemaReplicator {
         log.info("applied schema change from another node", { version: agreed!.version, ...hint });
       }
     } catch (error) {
-      if (error instanceof ReplacedError || sqliteProblem(error) !== "other") throw error;
+      if (!(error instanceof UnsupportedSchemaError || isStatementRejected(error))) throw error;
       this.reportFailure(error, now);
       return this.retryMs;
     }

@@ -1,6 +1,6 @@
 /** Computes this node's response to a verification request by reading a table chunk in one snapshot. */
 import { errorMessage } from "../../core/errors.ts";
-import { sqliteProblem } from "../../sqlite/driver/connection.ts";
+import { isStatementRejected, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { estimateBytes, type SqlValue } from "../../wire/change.ts";
 import {
@@ -48,7 +48,9 @@ export function buildChunkResponse(
     return { ...header, ...body, cannot: null };
   } catch (error) {
     if (error instanceof SchemaChangedError || sqliteProblem(error) !== "other") return undefined;
-    return { ...header, ...EMPTY_BODY, cannot: errorMessage(error) };
+    // This runs after an apply transaction has committed, so a bug is reported to the requester instead of thrown.
+    const isBug = error instanceof Error && !isStatementRejected(error);
+    return { ...header, ...EMPTY_BODY, cannot: isBug ? `internal error: ${error.stack}` : errorMessage(error) };
   }
 }
 

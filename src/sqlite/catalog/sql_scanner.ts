@@ -1,4 +1,5 @@
 /** Scans schema SQL for details that no pragma reports, such as index expressions and partial index conditions. */
+import { UnsupportedSchemaError } from "../../core/errors.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
 
 export interface IndexParts {
@@ -103,7 +104,7 @@ export function findTopLevel(sql: string, start: number, matches: (char: string)
       depth--;
     }
   }
-  throw new Error(`Cannot parse SQL: unexpected end of input in ${sql}`);
+  throw new UnsupportedSchemaError(`Cannot parse SQL: unexpected end of input in ${sql}`);
 }
 
 const CLOSING_QUOTES: Record<string, string> = { "'": "'", '"': '"', "`": "`", "[": "]" };

@@ -3,6 +3,7 @@
  * where possible, and SQLite's documented table rebuild procedure otherwise. Every statement is first tested on an
  * empty scratch database.
  */
+import { UnsupportedSchemaError } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { ColumnRename } from "../changelog/log_migration.ts";
 import { fold, id, quoteString } from "../driver/quote.ts";
@@ -89,7 +90,7 @@ class MigrationPlanner {
     this.createMissingObjects();
     const unresolved = diffObjects(scratch.normalizedObjects, this.wanted);
     if (unresolved.length > 0) {
-      throw new Error(
+      throw new UnsupportedSchemaError(
         `Cannot plan the schema migration: no sequence of statements was found for ${unresolved.join(", ")}.`,
       );
     }
@@ -260,7 +261,7 @@ function findRowidAlias({ db }: ScratchDatabase, ...tables: readonly string[]): 
 /** Returns the position after the table name in a CREATE TABLE statement. */
 function findTableNameEnd(sql: string): number {
   const head = /^\s*CREATE\s+TABLE\s+("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|'(?:[^']|'')*'|[^\s(]+)/i.exec(sql);
-  if (head === null) throw new Error(`Cannot parse SQL: no table name in ${sql}`);
+  if (head === null) throw new UnsupportedSchemaError(`Cannot parse SQL: no table name in ${sql}`);
   return head[0].length;
 }
 

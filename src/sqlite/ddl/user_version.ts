@@ -1,4 +1,5 @@
 /** Reads and writes `PRAGMA user_version`, in which many applications record their last migration. */
+import { UnsupportedSchemaError } from "../../core/errors.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 
 const statements = new WeakMap<Database, Statement>();
@@ -12,6 +13,8 @@ export function readUserVersion(db: Database): number {
 /** The new value is committed or rolled back with the current transaction. */
 export function writeUserVersion(db: Database, version: number): void {
   // A pragma cannot have parameters, and the value comes from another node.
-  if (version !== (version | 0)) throw new Error(`user_version ${JSON.stringify(version)} is not a 32-bit integer`);
+  if (version !== (version | 0)) {
+    throw new UnsupportedSchemaError(`user_version ${JSON.stringify(version)} is not a 32-bit integer`);
+  }
   db.prepare(`PRAGMA main.user_version = ${version}`).run();
 }

@@ -6,7 +6,7 @@ import type { Database, DriverValue } from "../../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { isIdenticalValue, type SqlValue, type TableChanges } from "../../wire/change.ts";
 import { isReadOnlyReplica } from "../changelog/read_only_triggers.ts";
-import { sqliteProblem } from "../driver/connection.ts";
+import { isStatementRejected } from "../driver/connection.ts";
 import type { ConflictKind } from "../metadata/conflicts.ts";
 import { readMergePolicy, resolveTablePolicy } from "../metadata/merge_policy.ts";
 import { SchemaHistory } from "../metadata/schema_history.ts";
@@ -146,7 +146,7 @@ function write(db: Database, sql: string, values: readonly DriverValue[]): void 
     db.prepare(sql).run(...values);
   } catch (cause) {
     // A full disk or a lock has its own remedy.
-    if (sqliteProblem(cause) !== "other") throw cause;
+    if (!isStatementRejected(cause)) throw cause;
     const message = `Cannot restore the row: ${
       errorMessage(cause)
     }. Change or delete the conflicting data and try again.`;
