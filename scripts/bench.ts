@@ -20,6 +20,7 @@ import { LATENCY } from "./bench/scenarios/latency.ts";
 import { CONNECT, ONE_ACTIVE_TABLE } from "./bench/scenarios/many_tables.ts";
 import { ROUND_TRIPS, TRAFFIC } from "./bench/scenarios/network.ts";
 import { COUNTING_READER, OVERLAPPING_READERS, READERS_RESTART } from "./bench/scenarios/readers.ts";
+import { PROXY_READS, PROXY_WRITES } from "./bench/scenarios/proxy.ts";
 import { RECOVERY } from "./bench/scenarios/recovery.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
 import { SUSTAINED } from "./bench/scenarios/sustained.ts";
