@@ -76,7 +76,9 @@ export class ApplyScheduler {
     this.nextShard = first + 1;
     const lagMs = this.lag.measureLagMs(start, queues);
     const limits = chooseLimits(commits.isWriting(start), lagMs);
-    const apply = (isUnthrottled: boolean) => engine.applyNext(queues, isUnthrottled ? OVERDUE_LIMITS : limits);
+    const dequeue = (shard: number, count: number) => subscribers[shard]!.dequeue(count);
+    const apply = (isUnthrottled: boolean) =>
+      engine.applyNext(queues, isUnthrottled ? OVERDUE_LIMITS : limits, dequeue);
     const result = this.failures.guard(subscribers, [...queues.keys()], start, () => windows.tryRun(apply));
     if (result === undefined) return windows.retryDelayMs;
     if (result.kind === "replaced") throw new ReplacedError(OLDER_COPY_REASON);
@@ -86,8 +88,7 @@ export class ApplyScheduler {
       return Infinity;
     }
     metadataBackup.savePositions(engine.nodeId, engine.resumablePositions);
-    const { messages, changes, ms, isSplit } = result;
-    for (const [shard, count] of messages) subscribers[shard]!.dequeue(count);
+    const { changes, ms, isSplit } = result;
     this.ackBatcher.reset();
     const waitedMs = windows.recordCommit(subscribers.some(({ queue }) => queue.length > 0));
     const end = clock.now();

@@ -384,18 +384,26 @@ export class Engine {
     return true;
   }
 
-  /** Applies as many queued messages as fit in one transaction. The caller removes them from the queues. */
-  applyNext(queues: ShardQueues, limits: ApplyLimits = IDLE_LIMITS): ApplyResult {
+  /**
+   * Applies as many queued messages as fit in one transaction.
+   * @param dequeue removes a shard's applied messages. It is called even if handling their control events then fails.
+   */
+  applyNext(
+    queues: ShardQueues,
+    limits: ApplyLimits = IDLE_LIMITS,
+    dequeue?: (shard: number, count: number) => void,
+  ): ApplyResult {
     const selected = this.restoreBarrier.select(queues);
     for (const message of selected.late) this.restoreBarrier.preserveRows(message);
     const result = this.applier.applyMessages(selected.queues, limits);
     if (result.kind !== "applied") return result;
-    for (const event of result.events) this.repair.handleEvent(event);
     if (result.isSplit && !this.isSplittingBatch) this.options.problems.recordEvent("batchSplit");
     this.isSplittingBatch = result.isSplit;
     for (const [shard, count] of result.messages) {
       for (const delivery of queues.get(shard)!.slice(0, count)) this.publishers[shard]!.observe(delivery);
+      dequeue?.(shard, count);
     }
+    for (const event of result.events) this.repair.handleEvent(event);
     return result;
   }
 

@@ -49,8 +49,12 @@ export function buildChunkResponse(
   } catch (error) {
     if (error instanceof SchemaChangedError || sqliteProblem(error) !== "other") return undefined;
     // This runs after an apply transaction has committed, so a bug is reported to the requester instead of thrown.
-    const isBug = error instanceof Error && !isStatementRejected(error);
-    return { ...header, ...EMPTY_BODY, cannot: isBug ? `internal error: ${error.stack}` : errorMessage(error) };
+    const stack = error instanceof Error ? error.stack : errorMessage(error);
+    return {
+      ...header,
+      ...EMPTY_BODY,
+      cannot: isStatementRejected(error) ? error.message : `internal error: ${stack}`,
+    };
   }
 }
 
