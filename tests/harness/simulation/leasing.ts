@@ -27,6 +27,8 @@ const MAX_BURST_REQUESTS = 4;
 const BURST_ROUND_TRIPS = 3;
 /** Faults at random times rarely hit a holder, so one request in this many suffers one. */
 const FAULT_INTERVAL = 6;
+/** A handover usually takes less than this many network latencies. */
+const HANDOVER_LATENCIES = 5;
 /** The time after which the other nodes have revoked the lease of a node that is down or cut off. */
 const OUTAGE_MS = 5_000;
 /** A fault also starts a request on another node, up to this many times. */
@@ -65,6 +67,16 @@ export function isFenced({ world, file }: SimulatedNode): boolean {
   return world.scenario.hasLeases === true && file.rows(IS_FENCED_SQL).length > 0;
 }
 
+/** Makes the waiting nodes revoke the lease, because safety must not depend on the timers. */
+function revokeAtOnce(nodes: readonly SimulatedNode[]): void {
+  for (const { alive } of nodes) {
+    const protocol = alive?.started ? alive.running["active"]!.replication.lease : undefined;
+    if (protocol?.["watch"] === undefined) continue;
+    protocol["watch"].isSilent = true;
+    protocol.wake();
+  }
+}
+
 export class LeaseChecker {
   /** The number of holders whose outage has not ended. */
   outages = 0;
@@ -100,14 +112,18 @@ export class LeaseChecker {
 
   private async runRequest(node: SimulatedNode, process: SimulatedProcess): Promise<void> {
     const { world, world: { random, time } } = this;
-    const [id, isWrite, holdLimitMs] = [world.next(), random.below(5) > 0, random.pick(HOLD_LIMITS_MS)];
+    const [id, isWrite, holdLimitMs] = [world.next(), random.below(4) > 0, random.pick(HOLD_LIMITS_MS)];
     const [beforeMs, afterMs] = [random.pick(WORK_MS) * random.next(), random.pick(WORK_MS) * random.next()];
     const sleep = async (ms: number) => {
       await new Promise<void>((resolve) => time.after(ms, resolve));
       if (process.dead || !process.started) await never();
     };
     const hold = await process.running.writeLease.acquire({ use: id % 8 === 0 ? "command" : "request", holdLimitMs });
-    if (random.below(FAULT_INTERVAL) === 0) time.after((beforeMs + afterMs) * random.next(), () => this.disturb(node));
+    if (random.below(FAULT_INTERVAL) === 0) {
+      time.after((beforeMs + afterMs) * random.next(), () => this.disturb(node));
+      // Let another node write first.
+      if (random.below(2) === 0) await sleep(afterMs + 4 * HANDOVER_LATENCIES * world.scenario.network.latency);
+    }
     await sleep(beforeMs);
     while (node.application.isHoldingLock) await sleep(LOCK_POLL_MS);
     const count = Number(node.file.rows("SELECT n FROM counter")[0]?.[0] ?? 0);
@@ -138,12 +154,8 @@ export class LeaseChecker {
     if (fault === "kill") holder.kill();
     if (fault === "partition") holder.setOffline(true);
     const others = nodes.filter((node) => node !== holder);
-    // Safety must not depend on the timers, so a waiting node revokes at once.
-    for (const { alive } of others) {
-      const protocol = alive?.started ? alive.running["active"]!.replication.lease : undefined;
-      if (protocol?.["watch"] === undefined) continue;
-      protocol["watch"].isSilent = true;
-      protocol.wake();
+    for (const delay of [0, HANDOVER_LATENCIES * scenario.network.latency]) {
+      time.after(delay, () => revokeAtOnce(others));
     }
     if (this.followUps-- > 0) this.startRequest(random.pick(others));
     if (fault === "none") return;
