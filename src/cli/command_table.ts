@@ -3,6 +3,7 @@
  * their modules on demand, because loading all modules takes several times as long as running `marmot status`.
  */
 import { EXIT } from "../core/errors.ts";
+import { quoteShellWord } from "../core/format.ts";
 import { type CommandDefinition, defineCommand, flag, list, value } from "./command_definition.ts";
 import { loadContext } from "./commands/context.ts";
 import { exclusiveOptionsError, usageError } from "./commands/usage_errors.ts";
@@ -340,7 +341,7 @@ Examples:
         throw usageError("Cannot combine --by, --max and --reset: use only one of them.");
       }
       if (table === undefined && (max !== undefined || reset)) {
-        const example = reset ? "--reset" : `--max ${max}`;
+        const example = reset ? "--reset" : `--max ${quoteShellWord(max!)}`;
         throw usageError(`Cannot use ${example} without a table: use \`marmot merge TABLE ${example}\`.`);
       }
       return { table, by, max, reset } as const;
