@@ -120,6 +120,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
   "dist/marmot": [
     "cluster/executable",
     "cluster/forwarding",
+    "e2e/change_feed",
     "e2e/cli_run",
     "e2e/crash",
     "e2e/fts",

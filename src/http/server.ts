@@ -1,5 +1,4 @@
 /** Runs the --http server, which provides health checks, positions, metrics, the change feed and the dashboard. */
-import { once } from "node:events";
 import { createServer, type IncomingMessage, type RequestListener, type Server, type ServerResponse } from "node:http";
 import type { HostPort } from "../config/value_parsers.ts";
 import { errorMessage, EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
@@ -7,6 +6,7 @@ import { retry, type RetryPolicy } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { Node } from "../node/node.ts";
 import type { Store } from "../core/store_interface.ts";
+import { streamResponse } from "../runtime/streamed_response.ts";
 import { AccessControl } from "./auth.ts";
 import { openFeed } from "./change_feed.ts";
 import { ClusterCache } from "./cluster_cache.ts";
@@ -230,16 +230,5 @@ async function send(response: ServerResponse, { status, type, text, headers = {}
     ...headers,
   });
   if (pieces === undefined || response.req.method === "HEAD") return void response.end(text);
-  for await (const piece of pieces) {
-    if (response.destroyed) return;
-    if (!response.write(piece)) await waitForDrain(response);
-  }
-  response.end();
-}
-
-/** Waits until the response's buffer has drained or the connection has closed. */
-async function waitForDrain(response: ServerResponse): Promise<void> {
-  const done = new AbortController();
-  await Promise.race(["drain", "close"].map((event) => once(response, event, done)));
-  done.abort();
+  await streamResponse(response, pieces);
 }

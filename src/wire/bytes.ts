@@ -191,5 +191,6 @@ export function malformedMessage(reason: string, options?: ErrorOptions): Messag
 }
 
 export function bytesToHex(bytes: Uint8Array): string {
-  return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length).toString("hex");
+  // Node 24 lacks `toHex`, and Buffer is many times slower on Deno 2.6.
+  return bytes.toHex?.() ?? Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length).toString("hex");
 }
