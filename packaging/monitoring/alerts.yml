@@ -18,9 +18,8 @@ groups:
           summary: "{{ $labels.instance }} is not replicating"
           description: "The broker is unreachable or a problem requires operator action. See `marmot status` or /readyz."
 
-      # The metric is 0 while the node is disconnected, so the range covers a link that keeps dropping out.
       - alert: MarmotBacklogStalled
-        expr: max_over_time(marmot_backlog_stalled[2m]) == 1
+        expr: marmot_backlog_stalled == 1
         for: 5m
         labels: { severity: critical }
         annotations:

@@ -45,9 +45,11 @@ export class BacklogMonitor {
   async run(signal: AbortSignal): Promise<void> {
     const { link, engine, runtime: { clock } } = this;
     while (await sleepUnlessAborted(clock, timeUntilTick(clock.now(), SAMPLE_INTERVAL_MS), signal)) {
-      // An outage and a stopped shard are reported with their causes. A split batch advances without its cursor.
+      // An outage neither starts nor ends a stall.
+      if (!link.isConnected) continue;
+      // A stopped shard is reported with its cause. A split batch advances without its cursor.
       const isStopped = link.subscribers.some(({ stopped }) => stopped.reason !== undefined);
-      const direction = link.isConnected && !isStopped && !engine.applier.isPartiallyApplied
+      const direction = !isStopped && !engine.applier.isPartiallyApplied
         ? this.detector.update(this.sample(), SAMPLE_INTERVAL_MS)
         : undefined;
       if (direction === undefined) this.stalled.clear();

@@ -3,6 +3,8 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { App } from "../harness/app.ts";
 import { type Cluster, startCluster, TestNode, waitUntil } from "../harness/cluster.ts";
+import { runProgram, startProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { SlowLink } from "../harness/slow_link.ts";
 
@@ -67,4 +69,27 @@ test("a transaction crosses a link that drops out before it is complete, in both
     assert.ok(countBytes() - bytesBefore < 1.5 * ROWS * ROW_BYTES, `${countBytes() - bytesBefore} bytes`);
   }
   await cluster.converged();
+});
+
+test("a clone that was killed during its download continues with the same snapshot", async (context) => {
+  if (!await haveProgram(context, ["python3", "--version"])) return;
+  await using cluster = await startCluster({ nodes: 1, prepare: `PRAGMA journal_mode = WAL; ${CREATE_TABLE_SQL}` });
+  await using link = await SlowLink.to(cluster.server!.port, 25 * BYTES_PER_SECOND);
+  for (const name of "abcdef") await cluster.a.app.script(buildInsertSql(name));
+  await cluster.settled();
+  const totalBytes = 6 * ROWS * ROW_BYTES;
+  const command = [...marmotCommand(), "clone", "--to", cluster.folder.file("copy.db"), "--nats-url", link.url];
+  await using first = await startProgram(command);
+  link.alter = (data) => {
+    if (link.bytesFromTarget > 0.8 * totalBytes) link.bytesPerSecond = BYTES_PER_SECOND / 10;
+    return data;
+  };
+  await waitUntil("most has arrived", () => Promise.resolve(link.bytesPerSecond < BYTES_PER_SECOND));
+  await first.kill();
+  [link.alter, link.bytesPerSecond] = [(data) => data, Infinity];
+  const bytesBefore = link.bytesFromTarget;
+  const { code, stderr } = await runProgram(command);
+  assert.equal(code, 0, stderr);
+  assert.ok(link.bytesFromTarget - bytesBefore < 0.9 * totalBytes, `${link.bytesFromTarget - bytesBefore} bytes`);
+  assert.equal(cluster.a.log.match(/creating snapshot for another node/g)?.length, 1);
 });

@@ -7,6 +7,7 @@ import { BrokerUnreachableError } from "../../src/core/errors.ts";
 import { redirectProgress } from "../../src/core/progress.ts";
 import type { ProgressReport, Runtime } from "../../src/core/runtime_interface.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import type { SnapshotOptions } from "../../src/backup/snapshot/create.ts";
 import { requestTransfer, serveSnapshotRequests } from "../../src/backup/transfer/snapshot_transfer.ts";
 import { createMemoryRegistry, MemoryKeyValueStore } from "../harness/memory_registry.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
@@ -189,4 +190,38 @@ test("a new node reports the donor's progress while it waits", async () => {
   const { detail, percent, secondsLeft } = await shown.promise;
   assert.deepEqual({ detail, percent, secondsLeft }, { detail: "uploading snapshot", percent: 25, secondsLeft: 6 });
   assert.equal(JSON.parse(values.values.get("handover")!).progress, undefined);
+});
+
+test("a donor that loses its connection during the upload continues with the same snapshot", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("small.db");
+  writeFileSync(path, "");
+  let [text, connected, snapshots] = [JSON.stringify({ id: "new" }), true, 0];
+  const stop = new AbortController();
+  const registry = {
+    change(_key: string, next: (text: string | undefined) => string | undefined) {
+      text = next(text) ?? text;
+      if (JSON.parse(text).snapshot !== undefined || JSON.parse(text).giver === undefined && snapshots > 0) {
+        stop.abort();
+      }
+      return Promise.resolve(text);
+    },
+    onChange: () => () => {},
+  };
+  const put = () => {
+    connected = JSON.parse(text).beats > 10;
+    return connected ? Promise.resolve() : Promise.reject(new BrokerUnreachableError("the connection is lost"));
+  };
+  const takeSnapshot = async ({ store, signal }: SnapshotOptions) => {
+    const id = `snapshot ${++snapshots}`;
+    await store.put("chunk", new Uint8Array(1), signal);
+    signal.throwIfAborted();
+    return { id };
+  };
+  const clock = { now: () => 0, sleep: () => new Promise<void>((resolve) => setTimeout(resolve)) };
+  const runtime = { clock, log: createRecordingLog() } as unknown as Runtime;
+  const status = () => ({ id: "this", connected, shards: [], parked: [] });
+  const broker = { registry, handover: { put, list: () => Promise.resolve([]) } } as unknown as Broker;
+  await serveSnapshotRequests(broker, { dbPath: path, runtime, signal: stop.signal, status }, takeSnapshot as never);
+  assert.equal(JSON.parse(text).snapshot, "snapshot 1");
 });

@@ -2,6 +2,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { type BacklogSample, StallDetector } from "../../src/replication/stream/stall_detector.ts";
+import { BacklogMonitor } from "../../src/replication/backlog_monitor.ts";
+import { corePair } from "../harness/core_pair.ts";
+import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 
 const IDLE = {
   applied: 0,
@@ -46,4 +50,41 @@ test("does not report a slow transfer that advances", () => {
   for (const transfer of transfers) {
     assert.equal(findStall((second) => ({ ...PENDING, ...transfer(second) })), undefined);
   }
+});
+
+test("raises a problem after a minute of connected time with a pending change, until it is read back", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const { node } = pair.a;
+  await pair.converged("t");
+  const broker = memoryBroker(new MemoryStream("changes-1"));
+  const link = { broker, isConnected: true, subscribers: [], streamStates: new Map() };
+  let [time, sleeping] = [0, Promise.withResolvers<() => void>()];
+  const sleep = (ms: number) => new Promise<void>((wake) => sleeping.resolve(() => (time += ms, wake())));
+  const stop = new AbortController();
+  const runtime = { clock: { now: () => time, sleep }, log: createRecordingLog() };
+  const running = new BacklogMonitor(link, node.engine, runtime, node.problems).run(stop.signal);
+  const getProblemsAfter = async (seconds: number) => {
+    for (const until = time + seconds * 1_000; time < until; await sleeping.promise) {
+      const wake = await sleeping.promise;
+      sleeping = Promise.withResolvers();
+      wake();
+    }
+    return node.problems.active.map(({ code, stands }) => ({ code, stands }));
+  };
+  assert.deepEqual(await getProblemsAfter(120), []);
+  pair.a.run("INSERT INTO t VALUES (1, 1)");
+  node.publish(0);
+  assert.deepEqual(await getProblemsAfter(40), []);
+  link.isConnected = false;
+  assert.deepEqual(await getProblemsAfter(120), []);
+  link.isConnected = true;
+  assert.deepEqual(await getProblemsAfter(20), [{ code: "backlog_stalled", stands: true }]);
+  link.isConnected = false;
+  assert.equal((await getProblemsAfter(10)).length, 1);
+  link.isConnected = true;
+  await pair.converged("t");
+  assert.deepEqual(await getProblemsAfter(2), []);
+  stop.abort();
+  (await sleeping.promise)();
+  await running;
 });
