@@ -38,7 +38,10 @@ test("reports pending changes that are stuck while recent remote changes arrive"
 });
 
 test("reports a message that keeps arriving from its beginning", () => {
-  assert.equal(findStall((second) => ({ isBehind: true, incompleteBytes: second % 10 * 8_000 })), "receiving at 69");
+  assert.equal(
+    findStall((second) => ({ isBehind: true, incompleteBytes: second % 10 * (8_000 + second) })),
+    "receiving at 69",
+  );
 });
 
 test("does not report a slow transfer that advances", () => {

@@ -4,6 +4,8 @@
 const STALL_MS = 60_000;
 /** A node that applies messages of this age must work through older messages before it can read its own back. */
 const CATCHING_UP_AGE_MS = STALL_MS / 2;
+/** A message that arrives from its beginning again must get this much further, so that chance does not look like progress. */
+const FURTHER_FACTOR = 1.5;
 
 /** The state of all shards. They share one link, so a shard may wait while another advances. */
 export interface BacklogSample {
@@ -22,9 +24,9 @@ export interface BacklogSample {
 }
 
 export class StallDetector {
-  private previous = { applied: 0, published: 0 };
-  /** The most bytes received of the next message. Receiving its beginning again is not progress. */
-  private mostIncompleteBytes = 0;
+  private previous = { applied: 0, published: 0, incompleteBytes: 0 };
+  /** The most bytes of the next message that an interrupted attempt received. */
+  private mostLostBytes = 0;
   private receiveWaitMs = 0;
   private publishWaitMs = 0;
 
@@ -35,13 +37,15 @@ export class StallDetector {
   update(sample: BacklogSample, elapsedMs: number): "receiving" | "publishing" | undefined {
     const { applied, published, incompleteBytes } = sample;
     const hasApplied = applied !== this.previous.applied;
-    const isReceivingMessage = incompleteBytes > this.mostIncompleteBytes;
+    const before = this.previous.incompleteBytes;
+    if (hasApplied) this.mostLostBytes = 0;
+    else if (incompleteBytes < before) this.mostLostBytes = Math.max(this.mostLostBytes, before);
+    const isReceivingMessage = incompleteBytes > Math.max(before, FURTHER_FACTOR * this.mostLostBytes);
     const isCatchingUp = isReceivingMessage || hasApplied && sample.appliedAgeMs > CATCHING_UP_AGE_MS;
     const isPublishing = published !== this.previous.published || isCatchingUp || !sample.hasPending();
     this.receiveWaitMs = hasApplied || isReceivingMessage || !sample.isBehind ? 0 : this.receiveWaitMs + elapsedMs;
     this.publishWaitMs = isPublishing ? 0 : this.publishWaitMs + elapsedMs;
-    this.mostIncompleteBytes = Math.max(hasApplied ? 0 : this.mostIncompleteBytes, incompleteBytes);
-    this.previous = { applied, published };
+    this.previous = { applied, published, incompleteBytes };
     if (this.receiveWaitMs >= STALL_MS) return "receiving";
     return this.publishWaitMs >= STALL_MS ? "publishing" : undefined;
   }
