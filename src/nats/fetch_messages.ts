@@ -1,7 +1,9 @@
 /** Reads a range of stream messages with a pull consumer, for callers that must limit how much they receive at once. */
 import { AckPolicy, DeliverPolicy, type JetStreamManager } from "@nats-io/jetstream";
-import { type Msg, nanos, nuid } from "@nats-io/transport-node";
+import { errors, type Msg, nanos, nuid } from "@nats-io/transport-node";
 import type { MessageRange, StreamMessage } from "../core/change_stream_interface.ts";
+import { retry, type RetryPolicy } from "../core/retry.ts";
+import { systemClock } from "../runtime/system_runtime.ts";
 import { hedgedRequest } from "./hedged_request.ts";
 import type { NatsLink } from "./connection.ts";
 import { requestResponses } from "./request_responses.ts";
@@ -13,6 +15,12 @@ const INACTIVE_THRESHOLD_MS = 10_000;
 const FETCH_EXPIRY_MS = 5_000;
 /** Allowance for the subject and headers, which count toward a fetch's size limit. */
 const MARGIN_BYTES = 4_096;
+const PULL_RETRY_MS = 250;
+const MAX_PULL_RETRIES = 8;
+
+/** In a cluster, a pull can overtake the news of its consumer, which travels on another route than the response. */
+const retryUnknownConsumer: RetryPolicy = (error, attempt) =>
+  error instanceof errors.NoRespondersError && attempt < MAX_PULL_RETRIES ? PULL_RETRY_MS : undefined;
 
 /**
  * Returns consecutive messages starting at `from`, or an empty array if the server has none. If the transfer is
@@ -57,7 +65,8 @@ export async function readMessages(
   const body = { batch: to - from + 1, max_bytes, expires: nanos(FETCH_EXPIRY_MS) };
   try {
     const subject = `$JS.API.CONSUMER.MSG.NEXT.${stream}.${name}`;
-    await requestResponses(link, { subject, body, timeoutMs: 2 * FETCH_EXPIRY_MS, onResponse });
+    const pull = () => requestResponses(link, { subject, body, timeoutMs: 2 * FETCH_EXPIRY_MS, onResponse });
+    await retry(pull, retryUnknownConsumer, systemClock);
   } catch (error) {
     if (messages.length === 0) throw error;
   } finally {
