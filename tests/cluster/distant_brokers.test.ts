@@ -11,8 +11,8 @@ const test = isolatedClusterTests(SEED_NODE_OPTIONS);
 test("distant nodes form a cluster at the first attempt and keep the history", async (cluster) => {
   await using nodes = await DistantNodes.start(cluster, Infinity, ROUND_TRIP_MS);
   const { a } = cluster;
-  const [b, c] = await Promise.all([nodes.join("b"), nodes.join("c")]);
   await a.app.run("INSERT INTO note VALUES ('before', randomblob(1000000))");
+  const [b, c] = [await nodes.join("b"), await nodes.join("c")];
   await waitForLog(a, /broker cluster formed|cannot form/);
   assert.doesNotMatch(a.log, /cannot form/);
 
