@@ -14,7 +14,7 @@ test("distant nodes form a cluster at the first attempt and keep the history", a
   await a.app.run("INSERT INTO note VALUES ('before', randomblob(1000000))");
   const [b, c] = [await nodes.join("b"), await nodes.join("c")];
   await waitForLog(a, /broker cluster formed|cannot form/);
-  assert.doesNotMatch(a.log, /cannot form/);
+  assert.doesNotMatch(a.log, /cannot form/, a.log);
 
   await a.kill();
   await b.app.run("INSERT INTO note VALUES ('after', 2)");

@@ -10,9 +10,9 @@ import {
   type StreamInfo,
   type StreamState,
 } from "@nats-io/jetstream";
-import { createInbox, type Msg, type NatsConnection, type Subscription } from "@nats-io/transport-node";
+import { createInbox, errors, type Msg, type NatsConnection, type Subscription } from "@nats-io/transport-node";
 import { createAuthenticator } from "../../nats/credentials.ts";
-import { JETSTREAM } from "../../nats/errors.ts";
+import { JETSTREAM, jetStreamCode } from "../../nats/errors.ts";
 import { isExpendable } from "../../nats/object_store.ts";
 import { CLUSTER_QUORUM } from "../server/cluster_topology.ts";
 import type { ClusterInspector } from "../server/cluster_view.ts";
@@ -103,14 +103,15 @@ async function copyAll(
   const placement = replicas > 1 ? { placement: { cluster: "", tags: [to.connection.info!.server_name] } } : {};
   for (const { config } of streams) {
     // An interrupted attempt may have left the stream on the target.
-    if (await findStream(to.manager, config.name) !== undefined) await to.manager.streams.delete(config.name);
+    const existing = await retryTransient(() => findStream(to.manager, config.name), isUnanswered);
+    if (existing !== undefined) await to.manager.streams.delete(config.name);
     await copyStream(from, to, { config: { ...config, ...placement, num_replicas: 1 }, estimator, signal });
   }
-  const addReplicas = ({ config }: StreamInfo) =>
-    retryTransient(
-      () => requestApi(to, `$JS.API.STREAM.UPDATE.${config.name}`, { ...config, num_replicas: replicas }),
-      isPlacementUnknown,
-    );
+  const addReplicas = ({ config }: StreamInfo) => {
+    const request = { ...config, num_replicas: replicas };
+    const update = () => requestApi(to, `$JS.API.STREAM.UPDATE.${config.name}`, request, API_TIMEOUT_MS);
+    return retryTransient(update, (error) => isPlacementUnknown(error) || isUnanswered(error));
+  };
   if (replicas > 1) await Promise.all(streams.map(addReplicas));
   return streams;
 }
@@ -127,7 +128,8 @@ export async function waitForReplicas(
   let estimator: DurationEstimator | undefined;
   let [copiedBytes, lastProgress] = [0, performance.now()];
   for (;; await sleep(REPLICATION_POLL_INTERVAL_MS, undefined, { signal })) {
-    const positions = await inspector.fetchPositions();
+    // A busy broker may not respond, which counts as no progress.
+    const positions = await inspector.fetchPositions().catch(() => []);
     // For each stream, the replica that completes its quorum.
     const replicas = streams.map(({ config }) =>
       positions.filter(({ stream }) => stream === config.name).sort((a, b) => b.sequence - a.sequence)
@@ -182,8 +184,13 @@ class ApiError extends Error {
 }
 
 /** Sends a JetStream API request, and throws if the response contains an error. */
-async function requestApi<T>({ connection }: JetStreamSession, subject: string, request: unknown): Promise<T> {
-  const response = await connection.request(subject, JSON.stringify(request), { timeout: CHUNK_TIMEOUT_MS });
+async function requestApi<T>(
+  { connection }: JetStreamSession,
+  subject: string,
+  request: unknown,
+  timeout = CHUNK_TIMEOUT_MS,
+): Promise<T> {
+  const response = await connection.request(subject, JSON.stringify(request), { timeout });
   return requireSuccess(response.json<T & ApiResponse>());
 }
 
@@ -259,4 +266,10 @@ function isSnapshotInProgress(error: unknown): boolean {
 /** Detects that the metadata leader lacks a broker's tag and capacity, which are announced every 10 seconds. */
 function isPlacementUnknown(error: unknown): boolean {
   return error instanceof ApiError && error.code === JETSTREAM.noSuitablePeers;
+}
+
+/** Detects a request that was lost while a new route was being replaced, or that arrived during an election. */
+function isUnanswered(error: unknown): boolean {
+  const code = error instanceof ApiError ? error.code : jetStreamCode(error);
+  return error instanceof errors.TimeoutError || code === JETSTREAM.unavailable;
 }

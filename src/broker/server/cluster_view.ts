@@ -23,6 +23,8 @@ const UNKNOWN_PEER_PATTERN = /^Server name unknown.*peerID: (\w+)/;
 const MAX_INACTIVE_NS = 3e9;
 /** Matches a Go duration of less than that time. */
 const RECENT_PATTERN = /^([\d.]+[nµm]|[0-2](\.\d+)?)s$/;
+/** nats-server opens one route for the system account, which carries elections, and three for the other accounts. */
+const ROUTES_PER_PEER = 4;
 const META_GROUP = "_meta_";
 const META_STEP_DOWN_SUBJECT = "$JS.API.META.LEADER.STEPDOWN";
 const REMOVE_SERVER_SUBJECT = "$JS.API.SERVER.REMOVE";
@@ -248,12 +250,12 @@ export class ClusterInspector {
     return streams.flatMap(({ config }) => config ?? []);
   }
 
-  /** Returns true if at least `size` brokers are healthy and each has direct routes to the others. */
+  /** Returns true if at least `size` brokers are healthy and each has all its routes to the others. */
   async isComplete(size: number): Promise<boolean> {
     const health = await this.#requestAll("HEALTHZ", healthSchema, {});
     if (health.filter(({ data }) => data.status === "ok").length < size) return false;
     const routes = await this.#requestAll("ROUTEZ", routesSchema, {});
-    return routes.filter((response) => countPeers(response) >= size - 1).length >= size;
+    return routes.filter(({ data }) => data.routes.length >= (size - 1) * ROUTES_PER_PEER).length >= size;
   }
 
   /** Returns true if the queried broker has all its replicas and follows their leaders. */
