@@ -6,6 +6,7 @@ import { test } from "node:test";
 import type { Database } from "../../src/core/database_interface.ts";
 import { RunningNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { resetCursor } from "../../src/sqlite/metadata/cursors.ts";
 import { rejectRowErrors, RowRejectedError } from "../../src/sqlite/writer/row_rejection.ts";
 import { tryLockNode } from "../../src/state/data_directory.ts";
 import { corePair } from "../harness/core_pair.ts";
@@ -136,4 +137,18 @@ test("a batch that lacks a stored part is not applied", async () => {
     while (b.node.apply(0) !== undefined) continue;
   }, /a batch is applied only with all of its parts/);
   assert.deepEqual(b.rows("SELECT id FROM t"), []);
+});
+
+test("a batch whose last parts arrive after its stream was reinitialized is still whole", async () => {
+  await using pair = await corePair(SCHEMA, { frameBytes: 100 });
+  const { a, b, stream } = pair;
+  await pair.converged();
+  a.run("INSERT INTO t VALUES (1, randomblob(200)), (2, randomblob(200)), (3, randomblob(200))");
+  a.node.publish(0);
+  stream.flush();
+  b.node.receive(0, 1);
+  b.node.apply(0);
+  resetCursor(b.node.db, 0, b.node.applier.cursor(0));
+  await pair.converged();
+  assert.deepEqual(b.rows("SELECT id FROM t ORDER BY id"), [[1], [2], [3]]);
 });

@@ -2,6 +2,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import fc from "fast-check";
+import { backUpInternalTables } from "../../src/sqlite/install/copy_internal_tables.ts";
+import { restoreInternalTables } from "../../src/sqlite/install/restore_internal_tables.ts";
 import { readConflicts, toRowRecord } from "../../src/sqlite/metadata/conflicts.ts";
 import { restoreRow } from "../../src/sqlite/writer/restore_conflict_row.ts";
 import { type Change, OP_UPDATE } from "../../src/wire/change.ts";
@@ -126,4 +128,24 @@ test("a frame keeps each patch's actions and omitted columns", () => {
     assert.equal(omitsValues(frame), changes.some(({ omitted }) => omitted !== undefined));
   });
   fc.assert(roundTrip, { seed: 1 });
+});
+
+test("an unconfirmed patch does not erase its omitted value after a tool drops the internal tables", async () => {
+  await using pair = await startPair();
+  const { a, b, stream } = pair;
+  const backup = `${a.node.db.path}.tables`;
+  backUpInternalTables(a.node.db, backup, false);
+  publish(pair, "UPDATE t SET n = 1");
+  stream.messages.pop();
+  const recent = a.node.engine.recoveryState;
+  for (const type of ["trigger", "table"]) {
+    const names = a.rows(`SELECT name FROM sqlite_schema WHERE type = '${type}' AND name GLOB '__marmot__*'`);
+    for (const [name] of names) a.run(`DROP ${type} "${name}"`);
+  }
+  for (const member of [a, b]) member.run("ALTER TABLE t ADD COLUMN c");
+  assert.ok(restoreInternalTables(a.node.db, backup, (digits) => "e".repeat(digits), () => recent));
+  a.restart();
+  await pair.converged();
+  for (const member of [a, b]) assert.deepEqual(member.rows("SELECT length(content) FROM t"), [[100_000]]);
+  assert.deepEqual([a.node.notices, b.node.notices, a.rows("SELECT n FROM t")], [[], [], [[1]]]);
 });

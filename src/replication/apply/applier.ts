@@ -307,10 +307,8 @@ export class Applier {
   /** Answers the conflict records about this node's patches that another node skipped for lack of their values. */
   private resendRows(records: TableChanges, tx: ApplyTransaction): void {
     for (const { loser, ...conflict } of listSkipped(records, this.options.nodeId)) {
-      if (loser?.changes[0]?.omitted === undefined) continue;
-      const target = this.mapping.resolve(loser, true);
-      const isResent = target.kind === "write" && tx.updates.resendRow(loser.changes[0]!, target);
-      if (isResent) this.conflictRecorder.markMerged(conflict);
+      const isIncomplete = loser?.changes[0]?.omitted !== undefined;
+      if (isIncomplete && tx.updates.resendRow(loser)) this.conflictRecorder.markMerged(conflict);
     }
   }
 

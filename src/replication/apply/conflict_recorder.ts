@@ -56,6 +56,8 @@ export interface Rival {
   readonly seq: number | undefined;
   /** The local row in table column order, or undefined if it was deleted. */
   readonly row: readonly SqlValue[] | undefined;
+  /** The columns of `row` whose values are unknown, because the local patch omits them. */
+  readonly omitted?: readonly number[] | undefined;
   /** The row was not kept in memory because no conflict log can hold that many. The conflict counts as dropped. */
   readonly isRowOmitted?: boolean;
   /** The local change is a patch that follows a remote delete. It has no effect, so the roles are reversed. */
@@ -79,6 +81,8 @@ export interface LostUpdates {
   readonly winner: readonly (SqlValue | undefined)[] | undefined;
   readonly loser: readonly SqlValue[] | undefined;
   readonly seq: number;
+  /** See `Rival.omitted`. */
+  readonly omitted?: readonly number[] | undefined;
 }
 
 /**
@@ -214,7 +218,7 @@ export class ConflictRecorder {
   recordConflict(
     change: Change,
     key: readonly SqlValue[],
-    { remoteOp, localOp, seq, row: winner, isRowOmitted, isLocalLoser }: Rival,
+    { remoteOp, localOp, seq, row: winner, omitted, isRowOmitted, isLocalLoser }: Rival,
     source: ChangeSource,
     local: LocalTable,
     mapping: ColumnMapping,
@@ -239,7 +243,7 @@ export class ConflictRecorder {
       : local.writer.mergeRow(undefined, mapping.carried, change.values);
     const loser = mergedRow?.map((value) => value ?? null);
     const rows = isLocalLoser
-      ? { winner: loser, loser: winner, isLocalLoser }
+      ? { winner: loser, loser: winner, omitted, isLocalLoser }
       : { winner, loser, omitted: listOmitted(change, mapping) };
     this.writeWithinBudget(kind, { id, source, ...rows }, local);
   }
@@ -250,7 +254,7 @@ export class ConflictRecorder {
    */
   recordLostUpdates(
     kind: ConflictKind,
-    { winner, loser, seq }: Omit<LostUpdates, "seq"> & { readonly seq?: number },
+    { winner, loser, seq, omitted }: Omit<LostUpdates, "seq"> & { readonly seq?: number },
     source: ChangeSource,
     local: LocalTable,
   ): void {
@@ -263,6 +267,7 @@ export class ConflictRecorder {
       source,
       winner: winner?.map((value) => value ?? null),
       loser,
+      omitted,
       isLocalLoser: true,
     }, local);
   }

@@ -30,6 +30,8 @@ interface LocalPatch {
   readonly seq: number;
   /** The patched row in table column order. It is omitted once there are more than a conflict log can hold. */
   readonly row: readonly SqlValue[] | undefined;
+  /** See `Rival.omitted`. */
+  readonly omitted: readonly number[] | undefined;
 }
 
 /** The latest remote change to a row. */
@@ -156,8 +158,7 @@ export class ParkedConflicts {
   ) {
     const { since } = this.localPatches.get(row) ?? { since: this.wholeChanges.get(row) };
     const values = this.localPatches.size < MAX_CONFLICT_LIMIT ? computeRow(change, local, mapping) : undefined;
-    const patch = { position, since, seq: change.seq, row: values?.map((value) => copyValue(value ?? null)) };
-    this.localPatches.set(row, patch);
+    this.localPatches.set(row, { position, since, ...describeLocalRow(change, values) });
   }
 
   private indexRemoteChange(
@@ -195,12 +196,12 @@ export class ParkedConflicts {
   }
 
   private indexLocalChange(change: Change, row: string, local: LocalTable, mapping: ColumnMapping): void {
-    const { op, seq } = change;
+    const { op } = change;
     const previous = this.remoteChanges.get(row);
     if (previous === undefined && local.table.uniques.length === 0) return;
     const assigned = listAssignedColumns(change, mapping);
     const newRow = computeRow(change, local, mapping);
-    const describe = () => ({ seq, row: newRow?.map((value) => copyValue(value ?? null)) });
+    const describe = () => describeLocalRow(change, newRow);
     const conflict = previous && decide(previous.kind, "parked", {
       ...UNCONTESTED,
       pending: assigned !== undefined ? "patches" : op === OP_UPDATE ? "update" : "insert or delete",
@@ -250,6 +251,16 @@ export class ParkedConflicts {
   private releaseUniqueValues(row: string, remoteChange: RemoteChange | undefined): void {
     for (const name of remoteChange?.uniques ?? []) this.holders.get(name)?.delete(row);
   }
+}
+
+/** Copies the row that a local change produced, for the conflict log. */
+function describeLocalRow(
+  change: Change,
+  row: readonly (SqlValue | undefined)[] | undefined,
+): Pick<LocalPatch, "seq" | "row" | "omitted"> {
+  const unknown = change.omitted && row?.flatMap((value, column) => value === undefined ? [column] : []);
+  const omitted = unknown?.length === 0 ? undefined : unknown;
+  return { seq: change.seq, row: row?.map((value) => copyValue(value ?? null)), omitted };
 }
 
 function formatPosition({ batch, index }: ParkedPosition): string {

@@ -4,6 +4,7 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
+import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { EntryWriter } from "../../sqlite/changelog/entry_writer.ts";
 import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
@@ -20,11 +21,12 @@ import {
   OP_UPDATE,
   replacesRow,
   type SqlValue,
+  type TableChanges,
 } from "../../wire/change.ts";
 import { isLarger, KEEP } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { LostUpdates } from "./conflict_recorder.ts";
-import { type ColumnMapping, extractKey, type LocalTable, type WriteTarget } from "./table_mapping.ts";
+import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
 
 type Key = readonly SqlValue[];
 
@@ -135,13 +137,15 @@ export class PendingUpdates {
 
   /**
    * Publishes a whole row, because another node could not apply one of this node's patches without its omitted values.
-   * @param row the patched row, from that node's conflict record
-   * @returns false if the row does not exist here under that node's key
+   * The argument is the patched row from that node's conflict record. Returns false if the row does not exist here.
    */
-  resendRow(row: Change, { local, mapping }: WriteTarget): boolean {
-    const key = extractKey(row, mapping);
-    if (!this.publishes || local.writer.read(key) === undefined) return false;
-    this.republish(local.table, key);
+  resendRow({ table: name, columns, changes: [row] }: TableChanges): boolean {
+    const { captured, names, schema } = this.installed;
+    const table = captured.get(fold(names.resolveTable(name)?.name ?? name));
+    const key = table?.key.flatMap((column) => row!.values.filter((_, i) => fold(columns[i]!) === fold(column)));
+    if (!this.publishes || table === undefined || key?.length !== table.key.length) return false;
+    if (new RowFinder(this.db, table, schema.encoding).read(key) === undefined) return false;
+    this.republish(table, key);
     return true;
   }
 

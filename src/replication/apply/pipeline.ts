@@ -213,6 +213,7 @@ class Pipeline {
     }
     const patch = this.parked?.findLaterPatch?.(key, local);
     if (patch === undefined) return;
-    this.displaced.push({ key, lost: { winner, loser: patch.row ?? local.writer.read(key), seq: patch.seq } });
+    const loser = patch.row ?? local.writer.read(key);
+    this.displaced.push({ key, lost: { winner, loser, seq: patch.seq, omitted: patch.omitted } });
   }
 }

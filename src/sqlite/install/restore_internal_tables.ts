@@ -9,6 +9,7 @@ import { openDatabase, transaction } from "../driver/connection.ts";
 import { type Cursor, CursorStore } from "../metadata/cursors.ts";
 import { recordGap } from "../metadata/capture_gaps.ts";
 import { ChangeLogMigrator } from "../changelog/log_migration.ts";
+import { OP_WITHDRAWN_PATCH } from "../changelog/update_classifier.ts";
 import { type KnownTable, SchemaHistory } from "../metadata/schema_history.ts";
 import {
   CORE_TABLES,
@@ -136,9 +137,9 @@ class ChangeLogRestorer {
   private insertEntries(table: string, { columns, key, changes }: TableChanges): void {
     const log = logName(table);
     const logColumns = new Set(this.db.prepare("SELECT name FROM pragma_table_info(?)").all(log).map(([name]) => name));
-    // Patches become whole rows, because their before-images are lost. `recaptureStaleRows` corrects the difference,
-    // which includes omitted values.
-    for (const { op, seq, stamp, values } of changes) {
+    // Patches become whole rows, because their before-images are lost. `recaptureStaleRows` corrects the difference.
+    // One that omits values cannot, so it is withdrawn, which publishes the row again when the patch is read back.
+    for (const { op, seq, stamp, values, omitted } of changes) {
       const indexes = op === OP_DELETE ? key : columns.map((_, index) => index);
       const cells = indexes.map((index, i) => [valueColumn(columns[index]!), values[i]!] as const)
         .filter(([column]) => logColumns.has(column));
@@ -146,7 +147,12 @@ class ChangeLogRestorer {
       const names = cells.map(([column]) => `, ${id(column)}`).join("");
       const placeholders = cells.map(([, value]) => `, ${placeholder(value, encoding)}`).join("");
       this.db.prepare(`INSERT OR IGNORE INTO ${id(log)}(seq, op, stamp${names}) VALUES (?, ?, ?${placeholders})`)
-        .run(BigInt(seq), BigInt(op), stamp, ...cells.map(([, value]) => toDriver(value, encoding)));
+        .run(
+          BigInt(seq),
+          BigInt(omitted === undefined ? op : OP_WITHDRAWN_PATCH),
+          stamp,
+          ...cells.map(([, value]) => toDriver(value, encoding)),
+        );
     }
   }
 

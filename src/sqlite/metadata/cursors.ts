@@ -227,10 +227,12 @@ export class CursorStore {
   }
 }
 
-/** Sets the cursor of a shard whose stream was recreated. Discards incomplete batches, which can no longer complete. */
+/**
+ * Sets the cursor of a shard whose stream was recreated. Stored parts stay until their origin's next epoch, because the
+ * rest of their batch may still arrive.
+ */
 export function resetCursor(db: Database, shard: number, cursor: Cursor): void {
   new CursorStore(db).write(shard, cursor);
-  db.prepare(`DELETE FROM ${PARTS_TABLE} WHERE shard = ?`).run(BigInt(shard));
   db.prepare(`DELETE FROM ${NODE_TABLE} WHERE name IN (?, ?)`).run(
     `${AHEAD_KEY_PREFIX}${shard}`,
     `${PARTIAL_KEY_PREFIX}${shard}`,
