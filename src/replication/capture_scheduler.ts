@@ -49,6 +49,7 @@ export class CaptureScheduler {
   private hold: MigrationHold | undefined;
   /** False from a commit of another connection until the database is confirmed to be the same file. */
   private isFileChecked = true;
+  private workSinceScanMs = 0;
   private hasNewSettings = false;
 
   constructor(private readonly options: CaptureSchedulerOptions) {}
@@ -73,6 +74,11 @@ export class CaptureScheduler {
     this.options.engine.configure(settings);
     this.hasNewSettings = this.isScanRequested = true;
     this.options.wake();
+  }
+
+  /** Adds to the loop's working time, which determines the delay before the next scan. */
+  recordWork(ms: number): void {
+    this.workSinceScanMs += ms;
   }
 
   /** See `Engine.install`. */
@@ -118,7 +124,8 @@ export class CaptureScheduler {
     }
     this.hold = undefined;
     this.isScanRequested = !engine.ids.checkCounters(inCommitWindow);
-    commits.recordScan(start, scan.changes);
+    commits.recordScan(start, scan.changes, this.workSinceScanMs);
+    this.workSinceScanMs = 0;
     this.scans++;
     if (scan.changes > 0) this.scansWithChanges++;
     this.scanned.ring();

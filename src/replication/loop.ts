@@ -274,7 +274,9 @@ export class Replication {
         const woken = this.alarm.next();
         const start = clock.now();
         const pause = Math.min(this.step(), this.stepLease(), this.commits.getPollIntervalMs(clock.now()));
-        workMs += clock.now() - start;
+        const stepMs = clock.now() - start;
+        this.captureScheduler.recordWork(stepMs);
+        workMs += stepMs;
         if (workMs >= MAX_WORK_WITHOUT_POLL_MS) {
           workMs = 0;
           // Limit the time, because an application in the same process may keep every event loop iteration busy.

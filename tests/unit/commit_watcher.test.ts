@@ -7,7 +7,7 @@ import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const COMMITS = 1_000;
-const CHANGES = 20;
+const CHANGES = 50;
 /** The watcher notices a change in the write rate after more than this many commits, but fewer than twice as many. */
 const DETECTION_COMMITS = 20;
 /** The largest burst of commits expected from an interactive session or a single request. */
@@ -37,7 +37,7 @@ for (const writer of ["an application", "the node itself"]) {
       if (watched.length === 2 * COMMITS) return end.abort();
       if (watched.length > COMMITS) return;
       if (writer === "the node itself") watcher.recordOwnCommit(now, CHANGES);
-      else watcher.recordScan(now, CHANGES);
+      else watcher.recordScan(now, CHANGES, 0);
     };
     await watcher.watchFile({ clock: { now: () => now, sleep }, watch } as unknown as Runtime, onWake, end.signal);
     assert.ok(watched.slice(0, DETECTION_COMMITS).every((wasWatching) => wasWatching));
@@ -69,7 +69,7 @@ test("polls less often once the database is idle after a period of continuous wr
     if (now < watcher.nextScanAt) return;
     app.exec("INSERT INTO t VALUES (1)");
     if (watcher.pollForCommit(now)) commits++;
-    watcher.recordScan(now, CHANGES);
+    watcher.recordScan(now, CHANGES, 0);
   };
   watcher.pollForCommit(now);
   const runtime = { clock, watch } as unknown as Runtime;
@@ -86,19 +86,19 @@ test("scans immediately after each commit of a short burst, and throttles scans 
   const watcher = new CommitWatcher(db);
   let now = IDLE_MS;
   for (let commit = 0; commit < BURST_COMMITS; commit++) {
-    watcher.recordScan(now, 1);
-    assert.ok(watcher.nextScanAt <= now);
+    watcher.recordScan(now, 1, 0);
+    assert.equal(watcher.nextScanAt, now);
   }
   let waited = 0;
   for (let commit = 0; commit < COMMITS; commit++) {
-    watcher.recordScan(now, 1);
+    watcher.recordScan(now, 1, 0);
     if (watcher.nextScanAt > now) waited++;
     now = Math.max(now, watcher.nextScanAt);
   }
   assert.ok(waited > COMMITS / 2, `${waited} of ${COMMITS}`);
   now += IDLE_MS;
-  watcher.recordScan(now, 1);
-  assert.ok(watcher.nextScanAt <= now);
+  watcher.recordScan(now, 1, 0);
+  assert.equal(watcher.nextScanAt, now);
   db.close();
 });
 
@@ -110,7 +110,7 @@ test("lengthens the scan interval only for sustained writes that would otherwise
     const watcher = new CommitWatcher(db);
     let [now, intervalMs] = [IDLE_MS, 10];
     return Array.from({ length: DETECTION_COMMITS }, () => {
-      watcher.recordScan(now, intervalMs * rowsPerMs);
+      watcher.recordScan(now, intervalMs * rowsPerMs, 0);
       intervalMs = watcher.nextScanAt - now;
       now += intervalMs;
       return intervalMs;
@@ -118,7 +118,7 @@ test("lengthens the scan interval only for sustained writes that would otherwise
   };
   assert.deepEqual(listIntervals(10).slice(0, BURST_COMMITS), Array(BURST_COMMITS).fill(10));
   assert.equal(listIntervals(10).at(-1), 20);
-  assert.equal(listIntervals(25).at(-1), 18);
+  assert.equal(listIntervals(25).at(-1), 16);
   assert.equal(listIntervals(45).at(-1), 10);
   assert.equal(listIntervals(200).at(-1), 5);
   db.close();
@@ -154,7 +154,7 @@ test("counts entries from before the start as a commit of the application", () =
   const times = [0, 1].map((changes) => {
     const watcher = new CommitWatcher(db);
     watcher.getPollIntervalMs(IDLE_MS);
-    watcher.recordScan(IDLE_MS, changes);
+    watcher.recordScan(IDLE_MS, changes, 0);
     return watcher.lastAppCommitAt;
   });
   assert.deepEqual(times, [-Infinity, IDLE_MS]);

@@ -19,25 +19,33 @@ const MAX_EVENT_AGE_MS = 100;
 /** The timeout of a single wait for a file event. */
 const WATCH_TIMEOUT_MS = 60_000;
 /**
- * The average time between scans of few changes, because a batch costs each node as much as a few hundred changes. After
- * idle time, scans may run ahead of that pace by SCAN_BURST_MS, so that a short burst of commits is not delayed.
+ * The minimum time between scans, because a batch costs each node as much as a few hundred changes. The interval is
+ * longer after a scan with many changes. Without scan credits, it also grows with the work done since the previous
+ * scan.
  */
-const SCAN_INTERVAL_MS = 3;
-const SCAN_BURST_MS = 24;
-/**
- * After a scan with more than BUSY_CHANGES, the next is due when TARGET_SCAN_CHANGES will have accumulated, within these
- * limits. Smaller batches cost more CPU time, and larger ones hold each node's write lock for longer.
- */
+const MIN_SCAN_INTERVAL_MS = 3;
+const BUSY_SCAN_INTERVAL_MS = 10;
 const BUSY_CHANGES = 50;
-const TARGET_SCAN_CHANGES = 450;
-const BUSY_SCAN_INTERVAL_MS = { min: 5, max: 10, sustained: 20 };
 /**
- * Load is the number of changes in excess of LOAD_CHANGES_PER_MS. It counts as sustained from SUSTAINED_LOAD on. No
- * single write adds more than LOAD_STEP, so that a large transaction does not count.
+ * A scan this large forms its own batch, which holds each node's write lock until it is applied. Scan sooner to limit
+ * its size.
  */
-const LOAD_CHANGES_PER_MS = 2;
-const SUSTAINED_LOAD = 450;
-const LOAD_STEP = 100;
+const BULK_SCAN_INTERVAL_MS = 5;
+const BULK_CHANGES = 500;
+/** Under sustained load, the interval after a busy scan grows until this many changes accumulate, up to the maximum. */
+const TARGET_SCAN_CHANGES = 400;
+const MAX_SCAN_INTERVAL_MS = 20;
+/** Idle time earns up to this many immediate scans, so that a short burst of commits is not delayed. */
+const MAX_SCAN_CREDITS = 8;
+/**
+ * A burst has at least this many changes and follows the previous write within this interval. Each burst scores 1, or
+ * BUSY_BURST_SCORE with more than BUSY_CHANGES, and any other write scores -2. At the threshold, the load counts as
+ * sustained and polling replaces file events.
+ */
+const BURST_CHANGES = 8;
+const BURST_INTERVAL_MS = 50;
+const BUSY_BURST_SCORE = 4;
+const SUSTAINED_LOAD_SCORE = 20;
 /** A commit causes several file events. Events this soon after a known commit most likely belong to it. */
 const SAME_COMMIT_MS = 2;
 /**
@@ -58,6 +66,24 @@ const QUIET_AFTER_MS = 3;
 /** Dropped internal tables are recreated once the schema has been stable for this long, or after the maximum wait. */
 const SCHEMA_QUIET_MS = 100;
 const MAX_SCHEMA_WAIT_MS = 1_000;
+
+/** Detects a sustained high write rate. */
+class LoadDetector {
+  private score = 0;
+  private lastWriteAt = -Infinity;
+
+  /** Records a write of `changes` changes. */
+  add(now: number, changes: number): void {
+    const isBurst = changes >= BURST_CHANGES && now < this.lastWriteAt + BURST_INTERVAL_MS;
+    const burstScore = changes > BUSY_CHANGES ? BUSY_BURST_SCORE : 1;
+    this.score = Math.max(0, Math.min(2 * SUSTAINED_LOAD_SCORE, this.score + (isBurst ? burstScore : -2)));
+    this.lastWriteAt = now;
+  }
+
+  isSustained(now: number): boolean {
+    return this.score >= SUSTAINED_LOAD_SCORE && now < this.lastWriteAt + BURST_INTERVAL_MS;
+  }
+}
 
 export class CommitWatcher {
   private readonly file: DatabaseFile;
@@ -83,9 +109,10 @@ export class CommitWatcher {
   /** True after a write to the main database file, which may be a checkpoint or a copy over the file. */
   private needsValidation = false;
   private isRewritten = false;
-  /** The time at which the load of all connections will have fallen to zero. */
-  private loadedUntil = -Infinity;
+  private readonly applicationLoad = new LoadDetector();
+  private readonly ownLoad = new LoadDetector();
   private scannedAt = 0;
+  private scanCredits = MAX_SCAN_CREDITS;
   /** The earliest time for the next scan. */
   nextScanAt = 0;
 
@@ -166,7 +193,7 @@ export class CommitWatcher {
           watcher.close();
         }
         while (this.isUnderSustainedLoad(clock.now())) {
-          await clock.sleep(Math.max(SCAN_INTERVAL_MS, this.nextScanAt - clock.now()), signal);
+          await clock.sleep(Math.max(MIN_SCAN_INTERVAL_MS, this.nextScanAt - clock.now()), signal);
           this.notifiedAt = clock.now();
           wake();
         }
@@ -176,28 +203,30 @@ export class CommitWatcher {
     }
   }
 
-  /** Records a scan and schedules the next one. */
-  recordScan(start: number, changes: number): void {
+  /**
+   * Records a scan and schedules the next one.
+   * @param workMs The time spent on all work since the previous scan.
+   */
+  recordScan(start: number, changes: number, workMs: number): void {
     this.foundEntriesAt ??= changes > 0 ? start : -Infinity;
-    this.addLoad(start, changes);
-    if (changes > BUSY_CHANGES) {
-      const { min, max, sustained } = BUSY_SCAN_INTERVAL_MS;
-      const fillMs = (start - this.scannedAt) * TARGET_SCAN_CHANGES / changes;
-      this.nextScanAt = start + Math.max(min, Math.min(fillMs, this.isUnderSustainedLoad(start) ? sustained : max));
-    } else {
-      this.nextScanAt = Math.min(start, Math.max(this.nextScanAt, start - SCAN_BURST_MS)) + SCAN_INTERVAL_MS;
-    }
+    const busy = changes > BUSY_CHANGES;
+    this.applicationLoad.add(start, changes);
+    const intervalMs = busy ? this.getBusyIntervalMs(start, changes) : Math.min(BUSY_SCAN_INTERVAL_MS, workMs);
+    const earnedCredits = (start - this.scannedAt) / MIN_SCAN_INTERVAL_MS;
+    this.scanCredits = Math.max(0, Math.min(MAX_SCAN_CREDITS, this.scanCredits + earnedCredits) - 1);
     this.scannedAt = start;
+    this.nextScanAt = !busy && this.scanCredits > 0 ? start : start + Math.max(MIN_SCAN_INTERVAL_MS, intervalMs);
   }
 
-  private addLoad(now: number, changes: number): void {
-    const previous = Math.max(0, this.loadedUntil - now) * LOAD_CHANGES_PER_MS;
-    const load = Math.min(previous + Math.min(changes, LOAD_STEP), SUSTAINED_LOAD + LOAD_STEP);
-    this.loadedUntil = now + load / LOAD_CHANGES_PER_MS;
+  private getBusyIntervalMs(start: number, changes: number): number {
+    if (changes > BULK_CHANGES) return BULK_SCAN_INTERVAL_MS;
+    if (!this.applicationLoad.isSustained(start)) return BUSY_SCAN_INTERVAL_MS;
+    const fillMs = (start - this.scannedAt) * TARGET_SCAN_CHANGES / changes;
+    return Math.max(BUSY_SCAN_INTERVAL_MS, Math.min(MAX_SCAN_INTERVAL_MS, fillMs));
   }
 
   private isUnderSustainedLoad(now: number): boolean {
-    return (this.loadedUntil - now) * LOAD_CHANGES_PER_MS >= SUSTAINED_LOAD;
+    return this.applicationLoad.isSustained(now) || this.ownLoad.isSustained(now);
   }
 
   /** Records a file event, which may indicate a commit. */
@@ -208,7 +237,7 @@ export class CommitWatcher {
 
   /** Records a commit of this connection. */
   recordOwnCommit(now: number, changes: number): void {
-    this.addLoad(now, changes);
+    this.ownLoad.add(now, changes);
     this.ownCommitAt = now;
     this.sameCommitUntil = now + SAME_COMMIT_MS;
   }
