@@ -58,7 +58,7 @@ export interface Registry {
   /**
    * Calls `listener` with each value that is sent for a matching key, possibly before it is stored, and with undefined
    * after a reconnection. Values can be lost.
-   * @param pattern a key, in which `*` stands for any part between dots
+   * @param pattern a key, in which `*` stands for any part between dots. If it has a dot, only `put` counts.
    * @returns a function that unsubscribes
    */
   onWrite?(pattern: string, listener: (text: string | undefined) => void): () => void;

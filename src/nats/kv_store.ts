@@ -44,11 +44,30 @@ export class KvStore {
    * @returns a function that unsubscribes
    */
   subscribe(pattern: string, listener: (message: Msg) => void): () => void {
-    const subscription = this.link.connection.subscribe(this.#subject(pattern), {
+    return this.#listen(this.#subject(pattern), listener);
+  }
+
+  #listen(subject: string, listener: (message: Msg) => void): () => void {
+    const subscription = this.link.connection.subscribe(subject, {
       // The link reports a denied subscription.
       callback: (error, message) => error === null ? listener(message) : undefined,
     });
     return () => subscription.unsubscribe();
+  }
+
+  /** Sends a value to the listeners of `onAnnouncement` without storing it. Unlike writes, it reaches leaf nodes. */
+  announce(key: string, text: string): void {
+    if (this.link.connected) this.link.connection.publish(this.#announcementSubject(key), text);
+  }
+
+  /** @returns a function that unsubscribes */
+  onAnnouncement(pattern: string, listener: (message: Msg) => void): () => void {
+    return this.#listen(this.#announcementSubject(pattern), listener);
+  }
+
+  /** Every user who can make requests may publish and subscribe below `_INBOX`. */
+  #announcementSubject(key: string): string {
+    return `_INBOX.${this.bucket}.${key}`;
   }
 
   async get(key: string): Promise<KvEntry> {
@@ -65,8 +84,8 @@ export class KvStore {
   }
 
   /** Writes the key whatever its revision. */
-  async put(key: string, text: string, ttlMs?: number): Promise<void> {
-    await this.link.request(() => this.#publish(key, text, undefined, ttlMs));
+  async put(key: string, text: string): Promise<void> {
+    await this.link.request(() => this.#publish(key, text, undefined, undefined));
   }
 
   /** Writes the key if it is still at `revision`. Returns the new revision, or undefined on a conflict. */

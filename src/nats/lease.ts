@@ -58,7 +58,7 @@ export async function acquireLease(
     if (first === undefined) log.info("waiting for another holder's lease to expire", { holder: current.holder });
     first ??= stored;
     if (stored.revision !== first.revision) throw identityConflictError(claim, current);
-    await store.put(getRenewalRequestKey(key), "", times.ttlMs);
+    store.announce(getRenewalRequestKey(key), "");
     await sleep(times.pollMs, undefined, { signal });
   }
 }
@@ -114,7 +114,7 @@ class RenewedLease implements Lease {
     this.#stopWatchingLink = store.link.onChange((connected) => {
       if (connected) this.#scheduleRenewal(0);
     });
-    this.#stopWatchingRequests = store.subscribe(getRenewalRequestKey(key), () => this.#scheduleRenewal(0));
+    this.#stopWatchingRequests = store.onAnnouncement(getRenewalRequestKey(key), () => this.#scheduleRenewal(0));
     this.#scheduleRenewal(times.renewMs);
   }
 

@@ -2,6 +2,7 @@
 import { createHash } from "node:crypto";
 import { jetstream, type JetStreamManager, type StreamInfo } from "@nats-io/jetstream";
 import { Kvm } from "@nats-io/kv";
+import type { Msg } from "@nats-io/transport-node";
 import type { Lease, Registry, TablePlacement } from "../core/broker_interface.ts";
 import { DEFAULT_REPLICAS } from "../core/defaults.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
@@ -206,6 +207,7 @@ export class KvRegistry implements Registry {
 
   async put(key: string, text: string): Promise<void> {
     try {
+      this.store.announce(key, text);
       await this.store.put(key, text);
     } catch (error) {
       throw error instanceof MarmotError ? error : wrapJetStreamError(`update the registry entry ${key}`, error);
@@ -213,7 +215,11 @@ export class KvRegistry implements Registry {
   }
 
   onWrite(pattern: string, listener: (text: string | undefined) => void): () => void {
-    const unsubscribe = this.store.subscribe(pattern, (message) => listener(message.string()));
+    const receive = (message: Msg) => listener(message.string());
+    const { store } = this;
+    const unsubscribe = pattern.includes(".")
+      ? store.onAnnouncement(pattern, receive)
+      : store.subscribe(pattern, receive);
     const stopWatchingLink = this.store.link.onChange((connected) => connected && listener(undefined));
     return () => {
       stopWatchingLink();
