@@ -8,8 +8,8 @@ import { freePort } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
-/** `run` prints only a log, which has --log-format. `completion` prints a script. */
-const WITHOUT_JSON = ["run", "completion"];
+/** `run` prints only a log, which has --log-format, `lock` the output of its command, and `completion` a script. */
+const WITHOUT_JSON = ["run", "lock", "completion"];
 
 /** Runs commands on the first node's database and records their names. */
 function createRunner({ a, folder }: Cluster) {
