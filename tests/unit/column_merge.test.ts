@@ -504,3 +504,13 @@ test("counts an update as one change when sizing batches, although the log also 
   pair.a.run("UPDATE t SET a = 1; UPDATE t SET b = 2; INSERT INTO t(id) VALUES (2)");
   assert.deepEqual(pair.a.node.engine.scan(), { kind: "scanned", changes: 3 });
 });
+
+test("a snapshot's row replaces all local rows with the same NULL key, even if the first is equal", async () => {
+  await using pair = await startPair("CREATE TABLE t(id PRIMARY KEY, v); INSERT INTO t VALUES (NULL, 'kept')");
+  const { a, b } = pair;
+  b.run("INSERT INTO t VALUES (NULL, 'discarded'); DELETE FROM __marmot__t_change_log");
+  for (const update of new TableDiff(b.node.db, a.node.db, b.node.mapping).differences()) {
+    if (update !== undefined) b.node.applier.applyOutOfBand(update);
+  }
+  assert.deepEqual(b.rows("SELECT id, v FROM t"), [[null, "kept"]]);
+});

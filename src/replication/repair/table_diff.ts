@@ -70,7 +70,8 @@ export class TableDiff {
           rows.map(({ key }) => createDelete(key)),
         );
       }
-      for (const rows of diffTable(remote, local, "missing or changed")) {
+      // Writing a row whose key contains NULL also deletes its duplicates, which the comparison cannot see.
+      for (const rows of diffTable(remote, local, "missing or changed", (key) => key.includes(null))) {
         yield this.prepareUpdate(own, rows.map(({ values }) => createUpsert(values)));
       }
     }
@@ -117,6 +118,7 @@ export function* diffTable(
   source: DiffSource,
   target: DiffSource,
   report: "missing" | "missing or changed",
+  isAlwaysReported: (key: readonly SqlValue[]) => boolean = () => false,
 ): Generator<DifferingRow[]> {
   const indexes = columnIndexes(source.table, target.table);
   for (const rows of source.chunks()) {
@@ -127,7 +129,7 @@ export function* diffTable(
         const values = indexes.map((index) => row[index]!);
         const found = target.finder.read(key);
         const matches = report === "missing" ? found !== undefined : isEqual(values, found);
-        return matches ? [] : [{ key, values }];
+        return matches && !isAlwaysReported(key) ? [] : [{ key, values }];
       }));
   }
 }
