@@ -105,6 +105,7 @@ test("the command-line reference's commands and exit codes match the help", asyn
     "invite",
     "join-command",
     "keyless",
+    "lock",
     "merge",
     "nodes",
     "restore",
