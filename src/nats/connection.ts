@@ -34,6 +34,8 @@ export const MIN_SERVER_VERSION = "2.11.0";
 /** Covers the four round trips of a login. The transport gives up sooner on an address that does not respond. */
 const CONNECT_TIMEOUT_MS = 10_000;
 const RECONNECT_WAIT_MS = 250;
+/** Nodes that join together cause a series of reloads, each of which can reject a login. */
+const LOGIN_ATTEMPTS = 4;
 const RECONNECT_JITTER_MS = 50;
 /** Timeout for best-effort cleanup requests. The whole shutdown must finish within two seconds. */
 const CLEANUP_TIMEOUT_MS = 300;
@@ -286,16 +288,17 @@ function combineConnectErrors(addresses: readonly NatsAddress[], causes: readonl
 }
 
 /**
- * Connects, and retries once if the login is rejected. A server rejects logins that are in progress while it reloads
+ * Connects, and retries briefly if the login is rejected. A server rejects logins that are in progress while it reloads
  * its configuration, which the embedded broker does whenever a node joins or is removed.
  */
 async function connectWithRetry(options: NodeConnectionOptions): Promise<NatsConnection> {
-  try {
-    return await connectTransport(options);
-  } catch (error) {
-    if (!isLoginRejected(error)) throw error;
-    await new Promise((resolve) => setTimeout(resolve, RECONNECT_WAIT_MS));
-    return await connectTransport(options);
+  for (let attempt = 1;; attempt++) {
+    try {
+      return await connectTransport(options);
+    } catch (error) {
+      if (!isLoginRejected(error) || attempt === LOGIN_ATTEMPTS) throw error;
+      await new Promise((resolve) => setTimeout(resolve, attempt * RECONNECT_WAIT_MS));
+    }
   }
 }
 

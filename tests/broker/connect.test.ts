@@ -69,19 +69,19 @@ test("reports a wrong password as a permanent error that names the flags but not
   await assertPermanentError({ urls: [server.url] }, EXIT.broker, pattern);
 });
 
-test("retries a login that the server rejects while reloading its configuration", async () => {
+test("retries a login that the server rejects while repeatedly reloading its configuration", async () => {
   await using server = await startNatsServer();
   let logins = 0;
   const proxy = createServer((client) => {
     client.on("error", () => {/* The client has disconnected. */});
     const info = JSON.stringify({ server_id: "S", version: "2.14.5", max_payload: 1_048_576, headers: true });
-    if (logins++ === 0) return void client.end(`INFO ${info}\r\n-ERR 'Authorization Violation'\r\n`);
+    if (logins++ < 3) return void client.end(`INFO ${info}\r\n-ERR 'Authorization Violation'\r\n`);
     client.pipe(connect(server.port, "127.0.0.1").on("error", () => client.destroy())).pipe(client);
   }).listen(0, "127.0.0.1");
   await once(proxy, "listening");
   await assertConnects({ urls: [`nats://127.0.0.1:${(proxy.address() as AddressInfo).port}`] });
   proxy.close();
-  assert.equal(logins, 2);
+  assert.equal(logins, 4);
 });
 
 test("accepts a token from the options or the URL", async () => {
