@@ -32,10 +32,10 @@ export const ROUND_TRIPS: Scenario = {
       return measureRoundTrips(cluster, cluster.edge, [cluster.edge]);
     }),
     ...await measureVariant(run, "round-trips", "Broker node, three brokers", 3, async (cluster) => {
-      await cluster.edge.stop();
-      await cluster.run(cluster.node(0), "forget", await findNodeId(cluster, cluster.edge));
       // The nodes and their consumers move to their own brokers after the cluster has formed.
       await sleep(SETTLE_MS);
+      await cluster.edge.stop();
+      await cluster.run(cluster.node(0), "forget", await findNodeId(cluster, cluster.edge));
       return await measureRoundTrips(cluster, cluster.node(1), cluster.brokers);
     }),
   ],
@@ -158,6 +158,8 @@ async function measureUpdateBytes({ edge, edgeLink }: DistantCluster): Promise<n
     await edge.waitUntilDrained();
   };
   await write(`INSERT INTO ${TABLE}(id, number, data) VALUES (1, 0, randomblob(${LARGE_ROW_BYTES}))`);
+  // The first update carries the whole row, and makes the node check which message version the others read.
+  await write(`UPDATE ${TABLE} SET number = -1`);
   const readBytes = startByteMeter([edgeLink!]);
   for (let number = 1; number <= SMALL_UPDATES; number++) await write(`UPDATE ${TABLE} SET number = ${number}`);
   return readBytes() / SMALL_UPDATES;
