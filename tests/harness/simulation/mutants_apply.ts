@@ -35,8 +35,8 @@ export const APPLY: readonly Mutant[] = [
     "superseded change displaces nothing",
     "a superseded change still displaces rows that have its UNIQUE values",
     "replication/apply/pipeline",
-    'case "keep newer":\n        return writes.displaceOthers(write);',
-    'case "keep newer":\n        return;',
+    'return writes.displaceOthers(write);\n      case "yield unique value":\n        writes.displaceOthers(write);',
+    'return;\n      case "yield unique value":',
   ),
   mutant(
     "pending row displaced",
