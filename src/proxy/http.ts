@@ -67,10 +67,20 @@ export function getField({ fields }: Pick<Head, "fields">, name: string): string
   let values: string | undefined;
   for (const field of fields) {
     if (field.name !== name) continue;
-    const value = field.line.slice(name.length + 1).trim();
+    const value = trimBlanks(field.line.slice(name.length + 1));
     values = values === undefined ? value : `${values}, ${value}`;
   }
   return values;
+}
+
+/** `String.trim` would also remove byte 0xA0, so a length that the application reads differently could pass as valid. */
+function trimBlanks(text: string): string {
+  const isBlank = (index: number) => text[index] === " " || text[index] === "\t";
+  let start = 0;
+  let end = text.length;
+  while (start < end && isBlank(start)) start++;
+  while (end > start && isBlank(end - 1)) end--;
+  return text.slice(start, end);
 }
 
 export function keepsAlive({ isHttp11, options, framing }: Head): boolean {

@@ -93,3 +93,11 @@ test("a reported route is a valid rule that matches its requests and needs no es
   });
   fc.assert(property, RUNS);
 });
+
+test("only spaces and tabs may surround a body's length or encoding", async () => {
+  const post = (field: string) => parse(`POST / HTTP/1.1\r\nHost: a\r\n${field}\r\n\r\n0\r\n\r\n`, 99);
+  assert.equal((await post("Content-Length: \t5 "))[0]?.body, "0\r\n\r\n");
+  for (const field of ["Content-Length: \xa05", "Content-Length: 5\xa0", "Transfer-Encoding: chunked\xa0"]) {
+    await assert.rejects(post(field), HttpError);
+  }
+});
