@@ -48,7 +48,7 @@ export class ChannelServer {
   private readonly server: Server;
   private readonly unsubscribe: () => void;
 
-  private constructor(private readonly address: Address, services: ChannelServices, log: Log) {
+  private constructor(private readonly address: Address, services: ChannelServices, private readonly log: Log) {
     this.server = createServer((socket) => {
       const client = new Client(new Connection(socket), services, this.holds, log);
       this.clients.add(client);
@@ -85,7 +85,12 @@ export class ChannelServer {
     await this.holds.waitForRequests(signal);
     this.unsubscribe();
     this.server.close();
-    this.removeSocket();
+    try {
+      this.removeSocket();
+    } catch (error) {
+      // The node must still shut down. The next start replaces the socket.
+      this.log.warn("cannot remove the socket in the data directory", { error: String(error) });
+    }
     this.address[Symbol.dispose]();
     for (const client of this.clients) client.close();
   }
