@@ -31,7 +31,8 @@ export function getDenoTlsSource(): string {
 
 function createAdapter(wrap: typeof toDuplex, verify: typeof isSignedBy): TlsAdapter {
   const ACCEPT_RETRY_MS = 100;
-  const { lookup } = process.getBuiltinModule("node:dns/promises");
+  // On Deno 2.6, the lookup of node:dns/promises prints a deprecation warning about punycode.
+  const lookup = process.getBuiltinModule("node:util").promisify(process.getBuiltinModule("node:dns").lookup);
   const { setTimeout: sleep } = process.getBuiltinModule("node:timers/promises");
 
   /** Tries every address of the host, whereas `Deno.connect` tries only the first. */

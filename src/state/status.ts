@@ -262,7 +262,7 @@ function buildReport<T>(
     running,
     node: stored.node,
     readOnly: stored.readOnly,
-    connected: running && (last?.connected ?? false),
+    connected: isCurrent && last.connected,
     broker: last?.broker ?? null,
     shards: last === undefined
       ? stored.cursors.map(unknownShard)
@@ -406,9 +406,7 @@ export function formatStatus(report: StatusReport): string {
     `node       ${report.node ?? "never replicated"}`,
     ...report.readOnly ? ["mode       read-only replica"] : [],
     `marmot     ${report.running ? "running" : "not running"}`,
-    `broker     ${report.broker ?? "unknown"}${
-      report.running ? (report.connected ? " (connected)" : " (unreachable)") : ""
-    }`,
+    `broker     ${report.broker ?? "unknown"}${report.running ? ` (${describeConnection(report)})` : ""}`,
   ];
   for (const { stream, cursor, end, publisher, stopped, behindSeconds = 0 } of report.shards) {
     const behind = behindSeconds === 0 ? "" : ` (${behindSeconds} s behind)`;
@@ -446,6 +444,12 @@ export function formatStatus(report: StatusReport): string {
   }
   for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${reason}`);
   return joinLines(lines);
+}
+
+/** A node stays connected to a broker that has lost its quorum or its hub, although nothing can be published. */
+function describeConnection({ connected, problems = [] }: StatusReport): string {
+  if (!connected) return "unreachable";
+  return problems.some(({ subject, stands }) => subject === "broker" && stands) ? "unavailable" : "connected";
 }
 
 /** Summarizes the write lease in one line. */

@@ -231,6 +231,10 @@ test("only the listed files read the wall clock", () => {
   );
 });
 
+test("no code loads node:dns/promises, which prints a deprecation warning on Deno 2.6", () => {
+  assertNoViolations(findMatchingLines(PRODUCT_FILES, /"node:dns\/promises"/));
+});
+
 test("only the command line prints or exits", () => {
   const others = PRODUCT_FILES.filter(({ path }) => path !== "cli.ts" && !path.startsWith("src/cli/"));
   assertNoViolations(

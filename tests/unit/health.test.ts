@@ -155,6 +155,17 @@ test("a probe waits briefly for a status file that lags behind the node", () =>
     lock.release();
   }));
 
+test("a starting node does not report the connection of its killed predecessor", () =>
+  withNode(async ({ folder, path, node }) => {
+    await node.stop();
+    const file = folder.file("my.db-marmot", "status.json");
+    writeFileSync(file, JSON.stringify({ ...JSON.parse(readFileSync(file, "utf8")), ended: true, connected: true }));
+    const lock = tryLockNode(findDatabase(path, false))!;
+    const { running, connected } = await readStatus(path);
+    lock.release();
+    assert.deepEqual({ running, connected }, { running: true, connected: false });
+  }));
+
 test("each probe fails only for its own conditions", () =>
   withNode(async ({ folder, path, node }) => {
     await node.stop();

@@ -148,7 +148,7 @@ test("logs conflicts once a minute and mentions ID collisions", () => {
 
 test("the status prints each problem once, with its start time", () => {
   const since = "2026-12-18T02:00:00.000Z";
-  const problem = (subject: "node" | "shard" | "table", name: string | null, reason: string) =>
+  const problem = (subject: "node" | "broker" | "shard" | "table", name: string | null, reason: string) =>
     ({ subject, name, reason, since, times: 1, stands: true }) as const;
   const report: StatusReport = {
     db: "my.db",
@@ -177,6 +177,13 @@ test("the status prints each problem once, with its start time", () => {
     `problem    shard changes-1 since ${since}: nearly full`,
   ]);
   assert.deepEqual(formatLines(report).filter((line) => line.includes("since")), []);
+
+  const brokerLine = (changes: Partial<StatusReport>) => formatStatus({ ...report, ...changes }).split("\n")[3];
+  const noQuorum = problem("broker", null, "Waiting for the brokers at 10.0.0.2:4223");
+  assert.equal(brokerLine({ problems }), "broker     b (connected)");
+  assert.equal(brokerLine({ problems: [{ ...noQuorum, stands: false }] }), "broker     b (connected)");
+  assert.equal(brokerLine({ problems: [noQuorum] }), "broker     b (unavailable)");
+  assert.equal(brokerLine({ problems: [noQuorum], connected: false }), "broker     b (unreachable)");
 });
 
 test("lists a reason shared by two conditions once, until both have cleared it", () => {
