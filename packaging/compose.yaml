@@ -1,16 +1,26 @@
-# Runs three nodes, each with its own copy of app.db. The first runs the broker, and the others join by invitation.
+# Runs the sample site on three nodes behind a load balancer, at http://127.0.0.1:8080. The build must be for Linux.
 #
 #     deno task build
 #     docker compose --file packaging/compose.yaml up --build
 #
-# To use a node's database, an application must mount that node's volume and run as user 65532.
+# Once the log says "broker cluster formed", open issues and kill any node. Ctrl-C makes the visitors check their issues:
+#
+#     python3 examples/visitors.py 127.0.0.1:8080
+#     docker compose --file packaging/compose.yaml kill first
 name: marmot
 
+x-proxy: &proxy
+  MARMOT_PROXY: 0.0.0.0:8080
+  MARMOT_PROXY_TARGET: http://127.0.0.1:3000
+  # Docker's default networks, which include the load balancer.
+  MARMOT_PROXY_TRUST: 172.16.0.0/12,192.168.0.0/16
+
 x-node: &node
-  image: marmot
+  image: marmot-sample-site
   # The first service builds the image. It must not be pulled, because a registry's image of that name is unrelated.
   pull_policy: never
   restart: unless-stopped
+  init: true
   read_only: true
   tmpfs:
     - /tmp
@@ -18,19 +28,27 @@ x-node: &node
     - ALL
   security_opt:
     - no-new-privileges:true
-  # Allows time to publish the application's last changes before shutdown.
+  # Allows time to finish requests and publish the application's last changes before shutdown.
   stop_grace_period: 15s
 
 services:
   first:
     <<: *node
     build:
-      context: ../dist
-      dockerfile: ../packaging/Containerfile
+      context: ..
+      dockerfile: packaging/site.Containerfile
     pull_policy: build
-    command: ["/data/app.db", "--create"]
+    environment:
+      <<: *proxy
+      MARMOT_ADVERTISE_ADDR: first:4223
+    # Creates the database only once. After the loss of its volume, the node would otherwise serve an empty site.
+    command:
+      - sh
+      - -c
+      - test -s /cluster/invitation || export MARMOT_CREATE=true; exec marmot run /data/app.db -- python3 /app/tracker.py /data/app.db 3000
     volumes:
       - first:/data
+      - cluster:/cluster:ro
 
   # Creates the invitation once and exits. It shares the first node's network to reach that node's gateway.
   invitation:
@@ -40,8 +58,9 @@ services:
     depends_on:
       first:
         condition: service_healthy
-    entrypoint: ["sh", "-c"]
     command:
+      - sh
+      - -c
       - test -s /cluster/invitation || marmot invite /data/app.db --uses 2 --expires 365d --address first:4223 > /cluster/invitation
     healthcheck:
       disable: true
@@ -51,7 +70,10 @@ services:
 
   second:
     <<: *node
-    command: ["/data/app.db", "--join", "/cluster/invitation"]
+    environment:
+      <<: *proxy
+      MARMOT_ADVERTISE_ADDR: second:4223
+      MARMOT_JOIN: /cluster/invitation
     depends_on:
       invitation:
         condition: service_completed_successfully
@@ -61,13 +83,24 @@ services:
 
   third:
     <<: *node
-    command: ["/data/app.db", "--join", "/cluster/invitation"]
+    environment:
+      <<: *proxy
+      MARMOT_ADVERTISE_ADDR: third:4223
+      MARMOT_JOIN: /cluster/invitation
     depends_on:
       invitation:
         condition: service_completed_successfully
     volumes:
       - third:/data
       - cluster:/cluster:ro
+
+  balancer:
+    image: docker.io/library/haproxy:3.2
+    restart: unless-stopped
+    ports:
+      - 127.0.0.1:8080:8080
+    volumes:
+      - ./haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro
 
 volumes:
   first:

@@ -32,6 +32,7 @@ const NEEDS_TOOLS: Names = [
 const SOAK_ONLY: Names = [
   "cluster/manifest_full_stop",
   "cluster/address_change",
+  "cluster/demo",
   "cluster/distant_brokers",
   "cluster/seed_rollback_early",
   "project/package_from_git",

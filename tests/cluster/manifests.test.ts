@@ -1,25 +1,42 @@
 /** Runs the commands and probes of the Kubernetes and Compose files in the order in which their orchestrators would. */
 import assert from "node:assert/strict";
+import { mkdirSync, rmSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
+import { EXIT } from "../../src/core/errors.ts";
 import { haveLinters } from "../harness/applications.ts";
 import { ContainerHost, readInstruction, readManifest, waitForRows } from "../harness/containers.ts";
+import { readDocument } from "../harness/documents.ts";
+import { freePort } from "../harness/nats.ts";
+import { type Program, startProgram } from "../harness/process.ts";
+import { haveProgram } from "../harness/skip.ts";
 import { replayStatefulSet } from "../harness/statefulset.ts";
-import { tempFolder } from "../harness/tmp.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 interface Service {
   readonly build?: unknown;
-  readonly pull_policy: string;
-  readonly entrypoint?: string[];
-  readonly command: string[];
+  readonly pull_policy?: string;
+  readonly environment?: Record<string, string>;
+  readonly command?: string[];
   readonly depends_on?: Record<string, { condition: string }>;
 }
 
 test("the StatefulSet becomes ready while its broker is down and during a rollout with a migration", (context) =>
   replayStatefulSet(context, 2));
 
-test("the Compose services build one image, join and replicate", async (context) => {
+/** Starts HAProxy with the packaged configuration, in which the hosts replace the first two services. */
+async function startBalancer(folder: TempFolder, address: string, hosts: readonly ContainerHost[]): Promise<Program> {
+  const configuration = readDocument("packaging/haproxy.cfg").replace("bind :8080", `bind ${address}`)
+    .replace("first:8080", hosts[0]!.proxyAddress).replace("second:8080", hosts[1]!.proxyAddress)
+    .replace("third:8080", `127.0.0.1:${await freePort()}`);
+  writeFileSync(folder.file("haproxy.cfg"), configuration);
+  const balancer = await startProgram(["haproxy", "-db", "-f", folder.file("haproxy.cfg")]);
+  await balancer.waitFor("nodes/third is DOWN");
+  return balancer;
+}
+
+test("the Compose services build one image, join and serve the site through the balancer", async (context) => {
   const linters = await haveLinters(context);
-  if (linters === undefined) return;
+  if (linters === undefined || !await haveProgram(context, ["haproxy", "-v"])) return;
   const { services } = (await readManifest<{ services: Record<string, Service> }>(linters, "compose.yaml"))[0]!;
   assert.deepEqual(
     Object.entries(services).map((
@@ -30,26 +47,39 @@ test("the Compose services build one image, join and replicate", async (context)
       ["invitation", false, "never", { first: { condition: "service_healthy" } }],
       ["second", false, "never", { invitation: { condition: "service_completed_successfully" } }],
       ["third", false, "never", { invitation: { condition: "service_completed_successfully" } }],
+      ["balancer", false, undefined, undefined],
     ],
   );
   const commandOf = (name: string) => [
-    ...services[name]!.entrypoint ?? readInstruction("ENTRYPOINT"),
-    ...services[name]!.command,
+    ...Object.entries(services[name]!.environment ?? {}).map((variable) => variable.join("=")),
+    ...services[name]!.command ?? readInstruction("CMD"),
   ];
   const start = async (host: ContainerHost, name: string) => {
     await host.start(commandOf(name));
     await host.waitForProbe(readInstruction("HEALTHCHECK"));
+    await host.main!.waitFor("The tracker is listening");
   };
   await using folder = await tempFolder();
   await using first = await ContainerHost.create(folder, "first", true);
   await using second = await ContainerHost.create(folder, "second", false);
 
   await start(first, "first");
-  await first.createTable();
   await first.run(commandOf("invitation"));
   // Starting the third service would only repeat this, and then form a broker cluster, which is slow.
-  assert.deepEqual(commandOf("third"), commandOf("second"));
+  assert.equal(commandOf("third").join().replace("third", "second"), commandOf("second").join());
   await start(second, "second");
-  second.sql("INSERT INTO note VALUES ('composed')");
-  await waitForRows([first], "SELECT id FROM note", "composed");
+  const address = `127.0.0.1:${await freePort()}`;
+  await using _balancer = await startBalancer(folder, address, [first, second]);
+  for (const title of ["a", "b", "c", "d"]) {
+    const response = await fetch(`http://${address}`, { method: "POST", body: `title=${title}`, redirect: "manual" });
+    assert.equal(response.status, 303, await response.text());
+  }
+  await waitForRows([first, second], "SELECT number || title FROM issue ORDER BY number", "1a,2b,3c,4d");
+
+  await second.stop();
+  await first.stop();
+  rmSync(folder.file("first"), { recursive: true });
+  mkdirSync(folder.file("first"));
+  await first.start(commandOf("first"));
+  assert.equal((await first.main!.exited).code, EXIT.database, "a node that lost its volume must not start a new site");
 });

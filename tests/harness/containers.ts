@@ -10,7 +10,7 @@ import { waitUntil } from "./cluster.ts";
 import { readDocument } from "./documents.ts";
 import { freePort, natsServerFlags } from "./nats.ts";
 import { type Program, type ProgramResult, runProgram, startProgram } from "./process.ts";
-import { marmotCommand } from "./runtime.ts";
+import { marmotCommand, PROJECT } from "./runtime.ts";
 import type { TempFolder } from "./tmp.ts";
 
 const BUSY_TIMEOUT_MS = 30_000;
@@ -23,14 +23,15 @@ export async function readManifest<T>(linters: Installed, name: string): Promise
   return JSON.parse(await runInstalled(linters, ["-c", YAML_TO_JSON], { input: readDocument(`packaging/${name}`) }));
 }
 
-/** Returns the arguments of a Containerfile instruction in exec form. */
-export function readInstruction(name: "ENTRYPOINT" | "HEALTHCHECK"): string[] {
-  return JSON.parse(new RegExp(`^${name} [^[]*(\\[.*\\])$`, "m").exec(readDocument("packaging/Containerfile"))![1]!);
+/** Returns the arguments of an instruction in exec form, for the image of the Compose services. */
+export function readInstruction(name: "HEALTHCHECK" | "CMD"): string[] {
+  const file = readDocument("packaging/site.Containerfile");
+  return JSON.parse(new RegExp(`^${name} [^[]*(\\[.*\\])$`, "m").exec(file)![1]!);
 }
 
 /**
- * A host with its own /data and gateway port. /cluster is shared by all hosts in the folder, and a name with the default
- * gateway port stands for this host's gateway.
+ * A host with its own /data and ports. /cluster is shared by all hosts in the folder, /app is examples/, and a name with
+ * the default gateway port stands for this host's gateway.
  */
 export class ContainerHost implements AsyncDisposable {
   main: Program | undefined;
@@ -38,6 +39,10 @@ export class ContainerHost implements AsyncDisposable {
   private constructor(
     private readonly folder: TempFolder,
     private readonly name: string,
+    /** Stands for 0.0.0.0:8080. */
+    readonly proxyAddress: string,
+    /** Stands for 3000. */
+    private readonly applicationPort: number,
     private readonly variables: Record<string, string | undefined>,
   ) {}
 
@@ -46,7 +51,7 @@ export class ContainerHost implements AsyncDisposable {
     for (const directory of [name, "cluster", "bin"]) mkdirSync(folder.file(directory), { recursive: true });
     const command = marmotCommand().map((word) => `'${word}'`).join(" ");
     writeFileSync(folder.file("bin", "marmot"), `#!/bin/sh\nexec ${command} "$@"\n`, { mode: 0o755 });
-    return new ContainerHost(folder, name, {
+    return new ContainerHost(folder, name, `127.0.0.1:${await freePort()}`, await freePort(), {
       HOSTNAME: name,
       PATH: folder.file("bin") + delimiter + env.PATH,
       MARMOT_BROKER_ADDR: `127.0.0.1:${await freePort()}`,
@@ -106,7 +111,9 @@ export class ContainerHost implements AsyncDisposable {
 
   private translate(command: readonly string[]): string[] {
     const words = command.map((word) =>
-      word.replace(/\/(data|cluster)\//g, (_, volume) => `${this.folder.file(volume === "data" ? this.name : volume)}/`)
+      word.replace(/\b3000\b/g, String(this.applicationPort)).replace("0.0.0.0:8080", this.proxyAddress)
+        .replace(/(?<!\S)\/app\//g, `${PROJECT}examples/`)
+        .replace(/\/(data|cluster)\//g, (_, volume) => `${this.folder.file(volume === "data" ? this.name : volume)}/`)
         .replace(/[\w.-]+:4223\b/g, this.variables.MARMOT_BROKER_ADDR!)
     );
     // `env` searches the PATH of the container.

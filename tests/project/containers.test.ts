@@ -12,7 +12,7 @@ import { haveLinters, runInstalled } from "../harness/applications.ts";
 import { PROJECT } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const FILES = ["Containerfile", "compose.yaml", "kubernetes.yaml"];
+const FILES = ["Containerfile", "site.Containerfile", "compose.yaml", "kubernetes.yaml"];
 const DATABASE = "/data/app.db";
 
 function readPackagingFile(name: string): string {
@@ -71,7 +71,7 @@ test("the container files pass their linters", async (context) => {
     const program = join(linters.env.PYTHONPATH!, "bin", name);
     return runInstalled({ ...linters, program }, args, { cwd: join(PROJECT, "packaging") });
   };
-  await lint("hadolint", "Containerfile");
+  await lint("hadolint", "Containerfile", "site.Containerfile");
   await lint("check-jsonschema", "--builtin-schema", "vendor.compose-spec", "compose.yaml");
   assert.match(await lint("kubernetes-validate", "--strict", "kubernetes.yaml"), /statefulset\/app/);
 });

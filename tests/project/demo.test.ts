@@ -1,27 +1,62 @@
-/**
- * Runs `deno task demo` until a node has joined, then interrupts it. tests/cluster/ covers the demo's later scenarios.
- */
+/** Interrupts `deno task demo`, and checks the sample site that it runs. tests/cluster/demo.test.ts runs it to the end. */
 import assert from "node:assert/strict";
 import { readdirSync } from "node:fs";
+import { join } from "node:path";
 import { test } from "node:test";
-import { runProgram, startProgram } from "../harness/process.ts";
-import { natsServerProgram } from "../harness/nats.ts";
-import { scriptCommand } from "../harness/runtime.ts";
+import { freePort } from "../harness/nats.ts";
+import { type Program, runProgram, startProgram } from "../harness/process.ts";
+import { PROJECT } from "../harness/runtime.ts";
+import { startDemo, waitForConfirmations } from "../harness/sample_site.ts";
+import { haveProgram } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const SIGINT_EXIT_CODE = 130;
-const JOIN_TIMEOUT_MS = 120_000;
+const PYTHON = ["python3", "--version"];
 
-test("the demo joins a node, and leaves no files or processes behind when interrupted", async () => {
+async function startTracker(database: string, port: number): Promise<Program> {
+  const tracker = await startProgram(["python3", join(PROJECT, "examples", "tracker.py"), database, String(port)]);
+  await tracker.waitFor("is listening");
+  return tracker;
+}
+
+test("the demo joins a node, and leaves no files or processes behind when interrupted", async (context) => {
+  if (!await haveProgram(context, PYTHON)) return;
   await using folder = await tempFolder();
-  const env = { TMPDIR: folder.path, MARMOT_NATS_SERVER: await natsServerProgram() };
-  // Pass the variables through `env`, because the harness removes MARMOT_* variables from a child's environment.
-  const command = ["env", ...Object.entries(env).map((pair) => pair.join("=")), ...scriptCommand("scripts/demo.ts")];
-  await using demo = await startProgram(command);
-  await demo.waitFor("Node 2 has joined", { timeoutMs: JOIN_TIMEOUT_MS });
+  await using demo = await startDemo(folder);
+  await demo.waitFor("Node 2 has joined");
   demo.signal("SIGINT");
   assert.deepEqual(await demo.exited, { code: SIGINT_EXIT_CODE, signal: null }, demo.output);
   assert.deepEqual(readdirSync(folder.path), []);
   const leftovers = await runProgram(["pgrep", "-fa", `${folder.path}/marmot`]);
   assert.equal(leftovers.stdout, "");
+});
+
+test("the tracker numbers its issues, escapes their titles and rejects an empty one", async (context) => {
+  if (!await haveProgram(context, PYTHON)) return;
+  await using folder = await tempFolder();
+  const port = await freePort();
+  await using _tracker = await startTracker(folder.file("app.db"), port);
+  const url = `http://127.0.0.1:${port}`;
+  const open = async (title: string) => {
+    const response = await fetch(url, { method: "POST", body: new URLSearchParams({ title }), redirect: "manual" });
+    return `${response.status} ${await response.text()}`;
+  };
+  assert.equal(await open("first"), "303 #1 first\n");
+  assert.equal(await open("<b>\n'"), "303 #2 <b> '\n");
+  assert.equal(await open(" "), "400 An issue needs a title.\n");
+  assert.match(await (await fetch(url, { headers: { accept: "text/html" } })).text(), /#2 &lt;b&gt; &#x27;\n#1 first/);
+});
+
+test("the visitors report a copy that lacks confirmed issues, and one that is down", async (context) => {
+  if (!await haveProgram(context, PYTHON)) return;
+  await using folder = await tempFolder();
+  const ports = [await freePort(), await freePort(), await freePort()] as const;
+  await using _one = await startTracker(folder.file("one.db"), ports[0]);
+  await using _other = await startTracker(folder.file("other.db"), ports[1]);
+  const addresses = ports.map((port) => `127.0.0.1:${port}`);
+  await using visitors = await startProgram(["python3", join(PROJECT, "examples", "visitors.py"), ...addresses]);
+  await waitForConfirmations(visitors, [0, 1]);
+  visitors.signal("SIGINT");
+  assert.equal((await visitors.exited).code, 1);
+  assert.match(visitors.stdout, /confirmed\.\n\S+ LACKS \d+\.\n\S+ LACKS \d+\.\n\S+ is down\.\n$/);
 });
