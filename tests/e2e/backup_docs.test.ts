@@ -9,7 +9,7 @@ import { marmotCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const STORE = "/mnt/backup/my";
+const STORE = "/mnt/backup/app";
 const TIME = /2026-01-31T12:00:05/g;
 
 test("the backup guide's commands create and test a backup, then restore a file, some rows and the cluster", async (context) => {
@@ -26,7 +26,7 @@ test("the backup guide's commands create and test a backup, then restore a file,
     assert.equal(code, 0, `${script}: ${stderr}`);
     return stdout;
   };
-  const sql = (text: string) => run(`sqlite3 -cmd ".timeout 9000" my.db "${text}"`);
+  const sql = (text: string) => run(`sqlite3 -cmd ".timeout 9000" app.db "${text}"`);
   await sql(
     "PRAGMA journal_mode = WAL; CREATE TABLE notes(id INTEGER PRIMARY KEY, body); INSERT INTO notes VALUES (1, 'a')",
   );
@@ -42,7 +42,7 @@ test("the backup guide's commands create and test a backup, then restore a file,
   assert.match(await run(snapshot), /^Stored snapshot (\S+) in .*\n(.*\n)*\1 /);
   await sql("INSERT INTO notes VALUES (2, 'b')");
   assert.match(await run(verify), /Restored a test row from .*store: replicated in/);
-  assert.match(await run("marmot status my.db"), /restore +last tested at 20/);
+  assert.match(await run("marmot status app.db"), /restore +last tested at 20/);
   const time = new Date().toISOString();
   await sql("DELETE FROM notes");
   await run(verify);
@@ -51,11 +51,11 @@ test("the backup guide's commands create and test a backup, then restore a file,
   const notes = (file: string) => run(`sqlite3 -cmd ".timeout 9000" ${file} "SELECT id, body FROM notes"`);
   assert.deepEqual([await notes("restored.db"), await notes("before.db")], ["", "1|a\n2|b\n"]);
   await run(rows);
-  assert.equal(await notes("my.db"), "1|a\n2|b\n");
+  assert.equal(await notes("app.db"), "1|a\n2|b\n");
   await sql("UPDATE notes SET body = 'by mistake'");
   assert.match(await run(cluster.replace(TIME, time)), /Rows changed per table: notes 2/);
-  assert.equal(await notes("my.db"), "1|a\n2|b\n");
+  assert.equal(await notes("app.db"), "1|a\n2|b\n");
   // Replace a chunk with a directory so that the restore fails. Unlike a resumable restore, it must leave no files.
   await run(`find store -name 000000 -exec rm {} ";" -exec mkdir {} ";"; if ${verify.trim()}; then exit 1; fi`);
-  assert.deepEqual(readdirSync(folder.file("my.db-marmot")).filter((name) => name.startsWith("check-")), []);
+  assert.deepEqual(readdirSync(folder.file("app.db-marmot")).filter((name) => name.startsWith("check-")), []);
 });

@@ -17,7 +17,7 @@ const SNAPSHOT_TIMEOUT_MS = 100_000;
 /** Defines a second connection that tries to write between a transaction's read and its write. */
 const READ_AND_WRITE = `
 import sqlite3
-other = sqlite3.connect("my.db", timeout=0, isolation_level=None)
+other = sqlite3.connect("app.db", timeout=0, isolation_level=None)
 other.execute("CREATE TABLE t(v)")
 def write_between():
     try:

@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { DatabaseSync } from "node:sqlite";
 import { waitUntil } from "../harness/cluster.ts";
-import { blocksOf, readDocument } from "../harness/documents.ts";
+import { blocksOf, matchesShown, readDocument, readSession } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
 
 const CLUSTER_FORMED_TIMEOUT_MS = 120_000;
@@ -38,7 +38,10 @@ test("three machines form a cluster with the guide's commands, and converge afte
   await using _secondNode = await joinMachine(second);
   await using _thirdNode = await joinMachine(third);
   await firstNode.waitFor("cluster formed", { timeoutMs: CLUSTER_FORMED_TIMEOUT_MS });
-  assert.equal((await second.run("marmot nodes app.db")).match(/^marmot-.* complete$/gm)?.length, 3);
+  const [example] = readSession("docs/guides/topologies.md", "Three machines");
+  assert.ok(example?.kind === "command");
+  const listed = await second.run(example.command);
+  assert.ok(matchesShown(listed, example.shown), listed);
 
   await first.disconnect();
   write(first, "1: alone");

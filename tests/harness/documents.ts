@@ -44,3 +44,45 @@ export function shellCommand(lines: readonly string[]): string[] {
   const marmot = marmotCommand().map((word) => `'${word}'`).join(" ");
   return ["bash", "-c", [`marmot() { ${marmot} "$@"; }`, "set -eo pipefail", ...lines].join("\n")];
 }
+
+/** A comment, or a command with the node that runs it and the output that the page shows. */
+export type SessionStep =
+  | { readonly kind: "comment"; readonly text: string }
+  | { readonly kind: "command"; readonly node: string; readonly command: string; readonly shown: string };
+
+/** Parses the `console` blocks under a heading, in which `a$ COMMAND` runs on node a. Throws if there are none. */
+export function readSession(name: string, heading: string): SessionStep[] {
+  const [, rest = ""] = readDocument(name).split(`## ${heading}\n`);
+  const lines = blocksOf(rest.split(/^##+ /m)[0]!, "console").flat();
+  if (lines.length === 0) throw new Error(`${name} has no console block under "${heading}"`);
+  return lines.join("\n").split(/\n(?=# |\w\$ )/).map((step) => {
+    const [, node, command = "", shown = ""] = /^(\w)\$ ([^\n]*)\n?(.*)$/s.exec(step) ?? [];
+    return node === undefined ? { kind: "comment", text: step.slice(2) } : { kind: "command", node, command, shown };
+  });
+}
+
+/** The parts of a command's output that differ between runs. */
+const VARYING = new RegExp(
+  [
+    /\d{4}-\d\d-\d\dT[\d:.]+Z/, // Times
+    /\b\d{8}t\d{9}z-\w+/, // Snapshot IDs
+    /\b[\da-f]{8}(?:[\da-f]{24})?\b(?:-[\w-]+)?/, // Node IDs, conflict IDs and positions
+    /(?:[\w.-]+:)?\/[\w./-]*\w/, // Locations and paths
+    /\b\d+(?:\.\d+){2,}(?::\d+)?/, // Versions and addresses
+    /[\d.]+ KB|(?<=process )\d+|(?<=cursor )(?<cursor>\d+) of \k<cursor>/,
+    /(?<=running +)\d+ +\d+(?= +complete)/, // A broker's streams
+  ].map(({ source }) => source).join("|"),
+  "g",
+);
+
+/** Returns the IDs, times, paths and sizes in a command's output, in order. */
+export function findVaryingParts(output: string): string[] {
+  return output.match(VARYING) ?? [];
+}
+
+/** Compares output with a page, ignoring its varying parts and column widths. A line `...` stands for any lines. */
+export function matchesShown(output: string, shown: string): boolean {
+  const mask = (text: string) => text.replace(VARYING, "*").replace(/ +/g, " ").trimEnd().split("\n");
+  const pattern = mask(shown).map((line) => line === "..." ? "(?:.*\n)*" : `${line.replace(/[^\w ]/g, "\\$&")}\n`);
+  return new RegExp(`^${pattern.join("")}$`).test(`${mask(output).join("\n")}\n`);
+}
