@@ -57,13 +57,15 @@ class Examples implements AsyncDisposable {
   }
 
   async #act(comment: string): Promise<void> {
-    await this.run("a", "marmot wait app.db");
     if (comment === "Stop Marmot on b.") {
       await this.run("a", "marmot wait app.db --nodes all");
+      const hasPolicy = async () => JSON.parse(await this.run("b", "marmot merge app.db --json")).adopted === true;
+      await waitUntil("b has adopted the merge policy", hasPolicy);
       await this.#running.get("b")!.stop();
       return;
     }
     assert.equal(comment, "Start Marmot on b.");
+    await this.run("a", "marmot wait app.db");
     await this.start("b", "--broker never");
     await this.run("b", "marmot wait app.db --nodes all");
   }

@@ -71,6 +71,7 @@ const VARYING = new RegExp(
     /\b\d+(?:\.\d+){2,}(?::\d+)?/, // Versions and addresses
     /[\d.]+ KB|(?<=process )\d+|(?<=cursor )(?<cursor>\d+) of \k<cursor>/,
     /(?<=running +)\d+ +\d+(?= +complete)/, // A broker's streams
+    /\d+ changes?(?= since)/, // A migration can log a row again
   ].map(({ source }) => source).join("|"),
   "g",
 );
