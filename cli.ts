@@ -7,7 +7,8 @@ import { parseArguments } from "./src/cli/parse.ts";
 import { EXIT, MarmotError } from "./src/core/errors.ts";
 
 async function main(): Promise<number> {
-  const { run, request, flags, json } = parseArguments(process.argv.slice(2));
+  const { run, request, flags, json, warnings } = parseArguments(process.argv.slice(2), process.env);
+  for (const warning of warnings) printError(warning);
   const result = await run(request, flags);
   if (!(Symbol.asyncIterator in result)) {
     printReport(result, json);

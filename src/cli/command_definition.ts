@@ -1,7 +1,19 @@
 /** Defines what an entry of the command table consists of. */
 import type { Command } from "commander";
 import type { Flags } from "../config/load.ts";
+import type { OptionKey } from "../config/options.ts";
+import { type SettingGroup, SETTINGS } from "./command_settings.ts";
 import type { Report } from "./commands/output.ts";
+
+/** The headings under which the help lists the commands, in order. */
+export const COMMAND_GROUPS = {
+  application: "Run an application",
+  nodes: "Add and remove nodes",
+  monitoring: "Monitor and check",
+  tables: "Choose how tables replicate",
+  backup: "Back up and restore",
+  other: "Other commands",
+} as const;
 
 /** An option of one command. Its flag is its key in kebab case, so `dryRun` is `--dry-run`. */
 export interface CommandOption<Value = unknown> {
@@ -36,10 +48,19 @@ export interface CommandLine<Options extends CommandOptions = CommandOptions> {
   readonly json: boolean;
   /** The parser's view of all commands and options. */
   readonly program: Command;
+  /**
+   * Warns about each of these options that was given as a flag.
+   * @param condition completes "it has no effect …"
+   */
+  ignore(condition: string, ...options: readonly (keyof Options | "force" | OptionKey | SettingGroup)[]): void;
 }
 
 export interface CommandDefinition<Options extends CommandOptions = CommandOptions, Request = unknown> {
+  /** At most 64 characters, so that the overview fits in 80 columns. */
   readonly description: string;
+  readonly group: keyof typeof COMMAND_GROUPS;
+  /** The configuration options that the command uses, besides the common ones. Any other flag causes a warning. */
+  readonly settings?: readonly SettingGroup[];
   /** The usage line after the command's name. Its lowercase words are completed by the shell. */
   readonly usage?: string;
   readonly options?: Options;
@@ -50,7 +71,8 @@ export interface CommandDefinition<Options extends CommandOptions = CommandOptio
    * path. An action may precede the database. A destination is a path, and is required unless --to is given.
    */
   readonly operand?: "optional" | "required" | "action" | "destination";
-  readonly acceptsForce?: true;
+  /** What --force does. Commands without it reject the flag. */
+  readonly force?: string;
   readonly acceptsTrailing?: true;
   /** The command reports nothing, so it rejects --json. */
   readonly withoutJson?: true;
@@ -63,6 +85,11 @@ export interface CommandDefinition<Options extends CommandOptions = CommandOptio
   parse?(line: CommandLine<Options>): Request;
   /** Returns the report to print, or a series of reports of which each replaces the previous one. */
   run(request: Request, flags: Flags): Promise<Report | AsyncIterable<Report>>;
+}
+
+/** Lists the configuration options that a command uses. */
+export function listSettings({ settings = [], withoutConfig }: CommandDefinition): readonly SettingGroup[] {
+  return withoutConfig ? [] : [SETTINGS.common, ...settings];
 }
 
 /** Checks the types of a definition's options, request and implementation against each other. */

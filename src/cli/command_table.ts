@@ -5,12 +5,14 @@
 import { EXIT } from "../core/errors.ts";
 import { quoteShellWord } from "../core/format.ts";
 import { type CommandDefinition, defineCommand, flag, list, value } from "./command_definition.ts";
+import { BROKER_SETTINGS, SETTINGS } from "./command_settings.ts";
 import { loadContext } from "./commands/context.ts";
 import { exclusiveOptionsError, usageError } from "./commands/usage_errors.ts";
 
 const SNAPSHOT_NOTES = `
-A snapshot contains the schema and rows of all replicated tables. A node started with --store takes one every hour by
-default and archives all changes in between. Without --store, commands use the store of the database's node.
+A snapshot contains the whole schema and the rows of all tables that the node's --include and --exclude allow, even of
+those that cannot be replicated. A node started with --store takes one every hour by default and archives the replicated
+changes in between. Without --store, commands use the store of the database's node.
 
 A cloned server cannot write to the original's store. If it replaces the original, take over with \`snapshot --force\`.
 
@@ -24,6 +26,8 @@ Examples:
 export const COMMANDS: Readonly<Record<string, CommandDefinition>> = {
   run: defineCommand({
     description: "run an application alongside the node",
+    group: "application",
+    settings: [SETTINGS.all],
     usage: "--db-path FILE [options] -- COMMAND",
     options: {
       once: flag("if several nodes use --once at the same time, run the command on only one; for migrations"),
@@ -57,7 +61,8 @@ Examples:
   }),
 
   lock: defineCommand({
-    description: "run a command while no other node writes, or on one node at a time",
+    description: "run a command while no other node writes, or on only one node",
+    group: "application",
     usage: "--db-path FILE [options] -- COMMAND",
     options: { name: value("NAME", "hold the lock with this name instead of the write lease; does not block writers") },
     notes: `
@@ -80,8 +85,170 @@ Examples:
     run: async (request, flags) => (await import("./commands/lock.ts")).lock(await loadContext(flags), request),
   }),
 
+  wait: defineCommand({
+    description: "wait until local writes have reached the cluster",
+    group: "application",
+    settings: BROKER_SETTINGS,
+    usage: "--db-path FILE [options] [POSITION]",
+    options: {
+      nodes: value("all", "wait until all nodes have applied the writes"),
+      timeout: value("DURATION", "maximum time to wait (default: 30s)"),
+    },
+    notes: `
+Prints the node's position once its writes have reached the cluster. Pass that position on another node to wait until
+that node has applied those writes. The exit code is ${EXIT.failure} on timeout.
+
+Examples:
+  position=$(marmot wait --db-path my.db)          after a write
+  marmot wait --db-path other.db "$position"       before reading it on another node
+  marmot wait --db-path my.db --nodes all          wait until every node has applied it
+`,
+    operand: "optional",
+    parse({ options, operand: position, ignore }) {
+      if (options.nodes === undefined) ignore("without --nodes", ...BROKER_SETTINGS);
+      return { ...options, position };
+    },
+    run: async (request, flags) => (await import("./commands/wait.ts")).wait(await loadContext(flags), request),
+  }),
+
+  invite: defineCommand({
+    description: "print an invitation that lets another node join",
+    group: "nodes",
+    settings: [SETTINGS.gateway, SETTINGS.checks, ...BROKER_SETTINGS],
+    options: {
+      uses: value("N", "number of nodes that may use the invitation (default: 1)"),
+      expires: value("DURATION", "how long the invitation is valid (default: 1h)"),
+      address: value("HOST:PORT", "address at which the new node can reach this machine"),
+      list: flag("list the active invitations of the cluster"),
+      revoke: value("ID", "revoke an invitation"),
+    },
+    notes: `
+Create invitations on a node that runs the embedded broker. Traffic to and from invited nodes is encrypted.
+
+Examples:
+  marmot invite --db-path my.db > invitation     on this machine; then copy the file to the new one
+  marmot --db-path my.db --join invitation       on the new machine: download the database and start replicating
+  marmot invite --db-path my.db --list           on any node: show the IDs for --revoke
+`,
+    parse({ options, options: { list, revoke, ...settings }, ignore }) {
+      if (list || revoke !== undefined) ignore("with --list or --revoke", SETTINGS.gateway, SETTINGS.checks);
+      else if (settings.address !== undefined) ignore("with --address", "advertiseAddr");
+      const [first, second] = listGiven({ list, revoke, ...settings });
+      if ((list || revoke !== undefined) && second !== undefined) {
+        throw exclusiveOptionsError(`--${first}`, `--${second}`);
+      }
+      return options;
+    },
+    async run({ list, revoke, ...request }, flags) {
+      const context = await loadContext(flags);
+      if (!list && revoke === undefined) return (await import("./commands/invite.ts")).invite(context, request);
+      const { listInvitations, revokeInvitation } = await import("./commands/invitations.ts");
+      return revoke === undefined ? listInvitations(context) : revokeInvitation(context, revoke);
+    },
+  }),
+
+  clone: defineCommand({
+    description: "copy this database for use by another node",
+    group: "nodes",
+    settings: BROKER_SETTINGS,
+    usage: "--db-path FILE --to FILE [options]",
+    options: { to: value("FILE", "path of the new database") },
+    notes: `
+Example:
+  marmot clone --db-path my.db --to other.db
+`,
+    operand: "destination",
+    parse({ options, operand }) {
+      const to = options.to ?? operand;
+      if (!to) throw usageError("Cannot clone: no destination. Use --to FILE.");
+      return { to };
+    },
+    run: async ({ to }, flags) => (await import("./commands/clone.ts")).clone(await loadContext(flags), to),
+  }),
+
+  "join-command": defineCommand({
+    description: "print the commands that add a node without an invitation",
+    group: "nodes",
+    settings: [SETTINGS.connection, SETTINGS.shared],
+    async run(_, flags) {
+      const { effective, dbPath } = await loadContext(flags);
+      const { commands, notes } = (await import("../app/join_info.ts")).joinCommand(effective, dbPath);
+      return { text: commands, json: { commands: commands.split("\n"), notes }, notes };
+    },
+  }),
+
+  nodes: defineCommand({
+    description: "list the cluster's nodes and their status",
+    group: "nodes",
+    settings: BROKER_SETTINGS,
+    run: async (_, flags) => (await import("./commands/nodes.ts")).nodes(await loadContext(flags)),
+  }),
+
+  forget: defineCommand({
+    description: "permanently remove a node from the cluster",
+    group: "nodes",
+    settings: BROKER_SETTINGS,
+    usage: "NODE --db-path FILE [options]",
+    notes: `
+Run it on any other node. It revokes the node's key and the invitation that the node used, and waits for the running
+gateways to confirm. To forget a node that has run one of the cluster's brokers, run \`marmot cluster shrink\` first.
+`,
+    operand: "required",
+    force: "forget the node despite its unpublished changes, a shared key or its knowledge of the broker secret",
+    parse({ operand: node, force }) {
+      if (node !== undefined) return { node, force };
+      throw usageError("Cannot forget a node: none was specified. Run `marmot nodes` to list them.");
+    },
+    run: async ({ node, force }, flags) =>
+      (await import("./commands/forget.ts")).forget(await loadContext(flags), node, force),
+  }),
+
+  cluster: defineCommand({
+    description: "shrink, grow or take over the broker cluster",
+    group: "nodes",
+    settings: BROKER_SETTINGS,
+    usage: "shrink|grow|take-over --db-path FILE [options]",
+    options: { brokers: value("3|5", "with grow: number of brokers") },
+    notes: `
+Examples:
+  marmot cluster shrink my.db       scale down to a single broker on the first node; applications keep running
+  marmot cluster grow my.db         scale up to three brokers; --brokers 5 survives the loss of two machines
+  marmot cluster take-over my.db    continue with only this node's broker after the others are permanently lost;
+                                    stop Marmot on this node first and restart it afterwards
+`,
+    operand: "action",
+    force: "with take-over: confirm that the other brokers are permanently lost; may lose data",
+    parse({ options: { brokers }, operand: action, force, ignore }) {
+      if (action === "take-over") ignore("with take-over", ...BROKER_SETTINGS);
+      if (brokers !== undefined && action !== "grow") {
+        throw usageError("Cannot use --brokers here: it applies only to `marmot cluster grow`.");
+      }
+      if (force && action !== "take-over") {
+        throw usageError(
+          "Cannot use --force here: the only cluster action that accepts it is `marmot cluster take-over`.",
+        );
+      }
+      if (isOneOf(action, ["shrink", "grow", "take-over"])) return { action, force, brokers };
+      throw usageError(
+        "Cannot change the cluster: missing or unknown action. Use `marmot cluster shrink`, `grow` or `take-over`.",
+      );
+    },
+    run: async (request, flags) => (await import("./commands/cluster.ts")).cluster(await loadContext(flags), request),
+  }),
+
+  cleanup: defineCommand({
+    description: "remove everything Marmot added to the database",
+    group: "nodes",
+    force: "also discard pending changes, which the other nodes will never receive",
+    options: { keepSettings: flag("keep the cluster's settings for a new cluster that starts on this database") },
+    parse: ({ force, options }) => ({ force, ...options }),
+    run: async (request, flags) => (await import("./commands/cleanup.ts")).cleanup(await loadContext(flags), request),
+  }),
+
   status: defineCommand({
     description: "show the node, its shards, pending changes and active problems",
+    group: "monitoring",
+    settings: [SETTINGS.checks],
     options: {
       check: flag("report only whether the node is replicating, for monitoring"),
       probe: value("startup|readiness|liveness", "report only a container probe"),
@@ -99,7 +266,9 @@ passes once changes are captured, readiness while the node and its shards are no
 Example:
   marmot status --db-path my.db --check || notify-the-admin
 `,
-    parse({ options: { check, probe, watch } }) {
+    parse({ options: { check, probe, watch }, ignore }) {
+      if (check) ignore("with --check", "watch", SETTINGS.checks);
+      if (probe !== undefined) ignore("with --probe", SETTINGS.checks);
       if (probe !== undefined && (check || watch)) {
         throw usageError("Cannot use --probe with --check or --watch. Use only one of them.");
       }
@@ -116,82 +285,15 @@ Example:
     },
   }),
 
-  wait: defineCommand({
-    description: "wait until local writes have reached the cluster",
-    usage: "--db-path FILE [options] [POSITION]",
-    options: {
-      nodes: value("all", "wait until all nodes have applied the writes"),
-      timeout: value("DURATION", "maximum time to wait (default: 30s)"),
-    },
-    notes: `
-Prints the node's position once its writes have reached the cluster. Pass that position on another node to wait until
-that node has applied those writes. The exit code is ${EXIT.failure} on timeout.
-
-Examples:
-  position=$(marmot wait --db-path my.db)          after a write
-  marmot wait --db-path other.db "$position"       before reading it on another node
-  marmot wait --db-path my.db --nodes all          wait until every node has applied it
-`,
-    operand: "optional",
-    parse: ({ options, operand: position }) => ({ ...options, position }),
-    run: async (request, flags) => (await import("./commands/wait.ts")).wait(await loadContext(flags), request),
-  }),
-
-  diagnose: defineCommand({
-    description: "write a diagnostics file for a bug report, without rows or secrets",
-    options: { to: value("FILE", "output file (default: marmot-diagnosis.json)") },
-    parse: ({ options }) => options,
-    run: async ({ to }, flags) => (await import("./commands/diagnose.ts")).diagnose(await loadContext(flags), to),
-  }),
-
-  config: defineCommand({
-    description: "print the effective configuration as TOML, without secrets",
-    usage: "[options]",
-    options: { template: flag("print a configuration template with every option instead") },
-    parse({ options, json }) {
-      if (json && options.template) throw usageError("Cannot use --json with --template: the template is TOML.");
-      return options;
-    },
-    async run({ template }, flags) {
-      const { describeConfig, printConfig, printTemplate } = await import("../config/print.ts");
-      if (template) return { text: printTemplate(), json: {} };
-      const { effective } = await loadContext(flags);
-      return { text: printConfig(effective), json: describeConfig(effective) };
-    },
-  }),
-
-  "join-command": defineCommand({
-    description: "print the commands that add another node",
-    async run(_, flags) {
-      const { effective, dbPath } = await loadContext(flags);
-      const { commands, notes } = (await import("../app/join_info.ts")).joinCommand(effective, dbPath);
-      return { text: commands, json: { commands: commands.split("\n"), notes }, notes };
-    },
-  }),
-
-  clone: defineCommand({
-    description: "copy this database for use by another node",
-    usage: "--db-path FILE --to FILE [options]",
-    options: { to: value("FILE", "path of the new database") },
-    notes: `
-Example:
-  marmot clone --db-path my.db --to other.db
-`,
-    operand: "destination",
-    parse({ options, operand }) {
-      const to = options.to ?? operand;
-      if (!to) throw usageError("Cannot clone: no destination. Use --to FILE.");
-      return { to };
-    },
-    run: async ({ to }, flags) => (await import("./commands/clone.ts")).clone(await loadContext(flags), to),
-  }),
-
   doctor: defineCommand({
     description: "check a database or node for problems that can lose data",
+    group: "monitoring",
+    settings: [SETTINGS.checks],
     options: { fix: flag("apply the safe remedies first") },
     notes: `
-Works on a running node and on a database that Marmot has never used. For the latter, pass the options that you will
-start Marmot with, such as --exclude. The exit code is ${EXIT.failure} if there are errors; warnings do not affect it.
+Works on a running node and on a database that Marmot has never used. For the latter, pass the --include, --exclude,
+--rowid-tables, --wal, --store and --proxy options that you will start Marmot with. The exit code is ${EXIT.failure} if there are
+errors; warnings do not affect it.
 
 Without --fix, the database is not changed. --fix adds AUTOINCREMENT wherever IDs can collide, and makes all nodes do
 so for future and rebuilt tables. Applications can keep running.
@@ -204,23 +306,9 @@ Examples:
     run: async (request, flags) => (await import("./commands/doctor.ts")).doctor(await loadContext(flags), request),
   }),
 
-  ids: defineCommand({
-    description: "show how each table generates IDs and whether they can collide across nodes",
-    options: {
-      autoincrement: value("TABLE", "add AUTOINCREMENT to this table so that each node generates distinct IDs"),
-      manual: flag("stop adding AUTOINCREMENT to new and rebuilt tables, which `doctor --fix` turns on"),
-      revert: value("TABLE", "remove AUTOINCREMENT from this table on all nodes, and do not add it again"),
-    },
-    parse({ options }) {
-      const [first, second] = (["autoincrement", "manual", "revert"] as const).filter((name) => options[name]);
-      if (second === undefined) return options;
-      throw usageError(`Cannot use --${first} with --${second}. Run them as separate commands.`);
-    },
-    run: async (request, flags) => (await import("./commands/ids.ts")).ids(await loadContext(flags), request),
-  }),
-
   conflicts: defineCommand({
-    description: "list, restore or dismiss changes that lost a conflict with another node",
+    description: "list, restore or dismiss changes that lost a conflict",
+    group: "monitoring",
     options: {
       table: value("TABLE", "show only this table"),
       since: value("TIME", "show only conflicts since a time (UTC) or an age such as 2h"),
@@ -236,7 +324,10 @@ Examples:
   marmot conflicts my.db --restore 3f2a91c0-notes-17    write the losing row back
   marmot conflicts my.db --dismiss all --table notes    accept all outcomes in one table
 `,
-    parse({ options }) {
+    parse({ options, ignore }) {
+      if (options.restore.length > 0) ignore("with --restore", "table", "since", "all");
+      else if (options.dismiss.includes("all")) ignore("with --dismiss", "all");
+      else if (options.dismiss.length > 0) ignore("when --dismiss names a conflict", "table", "since", "all");
       if (options.restore.length === 0 || options.dismiss.length === 0) return options;
       throw usageError("Cannot use --restore with --dismiss. Run them as separate commands.");
     },
@@ -244,30 +335,62 @@ Examples:
       (await import("./commands/conflicts.ts")).conflicts(await loadContext(flags), request),
   }),
 
-  nodes: defineCommand({
-    description: "list the cluster's nodes and their status",
-    run: async (_, flags) => (await import("./commands/nodes.ts")).nodes(await loadContext(flags)),
+  verify: defineCommand({
+    description: "compare all tables across the nodes, or test the backup",
+    group: "monitoring",
+    settings: [...BROKER_SETTINGS, SETTINGS.store],
+    options: {
+      table: value("TABLE", "compare only this table"),
+      repair: flag("replace differing rows on all nodes with the rows of one node"),
+      from: value("NODE", "with --repair: the node that has the correct rows"),
+      restore: flag("test that the backup can restore a newly written row"),
+    },
+    notes: `
+Applications can keep running. The exit code is 0 if all nodes respond and have the same rows. Changes that are in
+flight or waiting for a migration do not count as differences. Identify a node by a prefix of its ID or by the location
+that \`marmot nodes\` shows. Rows with a foreign key to a missing row are reported, but do not affect the exit code.
+
+With --restore, the command tests the backup instead. The exit code is ${EXIT.failure} if a trial restore lacks a newly written test
+row or has stale tables. \`marmot status\` shows when each check last ran.
+
+Examples:
+  marmot verify --db-path my.db
+  marmot verify --db-path my.db --repair --from 3f2a91c0
+  marmot verify --restore --db-path my.db --store /mnt/backup/my
+`,
+    parse({ options, ignore }) {
+      if (options.restore) ignore("with --restore", ...BROKER_SETTINGS);
+      else ignore("without --restore", SETTINGS.store);
+      if (options.restore && listGiven(options).length > 1) {
+        throw usageError(
+          "Cannot use --restore with --table, --repair or --from: it tests the backup and does not compare tables.",
+        );
+      }
+      if (options.repair === (options.from !== undefined)) return options;
+      throw usageError(
+        "Cannot repair: --repair and --from NODE must be used together. Run `marmot nodes` to list the nodes.",
+      );
+    },
+    async run(request, flags) {
+      const context = await loadContext(flags);
+      if (request.restore) return (await import("./commands/verify_restore.ts")).verifyRestore(context);
+      return (await import("./commands/verify.ts")).verify(context, request);
+    },
   }),
 
-  forget: defineCommand({
-    description: "permanently remove a node from the cluster",
-    usage: "NODE --db-path FILE [options]",
-    notes: `
-Run it on any other node. It revokes the node's key and the invitation that the node used, and waits for the running
-gateways to confirm. To forget a node that has run one of the cluster's brokers, run \`marmot cluster shrink\` first.
-`,
-    operand: "required",
-    acceptsForce: true,
-    parse({ operand: node, force }) {
-      if (node !== undefined) return { node, force };
-      throw usageError("Cannot forget a node: none was specified. Run `marmot nodes` to list them.");
-    },
-    run: async ({ node, force }, flags) =>
-      (await import("./commands/forget.ts")).forget(await loadContext(flags), node, force),
+  diagnose: defineCommand({
+    description: "write a file for a bug report, without rows or secrets",
+    group: "monitoring",
+    settings: [SETTINGS.all],
+    options: { to: value("FILE", "output file (default: marmot-diagnosis.json)") },
+    parse: ({ options }) => options,
+    run: async ({ to }, flags) => (await import("./commands/diagnose.ts")).diagnose(await loadContext(flags), to),
   }),
 
   schema: defineCommand({
     description: "compare the nodes' schemas or set the schema mode",
+    group: "tables",
+    settings: BROKER_SETTINGS,
     usage: "--db-path FILE [options] [replicated|local]",
     options: {
       drop: value("TABLE", "drop a table on all nodes after one node has dropped it"),
@@ -294,28 +417,10 @@ Examples:
     run: async (request, flags) => (await import("./commands/schema.ts")).schema(await loadContext(flags), request),
   }),
 
-  keyless: defineCommand({
-    description: "list the tables without a primary key, or start replicating them",
-    usage: "--db-path FILE [options] [replicate]",
-    notes: `
-New clusters replicate tables without a primary key. In a cluster created by an older version, \`replicate\` turns this
-on permanently: every node publishes its rows, and each table becomes the union of all nodes' rows.
-
-Examples:
-  marmot keyless my.db                 show the setting, and what identifies the rows of each table
-  marmot keyless my.db replicate       replicate these tables on all nodes
-`,
-    operand: "optional",
-    parse({ operand }) {
-      if (operand === undefined || operand === "replicate") return { replicate: operand !== undefined };
-      throw usageError(`Unknown action ${JSON.stringify(operand)}: use \`marmot keyless replicate\`.`);
-    },
-    run: async ({ replicate }, flags) =>
-      (await import("./commands/keyless.ts")).keyless(await loadContext(flags), replicate),
-  }),
-
   merge: defineCommand({
     description: "show or set how concurrent updates are merged",
+    group: "tables",
+    settings: BROKER_SETTINGS,
     usage: "--db-path FILE [options] [TABLE]",
     options: {
       by: value("column|row", "merge by column or by row, in the table or in the whole cluster"),
@@ -349,87 +454,50 @@ Examples:
     run: async (request, flags) => (await import("./commands/merge.ts")).merge(await loadContext(flags), request),
   }),
 
-  cluster: defineCommand({
-    description: "shrink, grow or take over the broker cluster",
-    usage: "shrink|grow|take-over --db-path FILE [options]",
-    options: { brokers: value("3|5", "with grow: number of brokers") },
-    notes: `
-Examples:
-  marmot cluster shrink my.db       scale down to a single broker on the first node; applications keep running
-  marmot cluster grow my.db         scale up to three brokers; --brokers 5 survives the loss of two machines
-  marmot cluster take-over my.db    continue with only this node's broker after the others are permanently lost;
-                                    stop Marmot on this node first and restart it afterwards
-`,
-    operand: "action",
-    acceptsForce: true,
-    parse({ options: { brokers }, operand: action, force }) {
-      if (brokers !== undefined && action !== "grow") {
-        throw usageError("Cannot use --brokers here: it applies only to `marmot cluster grow`.");
-      }
-      if (force && action !== "take-over") {
-        throw usageError(
-          "Cannot use --force here: the only cluster action that accepts it is `marmot cluster take-over`.",
-        );
-      }
-      if (isOneOf(action, ["shrink", "grow", "take-over"])) return { action, force, brokers };
-      throw usageError(
-        "Cannot change the cluster: missing or unknown action. Use `marmot cluster shrink`, `grow` or `take-over`.",
-      );
-    },
-    run: async (request, flags) => (await import("./commands/cluster.ts")).cluster(await loadContext(flags), request),
-  }),
-
-  cleanup: defineCommand({
-    description: "remove everything Marmot added to the database",
-    acceptsForce: true,
-    options: { keepSettings: flag("keep the cluster's settings for a new cluster that starts on this database") },
-    parse: ({ force, options }) => ({ force, ...options }),
-    run: async (request, flags) => (await import("./commands/cleanup.ts")).cleanup(await loadContext(flags), request),
-  }),
-
-  version: defineCommand({
-    description: "show the versions of Marmot, the runtime, SQLite and nats-server",
-    usage: "[options]",
-    withoutConfig: true,
-    run: async () => (await import("./commands/version.ts")).reportVersions(),
-  }),
-
-  invite: defineCommand({
-    description: "print an invitation that lets a node on another machine join",
+  ids: defineCommand({
+    description: "show whether each table's IDs can collide across nodes",
+    group: "tables",
     options: {
-      uses: value("N", "number of nodes that may use the invitation (default: 1)"),
-      expires: value("DURATION", "how long the invitation is valid (default: 1h)"),
-      address: value("HOST:PORT", "address at which the new node can reach this machine"),
-      list: flag("list the active invitations of the cluster"),
-      revoke: value("ID", "revoke an invitation"),
+      autoincrement: value("TABLE", "add AUTOINCREMENT to this table so that each node generates distinct IDs"),
+      manual: flag("stop adding AUTOINCREMENT to new and rebuilt tables, which `doctor --fix` turns on"),
+      revert: value("TABLE", "remove AUTOINCREMENT from this table on all nodes, and do not add it again"),
     },
+    parse({ options }) {
+      const [first, second] = (["autoincrement", "manual", "revert"] as const).filter((name) => options[name]);
+      if (second === undefined) return options;
+      throw usageError(`Cannot use --${first} with --${second}. Run them as separate commands.`);
+    },
+    run: async (request, flags) => (await import("./commands/ids.ts")).ids(await loadContext(flags), request),
+  }),
+
+  keyless: defineCommand({
+    description: "list tables without a primary key, or start replicating them",
+    group: "tables",
+    settings: [...BROKER_SETTINGS, SETTINGS.filter],
+    usage: "--db-path FILE [options] [replicate]",
     notes: `
-Create invitations on a node that runs the embedded broker. Traffic to and from invited nodes is encrypted.
+New clusters replicate tables without a primary key. In a cluster created by an older version, \`replicate\` turns this
+on permanently: every node publishes its rows, and each table becomes the union of all nodes' rows.
 
 Examples:
-  marmot invite --db-path my.db > invitation     on this machine; then copy the file to the new one
-  marmot --db-path my.db --join invitation       on the new machine: download the database and start replicating
-  marmot invite --db-path my.db --list           on any node: show the IDs for --revoke
+  marmot keyless my.db                 show the setting, and what identifies the rows of each table
+  marmot keyless my.db replicate       replicate these tables on all nodes
 `,
-    parse({ options, options: { list, revoke, ...settings } }) {
-      const [first, second] = listGiven({ list, revoke, ...settings });
-      if ((list || revoke !== undefined) && second !== undefined) {
-        throw exclusiveOptionsError(`--${first}`, `--${second}`);
-      }
-      return options;
+    operand: "optional",
+    parse({ operand }) {
+      if (operand === undefined || operand === "replicate") return { replicate: operand !== undefined };
+      throw usageError(`Unknown action ${JSON.stringify(operand)}: use \`marmot keyless replicate\`.`);
     },
-    async run({ list, revoke, ...request }, flags) {
-      const context = await loadContext(flags);
-      if (!list && revoke === undefined) return (await import("./commands/invite.ts")).invite(context, request);
-      const { listInvitations, revokeInvitation } = await import("./commands/invitations.ts");
-      return revoke === undefined ? listInvitations(context) : revokeInvitation(context, revoke);
-    },
+    run: async ({ replicate }, flags) =>
+      (await import("./commands/keyless.ts")).keyless(await loadContext(flags), replicate),
   }),
 
   snapshot: defineCommand({
     description: "take a snapshot now",
+    group: "backup",
+    settings: [SETTINGS.store, ...BROKER_SETTINGS],
     notes: SNAPSHOT_NOTES,
-    acceptsForce: true,
+    force: "take over a store that another copy of the cluster writes to",
     parse: ({ force }) => ({ force }),
     run: async ({ force }, flags) =>
       (await import("./commands/snapshots.ts")).snapshot(await loadContext(flags), force),
@@ -437,52 +505,17 @@ Examples:
 
   snapshots: defineCommand({
     description: "list the snapshots in a store or on the broker",
+    group: "backup",
+    settings: [SETTINGS.store, ...BROKER_SETTINGS],
     usage: "[--store STORE] [--db-path FILE] [options]",
     notes: SNAPSHOT_NOTES,
     run: async (_, flags) => (await import("./commands/snapshots.ts")).snapshots(await loadContext(flags)),
   }),
 
-  verify: defineCommand({
-    description: "compare all tables across the nodes",
-    options: {
-      table: value("TABLE", "compare only this table"),
-      repair: flag("replace differing rows on all nodes with the rows of one node"),
-      from: value("NODE", "with --repair: the node that has the correct rows"),
-      restore: flag("test that the backup can restore a newly written row"),
-    },
-    notes: `
-Applications can keep running. The exit code is 0 if all nodes respond and have the same rows. Changes that are in
-flight or waiting for a migration do not count as differences. Identify a node by a prefix of its ID or by the location
-that \`marmot nodes\` shows. Rows with a foreign key to a missing row are reported, but do not affect the exit code.
-
-With --restore, the command tests the backup instead. The exit code is ${EXIT.failure} if a trial restore lacks a newly written test
-row or has stale tables. \`marmot status\` shows when each check last ran.
-
-Examples:
-  marmot verify --db-path my.db
-  marmot verify --db-path my.db --repair --from 3f2a91c0
-  marmot verify --restore --db-path my.db --store /mnt/backup/my
-`,
-    parse({ options }) {
-      if (options.restore && listGiven(options).length > 1) {
-        throw usageError(
-          "Cannot use --restore with --table, --repair or --from: it tests the backup and does not compare tables.",
-        );
-      }
-      if (options.repair === (options.from !== undefined)) return options;
-      throw usageError(
-        "Cannot repair: --repair and --from NODE must be used together. Run `marmot nodes` to list the nodes.",
-      );
-    },
-    async run(request, flags) {
-      const context = await loadContext(flags);
-      if (request.restore) return (await import("./commands/verify_restore.ts")).verifyRestore(context);
-      return (await import("./commands/verify.ts")).verify(context, request);
-    },
-  }),
-
   restore: defineCommand({
     description: "restore a database from a backup",
+    group: "backup",
+    settings: [SETTINGS.store, ...BROKER_SETTINGS],
     usage: "[--store STORE] [--db-path FILE] --to FILE|--cluster|--list [options]",
     options: {
       to: value("FILE", "path of the restored database"),
@@ -506,9 +539,14 @@ Examples:
   marmot restore --store /mnt/backup/my --list                                    list the recovery points
   marmot restore --store /mnt/backup/my --at 2h --cluster --db-path my.db         roll back the running cluster
 `,
-    acceptsForce: true,
-    parse({ options: { table: tables, ...options }, force }) {
+    force: "replace the file at --to if it exists",
+    parse({ options: { table: tables, ...options }, force, ignore }) {
       const { to, at, snapshot, list, cluster, clusterId } = options;
+      if (list) {
+        ignore("with --list", "to", "at", "snapshot", "clusterId", "cluster", "table", "dryRun", "force");
+        ignore("with --list", ...BROKER_SETTINGS);
+      } else if (cluster) ignore("with --cluster", "force");
+      else ignore("without --cluster", ...BROKER_SETTINGS);
       if (at !== undefined && snapshot !== undefined) throw exclusiveOptionsError("--at", "--snapshot");
       if (cluster && to !== undefined) throw exclusiveOptionsError("--to", "--cluster");
       if (cluster && clusterId !== undefined) {
@@ -528,8 +566,28 @@ Examples:
     },
   }),
 
+  config: defineCommand({
+    description: "print the effective configuration as TOML, without secrets",
+    group: "other",
+    settings: [SETTINGS.all],
+    usage: "[options]",
+    options: { template: flag("print a configuration template with every option instead") },
+    parse({ options, json, ignore }) {
+      if (options.template) ignore("with --template", SETTINGS.all);
+      if (json && options.template) throw usageError("Cannot use --json with --template: the template is TOML.");
+      return options;
+    },
+    async run({ template }, flags) {
+      const { describeConfig, printConfig, printTemplate } = await import("../config/print.ts");
+      if (template) return { text: printTemplate(), json: {} };
+      const { effective } = await loadContext(flags);
+      return { text: printConfig(effective), json: describeConfig(effective) };
+    },
+  }),
+
   completion: defineCommand({
     description: "print a shell completion script",
+    group: "other",
     usage: "bash|zsh|fish",
     notes: `
 The script asks Marmot for the commands, flags and values, so it remains correct after an upgrade.
@@ -548,6 +606,14 @@ Examples:
       throw usageError("Cannot print a completion script: missing or unknown shell. Specify one of bash, zsh, fish.");
     },
     run: async (request) => ({ text: (await import("./commands/completion.ts")).completion(request), json: {} }),
+  }),
+
+  version: defineCommand({
+    description: "show the versions of Marmot, its runtime, SQLite and NATS",
+    group: "other",
+    usage: "[options]",
+    withoutConfig: true,
+    run: async () => (await import("./commands/version.ts")).reportVersions(),
   }),
 };
 

@@ -1,5 +1,8 @@
 /** Contains the help text that belongs to no single command. */
+import { OPTIONS } from "../config/options.ts";
 import { EXIT } from "../core/errors.ts";
+import { COMMAND_GROUPS, type CommandDefinition } from "./command_definition.ts";
+import { type SettingGroup, SETTINGS } from "./command_settings.ts";
 
 export const USAGE = "--db-path FILE [options]\n       marmot COMMAND --db-path FILE [options]";
 
@@ -8,31 +11,46 @@ export const DEFAULT_COMMAND_USAGE = "--db-path FILE [options]";
 export const DESCRIPTION = "Replicates an SQLite database between nodes that all read and write their own file.\n" +
   "Runs alongside the application until it receives SIGTERM or Ctrl-C.";
 
-/** The output of `marmot --help`, which must fit on one screen. `--help --all` shows everything. */
-export const SHORT_HELP = `Usage: marmot ${USAGE}
+/** Starting a node needs no command, so these lines are not in the command table. */
+const START_HELP = `Start a node:
+  marmot my.db                      replicate until Ctrl-C; --create creates it
+  marmot my.db --join INVITATION    join the cluster that issued the invitation`;
 
-${DESCRIPTION.split("\n")[0]}
+const HELP_COLUMNS = 80;
 
-  marmot doctor my.db                find what can lose data; also \`ids\`, \`keyless\`
-  marmot my.db                       replicate until Ctrl-C; --create creates it
-  marmot run my.db -- COMMAND        replicate and run an application
-  marmot lock my.db -- COMMAND       run a command while no other node writes
-  marmot invite my.db                print an invitation for another machine
-  marmot new.db --join INVITATION    join a cluster with that invitation
-  marmot clone my.db other.db        create the database for another local node
-  marmot join-command my.db          print the commands that start another node
-  marmot status my.db                show replication status and active problems
-  marmot nodes my.db                 list nodes; also \`forget\`, \`schema\`, \`cluster\`
-  marmot wait my.db                  wait until local writes reach the cluster
-  marmot conflicts my.db             list changes that lost a conflict; also \`merge\`
-  marmot snapshot my.db --store DIR  back up; also \`snapshots\`, \`restore\`, \`verify\`
-  marmot config                      print the configuration; also \`completion\`
-  marmot diagnose my.db              write a diagnostics file for a bug report
-  marmot cleanup my.db               remove Marmot's triggers and tables
+/** Returns the output of `marmot --help`. `--help --all` also shows the options. */
+export function formatOverview(commands: Readonly<Record<string, CommandDefinition>>): string {
+  const width = Math.max(...Object.keys(commands).map(({ length }) => length));
+  const groups = Object.entries(COMMAND_GROUPS).map(([id, heading]) => {
+    const members = Object.entries(commands).filter(([, { group }]) => group === id);
+    return [`${heading}:`, ...members.map(([name, { description }]) => `  ${name.padEnd(width)}  ${description}`)];
+  });
+  return `Usage: marmot ${USAGE}
 
-marmot --help --all                  show all options and the exit codes
-marmot COMMAND --help                show help for a command
+Replicates an SQLite database between nodes that all read and write it.
+
+${START_HELP}
+
+${groups.map((lines) => lines.join("\n")).join("\n\n")}
+
+marmot COMMAND --help    show a command's options and examples
+marmot --help --all      show all options and the exit codes
 `;
+}
+
+/** Lists the flags of the configuration options in these groups. */
+export function listSettingFlags(groups: readonly SettingGroup[]): string[] {
+  return OPTIONS.filter(({ key, noFlag }) => !noFlag && groups.some(({ keys }) => keys.includes(key)))
+    .map(({ flag }) => `--${flag}`);
+}
+
+/** Returns the part of a command's help that says which configuration options it uses. */
+export function formatSettingsHelp(groups: readonly SettingGroup[]): string {
+  if (groups.length === 0) return "";
+  if (groups.includes(SETTINGS.all)) return "\nAll options of `marmot --help --all` also apply to this command.\n";
+  const lines = listSettingFlags(groups).join(" ").match(new RegExp(`\\S.{0,${HELP_COLUMNS - 3}}(?= |$)`, "g"))!;
+  return `\nThese options of \`marmot --help --all\` also apply:\n  ${lines.join("\n  ")}\n`;
+}
 
 export const EXIT_DESCRIPTIONS: Readonly<Record<keyof typeof EXIT, string>> = {
   ok: "success, or stopped on request",
@@ -70,8 +88,4 @@ Examples:
 
 Exit codes:
 ${exitCodes}
-`;
-
-export const COMMAND_HELP = `
-The options listed by \`marmot --help --all\` also apply to this command.
 `;

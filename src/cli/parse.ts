@@ -3,7 +3,8 @@ import { Command, CommanderError, Option, type OptionValues } from "commander";
 import { type ConfigOption, OPTIONS } from "../config/options.ts";
 import type { Flags } from "../config/load.ts";
 import { quoteShellWord } from "../core/format.ts";
-import type { CommandDefinition } from "./command_definition.ts";
+import { COMMAND_GROUPS, type CommandDefinition, type CommandLine, listSettings } from "./command_definition.ts";
+import { describeUnusedFlags } from "./command_settings.ts";
 import { COMMANDS } from "./command_table.ts";
 import {
   missingValueError,
@@ -11,7 +12,7 @@ import {
   unexpectedArgumentError,
   usageError,
 } from "./commands/usage_errors.ts";
-import { COMMAND_HELP, DEFAULT_COMMAND_USAGE, DESCRIPTION, PROGRAM_HELP, SHORT_HELP, USAGE } from "./help.ts";
+import { DEFAULT_COMMAND_USAGE, DESCRIPTION, formatOverview, formatSettingsHelp, PROGRAM_HELP, USAGE } from "./help.ts";
 
 /** A valid command line. */
 export interface Invocation {
@@ -22,7 +23,11 @@ export interface Invocation {
   readonly request: unknown;
   readonly json: boolean;
   readonly run: CommandDefinition["run"];
+  /** One line for each flag that the command ignores. */
+  readonly warnings: readonly string[];
 }
+
+type Variables = Readonly<Record<string, string | undefined>>;
 
 /** For these options the last value wins, because existing command lines may rely on that behavior of version 0.1. */
 const LAST_VALUE_WINS: ReadonlySet<string | undefined> = new Set([
@@ -54,7 +59,7 @@ const LAST_VALUE_WINS: ReadonlySet<string | undefined> = new Set([
  * Parses the arguments that follow the program name.
  * @throws MarmotError (usage)
  */
-export function parseArguments(argv: readonly string[]): Invocation {
+export function parseArguments(argv: readonly string[], variables: Variables = {}): Invocation {
   let help = "";
   const program = createProgram((text) => help += text);
   let selected = program;
@@ -65,16 +70,17 @@ export function parseArguments(argv: readonly string[]): Invocation {
   } catch (error) {
     if (!(error instanceof CommanderError)) throw error;
     if (error.exitCode !== 0) throw translateCommanderError(error, listOptions(program));
-    const text = help.startsWith(`Usage: marmot ${USAGE}`) && !argv.includes("--all") ? SHORT_HELP : help;
+    const text = help.startsWith(`Usage: marmot ${USAGE}`) && !argv.includes("--all") ? formatOverview(COMMANDS) : help;
     return {
       command: "help",
       flags: {},
       request: { text },
       json: false,
       run: () => Promise.resolve({ text, json: {} }),
+      warnings: [],
     };
   }
-  return buildInvocation(program, selected, argv.slice(end + 1));
+  return buildInvocation(program, selected, argv.slice(end + 1), variables);
 }
 
 /**
@@ -85,7 +91,8 @@ export function createProgram(writeOut: (text: string) => void = () => {}): Comm
   // Configure the program first, because commands copy its settings when they are added.
   const program = new Command("marmot").exitOverride().configureOutput({ writeOut, writeErr: () => {} })
     .allowExcessArguments(true).addHelpOption(new Option("-h, --help", "show this help").helpGroup("Other"))
-    .helpCommand("help [command]", "show help for a command").usage(USAGE).description(DESCRIPTION);
+    .commandsGroup(`${COMMAND_GROUPS.other}:`).helpCommand("help [command]", "show help for a command").usage(USAGE)
+    .description(DESCRIPTION);
   for (const option of OPTIONS.filter((option) => !option.noFlag)) addOption(program, option);
   program.optionsGroup("Other")
     .option("--cleanup", "remove everything Marmot added to the database and exit")
@@ -103,14 +110,20 @@ export function createProgram(writeOut: (text: string) => void = () => {}): Comm
 function addCommand(program: Command, name: string, definition: CommandDefinition): void {
   const { description, usage = DEFAULT_COMMAND_USAGE, options = {}, notes = "" } = definition;
   const command = program.command(name).description(description).allowExcessArguments(true)
-    .helpOption("-h, --help", "show this help").usage(usage)
-    .addHelpText("after", (definition.withoutConfig ? "" : COMMAND_HELP) + notes);
+    .helpOption("-h, --help", "show this help").usage(usage).helpGroup(`${COMMAND_GROUPS[definition.group]}:`)
+    .addHelpText("after", () => formatSettingsHelp(listSettings(definition)) + notes);
   if (!definition.withoutJson) command.option("--json", "print JSON");
   for (const [key, { placeholder, help, absent }] of Object.entries(options)) {
-    const flag = `--${key.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
+    const flag = toFlag(key);
     const option = new Option(placeholder === undefined ? flag : `${flag} <${placeholder}>`, help);
     command.addOption(Array.isArray(absent) ? option.argParser(collectValues) : option);
   }
+  // This option only appears in the help. The program's option of the same name receives the value.
+  if (definition.force !== undefined) command.option("--force", definition.force);
+}
+
+function toFlag(key: string): string {
+  return `--${key.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
 }
 
 /** Lists the options of all commands. Those of the command named in `argv` come last, so they win a name clash. */
@@ -123,11 +136,18 @@ function listOptions(program: Command, argv: readonly string[] = []): Option[] {
  * @param selected the command that was named, or the program if there was none
  * @param trailing the arguments after `--`
  */
-function buildInvocation(program: Command, selected: Command, trailing: readonly string[]): Invocation {
+function buildInvocation(
+  program: Command,
+  selected: Command,
+  trailing: readonly string[],
+  variables: Variables,
+): Invocation {
   const globalOptions = program.opts();
   const given = selected.opts();
   const json = given.json === true;
-  if (globalOptions.version) return { command: "version", flags: {}, request: {}, json, run: COMMANDS.version!.run };
+  if (globalOptions.version) {
+    return { command: "version", flags: {}, request: {}, json, run: COMMANDS.version!.run, warnings: [] };
+  }
   const name = selected === program ? "run" : selected.name();
   const { dbPath, operand, extra } = splitOperands(selected.args, COMMANDS[name]!, { ...given, ...globalOptions });
   if (extra !== undefined) {
@@ -141,7 +161,7 @@ function buildInvocation(program: Command, selected: Command, trailing: readonly
   const command = globalOptions.cleanup ? "cleanup" : name;
   const definition = COMMANDS[command]!;
   const force = globalOptions.force === true;
-  if (force && !definition.acceptsForce) {
+  if (force && definition.force === undefined) {
     throw usageError(
       "Cannot use --force here: it applies only to cleanup, restore, snapshot, forget and cluster take-over.",
     );
@@ -160,8 +180,24 @@ function buildInvocation(program: Command, selected: Command, trailing: readonly
   const options = Object.fromEntries(
     Object.entries(definition.options ?? {}).map(([key, { absent }]) => [key, given[key] ?? absent]),
   );
-  const request = definition.parse?.({ options, operand, trailing, force, json, program }) ?? {};
-  return { command, flags, request, json, run: definition.run };
+  const { ignore, ignored } = trackIgnoredOptions({ ...flags, ...given, force: globalOptions.force });
+  const request = definition.parse?.({ options, operand, trailing, force, json, program, ignore }) ?? {};
+  const others = Object.fromEntries(Object.entries(flags).filter(([key]) => !ignored.has(key)));
+  const warnings = [...ignored.values(), ...describeUnusedFlags(command, listSettings(definition), others, variables)];
+  return { command, flags, request, json, run: definition.run, warnings };
+}
+
+/** Implements `CommandLine.ignore`. `ignored` receives the warnings by option key. */
+function trackIgnoredOptions(given: OptionValues): { ignore: CommandLine["ignore"]; ignored: Map<string, string> } {
+  const ignored = new Map<string, string>();
+  const ignore: CommandLine["ignore"] = (condition, ...options) => {
+    for (const key of options.flatMap<string>((option) => typeof option === "string" ? option : option.keys)) {
+      if (given[key] === undefined) continue;
+      const flag = toFlag(given[key] === false ? `no-${key}` : key);
+      ignored.set(key, `ignoring ${flag}; it has no effect ${condition}.`);
+    }
+  };
+  return { ignore, ignored };
 }
 
 /** Tells the database from the command's operand, since `marmot status my.db` is short for `--db-path my.db`. */

@@ -1,6 +1,8 @@
 /** Tests command line parsing and its usage errors. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { COMMAND_GROUPS } from "../../src/cli/command_definition.ts";
+import { COMMANDS } from "../../src/cli/command_table.ts";
 import { parseArguments } from "../../src/cli/parse.ts";
 import { OPTIONS } from "../../src/config/options.ts";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
@@ -53,20 +55,24 @@ test("every option except secrets has a flag", () => {
   for (const code of Object.values(EXIT)) assert.match(text, new RegExp(`^  ${code}  \\w`, "m"));
 });
 
-test("the short help fits on one screen and lists every command", () => {
-  const help = (...argv: string[]) => {
-    const invocation = parse(...argv);
-    assert.equal(invocation.command, "help");
-    return String(invocation.text);
-  };
-  const short = help("--help");
-  assert.ok(short.split("\n").length <= 25 && short.split("\n").every((line) => line.length <= 84), short);
-  const [, commands = ""] = help("--help", "--all").split("\nCommands:\n");
-  const names = [...commands.matchAll(/^ {2}([a-z][a-z-]+)/gm)].map(([, name]) => name!).filter((name) =>
-    name !== "help"
-  );
-  assert.ok(names.length > 10, commands);
-  for (const name of names) assert.ok(name === "version" || short.includes(name), name);
+test("both forms of the help list every command under its task, and the short one fits in 80 columns", () => {
+  const short = String(parse("--help").text);
+  assert.deepEqual(short.split("\n").filter(({ length }) => length > 80), []);
+  for (const text of [short, String(parse("--help", "--all").text)]) {
+    for (const [name, { group }] of Object.entries(COMMANDS)) {
+      const section = text.split("\n\n").find((lines) => lines.startsWith(`${COMMAND_GROUPS[group]}:\n`)) ?? "";
+      assert.match(section, new RegExp(`^  ${name} `, "m"));
+    }
+  }
+});
+
+test("a command's help explains --force if the command accepts it, and lists the settings that it uses", () => {
+  for (const name of Object.keys(COMMANDS)) {
+    const acceptsForce = ["cleanup", "cluster", "forget", "restore", "snapshot"].includes(name);
+    assert.equal(/^ {2}--force +\w/m.test(String(parse(name, "--help").text)), acceptsForce, name);
+  }
+  assert.match(String(parse("snapshot", "--help").text), /--store-passphrase-file/);
+  assert.doesNotMatch(String(parse("ids", "--help").text), /--store/);
 });
 
 test("accepts cleanup and version as commands", () => {
@@ -117,6 +123,8 @@ test("rejects an unknown flag or command and suggests the closest match", () => 
     [["status", "--probe", "startup", "--check"], /--probe with --check/],
     [["--frobnicate"], /there is no such flag\. See marmot --help\.$/],
     [["statsu", "--db-path", "x"], /"statsu": it is neither a command nor a flag\. Did you mean status\?$/],
+    [["join", "x"], /Start the new node with --join, as in `marmot my\.db --join INVITATION`/],
+    [["my.db", "join", "x"], /Start the new node with --join/],
     [["mydb"], /To name a database, use --db-path mydb\.$/],
     [["my.db", "other.db"], /"other\.db": it is neither a command nor a flag/],
     [["--json"], /belongs to another command/],

@@ -112,7 +112,9 @@ function scanWords(program: Command, words: readonly string[]) {
 }
 
 function listFlags(program: Command, command: Command | undefined, current: string): Candidate[] {
-  const options = [...command?.options ?? [], ...new Help().visibleOptions(program)];
+  const own = command?.options ?? [];
+  const shared = new Help().visibleOptions(program).filter(({ long }) => !own.some((option) => option.long === long));
+  const options = [...own, ...shared];
   // Negations are hidden, as in the help, because every boolean option has one.
   if (current.startsWith("--no-")) options.push(...program.options.filter(({ negate }) => negate));
   return options.map(({ long = "", description }) => ({ word: long, description }));

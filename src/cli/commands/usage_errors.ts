@@ -59,6 +59,12 @@ function unknownFlagError(word: string, options: readonly Option[]): MarmotError
 }
 
 export function unexpectedArgumentError(given: string, commands: readonly string[]): MarmotError {
+  if (given === "join") {
+    return usageError(
+      "Cannot join: there is no such command. Start the new node with --join, as in `marmot my.db --join INVITATION`. " +
+        "`marmot invite` prints the invitation.",
+    );
+  }
   const word = redactValue(given);
   const hint = didYouMean(word, commands) || ` To name a database, use --db-path ${quoteShellWord(word)}.`;
   return usageError(`Cannot parse ${JSON.stringify(word)}: it is neither a command nor a flag.${hint}`);
