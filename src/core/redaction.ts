@@ -5,6 +5,10 @@
 
 /** An IPv6 address in the position of a host, whose colons do not start a password. */
 const IPV6_HOST = /(?<=^|@)\[[\da-f:.]+\]/i;
+/** The schemes whose paths may contain an `@`. NATS addresses have no path, and S3 buckets no port. */
+const SCHEME_WITH_PATH = /(webdavs?|sftp|(?<!endpoint=)https?)$/i;
+const SCHEME_CONTEXT_LENGTH = "endpoint=https".length;
+const MAX_PORT = 65_535;
 const INVITATION = /(?<=marmot-invitation-)eyJ[\w-]*/g;
 
 /** Removes everything between an address's scheme (or its start) and its last `@`. */
@@ -13,17 +17,19 @@ export function stripUserInfo(address: string): string {
 }
 
 /**
- * Returns true if the text contains a URL with a password. `webdav://host:8080/me@example.com` has none, so a password
- * that starts with digits and a slash is not recognized, except for S3, whose buckets have no port.
+ * Returns true if the text contains a URL with a password. `scheme://name:123/a@b` has one unless it can be a host, a
+ * port and a path, as `webdav://host:8080/me@example.com` is.
  */
 export function hasPassword(text: string): boolean {
-  return [...text.matchAll(/(s3)?:\/\/([^/?#]*)/gi)].some(({ 0: start, 1: s3, 2: authority = "", index }) => {
+  return [...text.matchAll(/:\/\/([^/?#]*)/g)].some(({ 0: start, 1: authority = "", index }) => {
     const userAndHost = authority.replace(IPV6_HOST, "host");
     const colon = userAndHost.indexOf(":");
     if (colon < 0) return false;
     if (userAndHost.includes("@", colon)) return true;
     const rest = text.slice(index + start.length);
-    const isPort = s3 === undefined && /^\d+$/.test(userAndHost.slice(colon + 1)) && rest.startsWith("/");
+    const port = userAndHost.slice(colon + 1);
+    const isPort = /^\d+$/.test(port) && Number(port) <= MAX_PORT && rest.startsWith("/") &&
+      SCHEME_WITH_PATH.test(text.slice(Math.max(0, index - SCHEME_CONTEXT_LENGTH), index));
     return !isPort && rest.includes("@");
   });
 }
