@@ -3,6 +3,7 @@ import type { ChannelClient } from "../channel/client.ts";
 import type { Connection } from "../channel/connection.ts";
 import type { Progress } from "../channel/protocol.ts";
 import { untilAborted } from "../core/async.ts";
+import { findSequence, matchPosition } from "../core/position.ts";
 import type { Clock } from "../core/runtime_interface.ts";
 import type { Exchange } from "./exchange.ts";
 import { getField, HttpError } from "./http.ts";
@@ -72,7 +73,7 @@ export class ProxyContext {
     const { cluster } = this.node;
     const sent = getField(request, "marmot-position") ??
       getField(request, "cookie")?.split(`marmot_${cluster}=`, 2)[1]?.split(/[;,]/, 1)[0];
-    return sent !== undefined && /^\w{8}-\d{1,15}$/.test(sent) && sent.startsWith(`${cluster}-`) ? sent : undefined;
+    return findSequence(sent, cluster) === undefined ? undefined : sent;
   }
 }
 
@@ -80,7 +81,6 @@ export class ProxyContext {
 export function formatPositionFields({ isSecure }: Exchange, position: string | undefined): string {
   if (position === undefined) return "";
   const attributes = `Path=/; Max-Age=${COOKIE_SECONDS}; HttpOnly; SameSite=Lax${isSecure ? "; Secure" : ""}`;
-  return `Marmot-Position: ${position}\r\nSet-Cookie: marmot_${
-    position.split("-", 1)[0]
-  }=${position}; ${attributes}\r\n`;
+  const { cluster } = matchPosition(position)!;
+  return `Marmot-Position: ${position}\r\nSet-Cookie: marmot_${cluster}=${position}; ${attributes}\r\n`;
 }

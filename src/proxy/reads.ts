@@ -5,6 +5,7 @@
  * On a quiet node, a read does not involve the node's thread, which a long transaction can block.
  */
 import { statSync } from "node:fs";
+import { matchPosition } from "../core/position.ts";
 import { formatPositionFields, type ProxyContext } from "./context.ts";
 import type { Exchange } from "./exchange.ts";
 import { getField, HttpError, type ResponseHead } from "./http.ts";
@@ -127,7 +128,7 @@ export class Reads {
 }
 
 function getSequence(position: string | undefined): number {
-  return position === undefined ? 0 : Number(position.slice(position.indexOf("-") + 1));
+  return position === undefined ? 0 : matchPosition(position)!.sequences[0]!;
 }
 
 function isRedirect({ status }: ResponseHead): boolean {

@@ -1,10 +1,10 @@
 /**
- * Formats, reads and waits for replication positions. A position is a short token for a node's progress in the
- * cluster's streams. To read its own writes, a client gets a position from the node it wrote to and waits for another
- * node to reach it.
+ * Reads and waits for replication positions. To read its own writes, a client gets a position from the node it wrote to
+ * and waits for another node to reach it.
  */
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
+import { formatPosition, matchPosition, type Position } from "../core/position.ts";
 import { findDatabase, isRunning, toCommandError } from "./data_directory.ts";
 import type { Clock } from "../core/runtime_interface.ts";
 import { countTablesStillPending, type PendingMarks, readPendingMarks } from "../sqlite/changelog/change_log.ts";
@@ -14,6 +14,8 @@ import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tabl
 import { readParkedTables } from "../sqlite/metadata/parked_changes.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 
+export { formatPosition, type Position };
+
 /** Number of leading digits of the cluster ID in a position, which is enough to distinguish clusters. */
 const CLUSTER_ID_DIGITS = 8;
 /** Used for clusters that have no ID because they were created with a custom registry. */
@@ -22,26 +24,13 @@ const POLL_INTERVAL_MS = 50;
 /** How often a waiting command checks that the node is running. */
 const RUNNING_CHECK_INTERVAL_MS = 1_000;
 
-export interface Position {
-  readonly cluster: string;
-  /** The last applied stream sequence of each shard. */
-  readonly sequences: readonly number[];
-}
-
-/** Formats a position so that it needs no escaping in a URL or cookie and cannot be mistaken for a file name. */
-export function formatPosition({ cluster, sequences }: Position): string {
-  return [cluster, ...sequences].join("-");
-}
-
 /**
  * Parses the output of `formatPosition`.
  * @throws MarmotError (usage) if the text is not a position.
  */
 export function parsePosition(text: string): Position {
-  const [, cluster, sequences] = /^([0-9a-f]{8})((?:-\d{1,15})+)$/.exec(text) ?? [];
-  if (cluster !== undefined && sequences !== undefined) {
-    return { cluster, sequences: sequences.slice(1).split("-").map(Number) };
-  }
+  const position = matchPosition(text);
+  if (position !== undefined) return position;
   const shown = text.length > 60 ? `${text.slice(0, 60)}…` : text;
   throw new MarmotError(
     `Cannot wait for ${JSON.stringify(shown)}: expected a position such as 3fa94c21-1042. ` +

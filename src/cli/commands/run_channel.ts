@@ -4,6 +4,7 @@ import type { StartedNode } from "../../app/start.ts";
 import { ChannelServer, type Hold } from "../../channel/server.ts";
 import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
 import { BrokerUnreachableError, errorMessage } from "../../core/errors.ts";
+import { formatPosition } from "../../core/position.ts";
 import type { ProxyReport } from "../../core/proxy_report.ts";
 import { pollUntil, retryBroker } from "../../core/retry.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
@@ -56,7 +57,8 @@ function createHealthCheck(node: Node, clock: Clock): () => string | undefined {
     goal ??= { sequence: shard.end, deadline: -Infinity };
     const sequence = Math.min(goal.sequence, shard.end);
     // The cursor can stay behind lease records, which change no rows.
-    if (shard.cursor >= sequence || node.writeLease.isCaughtUp(`${node.writeLease.cluster}-${sequence}`)) {
+    const position = formatPosition({ cluster: node.writeLease.cluster, sequences: [sequence] });
+    if (shard.cursor >= sequence || node.writeLease.isCaughtUp(position)) {
       goal = { sequence: shard.end, deadline: clock.now() + MAX_LAG_MS };
     }
     return clock.now() > goal.deadline ? "this node is catching up" : undefined;

@@ -3,6 +3,7 @@
  * the application keeps running while the database is reopened. See docs/internals/lease.md.
  */
 import { untilAborted } from "../../core/async.ts";
+import { findSequence, formatPosition } from "../../core/position.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import {
   type AcquireOptions,
@@ -131,7 +132,7 @@ export class NodeWriteLease implements WriteLease {
   }
 
   private toConfirmation(sequence: number): Confirmation {
-    return { position: `${this.cluster}-${sequence}` };
+    return { position: formatPosition({ cluster: this.cluster, sequences: [sequence] }) };
   }
 
   /** Tells all running work that it can no longer be confirmed. */
@@ -140,23 +141,18 @@ export class NodeWriteLease implements WriteLease {
   }
 
   isCaughtUp(position?: string): boolean {
-    return this.session.reads.hasReached(this.parseSequence(position));
+    return this.session.reads.hasReached(findSequence(position, this.cluster));
   }
 
   async catchUp({ position, isFresh = false, signal }: ReadOptions): Promise<boolean> {
     const { session } = this;
     try {
       const barrier = isFresh ? await untilConfirmed(session.confirm({ kind: "barrier" }), signal) : undefined;
-      return await session.reads.wait(barrier ?? this.parseSequence(position), signal);
+      return await session.reads.wait(barrier ?? findSequence(position, this.cluster), signal);
     } catch (error) {
       if (error instanceof OutcomeUnknownError) return false;
       throw error;
     }
-  }
-
-  private parseSequence(position: string | undefined): number | undefined {
-    const [, cluster, sequence] = /^([0-9a-f]{8})-(\d{1,15})$/.exec(position ?? "") ?? [];
-    return cluster !== undefined && cluster === this.cluster ? Number(sequence) : undefined;
   }
 
   onBehind(listener: () => void): () => void {
