@@ -15,6 +15,8 @@ import type { ConfirmationRequest } from "./write_lease.ts";
 
 /** A migration keeps the lease for at most this long while other nodes receive it. */
 const MAX_MIGRATION_WAIT_MS = 60_000;
+/** With local schemas, the other nodes may first need the migration themselves, so stop before their requests fail. */
+const MAX_LOCAL_MIGRATION_WAIT_MS = 30_000;
 
 type Progress =
   | { readonly stage: "scanning" }
@@ -96,13 +98,16 @@ export class Confirmations {
   private awaitsMigration({ request, since, outcome }: Pending, now: number): boolean {
     const { db, engine, schema } = this.options;
     const work = request.kind === "leased" ? request.work : undefined;
-    if (work === undefined || !schema.isReplicated) return false;
+    if (work === undefined) return false;
     const hasMigrated = work.schemaVersion !== engine.installed.version;
     const hasPeers = engine.applier.getAcceptanceState(0).size > 1;
     const isWaiting = ((hasMigrated || work.use === "command") && schema.hasChangesToPropose) ||
       (hasMigrated && hasPeers && readGaps(db).length > 0);
-    if (!isWaiting || now - since < MAX_MIGRATION_WAIT_MS) return isWaiting;
-    const cause = "the migration has not reached the other nodes yet; `marmot status` shows why";
+    const limitMs = schema.isReplicated ? MAX_MIGRATION_WAIT_MS : MAX_LOCAL_MIGRATION_WAIT_MS;
+    if (!isWaiting || now - since < limitMs) return isWaiting;
+    const cause = schema.isReplicated
+      ? "the migration has not reached the other nodes yet; `marmot status` shows why"
+      : "the migration has rebuilt a table, whose rows follow once another running node has the same columns";
     outcome.reject(new OutcomeUnknownError("aborted", cause));
     return false;
   }
