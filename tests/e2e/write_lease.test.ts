@@ -129,9 +129,14 @@ test("a holder that is cut off rewinds, fails the waits for its writes, and keep
   isolated.setOffline(true);
   isolated.createIssue("unconfirmed");
   isolated.app.exec("INSERT INTO issue VALUES (7, 'a'), (8, 'b'), (9, 'c'), (10, 'taken')");
+  isolated.app.exec("CREATE INDEX project_issues ON project(issues)");
   const options = { ...runtime, signal: NEVER, timeoutMs: Infinity };
   const failures = [
-    assert.rejects(hold.release(), { name: "OutcomeUnknownError", reason: "revoked" }),
+    assert.rejects(hold.release(), {
+      name: "OutcomeUnknownError",
+      reason: "revoked",
+      message: /schema changes remain/,
+    }),
     assert.rejects(waitUntilPublished(isolated.path, options), /discarded them/),
     assert.rejects(cloneDatabase({ ...options, from: isolated.path, to: cluster.folder.file("c.db") }), /discarded/),
   ];
@@ -245,6 +250,34 @@ test("a migration under the lease has reached the next holder", async () => {
     first.app.exec("CREATE TABLE label(name TEXT PRIMARY KEY); INSERT INTO label VALUES ('bug')");
   });
   assert.deepEqual(await next, ["bug"]);
+});
+
+test("with local schemas, the rows of a rebuilt table have reached the next holder", async () => {
+  await using cluster = await startMembers(2);
+  const [first, second] = cluster.members;
+  await second.node.withWriteLease(() => second.createIssue("old"));
+  let next: Promise<unknown> | undefined;
+  await first.node.withWriteLease(() => {
+    next = second.node.withWriteLease(() => second.issues);
+    first.app.exec(`BEGIN IMMEDIATE; CREATE TABLE new_issue(number INT PRIMARY KEY, title TEXT UNIQUE);
+      INSERT INTO new_issue SELECT number, 'converted' FROM issue; DROP TABLE issue;
+      ALTER TABLE new_issue RENAME TO issue; INSERT INTO issue VALUES (2, 'added'); COMMIT`);
+  });
+  assert.equal(await next, "1 converted,2 added");
+});
+
+test("a large write on a slow link keeps its lease while another node waits", async () => {
+  await using cluster = await startMembers(2);
+  const [slow, other] = cluster.members;
+  let next: Promise<unknown> | undefined;
+  await slow.node.withWriteLease(() => {
+    next = other.node.withWriteLease(() => other.column("SELECT length(page) FROM visit"));
+    // As one message, this would take longer than the permitted silence, and heartbeats would wait behind it.
+    slow.link.bytesPerSecond = 16_000;
+    slow.app.exec("INSERT INTO visit VALUES (randomblob(64000))");
+  });
+  slow.link.bytesPerSecond = Infinity;
+  assert.deepEqual(await next, [64_000]);
 });
 
 test("several shards or an old node make the lease fail with a remedy, and nothing new is stored", async () => {

@@ -21,7 +21,7 @@ import { type LeaseRecord, listOpenTickets, type OpenTicket } from "../../wire/l
 import type { MessageNumber } from "../stream/publisher.ts";
 import { type ConfirmationOptions, Confirmations } from "./confirmations.ts";
 import { Fence, type FenceOptions } from "./fence.ts";
-import { EXCLUSIVE_TIMEOUT_MS, Heartbeat, HolderWatch } from "./liveness.ts";
+import { EXCLUSIVE_TIMEOUT_MS, getMaxMessageBytes, Heartbeat, HolderWatch } from "./liveness.ts";
 import { type ObstacleOptions, Obstacles } from "./obstacles.ts";
 import { ReadWaiters } from "./read_waiters.ts";
 import type { ConfirmationRequest, LeaseSession } from "./write_lease.ts";
@@ -78,6 +78,8 @@ export class LeaseProtocol implements LeaseSession {
   private watchUntil = -Infinity;
   /** True if a command, which may be a migration, has wanted the lease since this node last checked the schema. */
   private hasSeenCommand = false;
+  /** The schema version at the start of the oldest work that may be unconfirmed. */
+  private admittedVersion: number | undefined;
   private handledFence = 0;
   private countedCommits = 0;
   private clusterId = "";
@@ -248,7 +250,9 @@ export class LeaseProtocol implements LeaseSession {
     if (revokedTicket > this.handledFence) problems.recordEvent("leaseRevoked", { ticket: revokedTicket });
     this.handledFence = Math.max(this.handledFence, revokedTicket);
     if (revokedTicket <= this.fence.settledTicket || !lease.mayHaveUnconfirmed) return;
-    const error = new OutcomeUnknownError("revoked", "this node's write lease was revoked");
+    const hasMigrated = engine.installed.version !== (this.admittedVersion ?? engine.installed.version);
+    const detail = hasMigrated ? " during a migration, whose schema changes remain even if its rows are undone" : "";
+    const error = new OutcomeUnknownError("revoked", `this node's write lease was revoked${detail}`);
     lease.loseAll(error);
     this.confirmations.reject(error, ["leased", "unleased"]);
   }
@@ -257,7 +261,10 @@ export class LeaseProtocol implements LeaseSession {
     const { lease, engine, schema } = this.options;
     const [holder, next] = this.queue;
     this.hasSeenCommand ||= schema.isReplicated && this.queue.some(({ use }) => use !== "request");
-    if (holder?.origin !== engine.nodeId) return void (this.turn = undefined);
+    const isHolder = holder?.origin === engine.nodeId;
+    const [publisher] = engine.publishers;
+    if (publisher !== undefined) publisher.leasedMessageBytes = isHolder ? getMaxMessageBytes(holder.use) : Infinity;
+    if (!isHolder) return void (this.turn = undefined);
     if (this.turn?.ticket !== holder.ticket) {
       const unset = { firstAdmittedAt: undefined, contendedSince: undefined, revokedInEpoch: undefined };
       const check = this.hasSeenCommand ? "unchecked" : "checked";
@@ -282,16 +289,18 @@ export class LeaseProtocol implements LeaseSession {
       this.watch = undefined;
     }
     if (broker === undefined || !(mustBeat || mustWatch)) return Infinity;
+    const message = this.received.get(holder!.origin);
+    const hasNewMessage = message !== this.holderMessage;
+    this.holderMessage = message;
     if (mustWatch) {
       const watch = this.watch ??= new HolderWatch(holder, Math.max(0, place - 1), this.options);
-      const message = this.received.get(holder.origin);
       // A full queue hides the holder's later messages, which may include its release.
       const isBlind = engine.publishers[0]!.kind !== "ready" || this.options.link.subscribers[0]!.isQueueFull;
-      if (message !== this.holderMessage || isBlind) watch.reset(now);
-      this.holderMessage = message;
+      if (hasNewMessage || isBlind) watch.reset(now);
       return watch.step(now, broker);
     }
     const heartbeat = this.heartbeat ??= new Heartbeat(holder!.ticket, this.options);
+    if (hasNewMessage) heartbeat.reachedAt = now;
     const delayMs = heartbeat.step(now, holder!.use, broker);
     const remainingMs = heartbeat.reachedAt + EXCLUSIVE_TIMEOUT_MS - now;
     if (holder!.use !== "exclusive") return delayMs;
@@ -374,6 +383,7 @@ export class LeaseProtocol implements LeaseSession {
     for (const waiter of lease.waiters) {
       // Other nodes must first learn that they have to wait longer for heartbeats.
       if (waiter.use === "exclusive" && intent.use !== "exclusive") continue;
+      if (!lease.mayHaveUnconfirmed) this.admittedVersion = engine.installed.version;
       lease.admit(waiter, engine.installed.version);
       turn.firstAdmittedAt ??= now;
     }

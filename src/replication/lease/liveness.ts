@@ -24,6 +24,16 @@ const SILENCE_ROUND_TRIPS = 6;
 /** A probe that exceeds this many round trips plus SLOW_PROBE_MS suggests that the broker was unavailable. */
 const SLOW_PROBE_ROUND_TRIPS = 4;
 const SLOW_PROBE_MS = 500;
+/** Two thirds of 64 kbit/s, the slowest supported link. */
+const SLOW_LINK_BYTES_PER_MS = 16 / 3;
+
+/**
+ * Returns the size limit for the holder's messages. Its heartbeats wait behind them on a slow link, so each must arrive
+ * before the holder counts as dead.
+ */
+export function getMaxMessageBytes(use: LeaseUse): number {
+  return SLOW_LINK_BYTES_PER_MS * (use === "exclusive" ? EXCLUSIVE_TIMEOUT_MS : SHARED_TIMES.silenceMs);
+}
 
 export interface LivenessOptions {
   readonly runtime: Pick<Runtime, "clock" | "log">;
@@ -32,7 +42,7 @@ export interface LivenessOptions {
 
 /** Sends the heartbeats for one ticket. */
 export class Heartbeat {
-  /** The time at which the last successful heartbeat was sent. */
+  /** The time at which the last successful heartbeat was sent, or at which a message of this node was read back. */
   reachedAt: number;
   private nextAt: number;
 
@@ -47,7 +57,7 @@ export class Heartbeat {
     const { runtime: { log }, wake } = this.options;
     this.nextAt = Infinity;
     HEARTBEAT_KEY.set(registry, `${this.ticket} ${Math.round(now)}`).then(() => {
-      if (streams[0]!.connected) this.reachedAt = now;
+      if (streams[0]!.connected) this.reachedAt = Math.max(this.reachedAt, now);
       return getTimes(use).heartbeatMs;
     }, (error) => {
       log.debug("failed to send a write lease heartbeat", { error: String(error) });

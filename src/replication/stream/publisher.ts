@@ -117,6 +117,8 @@ interface OutgoingMessage {
 export class Publisher {
   /** Increases whenever a batch is read back, or an unfinished batch gets further than in any earlier epoch. */
   progress = 0;
+  /** A lower limit for the size of messages, while other nodes take them as signs of life. */
+  leasedMessageBytes = Infinity;
   /** The bytes read back of the unfinished batch: in the current epoch, and the most in any epoch. */
   private batchBytes = { current: 0, most: 0 };
   /** The change frames that have been sent but not read back. */
@@ -243,7 +245,7 @@ export class Publisher {
   }
 
   private get maxMessageBytes(): number {
-    return Math.min(this.options.stream.maxPayload, MAX_MESSAGE_BYTES, this.windowBytes / 2);
+    return Math.min(this.options.stream.maxPayload, MAX_MESSAGE_BYTES, this.windowBytes / 2, this.leasedMessageBytes);
   }
 
   /** Sends a part, splitting it into several messages if necessary. */
