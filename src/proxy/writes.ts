@@ -132,7 +132,8 @@ class LeasedWrite {
     const isReadOnly = isSafeMethod(exchange.request.method) && commits === hold.commits;
     const added = formatPositionFields(exchange, isReadOnly ? undefined : position);
     if (isEndless(head)) {
-      exchange.outcome = "confirmed";
+      // The lease has ended with the headers, and the application may not have written yet.
+      exchange.outcome = isSafeMethod(exchange.request.method) ? "confirmed" : "unleased";
       return await context.upstream.relay(exchange, response, added);
     }
     const completed = Promise.all([draining, drained, released]).then(async ([last]) => {

@@ -320,6 +320,15 @@ test("event streams and WebSockets flow at once and hold no lease, even if every
   assert.doesNotMatch(http2.request, /Upgrade/);
 });
 
+test("a POST that goes on as an event stream is not counted as confirmed", async () => {
+  await using site = await startSite();
+  const { client, server } = await site.forward("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n");
+  await server.send("HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nContent-Length: 9\r\n\r\ndata: 1\n\n");
+  await client.receive("data: 1\n\n");
+  await waitUntil("the request is counted", () => Promise.resolve(site.node.report?.requests.unleased === 1));
+  assert.equal(site.node.report!.requests.confirmed, 0);
+});
+
 test("a stopping proxy finishes its running requests", async () => {
   await using site = await startSite();
   const { client, server } = await site.forward(POST, "hi");
