@@ -35,6 +35,7 @@ const SOAK_ONLY: Names = [
   "cluster/demo",
   "cluster/distant_brokers",
   "cluster/seed_rollback_early",
+  "e2e/lock_library",
   "project/package_from_git",
 ];
 

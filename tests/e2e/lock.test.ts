@@ -30,12 +30,26 @@ test("locked commands take turns, on one node and across nodes", async ({ a, b, 
   assert.equal((await runProgram(lock(a, ["no-such-program"]))).code, 127);
 });
 
-test("killing marmot lock ends its command and frees the lease", async ({ a, b }) => {
-  await using holder = await startProgram(lock(a, LONG_COMMAND, "--log-level", "debug"));
-  await holder.waitFor("guarding the application");
+test("killing marmot lock, even as its command starts, ends the command and frees the lease", async ({ a, b }) => {
   // This also waits for the command's processes.
-  await holder.kill();
+  const { stdout } = await runProgram(lock(a, ["sh", "-c", "echo started; kill -s KILL $PPID; sleep 600; echo late"]));
+  assert.equal(stdout, "started\n");
   assert.equal((await runProgram(lock(b, ["true"]))).code, 0);
+});
+
+test("a command gets variables that a shell would drop", async ({ a }) => {
+  const { stdout } = await runProgram(lock(a, ["printenv", "app.mode"]), { env: { "app.mode": "test" } });
+  assert.equal(stdout, "test\n");
+});
+
+test("a nested lock fails instead of waiting for itself, unless it is another one", async ({ a }) => {
+  const named = (command: readonly string[]) => lock(a, command, "--name", "nested");
+  for (const command of [lock(a, lock(a, ["true"])), named(named(["true"]))]) {
+    const { code, stderr } = await runProgram(command);
+    assert.match(stderr, /already runs under it.*Remove the inner/);
+    assert.equal(code, 2);
+  }
+  assert.equal((await runProgram(named(lock(a, ["true"])))).code, 0);
 });
 
 test("a command is stopped and fails when its node stops, and does not start without one", async ({ a }) => {

@@ -1,4 +1,6 @@
 /** `marmot lock` and `marmot run --exclusive`: run a command while the node holds the write lease or a named lock. */
+import { createHash } from "node:crypto";
+import process from "node:process";
 import { ChannelClient, NodeAbsentError, type RemoteHold } from "../../channel/client.ts";
 import type { Claim } from "../../channel/protocol.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
@@ -6,6 +8,7 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
+import { isAlive } from "./process_guard.ts";
 import { Application } from "./run_child.ts";
 
 /** How long `marmot lock` waits for a node that is starting or being replaced. */
@@ -16,6 +19,9 @@ const CONFIRM_TIMEOUT_MS = 600_000;
 const HANDOVER_TIMEOUT_MS = 3_000;
 /** A wait is logged once it has lasted this long, so that a cron job normally prints nothing. */
 const QUIET_WAIT_MS = 3_000;
+const NO_CHANNEL =
+  "the running node accepts no commands. If a program runs it as a library, use node.withWriteLease() " +
+  "in that program. If it is an older release, upgrade it. Otherwise, see its log";
 
 export interface LockRequest {
   readonly program: readonly string[];
@@ -24,27 +30,41 @@ export interface LockRequest {
 
 export async function lock({ dbPath, runtime }: CommandContext, { program, name }: LockRequest): Promise<Report> {
   const place = findDatabase(dbPath, false);
-  const application = new Application(program, runtime.log);
+  const application = new Application(program, runtime.log, markAsLocked(place, name));
   const exitCode = name === undefined
     ? await runUnderLease(place, application, runtime)
-    : await runWhileHeld({ folder: place.folder, claim: { use: "named", name }, application, runtime });
+    : await runWhileHeld({ place, claim: { use: "named", name }, application, runtime });
   return { text: "", json: {}, exitCode };
+}
+
+/**
+ * Returns the environment variable that tells the command's descendants which process holds this lock.
+ * @throws MarmotError if this process is such a descendant, which would wait for itself
+ */
+function markAsLocked({ folder }: NodePlace, name: string | undefined): NodeJS.ProcessEnv {
+  const variable = `__MARMOT_LOCK_${
+    createHash("sha256").update(JSON.stringify([folder, name])).digest("hex").slice(0, 16)
+  }`;
+  const holder = Number(process.env[variable]);
+  if (!(holder > 0 && isAlive(holder))) return { [variable]: String(process.pid) };
+  throw new MarmotError(
+    `Cannot acquire ${name === undefined ? "the write lease" : "the lock"}: this command already runs under it ` +
+      `(process ${holder}), and would wait for itself. Remove the inner \`marmot lock\`.`,
+    EXIT.usage,
+  );
 }
 
 /** Returns the command's exit code. @throws MarmotError if the command did not run, or its success is not confirmed */
 async function runUnderLease(place: NodePlace, application: Application, { clock, log }: Runtime): Promise<number> {
   const { stop } = application;
-  const absent = (cause: string) =>
-    new MarmotError(`Cannot acquire the write lease: ${cause}. Start \`marmot ${place.dbPath}\` first.`, EXIT.failure);
-  if (!isRunning(place)) throw absent("Marmot is not running on this database");
+  const absent = () => new MarmotError(`Cannot acquire the write lease: ${describeAbsence(place)}.`, EXIT.failure);
+  if (!isRunning(place)) throw absent();
   const node = new ChannelClient(place.folder, clock);
   const notice = setTimeout(() => log.info("waiting for the write lease"), QUIET_WAIT_MS);
   const patience = AbortSignal.any([stop, AbortSignal.timeout(NODE_TIMEOUT_MS)]);
   const hold = await node.whenPresent(() => node.acquire({ use: "command" }, stop), patience).catch((error) => {
     stop.throwIfAborted();
-    throw error instanceof NodeAbsentError
-      ? absent("the node has stopped, is an older release or is a library")
-      : error;
+    throw error instanceof NodeAbsentError ? absent() : error;
   }).finally(() => clearTimeout(notice));
   const code = stop.aborted ? EXIT.failure : await application.run(hold.lost);
   try {
@@ -56,9 +76,14 @@ async function runUnderLease(place: NodePlace, application: Application, { clock
   return code;
 }
 
+function describeAbsence(place: NodePlace): string {
+  return isRunning(place)
+    ? NO_CHANNEL
+    : `Marmot is not running on this database. Start \`marmot ${place.dbPath}\` first`;
+}
+
 export interface Singleton {
-  /** The node's data directory. */
-  readonly folder: string;
+  readonly place: NodePlace;
   readonly claim: Claim;
   readonly application: Application;
   readonly runtime: Runtime;
@@ -75,17 +100,23 @@ export interface Singleton {
  * once it exits by itself or on a signal.
  */
 export async function runWhileHeld(singleton: Singleton): Promise<number> {
-  const { folder, claim, application, runtime: { clock, log }, failed = new AbortController().signal } = singleton;
+  const { place, claim, application, runtime: { clock, log }, failed = new AbortController().signal } = singleton;
   const stop = AbortSignal.any([application.stop, failed]);
-  const node = new ChannelClient(folder, clock);
+  const node = new ChannelClient(place.folder, clock);
   for (;;) {
     log.info("standing by until this node may run the application");
     let hold: RemoteHold;
+    // A supervisor may start this command before the node, so its absence is no reason to exit.
+    const notice = setTimeout(() => {
+      if (!node.isConnected) log.warn("cannot reach the node; still trying", { reason: describeAbsence(place) });
+    }, NODE_TIMEOUT_MS);
     try {
       hold = await node.whenPresent(() => node.acquire(claim, stop), stop);
     } catch (error) {
       if (stop.aborted) return EXIT.ok;
       throw error;
+    } finally {
+      clearTimeout(notice);
     }
     const code = stop.aborted || hold.lost.aborted ? EXIT.ok : await runActive(singleton, hold.lost, failed);
     const isFinished = !hold.lost.aborted || application.isTerminating || stop.aborted;

@@ -247,7 +247,7 @@ async function runWithApplication(
   void proxy?.failed.then((failure) => report(failure, true));
   application.beforeTermination = proxy && (() => proxy.drain(drainMs));
   const code = !exclusive ? await application.run(proxy && failed.signal) : await runWhileHeld({
-    folder: findDatabase(node.dbPath, false).folder,
+    place: findDatabase(node.dbPath, false),
     claim: { use: "exclusive" },
     application,
     runtime,

@@ -4,7 +4,7 @@ import { constants } from "node:os";
 import process from "node:process";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { CAN_GROUP, ProcessGuard } from "./process_guard.ts";
+import { CAN_GROUP, ProcessGuard, spawnPaused } from "./process_guard.ts";
 
 /** On a terminal, SIGINT is not forwarded, because Ctrl-C already reaches the whole foreground process group. */
 const FORWARDED_SIGNALS = ["SIGTERM", "SIGINT", "SIGHUP", "SIGUSR2", "SIGQUIT"] as const;
@@ -23,7 +23,12 @@ export class Application {
   /** Delays the first signal that asks the application to exit. */
   beforeTermination: (() => Promise<void>) | undefined;
 
-  constructor(private readonly command: readonly string[], private readonly log: Log) {
+  /** @param addedEnv environment variables that the application gets in addition to Marmot's */
+  constructor(
+    private readonly command: readonly string[],
+    private readonly log: Log,
+    private readonly addedEnv: NodeJS.ProcessEnv = {},
+  ) {
     for (const name of FORWARDED_SIGNALS) process.on(name, () => void this.handleSignal(name));
   }
 
@@ -51,10 +56,13 @@ export class Application {
     // In a process group of its own, an interactive command would lose its terminal.
     const detached = cancel !== undefined && CAN_GROUP && !process.stdin.isTTY;
     this.child = undefined;
+    let resume: (() => void) | undefined;
     try {
       // The child inherits the environment, except for the invitation, which is a secret.
-      const { MARMOT_JOIN: _, ...env } = process.env;
-      this.child = spawn(program, args, { stdio: "inherit", env, detached });
+      const { MARMOT_JOIN: _, ...env } = { ...process.env, ...this.addedEnv };
+      const paused = cancel && spawnPaused(this.command, env, detached);
+      resume = paused?.resume;
+      this.child = paused?.child ?? spawn(program, args, { stdio: "inherit", env, detached });
       this.child.once("error", onSpawnError);
       this.child.once(
         "exit",
@@ -67,7 +75,7 @@ export class Application {
     const pid = this.child?.pid;
     if (cancel === undefined || !pid) return await promise;
     await using _guard = new ProcessGuard(detached ? -pid : pid, cancel, this.log);
-    this.log.debug("guarding the application", { pid });
+    resume?.();
     return await promise;
   }
 
