@@ -377,7 +377,7 @@ export class Engine {
     const publisher = this.publishers[shard]!;
     const cursor = this.applier.cursor(shard).sequence;
     publisher.step(cursor, this.applier.getLastAccepted(shard, this.nodeId));
-    if (!publisher.canSend) return false;
+    if (!publisher.canSend || this.applier.parkedTables.holdsPublishing) return false;
     const part = this.capture.read(shard, cursor, publisher.isCongested && !isUrgent);
     if (part === undefined) return false;
     publisher.send(part);

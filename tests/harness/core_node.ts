@@ -188,7 +188,7 @@ export async function converge(nodes: readonly CoreNode[], streams: readonly Mem
         node.publish(shard);
         await settle();
         node.publish(shard);
-        isIdle &&= node.shards[shard]!.publisher.kind === "ready";
+        isIdle &&= node.shards[shard]!.publisher.kind === "ready" && !node.applier.parkedTables.holdsPublishing;
       }
       isIdle &&= stream.inFlight.length === 0;
       stream.flush();

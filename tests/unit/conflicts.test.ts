@@ -388,17 +388,3 @@ test("counts dropped conflicts of parked changes", async () => {
   await pair.converged("t");
   assert.deepEqual([countConflicts(a.node.db), countDroppedConflicts(a.node.db)], [1, 2]);
 });
-
-test("logs a parked value of a new column that loses to the value that a local migration gave the row", async () => {
-  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'same')");
-  const { a, b } = pair;
-  a.run("ALTER TABLE t ADD COLUMN c");
-  await pair.converged();
-  a.run("UPDATE t SET c = 'edited'");
-  await pair.converged();
-  b.run("ALTER TABLE t ADD COLUMN c; UPDATE t SET c = 'initial'");
-  b.node.install();
-  b.node.applyParked();
-  await pair.converged("t");
-  assert.deepEqual(readConflicts(b.node.db, {}).map(({ loser }) => toRowRecord(loser)?.c), ["edited"]);
-});

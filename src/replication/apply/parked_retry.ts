@@ -46,7 +46,8 @@ export class ParkedRetry {
       return { table, code, reason: isSchemaLocal && code === "missing_table" ? MISSING_TABLE_ADVICE : reason };
     });
     this.problems.setTableProblems(PARKED_PROBLEM, tables);
-    if (parkedTables.isEmpty) return Infinity;
+    if (parkedTables.holdsPublishing) this.isRetryRequested = true;
+    else if (parkedTables.isEmpty) return Infinity;
     if (parkedTables.hasNewChanges) this.nextRetryAt = Math.min(this.nextRetryAt, now + NEW_CHANGES_RETRY_MS);
     if (now >= this.nextRetryAt) {
       this.nextRetryAt = now + RETRY_INTERVAL_MS;

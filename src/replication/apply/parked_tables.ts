@@ -10,10 +10,11 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import type { TableChanges } from "../../wire/change.ts";
 import { combineLater, ParkedLookahead, type ParkedRow } from "./parked_lookahead.ts";
 import { RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
+import { InitialValues } from "./initial_values.ts";
 import { applyChanges } from "./pipeline.ts";
 import type { ChangeOrigin } from "./precedence.ts";
 import type { ApplyTarget, TableMapping } from "./table_mapping.ts";
-import type { ApplyTransaction } from "./transaction.ts";
+import type { ApplyTransaction, TransactionRunner } from "./transaction.ts";
 import { ParkedConflicts } from "./parked_conflicts.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 
@@ -21,12 +22,6 @@ import { isCounted } from "../../wire/counted_rows.ts";
 const MAX_BATCHES_PER_TRANSACTION = 16;
 
 const NO_ROWS: ReadonlyMap<string, ParkedRow> = new Map();
-
-/**
- * Runs `body` in a write transaction. `isOutOfTime` returns true once the lock has been held for long enough.
- * @returns false, with nothing changed, if the schema has changed or the database file was replaced
- */
-export type TransactionRunner = (body: (tx: ApplyTransaction, isOutOfTime: () => boolean) => void) => boolean;
 
 /** Reports that changes were skipped or parked. It is called once per table and reason until the schema changes. */
 export type NotAppliedListener = (table: string, reason: string, isParked: boolean) => void;
@@ -42,6 +37,7 @@ interface ParkedIndexes {
 
 export class ParkedTables {
   private readonly store: ParkedChangeStore;
+  private initialValues: InitialValues;
   /** The reason for each table that has rejected a row since the last retry, by folded name. */
   private readonly failing = new Map<string, string>();
   /** The code of each parked table's reason, by folded name. A table has no entry until its code is known. */
@@ -59,18 +55,20 @@ export class ParkedTables {
    * @param getStreamTime returns the time of the newest applied message, in milliseconds since the Unix epoch
    */
   constructor(
-    db: Database,
+    private readonly db: Database,
     private mapping: TableMapping,
     private readonly nodeId: string,
     private readonly getStreamTime: () => number,
     private readonly onNotApplied: NotAppliedListener,
   ) {
     this.store = new ParkedChangeStore(db);
+    this.initialValues = new InitialValues(db, this.store, mapping, getStreamTime);
   }
 
   useSchema(mapping: TableMapping): void {
     this.mapping = mapping;
     this.store.load();
+    this.initialValues = new InitialValues(this.db, this.store, mapping, this.getStreamTime);
     this.localLookahead.clear();
     this.lookahead.clear();
     this.conflicts.clear();
@@ -99,6 +97,11 @@ export class ParkedTables {
 
   get isEmpty(): boolean {
     return this.store.tables.size === 0 && this.failing.size === 0;
+  }
+
+  /** True until `applyReady` has compared a migration's initial values with the parked changes. See initial_values.ts. */
+  get holdsPublishing(): boolean {
+    return this.initialValues.isPending;
   }
 
   has(table: string): boolean {
@@ -174,6 +177,7 @@ export class ParkedTables {
    * @returns true if the caller should call again because more changes may be ready
    */
   applyReady(runTransaction: TransactionRunner): boolean {
+    if (this.initialValues.isPending) return this.initialValues.step(runTransaction);
     for (const name of this.store.tables.keys()) {
       const batches = this.store.readOldest(name, MAX_BATCHES_PER_TRANSACTION);
       if (batches.length === 0) {

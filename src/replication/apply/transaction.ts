@@ -59,6 +59,12 @@ export interface SplitBatch {
   readonly part: bigint;
 }
 
+/**
+ * Runs `body` in a write transaction. `isOutOfTime` returns true once the lock has been held for long enough.
+ * @returns false, with nothing changed, if the schema has changed or the database file was replaced
+ */
+export type TransactionRunner = (body: (tx: ApplyTransaction, isOutOfTime: () => boolean) => void) => boolean;
+
 export class ApplyTransaction {
   split: SplitBatch | undefined;
   /** The number of changes applied, including superseded changes. */

@@ -23,6 +23,7 @@ import type { TextEncoding } from "../driver/values.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { KEEP } from "../../wire/patch.ts";
 import type { CopyCounter } from "./copy_counter.ts";
+import { clearInitialEntries } from "./initial_entries.ts";
 import type { MergeRules } from "../catalog/merge_rules.ts";
 import {
   type Classification,
@@ -97,7 +98,7 @@ export class ChangeLog {
   private bookmark = 0;
 
   constructor(
-    db: Database,
+    private readonly db: Database,
     readonly shape: LogShape,
     encoding: TextEncoding,
     private readonly blobs?: StreamedBlobs,
@@ -202,6 +203,14 @@ export class ChangeLog {
   /** Turns a pending patch into a withdrawn one. */
   withdrawPatch(seq: number): void {
     this.markWithdrawn.run(BigInt(OP_WITHDRAWN_PATCH), BigInt(seq));
+  }
+
+  /** Makes an unpublished patch leave columns alone, by copying their values to its before-image. */
+  removeFromPatch(seq: number, columns: readonly number[]): void {
+    const log = id(logName(this.shape.table));
+    const names = columns.map((column) => id(valueColumn(this.shape.columns[column]!))).join(", ");
+    this.db.prepare(`UPDATE ${log} SET (${names}) = (SELECT ${names} FROM ${log} WHERE seq = ?1) WHERE seq = ?1 - 1`)
+      .run(BigInt(seq));
   }
 
   /** Returns the withdrawn entries between the lowest and the highest of `seqs`. */
@@ -462,4 +471,5 @@ export function countTablesStillPending(db: Database, marks: PendingMarks): numb
 export function clearChangeLogs(db: Database): void {
   for (const table of listLoggedTables(db)) db.exec(`DELETE FROM ${id(logName(table))}`);
   db.exec(`UPDATE ${COLUMNS_TABLE} SET filled_to = NULL`);
+  clearInitialEntries(db);
 }

@@ -378,7 +378,7 @@ export class PendingIndex {
   }
 
   /** Empties the index. The remaining entries are indexed again by `indexNextBatch`. */
-  private clear(): void {
+  clear(): void {
     this.recent.clear();
     this.previousRecent.clear();
     this.updateKinds.clear();

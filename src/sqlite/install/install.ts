@@ -16,6 +16,7 @@ import { advanceCaptureGeneration, readEffectiveFilter, writeTableFilter } from 
 import { deleteTableGaps, hasRows, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
 import type { IdSequences } from "../metadata/id_partitions.ts";
 import { readInclusions, recordInclusion } from "../metadata/included_tables.ts";
+import { recordInitialEntries } from "../changelog/initial_entries.ts";
 import { FIRST_INSTALL_KEY, type InstalledState, type InstallNote, isPartlyInstalled } from "./installed_state.ts";
 import { ChangeLogMigrator, type ColumnRename, findRecreatedColumns } from "../changelog/log_migration.ts";
 import { type KnownTable, SchemaHistory } from "../metadata/schema_history.ts";
@@ -493,6 +494,14 @@ class Installation {
     }
     updateSample(this.db, table, this.schema.encoding);
     if (backfilledThrough !== undefined) this.names.recordBackfill(table.name, added, backfilledThrough);
+    if (!isFirstInstall) this.markInitialEntries(table.name, isNew && hadNoTriggers, added);
+  }
+
+  /** Marks the entries of a new table or column, so that they can yield to the changes that were parked for it. */
+  private markInitialEntries(table: string, isNew: boolean, added: readonly string[]): void {
+    if (!isNew && added.length === 0 || this.logs.isEmpty(table)) return;
+    const through = this.logs.highest(table);
+    recordInitialEntries(this.db, table, { through, seedsThrough: isNew ? through : 0, columns: added.map(fold) });
   }
 
   /**

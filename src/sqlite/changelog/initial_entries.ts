@@ -1,0 +1,40 @@
+/**
+ * Remembers which entries may hold a migration's initial values, for tables that had parked changes at the time. The
+ * record exists from the installation until those entries have been compared with the parked changes.
+ */
+import type { Database } from "../../core/database_interface.ts";
+import { NODE_TABLE, PARKED_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
+import { fold } from "../driver/quote.ts";
+
+/** The value is a JSON list of pairs: a case-folded table name and its `InitialEntries`. */
+const METADATA_KEY = "initial entries";
+
+export interface InitialEntries {
+  /** The newest entry at the end of the installation. */
+  readonly through: number;
+  /** Entries up to this one are the seed rows of a new table. It is 0 for an existing table. */
+  readonly seedsThrough: number;
+  /** The case-folded names of the added columns. */
+  readonly columns: readonly string[];
+}
+
+/** Adds to the table's record, unless the table has no parked changes. */
+export function recordInitialEntries(db: Database, table: string, entries: InitialEntries): void {
+  if (db.prepare(`SELECT 1 FROM ${PARKED_TABLE} WHERE table_name = ? LIMIT 1`).get(fold(table)) === undefined) return;
+  const all = readInitialEntries(db);
+  const earlier = all.get(fold(table));
+  all.set(fold(table), {
+    through: entries.through,
+    seedsThrough: entries.seedsThrough || (earlier?.seedsThrough ?? 0),
+    columns: [...earlier?.columns ?? [], ...entries.columns],
+  });
+  writeMetadata(db, METADATA_KEY, JSON.stringify([...all]));
+}
+
+export function readInitialEntries(db: Database): Map<string, InitialEntries> {
+  return new Map(JSON.parse(readMetadata(db, METADATA_KEY) ?? "[]"));
+}
+
+export function clearInitialEntries(db: Database): void {
+  db.prepare(`DELETE FROM ${NODE_TABLE} WHERE name = ?`).run(METADATA_KEY);
+}
