@@ -177,8 +177,9 @@ class TableComparison {
     // The local values would remain in the columns that the change does not set, and only on this node.
     if (patch !== undefined || op !== OP_DELETE && mapping.carried.columns.length < local.table.columns.length) return;
     const winner = op === OP_DELETE ? undefined : local.writer.mergeRow(undefined, mapping.carried, values);
+    const { after, seedsThrough } = this.initial;
     const yields = (entry: ClassifiedEntry) =>
-      entry.seq <= this.initial.seedsThrough || entry.op !== OP_DELETE && isSameRow(entry.values, winner);
+      entry.seq <= seedsThrough || entry.seq > after && entry.op !== OP_DELETE && isSameRow(entry.values, winner);
     const withdraw = (kind: "update/delete" | "update/update" | "displaced", { seq, values }: ClassifiedEntry) => {
       tx.conflictRecorder.recordLostUpdates(kind, { winner, loser: values, seq }, source, local);
       this.discard(tx, local, seq);

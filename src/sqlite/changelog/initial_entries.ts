@@ -10,6 +10,8 @@ import { fold } from "../driver/quote.ts";
 const METADATA_KEY = "initial entries";
 
 export interface InitialEntries {
+  /** The newest entry that was seen before the migration. Earlier entries can hold initial values only in `columns`. */
+  readonly after: number;
   /** The newest entry at the end of the installation. */
   readonly through: number;
   /** Entries up to this one are the seed rows of a new table. It is 0 for an existing table. */
@@ -24,6 +26,7 @@ export function recordInitialEntries(db: Database, table: string, entries: Initi
   const all = readInitialEntries(db);
   const earlier = all.get(fold(table));
   all.set(fold(table), {
+    after: earlier?.after ?? entries.after,
     through: entries.through,
     seedsThrough: entries.seedsThrough || (earlier?.seedsThrough ?? 0),
     columns: [...earlier?.columns ?? [], ...entries.columns],

@@ -494,14 +494,19 @@ class Installation {
     }
     updateSample(this.db, table, this.schema.encoding);
     if (backfilledThrough !== undefined) this.names.recordBackfill(table.name, added, backfilledThrough);
-    if (!isFirstInstall) this.markInitialEntries(table.name, isNew && hadNoTriggers, added);
+    if (!isFirstInstall) this.markInitialEntries(table.name, isNew && hadNoTriggers, added, since);
   }
 
   /** Marks the entries of a new table or column, so that they can yield to the changes that were parked for it. */
-  private markInitialEntries(table: string, isNew: boolean, added: readonly string[]): void {
+  private markInitialEntries(table: string, isNew: boolean, added: readonly string[], after: number): void {
     if (!isNew && added.length === 0 || this.logs.isEmpty(table)) return;
     const through = this.logs.highest(table);
-    recordInitialEntries(this.db, table, { through, seedsThrough: isNew ? through : 0, columns: added.map(fold) });
+    recordInitialEntries(this.db, table, {
+      after,
+      through,
+      seedsThrough: isNew ? through : 0,
+      columns: added.map(fold),
+    });
   }
 
   /**

@@ -161,8 +161,8 @@ function listAccepted({ broker, model }: World): Entry[] {
 }
 
 /**
- * Checks that every committed write is an accepted change in a stream, unless a file rollback or a rewind undid it or
- * it is a patch whose row another node deleted. In a resync, a displaced row counts as deleted too.
+ * Checks that every committed write is an accepted change in a stream, unless a file rollback or a rewind undid it, it
+ * may have yielded to parked changes, or it is a patch whose row another node deleted. In a resync, a displaced row counts as deleted too.
  */
 function checkNoWriteLost(world: World, nodes: readonly SimulatedNode[], entries: readonly Entry[]): void {
   const accepted = new Set(entries.map(({ stamp }) => stamp));

@@ -79,6 +79,7 @@ const TEST_BY_NAME: Readonly<Record<string, string>> = {
   "rename moves rows between shards": "unit/migrations",
   "backfilled value supersedes remote changes": "unit/migrations",
   "backfilled entries not reapplied": "unit/migrations",
+  "initial values published at once": "unit/initial_values",
   "scan uses an outdated schema": "unit/log_heads",
   "changes overtake parked changes": "unit/parked",
   "local changes bypass parked changes": "unit/parked",

@@ -122,6 +122,13 @@ export const MIGRATIONS: readonly Mutant[] = [
     "return this.repairs.hasOpenRequest(shard);",
   ),
   mutant(
+    "initial values published at once",
+    "a migration's initial values are compared with the parked changes before they are published",
+    "replication/engine",
+    "if (!publisher.canSend || this.applier.parkedTables.holdsPublishing) return false;",
+    "if (!publisher.canSend) return false;",
+  ),
+  mutant(
     "scan uses an outdated schema",
     "change logs are not scanned while the schema differs from the loaded schema",
     "sqlite/changelog/log_heads",

@@ -27,7 +27,7 @@ export class SimulatedNode {
   readonly copies: SavedCopy[] = [];
   /** The stamps of the entries that must be accepted by the end of the history. */
   requiredStamps = new Set<string>();
-  /** The stamps of the entries that were pending after a revocation of the write lease. */
+  /** The stamps of the entries that were pending after a revocation of the write lease, or held initial values. */
   readonly discardableStamps = new Set<string>();
   /** For a clone, the stamps of its source's changes that it contains ahead of its cursors. */
   ahead: ReadonlySet<string> = new Set();

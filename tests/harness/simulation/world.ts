@@ -178,9 +178,18 @@ export class World {
     this.recordDiscardable(node);
   }
 
-  /** Records the entries that a rewind may discard. */
+  /** Records the entries that a rewind may discard, or that may yield to parked changes as a migration's values. */
   recordDiscardable(node: SimulatedNode): void {
     if (isFenced(node)) { for (const { stamp } of node.file.allPending()) node.discardableStamps.add(stamp); }
+    if (node.migrationModel === undefined) return;
+    const [record] = node.file.rows("SELECT value FROM __marmot__node WHERE name = 'initial entries'");
+    for (const [table, { through }] of JSON.parse(String(record?.[0] ?? "[]"))) {
+      const log = `__marmot__${table}_change_log`;
+      // The table may have been renamed since.
+      if (node.file.rows(`SELECT 1 FROM sqlite_schema WHERE name = '${log}' COLLATE NOCASE`).length === 0) continue;
+      const stamps = node.file.rows(`SELECT stamp FROM "${log}" WHERE op > 0 AND seq <= ${through}`);
+      for (const [stamp] of stamps) node.discardableStamps.add(String(stamp));
+    }
   }
 
   /** Runs events until the virtual time `limit`, checking the invariants after each one. */
