@@ -10,7 +10,6 @@ import {
   countConflicts,
   countDroppedConflicts,
   readConflicts,
-  toRowRecord,
 } from "../../src/sqlite/metadata/conflicts.ts";
 import { decodeFrame } from "../../src/wire/message_codec.ts";
 import { settle } from "../harness/core_node.ts";
