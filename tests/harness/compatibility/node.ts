@@ -1,6 +1,6 @@
 /** Drives a node of any Marmot version through its command line and database file, without relying on log text. */
 import assert from "node:assert/strict";
-import { existsSync, readFileSync } from "node:fs";
+import { existsSync, readFileSync, statSync } from "node:fs";
 import { join, resolve } from "node:path";
 import { execPath } from "node:process";
 import { DatabaseSync } from "node:sqlite";
@@ -12,8 +12,9 @@ import { RUNTIME } from "../runtime.ts";
 const POLL_INTERVAL_MS = 100;
 const BUSY_TIMEOUT_MS = 30_000;
 
-/** Returns the command that runs the Marmot of another checkout on the current runtime. */
+/** Returns the command that runs the Marmot of another checkout on the current runtime, or the given executable. */
 export function checkoutCommand(checkout: string): string[] {
+  if (statSync(checkout, { throwIfNoEntry: false })?.isFile()) return [resolve(checkout)];
   const cli = resolve(checkout, "cli.ts");
   if (!existsSync(cli)) throw new Error(`${cli} does not exist. Pass the root directory of a Marmot checkout.`);
   if (RUNTIME === "bun") return [execPath, cli];
@@ -60,6 +61,10 @@ export class VersionedNode implements AsyncDisposable {
 
   async stop(): Promise<void> {
     await this.#process?.stop();
+  }
+
+  async kill(): Promise<void> {
+    await this.#process?.kill();
   }
 
   /** Runs a command on this node's database and returns its standard output. */
