@@ -14,6 +14,7 @@ const FAST: Names = [
   "e2e/essentials",
   "project/code_rules",
   "project/flag_names",
+  "project/json_reference",
   "project/reference_docs",
   "project/test_results",
   "project/test_suites",

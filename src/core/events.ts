@@ -1,9 +1,11 @@
 /** Defines the one-off events that a node logs and counts. Ongoing conditions are tracked in problems.ts. */
 
 interface EventDefinition {
+  /** Identifies the event in logs, `status --json` and metrics. Alerts match it, so it must never change. */
+  readonly code: string;
   /**
-   * The `event` value in `status --json` and in the Prometheus label. Alerts match it, so it must never change.
-   * Events with the same name share a counter.
+   * The identifier of earlier releases, which must not change either. Events with the same code have the same name, and
+   * share a counter.
    */
   readonly name: string;
   readonly level: "info" | "warn";
@@ -16,11 +18,13 @@ export type EventCode = keyof typeof EVENTS;
 export const EVENTS = {
   // Node lifecycle
   databaseReopened: {
+    code: "database_reopened",
     name: "starting again on the database as it is now",
     level: "warn",
     message: "reopening the database and restarting replication",
   },
   databaseRolledBack: {
+    code: "database_rolled_back",
     name:
       "the database is an older copy: what the cluster changed since then comes back over its rows. That is right after a lost disk. It does not undo a mistake: for that, write the old rows again, on any node",
     level: "warn",
@@ -30,22 +34,31 @@ export const EVENTS = {
 
   // Write lease
   leaseHolderSilent: {
+    code: "lease_holder_silent",
     name: "write lease holder is silent",
     level: "warn",
     message: "revoking the write lease of a node that does not respond",
   },
-  leaseRevoked: { name: "write lease was revoked", level: "warn", message: "this node's write lease was revoked" },
+  leaseRevoked: {
+    code: "lease_revoked",
+    name: "write lease was revoked",
+    level: "warn",
+    message: "this node's write lease was revoked",
+  },
   rewindStarted: {
+    code: "rewind_started",
     name: "rewind started",
     level: "warn",
     message: "discarding unconfirmed writes and restoring their rows from another node",
   },
   rewindCompleted: {
+    code: "rewind_completed",
     name: "rewind completed",
     level: "warn",
     message: "unconfirmed writes were discarded; `marmot conflicts` lists their rows",
   },
   rewindOverflowed: {
+    code: "rewind_overflowed",
     name: "discarded rows exceed the conflict log",
     level: "warn",
     message: "the conflict log is full, so some discarded rows are in rewound.jsonl in the data directory",
@@ -53,36 +66,43 @@ export const EVENTS = {
 
   // Resync and stream recovery
   resyncStarted: {
+    code: "resync_started",
     name: "the streams have left this node behind: it gets its state from another one",
     level: "warn",
     message: "node is behind the stream's retention window; resyncing from another node",
   },
   replicaResyncStarted: {
+    code: "replica_resync_started",
     name: "read-only replica is resyncing",
     level: "info",
     message: "tables of this read-only replica were changed locally; resyncing from another node",
   },
   resyncCompleted: {
+    code: "resync_completed",
     name: "the streams had left this node behind: it has got its state from another one",
     level: "warn",
     message: "resync from another node completed",
   },
   uncapturedWritesLost: {
+    code: "uncaptured_writes_lost",
     name: "what was written to these tables without triggers, while the node got its state from another one, is gone",
     level: "warn",
     message: "writes made to these tables without capture triggers during the resync were lost",
   },
   streamTruncated: {
+    code: "stream_truncated",
     name: "a stream has lost changes that this node has",
     level: "warn",
     message: "stream is missing changes that this node has applied",
   },
   streamReinitialized: {
+    code: "stream_reinitialized",
     name: "a stream had lost changes: it begins anew with the state of this node",
     level: "warn",
     message: "truncated stream was reinitialized from this node's state",
   },
   streamResumed: {
+    code: "stream_resumed",
     name: "streams began anew with the state that this node has, too: it follows them",
     level: "info",
     message: "streams were reinitialized from a state that matches this node's; resuming replication",
@@ -90,16 +110,19 @@ export const EVENTS = {
 
   // Capture and apply
   backlogSplit: {
+    code: "backlog_split",
     name: "a large backlog piled up while Marmot was down: it is published in pieces",
     level: "warn",
     message: "large backlog accumulated while Marmot was stopped; publishing it in several batches",
   },
   batchSplit: {
+    code: "batch_split",
     name: "a large batch would hold the write lock for longer than --max-lock: it is applied in several transactions",
     level: "info",
     message: "batch would hold the write lock longer than --max-lock; applying it in several transactions",
   },
   changesSkipped: {
+    code: "changes_skipped",
     name: "changes are skipped",
     level: "info",
     message: "skipping incoming changes",
@@ -107,22 +130,26 @@ export const EVENTS = {
 
   // Repair and verification
   foreignKeysRepaired: {
+    code: "foreign_keys_repaired",
     name: "rows refer to the same record of another node, which has displaced theirs",
     level: "info",
     message: "updated foreign keys that referenced a displaced row to reference its replacement",
   },
   foreignKeyUnrepaired: {
+    code: "foreign_key_unrepaired",
     name:
       "a row refers to a displaced one still: with the record that took its place, another row would be there twice",
     level: "warn",
     message: "a row still references a displaced row; updating its foreign key would create a duplicate",
   },
   rowsDiffer: {
+    code: "rows_differ",
     name: "rows differ between nodes: `marmot verify` names them",
     level: "warn",
     message: "rows differ between nodes; run `marmot verify` to list them",
   },
   nodeDiverged: {
+    code: "node_diverged",
     name: "one node alone has other rows in a table: it was written to without triggers, or its disk is damaged",
     level: "warn",
     message: "table differs on a single node; it was modified without capture triggers, or that node's disk is damaged",
@@ -130,16 +157,19 @@ export const EVENTS = {
 
   // Backup
   snapshotStored: {
+    code: "snapshot_stored",
     name: "a snapshot was stored",
     level: "info",
     message: "snapshot stored",
   },
   archiveIncomplete: {
+    code: "archive_incomplete",
     name: "the store has lost changes: they are stored again",
     level: "warn",
     message: "archived changes are missing from the store; archiving them again",
   },
   archiveDisconnected: {
+    code: "archive_disconnected",
     name: "no snapshot in the store leads to the last changes there: those before them are stored again",
     level: "warn",
     message: "archive has a gap between the snapshots and its latest changes; archiving the earlier changes again",
@@ -147,51 +177,61 @@ export const EVENTS = {
 
   // Installation of change logs and capture triggers
   backfillQueued: {
+    code: "backfill_queued",
     name: "existing rows will be published",
     level: "info",
     message: "queued existing rows for publishing",
   },
   tableAdded: {
+    code: "table_added",
     name: "table is new and captured",
     level: "info",
     message: "capture enabled for new table",
   },
   tableRenamed: {
+    code: "table_renamed",
     name: "table was renamed",
     level: "info",
     message: "table renamed",
   },
   tableDropped: {
+    code: "table_dropped",
     name: "table was dropped",
     level: "info",
     message: "table dropped",
   },
   captureResumed: {
+    code: "capture_resumed",
     name: "table is captured again",
     level: "info",
     message: "capture resumed for table",
   },
   tableIncluded: {
+    code: "capture_resumed",
     name: "table is captured again",
     level: "warn",
     message: "capture enabled for previously excluded table",
   },
   columnAdded: {
+    code: "column_added",
     name: "column is captured",
     level: "info",
     message: "capture enabled for new column",
   },
   columnRenamed: {
+    code: "column_renamed",
     name: "column was renamed",
     level: "info",
     message: "column renamed",
   },
   triggersReordered: {
+    code: "triggers_reordered",
     name: "capture triggers were put last again",
     level: "info",
     message: "recreated capture triggers to restore their firing order",
   },
   pendingChangesDiscarded: {
+    code: "pending_changes_discarded",
     name: "changes can't be published",
     level: "warn",
     message: "discarded pending changes that cannot be published",

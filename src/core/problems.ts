@@ -49,6 +49,9 @@ export interface Problem {
 }
 
 export interface EventCount {
+  /** A short identifier, such as "table_added". Absent if the node runs version 0.3 or older. */
+  readonly code?: string;
+  /** The event's name, a longer identifier that all versions report. */
   readonly event: string;
   /** The number of occurrences since the node started. */
   readonly times: number;
@@ -131,11 +134,11 @@ export class Problems {
   }
 
   /** Logs an event and increments its counter. */
-  recordEvent(code: EventCode, fields?: LogFields): void {
-    const { name: event, level, message } = EVENTS[code];
-    this.context.log[level](message, fields);
+  recordEvent(key: EventCode, fields?: LogFields): void {
+    const { code, name: event, level, message } = EVENTS[key];
+    this.context.log[level](message, { ...fields, code });
     const times = (this.eventCounts.get(event)?.times ?? 0) + 1;
-    this.eventCounts.set(event, { event, times, last: new Date().toISOString() });
+    this.eventCounts.set(event, { code, event, times, last: new Date().toISOString() });
   }
 
   /** The active problems. Conditions with the same subject and reason, such as an unwritable store, are listed once. */

@@ -1,9 +1,10 @@
-/** Runs every command with --json. A new command fails this test until it is listed here. */
+/** Runs every command with --json, and looks up its fields in the reference. A new command fails this test until it is listed here. */
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { test } from "node:test";
 import { createProgram } from "../../src/cli/parse.ts";
 import { type Cluster, startCluster, waitForLog } from "../harness/cluster.ts";
+import { listKeys, listSections, listUndocumented } from "../harness/json_reference.ts";
 import { freePort } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -19,7 +20,12 @@ function createRunner({ a, folder }: Cluster) {
     const argv = [...marmotCommand(), command, "--db-path", a.path, ...args, "--json"];
     const { code, stdout, stderr } = await runProgram(argv, { cwd: folder.path });
     assert.equal(code, 0, `${command}: ${stdout}${stderr}`);
-    return JSON.parse(stdout);
+    const report = JSON.parse(stdout);
+    // The keys of `config` are those of the configuration reference.
+    const keys = listKeys(command === "config" ? Object.values(report) : report);
+    assert.deepEqual(listUndocumented(keys, listSections(command)), [], `${command}: undocumented fields`);
+    assert.equal(stderr.includes("ignoring --"), command === "version", stderr);
+    return report;
   };
   return { covered, json };
 }
@@ -36,6 +42,7 @@ test("every command that reports something prints only JSON with --json", async 
   assert.equal((await json("doctor")).errors, 0);
   assert.deepEqual(await json("ids"), { tables: [{ table: "note", kind: "given", next: null }] });
   assert.deepEqual(await json("conflicts", "--dismiss", "all"), { dismissed: 0 });
+  assert.equal((await json("schema")).nodes.length, 2);
   assert.deepEqual(await json("schema", "local"), { schema: "local" });
   assert.deepEqual((await json("keyless")).tables, []);
   assert.equal((await json("merge")).merge, "column");

@@ -96,7 +96,15 @@ test("logs and counts every rebuild, but logs an exclusion only when it is new",
     "capture resumed for table",
     "table is not replicated",
   ]);
-  assert.deepEqual(problems.events.map(({ event, times }) => [event, times]), [["table is captured again", 2]]);
+  assert.deepEqual(problems.events.map(({ code, event, times }) => [code, event, times]), [[
+    "capture_resumed",
+    "table is captured again",
+    2,
+  ]]);
+  assert.equal(
+    log.entries.find(({ message }) => message.startsWith("capture resumed"))!.fields.code,
+    "capture_resumed",
+  );
 });
 
 test("reports a problem for as long as SQLite rejects a table's capture triggers", () => {

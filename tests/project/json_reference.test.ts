@@ -1,0 +1,57 @@
+/**
+ * Checks that the JSON reference has every field that the source declares, including those that only a fault produces.
+ * tests/e2e/json_output.test.ts checks real output.
+ */
+import assert from "node:assert/strict";
+import { readdirSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { COMMANDS } from "../../src/cli/command_table.ts";
+import { EVENTS } from "../../src/core/events.ts";
+import { listSections, listUndocumented } from "../harness/json_reference.ts";
+import { PROJECT } from "../harness/runtime.ts";
+import { listJsonLiteralFields, listTypeFields } from "../harness/type_fields.ts";
+
+const TYPES: readonly [path: string, type: string, sections: readonly string[]][] = [
+  ["src/doctor/examine.ts", "ExaminedStatus", listSections("status")],
+  ["src/state/status.ts", "NodeStatus", ["status", "Status file"]],
+  ["src/doctor/findings.ts", "Findings", ["doctor"]],
+  ["src/cli/commands/nodes.ts", "NodeWithSnapshot", ["nodes", "HTTP routes"]],
+  ["src/cli/commands/nodes_brokers.ts", "ListedBroker", ["nodes"]],
+  ["src/node/admin/conflicts.ts", "ConflictReport", ["conflicts"]],
+  ["src/state/verify_report.ts", "VerifyReport", ["verify"]],
+  ["src/cli/commands/verify_restore.ts", "VerifiedRestore", ["verify"]],
+  ["src/backup/snapshot/manifest.ts", "Manifest", listSections("snapshot")],
+  ["src/backup/snapshot/table_reports.ts", "IncompleteTable", ["restore"]],
+  ["src/cli/commands/merge.ts", "TableReport", ["merge"]],
+  ["src/node/admin/id_report.ts", "TableIdReport", ["ids"]],
+  ["src/cli/commands/keyless.ts", "KeylessTable", ["keyless"]],
+  ["src/http/dashboard_conflicts.ts", "ShownConflict", ["conflicts", "HTTP routes"]],
+];
+
+/** A node's report has this field, but `ListedNode` omits it. */
+const OMITTED = "call";
+
+for (const [path, type, sections] of TYPES) {
+  test(`docs/reference/json.md describes every field of ${type}`, () => {
+    const fields = listTypeFields(path, type).filter((field) => field !== OMITTED);
+    assert.notEqual(fields.length, 0);
+    assert.deepEqual(listUndocumented(fields, sections), []);
+  });
+}
+
+test("docs/reference/json.md describes every field that a command lists in its report", () => {
+  const folder = "src/cli/commands";
+  const fields = readdirSync(join(PROJECT, folder)).flatMap((name) => listJsonLiteralFields(`${folder}/${name}`));
+  assert.ok(fields.includes("lockedOut"));
+  assert.deepEqual(listUndocumented([...fields, "unheardOf"], Object.keys(COMMANDS).flatMap(listSections)), [
+    "unheardOf",
+  ]);
+});
+
+test("each event has a short code, and events share a code only if they share a name", () => {
+  for (const { code, name } of Object.values(EVENTS)) {
+    assert.match(code, /^[a-z][a-z_]{1,29}$/);
+    assert.deepEqual(Object.values(EVENTS).filter((other) => (other.code === code) !== (other.name === name)), []);
+  }
+});
