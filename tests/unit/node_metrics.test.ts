@@ -1,9 +1,10 @@
-/** Tests that the metrics show every offline node. */
+/** Tests that the metrics show every offline node, and identify events. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { ListedNode } from "../../src/cluster/node_directory.ts";
 import { ClusterCache } from "../../src/http/cluster_cache.ts";
+import { readReportIfStarted } from "../../src/http/dashboard_state.ts";
 import { renderMetrics } from "../../src/http/metrics.ts";
 import { memoryCluster } from "../harness/memory_cluster.ts";
 
@@ -27,4 +28,12 @@ test("the first scrape waits for a poll that a silent node delays", async () => 
   const nodes = [listNode("a", "silent")];
   const cache = new ClusterCache(Object.assign(node, { nodes: () => sleep(700, nodes) }), undefined);
   assert.deepEqual(await cache.nodesForMetrics(), nodes);
+});
+
+test("an event's counter has both its name and its code", async () => {
+  await using cluster = await memoryCluster();
+  const report = await readReportIfStarted(await cluster.add("").start());
+  const events = [{ code: "table_dropped", event: "table was dropped", times: 2, last: "" }];
+  const { text } = await renderMetrics({ ...report!, events }, undefined);
+  assert.match(text, /^marmot_events_total\{event="table was dropped",code="table_dropped"\} 2$/m);
 });
