@@ -26,9 +26,11 @@ test("the fast and integration suites together run every file once, except for s
   const others = FILES.filter((file) => isInSuite(file, "fast") === isInSuite(file, "integration"));
   assert.deepEqual(others.toSorted(), [
     "tests/cluster/address_change.test.ts",
+    "tests/cluster/demo.test.ts",
     "tests/cluster/distant_brokers.test.ts",
     "tests/cluster/manifest_full_stop.test.ts",
     "tests/cluster/seed_rollback_early.test.ts",
+    "tests/e2e/lock_library.test.ts",
     "tests/project/package_from_git.test.ts",
   ]);
   assert.ok(others.every((file) => isInSuite(file, "soak")));
