@@ -67,7 +67,7 @@ function isGatewayUrl(url: string): boolean {
 
 type Announce = (place: NodePlace, info: JoinInfo) => void;
 
-/** Returns a function that saves the join information for `marmot join-command` and, on its first call, logs it. */
+/** Returns a function that saves the information for `marmot join-command` and, on its first call, logs how to join. */
 function createAnnouncer(log: Log): Announce {
   let hasAnnounced = false;
   return ({ dbPath, folder }, info) => {
@@ -80,10 +80,9 @@ function createAnnouncer(log: Log): Announce {
       });
     }
     // Members log no join commands, because further nodes join by invitation from a node that runs a broker.
-    const isMember = info.flags.some(isGatewayUrl);
-    if (!hasAnnounced && !isMember) log.info(`to add another node, run:\n${formatJoinCommands(dbPath, info)}`);
-    if (!hasAnnounced && info.isOwn) {
-      log.info(`to add a node on another machine, run:\nmarmot invite --db-path ${quoteShellWord(dbPath)}`);
+    if (!hasAnnounced && (info.isOwn || !info.flags.some(isGatewayUrl))) {
+      const commands = info.isOwn ? `marmot invite ${quoteShellWord(dbPath)}` : formatJoinCommands(dbPath, info);
+      log.info(`to add another node, run:\n${commands}`);
     }
     hasAnnounced = true;
   };

@@ -2,6 +2,7 @@
  * Owns one database connection and the replication loop that runs on it. A node starts a new session whenever the file
  * is replaced or resynced.
  */
+import process from "node:process";
 import { type Membership, requireShards } from "../cluster/membership.ts";
 import { deadline } from "../core/async.ts";
 import type { Database } from "../core/database_interface.ts";
@@ -112,6 +113,7 @@ export class DatabaseSession {
       db: place.dbPath,
       tables: engine.installed.captured.size,
       ...settings.readOnly ? { readOnly: true } : {},
+      pid: process.pid,
     });
     return this.replication.run(nodeSignal);
   }

@@ -298,7 +298,7 @@ test("uses the running node's --broker-addr in an invitation by default", async 
   const address = `127.0.0.${process.platform === "linux" ? 2 : 1}:${await freePort()}`;
   const node = await startProgram([...marmotCommand(), "--db-path", path, "--create", "--broker-addr", address]);
   await node.waitFor(/ connected broker=/);
-  assert.match(node.output, /on another machine, run:\nmarmot invite --db-path /);
+  assert.match(node.output, /to add another node, run:\nmarmot invite /);
   const invitation = await expectSuccess(runProgram([...marmotCommand(), "invite", "--db-path", path]));
   assert.deepEqual(parseInvitation(invitation).addresses, [address]);
   await node.waitFor(new RegExp(`gateway listening for remote nodes listen=${address}`));

@@ -7,6 +7,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { EXIT } from "../../src/core/errors.ts";
+import { quoteShellWord } from "../../src/core/format.ts";
 import { freePort, type NatsServer, natsServerFlags, startNatsServer } from "../harness/nats.ts";
 import { type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -100,16 +101,17 @@ test("a second signal forces an exit during a slow shutdown", async () => {
   assert.match(marmot.output, /second signal/);
 });
 
-test("logs the commands for adding a node, and join-command prints them after the node has stopped", async () => {
+test("logs the command that invites a node, and join-command works after the node has stopped", async () => {
   await using folder = await tempFolder();
   const dbPath = folder.file("it's my.db");
   const flags = await embeddedBrokerFlags();
   await using marmot = await start("--db-path", dbPath, "--create", "--exclude", "cache *", ...flags);
-  const [, commands = ""] = await marmot.waitFor(/to add another node, run:\n((?:marmot .*\n){2})/);
+  await marmot.waitFor(`to add another node, run:\nmarmot invite ${quoteShellWord(dbPath)}\n`);
   await marmot.stop();
+  assert.doesNotMatch(marmot.output, /marmot clone/);
   const again = await run("join-command", "--db-path", dbPath);
   assert.equal(again.code, EXIT.ok);
-  assert.equal(again.stdout, commands);
+  const commands = again.stdout;
   assert.ok(commands.includes(`--nats-url nats://${flags[1]} --nats-credentials '`), commands);
   assert.ok(commands.includes("--exclude 'cache *'"), commands);
   const seed = (await readFile(`${dbPath}-marmot/credentials`, "utf8")).trim();
