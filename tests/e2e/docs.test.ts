@@ -12,7 +12,6 @@ import { blocksOf, readDocument, wordsOf } from "../harness/documents.ts";
 import { natsServerFlags, natsServerProgram } from "../harness/nats.ts";
 import { type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand, PROJECT, scriptCommand } from "../harness/runtime.ts";
-import { haveProgram } from "../harness/skip.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const DOCS = [
@@ -43,25 +42,15 @@ async function assertStopsOnCtrlC(marmot: Program): Promise<void> {
   assert.equal((await marmot.exited).code, 0, marmot.output);
 }
 
-test("the README's quick start creates two nodes and replicates a row", async (context) => {
-  if (!await haveProgram(context, ["sqlite3", "--version"])) return;
+test("the README's first commands start a node on a new database and name the test task", async () => {
   await using folder = await tempFolder();
-  const [[start], tests, block] = blocksOf(readDocument("README.md")) as [[string], string[], string[]];
+  const [[start], tests] = blocksOf(readDocument("README.md")) as [[string], string[]];
   assert.deepEqual(tests, [START.replace("start ", "test")]);
   assert.ok(start.startsWith(START), start);
-  await using first = await startMarmot(wordsOf(start.slice(START.length)), folder);
-  const [, ...printed] = await first.waitFor(/to add another node, run:\nmarmot (.*)\nmarmot (.*)\n/);
-  const joining = printed.map((command) => `marmot ${command.replaceAll(`${folder.path}/`, "")}`);
-  const port = /127\.0\.0\.1:\d+/.exec(joining[1]!)![0];
-
-  const [define, ...commands] = block.map((line) => line.replace("127.0.0.1:4222", port));
-  assert.equal(define, `marmot() { ${START.replace("task", "task --quiet")}"$@"; }`);
-  for (const command of joining) assert.ok(commands.some((line) => line.replace(/ &$/, "") === command), command);
-  // Redefine the README's shell function to run the program under test.
-  const marmot = marmotCommand().map((word) => `'${word}'`).join(" ");
-  const script = [`marmot() { ${marmot} "$@"; }`, "set -m", ...commands, "kill %1; wait"].join("\n");
-  assert.equal(await run(["bash", "-c", script], folder), "written on the second node");
-  await assertStopsOnCtrlC(first);
+  await using marmot = await startMarmot(wordsOf(start.slice(START.length)), folder);
+  await marmot.waitFor(/ connected broker=/);
+  assert.ok(existsSync(folder.file("app.db")));
+  await assertStopsOnCtrlC(marmot);
 });
 
 test("the example in mod.ts runs, and its write is published when settled() resolves", async () => {
@@ -131,19 +120,11 @@ test("the documentation and release workflow use the Deno version pinned in CI",
   for (const version of named) assert.equal(version, pinned);
 });
 
-test("documented archive names match the build's version and targets", () => {
-  const named = ["README.md", "docs/guides/install.md"].flatMap((
-    name,
-  ) => [...readDocument(name).matchAll(/marmot-(\d[\d.]*\d)-([a-z][\w-]*)/g)]);
-  assert.ok(named.length > 0);
-  for (const [file, version, target] of named) {
-    assert.equal(version, VERSION, file);
-    assert.ok(TARGETS.some(({ name }) => name === target), file);
-  }
-  for (const { name } of TARGETS) {
-    const [system = "", rest = ""] = name.split(/-(.*)/);
-    assert.match(readDocument("docs/guides/install.md"), new RegExp(`VERSION-${system}-.*-?${rest}\\b`), name);
-  }
+test("the installation guide names every target and the current version's package", () => {
+  const guide = readDocument("docs/guides/install.md");
+  assert.deepEqual([...guide.matchAll(/marmot-(\d[\d.]*\d)/g)].map(([, version]) => version), [VERSION]);
+  const named = [...guide.matchAll(/(?:--target |or `)((?:linux|macos|windows)-[\w-]+)`/g)].map(([, name]) => name);
+  assert.deepEqual(named.toSorted(), TARGETS.map(({ name }) => name).toSorted());
 });
 
 test("the release workflow builds every target, using Deno for the targets that it supports", () => {

@@ -39,6 +39,17 @@ export class Machine {
     return marmot;
   }
 
+  /** Starts shell commands from the documentation. The last one replaces the shell, so that it receives signals. */
+  async spawn(...lines: readonly string[]): Promise<Program> {
+    const marmot = marmotCommand().map((word) => `'${word}'`).join(" ");
+    const last = `exec ${lines.at(-1)!.replace(/^marmot\b/, () => marmot)}`;
+    const [, natsServer] = await natsServerFlags();
+    return await startProgram([...namespaceCommand(this.namespace), ...shellCommand(lines.with(-1, last))], {
+      cwd: this.folder,
+      env: { MARMOT_NATS_SERVER: natsServer },
+    });
+  }
+
   /** Runs a statement on app.db and returns the values of all rows. */
   query(sql: string): readonly unknown[] {
     const db = new DatabaseSync(join(this.folder, "app.db"), { timeout: LOCK_TIMEOUT_MS });

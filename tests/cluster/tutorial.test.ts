@@ -1,0 +1,114 @@
+/** Follows the README and the tutorial. Network namespaces let their commands run as written, with the same ports. */
+import assert from "node:assert/strict";
+import { copyFileSync, readdirSync } from "node:fs";
+import { join } from "node:path";
+import { DatabaseSync } from "node:sqlite";
+import { test, type TestContext } from "node:test";
+import { blocksOf, readDocument } from "../harness/documents.ts";
+import { type Machine, Machines } from "../harness/machines.ts";
+import type { Program } from "../harness/process.ts";
+import { PROJECT } from "../harness/runtime.ts";
+import { waitForConfirmations } from "../harness/sample_site.ts";
+import { haveProgram } from "../harness/skip.ts";
+
+const EXAMPLES = ["tracker.py", "visitors.py"];
+
+async function canRun(context: TestContext): Promise<boolean> {
+  if (!await haveProgram(context, ["python3", "--version"]) || !await haveProgram(context, ["curl", "-V"])) {
+    return false;
+  }
+  if (await Machines.isSupported()) return true;
+  context.skip("network namespaces are not available");
+  return false;
+}
+
+async function startMachines(count: number): Promise<Machines> {
+  const machines = await Machines.start(count);
+  for (const { folder } of machines.all) {
+    for (const name of EXAMPLES) copyFileSync(join(PROJECT, "examples", name), join(folder, name));
+  }
+  return machines;
+}
+
+/** Hands out a page's command blocks and output blocks in the order in which a reader meets them. */
+function readPage(text: string) {
+  const commands = blocksOf(text.replaceAll(/ \\\n +/g, " "));
+  const outputs = blocksOf(text, "text").map((lines) => lines.join("\n"));
+  return { commands, outputs, next: () => commands.shift()!, output: () => outputs.shift()! };
+}
+
+async function startSite(machine: Machine, lines: readonly string[]): Promise<Program> {
+  const site = await machine.spawn(...lines);
+  await site.waitFor("The tracker is listening");
+  return site;
+}
+
+/** Masks what differs between runs: directories, IDs, numbers and their units. */
+function mask(output: string): string {
+  return output.replace(/\/\S*\//g, "").replace(/\b[0-9a-f]{6,}\b|\d+(\.\d+)?( (m?s|[KM]?B)\b)?/g, "N");
+}
+
+test("the README's commands put an existing site on further machines", async (context) => {
+  if (!await canRun(context)) return;
+  // A third machine would only repeat the second's command, and then form a broker cluster, as the tutorial does.
+  await using machines = await startMachines(2);
+  const [first, second] = machines.all as [Machine, Machine];
+  const [, chapter = ""] = /^## Put a site on three machines$(.*?)^## /ms.exec(readDocument("README.md")) ?? [];
+  const page = readPage(chapter.replaceAll("10.0.0.2", second.address).replaceAll("10.0.0.3", first.address));
+  assert.match(page.next()[0]!, / task build$/);
+  const run = page.next();
+  await (await startSite(first, [run[0]!.split(" -- ")[1]!])).stop();
+  await using _first = await startSite(first, run);
+  await first.run(...page.next());
+  copyFileSync(join(first.folder, "invitation"), join(second.folder, "invitation"));
+  await using _second = await startSite(second, page.next());
+  assert.equal(await first.run(...page.next()), page.output());
+  assert.deepEqual(second.query("PRAGMA journal_mode"), ["wal"]);
+  assert.deepEqual([page.commands, page.outputs], [[], []]);
+});
+
+test("the tutorial's site loses no confirmed write when a node is killed, and is restored", async (context) => {
+  if (!await canRun(context)) return;
+  await using machines = await startMachines(1);
+  const machine = machines.all[0]!;
+  const page = readPage(readDocument("docs/tutorial.md"));
+  {
+    await using _alone = await startSite(machine, page.next());
+    assert.equal(await machine.run(...page.next()), page.output());
+  }
+  await using first = await startSite(machine, page.next());
+  for (const line of page.output().split("\n")) assert.ok(mask(first.output).includes(mask(line)), line);
+  const [, pid = ""] = await first.waitFor(/ capturing .* pid=(\d+)$/m);
+  await machine.run(...page.next());
+  await using second = await startSite(machine, page.next());
+  await using third = await startSite(machine, page.next());
+  await first.waitFor(page.output());
+  // Unlike a reader, the test could read before the write has arrived.
+  const [write, read] = page.next() as [string, string];
+  const replicated = await machine.run(write, "marmot wait node2/app.db --nodes all > /dev/null", read);
+  assert.equal(replicated, page.output());
+
+  await using visitors = await machine.spawn(...page.next());
+  await waitForConfirmations(visitors, [0, 1, 2]);
+  await machine.run(page.next()[0]!.replace(/\d+$/, pid));
+  assert.equal((await first.exited).signal, "SIGKILL");
+  await waitForConfirmations(visitors, [1, 2]);
+  visitors.signal("SIGINT");
+  assert.equal((await visitors.exited).code, 0, visitors.output);
+  const verdictOf = (output: string) => mask(output.split("\n\n").at(-1)!.trimEnd());
+  assert.equal(verdictOf(visitors.stdout), verdictOf(page.output()));
+
+  await using restarted = await startSite(machine, page.next());
+  await restarted.waitFor("snapshot stored");
+  assert.equal(mask(await machine.run(...page.next())), mask(page.output()));
+  assert.equal(mask(await machine.run(...page.next())), mask(page.output()));
+  const restored = new DatabaseSync(join(machine.folder, "restored.db"));
+  const issues = restored.prepare("SELECT '#' || number || ' ' || title AS line FROM issue ORDER BY number DESC").all();
+  restored.close();
+  assert.equal(issues.map(({ line }) => line).join("\n"), await machine.run(read));
+
+  await Promise.all([restarted, second, third].map((node) => node.stop()));
+  await machine.run(...page.next());
+  assert.deepEqual(readdirSync(machine.folder).toSorted(), EXAMPLES);
+  assert.deepEqual([page.commands, page.outputs], [[], []]);
+});
