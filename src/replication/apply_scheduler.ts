@@ -30,7 +30,7 @@ export interface ApplySchedulerOptions {
   readonly wal: WalCheckpointer;
   readonly metadataBackup: MetadataBackup;
   readonly capture: Pick<CaptureScheduler, "requestScan" | "publishOverdueChanges">;
-  readonly lease: Pick<LeaseProtocol, "isApplyUrgent" | "fence">;
+  readonly lease: Pick<LeaseProtocol, "isApplyUrgent" | "mayPostponeApply" | "fence">;
 }
 
 export class ApplyScheduler {
@@ -66,7 +66,7 @@ export class ApplyScheduler {
 
   /** Runs at most one transaction. Returns 0 if it did, and otherwise the time to wait. */
   private applyNext(subscribers: readonly Subscriber[]): number {
-    const { runtime: { clock, log }, engine, commits, windows, metadataBackup, capture } = this.options;
+    const { runtime: { clock, log }, engine, commits, windows, metadataBackup, capture, lease } = this.options;
     const start = clock.now();
     const queues = rotateQueues(this.failures.selectQueues(subscribers, start), this.nextShard);
     const [first] = queues.keys();
@@ -79,7 +79,8 @@ export class ApplyScheduler {
     const dequeue = (shard: number, count: number) => subscribers[shard]!.dequeue(count);
     const apply = (isUnthrottled: boolean) =>
       engine.applyNext(queues, isUnthrottled ? OVERDUE_LIMITS : limits, dequeue);
-    const result = this.failures.guard(subscribers, [...queues.keys()], start, () => windows.tryRun(apply));
+    const attempt = () => windows.tryRun(apply, () => lease.mayPostponeApply);
+    const result = this.failures.guard(subscribers, [...queues.keys()], start, attempt);
     if (result === undefined) return windows.retryDelayMs;
     if (result.kind === "replaced") throw new ReplacedError(OLDER_COPY_REASON);
     if (result.kind !== "applied") {

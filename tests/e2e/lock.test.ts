@@ -30,6 +30,17 @@ test("locked commands take turns, on one node and across nodes", async ({ a, b, 
   assert.equal((await runProgram(lock(a, ["no-such-program"]))).code, 127);
 });
 
+test("deleting published entries does not fail a long deferred transaction under the lease", async ({ a }) => {
+  const script = `import sqlite3, sys, time
+db = sqlite3.connect(sys.argv[1], timeout=30, isolation_level=None)
+db.executescript("INSERT INTO job VALUES (101); BEGIN; SELECT count(*) FROM job")
+time.sleep(1.5)
+db.execute("DELETE FROM job WHERE number = 101")
+db.execute("COMMIT")`;
+  const { code, stderr } = await runProgram(lock(a, ["python3", "-c", script, a.path]));
+  assert.equal(code, 0, stderr);
+});
+
 test("killing marmot lock, even as its command starts, ends the command and frees the lease", async ({ a, b }) => {
   // This also waits for the command's processes.
   const { stdout } = await runProgram(lock(a, ["sh", "-c", "echo started; kill -s KILL $PPID; sleep 600; echo late"]));

@@ -18,6 +18,7 @@ function createFixture() {
     reading: undefined as number | undefined,
     readingBeforeCommit: undefined as number | undefined,
     wasUnthrottled: false,
+    mayPostpone: false,
   };
   const db = openDatabase(":memory:");
   const appTransactions = { reading: () => state.reading, writing: () => false };
@@ -31,8 +32,7 @@ function createFixture() {
         state.wasUnthrottled = isUnthrottled;
         state.reading ??= state.readingBeforeCommit;
         return true;
-      })
-    );
+      }), () => state.mayPostpone);
     if (done) windows.recordCommit(hasBacklog);
     return done === true;
   };
@@ -63,6 +63,13 @@ test("stops waiting after one second for a transaction that stays open", () => {
   state.reading = 1;
   for (; !commit(); state.now++) assert.ok(state.now <= MAX_READER_WAIT_MS);
   assert.ok(state.now >= MAX_READER_WAIT_MS - 1);
+});
+
+test("waits much longer, but not forever, with a commit that nothing depends on", () => {
+  const { state, commit } = createFixture();
+  [state.reading, state.mayPostpone] = [1, true];
+  for (; !commit(); state.now += 10) assert.ok(state.now <= 30 * MAX_READER_WAIT_MS);
+  assert.ok(state.now >= 20 * MAX_READER_WAIT_MS);
 });
 
 test("fails at most one in a hundred transactions of an application that runs them back to back", () => {

@@ -65,6 +65,9 @@ const SKIP_MS = 1_000;
 const BRIEF_WAIT_MS = 100;
 const FULL_WAIT_INTERVAL_MS = 30_000;
 
+/** The maximum wait of a commit that nothing depends on, to which the limits above do not apply. */
+const MAX_POSTPONE_MS = 20_000;
+
 /** Rolls back a transaction because the application started one before the commit. */
 class InterruptedError extends Error {}
 
@@ -121,6 +124,9 @@ export class CommitWindows {
   private hasBacklog = false;
   /** No transaction starts before this time. */
   private notBefore = -Infinity;
+  /** Returns true if the current attempt may be postponed. `postponedSince` is when the first one was. */
+  private mayPostpone: (() => boolean) | undefined;
+  private postponedSince: number | undefined;
   private cautionMs = 0;
   private cautiousUntil = -Infinity;
 
@@ -144,10 +150,12 @@ export class CommitWindows {
   /**
    * Runs `action`, which performs one transaction, if there is a window or the wait for one has reached its limit.
    * @param action receives true if it should apply as much as possible, because the next window may be far off
+   * @param mayPostpone returns true if nothing depends on the transaction, which then waits much longer
    * @returns undefined, with nothing changed, if the application is in a transaction or started one before the commit,
    * or if messages are being left to accumulate
    */
-  tryRun<T>(action: (isUnthrottled: boolean) => T): T | undefined {
+  tryRun<T>(action: (isUnthrottled: boolean) => T, mayPostpone?: () => boolean): T | undefined {
+    this.mayPostpone = mayPostpone;
     this.isOverdue = false;
     if (this.options.isUrgent?.()) return action(true);
     if (this.clock.now() - this.options.lastAppCommitAt() < RECENT_COMMIT_MS) this.catchUpLossMs = undefined;
@@ -168,7 +176,7 @@ export class CommitWindows {
     } catch (error) {
       if (!(error instanceof InterruptedError)) throw error;
       // A wait that began before this attempt already includes it.
-      if (this.catchUpLossMs !== undefined) this.catchUpLossMs += Math.max(0, this.wait!.since - start);
+      if (this.catchUpLossMs !== undefined) this.catchUpLossMs += Math.max(0, (this.wait?.since ?? start) - start);
       this.cautionMs = Math.min(MAX_CAUTION_MS, Math.max(MIN_CAUTION_MS, 2 * this.cautionMs));
       this.cautiousUntil = this.clock.now() + this.cautionMs;
       return undefined;
@@ -191,7 +199,8 @@ export class CommitWindows {
   /** The delay before the next attempt after `tryRun` has returned undefined. */
   get retryDelayMs(): number {
     const now = this.clock.now();
-    return Math.max(MIN_POLL_INTERVAL_MS, this.notBefore - now, POLL_BACKOFF_RATIO * (now - (this.wait?.since ?? now)));
+    const since = this.wait?.since ?? this.postponedSince ?? now;
+    return Math.max(MIN_POLL_INTERVAL_MS, this.notBefore - now, POLL_BACKOFF_RATIO * (now - since));
   }
 
   /**
@@ -204,6 +213,7 @@ export class CommitWindows {
     const waitedMs = this.wait === undefined ? 0 : this.attemptedAt - this.wait.since;
     this.notBefore = hasWaitedLong && !hasMore ? this.clock.now() + ACCUMULATE_MS : -Infinity;
     if (!hasWaitedLong) this.cautionMs = 0;
+    this.postponedSince = undefined;
     this.hasBacklog = hasMore && (this.hasBacklog || this.wasUnthrottled);
     this.endWait();
     if (!hasMore) this.catchUpLossMs = undefined;
@@ -235,10 +245,14 @@ export class CommitWindows {
   }
 
   private maxWaitMs(now: number): number {
-    if (!this.hasOnlyReaders) return this.maxDelayMs;
+    if (!this.hasOnlyReaders || this.isPostponable(now)) return this.maxDelayMs;
     const { skipUntil, nextFullWaitAt } = this.fruitless!;
     if (now < skipUntil) return 0;
     return now < nextFullWaitAt ? Math.min(this.maxDelayMs, BRIEF_WAIT_MS) : this.maxDelayMs;
+  }
+
+  private isPostponable(now: number): boolean {
+    return now - (this.postponedSince ?? now) < MAX_POSTPONE_MS && this.mayPostpone?.() === true;
   }
 
   /** True if the wait has lasted at least ACCUMULATE_MS and the application has committed during it. */
@@ -267,7 +281,10 @@ export class CommitWindows {
       reading = this.appTransactions.reading();
       if (reading === undefined) return true;
     }
-    return this.isOverdue = this.hasWaitExpired(reading!, this.clock.now());
+    const now = this.clock.now();
+    if (!this.isPostponable(now)) return this.isOverdue = this.hasWaitExpired(reading!, now);
+    this.postponedSince ??= now;
+    return false;
   }
 
   /**

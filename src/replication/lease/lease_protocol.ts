@@ -28,7 +28,7 @@ import type { ConfirmationRequest, LeaseSession } from "./write_lease.ts";
 
 /** While other nodes wait, the holder admits requests for this long after its first one. */
 const TURN_MS = 10;
-/** An idle holder keeps the lease for this long, which saves a round trip for its next write. */
+/** An idle holder keeps the lease for this long, which saves its next write a round trip and costs another node one. */
 const LINGER_MS = 1_000;
 /** After refusing work because of an exclusive holder, the node checks for this long whether that holder is alive. */
 const STANDBY_WATCH_MS = 30_000;
@@ -49,6 +49,8 @@ interface Intent extends MessageNumber {
 /** This node's current grant, from the time at which it is received. */
 interface Turn {
   readonly ticket: number;
+  /** True if the previous ticket was this node's too. Otherwise the next write is probably another node's. */
+  readonly isRepeated: boolean;
   firstAdmittedAt: number | undefined;
   /** The last times at which work was running, and at which it was running or unconfirmed. */
   lastRunningAt: number;
@@ -72,6 +74,7 @@ export class LeaseProtocol implements LeaseSession {
   private isInUse = false;
   private intent: Intent | undefined;
   private turn: Turn | undefined;
+  private lastTicket = 0;
   private heartbeat: Heartbeat | undefined;
   private watch: HolderWatch | undefined;
   private holderMessage: LastAccepted | undefined;
@@ -156,6 +159,22 @@ export class LeaseProtocol implements LeaseSession {
     if (lease.session !== this || lease.running.size > 0) return false;
     if (!this.reads.isEmpty || lease.isStopping && this.isInUse) return true;
     return lease.waiters.size > 0 && listOpenTickets(this.received)[0]?.origin === engine.nodeId;
+  }
+
+  /**
+   * True while leased work runs and applying would only delete this node's published entries. That commit is not worth
+   * failing one of the work's transactions.
+   */
+  get mayPostponeApply(): boolean {
+    const { intent, options: { lease, engine, link, nonce } } = this;
+    if (lease.running.size === 0 || lease.isStopping || intent === undefined) return false;
+    if (intent.epoch !== engine.publishers[0]?.epoch || this.findOpenTurn(intent) === undefined) return false;
+    const { queue, isQueueFull } = link.subscribers[0]!;
+    return !isQueueFull &&
+      queue.every(({ message, verdict }) =>
+        verdict.accepted && verdict.revoked === undefined && message.kind === "changes" &&
+        (message.nonce === nonce || message.frame.length === 0)
+      );
   }
 
   /** True if all leased work has ended, so that waiting for a fuller batch would only delay the handover. */
@@ -268,7 +287,10 @@ export class LeaseProtocol implements LeaseSession {
     if (this.turn?.ticket !== holder.ticket) {
       const unset = { firstAdmittedAt: undefined, contendedSince: undefined, revokedInEpoch: undefined };
       const check = this.hasSeenCommand ? "unchecked" : "checked";
-      this.turn = { ticket: holder.ticket, lastRunningAt: now, lastBusyAt: now, schema: check, ...unset };
+      const { ticket } = holder;
+      const isRepeated = ticket === this.lastTicket + 1;
+      this.lastTicket = ticket;
+      this.turn = { ticket, isRepeated, lastRunningAt: now, lastBusyAt: now, schema: check, ...unset };
       this.hasSeenCommand = false;
     }
     if (lease.running.size > 0) this.turn.lastRunningAt = now;
@@ -408,7 +430,7 @@ export class LeaseProtocol implements LeaseSession {
     const wanted = LEASE_USES.findLast((use) => work.some((one) => one.use === use));
     const turn = this.findOpenTurn(intent);
     if (intent.use !== null && running.size === 0 && this.confirmations.areLeasedWritesSent) {
-      const mayLinger = turn !== undefined && turn.contendedSince === undefined && intent.use !== "exclusive";
+      const mayLinger = turn?.isRepeated && turn.contendedSince === undefined && intent.use !== "exclusive";
       const lingerMs = mayLinger && !isStopping ? turn.lastBusyAt + LINGER_MS - now : 0;
       if (wanted === undefined && lingerMs > 0) return lingerMs;
       if (wanted === undefined || (turn !== undefined && this.isOver(turn, now))) {
