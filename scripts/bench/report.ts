@@ -108,6 +108,41 @@ const TABLES: Readonly<Record<string, Table>> = {
       syncP50: "One fsync, median",
     }),
   },
+  "proxy-reads": {
+    scenarios: ["proxy-reads"],
+    heading: "Reads",
+    columns: figures({
+      addedP50: "Added median",
+      haproxyAddedP50: "With HAProxy",
+      loadedP99: "p99 in a bulk load",
+      haproxyLoadedP99: "With HAProxy",
+      readRate: "Throughput",
+      haproxyShare: "Of HAProxy",
+    }),
+  },
+  "proxy-writes": {
+    scenarios: ["proxy-writes"],
+    heading: "Writes",
+    columns: figures({
+      writeRate: "Throughput",
+      aloneRate: "Application alone",
+      slowestShare: "Slowest node's share",
+      resumed: "Holder killed",
+      idleMessages: "Idle",
+    }),
+  },
+  "proxy-latency": {
+    scenarios: ["proxy-writes"],
+    heading: "One write",
+    columns: figures({
+      heldTrips: "Round trips, on the holder",
+      handoverTrips: "Nodes in turn",
+      takeoverTrips: "After a series elsewhere",
+      heldP50: "Median, on the holder",
+      handoverP50: "Nodes in turn",
+      aloneP50: "Application alone",
+    }),
+  },
   readers: {
     scenarios: ["readers"],
     heading: "Load",

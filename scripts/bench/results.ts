@@ -81,6 +81,7 @@ export const FIGURES = {
   addedP50: { title: "added read latency, p50", unit: "ms" },
   haproxyAddedP50: { title: "with HAProxy", unit: "ms" },
   loadedP99: { title: "read p99 during a bulk load", unit: "ms" },
+  haproxyLoadedP99: { title: "with HAProxy", unit: "ms" },
   readRate: { title: "reads", unit: "requests/s" },
   haproxyShare: { title: "relative to HAProxy", unit: "share" },
   aloneRate: { title: "writes, application alone", unit: "requests/s" },
@@ -89,6 +90,9 @@ export const FIGURES = {
   aloneP50: { title: "one write, application alone, p50", unit: "ms" },
   heldP50: { title: "on the lease holder", unit: "ms" },
   handoverP50: { title: "on another node", unit: "ms" },
+  heldTrips: { title: "one write, on the lease holder", unit: "round trips" },
+  handoverTrips: { title: "on each node in turn", unit: "round trips" },
+  takeoverTrips: { title: "right after a series on another node", unit: "round trips" },
   idleMessages: { title: "added to the stream when idle", unit: "messages" },
 } as const satisfies Record<string, FigureDefinition>;
 

@@ -7,6 +7,7 @@ import { freePort } from "../../../tests/harness/nats.ts";
 import { runProgram, startProgram } from "../../../tests/harness/process.ts";
 import { request } from "../../../tests/harness/raw_http.ts";
 import { scriptCommand } from "../../../tests/harness/runtime.ts";
+import { SlowLink } from "../../../tests/harness/slow_link.ts";
 import { measurePublishLatency } from "../broker.ts";
 import { type Cluster, createCluster, type Node, SCHEMA, TABLE_COUNT } from "../cluster.ts";
 import { Measurement, median } from "../results.ts";
@@ -17,6 +18,8 @@ const PAGE_BYTES = 8_192;
 const READ_CLIENTS = 32;
 const WRITE_CLIENTS = 48;
 const SINGLE_WRITES = 200;
+const ROUND_TRIP_MS = 100;
+const DELAYED_WRITES = 5;
 /** More than a node can apply, so that the load lasts for the whole measurement. */
 const BULK_ROWS_PER_SECOND = 800_000;
 const BULK_TRANSACTION_ROWS = 10_000;
@@ -31,7 +34,7 @@ export const PROXY_READS: Scenario = {
     measureSystems(
       run,
       (system) => new Measurement("proxy-reads", system.name, "8 KB pages", 0),
-      (result, system) => measureReads(result, system, run.quick ? 1 : 3),
+      (result, system) => measureReads(result, system, run.quick ? 2 : 3),
     ),
 };
 
@@ -41,8 +44,11 @@ export const PROXY_WRITES: Scenario = {
   measure: (run) =>
     measureSystems(
       run,
-      (system) => new Measurement("proxy-writes", system.name, `${WRITE_CLIENTS} clients, three nodes`, 0),
-      (result, system) => measureWrites(result, system, run.quick ? 2 : 4),
+      (system) => new Measurement("proxy-writes", system.name, "Issue tracker", 0),
+      async (result, system) => {
+        result.add(await countRoundTrips(system));
+        return await measureWrites(result, system, run.quick ? 4 : 8);
+      },
     ),
 };
 
@@ -105,7 +111,7 @@ async function measureReads(result: Measurement, system: System, seconds: number
   await using _server = await startHaproxy(folder, server, `http-request return content-type text/html file ${page}`);
   await using _balancer = await startHaproxy(folder, balancer, `server page 127.0.0.1:${server}`);
   const [, proxy = 0] = await startProxies(cluster, [server, server]);
-  await runWrk(proxy, READ_CLIENTS, 1);
+  await runWrk(proxy, READ_CLIENTS, seconds);
   const [direct, viaHaproxy, viaProxy] = [
     await runWrk(server, 1, 1),
     await runWrk(balancer, 1, 1),
@@ -120,12 +126,13 @@ async function measureReads(result: Measurement, system: System, seconds: number
   await writer.start(TABLE_COUNT + 1);
   const reader = cluster.node(1).reader;
   await waitUntil("the load arrives", async () => (await reader.rows("SELECT 1 FROM rows LIMIT 1")).length > 0);
-  const loaded = await runWrk(proxy, 1, seconds);
+  const [loaded, haproxyLoaded] = [await runWrk(proxy, 1, seconds), await runWrk(balancer, 1, 1)];
   if ((await reader.rows("SELECT 1 FROM mark")).length > 0) throw new Error("The bulk load ended too early");
   const figures = {
     addedP50: viaProxy.p50 - direct.p50,
     haproxyAddedP50: viaHaproxy.p50 - direct.p50,
     loadedP99: loaded.p99,
+    haproxyLoadedP99: haproxyLoaded.p99,
     readRate,
     haproxyShare: readRate / haproxyRate,
   };
@@ -144,9 +151,9 @@ async function createIssue(port: number): Promise<number> {
 }
 
 /** Returns the median duration of consecutive writes, which take turns among the ports. */
-async function writeInTurn(ports: readonly number[]): Promise<number> {
+async function writeInTurn(ports: readonly number[], count = SINGLE_WRITES): Promise<number> {
   const durations = [];
-  for (let index = 0; index < SINGLE_WRITES; index++) durations.push(await createIssue(ports[index % ports.length]!));
+  for (let index = 0; index < count; index++) durations.push(await createIssue(ports[index % ports.length]!));
   return median(durations);
 }
 
@@ -183,13 +190,13 @@ async function measureWrites(result: Measurement, system: System, seconds: numbe
   await using second = await startTracker(cluster.node(1).database.path);
   await using third = await startTracker(cluster.node(2).database.path);
   const ports = await startProxies(cluster, [first.port, second.port, third.port]);
-  await writeConcurrently(ports, seconds / 2);
+  await writeConcurrently(ports, seconds);
   const rates = await writeConcurrently(ports, seconds);
   const writeRate = rates.reduce((sum, rate) => sum + rate);
   const [handoverP50, heldP50] = [await writeInTurn(ports), await writeInTurn(ports.slice(0, 1))];
   const answerP50 = median(await measurePublishLatency(cluster.broker.server.url, SINGLE_WRITES, 1));
-  // An idle holder would have released the lease by now.
-  await createIssue(ports[0]!);
+  // A node keeps the lease only after two writes in a row, and for a second.
+  await writeInTurn(ports.slice(0, 1), 2);
   await cluster.node(0).process!.kill();
   const resumed = await createIssue(ports[1]!);
   const idleMessages = await countIdleMessages(cluster);
@@ -198,6 +205,40 @@ async function measureWrites(result: Measurement, system: System, seconds: numbe
   return `${writeRate.toFixed(0)} requests/s, ${alone.aloneRate.toFixed(0)} alone; resumed after ${
     resumed.toFixed(0)
   } ms`;
+}
+
+/** Counts the broker round trips of a write, by the time that a delay on the nodes' links adds to it. */
+async function countRoundTrips(system: System) {
+  await using stack = new AsyncDisposableStack();
+  let link: SlowLink | undefined;
+  const command: System["command"] = async (node) => {
+    link ??= stack.use(await SlowLink.to(Number(new URL(node.brokerUrl).port)));
+    return await system.command({ ...node, brokerUrl: link.url });
+  };
+  await using cluster = await createCluster({ system: { ...system, command }, schema: ISSUE_SCHEMA });
+  await using first = await startTracker(cluster.node(0).database.path);
+  await using second = await startTracker(cluster.node(1).database.path);
+  const [near = 0, far = 0] = await startProxies(cluster, [first.port, second.port]);
+  const takeOver = async () => {
+    const durations = [];
+    while (durations.length < DELAYED_WRITES) {
+      await writeInTurn([near], 2);
+      durations.push(await createIssue(far));
+    }
+    return median(durations);
+  };
+  const countTrips = async (measure: () => Promise<number>) => {
+    link!.roundTripMs = 0;
+    const withoutDelay = await measure();
+    link!.roundTripMs = ROUND_TRIP_MS;
+    return (await measure() - withoutDelay) / ROUND_TRIP_MS;
+  };
+  await writeInTurn([near, far], SINGLE_WRITES / 4);
+  return {
+    heldTrips: await countTrips(() => writeInTurn([near], DELAYED_WRITES)),
+    handoverTrips: await countTrips(() => writeInTurn([near, far], DELAYED_WRITES)),
+    takeoverTrips: await countTrips(takeOver),
+  };
 }
 
 /** Counts the messages that are added to the change stream in two seconds, once the holder has released the lease. */
