@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { readConflicts, toRowRecord } from "../../src/sqlite/metadata/conflicts.ts";
 import { readInitialEntries } from "../../src/sqlite/changelog/initial_entries.ts";
+import { settle } from "../harness/core_node.ts";
 import { type CorePair, corePair } from "../harness/core_pair.ts";
 
 const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'x'), (2, 'y'), (3, 'z')";
@@ -115,6 +116,55 @@ test("a write after the installation still wins over a parked edit", async () =>
   await pair.converged("t");
   assert.deepEqual(pair.a.rows("SELECT c FROM t WHERE id = 1"), [["later"]]);
   assert.deepEqual(listLosers(pair).map(({ c }) => c), ["edited"]);
+});
+
+test("a user's whole row that equals a parked one is logged if a later change replaces it", async () => {
+  await using pair = await createPair("row");
+  await migrateEarly(pair, "ALTER TABLE t ADD COLUMN c; UPDATE t SET v = 'on' WHERE id = 1", "UPDATE t SET v = 'off'");
+  pair.b.run("UPDATE t SET v = 'on' WHERE id = 1; ALTER TABLE t ADD COLUMN c");
+  await pair.converged("t");
+  assert.deepEqual(pair.a.rows("SELECT v FROM t WHERE id = 1"), [["off"]]);
+  assert.deepEqual(listLosers(pair).map(({ v }) => v), ["on"]);
+});
+
+for (const mode of ["row", "column"] as const) {
+  test(`a row that the late node has inserted again gets its initial value (${mode} merge)`, async () => {
+    await using pair = await createPair(mode);
+    await migrateEarly(pair, BACKFILL, "UPDATE t SET c = 'edited' WHERE id = 2");
+    pair.b.run("DELETE FROM t WHERE id = 1; INSERT INTO t VALUES (1, 'x')");
+    await pair.converged();
+    pair.b.run(BACKFILL);
+    await pair.converged("t");
+    assert.deepEqual(pair.a.rows("SELECT c FROM t"), [["from x"], ["edited"], ["from z"]]);
+  });
+}
+
+test("the late node's update of another column does not keep its backfill from yielding", async () => {
+  await using pair = await createPair("column");
+  await migrateEarly(pair, BACKFILL, "UPDATE t SET c = 'edited' WHERE id = 1");
+  pair.b.run("UPDATE t SET v = 'local' WHERE id = 1");
+  await pair.converged();
+  pair.b.run(BACKFILL);
+  await pair.converged("t");
+  assert.deepEqual(pair.a.rows("SELECT v, c FROM t WHERE id = 1"), [["local", "edited"]]);
+});
+
+test("publishing resumes although more changes are parked after every step", async () => {
+  await using pair = await createPair("column");
+  const { a, b, stream } = pair;
+  await migrateEarly(pair, BACKFILL, "UPDATE t SET c = 'edited' WHERE id = 1");
+  b.run(BACKFILL);
+  b.node.install();
+  for (let step = 0; step < 20 && b.node.applier.parkedTables.holdsPublishing; step++) {
+    b.node.applier.applyParked();
+    a.run(`UPDATE t SET v = ${step} WHERE id = 2`);
+    a.node.publish(0);
+    stream.flush();
+    await settle();
+    b.node.receive(0, Infinity);
+    b.node.apply(0);
+  }
+  assert.equal(b.node.applier.parkedTables.holdsPublishing, false);
 });
 
 test("a crash after any step of the comparison loses no edit", async () => {

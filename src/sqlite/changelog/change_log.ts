@@ -205,6 +205,13 @@ export class ChangeLog {
     this.markWithdrawn.run(BigInt(OP_WITHDRAWN_PATCH), BigInt(seq));
   }
 
+  /** Returns true if an entry's column has the value of an SQL expression. */
+  hasValue(seq: number, column: number, sql: string): boolean {
+    const value = id(valueColumn(this.shape.columns[column]!));
+    const query = `SELECT 1 FROM ${id(logName(this.shape.table))} WHERE seq = ? AND ${value} IS (${sql})`;
+    return this.db.prepare(query).get(BigInt(seq)) !== undefined;
+  }
+
   /** Makes an unpublished patch leave columns alone, by copying their values to its before-image. */
   removeFromPatch(seq: number, columns: readonly number[]): void {
     const log = id(logName(this.shape.table));
