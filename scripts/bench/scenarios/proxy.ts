@@ -21,7 +21,7 @@ const SINGLE_WRITES = 200;
 const ROUND_TRIP_MS = 100;
 const DELAYED_WRITES = 5;
 /** More than a node can apply, so that the load lasts for the whole measurement. */
-const BULK_ROWS_PER_SECOND = 800_000;
+const BULK_ROWS_PER_SECOND = 400_000;
 const BULK_TRANSACTION_ROWS = 10_000;
 const MS_PER_SECOND = 1_000;
 const MS_PER_UNIT: Readonly<Record<string, number>> = { us: 0.001, ms: 1, s: MS_PER_SECOND };
@@ -122,7 +122,7 @@ async function measureReads(result: Measurement, system: System, seconds: number
   // The rows are published from a backlog, so that the application that wrote them does not compete for the cores.
   const writer = cluster.node(0);
   await writer.stop();
-  await writer.app.write(createWorkload(BULK_ROWS_PER_SECOND * seconds), BULK_TRANSACTION_ROWS, 1);
+  await writer.app.write(createWorkload(BULK_ROWS_PER_SECOND * (seconds + 1)), BULK_TRANSACTION_ROWS, 1);
   await writer.start(TABLE_COUNT + 1);
   const reader = cluster.node(1).reader;
   await waitUntil("the load arrives", async () => (await reader.rows("SELECT 1 FROM rows LIMIT 1")).length > 0);
