@@ -2,6 +2,7 @@
 import { formatBytes, formatCommand, quoteShellWord } from "../core/format.ts";
 import { type ConflictReport, toConflictReport } from "../node/admin/conflicts.ts";
 import { listUnresolvedConflicts, type LoggedConflict, readConflicts } from "../sqlite/metadata/conflicts.ts";
+import { ConflictScanCache } from "../sqlite/metadata/conflict_scan_cache.ts";
 import { withDatabase } from "../state/data_directory.ts";
 import { SqlText, type SqlValue, type TableChanges } from "../wire/change.ts";
 
@@ -16,6 +17,7 @@ interface ShownConflict extends ConflictReport {
 export class DashboardConflicts {
   /** The previous result by version, so that each conflict's rows are read only once. */
   private shown = new Map<string, ShownConflict>();
+  private readonly newest = new ConflictScanCache((db) => listUnresolvedConflicts(db, MAX_CONFLICTS));
 
   constructor(private readonly dbPath: string) {}
 
@@ -26,7 +28,7 @@ export class DashboardConflicts {
   read(): ShownConflict[] {
     this.shown = withDatabase(this.dbPath, { readOnly: true, busyTimeoutMs: 0 }, (db) => {
       const shown = new Map<string, ShownConflict>();
-      for (const { id, version } of listUnresolvedConflicts(db, MAX_CONFLICTS)) {
+      for (const { id, version } of this.newest.read(db, performance.now())) {
         const conflict = this.shown.get(version) ?? readConflicts(db, { id }).map((found) => this.format(found))[0];
         if (conflict !== undefined) shown.set(version, conflict);
       }

@@ -18,6 +18,7 @@ import {
   countUnresolvedConflicts,
   losesRecord,
 } from "../sqlite/metadata/conflicts.ts";
+import { ConflictScanCache } from "../sqlite/metadata/conflict_scan_cache.ts";
 import { readCursors } from "../sqlite/metadata/cursors.ts";
 import { countPending } from "../sqlite/changelog/change_log.ts";
 import { isReadOnlyReplica } from "../sqlite/changelog/read_only_triggers.ts";
@@ -162,8 +163,8 @@ export interface ConflictCounts {
 /** Half of the positive range of a signed 32-bit integer. */
 const LARGE_ID_THRESHOLD = 2 ** 30;
 
-/** Cached pending counts for the databases that this process replicates, by path. */
-const pendingCountsByPath = new Map<string, PendingCounts>();
+/** Cached counts for the databases that this process replicates, by path. */
+const countsByPath = new Map<string, { pending: PendingCounts; conflicts: ConflictScanCache<ConflictCounts> }>();
 
 export function statusFilePath({ folder }: NodePlace): string {
   return join(folder, "status.json");
@@ -218,11 +219,11 @@ export class StatusFile {
  * @throws MarmotError if the database is missing, unreadable or locked.
  */
 export function readStatus(dbPath: string, busyTimeoutMs: number = BUSY_TIMEOUT_MS): Promise<StatusReport> {
-  return Promise.resolve(buildReport(dbPath, busyTimeoutMs, countPendingAndParked, () => {})[0]);
+  return Promise.resolve(buildReport(dbPath, busyTimeoutMs, countByScanning, () => {})[0]);
 }
 
 /**
- * Like `readStatus`, but for frequent calls from the node's own process. It caches the pending counts.
+ * Like `readStatus`, but for frequent calls from the node's own process. It caches the counts.
  * @param current The node's current in-memory status.
  * @param readExtra Reads additional data from a replicated database on the same connection, because each new connection
  * must parse the whole schema. It receives the shards from the status file.
@@ -233,22 +234,28 @@ export function readStatusInProcess<T>(
   readExtra: (db: Database, shards: readonly ShardStatus[]) => T,
   busyTimeoutMs: number = BUSY_TIMEOUT_MS,
 ): [StatusReport, T | undefined] {
-  const counts = pendingCountsByPath.get(dbPath) ?? new PendingCounts();
-  pendingCountsByPath.set(dbPath, counts);
+  const counts = countsByPath.get(dbPath) ??
+    { pending: new PendingCounts(), conflicts: new ConflictScanCache(readConflictCounts) };
+  countsByPath.set(dbPath, counts);
   const parked = current.parked.map((entry) => ({ ...entry, table: fold(entry.table) }));
   const sent = new Map(current.rows?.map(({ table, out }) => [fold(table), out]));
-  return buildReport(dbPath, busyTimeoutMs, (db) => ({ pending: counts.read(db, sent), parked }), readExtra);
+  const count = (db: Database) => ({
+    pending: counts.pending.read(db, sent),
+    parked,
+    conflicts: counts.conflicts.read(db, performance.now()),
+  });
+  return buildReport(dbPath, busyTimeoutMs, count, readExtra);
 }
 
-/** Counts pending and parked changes by scanning all of them. */
-function countPendingAndParked(db: Database): Pick<StatusReport, "pending" | "parked"> {
-  return { pending: countPending(db), parked: readParkedTables(db) };
+/** Counts pending changes, parked changes and conflicts by scanning all of them. */
+function countByScanning(db: Database): Pick<StoredStatus, "pending" | "parked" | "conflicts"> {
+  return { pending: countPending(db), parked: readParkedTables(db), conflicts: readConflictCounts(db) };
 }
 
 function buildReport<T>(
   dbPath: string,
   busyTimeoutMs: number,
-  count: typeof countPendingAndParked,
+  count: typeof countByScanning,
   readExtra: (db: Database, shards: readonly ShardStatus[]) => T,
 ): [StatusReport, T | undefined] {
   const place = findDatabase(dbPath, false);
@@ -335,7 +342,7 @@ const NEVER_REPLICATED: StoredStatus = {
 function readStoredStatus<T>(
   place: NodePlace,
   busyTimeoutMs: number,
-  count: typeof countPendingAndParked,
+  count: typeof countByScanning,
   readExtra: (db: Database) => T,
 ): [StoredStatus, T | undefined] {
   const path = place.dbPath;
@@ -344,8 +351,7 @@ function readStoredStatus<T>(
     if (!hasInternalTables(db)) return [NEVER_REPLICATED, undefined];
     const largeIds = [...readNextIds(db)].map(([table, next]) => ({ table, next: Number(next) }))
       .filter(({ next }) => next >= LARGE_ID_THRESHOLD && Number.isSafeInteger(next));
-    const { pending, parked } = count(db);
-    const conflicts = readConflictCounts(db);
+    const { pending, parked, conflicts } = count(db);
     // Read the position after the pending counts, so that it covers every change that is no longer pending.
     const position = pending.length === 0 ? formatPosition(readPosition(db)) : null;
     const [node, restored] = [readMetadata(db, "id"), readMetadata(db, LAST_RESTORE_TEST_KEY)];

@@ -6,6 +6,7 @@ import { dismissConflicts, listConflicts, restoreConflict } from "../../src/node
 import { readSchema } from "../../src/sqlite/catalog/introspect.ts";
 import { installReadOnlyTriggers } from "../../src/sqlite/changelog/read_only_triggers.ts";
 import { writeConflictLimits } from "../../src/sqlite/metadata/conflict_limits.ts";
+import { ConflictScanCache } from "../../src/sqlite/metadata/conflict_scan_cache.ts";
 import { ConflictStore, countConflicts, countUnresolvedConflicts } from "../../src/sqlite/metadata/conflicts.ts";
 import { COUNT_COLUMN } from "../../src/wire/counted_rows.ts";
 import { type CorePair, corePair } from "../harness/core_pair.ts";
@@ -95,6 +96,20 @@ test("quotes a conflict ID, which contains the table name, in a suggested comman
   const { path } = b.node.db;
   const { id } = (await listConflicts(path, {}))[0]!;
   await assert.rejects(restoreConflict(path, id), /marmot conflicts \S+b\.db'? --dismiss '\w+-my notes-\d+'/);
+});
+
+test("monitoring scans a small log every time, and a large one only when it has changed or a minute has passed", async () => {
+  await using pair = await createPair();
+  const { db } = pair.a.node;
+  let scans = 0;
+  const cache = new ConflictScanCache(() => ++scans);
+  const readAt = (...seconds: number[]) => seconds.map((time) => cache.read(db, time * 1_000));
+  assert.deepEqual(readAt(0, 0), [1, 2]);
+  const numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 500)";
+  await writeOnBoth(pair, `${numbers} INSERT INTO payment SELECT i, 'NODE' FROM n`);
+  assert.deepEqual(readAt(0, 2, 59, 60), [3, 3, 3, 4]);
+  dismissConflicts(db.path, {});
+  assert.deepEqual(readAt(62, 70, 90), [4, 5, 5]);
 });
 
 test("resolutions are removed with the conflicts that the log drops", async () => {

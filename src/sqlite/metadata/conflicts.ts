@@ -304,6 +304,15 @@ export function listUnresolvedConflicts(
     .all(BigInt(limit)).map((row) => ({ id: String(row[0]), version: row.join() }));
 }
 
+/** Returns the number of rows in the log and its last rowid, which takes no scan of the entries. */
+export function readConflictLogExtent(db: Database): { readonly rows: number; readonly end: number } {
+  if (!hasConflictLog(db)) return { rows: 0, end: 0 };
+  const [rows, end] = db.prepare(
+    `SELECT (SELECT count(*) FROM ${CONFLICTS_TABLE}), (SELECT max(rowid) FROM ${CONFLICTS_TABLE})`,
+  ).get()!;
+  return { rows: Number(rows), end: Number(end) };
+}
+
 /** Marks a conflict as resolved. The node publishes the mark, which expires with the conflict. */
 export function writeResolution(db: Database, id: string, resolution: Resolution): void {
   db.prepare(
