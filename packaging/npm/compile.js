@@ -5,7 +5,7 @@
  * Declarations cover every module reachable from mod.ts. Each file is compiled in isolation, so mod.ts and its direct
  * imports must annotate their exports. In other modules, a type without an annotation becomes unknown.
  */
-import { mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { copyFileSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { dirname, join, posix } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
@@ -41,6 +41,9 @@ for (const path of ["cli.ts", "mod.ts", ...sources.map((name) => `src/${name.rep
     ...errors.filter(({ message }) => !MISSING_ANNOTATION.test(message)).map(({ message }) => `${path}: ${message}`),
   );
   write(path, ".js", code);
+}
+for (const name of ["dashboard.html", "dashboard.css", "dashboard.js"]) {
+  copyFileSync(join(ROOT, "src", "http", "page", name), join(OUTPUT, "src", "http", "page", name));
 }
 const typed = new Map([["mod.ts", 0]]);
 for (const [path, depth] of typed) {

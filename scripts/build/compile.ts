@@ -13,8 +13,9 @@ const OUTPUT_LIMIT_BYTES = 16 * 1024 * 1024;
 /** The bundler derives this name from cli.ts. */
 const BUNDLE = "cli.js";
 
-/** The files embedded next to the bundle, where src/broker/server/bundled_binary.ts reads them. */
-const EMBEDDED_FILES = ["nats-server", "nats-server.json"];
+/** Embedded next to the bundle, where src/broker/server/bundled_binary.ts and src/http/dashboard.ts read them. */
+const EMBEDDED_FILES = ["nats-server", "nats-server.json", "page"];
+const PAGE_FILES = ["dashboard.html", "dashboard.css", "dashboard.js"];
 
 /**
  * The Deno executable has all permissions. It must start subprocesses, which are not sandboxed anyway, and with fewer
@@ -85,6 +86,8 @@ export async function compile(
     ]);}
   await copyFile(assets.natsServer, join(staging, "nats-server"));
   await writeFile(join(staging, "nats-server.json"), JSON.stringify(assets.natsServerRecord));
+  await mkdir(join(staging, "page"));
+  for (const name of PAGE_FILES) await copyFile(join("src", "http", "page", name), join(staging, "page", name));
   // Compile under the final name, because Bun includes it in messages.
   const executableName = target.platform === "win32" ? "marmot.exe" : "marmot";
   const args = runtime.name === "deno" ? denoArguments(target, executableName) : bunArguments(target, executableName);

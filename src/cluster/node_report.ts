@@ -3,6 +3,7 @@ import { VERSION } from "../core/version.ts";
 import { reportSchema, type SchemaReport } from "../schema/admin.ts";
 import { SchemaDigestCache } from "../sqlite/copy/content_digest.ts";
 import { readDroppedTables } from "../sqlite/metadata/schema_history.ts";
+import { readBackupFile } from "../state/backup_file.ts";
 import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
 import { readMemberFile } from "../state/membership_file.ts";
 import { type NodeStatus, readStatusInProcess } from "../state/status.ts";
@@ -47,6 +48,8 @@ export interface NodeReport {
   readonly dropped?: readonly string[] | undefined;
   /** The reasons why the node, or one of its shards or tables, is not replicating. */
   readonly stops: readonly string[];
+  /** Present if the node has a store. `failure` is the reason why it cannot write to it. Older versions omit it. */
+  readonly backup?: { readonly failure: string | null } | undefined;
 }
 
 export interface ReportSource {
@@ -69,20 +72,25 @@ export function buildReport(
   const current = status();
   const digest = digests.get(place) ?? new SchemaDigestCache();
   digests.set(place, digest);
-  const [{ pending, shards, parked, stops }, details] = readStatusInProcess(place.dbPath, current, (db, shards) => ({
-    accepted: Object.fromEntries(
-      shards.flatMap(({ stopped }, shard) => stopped === null ? [] : [[shard, readVersionVector(db, shard)]]),
-    ),
-    schema: digest.read(db),
-    agreed: reportSchema(db),
-    dropped: readDroppedTables(db, MAX_DROPPED_TABLES),
-  }));
+  const [{ pending, shards, parked, stops, problems }, details] = readStatusInProcess(
+    place.dbPath,
+    current,
+    (db, shards) => ({
+      accepted: Object.fromEntries(
+        shards.flatMap(({ stopped }, shard) => stopped === null ? [] : [[shard, readVersionVector(db, shard)]]),
+      ),
+      schema: digest.read(db),
+      agreed: reportSchema(db),
+      dropped: readDroppedTables(db, MAX_DROPPED_TABLES),
+    }),
+  );
   if (details === undefined) {
     throw new Error(
       "Cannot report node status: Marmot's tables are missing from the database. " +
         "Run `marmot status` on this node to see whether it is recovering.",
     );
   }
+  const failure = problems?.find(({ code }) => code === "backup_failing")?.reason ?? null;
   return {
     id: current.id,
     key: readMemberFile(place.folder)?.key,
@@ -100,5 +108,6 @@ export function buildReport(
       ...shards.flatMap(({ stream, stopped }) => stopped === null ? [] : [`${stream}: ${stopped}`]),
       ...parked.map(({ table, reason }) => `${table}: ${reason}`),
     ],
+    ...readBackupFile(place)?.hasStore && { backup: { failure } },
   };
 }

@@ -19,6 +19,13 @@ export interface StreamState {
   readonly time?: number | undefined;
 }
 
+/** A broker's copy of a stream. "behind" catches up automatically, and "away" means offline. */
+export interface StreamReplica {
+  readonly server: string;
+  readonly state: "current" | "behind" | "away";
+  readonly isLeader: boolean;
+}
+
 /** Identifies a message, so that a node can detect a stream that was truncated and has grown again. */
 export interface MessageIdentity {
   /** The first 16 bytes of the data's SHA-256 hash, in hexadecimal. */
@@ -55,6 +62,8 @@ export interface ChangeStream {
   /** The bytes received of a message that is still arriving, for any stream on the same connection. */
   readonly incompleteBytes?: number;
   state(): Promise<StreamState>;
+  /** Lists the brokers that store the stream. Without a quorum, it rejects or lists no leader. */
+  replicas?(): Promise<readonly StreamReplica[]>;
   /**
    * Publishes a message and resolves with its sequence once a quorum has stored it. After a rejection the outcome is
    * unknown: the message may already be stored, may be stored later, or may be lost.

@@ -1,6 +1,8 @@
-/** Caches the nodes, snapshots and conflicts for the HTTP server, and estimates the age of pending changes. */
+/** Caches the nodes, brokers, snapshots and conflicts for the HTTP server, and estimates the age of pending changes. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { sleepUnlessAborted } from "../core/async.ts";
+import type { Broker } from "../core/broker_interface.ts";
+import type { StreamReplica } from "../core/change_stream_interface.ts";
 import type { Node } from "../node/node.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import { type Manifest, readManifests } from "../backup/snapshot/manifest.ts";
@@ -14,6 +16,7 @@ const REFRESH_WAIT_MS = 500;
 const FIRST_SCRAPE_WAIT_MS = 5_000;
 /** Cached values older than these limits are refreshed. */
 const NODES_TTL_MS = 2_000;
+const REPLICAS_TTL_MS = 5_000;
 const SNAPSHOTS_TTL_MS = 60_000;
 /** The interval between checks that all earlier commits have been published. */
 const PROBE_INTERVAL_MS = 1_000;
@@ -25,9 +28,14 @@ class CachedValue<T> {
 
   constructor(private value: T, private readonly load: () => Promise<T>, private readonly ttlMs: number) {}
 
+  /** The time since the value was loaded. It is Infinity before the first load. */
+  get ageMs(): number {
+    return performance.now() - this.loadedAt;
+  }
+
   /** @param firstWaitMs how long to wait if there is no previous value */
   async get(firstWaitMs = REFRESH_WAIT_MS): Promise<T> {
-    if (performance.now() - this.loadedAt > this.ttlMs) {
+    if (this.ageMs > this.ttlMs) {
       this.loading ??= this.load().then((loaded) => {
         this.value = loaded;
         this.loadedAt = performance.now();
@@ -47,15 +55,19 @@ export class ClusterCache {
   readonly conflicts: DashboardConflicts;
   private lastListing: readonly Manifest[] = [];
   private readonly nodeList: CachedValue<readonly ListedNode[]>;
+  private readonly replicaLists: CachedValue<readonly (readonly StreamReplica[])[]>;
   private readonly manifests: CachedValue<readonly Manifest[]>;
   private readonly closed = new AbortController();
   /** All commits made before this time have been published. */
   private publishedAt: number | undefined;
 
-  constructor(private readonly node: Node, store: Store | undefined) {
+  constructor(private readonly node: Node, store: Store | undefined, broker?: () => Broker | undefined) {
     this.conflicts = new DashboardConflicts(node.dbPath);
     // Nodes cannot be listed while the broker is unreachable.
     this.nodeList = new CachedValue([], () => node.nodes({ recent: true }).catch(() => []), NODES_TTL_MS);
+    // Neither can replicas, also while the brokers have no quorum. The node reports both as problems.
+    const listReplicas = () => Promise.all(broker?.()?.streams.map((stream) => stream.replicas?.() ?? []) ?? []);
+    this.replicaLists = new CachedValue([], () => listReplicas().catch(() => []), REPLICAS_TTL_MS);
     this.storeUp = store === undefined ? undefined : false;
     this.manifests = new CachedValue([], () => this.listSnapshots(store), SNAPSHOTS_TTL_MS);
   }
@@ -80,6 +92,16 @@ export class ClusterCache {
   /** Like `nodes`, but waits for the first result, because a scrape without a node hides that it is offline. */
   nodesForMetrics(): Promise<readonly ListedNode[]> {
     return this.nodeList.get(FIRST_SCRAPE_WAIT_MS);
+  }
+
+  /** Returns the replicas of each stream, which are missing if the broker did not respond, and the result's age. */
+  async replicas(): Promise<{ readonly streams: readonly (readonly StreamReplica[])[]; readonly ageMs: number }> {
+    return { streams: await this.replicaLists.get(), ageMs: this.replicaLists.ageMs };
+  }
+
+  /** The time since `storeUp` was determined. */
+  get storeCheckAgeMs(): number {
+    return this.manifests.ageMs;
   }
 
   /** Returns the snapshots in the store, oldest first. */

@@ -2,24 +2,36 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { MarmotError } from "../core/errors.ts";
 import { describeEvent } from "../core/events.ts";
+import { msSince } from "../core/problems.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import { addFindings, DEFAULT_SETTINGS, type ExaminedStatus, readSchemaKey } from "../doctor/examine.ts";
 import type { Node } from "../node/node.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
+import { readBackupFile } from "../state/backup_file.ts";
+import { findDatabase } from "../state/data_directory.ts";
 import { readStatusInProcess, type StatusReport } from "../state/status.ts";
 import type { ClusterCache } from "./cluster_cache.ts";
+import { decideVerdicts, describeNodes, findWeakestQuorum } from "./dashboard_verdicts.ts";
+import type { Backup, State } from "./page/state.ts";
 
 /** The dashboard shows only the most recent snapshots. */
 const MAX_SNAPSHOTS = 10;
 /** How long to keep retrying while an application has the database locked. */
 const LOCK_TIMEOUT_MS = 5_000;
 const LOCK_RETRY_MS = 50;
-const EMPTY_STATE = { report: null, ready: false, nodes: [], snapshots: [], conflicts: [], events: [] };
+/** Older results count as unknown. Each limit leaves time for one slow refresh of the cache. */
+const MAX_NODES_AGE_MS = 25_000;
+const MAX_REPLICAS_AGE_MS = 15_000;
+const MAX_STORE_CHECK_AGE_MS = 120_000;
 
 /** Reads the node's status with the findings of `marmot doctor`. Returns undefined while the node is starting. */
 export async function readReportIfStarted(node: Node | undefined): Promise<ExaminedStatus | undefined> {
-  if (node === undefined) return undefined;
-  return await retryWhileLocked(() => {
+  return node && await readExaminedReport(node);
+}
+
+/** The schema is examined only after it has changed, and no check reads the application's rows. */
+function readExaminedReport(node: Node): Promise<ExaminedStatus> {
+  return retryWhileLocked(() => {
     const [report, schemaKey] = readStatusInProcess(node.dbPath, node.status(), readSchemaKey, 0);
     return addFindings(report, DEFAULT_SETTINGS, { busyTimeoutMs: 0, schemaKey });
   });
@@ -54,15 +66,49 @@ export function listNotReadyReasons({ running, connected, shards, parked, stops 
 
 /** Returns the JSON body of GET /state. */
 export async function renderDashboardState(node: Node | undefined, cache: ClusterCache | undefined): Promise<string> {
-  const report = await readReportIfStarted(node);
-  if (node === undefined || cache === undefined || report === undefined) return JSON.stringify(EMPTY_STATE);
-  const state: Record<keyof typeof EMPTY_STATE, unknown> = {
-    report,
-    events: report.events?.map((count) => ({ ...count, description: describeEvent(count.event) })) ?? [],
-    ready: listNotReadyReasons(report).length === 0,
-    nodes: await cache.nodes(),
-    snapshots: (await cache.snapshots()).slice(-MAX_SNAPSHOTS).reverse(),
-    conflicts: await retryWhileLocked(() => cache.conflicts.read()),
-  };
+  const state = node === undefined || cache === undefined ? describeStart() : await collectState(node, cache);
   return JSON.stringify(state, (_, value) => typeof value === "bigint" ? String(value) : value);
+}
+
+function describeStart(): State {
+  const cluster = { nodes: [], nodesCurrent: false, quorum: null, backup: null, snapshots: [] };
+  const time = new Date().toISOString();
+  return { time, report: null, ready: false, ...decideVerdicts(undefined), ...cluster, conflicts: [], events: [] };
+}
+
+async function collectState(node: Node, cache: ClusterCache): Promise<State> {
+  const [listed, replicas, snapshots] = await Promise.all([cache.nodes(), cache.replicas(), cache.snapshots()]);
+  const report = await readExaminedReport(node);
+  const conflicts = await retryWhileLocked(() => cache.conflicts.read());
+  const nodes = describeNodes(listed);
+  // Only this node's entry was stamped by this clock.
+  const own = nodes.find(({ id }) => id === report.node);
+  const nodesCurrent = own !== undefined && Math.abs(msSince(own.time)) <= MAX_NODES_AGE_MS;
+  const quorum = replicas.ageMs <= MAX_REPLICAS_AGE_MS ? findWeakestQuorum(replicas.streams) : null;
+  const backup = readBackup(report, cache);
+  const notReady = listNotReadyReasons(report);
+  const { pendingSeconds } = cache;
+  return {
+    time: new Date().toISOString(),
+    report,
+    ready: notReady.length === 0,
+    ...decideVerdicts({ report, notReady, pendingSeconds, nodes: nodesCurrent ? nodes : [], quorum, backup }),
+    nodes,
+    nodesCurrent,
+    quorum,
+    backup,
+    snapshots: snapshots.slice(-MAX_SNAPSHOTS).reverse(),
+    conflicts,
+    events: report.events?.map((count) => ({ ...count, description: describeEvent(count.event) })) ?? [],
+  };
+}
+
+function readBackup({ db }: StatusReport, { storeUp, storeCheckAgeMs }: ClusterCache): Backup | null {
+  const known = readBackupFile(findDatabase(db, false));
+  if (known === undefined) return null;
+  return {
+    snapshot: known.snapshot ?? null,
+    hasStore: storeUp !== undefined,
+    storeUp: storeCheckAgeMs <= MAX_STORE_CHECK_AGE_MS ? storeUp ?? null : null,
+  };
 }

@@ -1,6 +1,7 @@
 /** Runs the --http server, which provides health checks, positions, metrics, the change feed and the dashboard. */
 import { createServer, type IncomingMessage, type RequestListener, type Server, type ServerResponse } from "node:http";
 import type { HostPort } from "../config/value_parsers.ts";
+import type { Broker } from "../core/broker_interface.ts";
 import { errorMessage, EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -10,7 +11,7 @@ import { streamResponse } from "../runtime/streamed_response.ts";
 import { AccessControl } from "./auth.ts";
 import { openFeed } from "./change_feed.ts";
 import { ClusterCache } from "./cluster_cache.ts";
-import { DASHBOARD_HTML } from "./dashboard.ts";
+import { loadDashboard } from "./dashboard.ts";
 import { checkReadiness, getPositionAfterWrites, waitUntilReached } from "./position.ts";
 import { readReportIfStarted, renderDashboardState } from "./dashboard_state.ts";
 import { handleStandbyRoute, type StandbyDatabase } from "./standby.ts";
@@ -33,12 +34,17 @@ export interface HttpOptions {
   readonly token?: string | undefined;
 }
 
+interface ServedNode {
+  readonly node: Node;
+  /** The store that holds the node's snapshots. */
+  readonly store: Store | undefined;
+  /** Returns undefined until the node has connected. */
+  broker(): Broker | undefined;
+}
+
 export interface HttpServer {
-  /**
-   * Starts serving a node's data. Until this is called, the server reports that the node is starting.
-   * @param store the store that holds the node's snapshots
-   */
-  attachNode(node: Node, store: Store | undefined): void;
+  /** Starts serving a node's data. Until this is called, the server reports that the node is starting. */
+  attachNode(started: ServedNode): void;
   /** Reports on a database that another process replicates, until `attachNode` is called. */
   attachStandby(database: StandbyDatabase): void;
   close(): Promise<void>;
@@ -80,7 +86,7 @@ export async function startHttp({ listen, token }: HttpOptions, waitContext?: Ru
     listening = openWhenFree(() => openServer(listener, listen), waitContext, closing.signal);
   });
   return {
-    attachNode: (node, store) => attached = { node, cache: new ClusterCache(node, store) },
+    attachNode: ({ node, store, broker }) => attached = { node, cache: new ClusterCache(node, store, broker) },
     attachStandby: (database) => standby = database,
     close: async () => {
       closing.abort();
@@ -151,8 +157,9 @@ async function handleRequest(
   switch (pathname) {
     case "/": {
       const cookie = access.buildCookie(request);
-      const page = { status: 200, type: "text/html; charset=utf-8", text: DASHBOARD_HTML };
-      return cookie === undefined ? page : { ...page, headers: { "set-cookie": cookie } };
+      const { html, policy } = loadDashboard();
+      const headers = { "content-security-policy": policy, ...cookie !== undefined && { "set-cookie": cookie } };
+      return { status: 200, type: "text/html; charset=utf-8", text: html, headers };
     }
     case "/healthz":
       return textReply(200, "ok");
@@ -224,8 +231,7 @@ async function send(response: ServerResponse, { status, type, text, headers = {}
     "cache-control": "no-store",
     "x-content-type-options": "nosniff",
     // Forbid external resources, which limits the harm if row contents were ever interpreted as HTML.
-    "content-security-policy":
-      "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'",
+    "content-security-policy": "default-src 'none'",
     "referrer-policy": "no-referrer",
     ...headers,
   });

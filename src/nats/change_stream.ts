@@ -1,11 +1,12 @@
 /** Implements a shard's change stream on JetStream. */
 import { createHash } from "node:crypto";
-import { jetstream, type JetStreamClient, type JetStreamManager } from "@nats-io/jetstream";
+import { jetstream, type JetStreamClient, type JetStreamManager, type StreamInfo } from "@nats-io/jetstream";
 import type {
   ChangeStream,
   MessageIdentity,
   MessageRange,
   StreamMessage,
+  StreamReplica,
   StreamState,
   Subscription,
 } from "../core/change_stream_interface.ts";
@@ -28,6 +29,10 @@ const HEADER_MARGIN_BYTES = 1_024;
 const DIGEST_BYTES = 16;
 /** Fraction of the stream's size limit that may be published but not yet read back. Other nodes read slightly later. */
 const MAX_UNREAD_FRACTION = 1 / 4;
+/** Replicas send a heartbeat every second. nats-server takes minutes to call a crashed one offline. */
+const MAX_REPLICA_SILENCE_NS = 5e9;
+/** nats-server calls a replica current only if it has no lag at all, which is rare while writes continue. */
+const MAX_REPLICA_LAG = 1_000;
 
 export class JetStreamChangeStream implements ChangeStream {
   readonly #client: JetStreamClient;
@@ -67,10 +72,7 @@ export class JetStreamChangeStream implements ChangeStream {
   }
 
   async state(): Promise<StreamState> {
-    const { state, config, ts } = await this.#request(
-      `look up the stream ${this.name}`,
-      () => hedgedRequest(this.link.connection, () => this.manager.streams.info(this.name)),
-    );
+    const { state, config, ts } = await this.#fetchInfo();
     this.#maxMessageBytes = computeMaxMessageBytes(config);
     this.#backpressure.limitBytes = config.max_bytes > 0 ? config.max_bytes * MAX_UNREAD_FRACTION : Infinity;
     return {
@@ -81,6 +83,20 @@ export class JetStreamChangeStream implements ChangeStream {
       maxBytes: config.max_bytes > 0 ? config.max_bytes : -1,
       time: ts === undefined ? undefined : Date.parse(ts),
     };
+  }
+
+  async replicas(): Promise<readonly StreamReplica[]> {
+    const { cluster, config } = await this.#fetchInfo();
+    const { leader, replicas = [] } = cluster ?? {};
+    if (config.num_replicas <= 1) {
+      return [{ server: leader || (this.link.connection.info?.server_name ?? ""), state: "current", isLeader: true }];
+    }
+    const followers = replicas.map(({ name, current, offline, active, lag = 0 }): StreamReplica => {
+      // `active` is 0 for a replica that the leader has never heard from.
+      const isAway = offline || active > MAX_REPLICA_SILENCE_NS || (!current && !active);
+      return { server: name, state: isAway ? "away" : lag > MAX_REPLICA_LAG ? "behind" : "current", isLeader: false };
+    });
+    return leader ? [{ server: leader, state: "current", isLeader: true }, ...followers] : followers;
   }
 
   async publish(data: Uint8Array, id: string): Promise<number> {
@@ -121,6 +137,13 @@ export class JetStreamChangeStream implements ChangeStream {
   async beginAt(sequence: number): Promise<void> {
     const purge = () => this.manager.streams.purge(this.name, { seq: sequence });
     await this.#request(`reset the stream ${this.name}`, purge);
+  }
+
+  #fetchInfo(): Promise<StreamInfo> {
+    return this.#request(
+      `look up the stream ${this.name}`,
+      () => hedgedRequest(this.link.connection, () => this.manager.streams.info(this.name)),
+    );
   }
 
   async #request<T>(action: string, operation: () => Promise<T>): Promise<T> {

@@ -70,13 +70,19 @@ test("a stopping broker transfers its leadership and notifies its subscribers", 
   await Promise.all(subscriptions.map((subscription) => subscription.close()));
 });
 
-test("publishes and reads through the other brokers while the stream leader hangs", async () => {
+test("publishes and reads through the other brokers while the stream leader hangs, and lists it as away", async () => {
   await using brokers = await ThreeBrokers.start(MONITOR_TIMINGS);
   await using client = await brokers.all[0]!.client();
   const config = { name: STREAM, subjects: [STREAM], num_replicas: 3 };
   const { cluster } = await eventually(() => client.manager.streams.add(config));
   const leader = brokers.byName(cluster?.leader);
   await using other = await openStream(brokers.all.find((broker) => broker !== leader)!);
+  const listAway = async () => {
+    const replicas = await other.stream.replicas();
+    assert.deepEqual(replicas.map(({ isLeader }) => isLeader), [true, false, false]);
+    return replicas.filter(({ state }) => state !== "current").map(({ server, state }) => `${server} ${state}`);
+  };
+  await eventually(async () => assert.deepEqual(await listAway(), []));
   const { pid } = leader.server;
   process.kill(pid!, "SIGSTOP");
   try {
@@ -85,6 +91,7 @@ test("publishes and reads through the other brokers while the stream leader hang
     const subscription = await eventually(() => other.stream.subscribe(1));
     assert.equal(await readOutcome(subscription), "meanwhile");
     await subscription.close();
+    await eventually(async () => assert.deepEqual(await listAway(), [`${leader.server.name} away`]));
   } finally {
     process.kill(pid!, "SIGCONT");
   }

@@ -1,12 +1,11 @@
-/** Tests the `--http` server: health checks, Prometheus metrics, and the dashboard in a real browser. */
+/** Tests the `--http` server: health checks, Prometheus metrics, and the dashboard's state. */
 import assert from "node:assert/strict";
 import { request } from "node:http";
 import { test as plainTest } from "node:test";
-import { type Cluster, isolatedClusterTests, startCluster, waitUntil } from "../harness/cluster.ts";
+import { type Cluster, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
-import { haveProgram } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const EXIT_USAGE = 2;
@@ -79,33 +78,6 @@ plainTest("requires a token to listen on a non-loopback address", async () => {
   const open = await runProgram([...command, `0.0.0.0:${await freePort()}`]);
   assert.equal(open.code, EXIT_USAGE, open.stderr);
   assert.match(open.stderr, /--http-token-file/);
-});
-
-plainTest("the dashboard shows nodes and conflicts, and escapes HTML in row values", async (context) => {
-  if (!await haveProgram(context, ["chromium", "--version"])) return;
-  await using cluster = await startCluster({ prepare: TABLE });
-  const { a, b, whileFrozen, converged } = cluster;
-  const port = await restartWithHttp(cluster);
-  const hostile = `<img src=x onerror="document.title='owned'"></script><script>document.title='owned'</script>`;
-  await a.app.run("INSERT INTO page VALUES (1, 'first')");
-  await whileFrozen(async () => {
-    await a.app.run("UPDATE page SET body = ?", hostile);
-    await b.app.run("UPDATE page SET body = 'from the other node'");
-  });
-  await converged();
-  const hasConflict = async () => JSON.parse((await get(port, "/state")).text).conflicts.length > 0;
-  await waitUntil("the conflict is shown", hasConflict, { nodes: [a] });
-  const browser = ["chromium", "--headless", "--no-sandbox", "--disable-gpu"];
-  const { stdout, stderr } = await runProgram([
-    ...browser,
-    ...["--virtual-time-budget=10000", "--dump-dom", `http://127.0.0.1:${port}/`],
-  ]);
-  assert.match(stdout, /<title>Marmot<\/title>/, stderr);
-  assert.match(stdout, />replicating</);
-  assert.match(stdout, /Data at risk.*IDs can collide in 1 table.*marmot doctor \S+ --fix/);
-  assert.match(stdout, /a\.db \(this node\)[\s\S]*b\.db/);
-  // Either write may win, so accept the value in any cell.
-  assert.match(stdout, /<td[^>]*>&lt;img src=x/);
 });
 
 test("the dashboard's state has only unresolved conflicts, with long values shortened", async (cluster) => {

@@ -8,7 +8,9 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import type { Manifest } from "../../scripts/build/manifest.ts";
 import { EXIT } from "../../src/core/errors.ts";
+import { loadDashboard } from "../../src/http/dashboard.ts";
 import { ROLE_ARN, startAwsMock } from "../harness/aws.ts";
+import { freePort } from "../harness/nats.ts";
 import { freezeProcess, type Program, runProgram, startProgram } from "../harness/process.ts";
 import { PROJECT, testedProgram } from "../harness/runtime.ts";
 import { haveProgram, skipTest } from "../harness/skip.ts";
@@ -100,6 +102,16 @@ test("--version, the manifest, the bill of materials and the notices describe th
   for (const { name, version, licence } of contents) {
     assert.ok(notices.includes(`${name} ${version} (${licence})`), name);
   }
+});
+
+test("serves the same dashboard as the source", async () => {
+  await using folder = await tempFolder();
+  const address = `127.0.0.1:${await freePort()}`;
+  await using marmot = await start([folder.file("my.db"), "--create", "--http", address], {
+    env: createCacheEnv(folder),
+  });
+  await marmot.waitFor("connected");
+  assert.equal(await (await fetch(`http://${address}/`)).text(), loadDashboard().html);
 });
 
 test("starts capturing before it connects to the embedded broker on a restart", async () => {

@@ -34,6 +34,7 @@ const SUBLAYERS: Record<string, string[][]> = {
   replication: [["capture", "stream", "apply"], ["repair"], ["lease"], ["."]],
   backup: [["stores"], ["snapshot"], ["archive"], ["restore"], ["transfer"]],
   node: [[".", "admin"]],
+  http: [["page"], ["."]],
   app: [["."], ["library"]],
   cli: [["commands"], ["."]],
 };
@@ -220,6 +221,7 @@ const WALL_CLOCK_FILES = [
   "src/backup/snapshot/broker_cache_scheduler.ts",
   "src/node/verify_scheduler.ts",
   "src/node/backup_observer.ts",
+  "src/http/dashboard_state.ts",
 ];
 
 test("only the listed files read the wall clock", () => {

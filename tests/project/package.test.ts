@@ -6,6 +6,8 @@ import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { VERSION } from "../../src/core/version.ts";
+import { loadDashboard } from "../../src/http/dashboard.ts";
+import { freePort } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { PROJECT, scriptCommand } from "../harness/runtime.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
@@ -60,8 +62,10 @@ async function assertReplicates(
   runCommand: (command: readonly string[]) => Promise<string>,
 ): Promise<void> {
   const [from, to] = [`${name}.db`, `${name}-2.db`];
-  await using first = await startProgram([...marmot, from, "--create"], { cwd: project.path, env });
+  const http = `127.0.0.1:${await freePort()}`;
+  await using first = await startProgram([...marmot, from, "--create", "--http", http], { cwd: project.path, env });
   const [, url = ""] = await first.waitFor(/--nats-url (\S+)/);
+  assert.equal(await (await fetch(`http://${http}/`)).text(), loadDashboard().html, name);
   const db = new DatabaseSync(project.file(from), { timeout: 5_000 });
   db.exec("CREATE TABLE notes(id TEXT PRIMARY KEY, body TEXT); INSERT INTO notes VALUES ('a', 'first')");
   await runCommand([...marmot, "clone", from, to]);

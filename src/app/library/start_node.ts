@@ -49,7 +49,7 @@ export async function startNode(options: StartOptions): Promise<Node> {
     const runtime = options.runtime ?? systemRuntime(translateLog(options.log ?? createStderrLog()));
     http = await startHttpIfConfigured(options);
     const started = await start(options, runtime);
-    http?.attachNode(started.node, started.store);
+    http?.attachNode(started);
     return createPublicNode(started, runtime, http);
   } catch (error) {
     await http?.close();

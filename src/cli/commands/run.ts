@@ -78,7 +78,7 @@ export async function runNode(options: RunOptions): Promise<number> {
   const services: Services = {};
   const start = async (signal: AbortSignal): Promise<LocalNode> => {
     const started = await startNode(options, runtime, signal);
-    http?.attachNode(started.node, started.store);
+    http?.attachNode(started);
     services.channel = await openChannel(started, runtime);
     const drainMs = application === undefined ? BRIEF_DRAIN_MS : options.drainMs;
     return { ...started, node: closeChannelOnStop(started.node, services.channel, drainMs) };

@@ -1,0 +1,307 @@
+/** Lists what endangers a cluster's data or availability, including what is not known, with the remedy for each. */
+import { formatCommand, formatCount } from "../core/format.ts";
+import type { ExaminedStatus } from "../doctor/examine.ts";
+import type { Finding, FindingKind } from "../doctor/findings.ts";
+import { describeSilence, formatProblem } from "../state/health_check.ts";
+import type { Backup, Concern, Quorum, ShownNode } from "./page/state.ts";
+
+/** Changes that take longer to reach the broker or another node are reported. */
+export const MAX_NORMAL_LAG_SECONDS = 10;
+const MAX_ITEMS = 12;
+const MAX_STATEMENTS = 3;
+/** The findings that concern speed or failing statements. All others mean that data can be lost or differ. */
+const HARMLESS_TO_DATA: readonly FindingKind[] = ["apply_delay", "rollback_journal", "restricted_ids"];
+const FINDING_ACTIONS: { readonly [Kind in FindingKind]?: string } = {
+  lost_records: "Review the lost records",
+  differing_rows: "Repair the differing rows",
+  colliding_ids: "Prevent ID collisions",
+  backup_failing: "Repair the backup",
+  backup_stale: "Repair the backup",
+  no_backup: "Set up a backup",
+};
+/** A remedy that has a command ends with it. */
+const REMEDY_COMMAND = /^(.*?:) (marmot .*)$/s;
+const BOTH = ["data", "machine"] as const;
+
+/** What one node knows about itself and its cluster. */
+export interface Facts {
+  readonly report: ExaminedStatus;
+  /** The reasons why this node is not fully replicating. */
+  readonly notReady: readonly string[];
+  /** An upper bound on the age of this node's oldest pending change. */
+  readonly pendingSeconds: number;
+  /** Empty if the nodes have not been polled recently. */
+  readonly nodes: readonly ShownNode[];
+  readonly quorum: Quorum | null;
+  readonly backup: Backup | null;
+}
+
+/** Within a level, causes come before their consequences. */
+export function listConcerns(facts: Facts): Concern[] {
+  const outage = checkConnection(facts);
+  return [
+    ...outage,
+    ...checkThisNode(facts, outage.length > 0),
+    // Without a broker, nothing current is known about the other machines.
+    ...outage.length > 0 ? [] : [...checkNodes(facts), ...checkQuorum(facts)],
+    ...checkFindings(facts),
+    ...checkBackup(facts),
+    ...checkConflicts(facts),
+    ...outage.length > 0 ? [] : checkTopology(facts),
+  ].map((concern) => ({ ...concern, items: limitItems(concern.items ?? []) }));
+}
+
+export function splitNodeName(name: string): { readonly host: string; readonly path: string } {
+  const [, host = name, path = ""] = /^(.*?):(.*)$/s.exec(name) ?? [];
+  return { host, path };
+}
+
+function limitItems(items: readonly string[]): readonly string[] {
+  return items.length <= MAX_ITEMS ? items : [...items.slice(0, MAX_ITEMS), `and ${items.length - MAX_ITEMS} more`];
+}
+
+function countPending({ pending }: ExaminedStatus): number {
+  return pending.reduce((sum, { entries }) => sum + entries, 0);
+}
+
+function unknown(id: string, affects: Concern["affects"], title: string, command: string): Concern {
+  const advice = "This is normal for a few seconds after the page opens or a machine fails. If it lasts, run:";
+  return { id, level: "unknown", affects, title, action: "Wait a moment", advice, command };
+}
+
+function checkConnection({ report }: Facts): Concern[] {
+  const reasons = report.problems?.filter(({ subject, stands }) => subject === "broker" && stands) ?? [];
+  if (report.connected && reasons.length === 0) return [];
+  const pending = countPending(report);
+  return [{
+    id: "broker",
+    level: "bad",
+    affects: BOTH,
+    title: "The brokers are unreachable or have no quorum",
+    action: "Bring the brokers back",
+    items: [
+      ...reasons.map(({ reason }) => reason),
+      ...pending > 0 ? [`${formatCount(pending, "change")} pending`] : [],
+    ],
+    advice: "New writes stay on this machine, and those that need the write lease fail. This passes if the brokers " +
+      "are forming a cluster or electing a leader. Otherwise, start them or repair the network. If most are lost for " +
+      'good, see "Choose a topology" in the manual.',
+    command: formatCommand("status", report.db),
+  }];
+}
+
+function checkThisNode({ report, notReady, pendingSeconds }: Facts, isOffline: boolean): Concern[] {
+  const concerns: Concern[] = [];
+  const command = formatCommand("status", report.db);
+  const silence = describeSilence(report.silentMs ?? 0);
+  if (silence !== undefined) concerns.push(unknown("status", BOTH, "This node's status is out of date", command));
+  // The doctor has a finding for each of these codes, and an outage of the broker also stops the shards.
+  const problems = (report.problems ?? []).filter(({ subject, code }) =>
+    !(isOffline && (subject === "broker" || subject === "shard")) && code !== "backup_failing" && code !== "apply_delay"
+  );
+  const blocking = problems.filter(({ stands }) => stands).map(formatProblem);
+  // The node lists a fault as a problem a moment after it occurs.
+  const stops = [
+    ...report.diskFull ? [report.diskFull] : [],
+    ...blocking.length > 0 || isOffline ? blocking : notReady,
+  ];
+  const advice = "Remove the cause above. Marmot then continues from where it stopped.";
+  if (stops.length > 0) {
+    const [title, action] = ["This node is not replicating everything", "Unblock this node"];
+    concerns.push({ id: "self", level: "bad", affects: BOTH, title, action, items: stops, advice, command });
+  }
+  const warnings = problems.filter(({ stands }) => !stands).map(formatProblem);
+  if (warnings.length > 0) {
+    concerns.push({
+      id: "problems",
+      level: "warning",
+      affects: ["data"],
+      title: `This node reports ${formatCount(warnings.length, "problem")}`,
+      action: "Check this node",
+      items: warnings,
+      advice: "Replication continues. For details, run:",
+      command,
+    });
+  }
+  if (!isOffline && pendingSeconds > MAX_NORMAL_LAG_SECONDS && countPending(report) > 0) {
+    concerns.push({
+      id: "pending",
+      level: "warning",
+      affects: BOTH,
+      title: `This node has not yet sent ${formatCount(countPending(report), "change")}`,
+      action: "Keep this node running",
+      advice: "They exist only on this machine. This is normal after a large write or an outage. To follow them, run:",
+      command,
+    });
+  }
+  return concerns;
+}
+
+function checkNodes({ report, nodes, quorum }: Facts): Concern[] {
+  const command = formatCommand("nodes", report.db);
+  if (nodes.length === 0) return [unknown("nodes", BOTH, "The state of the other nodes is not known", command)];
+  const concern = (health: ShownNode["health"], verb: string, action: string, advice: string): Concern[] => {
+    const found = nodes.filter((node) => node.health === health && node.id !== report.node);
+    if (found.length === 0) return [];
+    const subject = found.length === 1 ? found[0]!.label : formatCount(found.length, "node");
+    const describe = ({ label, stops }: ShownNode) =>
+      health === "blocked" ? [`${label}: ${stops.join("; ")}`] : found.length > 1 ? [label] : [];
+    // A node that shut down has reported whether it had anything left to send.
+    const holdsData = health === "stopped" ? found.some(({ pending }) => pending > 0) : health !== "lagging";
+    // The node's poll and the stream's heartbeats can notice a failure at different times.
+    const countsForQuorum = health !== "lagging" && health !== "blocked" && quorum !== null &&
+      quorum.brokers.some(({ server, state }) => state === "current" && found.some((node) => node.server === server));
+    return [{
+      id: health,
+      level: "warning",
+      affects: [...holdsData ? ["data" as const] : [], ...countsForQuorum ? ["machine" as const] : []],
+      title: `${subject} ${found.length === 1 ? "is" : "are"} ${verb}`,
+      action: `${action} ${subject}`,
+      items: found.flatMap(describe),
+      advice,
+      command,
+    }];
+  };
+  const offline = "Writes that a node has not sent exist only there. Start Marmot on it, or, if it is gone for good, " +
+    "remove it with `marmot forget NODE`.";
+  return [
+    ...concern("silent", "not responding", "Check", offline),
+    ...concern("blocked", "not replicating everything", "Unblock", "Run `marmot status` there for the remedy."),
+    ...concern("stopped", "stopped", "Start", offline),
+    ...concern("lagging", `over ${MAX_NORMAL_LAG_SECONDS} seconds behind`, "Watch", "Reads there return old data."),
+  ];
+}
+
+function checkQuorum({ report, nodes, quorum }: Facts): Concern[] {
+  const command = formatCommand("nodes", report.db);
+  if (quorum === null) return [unknown("quorum", BOTH, "The brokers have not confirmed a quorum", command)];
+  const { brokers, current, needed } = quorum;
+  const missing = brokers.filter(({ state }) => state !== "current");
+  if (missing.length === 0) return [];
+  const findLabel = (server: string) => nodes.find((node) => node.server === server)?.label;
+  const away = missing.filter(({ state }) => state === "away");
+  const consequence = current < needed ? "too few for a quorum" : "so one more failure stops replication";
+  return [{
+    id: "brokers",
+    level: current <= needed ? "bad" : "warning",
+    affects: current < needed ? BOTH : current === needed ? ["machine"] : [],
+    title: `Only ${current} of ${brokers.length} brokers ${current === 1 ? "is" : "are"} current` +
+      (current <= needed ? `, ${consequence}` : ""),
+    action: away.length === 0
+      ? "Let the brokers catch up"
+      : `Bring back ${(away.length === 1 && findLabel(away[0]!.server)) || formatCount(away.length, "broker")}`,
+    items: missing.map(({ server, state }) =>
+      `${findLabel(server) ?? server}: ${state === "away" ? "unreachable" : "catching up"}`
+    ),
+    advice: away.length === 0
+      ? "Stop no broker until all are current."
+      : "Start each unreachable broker, or repair the network. Stop no other until all are current.",
+    command,
+  }];
+}
+
+/** Finds the machines that the cluster depends on by design. Machines are told apart by their host names. */
+function checkTopology({ report, nodes, quorum }: Facts): Concern[] {
+  if (quorum === null || nodes.length === 0) return [];
+  const { brokers, current, needed } = quorum;
+  const concern = (title: string, action: string, advice: string, command?: string): Concern[] => [
+    { id: "topology", level: "warning", affects: ["machine"], title, action, advice, command },
+  ];
+  const hostOf = ({ name }: ShownNode) => splitNodeName(name).host;
+  const invite = (title: string) =>
+    concern(
+      title,
+      "Add a machine",
+      "Replication survives the loss of one machine out of three. Join each with an invitation from a broker's node:",
+      formatCommand("invite", report.db),
+    );
+  const servers = brokers.filter(({ state }) => state === "current").map(({ server }) => server);
+  const embedded = nodes.filter(({ server }) => server !== undefined && servers.includes(server));
+  if (brokers.length === needed) {
+    if (embedded.length === 0) {
+      const advice = "Use a NATS cluster, and start a node with --replicas 3 --update-streams.";
+      return concern("Replication depends on one NATS server", "Replicate the streams", advice);
+    }
+    const title = `Replication depends on the broker on ${embedded[0]!.label}`;
+    if (nodes.length < 3) return invite(title);
+    const advice = "Three brokers form on nodes that joined by invitation and can reach each other. If they do not:";
+    return concern(title, "Grow to three brokers", advice, formatCommand("cluster grow", report.db));
+  }
+  const [crowded] = [...Map.groupBy(embedded, hostOf)].sort(([, a], [, b]) => b.length - a.length);
+  if (crowded !== undefined && crowded[1].length > 1 && current - crowded[1].length < needed) {
+    const advice = "One node can fail, but not the whole machine. Run each broker on a machine of its own.";
+    return concern(`${crowded[1].length} brokers share the machine ${crowded[0]}`, "Use separate machines", advice);
+  }
+  const hosts = new Set(nodes.filter(({ health }) => health === "ok" || health === "lagging").map(hostOf));
+  if (hosts.size > 1) return [];
+  return concern("Only one machine serves the database", "Add a machine", "Start a node on another machine.");
+}
+
+function checkFindings({ report }: Facts): Concern[] {
+  if (report.doctor !== undefined) return report.doctor.findings.map(describeFinding);
+  return [{
+    ...unknown("doctor", ["data"], "The checks of marmot doctor failed", formatCommand("doctor", report.db)),
+    action: "Run the doctor",
+    items: report.doctorFailure === undefined ? [] : [report.doctorFailure],
+    advice: "For details, run:",
+  }];
+}
+
+function describeFinding({ kind, severity, title, items, consequence, remedy }: Finding): Concern {
+  const [, advice = remedy, command] = REMEDY_COMMAND.exec(remedy) ?? [];
+  return {
+    id: kind,
+    level: severity === "error" ? "bad" : "warning",
+    affects: HARMLESS_TO_DATA.includes(kind) ? [] : ["data"],
+    title,
+    action: FINDING_ACTIONS[kind] ?? `Review the doctor's ${severity}`,
+    items: items.map(({ table, detail }) => [table, detail].filter((part) => part !== undefined).join(": ")),
+    sql: items.flatMap(({ sql }) => sql ?? []).slice(0, MAX_STATEMENTS),
+    advice: `${consequence} ${advice}`,
+    command,
+  };
+}
+
+/** Covers what the doctor cannot see from this node's files, or reports only after several snapshot intervals. */
+function checkBackup({ report, nodes, backup }: Facts): Concern[] {
+  const has = (...kinds: FindingKind[]) => report.doctor?.findings.some(({ kind }) => kinds.includes(kind));
+  if (has("no_backup", "backup_failing", "backup_stale")) return [];
+  const command = formatCommand("status", report.db);
+  const concern = (level: Concern["level"], title: string, advice: string, items: string[] = []): Concern[] => [
+    { id: "backup", level, affects: ["data"], title, action: "Check the backup", items, advice },
+  ];
+  const running = nodes.filter(({ health }) => health !== "silent" && health !== "stopped");
+  // The doctor has more recent information about this node.
+  const failures = running.filter(({ id }) => id !== report.node).flatMap(({ label, backup }) =>
+    backup?.failure ? [`${label}: ${backup.failure}`] : []
+  );
+  if (failures.length > 0) {
+    return concern("bad", "The backup is failing", "Correct the cause above; Marmot retries.", failures);
+  }
+  if (backup === null || (backup.hasStore && backup.storeUp === null)) {
+    return [unknown("backup", ["data"], "The state of the backup is not known", command)];
+  }
+  if (backup.storeUp === false) {
+    return concern("bad", "The backup's store cannot be read", "To see the cause, run `marmot snapshots`.");
+  }
+  if (backup.snapshot === null) {
+    return concern("warning", "The backup has no snapshot yet", "Nothing can be restored until the first is stored.");
+  }
+  if (backup.hasStore || nodes.length === 0 || running.some((node) => node.backup !== undefined)) return [];
+  return concern("warning", "No running node reports a store", "New changes need a node with --store to be backed up.");
+}
+
+function checkConflicts({ report: { db, conflicts } }: Facts): Concern[] {
+  // The doctor reports the conflicts that removed a record.
+  const others = (conflicts?.unresolved ?? 0) - (conflicts?.lost ?? []).reduce((sum, { rows }) => sum + rows, 0);
+  if (others <= 0) return [];
+  return [{
+    id: "conflicts",
+    level: "warning",
+    affects: ["data"],
+    title: `${formatCount(others, "write")} lost to a conflicting write`,
+    action: "Review the conflicts",
+    advice: "Restore or dismiss each conflict. They are listed below, and by:",
+    command: formatCommand("conflicts", db),
+  }];
+}

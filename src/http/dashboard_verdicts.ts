@@ -1,0 +1,85 @@
+/** Answers the dashboard's three questions. An answer is positive only if everything that it rests on is known. */
+import type { StreamReplica } from "../core/change_stream_interface.ts";
+import type { ListedNode } from "../cluster/node_directory.ts";
+import { formatCount } from "../core/format.ts";
+import { type Facts, listConcerns, MAX_NORMAL_LAG_SECONDS, splitNodeName } from "./dashboard_concerns.ts";
+import type { Concern, Level, Quorum, ShownNode, Verdict, Verdicts } from "./page/state.ts";
+
+const WORST_FIRST: readonly Level[] = ["bad", "unknown", "warning"];
+const DATA_ANSWERS = { bad: "At risk", unknown: "Unknown", warning: "Not entirely" } as const;
+const STARTING: Verdict = { level: "unknown", answer: "Unknown", reason: "This node is starting." };
+
+/** @param facts undefined while the node is starting */
+export function decideVerdicts(facts: Facts | undefined): { verdicts: Verdicts; concerns: Concern[] } {
+  if (facts === undefined) {
+    const action = { ...STARTING, answer: "Wait", reason: "If the node does not start, read Marmot's log." };
+    return { verdicts: { data: STARTING, machine: STARTING, action }, concerns: [] };
+  }
+  const concerns = listConcerns(facts).sort((a, b) => WORST_FIRST.indexOf(a.level) - WORST_FIRST.indexOf(b.level));
+  const about = (topic: "data" | "machine") => concerns.filter(({ affects }) => affects.includes(topic));
+  const verdicts = {
+    data: judgeData(about("data"), facts),
+    machine: judgeMachine(about("machine"), facts),
+    action: chooseAction(concerns),
+  };
+  return { verdicts, concerns };
+}
+
+function judgeData(concerns: readonly Concern[], { nodes }: Facts): Verdict {
+  const [worst] = concerns;
+  if (worst !== undefined) {
+    return { level: worst.level, answer: DATA_ANSWERS[worst.level], reason: summarize(concerns) };
+  }
+  const copies = formatCount(nodes.filter(({ health }) => health === "ok").length, "node");
+  return { level: "good", answer: "Yes", reason: `It is current on ${copies} and is backed up.` };
+}
+
+function judgeMachine(concerns: readonly Concern[], { quorum }: Facts): Verdict {
+  const [worst] = concerns;
+  if (worst !== undefined) {
+    return { level: worst.level, answer: worst.level === "unknown" ? "Unknown" : "No", reason: summarize(concerns) };
+  }
+  // A missing quorum is a concern.
+  const { current, needed, brokers } = quorum!;
+  const reason = `${current} of ${brokers.length} brokers are current, and ${needed} are enough.`;
+  return { level: "good", answer: "Yes", reason };
+}
+
+function chooseAction([first, ...others]: readonly Concern[]): Verdict {
+  if (first === undefined) return { level: "good", answer: "Nothing", reason: "No problems or findings." };
+  const rest = others.length === 0 ? "" : ` Then see ${formatCount(others.length, "more item")} below.`;
+  return { level: first.level, answer: first.action, reason: `${first.title}.${rest}`, command: first.command };
+}
+
+function summarize(concerns: readonly Concern[]): string {
+  const more = concerns.length > 2 ? [`And ${concerns.length - 2} more below.`] : [];
+  return [...concerns.slice(0, 2).map(({ title }) => `${title}.`), ...more].join(" ");
+}
+
+/** Returns the quorum of the stream that tolerates the fewest failures, or null if that of any stream is unknown. */
+export function findWeakestQuorum(streams: readonly (readonly StreamReplica[])[]): Quorum | null {
+  if (streams.length === 0 || streams.some((replicas) => !replicas.some(({ isLeader }) => isLeader))) return null;
+  const quorums = streams.map((replicas): Quorum => ({
+    needed: Math.floor(replicas.length / 2) + 1,
+    current: replicas.filter(({ state }) => state === "current").length,
+    brokers: replicas.toSorted((a, b) => a.server < b.server ? -1 : 1),
+  }));
+  return quorums.sort((a, b) => (a.current - a.needed) - (b.current - b.needed))[0]!;
+}
+
+/** Adds each node's health, and a short name: its host, with the file name or path if other nodes share the host. */
+export function describeNodes(nodes: readonly ListedNode[]): (ListedNode & ShownNode)[] {
+  const forms = nodes.map(({ name }) => {
+    const { host, path } = splitNodeName(name);
+    return [host, `${host}:${path.split(/[/\\]/).at(-1)}`];
+  });
+  return nodes.map((node, index) => {
+    const isUnique = (form: string, kind: number) => forms.filter((other) => other[kind] === form).length === 1;
+    return { ...node, label: forms[index]!.find(isUnique) ?? node.name, health: judgeNode(node) };
+  });
+}
+
+function judgeNode({ state, stops, behind }: ListedNode): ShownNode["health"] {
+  if (state !== "runs") return state;
+  return stops.length > 0 ? "blocked" : behind.seconds > MAX_NORMAL_LAG_SECONDS ? "lagging" : "ok";
+}

@@ -1,0 +1,559 @@
+/** Runs in the browser: polls /state and renders it. All data is inserted as text, never as markup. */
+/** @import { Concern, Conflict, Report, Row, ShownNode, State, Verdict, Verdicts } from "./state.ts" */
+/** @typedef {string | (Node | string)[]} Content */
+/** @typedef {[name: string, value: string, className?: string]} Pair */
+/** @typedef {{ time: number, received: number, sent: number, pending: number, requests: number }} Sample */
+
+const POLL_INTERVAL_MS = 2_000;
+/** Without a response for this long, the answers become unknown. A node waits up to 5 s for a locked database. */
+const MAX_STATE_AGE_MS = 10_000;
+const REQUEST_TIMEOUT_MS = 30_000;
+const HISTORY_MS = 300_000;
+const COPY_NOTICE_MS = 1_500;
+const MAX_TABLES = 8;
+const SVG = "http://www.w3.org/2000/svg";
+/** Holds the number of identical rows in a table without a key. */
+const COUNT_COLUMN = "__marmot__copies";
+
+/** @type {Record<Conflict["kind"], string>} */
+const CONFLICT_DESCRIPTIONS = {
+  "insert/insert": "Two nodes inserted rows with the same ID.",
+  "update/update": "Two nodes updated the same row.",
+  "update/delete": "One node updated the row and another deleted it.",
+  "displaced": "Another row has the same UNIQUE value.",
+  "skipped": "A node whose table has another key skipped the change.",
+  "rewound": "An unconfirmed write was undone when its node lost the write lease.",
+};
+/** Worst first. @type {Record<ShownNode["health"], [text: string, className: string]>} */
+const HEALTH = {
+  silent: ["not responding", "bad"],
+  blocked: ["blocked", "bad"],
+  stopped: ["stopped", "warning"],
+  lagging: ["lagging", "warning"],
+  ok: ["running", "good"],
+};
+const LEVEL_NAMES = { bad: "urgent", unknown: "unknown", warning: "warning" };
+
+/** Oldest first. @type {Sample[]} */
+const samples = [];
+/** The last list that was not empty, which is still useful during a broker outage. @type {readonly ShownNode[]} */
+let knownNodes = [];
+/** The node's clock at its last response. */
+let nodeTime = 0;
+
+// Formatting
+
+/** @param {number} number */
+const formatNumber = (number) => number.toLocaleString("en", { maximumFractionDigits: number < 10 ? 1 : 0 });
+/** @param {number} number @param {string} noun */
+const formatCount = (number, noun) => `${formatNumber(number)} ${noun}${number === 1 ? "" : "s"}`;
+/** @param {string} time */
+const formatAge = (time) => `${formatDuration(Math.max(0, nodeTime - Date.parse(time)) / 1000)} ago`;
+/** @param {readonly number[]} numbers */
+const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
+/** @param {string} id */
+const nameNode = (id) => knownNodes.find((node) => node.id === id)?.label ?? id.slice(0, 8);
+
+/** @param {number} seconds */
+function formatDuration(seconds) {
+  if (seconds < 120) return `${Math.round(seconds)} s`;
+  if (seconds < 7200) return `${Math.round(seconds / 60)} min`;
+  return seconds < 172800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86400)} days`;
+}
+
+/** @param {number} bytes */
+function formatBytes(bytes) {
+  const power = Math.min(4, Math.floor(Math.log(Math.max(1, bytes)) / Math.log(1000)));
+  return `${Number((bytes / 1000 ** power).toPrecision(3))} ${["B", "KB", "MB", "GB", "TB"][power]}`;
+}
+
+// Elements
+
+/** @param {string} tag @param {Content} content @param {string} [className] */
+function element(tag, content, className) {
+  const created = document.createElement(tag);
+  created.append(...typeof content === "string" ? [content] : content);
+  if (className) created.className = className;
+  return created;
+}
+
+/** Identifies an element among its siblings, so that `patch` keeps it. @param {string} key @param {HTMLElement} keyed */
+function withKey(key, keyed) {
+  keyed.dataset.key = key;
+  return keyed;
+}
+
+/** @param {string} key @param {string} title @param {HTMLElement[]} parts */
+function section(key, title, parts) {
+  return parts.length === 0 ? [] : [withKey(key, element("section", [element("h2", title), ...parts]))];
+}
+
+/** @param {string} title @param {string} summary @param {string} [className] */
+function heading(title, summary, className = "soft") {
+  return element("h3", [element("span", title), element("span", summary, className)]);
+}
+
+/** @param {Pair[]} pairs */
+function list(pairs) {
+  return element("dl", pairs.flatMap(([name, value, kind]) => [element("dt", name), element("dd", value, kind)]));
+}
+
+/**
+ * @param {[title: string, className?: string][]} columns
+ * @param {{ key: string, cells: (string | [content: Content, className?: string])[] }[]} rows
+ */
+function table(columns, rows) {
+  const head = element("tr", columns.map(([title, className]) => element("th", title, className)));
+  const body = rows.map(({ key, cells }) => {
+    const parts = cells.map((cell, index) => {
+      const [content, className = ""] = typeof cell === "string" ? [cell] : cell;
+      return element("td", content, `${columns[index][1] ?? ""} ${className}`.trim());
+    });
+    return withKey(key, element("tr", parts));
+  });
+  return element("table", [element("thead", [head]), element("tbody", body)]);
+}
+
+/** @param {string} text */
+function command(text) {
+  const words = text.split(/( )/).map((word) => word === " " ? word : element("span", word));
+  return element("div", [element("code", words), element("button", "Copy")], "command");
+}
+
+// Updating the page without losing the selection, the focus or a scroll position
+
+/** @param {Node} node */
+const identify = (node) => `${node.nodeName} ${node instanceof HTMLElement ? node.dataset.key ?? "" : ""}`;
+
+/** Makes the children of `parent` equal to `wanted`, keeping those that match. @param {Node} parent @param {Node[]} wanted */
+function patch(parent, wanted) {
+  const unused = Map.groupBy(parent.childNodes, identify);
+  const children = wanted.map((node) => {
+    const kept = unused.get(identify(node))?.shift();
+    // A button shows the result of copying.
+    if (kept !== undefined && !(kept instanceof HTMLButtonElement)) patchNode(kept, node);
+    return kept ?? node;
+  });
+  for (const node of [...unused.values()].flat()) node.remove();
+  children.forEach((node, index) => {
+    if (parent.childNodes[index] !== node) parent.insertBefore(node, parent.childNodes[index] ?? null);
+  });
+}
+
+/** @param {Node} kept @param {Node} wanted */
+function patchNode(kept, wanted) {
+  if (kept.nodeValue !== wanted.nodeValue) kept.nodeValue = wanted.nodeValue;
+  if (!(kept instanceof Element && wanted instanceof Element)) return;
+  for (const name of kept.getAttributeNames()) if (!wanted.hasAttribute(name)) kept.removeAttribute(name);
+  for (const { name, value } of wanted.attributes) {
+    if (kept.getAttribute(name) !== value) kept.setAttribute(name, value);
+  }
+  patch(kept, [...wanted.childNodes]);
+}
+
+/**
+ * Returns a function that finds a position again after its text has changed or moved.
+ * @param {Node | null} node @param {number} offset @returns {() => [Node, number] | undefined}
+ */
+function rememberPosition(node, offset) {
+  const size = () => node instanceof Text ? node.length : node?.childNodes.length ?? 0;
+  const isAtEnd = offset > 0 && offset === size();
+  return () => node?.isConnected ? [node, isAtEnd ? size() : Math.min(offset, size())] : undefined;
+}
+
+/** @param {string} selector @param {HTMLElement[]} content */
+function show(selector, content) {
+  const [parent, selection] = [document.querySelector(selector), getSelection()];
+  if (parent === null || selection === null) throw new Error(`Cannot render ${selector}.`);
+  const findAnchor = rememberPosition(selection.anchorNode, selection.anchorOffset);
+  const findFocus = rememberPosition(selection.focusNode, selection.focusOffset);
+  patch(parent, content);
+  const [anchor, focus] = [findAnchor(), findFocus()];
+  if (anchor === undefined || focus === undefined) return;
+  const actual = [selection.anchorNode, selection.anchorOffset, selection.focusNode, selection.focusOffset];
+  if ([...anchor, ...focus].some((part, index) => part !== actual[index])) {
+    selection.setBaseAndExtent(...anchor, ...focus);
+  }
+}
+
+/** @param {HTMLButtonElement} button */
+async function copyCommand(button) {
+  const code = button.previousElementSibling;
+  if (code === null) return;
+  // Browsers offer the clipboard API only on HTTPS and localhost, and can deny it. Copying a selection needs neither.
+  let isCopied = await navigator.clipboard?.writeText(code.textContent).then(() => true, () => false);
+  if (!isCopied) {
+    getSelection()?.selectAllChildren(code);
+    const supplyText = (/** @type {ClipboardEvent} */ event) => {
+      event.clipboardData?.setData("text/plain", code.textContent);
+      event.preventDefault();
+    };
+    document.addEventListener("copy", supplyText);
+    isCopied = document.execCommand("copy");
+    document.removeEventListener("copy", supplyText);
+  }
+  button.textContent = isCopied ? "Copied" : "Press Ctrl+C";
+  setTimeout(() => button.textContent = "Copy", COPY_NOTICE_MS);
+}
+
+// The three answers and what to do
+
+/** @param {string} state @param {string} level @param {string} detail @param {Verdicts} verdicts */
+function showSummary(state, level, detail, { data, machine, action }) {
+  const badge = element("span", state, `badge ${level}`);
+  badge.role = "status";
+  show("header", [element("h1", "Marmot"), badge, element("span", detail, "soft")]);
+  show("#verdicts", [
+    verdictCard("Is my data safe?", data),
+    verdictCard("Can I lose a machine?", machine),
+    verdictCard("What should I do now?", action),
+  ]);
+}
+
+/** @param {string} question @param {Verdict} verdict */
+function verdictCard(question, { level, answer, reason, command: text }) {
+  const parts = [element("h2", question), element("p", answer, "answer"), element("p", reason)];
+  return element("div", [...parts, ...text === undefined ? [] : [command(text)]], `card verdict ${level}`);
+}
+
+/** @param {Concern} concern */
+function concernCard({ id, level, title, items = [], sql = [], advice, command: text }) {
+  const words = advice.split("`").map((part, index) => index % 2 === 0 ? part : element("code", part));
+  const parts = [
+    heading(title, LEVEL_NAMES[level], level),
+    ...items.length === 0 ? [] : [element("ul", items.map((item) => element("li", item)))],
+    ...sql.map(command),
+    element("p", words),
+    ...text === undefined ? [] : [command(text)],
+  ];
+  return withKey(id, element("div", parts, `card concern ${level}`));
+}
+
+// Brokers, backup, lease and checks
+
+/** @param {State} state */
+const isBrokerDown = ({ concerns }) => concerns.some(({ id }) => id === "broker");
+
+/**
+ * @param {string} title @param {[summary: string, className?: string]} summary @param {Pair[]} pairs
+ * @param {string} [note]
+ */
+function factCard(title, [summary, className], pairs, note) {
+  const notes = note === undefined ? [] : [element("p", note, "soft")];
+  return withKey(title, element("div", [heading(title, summary, className), list(pairs), ...notes], "card"));
+}
+
+/** @param {State} state */
+function quorumCard(state) {
+  const [{ quorum }, isDown] = [state, isBrokerDown(state)];
+  if (quorum === null || isDown) {
+    return factCard("Brokers", isDown ? ["unavailable", "bad"] : ["unknown"], [["quorum", "not confirmed"]]);
+  }
+  const { brokers, current, needed } = quorum;
+  const level = current === brokers.length ? "good" : current > needed ? "warning" : "bad";
+  const rows = brokers.map(({ server, state, isLeader }) => {
+    const name = knownNodes.find((node) => node.server === server)?.label ?? server;
+    /** @type {Record<typeof state, Pair>} */
+    const pairs = {
+      current: [name, isLeader ? "current, leader" : "current"],
+      behind: [name, "catching up", "warning"],
+      away: [name, "unreachable", "bad"],
+    };
+    return pairs[state];
+  });
+  const summary = `${current} of ${brokers.length} current`;
+  return factCard("Brokers", [summary, level], [...rows.sort(), ["quorum", String(needed)]]);
+}
+
+/** @param {State} state @param {Report} report */
+function backupCard(state, { restored }) {
+  if (state.backup === null) return factCard("Backup", ["unknown"], [["last snapshot", "unknown"]]);
+  const { snapshot } = state.backup;
+  const level = state.concerns.find(({ id }) => id.includes("backup"))?.level ??
+    (isBrokerDown(state) ? "warning" : "good");
+  const summary = { good: "working", unknown: "unknown", warning: snapshot ? "paused" : "none", bad: "failing" };
+  return factCard("Backup", [summary[level], level], [
+    ["last snapshot", snapshot === null ? "never" : formatAge(snapshot.time)],
+    ["restore test", restored === undefined ? "not here" : formatAge(restored)],
+  ], snapshot?.store);
+}
+
+/** @param {State} state @param {Report} report */
+function leaseCard(state, { lease }) {
+  if (lease === undefined) return factCard("Write lease", ["not used"], [], "Writes do not take turns.");
+  const { holder, use, queue, acquired, waitSeconds, rewinds, rewinding, writesOutside } = lease;
+  const summary = rewinding ? "rewinding" : holder === null ? "free" : `held (${use})`;
+  return factCard(
+    "Write lease",
+    isBrokerDown(state) ? ["unavailable", "bad"] : [summary, rewinding ? "warning" : "soft"],
+    [
+      ["holder", holder === null ? "none" : nameNode(holder)],
+      ["waiting", queue.length > 3 ? formatCount(queue.length, "node") : queue.map(nameNode).join(", ") || "none"],
+      ["average wait", acquired === 0 ? "none" : `${formatNumber(1000 * waitSeconds / acquired)} ms`],
+      ["writes outside", formatNumber(writesOutside), writesOutside > 0 ? "warning" : undefined],
+      ["rewinds", formatNumber(rewinds)],
+    ],
+  );
+}
+
+/** @param {Report} report */
+function checksCard({ doctor, conflicts, verified }) {
+  /** @type {Pair[]} */
+  const pairs = [
+    ["conflicts", `${formatNumber(conflicts?.unresolved ?? 0)} unresolved`],
+    ["rows compared", verified === undefined ? "not yet" : formatAge(verified.finished)],
+  ];
+  if (doctor === undefined) return factCard("Doctor", ["unknown"], pairs);
+  const { errors, warnings } = doctor;
+  const level = errors > 0 ? "bad" : warnings > 0 ? "warning" : "good";
+  const summary = errors + warnings === 0 ? "no findings" : formatCount(errors + warnings, "finding");
+  return factCard("Doctor", [summary, level], [["errors", String(errors)], ["warnings", String(warnings)], ...pairs]);
+}
+
+// Nodes
+
+/** @param {State} state @param {Report} report */
+function nodeSection(state, { node: ownId, lease }) {
+  if (knownNodes.length === 0) return [];
+  const { nodesCurrent, quorum } = state;
+  const isCurrent = nodesCurrent && !isBrokerDown(state);
+  const order = Object.keys(HEALTH);
+  const sorted = knownNodes.toSorted((a, b) =>
+    order.indexOf(a.health) - order.indexOf(b.health) || Number(!a.server) - Number(!b.server) ||
+    a.label.localeCompare(b.label, "en", { numeric: true })
+  );
+  /** @type {Parameters<typeof table>[1]} */
+  const rows = sorted.map(({ id, name, label, health, server, backup, behind, pending, stops, time, version }) => {
+    const roles = [
+      ...quorum?.brokers.some((broker) => broker.server === server) ? ["broker"] : [],
+      ...backup === undefined ? [] : ["backup"],
+      ...lease?.holder === id ? ["lease"] : [],
+    ];
+    const title = element("span", label);
+    title.title = `${name} (${id.slice(0, 8)})`;
+    const [status, level] = HEALTH[health];
+    const isOffline = health === "silent" || health === "stopped";
+    const detail = isOffline ? `, seen ${formatAge(time)}` : stops.length > 0 ? `: ${stops.join("; ")}` : "";
+    const lag = behind.messages === 0 ? "none" : behind.seconds === 0 ? "< 1 s" : formatDuration(behind.seconds);
+    return {
+      key: id,
+      cells: [
+        [[title, element("span", id === ownId ? " (this node)" : "", "soft")]],
+        [[element("span", status, level), element("span", detail, "soft optional")]],
+        roles.join(", "),
+        [lag, health === "lagging" ? "warning" : undefined],
+        formatNumber(pending),
+        version,
+      ],
+    };
+  });
+  /** @type {Parameters<typeof table>[0]} */
+  const columns = [["Node", "text"], ["State"], ["Roles", "optional"], ["Lag", "number"], ["Pending", "number"]];
+  const running = knownNodes.filter(({ health }) => health !== "silent" && health !== "stopped").length;
+  const title = isCurrent ? `Nodes: ${running} of ${knownNodes.length} running` : "Nodes, as last known";
+  const content = table([...columns, ["Version", "number optional"]], rows);
+  return section("nodes", title, [element("div", [content], isCurrent ? "card scroll" : "card scroll stale")]);
+}
+
+// Charts
+
+/** @param {Report} report */
+function recordSample({ rows = [], pending, proxy }) {
+  const time = performance.now();
+  samples.push({
+    time,
+    received: sum(rows.map((row) => row.in)),
+    sent: sum(rows.map((row) => row.out)),
+    pending: sum(pending.map(({ entries }) => entries)),
+    requests: sum(Object.values(proxy?.requests ?? {})),
+  });
+  while (time - samples[0].time > HISTORY_MS) samples.shift();
+}
+
+/** @param {string} path @param {string} className */
+function drawPath(path, className) {
+  const drawn = document.createElementNS(SVG, "path");
+  drawn.setAttribute("d", path);
+  drawn.setAttribute("class", className);
+  return drawn;
+}
+
+/** @param {string} title @param {Exclude<keyof Sample, "time">} field a total, which is shown as a rate, or "pending" */
+function chartCard(title, field) {
+  const points = samples.slice(1).map((sample, index) => {
+    const elapsedMs = sample.time - samples[index].time;
+    // Totals start again at zero when the node restarts.
+    const rate = Math.max(0, sample[field] - samples[index][field]) * 1000 / elapsedMs;
+    return {
+      time: sample.time,
+      value: field === "pending" ? sample.pending : rate,
+      isAfterGap: elapsedMs > MAX_STATE_AGE_MS,
+    };
+  });
+  const peak = Math.max(10, ...points.map(({ value }) => value));
+  const magnitude = 10 ** Math.floor(Math.log10(peak));
+  const top = magnitude * ([1, 2, 4, 6].find((step) => step * magnitude >= peak) ?? 10);
+  const last = points.at(-1);
+  const spanMs = Math.max(POLL_INTERVAL_MS, last === undefined ? 0 : last.time - points[0].time);
+  const line = points.map(({ time, value, isAfterGap }, index) =>
+    `${index === 0 || isAfterGap ? "M" : "L"}${1 - ((last?.time ?? 0) - time) / spanMs} ${1 - value / top}`
+  );
+  const chart = document.createElementNS(SVG, "svg");
+  chart.setAttribute("viewBox", "0 0 1 1");
+  chart.setAttribute("preserveAspectRatio", "none");
+  chart.append(drawPath("M0 0H1M0 .5H1M0 1H1", "grid"), drawPath(line.join(""), "series"));
+  const scale = [top, top / 2, 0].map((value) => element("span", value.toLocaleString("en", { notation: "compact" })));
+  const times = [element("span", `${formatDuration(spanMs / 1000)} ago`), element("span", "now")];
+  const plot = element("div", [element("div", scale, "values"), chart, element("div", times, "times")], "plot");
+  return element("div", [heading(title, last === undefined ? "" : formatNumber(last.value), ""), plot], "card");
+}
+
+// Conflicts and details
+
+/** @param {Row} row @param {string} column */
+function formatCell(row, column) {
+  if (row === null) return "(deleted)";
+  if (!Object.hasOwn(row, column)) return "";
+  const value = row[column];
+  if (value === null) return "NULL";
+  return typeof value === "object" && "hex" in value ? `x'${value.hex}'` : String(value);
+}
+
+/** @param {Conflict} conflict */
+function conflictCard({ id, table: name, kind, time, winner, loser, restoreCommand, dismissCommand }) {
+  const columns = [...new Set([...Object.keys(winner.row ?? {}), ...Object.keys(loser.row ?? {})])];
+  /** @type {Parameters<typeof table>[1]} */
+  const rows = columns.map((column) => {
+    const [won, lost] = [formatCell(winner.row, column), formatCell(loser.row, column)];
+    const label = column === COUNT_COLUMN ? "(number of copies)" : column;
+    return { key: label, cells: [[label, "soft"], won, [lost, won === lost ? undefined : "lost warning"]] };
+  });
+  const parts = [
+    heading(name, formatAge(time)),
+    element("p", CONFLICT_DESCRIPTIONS[kind] ?? kind, "soft"),
+    table(
+      [["", "text"], [`Winner (${nameNode(winner.node)})`, "text"], [`Loser (${nameNode(loser.node)})`, "text"]],
+      rows,
+    ),
+    ...loser.row === null ? [] : [element("p", "To restore the losing row:"), command(restoreCommand)],
+    element("p", "To keep the winner:"),
+    command(dismissCommand),
+  ];
+  return withKey(id, element("div", parts, "card"));
+}
+
+/** @param {string[]} titles @param {string[][]} rows the first cell identifies a row, and the others are figures */
+function figureCard([first, ...others], rows) {
+  if (rows.length === 0) return [];
+  /** @type {Parameters<typeof table>[0]} */
+  const columns = others.map((title) => [title, "number"]);
+  const content = table([[first, "text"], ...columns], rows.map((cells) => ({ key: cells[0], cells })));
+  return [withKey(first, element("div", [content], "card scroll"))];
+}
+
+/** @param {State} state @param {Report} report */
+function detailCards({ snapshots, events }, { rows = [], proxy, excluded }) {
+  const busiest = rows.toSorted((a, b) => b.in + b.out - a.in - a.out).slice(0, MAX_TABLES);
+  const requests = Object.entries(proxy?.requests ?? {});
+  const unreplicated = [heading("Not replicated", ""), list(excluded.map(({ name, reason }) => [name, reason]))];
+  return [
+    ...figureCard(
+      ["Rows since startup", "Received", "Sent"],
+      busiest.map((row) => [row.table, formatNumber(row.in), formatNumber(row.out)]),
+    ),
+    ...figureCard(["Proxy requests", "Total"], requests.map(([outcome, total]) => [outcome, formatNumber(total)])),
+    ...figureCard(
+      ["Snapshots (UTC)", "Database", "Stored"],
+      snapshots.map(({ time, bytes, stored }) => [time.slice(0, 19), formatBytes(bytes), formatBytes(stored)]),
+    ),
+    ...figureCard(
+      ["Events since startup", "Count", "Last"],
+      events.map(({ description, times, last }) => [description, formatNumber(times), formatAge(last)]),
+    ),
+    ...excluded.length === 0 ? [] : [withKey("excluded", element("div", unreplicated, "card"))],
+  ];
+}
+
+// Polling
+
+/** @param {State} state */
+function render(state) {
+  const { report, ready, verdicts, concerns, conflicts } = state;
+  nodeTime = Date.parse(state.time);
+  if (state.nodes.length > 0) knownNodes = state.nodes;
+  document.querySelector("main")?.classList.toggle("stale", report === null);
+  if (report === null) return showSummary("starting", "unknown", "", verdicts);
+  recordSample(report);
+  const charts = [
+    chartCard("Rows received/s", "received"),
+    chartCard("Rows sent/s", "sent"),
+    chartCard("Pending changes", "pending"),
+    ...report.proxy === undefined ? [] : [chartCard("Proxy requests/s", "requests")],
+  ];
+  const facts = [quorumCard(state), backupCard(state, report), leaseCard(state, report), checksCard(report)];
+  const unresolved = report.conflicts?.unresolved ?? 0;
+  const shown = unresolved > conflicts.length ? `: the newest ${conflicts.length} of ${formatNumber(unresolved)}` : "";
+  /** @param {HTMLElement[]} cards */
+  const grid = (cards) => cards.length === 0 ? [] : [element("div", cards, "cards wide")];
+  show("main", [
+    withKey("facts", element("section", facts, "cards facts")),
+    ...section("concerns", "To do", concerns.map(concernCard)),
+    ...nodeSection(state, report),
+    ...section("charts", "Traffic on this node", [element("div", charts, "cards")]),
+    ...section("conflicts", `Unresolved conflicts${shown}`, grid(conflicts.map(conflictCard))),
+    ...section("details", "Details", grid(detailCards(state, report))),
+  ]);
+  showSummary(ready ? "replicating" : "not replicating", ready ? "good" : "bad", report.db, verdicts);
+}
+
+/** Withdraws the answers, and fades the rest of the page. @param {string} state @param {string} detail */
+function showFailure(state, detail) {
+  /** @type {Verdict} */
+  const unknown = { level: "unknown", answer: "Unknown", reason: "This page has no current information." };
+  const reason = "Run marmot status on its machine, or open another node's dashboard.";
+  const action = { ...unknown, answer: "Check this node", reason };
+  showSummary(state, "bad", detail, { data: unknown, machine: unknown, action });
+  document.querySelector("main")?.classList.add("stale");
+}
+
+/** Fires unless a response arrives in time. */
+let expiry = 0;
+function restartExpiry() {
+  clearTimeout(expiry);
+  const detail = `no response for ${MAX_STATE_AGE_MS / 1000} s`;
+  expiry = setTimeout(() => showFailure("not responding", detail), MAX_STATE_AGE_MS);
+}
+
+async function poll() {
+  let failure = "not responding";
+  try {
+    const response = await fetch("state", { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+    const text = await response.text();
+    failure = "request failed";
+    if (!response.ok) throw new Error(`${response.status} ${text}`);
+    failure = "page error";
+    render(JSON.parse(text));
+    restartExpiry();
+  } catch (error) {
+    console.error(error);
+    clearTimeout(expiry);
+    showFailure(failure, error instanceof Error ? error.message : String(error));
+  }
+  setTimeout(poll, POLL_INTERVAL_MS);
+}
+
+document.addEventListener("click", ({ target }) => {
+  if (target instanceof HTMLButtonElement) copyCommand(target);
+});
+showSummary(
+  "loading",
+  "unknown",
+  "",
+  /** @type {Verdicts} */ ({
+    data: { level: "unknown", answer: "Unknown", reason: "" },
+    machine: { level: "unknown", answer: "Unknown", reason: "" },
+    action: { level: "unknown", answer: "Wait", reason: "" },
+  }),
+);
+restartExpiry();
+poll();

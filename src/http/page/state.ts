@@ -1,0 +1,133 @@
+/**
+ * Describes the parts of GET /state that the page reads. This file imports nothing, because the page is checked against
+ * the browser's types. The server's response is checked against it in dashboard_state.ts.
+ */
+
+export type Level = "good" | "warning" | "unknown" | "bad";
+
+/** The answer to one of the three questions. */
+export interface Verdict {
+  readonly level: Level;
+  readonly answer: string;
+  readonly reason: string;
+  readonly command?: string | undefined;
+}
+
+export interface Verdicts {
+  /** Is my data safe? */
+  readonly data: Verdict;
+  /** Can I lose a machine? */
+  readonly machine: Verdict;
+  /** What should I do now? */
+  readonly action: Verdict;
+}
+
+/** Something that an operator should know or do. */
+export interface Concern {
+  /** Unique, and constant while the concern lasts. */
+  readonly id: string;
+  readonly level: Exclude<Level, "good">;
+  readonly affects: readonly ("data" | "machine")[];
+  readonly title: string;
+  /** A short imperative. */
+  readonly action: string;
+  /** The affected tables or nodes, or the causes. */
+  readonly items?: readonly string[];
+  /** Text in backticks is a command. */
+  readonly advice: string;
+  readonly sql?: readonly string[];
+  readonly command?: string | undefined;
+}
+
+export interface ShownNode {
+  readonly id: string;
+  readonly name: string;
+  /** The shortest form of the name that no other node has. */
+  readonly label: string;
+  readonly health: "ok" | "lagging" | "blocked" | "stopped" | "silent";
+  readonly server?: string | undefined;
+  readonly version: string;
+  readonly time: string;
+  readonly behind: { readonly messages: number; readonly seconds: number };
+  readonly pending: number;
+  readonly stops: readonly string[];
+  readonly backup?: { readonly failure: string | null } | undefined;
+}
+
+/** The brokers of the stream that tolerates the fewest failures. */
+export interface Quorum {
+  readonly needed: number;
+  readonly current: number;
+  readonly brokers: readonly {
+    readonly server: string;
+    readonly state: "current" | "behind" | "away";
+    readonly isLeader: boolean;
+  }[];
+}
+
+export interface Backup {
+  /** The cluster's last snapshot in a store. */
+  readonly snapshot: { readonly time: string; readonly store: string } | null;
+  /** Whether this node can list its store. Null if it has none, or has not tried recently. */
+  readonly storeUp: boolean | null;
+  readonly hasStore: boolean;
+}
+
+interface Lease {
+  readonly holder: string | null;
+  readonly use: string | null;
+  readonly queue: readonly string[];
+  readonly acquired: number;
+  readonly waitSeconds: number;
+  readonly rewinds: number;
+  readonly rewinding: boolean;
+  readonly writesOutside: number;
+}
+
+export interface Report {
+  readonly db: string;
+  readonly node: string | undefined;
+  readonly pending: readonly { readonly entries: number }[];
+  readonly rows?: readonly { readonly table: string; readonly in: number; readonly out: number }[];
+  readonly excluded: readonly { readonly name: string; readonly reason: string }[];
+  readonly conflicts?: { readonly unresolved?: number };
+  readonly restored?: string | undefined;
+  readonly verified?: { readonly finished: string; readonly differences: number } | undefined;
+  readonly doctor?: { readonly errors: number; readonly warnings: number };
+  readonly lease?: Lease;
+  readonly proxy?: { readonly requests: Readonly<Record<string, number>> } | undefined;
+}
+
+export type Row = Readonly<Record<string, unknown>> | null;
+
+export interface Conflict {
+  readonly id: string;
+  readonly time: string;
+  readonly table: string;
+  readonly kind: "insert/insert" | "update/update" | "update/delete" | "displaced" | "skipped" | "rewound";
+  readonly winner: { readonly node: string; readonly row: Row };
+  readonly loser: { readonly node: string; readonly row: Row };
+  readonly restoreCommand: string;
+  readonly dismissCommand: string;
+}
+
+export interface State {
+  /** The node's clock, in ISO 8601 format. The browser's clock may differ. */
+  readonly time: string;
+  /** Null while the node is starting. */
+  readonly report: Report | null;
+  readonly ready: boolean;
+  readonly verdicts: Verdicts;
+  /** Worst first. */
+  readonly concerns: readonly Concern[];
+  readonly nodes: readonly ShownNode[];
+  /** False if `nodes` is missing or out of date. */
+  readonly nodesCurrent: boolean;
+  /** Null if no broker has answered recently. */
+  readonly quorum: Quorum | null;
+  /** Null until the node has learned about the cluster's backup. */
+  readonly backup: Backup | null;
+  readonly snapshots: readonly { readonly time: string; readonly bytes: number; readonly stored: number }[];
+  readonly conflicts: readonly Conflict[];
+  readonly events: readonly { readonly description: string; readonly times: number; readonly last: string }[];
+}

@@ -1,0 +1,95 @@
+/** Tests the dashboard in a real browser. */
+import assert from "node:assert/strict";
+import { writeFile } from "node:fs/promises";
+import { test } from "node:test";
+import { Browser, REMOTE_HOST } from "../harness/browser.ts";
+import { type Cluster, startCluster } from "../harness/cluster.ts";
+import { freePort } from "../harness/nats.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+import { haveProgram } from "../harness/skip.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const SCHEMA = "PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY, body); CREATE TABLE visit(path)";
+const HOSTILE = `<img src=x onerror="document.title='owned'"></script><script>document.title='owned'</script>`;
+const TOKEN = "a-token-for-the-dashboard";
+const CONFLICTS = "section[data-key=conflicts]";
+
+test("the dashboard works on plain HTTP from another host, and withdraws its answers without data", async (context) => {
+  if (!await haveProgram(context, ["chromium", "--version"])) return;
+  await using folder = await tempFolder();
+  await writeFile(folder.file("token"), TOKEN, { mode: 0o600 });
+  await using cluster = await startCluster({ prepare: SCHEMA });
+  await using browser = await Browser.start();
+  const port = await freePort();
+  await cluster.a.stop();
+  await cluster.a.start("--http", `127.0.0.1:${port}`, "--http-token-file", folder.file("token"));
+  await browser.open(`http://${REMOTE_HOST}:${port}/?token=${TOKEN}`);
+
+  await browser.waitForText("#verdicts", /safe\? At risk IDs can collide.*machine\? No .*one NATS server.*Prevent ID/);
+  await browser.waitForText("[data-key=facts]", /1 of 1 current.*Backup none last snapshot never.*lease not used/);
+  assert.match(
+    await browser.text("section[data-key=nodes]"),
+    /2 of 2 running.*a\.db \(this node\) running.*b\.db running/,
+  );
+  await checkConflictsAndSelection(cluster, browser);
+
+  assert.equal(await browser.evaluate("isSecureContext"), false);
+  const dismiss = `${CONFLICTS} .card:last-child .command:last-child`;
+  await browser.click(`${dismiss} button`);
+  await browser.waitForText(`${dismiss} button`, /Copied/);
+  const { code, stderr } = await runProgram([...marmotCommand(), ...(await browser.paste()).split(" ").slice(1)]);
+  assert.equal(code, 0, stderr);
+  await browser.waitForText(CONFLICTS, /^(?!.*onerror).*number of copies/);
+
+  await browser.open(`http://127.0.0.1:${port}/?token=${TOKEN}`);
+  await browser.waitForText("[data-key=colliding_ids]", /--fix/);
+  await browser.click("[data-key=colliding_ids] button");
+  await browser.waitForText("[data-key=colliding_ids] button", /Copied/);
+  assert.equal(await browser.paste(), `marmot doctor ${cluster.a.path} --fix`);
+  await checkFailures(cluster, browser);
+});
+
+async function checkConflictsAndSelection({ a, b, whileFrozen, converged }: Cluster, browser: Browser): Promise<void> {
+  await a.app.run("INSERT INTO page VALUES (1, 'first')");
+  await converged();
+  await whileFrozen(async () => {
+    await a.app.run("UPDATE page SET body = ?", HOSTILE);
+    await b.app.run("UPDATE page SET body = 'from the other node'");
+  });
+  await browser.waitForText(CONFLICTS, /<img src=x onerror/);
+  assert.equal(await browser.evaluate("document.title"), "Marmot");
+
+  // The selection starts in the conflict's age, which changes, and a newer conflict is inserted before it.
+  const selected = await browser.evaluate<string>(`{
+    const age = document.querySelector("${CONFLICTS} h3 .soft").firstChild;
+    const word = document.querySelector("${CONFLICTS} .command:last-child code").lastChild.firstChild;
+    getSelection().setBaseAndExtent(age, age.length, word, word.length);
+    getSelection().toString();
+  }`);
+  assert.match(selected, /^\s*Two nodes updated.*--dismiss \S+$/s);
+  await whileFrozen(async () => {
+    await a.app.run("INSERT INTO visit VALUES ('/')");
+    await b.app.run("INSERT INTO visit VALUES ('/'), ('/')");
+  });
+  await browser.waitForText(CONFLICTS, /visit.*\(number of copies\).*page/);
+  assert.equal(await browser.evaluate("getSelection().toString()"), selected);
+  assert.doesNotMatch(await browser.text("body"), /__marmot__/);
+}
+
+async function checkFailures({ a, server }: Cluster, browser: Browser): Promise<void> {
+  await server!.stop();
+  await browser.waitForText("body", /not replicating.*At risk The brokers.*Bring the brokers back.*as last known/);
+  const isWithdrawn = async (header: RegExp) => {
+    await browser.waitForText("header", header);
+    assert.match(await browser.text("#verdicts"), /safe\? Unknown.*machine\? Unknown.*Check this node/);
+  };
+  a.freeze();
+  await isWithdrawn(/not responding no response for/).finally(() => a.thaw());
+  await browser.send("Network.clearBrowserCookies");
+  await isWithdrawn(/request failed 403 missing or invalid token/);
+  await a.kill();
+  await isWithdrawn(/not responding Failed to fetch/);
+  await browser.evaluate(`void (fetch = async () => Response.json({ report: {} }))`);
+  await isWithdrawn(/page error/);
+}

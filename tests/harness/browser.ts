@@ -1,0 +1,104 @@
+/** Drives a headless Chromium through the DevTools protocol. */
+import { waitUntil } from "./cluster.ts";
+import { type Program, startProgram } from "./process.ts";
+import { type TempFolder, tempFolder } from "./tmp.ts";
+
+/** Resolves to 127.0.0.1 in the browser, which treats it as another machine. No other name resolves. */
+export const REMOTE_HOST = "marmot.test";
+
+export class Browser implements AsyncDisposable {
+  private readonly requests = new Map<number, PromiseWithResolvers<unknown>>();
+  private lastId = 0;
+  private sessionId: string | undefined;
+
+  private constructor(
+    private readonly folder: TempFolder,
+    private readonly program: Program,
+    private readonly socket: WebSocket,
+  ) {
+    socket.onmessage = ({ data }) => {
+      const { id, result, error } = JSON.parse(data);
+      if (error === undefined) this.requests.get(id)?.resolve(result);
+      else this.requests.get(id)?.reject(new Error(error.message));
+      this.requests.delete(id);
+    };
+    socket.onclose = () => this.requests.forEach(({ reject }) => reject(new Error("The browser has exited.")));
+  }
+
+  static async start(): Promise<Browser> {
+    const folder = await tempFolder();
+    const program = await startProgram([
+      ...["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--no-proxy-server", "--remote-debugging-port=0"],
+      "--disable-background-networking",
+      `--host-resolver-rules=MAP ${REMOTE_HOST} 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1`,
+      `--user-data-dir=${folder.path}`,
+    ]);
+    const [, url = ""] = await program.waitFor(/DevTools listening on (\S+)\s/);
+    const socket = new WebSocket(url);
+    await new Promise((resolve, reject) => [socket.onopen, socket.onerror] = [resolve, reject]);
+    const browser = new Browser(folder, program, socket);
+    const target = await browser.send("Target.createTarget", { url: "about:blank" });
+    const session = await browser.send<{ sessionId: string }>("Target.attachToTarget", { ...target, flatten: true });
+    browser.sessionId = session.sessionId;
+    await browser.send("Emulation.setFocusEmulationEnabled", { enabled: true });
+    return browser;
+  }
+
+  send<T = object>(method: string, params: object = {}): Promise<T> {
+    const request = Promise.withResolvers<unknown>();
+    this.requests.set(++this.lastId, request);
+    this.socket.send(JSON.stringify({ id: this.lastId, method, params, sessionId: this.sessionId }));
+    return request.promise as Promise<T>;
+  }
+
+  async open(url: string): Promise<void> {
+    await this.send("Page.navigate", { url });
+  }
+
+  /** Evaluates an expression in the page. */
+  async evaluate<T = unknown>(expression: string): Promise<T> {
+    const { result, exceptionDetails } = await this.send<
+      { result: { value: T; description?: string }; exceptionDetails?: object }
+    >("Runtime.evaluate", { expression, returnByValue: true, awaitPromise: true });
+    if (exceptionDetails !== undefined) throw new Error(`${expression}: ${result.description}`);
+    return result.value;
+  }
+
+  /** Returns the visible text of an element, with single spaces between words, or "" if there is no such element. */
+  async text(selector: string): Promise<string> {
+    const text = await this.evaluate<string>(`document.querySelector(${JSON.stringify(selector)})?.innerText ?? ""`);
+    return text.replace(/\s+/g, " ");
+  }
+
+  async waitForText(selector: string, pattern: RegExp): Promise<void> {
+    let text = "";
+    await waitUntil(`${selector} matches ${pattern}`, async () => pattern.test(text = await this.text(selector)))
+      .catch((cause) => Promise.reject(new Error(`${selector} does not match ${pattern}: ${text}`, { cause })));
+  }
+
+  /** Clicks with the mouse, because the clipboard is only open to a user's action. */
+  async click(selector: string): Promise<void> {
+    const point = await this.evaluate<object>(`{
+      const target = document.querySelector(${JSON.stringify(selector)});
+      target.scrollIntoView({ block: "center" });
+      const { x, y, width, height } = target.getBoundingClientRect();
+      ({ x: x + width / 2, y: y + height / 2 });
+    }`);
+    for (const type of ["mousePressed", "mouseReleased"]) {
+      await this.send("Input.dispatchMouseEvent", { type, ...point, button: "left", clickCount: 1 });
+    }
+  }
+
+  /** Returns the clipboard's text by pasting it into a temporary field. */
+  async paste(): Promise<string> {
+    await this.evaluate(`document.body.appendChild(document.createElement("textarea")).focus()`);
+    await this.send("Input.dispatchKeyEvent", { type: "keyDown", commands: ["paste"] });
+    return await this.evaluate(`document.body.removeChild(document.querySelector("textarea")).value`);
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.socket.close();
+    await this.program.stop();
+    await this.folder[Symbol.asyncDispose]();
+  }
+}
