@@ -64,7 +64,7 @@ async function assertReplicates(
   const [from, to] = [`${name}.db`, `${name}-2.db`];
   const http = `127.0.0.1:${await freePort()}`;
   await using first = await startProgram([...marmot, from, "--create", "--http", http], { cwd: project.path, env });
-  const [, url = ""] = await first.waitFor(/--nats-url (\S+)/);
+  const [, url = ""] = await first.waitFor(/embedded broker started url=(\S+) /);
   assert.equal(await (await fetch(`http://${http}/`)).text(), loadDashboard().html, name);
   const db = new DatabaseSync(project.file(from), { timeout: 5_000 });
   db.exec("CREATE TABLE notes(id TEXT PRIMARY KEY, body TEXT); INSERT INTO notes VALUES ('a', 'first')");
