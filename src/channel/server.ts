@@ -8,6 +8,7 @@ import { errorMessage } from "../core/errors.ts";
 import type { ProxyReport } from "../core/proxy_report.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { LeaseUnavailableError, OutcomeUnknownError, type WriteLease } from "../core/write_lease_interface.ts";
+import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { Connection } from "./connection.ts";
 import {
@@ -65,7 +66,7 @@ export class ChannelServer {
     const channel = new ChannelServer(openAddress(folder), services, log);
     try {
       channel.removeSocket();
-      await once(channel.server.listen(channel.address.path), "listening");
+      await once(channel.server.listen({ path: channel.address.path, backlog: LISTEN_BACKLOG }), "listening");
       return channel;
     } catch (error) {
       channel.unsubscribe();

@@ -9,6 +9,7 @@ import { errorMessage } from "../core/errors.ts";
 import { LogThrottle } from "../core/log_throttle.ts";
 import { PROXY_OUTCOMES, type ProxyOutcome } from "../core/proxy_report.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
+import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
 import { ProxyContext } from "./context.ts";
 import { type Client, Exchange, formatError } from "./exchange.ts";
 import { HttpError, readRequestHead } from "./http.ts";
@@ -71,7 +72,7 @@ export class ProxyServer {
     await context.limit(HEALTH_TIMEOUT_MS, (signal) => context.awaitReply(context.node.call("progress", null), signal))
       .catch((error) => this.log.debug("the proxy has not reached the node yet", { reason: errorMessage(error) }));
     const server = createServer((socket) => this.accept(socket));
-    await once(server.listen(listen.port, listen.host), "listening");
+    await once(server.listen({ host: listen.host, port: listen.port, backlog: LISTEN_BACKLOG }), "listening");
     server.on("error", (error) => this.warn("the proxy cannot accept a connection", errorMessage(error)));
     this.server = server;
   }

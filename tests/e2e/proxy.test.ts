@@ -3,9 +3,11 @@ import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { ChannelClient } from "../../src/channel/client.ts";
+import { systemClock } from "../../src/runtime/system_runtime.ts";
 import { type Cluster, startCluster, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
-import { type Program, runProgram, startProgram } from "../harness/process.ts";
+import { type Program, runProgram, startProgram, WAIT_TIMEOUT_MS, withTimeout } from "../harness/process.ts";
 import { Peer, request } from "../harness/raw_http.ts";
 import { marmotCommand, scriptCommand } from "../harness/runtime.ts";
 
@@ -122,6 +124,20 @@ test("an exclusive application runs on one node, and moves to the standby with i
   await active.marmot.stop();
   await waitUntilHealthy(standby);
   assert.match((await request(standby.port, "POST /new", "after")).head, /location: \/issue\/2/);
+});
+
+test("the proxy and the node's socket accept more connections in total than the default backlog", async () => {
+  await using cluster = await startStopped(1);
+  const [port, target] = [await freePort(), await freePort()];
+  await cluster.a.start("--proxy", `127.0.0.1:${port}`, "--proxy-target", `http://127.0.0.1:${target}`);
+  await cluster.a.marmot!.waitFor("proxy is listening");
+  for (let count = 0; count < 530; count++) {
+    const client = new ChannelClient(cluster.a.folder, systemClock);
+    const replies = Promise.all([request(port, "GET /.marmot/health"), client.call("progress", null)]);
+    const [{ status }] = await withTimeout(WAIT_TIMEOUT_MS, replies, () => `no reply after ${count} connections`);
+    client.close();
+    assert.equal(status, 503);
+  }
 });
 
 test("invalid proxy settings are rejected with the reason", async () => {

@@ -7,6 +7,7 @@ import { Worker } from "node:worker_threads";
 import { ROUTE_PROTOCOL } from "../gateway/tls_proxy.ts";
 import type { BrokerCandidate } from "../server/cluster_topology.ts";
 import { GATEWAY_SERVER_NAME } from "../../nats/address.ts";
+import { LISTEN_BACKLOG } from "../../runtime/listen_backlog.ts";
 import { splice } from "../../runtime/splice.ts";
 import { getTlsAdapterSource } from "../../runtime/tls.ts";
 import type { TlsAdapter } from "../../runtime/tls_interface.ts";
@@ -15,6 +16,7 @@ interface RouteWorkerData {
   readonly doors: readonly Pick<BrokerCandidate, "addresses" | "authority">[];
   readonly servername: string;
   readonly protocol: string;
+  readonly backlog: number;
 }
 
 type WorkerMessage = { readonly ports: readonly number[] } | { readonly failed: string };
@@ -33,6 +35,7 @@ export async function startRouteProxy(gateways: RouteWorkerData["doors"]): Promi
     doors: gateways.map(({ addresses, authority }) => ({ addresses, authority })),
     servername: GATEWAY_SERVER_NAME,
     protocol: ROUTE_PROTOCOL,
+    backlog: LISTEN_BACKLOG,
   };
   const worker = new Worker(source, { eval: true, workerData });
   const { promise, resolve, reject } = Promise.withResolvers<readonly number[]>();
@@ -57,7 +60,7 @@ function outlets(
   join: typeof splice,
 ): void {
   const CONNECT_TIMEOUT_MS = 3_000;
-  const { doors, servername, protocol }: RouteWorkerData = workerData;
+  const { doors, servername, protocol, backlog }: RouteWorkerData = workerData;
   const { createServer } = process.getBuiltinModule("node:net");
 
   /**
@@ -89,7 +92,7 @@ function outlets(
         void forward(local, gateway);
       });
       server.on("error", ({ message }: Error) => parentPort!.postMessage({ failed: message }));
-      server.listen(0, "127.0.0.1", () => resolve((server.address() as AddressInfo).port));
+      server.listen({ host: "127.0.0.1", port: 0, backlog }, () => resolve((server.address() as AddressInfo).port));
     })
   );
   void Promise.all(opened).then((ports) => parentPort!.postMessage({ ports }));
