@@ -68,7 +68,7 @@ const TABLES: Readonly<Record<string, Table>> = {
   merge: {
     scenarios: ["merge"],
     heading: "Workload",
-    columns: figures({ wholeRows: "`--merge row`", endToEnd: "`--merge column`", mergeShare: "Of `--merge row`" }),
+    columns: figures({ mergeShare: "Column merge, as a share of `--merge row`" }),
   },
   "cluster-idle": {
     scenarios: ["cluster"],
@@ -199,7 +199,6 @@ const TABLES: Readonly<Record<string, Table>> = {
       tablesCpuFactor: "CPU under writes",
       tablesIdleFactor: "Idle CPU",
       resident: "Memory",
-      fewTablesResident: "Memory, 3 tables",
     }),
   },
   snapshots: {
@@ -231,7 +230,6 @@ const TABLES: Readonly<Record<string, Table>> = {
     columns: figures({
       idleEdgeTraffic: "Idle edge node",
       idleBrokerTraffic: "Idle broker node",
-      idleCpu: "Its share of one core",
       updateTraffic: "Small update",
     }),
   },
