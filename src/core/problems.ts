@@ -28,6 +28,8 @@ export type ProblemCode =
   | "schema_mismatch"
   /** Snapshots or archived changes cannot be written to the store. */
   | "backup_failing"
+  /** The node is connected, but its attempts to publish or subscribe keep failing, as on a leaf node without its hub. */
+  | "stream_unavailable"
   /** The node is connected, but its pending or incoming changes have not advanced for a minute. */
   | "backlog_stalled"
   /** Waiting for the application's transactions causes most of the replication lag. */

@@ -455,7 +455,9 @@ export function formatStatus(report: StatusReport): string {
 /** A node stays connected to a broker that has lost its quorum or its hub, although nothing can be published. */
 function describeConnection({ connected, problems = [] }: StatusReport): string {
   if (!connected) return "unreachable";
-  return problems.some(({ subject, stands }) => subject === "broker" && stands) ? "unavailable" : "connected";
+  const isFailing = ({ subject, stands, code }: Problem) =>
+    subject === "broker" ? stands : code === "stream_unavailable";
+  return problems.some(isFailing) ? "unavailable" : "connected";
 }
 
 /** Summarizes the write lease in one line. */

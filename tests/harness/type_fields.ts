@@ -49,6 +49,13 @@ export function listTypeFields(path: string, name: string, seen = new Set<string
   return [...new Set(fields)];
 }
 
+/** Lists the strings of a union type. */
+export function listTypeLiterals(path: string, name: string): string[] {
+  const values: string[] = [];
+  visit(findType(path, name)!.node, { Literal: ({ value }) => values.push(String(value)) });
+  return values;
+}
+
 /** Lists the keys of the object literals that a file assigns to a property or constant named `json`. */
 export function listJsonLiteralFields(path: string): string[] {
   const fields: string[] = [];

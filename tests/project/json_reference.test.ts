@@ -10,7 +10,7 @@ import { COMMANDS } from "../../src/cli/command_table.ts";
 import { EVENTS } from "../../src/core/events.ts";
 import { listSections, listUndocumented } from "../harness/json_reference.ts";
 import { PROJECT } from "../harness/runtime.ts";
-import { listJsonLiteralFields, listTypeFields } from "../harness/type_fields.ts";
+import { listJsonLiteralFields, listTypeFields, listTypeLiterals } from "../harness/type_fields.ts";
 
 const TYPES: readonly [path: string, type: string, sections: readonly string[]][] = [
   ["src/doctor/examine.ts", "ExaminedStatus", listSections("status")],
@@ -47,6 +47,13 @@ test("docs/reference/json.md describes every field that a command lists in its r
   assert.deepEqual(listUndocumented([...fields, "unheardOf"], Object.keys(COMMANDS).flatMap(listSections)), [
     "unheardOf",
   ]);
+});
+
+test("docs/reference/json.md describes every problem code and kind of conflict", () => {
+  const codes = listTypeLiterals("src/core/problems.ts", "ProblemCode");
+  const kinds = listTypeLiterals("src/sqlite/metadata/conflicts.ts", "ConflictKind");
+  assert.ok(codes.includes("missing_table") && kinds.includes("displaced"));
+  assert.deepEqual([...listUndocumented(codes, ["status"]), ...listUndocumented(kinds, ["conflicts"])], []);
 });
 
 test("each event has a short code, and events share a code only if they share a name", () => {

@@ -191,6 +191,8 @@ test("the status prints each problem once, with its start time", () => {
   assert.equal(brokerLine({ problems }), "broker     b (connected)");
   assert.equal(brokerLine({ problems: [{ ...noQuorum, stands: false }] }), "broker     b (connected)");
   assert.equal(brokerLine({ problems: [noQuorum] }), "broker     b (unavailable)");
+  const noHub = { ...problem("shard", "changes-1", "Cannot receive"), code: "stream_unavailable" } as const;
+  assert.equal(brokerLine({ problems: [noHub] }), "broker     b (unavailable)");
   assert.equal(brokerLine({ problems: [noQuorum], connected: false }), "broker     b (unreachable)");
 });
 

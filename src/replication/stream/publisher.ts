@@ -429,7 +429,7 @@ export class Publisher {
     if (attempt !== this.attempt) return;
     // A lost connection is reported by itself, and a link that drops out may still carry a backlog.
     if (this.options.stream.connected && ++this.failures >= REPORT_AFTER_FAILURES) {
-      this.failing.raise(`Cannot publish to the stream (retrying): ${String(error)}`);
+      this.failing.raise(`Cannot publish to the stream (retrying): ${String(error)}`, {}, "stream_unavailable");
     } else this.options.log.debug("publish failed", { stream: this.options.stream.name, error: String(error) });
     this.failedInState = this.state.kind;
     this.notBefore = this.options.clock.now() + RETRY_MS;

@@ -217,7 +217,7 @@ export class Subscriber {
     const { stream, log } = this.options;
     if (stream.connected) this.failures++;
     if (this.failures >= REPORT_AFTER_FAILURES) {
-      this.failing.raise(`Cannot receive from the stream (retrying): ${error}`);
+      this.failing.raise(`Cannot receive from the stream (retrying): ${error}`, {}, "stream_unavailable");
     } else log.debug("subscription lost", { stream: stream.name, error });
   }
 }
