@@ -48,7 +48,7 @@ export async function readConfig(flags: Flags, { variables, directory }: Process
 export function requireDatabase({ config }: EffectiveConfig): string {
   if (config.dbPath !== undefined) return config.dbPath;
   throw new MarmotError(
-    "Cannot run the command: no database was specified. Name it as in `marmot my.db` or `marmot status my.db`, or use " +
+    "Cannot run the command: no database was specified. Name it as in `marmot app.db` or `marmot status app.db`, or use " +
       "--db-path FILE, the variable MARMOT_DB_PATH, or db_path in the --config file.",
     EXIT.usage,
   );

@@ -72,7 +72,7 @@ function suggestSpelling(command: string, key: OptionKey, flags: Flags): string 
   const similar = SIMILAR_FLAGS[command]?.[key];
   if (similar !== undefined) return `Use ${similar}${choice === undefined ? "" : ` ${choice}`} instead`;
   if (choice === undefined) return undefined;
-  const dbPath = typeof flags.dbPath === "string" ? flags.dbPath : "my.db";
+  const dbPath = typeof flags.dbPath === "string" ? flags.dbPath : "app.db";
   if (key === "schema") return `To change the mode, run \`${formatCommand("schema", dbPath)} ${choice}\``;
   if (key === "merge") return `To change the mode, run \`${formatCommand("merge", dbPath)} --by ${choice}\``;
   return undefined;

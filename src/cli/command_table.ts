@@ -17,8 +17,8 @@ changes in between. Without --store, commands use the store of the database's no
 A cloned server cannot write to the original's store. If it replaces the original, take over with \`snapshot --force\`.
 
 Examples:
-  marmot snapshot my.db
-  marmot snapshot --db-path my.db --store /mnt/backup/my
+  marmot snapshot app.db
+  marmot snapshot --db-path app.db --store /mnt/backup/my
   marmot snapshots --store /mnt/backup/my
 `;
 
@@ -44,8 +44,8 @@ With --exclusive, the application starts when this node gets the write lease. If
 stopped, its unconfirmed writes are undone, and the node stands by again.
 
 Examples:
-  marmot run --db-path /data/my.db --join /run/secrets/invitation -- node server.js
-  marmot run my.db --proxy 0.0.0.0:8080 --proxy-target http://127.0.0.1:3000 -- node server.js
+  marmot run --db-path /data/app.db --join /run/secrets/invitation -- node server.js
+  marmot run app.db --proxy 0.0.0.0:8080 --proxy-target http://127.0.0.1:3000 -- node server.js
 `,
     acceptsTrailing: true,
     withoutJson: true,
@@ -54,7 +54,7 @@ Examples:
       if (!(once || exclusive) || program.length > 0) return { program, once, exclusive };
       const flag = once ? "--once" : "--exclusive";
       throw usageError(
-        `Cannot use ${flag} without a command. Put it after --, as in \`marmot run ${flag} my.db -- COMMAND\`.`,
+        `Cannot use ${flag} without a command. Put it after --, as in \`marmot run ${flag} app.db -- COMMAND\`.`,
       );
     },
     run: async (request, flags) => (await import("./commands/run_entry.ts")).run(flags, request),
@@ -72,15 +72,15 @@ command's, but ${EXIT.ok} only if its writes are confirmed. If the lease is lost
 With --name, the command runs on one node, and the others stand by until it exits or its node fails.
 
 Examples:
-  marmot lock my.db -- ./manage.py clearsessions          a cron job or a migration
-  marmot lock my.db --name queue -- ./manage.py worker    a queue consumer, started on every node
+  marmot lock app.db -- ./manage.py clearsessions         a cron job or a migration
+  marmot lock app.db --name queue -- ./manage.py worker   a queue consumer, started on every node
 `,
     acceptsTrailing: true,
     withoutJson: true,
     parse({ options: { name }, trailing: program }) {
       if (name?.trim() === "") throw usageError("Cannot use an empty --name. Name the lock, as in `--name queue`.");
       if (program.length > 0) return { program, name };
-      throw usageError("Cannot lock without a command. Put it after --, as in `marmot lock my.db -- COMMAND`.");
+      throw usageError("Cannot lock without a command. Put it after --, as in `marmot lock app.db -- COMMAND`.");
     },
     run: async (request, flags) => (await import("./commands/lock.ts")).lock(await loadContext(flags), request),
   }),
@@ -99,9 +99,9 @@ Prints the node's position once its writes have reached the cluster. Pass that p
 that node has applied those writes. The exit code is ${EXIT.failure} on timeout.
 
 Examples:
-  position=$(marmot wait --db-path my.db)          after a write
+  position=$(marmot wait --db-path app.db)         after a write
   marmot wait --db-path other.db "$position"       before reading it on another node
-  marmot wait --db-path my.db --nodes all          wait until every node has applied it
+  marmot wait --db-path app.db --nodes all         wait until every node has applied it
 `,
     operand: "optional",
     parse({ options, operand: position, ignore }) {
@@ -126,9 +126,9 @@ Examples:
 Create invitations on a node that runs the embedded broker. Traffic to and from invited nodes is encrypted.
 
 Examples:
-  marmot invite --db-path my.db > invitation     on this machine; then copy the file to the new one
-  marmot --db-path my.db --join invitation       on the new machine: download the database and start replicating
-  marmot invite --db-path my.db --list           on any node: show the IDs for --revoke
+  marmot invite --db-path app.db > invitation    on this machine; then copy the file to the new one
+  marmot --db-path app.db --join invitation      on the new machine: download the database and start replicating
+  marmot invite --db-path app.db --list          on any node: show the IDs for --revoke
 `,
     parse({ options, options: { list, revoke, ...settings }, ignore }) {
       if (list || revoke !== undefined) ignore("with --list or --revoke", SETTINGS.gateway, SETTINGS.checks);
@@ -155,7 +155,7 @@ Examples:
     options: { to: value("FILE", "path of the new database") },
     notes: `
 Example:
-  marmot clone --db-path my.db --to other.db
+  marmot clone --db-path app.db --to other.db
 `,
     operand: "destination",
     parse({ options, operand }) {
@@ -211,9 +211,9 @@ gateways to confirm. To forget a node that has run one of the cluster's brokers,
     options: { brokers: value("3|5", "with grow: number of brokers") },
     notes: `
 Examples:
-  marmot cluster shrink my.db       scale down to a single broker on the first node; applications keep running
-  marmot cluster grow my.db         scale up to three brokers; --brokers 5 survives the loss of two machines
-  marmot cluster take-over my.db    continue with only this node's broker after the others are permanently lost;
+  marmot cluster shrink app.db      scale down to a single broker on the first node; applications keep running
+  marmot cluster grow app.db        scale up to three brokers; --brokers 5 survives the loss of two machines
+  marmot cluster take-over app.db   continue with only this node's broker after the others are permanently lost;
                                     stop Marmot on this node first and restart it afterwards
 `,
     operand: "action",
@@ -264,7 +264,7 @@ and the reason goes to stderr.
 passes once changes are captured, readiness while the node and its shards are not blocked, and liveness while it responds.
 
 Example:
-  marmot status --db-path my.db --check || notify-the-admin
+  marmot status --db-path app.db --check || notify-the-admin
 `,
     parse({ options: { check, probe, watch }, ignore }) {
       if (check) ignore("with --check", "watch", SETTINGS.checks);
@@ -299,8 +299,8 @@ Without --fix, the database is not changed. --fix adds AUTOINCREMENT wherever ID
 so for future and rebuilt tables. Applications can keep running.
 
 Examples:
-  marmot doctor my.db
-  marmot doctor my.db --fix
+  marmot doctor app.db
+  marmot doctor app.db --fix
 `,
     parse: ({ options }) => options,
     run: async (request, flags) => (await import("./commands/doctor.ts")).doctor(await loadContext(flags), request),
@@ -320,9 +320,9 @@ Examples:
 Restoring or dismissing a conflict marks it resolved on all nodes. --json always includes resolved conflicts.
 
 Examples:
-  marmot conflicts my.db                                show a summary and the unresolved conflicts
-  marmot conflicts my.db --restore 3f2a91c0-notes-17    write the losing row back
-  marmot conflicts my.db --dismiss all --table notes    accept all outcomes in one table
+  marmot conflicts app.db                               show a summary and the unresolved conflicts
+  marmot conflicts app.db --restore 3f2a91c0-notes-17   write the losing row back
+  marmot conflicts app.db --dismiss all --table notes   accept all outcomes in one table
 `,
     parse({ options, ignore }) {
       if (options.restore.length > 0) ignore("with --restore", "table", "since", "all");
@@ -354,9 +354,9 @@ With --restore, the command tests the backup instead. The exit code is ${EXIT.fa
 row or has stale tables. \`marmot status\` shows when each check last ran.
 
 Examples:
-  marmot verify --db-path my.db
-  marmot verify --db-path my.db --repair --from 3f2a91c0
-  marmot verify --restore --db-path my.db --store /mnt/backup/my
+  marmot verify --db-path app.db
+  marmot verify --db-path app.db --repair --from 3f2a91c0
+  marmot verify --restore --db-path app.db --store /mnt/backup/my
 `,
     parse({ options, ignore }) {
       if (options.restore) ignore("with --restore", ...BROKER_SETTINGS);
@@ -398,11 +398,11 @@ Examples:
     },
     notes: `
 Examples:
-  marmot schema my.db                  show whether each node's schema is equal, behind or different
-  marmot schema my.db replicated       replicate future schema changes to all nodes
-  marmot schema my.db local            let each node run its own migrations
-  marmot schema my.db --drop notes     drop a table on all nodes after one node has dropped it
-  marmot schema my.db --decide         resolve schema differences in favor of this node
+  marmot schema app.db                 show whether each node's schema is equal, behind or different
+  marmot schema app.db replicated      replicate future schema changes to all nodes
+  marmot schema app.db local           let each node run its own migrations
+  marmot schema app.db --drop notes    drop a table on all nodes after one node has dropped it
+  marmot schema app.db --decide        resolve schema differences in favor of this node
 `,
     operand: "optional",
     parse({ options: { drop, decide }, operand: mode }) {
@@ -432,10 +432,10 @@ By column, concurrent updates of different columns both survive, and an update d
 the last published update replaces the whole row. The policy applies to all nodes.
 
 Examples:
-  marmot merge my.db                       show the policy of each table
-  marmot merge my.db --by column           switch the cluster to column merge
-  marmot merge my.db orders --by row       replace whole rows in one table
-  marmot merge my.db counter --max last    keep the larger of two concurrent values
+  marmot merge app.db                      show the policy of each table
+  marmot merge app.db --by column          switch the cluster to column merge
+  marmot merge app.db orders --by row      replace whole rows in one table
+  marmot merge app.db counter --max last   keep the larger of two concurrent values
 `,
     operand: "optional",
     parse({ options: { by, max, reset }, operand: table }) {
@@ -480,8 +480,8 @@ New clusters replicate tables without a primary key. In a cluster created by an 
 on permanently: every node publishes its rows, and each table becomes the union of all nodes' rows.
 
 Examples:
-  marmot keyless my.db                 show the setting, and what identifies the rows of each table
-  marmot keyless my.db replicate       replicate these tables on all nodes
+  marmot keyless app.db                show the setting, and what identifies the rows of each table
+  marmot keyless app.db replicate      replicate these tables on all nodes
 `,
     operand: "optional",
     parse({ operand }) {
@@ -537,7 +537,7 @@ Examples:
   marmot restore --store /mnt/backup/my --to restored.db                          restore the latest state
   marmot restore --store /mnt/backup/my --to restored.db --at 2026-01-31T12:00    restore to a point in time
   marmot restore --store /mnt/backup/my --list                                    list the recovery points
-  marmot restore --store /mnt/backup/my --at 2h --cluster --db-path my.db         roll back the running cluster
+  marmot restore --store /mnt/backup/my --at 2h --cluster --db-path app.db        roll back the running cluster
 `,
     force: "replace the file at --to if it exists",
     parse({ options: { table: tables, ...options }, force, ignore }) {

@@ -13,8 +13,8 @@ export const DESCRIPTION = "Replicates an SQLite database between nodes that all
 
 /** Starting a node needs no command, so these lines are not in the command table. */
 const START_HELP = `Start a node:
-  marmot my.db                      replicate until Ctrl-C; --create creates it
-  marmot my.db --join INVITATION    join the cluster that issued the invitation`;
+  marmot app.db                     replicate until Ctrl-C; --create creates it
+  marmot app.db --join INVITATION   join the cluster that issued the invitation`;
 
 const HELP_COLUMNS = 80;
 
@@ -70,21 +70,21 @@ const exitCodes = Object.entries(EXIT)
 export const PROGRAM_HELP = `
 Options can also be set as environment variables (MARMOT_DB_PATH) or in the TOML file named by --config (db_path).
 Flags override variables, which override the file. Passwords have no flags; use a file, a variable or the TOML file.
-Prefix a boolean flag with --no- to turn it off (--no-wal). Flags also work with a single dash (-db-path my.db).
+Prefix a boolean flag with --no- to turn it off (--no-wal). Flags also work with a single dash (-db-path app.db).
 
 Examples:
-  marmot --db-path my.db                         start the first node, with an embedded broker
-  marmot --db-path my.db --create                also create the database if it is missing
-  marmot run --db-path my.db -- node server.js   replicate for as long as an application runs
-  marmot join-command --db-path my.db            print the commands that add a node
-  marmot clone --db-path my.db --to other.db     create the database for that node
-  marmot --db-path my.db --nats-url nats://nats.example:4222 --nats-credentials marmot.creds
-  marmot invite --db-path my.db                  print an invitation for another machine
-  marmot doctor --db-path my.db                  find what can lose data; --fix applies the safe remedies
-  marmot status --db-path my.db                  show replication status; --check sets the exit code
-  marmot conflicts --db-path my.db --since 2h    list changes that lost a conflict
-  marmot snapshot --db-path my.db --store /mnt/backup/my          back up; restore with \`marmot restore\`
-  marmot cleanup --db-path my.db                 remove Marmot's triggers and tables
+  marmot --db-path app.db                        start the first node, with an embedded broker
+  marmot --db-path app.db --create               also create the database if it is missing
+  marmot run --db-path app.db -- node server.js  replicate for as long as an application runs
+  marmot join-command --db-path app.db           print the commands that add a node
+  marmot clone --db-path app.db --to other.db    create the database for that node
+  marmot --db-path app.db --nats-url nats://nats.example:4222 --nats-credentials marmot.creds
+  marmot invite --db-path app.db                 print an invitation for another machine
+  marmot doctor --db-path app.db                 find what can lose data; --fix applies the safe remedies
+  marmot status --db-path app.db                 show replication status; --check sets the exit code
+  marmot conflicts --db-path app.db --since 2h   list changes that lost a conflict
+  marmot snapshot --db-path app.db --store /mnt/backup/my         back up; restore with \`marmot restore\`
+  marmot cleanup --db-path app.db                remove Marmot's triggers and tables
 
 Exit codes:
 ${exitCodes}

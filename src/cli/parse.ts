@@ -152,7 +152,7 @@ function buildInvocation(
   const { dbPath, operand, extra } = splitOperands(selected.args, COMMANDS[name]!, { ...given, ...globalOptions });
   if (extra !== undefined) {
     if (selected.name() !== "run") throw unexpectedArgumentError(extra, Object.keys(COMMANDS));
-    const example = `as in \`marmot run my.db -- ${quoteShellWord(extra)}\``;
+    const example = `as in \`marmot run app.db -- ${quoteShellWord(extra)}\``;
     throw usageError(`Cannot parse ${JSON.stringify(extra)}: put the application after --, ${example}.`);
   }
   if (globalOptions.cleanup && name !== "run") {
@@ -200,7 +200,7 @@ function trackIgnoredOptions(given: OptionValues): { ignore: CommandLine["ignore
   return { ignore, ignored };
 }
 
-/** Tells the database from the command's operand, since `marmot status my.db` is short for `--db-path my.db`. */
+/** Tells the database from the command's operand, since `marmot status app.db` is short for `--db-path app.db`. */
 function splitOperands(
   words: readonly string[],
   { operand: kind }: CommandDefinition,

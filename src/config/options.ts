@@ -74,7 +74,7 @@ export const configSchema = v.object({
   dbPath: option(string("FILE"), {
     group: DATABASE,
     help: "the SQLite database to replicate",
-    example: "my.db",
+    example: "app.db",
     path: true,
   }),
   create: option(boolean(), {

@@ -63,7 +63,7 @@ test("explains how to specify the database when none is given", async () => {
 });
 
 test("a command with two operands shows an example when it gets only one", async () => {
-  for (const [command, example] of [["forget", "forget my.db NODE"], ["clone", "clone my.db other.db"]] as const) {
+  for (const [command, example] of [["forget", "forget app.db NODE"], ["clone", "clone app.db other.db"]] as const) {
     const { code, stderr } = await marmot([command, "a/my.db"]);
     assert.equal(code, EXIT.usage);
     assert.match(stderr, new RegExp(`only "a/my\\.db": it requires .*\`marmot ${example}\``));

@@ -123,7 +123,7 @@ test("rejects an unknown flag or command and suggests the closest match", () => 
     [["status", "--probe", "startup", "--check"], /--probe with --check/],
     [["--frobnicate"], /there is no such flag\. See marmot --help\.$/],
     [["statsu", "--db-path", "x"], /"statsu": it is neither a command nor a flag\. Did you mean status\?$/],
-    [["join", "x"], /Start the new node with --join, as in `marmot my\.db --join INVITATION`/],
+    [["join", "x"], /Start the new node with --join, as in `marmot app\.db --join INVITATION`/],
     [["my.db", "join", "x"], /Start the new node with --join/],
     [["mydb"], /To name a database, use --db-path mydb\.$/],
     [["my.db", "other.db"], /"other\.db": it is neither a command nor a flag/],

@@ -24,7 +24,7 @@ const SEE_MANUAL = 'See "Revoking access" in docs/guides/security.md';
  * @throws MarmotError if the node cannot be locked out, or if a gateway does not confirm the revocation
  */
 export async function forget(context: CommandContext, name: string, force: boolean): Promise<Report> {
-  requireBothOperands(context.effective, name, "a database and a node, as in `marmot forget my.db NODE`");
+  requireBothOperands(context.effective, name, "a database and a node, as in `marmot forget app.db NODE`");
   return await withBroker(context, async (broker) => {
     const { registry } = broker;
     const nodes = await listNodes(broker, context.runtime, context.signal);

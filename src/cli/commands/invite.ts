@@ -86,7 +86,7 @@ export async function invite(
   const nodes = uses === 1 ? "one node" : `${uses} nodes`;
   const note =
     `Valid for ${nodes} until ${new Date(expiresAt).toISOString()}. Keep it secret. On the other machine, run:\n` +
-    `marmot --db-path my.db --join INVITATION\nThe new node connects to port ${settings.listen.port} on this machine. ` +
+    `marmot --db-path app.db --join INVITATION\nThe new node connects to port ${settings.listen.port} on this machine. ` +
     "Allow that port in the firewall" + (forwarded ? ` and forward ${advertised} to it.` : ".");
   const id = computeInvitationId(secret).slice(0, SHORT_ID_LENGTH);
   const revocation = `Its ID for \`marmot invite --revoke\` is ${id}.`;

@@ -61,7 +61,7 @@ function unknownFlagError(word: string, options: readonly Option[]): MarmotError
 export function unexpectedArgumentError(given: string, commands: readonly string[]): MarmotError {
   if (given === "join") {
     return usageError(
-      "Cannot join: there is no such command. Start the new node with --join, as in `marmot my.db --join INVITATION`. " +
+      "Cannot join: there is no such command. Start the new node with --join, as in `marmot app.db --join INVITATION`. " +
         "`marmot invite` prints the invitation.",
     );
   }
