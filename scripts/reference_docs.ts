@@ -62,7 +62,7 @@ const EVENT_PLACES = [
   ["Log", "The field `code`", "Not logged"],
   ["`marmot status --json`, `status.json` and `/state`", "`events[].code`", "`events[].event`"],
   ["The [library](library.md)'s `node.status()` and `readStatus()`", "`events[].code`", "`events[].event`"],
-  ["The [metric](metrics.md) `marmot_events_total`", "The label `code`", "The label `event`"],
+  ["[Metrics](metrics.md)", "`marmot_events_by_code_total{code}`", "`marmot_events_total{event}`"],
 ];
 
 /** Returns the content of each generated file by its path in the repository. */

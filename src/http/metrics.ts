@@ -1,7 +1,7 @@
 /** Renders Prometheus metrics from the node's status on each scrape. Names and units follow Prometheus conventions. */
 import { Counter, Gauge, Registry } from "prom-client";
 import { SHORT_ID_LENGTH } from "../core/format.ts";
-import { type EventCount, msSince, type Problem } from "../core/problems.ts";
+import { msSince, type Problem } from "../core/problems.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import type { Manifest } from "../backup/snapshot/manifest.ts";
 import type { ShardStatus, StatusReport } from "../state/status.ts";
@@ -37,12 +37,6 @@ class Metrics {
     const counter = new Counter(this.buildConfig(`${name}_total`, help, label));
     if (typeof values === "number") counter.inc(values);
     else for (const [labelValue, value] of values) counter.inc({ [label!]: labelValue }, value);
-  }
-
-  eventCounter(events: readonly EventCount[]): void {
-    const config = this.buildConfig("events_total", "Events since the node started.", undefined);
-    const counter = new Counter({ ...config, labelNames: ["event", "code"] });
-    for (const { event, code = "", times } of events) counter.inc({ event, code }, times);
   }
 
   private buildConfig(name: string, help: string, label: string | undefined) {
@@ -207,7 +201,11 @@ function addHealthMetrics(
     "1 if the node is connected but its backlog has not advanced for a minute.",
     +isStalled,
   );
-  metrics.eventCounter(events);
+  const counts = events.map(({ event, times }) => [event, times] as const);
+  metrics.counter("events", "Events since the node started.", counts, "event");
+  // A second label would change the identity of the released series, so the codes have their own metric.
+  const codes = events.flatMap(({ code, times }) => code === undefined ? [] : [[code, times] as const]);
+  metrics.counter("events_by_code", "Events since the node started, by their short code.", codes, "code");
   metrics.counter("lock_waits", "Number of waits for another process's lock.", locks?.waits ?? 0);
   metrics.counter("lock_wait_seconds", "Time spent waiting for another process's lock.", (locks?.ms ?? 0) / 1_000);
 }

@@ -30,10 +30,11 @@ test("the first scrape waits for a poll that a silent node delays", async () => 
   assert.deepEqual(await cache.nodesForMetrics(), nodes);
 });
 
-test("an event's counter has both its name and its code", async () => {
+test("events are counted by name and by code", async () => {
   await using cluster = await memoryCluster();
   const report = await readReportIfStarted(await cluster.add("").start());
   const events = [{ code: "table_dropped", event: "table was dropped", times: 2, last: "" }];
   const { text } = await renderMetrics({ ...report!, events }, undefined);
-  assert.match(text, /^marmot_events_total\{event="table was dropped",code="table_dropped"\} 2$/m);
+  assert.match(text, /^marmot_events_total\{event="table was dropped"\} 2$/m);
+  assert.match(text, /^marmot_events_by_code_total\{code="table_dropped"\} 2$/m);
 });
