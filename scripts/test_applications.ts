@@ -1,38 +1,33 @@
 /**
- * Runs real applications on two nodes, with concurrent use and an outage, and counts lost writes through their APIs.
+ * Runs real applications on three nodes, with concurrent clients and faults, and counts their lost writes.
  *
  *     deno task test:applications [--save] [NAME...]
  *
- * A name selects one scenario. `--save` records the results in docs/test-results/applications.json
- * and regenerates the table in docs/guides/applications.md. CI does not run this task.
+ * A name selects one scenario. `--save` records the results in docs/test-results/applications.json and regenerates the
+ * tables in docs/guides/applications.md, which also describes the method. Set MARMOT_PROGRAM to test an executable
+ * instead of the source. CI does not run this task.
  *
- * The task needs Debian 12 with current package lists, Python 3.11 or newer with pip, `git` and `micromamba`. It installs
- * Gitea from conda-forge, Optuna and huey from PyPI, and Redmine and HAProxy from Debian into ~/.cache/marmot, without
- * root privileges. Versions are pinned in tests/applications/. All servers listen on loopback.
+ * The task needs Debian 12 with current package lists, Python 3.11 or newer with pip, Node.js 20 or 22 with npm and its
+ * headers, a C++ compiler, `make`, `git` and `micromamba`. It installs Gitea from conda-forge, Optuna and huey from PyPI,
+ * WordPress and Ghost from npm, and Redmine, PHP and HAProxy from Debian into ~/.cache/marmot, without root privileges.
+ * Versions are pinned in tests/applications/. All servers listen on loopback and contact no other service.
  *
- * The workloads cover these operations, not every feature:
+ * tests/harness/real_applications/ has one file for each application's workload, and faults.ts for what they share.
  *
- * - Gitea creates, comments on and closes issues. During the outage, it revokes a token and makes a repository private,
- *   while the disconnected node uses that token, and stars and edits that repository. The test then kills Gitea on the
- *   writing node under load, stops Marmot there, and restarts both.
- * - Redmine creates issues with a custom field, notes and time entries on both nodes. During the outage, it edits
- *   different fields of one issue on the two nodes, and creates a project and a group. It adds a subproject afterwards.
- * - Optuna upgrades its schema on both nodes, which rebuilds a table without AUTOINCREMENT. The test checks that Marmot
- *   restores the keyword, then runs trials on both nodes.
- * - huey enqueues immediate and delayed jobs on both nodes, reads every result, and counts executions in a separate file.
- *
- * A scenario fails if the nodes differ, `marmot doctor` omits the expected warning, or a request fails. Clients retry
- * only the proxy's errors during a failover, Gitea's lock errors and Redmine's edit conflicts. A recipe also fails on any
- * lost write, other damage or `marmot doctor` error. An unsupported setup fails if it causes no damage, which shows that
- * the test can detect damage.
+ * A scenario fails if the nodes differ, `marmot doctor` omits an expected warning, or a request fails in a way that
+ * neither a fault nor the application explains. A supported setup also fails on any lost write, other damage or
+ * `marmot doctor` error. An unsupported setup fails if it causes no damage, which shows that the test can detect damage.
  */
-import { readFileSync, writeFileSync } from "node:fs";
+import { mkdtempSync, readFileSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 import process from "node:process";
 import { parseArgs } from "node:util";
+import { GHOST_SCENARIO } from "../tests/harness/real_applications/ghost.ts";
 import { GITEA_SCENARIOS } from "../tests/harness/real_applications/gitea.ts";
-import { HUEY_SCENARIOS } from "../tests/harness/real_applications/huey.ts";
+import { HUEY_SCENARIO } from "../tests/harness/real_applications/huey.ts";
 import { OPTUNA_SCENARIOS } from "../tests/harness/real_applications/optuna.ts";
-import { REDMINE_SCENARIOS } from "../tests/harness/real_applications/redmine.ts";
+import { REDMINE_SCENARIO } from "../tests/harness/real_applications/redmine.ts";
 import {
   APPLICATIONS_PAGE,
   readSavedResults,
@@ -46,24 +41,35 @@ import {
   type Scenario,
   type ScenarioResult,
 } from "../tests/harness/real_applications/scenario.ts";
+import { WORDPRESS_SCENARIO } from "../tests/harness/real_applications/wordpress.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 
-const SCENARIOS = [...GITEA_SCENARIOS, ...REDMINE_SCENARIOS, ...OPTUNA_SCENARIOS, ...HUEY_SCENARIOS];
+const SCENARIOS = [
+  ...GITEA_SCENARIOS,
+  REDMINE_SCENARIO,
+  WORDPRESS_SCENARIO,
+  GHOST_SCENARIO,
+  HUEY_SCENARIO,
+  ...OPTUNA_SCENARIOS,
+];
 
 function log(line: string): void {
   process.stdout.write(`${line}\n`);
 }
 
 /** Returns whether the scenario passed. A result that fails is saved too, so that the table cannot hide it. */
-async function runAndReport(scenario: Scenario, save: boolean): Promise<boolean> {
+async function runAndReport(scenario: Scenario, save: boolean, logs: string): Promise<boolean> {
   log(`${scenario.name}: running`);
+  const started = performance.now();
+  const logStep = (line: string) => log(`  ${Math.round((performance.now() - started) / 1_000)} s: ${line}`);
   try {
-    const result = await runScenario(scenario, log);
-    const { acknowledged, rejected, lost, anomalies } = result;
-    const counts = [`${acknowledged} writes acknowledged`, `${rejected} rejected`, `${lost.length} lost`];
+    const result = await runScenario(scenario, logStep, join(logs, `${scenario.name}.log`));
+    const { confirmed, unconfirmed, lost, anomalies, sideEffects } = result;
+    const counts = [`${confirmed} writes confirmed`, `${lost.length} lost`];
+    const others = describeAnomalies({ ...unconfirmed, ...anomalies, ...sideEffects });
     const failures = listFailures(result);
     const verdict = failures.length > 0 ? "FAILED" : scenario.supported ? "passed" : "passed (damage is expected)";
-    log(`${scenario.name}: ${verdict}: ${[...counts, ...describeAnomalies(anomalies)].join(", ")}`);
+    log(`${scenario.name}: ${verdict}: ${[...counts, ...others].join(", ")}`);
     for (const failure of failures) log(`  ${failure}`);
     if (save) saveResult(result);
     return failures.length === 0;
@@ -89,8 +95,10 @@ async function main(): Promise<number> {
   }
   await ensureNatsServer(process.env.MARMOT_NATS_SERVER, log);
   const selected = SCENARIOS.filter(({ name }) => positionals.length === 0 || positionals.includes(name));
+  const logs = mkdtempSync(join(tmpdir(), "marmot-applications-"));
+  log(`The nodes' logs go to ${logs}.`);
   let failed = 0;
-  for (const scenario of selected) if (!await runAndReport(scenario, values.save ?? false)) failed++;
+  for (const scenario of selected) if (!await runAndReport(scenario, values.save ?? false, logs)) failed++;
   log(`${selected.length - failed} passed, ${failed} failed`);
   return failed === 0 ? 0 : 1;
 }

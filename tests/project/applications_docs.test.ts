@@ -10,13 +10,14 @@ const CLEAN: ScenarioResult = {
   name: "shop",
   application: "Shop",
   version: "1.0",
-  setup: "Both nodes write",
+  setup: "Proxy",
   supported: true,
   commit: "abc1234",
-  acknowledged: 9,
-  rejected: 0,
+  confirmed: 9,
+  unconfirmed: { rejected: 2, unknown: 1, refused: 0 },
   lost: [],
   anomalies: { "jobs ran more than once": 0 },
+  sideEffects: { "jobs ran again after a failover": 1 },
   doctorErrors: [],
 };
 
@@ -34,22 +35,32 @@ test("the compatibility table matches the saved run", () => {
 test("the saved run supports the README's claim about each application", () => {
   const results = readSavedResults();
   const supported = results.filter((result) => result.supported).map(({ application }) => application);
-  assert.deepEqual(supported, ["Gitea", "Redmine", "Optuna", "huey"]);
+  assert.deepEqual(supported, ["Gitea", "Redmine", "WordPress", "Ghost", "huey", "Optuna"]);
+  const few = results.filter(({ supported, confirmed }) => supported && confirmed < 500);
+  assert.deepEqual(few.map(({ name }) => name), ["optuna"]);
   for (const result of results) assert.deepEqual(listFailures(result), [], result.name);
 });
 
 test("a write is lost once if any node lacks any of its facts", () => {
   const ledger = new Ledger();
-  ledger.acknowledge("kept");
-  ledger.acknowledge("only on a");
-  ledger.acknowledge("kept", "second fact", "third fact");
+  ledger.confirm("kept");
+  ledger.confirm("only on a");
+  ledger.confirm("kept", "second fact", "third fact");
   assert.deepEqual(ledger.findLost([["kept", "only on a"], ["kept"]]), ["only on a", "second fact"]);
+});
+
+test("a rejected write must not appear on any node, but one with an unknown outcome may", () => {
+  const ledger = new Ledger();
+  for (const reason of ["rejected", "rejected", "unknown"] as const) ledger.recordFailure(ledger.createLabel(), reason);
+  assert.deepEqual(ledger.findAppliedRejections([["title w3x", "title w11x"], ["title w2x"]]), ["w2x"]);
+  assert.deepEqual(ledger.unconfirmed, { rejected: 2, unknown: 1, refused: 0 });
+  assert.equal(ledger.confirmed, 0);
 });
 
 test("a supported setup fails on any damage, and an unsupported one fails without damage", () => {
   assert.deepEqual(listFailures(CLEAN), []);
   assert.equal(listFailures({ ...CLEAN, supported: false }).length, 1);
-  assert.equal(listFailures({ ...CLEAN, acknowledged: 0 }).length, 1);
+  assert.equal(listFailures({ ...CLEAN, confirmed: 0 }).length, 1);
   assert.equal(listFailures({ ...CLEAN, doctorErrors: ["lost_records"] }).length, 1);
   for (const damage of [{ lost: ["order 1"] }, { anomalies: { "jobs ran more than once": 2 } }]) {
     assert.equal(listFailures({ ...CLEAN, ...damage }).length, 1);

@@ -1,29 +1,37 @@
-/** Runs the two Marmot nodes under a real application, set up as a user would, and disconnects them on request. */
+/** Runs the three Marmot nodes under a real application, set up as a user would, and disconnects them on request. */
 import assert from "node:assert/strict";
 import type { Findings } from "../../../src/doctor/findings.ts";
+import { findDatabase } from "../../../src/state/data_directory.ts";
+import { type NodeStatus, readStatusFile } from "../../../src/state/status.ts";
 import { App } from "../app.ts";
 import { Cluster, TestNode } from "../cluster.ts";
 import { type NatsServer, startNatsServer } from "../nats.ts";
-import { runProgram } from "../process.ts";
+import { type Program, type ProgramOptions, runProgram, startProgram } from "../process.ts";
 import { marmotCommand } from "../runtime.ts";
 import { type TempFolder, tempFolder } from "../tmp.ts";
 import { Link } from "../torture/link.ts";
 
-export const NODES = ["a", "b"] as const;
+export const NODES = ["a", "b", "c"] as const;
 export type NodeName = typeof NODES[number];
+
+/** An application's process. */
+export interface Launch extends ProgramOptions {
+  readonly command: readonly string[];
+}
 
 const COMMAND_TIMEOUT_MS = 180_000;
 
-/** Runs `action` for both nodes concurrently. It waits for both before it fails, so that no process starts later. */
-export async function onBothNodes<T>(action: (node: NodeName) => Promise<T>): Promise<[T, T]> {
-  const [a, b] = [action("a"), action("b")];
-  await Promise.allSettled([a, b]);
-  return [await a, await b];
+/** Runs `action` for all nodes concurrently. It waits for all before it fails, so that no process starts later. */
+export async function onEveryNode<T>(action: (node: NodeName) => Promise<T>): Promise<Record<NodeName, T>> {
+  const [a, b, c] = [action("a"), action("b"), action("c")];
+  await Promise.allSettled([a, b, c]);
+  return { a: await a, b: await b, c: await c };
 }
 
 export class Deployment implements AsyncDisposable {
+  /** Each node's connection to the broker. */
+  readonly links = { a: new Link("a to broker"), b: new Link("b to broker"), c: new Link("c to broker") };
   readonly #cluster: Cluster;
-  readonly #links = { a: new Link("a to broker"), b: new Link("b to broker") };
   readonly #owned: AsyncDisposable[] = [];
 
   private constructor(readonly folder: TempFolder, private readonly broker: NatsServer) {
@@ -42,28 +50,58 @@ export class Deployment implements AsyncDisposable {
     return this.#cluster[name];
   }
 
-  /** Disposes of an application process before the nodes and their files. */
+  /** Returns the status that the node last wrote, which can be half a second old. */
+  status(node: NodeName): NodeStatus | undefined {
+    return readStatusFile(findDatabase(this.database(node), false));
+  }
+
+  /** Returns each node's output, which includes its application's, and its conflicts. */
+  async readLogs(): Promise<string> {
+    const logs = NODES.slice(0, this.#cluster.nodes.length).map(async (node) => {
+      const { stdout, stderr } = await this.#run(node, ["conflicts", "--json"]);
+      return `--- node ${node}\n${this.node(node).log}\n${stdout}${stderr}`;
+    });
+    return (await Promise.all(logs)).join("\n");
+  }
+
+  /** Disposes of a process before the nodes and their files. */
   own<T extends AsyncDisposable>(resource: T): T {
     this.#owned.unshift(resource);
     return resource;
   }
 
-  /** Runs `doctor --fix` on the database that the application has created for node a, and clones it to node b. */
-  async start(): Promise<void> {
+  /**
+   * Runs `doctor --fix` on the database that the application has created for node a, and clones it to the other nodes.
+   * Only node a runs afterwards.
+   */
+  async createNodes(): Promise<void> {
     await this.marmot("a", "doctor", "--fix", "--wal");
-    await this.#startNode("a");
-    await this.marmot("a", "clone", "--to", this.database("b"));
-    await this.#startNode("b");
-    await this.settle();
+    for (const name of NODES) {
+      const path = this.database(name);
+      if (name !== "a") await this.marmot("a", "clone", "--to", path);
+      const url = `nats://127.0.0.1:${await this.links[name].open(this.broker.port)}`;
+      this.#cluster.nodes.push(new TestNode(name, path, await App.start(path), ["--nats-url", url, "--wal"], false));
+      if (name === "a") await this.startNode(name);
+    }
   }
 
-  async #startNode(name: NodeName): Promise<void> {
-    const path = this.database(name);
-    const url = `nats://127.0.0.1:${await this.#links[name].open(this.broker.port)}`;
-    const node = new TestNode(name, path, await App.start(path), ["--nats-url", url, "--wal"], false);
-    this.#cluster.nodes.push(node);
-    await node.start();
-    await node.marmot?.waitFor(/ connected broker=/);
+  /** Starts a node without an application. */
+  async startNode(name: NodeName): Promise<void> {
+    await this.node(name).start();
+    await this.node(name).marmot?.waitFor(/ connected broker=/);
+  }
+
+  /** Starts a node with `marmot run`, and does not wait for it. */
+  async runApplication(name: NodeName, flags: readonly string[], { command, ...options }: Launch): Promise<Program> {
+    const node = this.node(name);
+    const args = ["run", node.path, ...node.args, ...flags, "--", ...command];
+    return node.marmot = await startProgram([...marmotCommand(), ...args], options);
+  }
+
+  /** Starts `marmot lock`, and does not wait for it. */
+  async lock(node: NodeName, flags: readonly string[], { command, ...options }: Launch): Promise<Program> {
+    const args = ["lock", this.database(node), ...flags, "--", ...command];
+    return this.own(await startProgram([...marmotCommand(), ...args], options));
   }
 
   /** Runs a Marmot command, and rejects if it fails. */
@@ -83,29 +121,35 @@ export class Deployment implements AsyncDisposable {
     return runProgram(command, { timeoutMs: COMMAND_TIMEOUT_MS });
   }
 
-  /** Waits until both nodes have published and applied everything. */
-  settle(): Promise<void> {
-    return this.#cluster.settled();
+  /** Waits until all nodes have published and applied everything. */
+  async settle(): Promise<void> {
+    // Cursors cannot be compared, because a node does not store every lease record that it reads.
+    await onEveryNode((node) => this.marmot(node, "wait", "--nodes", "all"));
   }
 
   /**
-   * Disconnects a node from the broker while `body` runs. Its writes are published after all those of the other node,
+   * Disconnects a node from the broker while `body` runs. Its writes are published after all those of the other nodes,
    * so they would win any conflict, however stale they are.
    */
   async outage(offline: NodeName, body: () => Promise<unknown>): Promise<void> {
-    await this.settle();
-    this.#links[offline].refuse();
+    this.links[offline].refuse();
     await body();
-    await this.#cluster.settled({ nodes: [this.node(offline === "a" ? "b" : "a")] });
-    const { pending } = await this.node(offline).app.replicationState();
-    assert.notDeepEqual(pending, {}, `Node ${offline} has no unpublished writes, so the outage tested nothing.`);
-    this.#links[offline].clearFaults();
-    await this.settle();
+    assert.ok(
+      await this.hasPending(offline),
+      `Node ${offline} has no unpublished writes, so the outage tested nothing.`,
+    );
+    this.links[offline].clearFaults();
+  }
+
+  async hasPending(node: NodeName): Promise<boolean> {
+    return Object.keys((await this.node(node).app.replicationState()).pending).length > 0;
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
     for (const resource of this.#owned) await resource[Symbol.asyncDispose]();
+    // Without the proxy, killing Marmot would leave its application running.
+    await Promise.all(this.#cluster.nodes.map((node) => node.stop()));
     await this.#cluster[Symbol.asyncDispose]();
-    for (const link of Object.values(this.#links)) await link[Symbol.asyncDispose]();
+    for (const link of Object.values(this.links)) await link[Symbol.asyncDispose]();
   }
 }

@@ -4,54 +4,61 @@ import type { Program } from "../process.ts";
 
 const REQUEST_TIMEOUT_MS = 90_000;
 const START_TIMEOUT_MS = 240_000;
-const MAX_ERROR_CHARS = 300;
+const MAX_ERROR_CHARS = 600;
+
+type RequestHeaders = Readonly<Record<string, string>>;
+
+export interface HttpResponse {
+  readonly status: number;
+  readonly headers: Headers;
+  readonly text: string;
+}
 
 export class HttpError extends Error {
-  constructor(request: string, readonly status: number, readonly body: string) {
-    super(`${request} returned ${status}: ${body.slice(0, MAX_ERROR_CHARS)}`);
+  constructor(request: string, readonly response: HttpResponse) {
+    super(`${request} returned ${response.status}: ${response.text.slice(0, MAX_ERROR_CHARS)}`);
   }
 }
 
 export class HttpApi {
-  constructor(readonly port: number, private readonly prefix: string, private readonly authorization: string) {}
+  constructor(readonly port: number, private readonly prefix: string, private readonly headers: RequestHeaders = {}) {}
 
   static withPassword(port: number, prefix: string, user: string, password: string): HttpApi {
-    return new HttpApi(port, prefix, `Basic ${btoa(`${user}:${password}`)}`);
+    return new HttpApi(port, prefix, { authorization: `Basic ${btoa(`${user}:${password}`)}` });
   }
 
-  /** Returns the parsed response. Rejects unless the status is 2xx. */
-  async request<T = unknown>(method: string, path: string, body?: unknown): Promise<T> {
-    const { status, text } = await this.#send(method, path, body);
-    if (status >= 300) throw new HttpError(`${method} ${path}`, status, text);
-    return JSON.parse(text.trim() || "null");
+  async get<T>(path: string): Promise<T> {
+    return JSON.parse((await this.send("GET", path)).text);
   }
 
-  async status(path: string): Promise<number> {
-    return (await this.#send("GET", path)).status;
+  /** Reads pages, starting with page 1, until one has fewer than `pageSize` items. */
+  static async readPages<T>(pageSize: number, readPage: (page: number) => Promise<readonly T[]>): Promise<T[]> {
+    const all: T[] = [];
+    for (let page = 1; all.length === (page - 1) * pageSize; page++) all.push(...await readPage(page));
+    return all;
   }
 
-  /** Returns false while the server does not accept connections. */
-  isServing(path: string): Promise<boolean> {
-    return this.status(path).then((status) => status === 200, () => false);
-  }
-
-  async #send(method: string, path: string, body?: unknown): Promise<{ status: number; text: string }> {
-    const response = await fetch(`http://127.0.0.1:${this.port}${this.prefix}${path}`, {
+  /** @throws HttpError unless the status is 2xx */
+  async send(method: string, path: string, body?: unknown, headers: RequestHeaders = {}): Promise<HttpResponse> {
+    const url = `http://127.0.0.1:${this.port}${this.prefix}${path}`;
+    const response = await fetch(url, {
       method,
       // Without keep-alive, no request fails on a connection to a server that has since been restarted.
-      headers: { "authorization": this.authorization, "content-type": "application/json", "connection": "close" },
+      headers: { ...this.headers, ...headers, "content-type": "application/json", "connection": "close" },
       body: body === undefined ? null : JSON.stringify(body),
       redirect: "manual",
       signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
-    });
-    return { status: response.status, text: await response.text() };
+    }).then(async (received) => ({ status: received.status, headers: received.headers, text: await received.text() }))
+      .catch((cause) => Promise.reject(new Error(`${method} ${url} got no complete response: ${cause}`, { cause })));
+    if (response.status >= 300) throw new HttpError(`${method} ${path}`, response);
+    return response;
   }
 }
 
-/** Waits until `path` returns 200. Rejects with the server's output if the server exits first. */
+/** Waits until `path` returns 2xx. Rejects with the server's output if the server exits first. */
 export async function waitUntilServing(server: Program, api: HttpApi, path: string): Promise<void> {
   await waitUntil(`port ${api.port} serves ${path}`, async () => {
     if (await Promise.race([server.exited, undefined])) throw new Error(`The server exited:\n${server.output}`);
-    return await api.isServing(path);
+    return await api.send("GET", path).then(() => true, () => false);
   }, { timeoutMs: START_TIMEOUT_MS });
 }

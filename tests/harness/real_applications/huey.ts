@@ -1,88 +1,82 @@
-/** Enqueues huey jobs on both nodes, and checks that each one runs exactly once and has a result. */
-import { existsSync, readFileSync } from "node:fs";
+/** Enqueues huey jobs through the proxy, while one consumer at a time runs them under a named lock. */
+import { readFile } from "node:fs/promises";
 import { ensurePython } from "../../../scripts/applications.ts";
+import { runInstalled } from "../applications.ts";
 import { waitUntil } from "../cluster.ts";
-import { type Program, startProgram } from "../process.ts";
-import { type NodeName, NODES, onBothNodes } from "./deployment.ts";
+import { type NodeName, NODES, onEveryNode } from "./deployment.ts";
+import { runWithProxy } from "./faults.ts";
+import { HttpApi } from "./http_api.ts";
 import { applicationFile } from "./install.ts";
-import { startDriver } from "./python_driver.ts";
-import { type Observation, repeat, type Scenario, type ScenarioContext } from "./scenario.ts";
+import type { Observation, Scenario, ScenarioContext } from "./scenario.ts";
+import type { Site } from "./site.ts";
 
-const JOBS_PER_PHASE = 20;
-/** Delayed jobs pass through the table `schedule`. */
-const DELAYED_EVERY = 5;
-const COMMON = { application: "huey", warnings: { queue_tables: ["task", "schedule"] } } as const;
+export const HUEY_SCENARIO: Scenario = {
+  name: "huey",
+  application: "huey",
+  setup: "Proxy; consumer under a named lock",
+  supported: true,
+  run: (context) => runWithProxy(context, installHuey),
+};
 
-export const HUEY_SCENARIOS: readonly Scenario[] = [
-  {
-    ...COMMON,
-    name: "huey",
-    setup: "Both nodes enqueue; one consumer",
-    supported: true,
-    run: (context) => runJobs(context, ["a"]),
-  },
-  {
-    ...COMMON,
-    name: "huey-two-consumers",
-    setup: "A consumer on each node",
-    supported: false,
-    run: (context) => runJobs(context, NODES),
-  },
-];
-
-async function runJobs(context: ScenarioContext, consumerNodes: readonly NodeName[]): Promise<Observation> {
-  const { deployment, ledger } = context;
-  const a = await startDriver("huey", "a", context);
-  const version = await a<string>("version");
-  await deployment.start();
-  const drivers = { a, b: await startDriver("huey", "b", context) };
-
-  const ids: string[] = [];
-  let count = 0;
-  const enqueue = () =>
-    onBothNodes((node) =>
-      repeat(JOBS_PER_PHASE, async () => {
-        const label = `${node}${++count}`;
-        const id = await drivers[node]<string>("enqueue", { label, delay: count % DELAYED_EVERY === 0 ? 1 : 0 });
-        ids.push(id);
-        ledger.acknowledge(`job ${id} returned ${label}`);
-      })
-    );
-  const drain = (node: NodeName) =>
-    waitUntil(`the queue on node ${node} is empty`, async () => await drivers[node]<number>("count_waiting") === 0);
-
-  // The outage begins with a backlog that both nodes have.
-  await enqueue();
-  const consumers: Program[] = [];
-  await deployment.outage("b", async () => {
-    for (const node of consumerNodes) consumers.push(await startConsumer(node, context));
-    await enqueue();
-    for (const node of consumerNodes) await drain(node);
-  });
-  await enqueue();
-  await deployment.settle();
-  await onBothNodes(drain);
-  await stopConsumers(consumers);
-  await deployment.settle();
-
-  const facts = await onBothNodes(async (node) => {
-    const results = await drivers[node]<(string | null)[]>("read_results", { ids });
-    return results.map((label, index) => `job ${ids[index]} returned ${label}`);
-  });
-  const executions = NODES.map((node) => `${deployment.database(node)}.executions`).filter((file) => existsSync(file))
-    .flatMap((file) => readFileSync(file, "utf8").trim().split("\n"));
-  const repeated = new Set(executions.filter((label, index) => executions.indexOf(label) !== index));
-  return { version, facts, anomalies: { "jobs ran more than once": repeated.size } };
+/** A line of the file in which the jobs record their runs. */
+interface Run {
+  /** The consumer's process ID. */
+  readonly consumer: string;
+  readonly label: string;
 }
 
-async function startConsumer(node: NodeName, { deployment, log }: ScenarioContext): Promise<Program> {
-  const { program, env } = await ensurePython("huey", log);
-  const command = [program, applicationFile("huey/driver.py"), deployment.database(node)];
-  return deployment.own(await startProgram(command, { env }));
+async function installHuey({ deployment, log }: ScenarioContext): Promise<Site> {
+  const python = await ensurePython("huey", log);
+  const runsFile = deployment.folder.file("runs");
+  const args = (node: NodeName) => [applicationFile("huey/jobs.py"), deployment.database(node), runsFile];
+  const launch = (node: NodeName, ...rest: string[]) => ({
+    command: [python.program, ...args(node), ...rest],
+    env: python.env,
+  });
+  const version = (await runInstalled(python, [...args("a"), "version"])).trim();
+  return {
+    readyPath: "/waiting",
+    server: (node, port) => launch(node, "serve", String(port)),
+    worker: (node) => launch(node, "consume"),
+    connect: (port) => new HttpApi(port, ""),
+    async act(client) {
+      await client.write({ request: "POST /jobs", body: (label) => label, fact: (label) => `job ${label} ran` });
+    },
+    async drain(apis) {
+      for (const node of NODES) {
+        await waitUntil(`the queue on node ${node} is empty`, async () => await apis[node].get("/waiting") === 0);
+      }
+    },
+    async observe(apis) {
+      const results = await onEveryNode((node) => apis[node].get<string[]>("/results"));
+      const lines = (await readFile(runsFile, "utf8")).trim().split("\n").map((line) => line.split(" "));
+      const runs = lines.map(([consumer = "", label = ""]) => ({ consumer, label }));
+      return { version, ...judgeRuns(runs, Object.values(results)) };
+    },
+  };
 }
 
-/** SIGINT lets the workers finish their current jobs. */
-async function stopConsumers(consumers: readonly Program[]): Promise<void> {
-  for (const consumer of consumers) consumer.signal("SIGINT");
-  for (const consumer of consumers) await consumer.exited;
+/**
+ * huey removes a job from the queue before it runs it, and stores the result afterwards. A fault between the two loses
+ * that result, as a crash does on one machine, so each replaced consumer may leave one job that ran without a result.
+ */
+function judgeRuns(runs: readonly Run[], results: readonly (readonly string[])[]): Omit<Observation, "version"> {
+  const turns = runs.filter(({ consumer }, index) => consumer !== runs[index - 1]?.consumer).map((run) => run.consumer);
+  const consumers = new Set(turns);
+  const stored = new Set(results.flat());
+  const interrupted = turns.slice(0, -1).flatMap((consumer) =>
+    runs.find((run) => run.consumer === consumer && !stored.has(run.label))?.label ?? []
+  );
+  const labels = runs.map(({ label }) => label);
+  return {
+    facts: results.map((shown) => [...shown, ...interrupted].map((label) => `job ${label} ran`)),
+    anomalies: {
+      "runs overlapped with another consumer": turns.length - consumers.size,
+      "jobs ran twice in one consumer": runs.length - new Set(runs.map((run) => run.consumer + run.label)).size,
+    },
+    sideEffects: {
+      "jobs ran again after a failover": new Set(labels.filter((label, index) => labels.indexOf(label) !== index)).size,
+      "jobs ran without a stored result": new Set(interrupted).size,
+    },
+  };
 }

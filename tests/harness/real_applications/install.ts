@@ -1,10 +1,10 @@
 /**
- * Installs Gitea, Redmine and HAProxy into the user's cache. Debian packages are only unpacked, so the installation needs
- * no root privileges, runs no package scripts and starts no service.
+ * Installs the web applications and HAProxy into the user's cache. Debian packages are only unpacked, so the installation
+ * needs no root privileges, runs no package scripts and starts no service.
  */
 import { existsSync } from "node:fs";
-import { copyFile, mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
-import { join, relative } from "node:path";
+import { copyFile, mkdir, readdir, readFile, rename, rm, writeFile } from "node:fs/promises";
+import { dirname, join, relative } from "node:path";
 import { arch } from "node:process";
 import { type Installed, installOnce, runInstaller } from "../../../scripts/applications.ts";
 import { runInstalled } from "../applications.ts";
@@ -88,6 +88,76 @@ function describeRedmine(root: string): RedmineInstallation {
     return { program: findUnpacked(root, "/usr/bin/ruby3.1"), env };
   };
   return { home, template: join(root, "template.db"), createInstance };
+}
+
+export interface WordPressInstallation {
+  /** The command that runs PHP with the extensions that WordPress needs, and without the machine's configuration. */
+  readonly php: readonly string[];
+  readonly env: Installed["env"];
+  /** WordPress with its SQLite plugin, and without a configuration. */
+  readonly home: string;
+}
+
+/** Installs the WordPress project's Playground build, which is minified, and its plugin SQLite Database Integration. */
+export async function ensureWordPress(log: Log): Promise<WordPressInstallation> {
+  const [phpPins, pins] = [applicationFile("wordpress/php.txt"), applicationFile("wordpress/packages.txt")];
+  const root = await installOnce("wordpress", [phpPins, pins], log, async (target) => {
+    await unpackDebianPackages(phpPins, target);
+    await using packages = await tempFolder();
+    await unpackNpmPackages(pins, packages.path);
+    const unzip = (archive: string, folder: string) =>
+      runInstaller(["python3", "-m", "zipfile", "--extract", packages.file("@wp-playground", archive), folder]);
+    const [home, plugins] = [join(target, "wordpress"), join(target, "wordpress/wp-content/plugins")];
+    await unzip("wordpress-builds/src/wordpress/wp-6.5.zip", home);
+    await unzip("cli/sqlite-database-integration.zip", plugins);
+    await rename(join(plugins, "plugin-sqlite-database-integration"), join(plugins, "sqlite-database-integration"));
+    await copyFile(join(plugins, "sqlite-database-integration/db.copy"), join(home, "wp-content/db.php"));
+  });
+  const settings = [
+    `extension_dir=${root}/usr/lib/php/20220829`,
+    "zend_extension=opcache",
+    ...["ctype", "mbstring", "pdo", "pdo_sqlite"].map((name) => `extension=${name}`),
+  ];
+  return {
+    php: [`${root}/usr/bin/php8.2`, "-n", ...settings.flatMap((setting) => ["-d", setting])],
+    env: { LD_LIBRARY_PATH: `${root}/usr/lib/${MULTIARCH}` },
+    home: join(root, "wordpress"),
+  };
+}
+
+/** Returns Ghost's directory. It runs on the Node.js in PATH, for which its SQLite driver is compiled. */
+export async function ensureGhost(log: Log): Promise<string> {
+  const pins = applicationFile("ghost/packages.txt");
+  const root = await installOnce("ghost", [pins], log, async (target) => {
+    await unpackNpmPackages(pins, target);
+    const home = join(target, "ghost");
+    // Yarn would resolve the development dependencies too, and some of them are not in the registry.
+    await runInstaller(["npm", "pkg", "delete", "devDependencies"], home);
+    const registry = (await runInstalled({ program: "npm", env: {} }, ["config", "get", "registry"])).trim();
+    const lock = join(home, "yarn.lock");
+    await writeFile(lock, (await readFile(lock, "utf8")).replace(/https:\/\/registry[^/]+\//g, registry));
+    const options = ["--production", "--ignore-scripts", "--non-interactive", "--registry", registry];
+    await writeFile(join(home, ".yarnrc"), "disable-self-update-check true\n");
+    await runInstaller(["node", join(target, "yarn/bin/yarn.js"), "install", ...options], home);
+    // With --nodedir, the build uses the installed headers and downloads none.
+    const node = await runInstalled({ program: "node", env: {} }, ["--print", "process.execPath"]);
+    const prefix = dirname(dirname(node.trim()));
+    const gyp = join(prefix, "lib/node_modules/npm/node_modules/node-gyp/bin/node-gyp.js");
+    const build = ["env", "CFLAGS=-O0", "CXXFLAGS=-O0", "node", gyp, "rebuild", `--nodedir=${prefix}`];
+    await runInstaller(build, join(home, "node_modules/sqlite3"));
+  });
+  return join(root, "ghost");
+}
+
+/** Unpacks each pinned package, without its dependencies, into the directory of its name in `root`. */
+async function unpackNpmPackages(pins: string, root: string): Promise<void> {
+  await using downloads = await tempFolder();
+  for (const pin of (await readFile(pins, "utf8")).trim().split("\n")) {
+    const archive = await runInstalled({ program: "npm", env: {} }, ["pack", "--silent", pin], { cwd: downloads.path });
+    const folder = join(root, pin.slice(0, pin.lastIndexOf("@")));
+    await mkdir(folder, { recursive: true });
+    await runInstaller(["tar", "-xzf", downloads.file(archive.trim()), "--strip-components=1", "-C", folder]);
+  }
 }
 
 /** Unpacks the pinned packages, and those of their dependencies that this machine lacks, into `root`. */

@@ -1,9 +1,11 @@
-/** Runs Optuna trials on both nodes, after a schema upgrade that rebuilds a table. */
+/** Runs Optuna trials on every node, after a schema upgrade that rebuilds a table. */
 import assert from "node:assert/strict";
+import { ensurePython } from "../../../scripts/applications.ts";
 import { waitUntil } from "../cluster.ts";
-import { type NodeName, onBothNodes } from "./deployment.ts";
+import { PythonProgram } from "../python_program.ts";
+import { type NodeName, onEveryNode } from "./deployment.ts";
+import { applicationFile } from "./install.ts";
 import type { Fact } from "./ledger.ts";
-import { startDriver } from "./python_driver.ts";
 import { type Observation, repeat, type Scenario, type ScenarioContext } from "./scenario.ts";
 
 const TRIALS_PER_PHASE = 10;
@@ -13,28 +15,29 @@ export const OPTUNA_SCENARIOS: readonly Scenario[] = [
   {
     ...COMMON,
     name: "optuna",
-    setup: "One study per node",
+    setup: "No proxy; one study per node",
     supported: true,
-    run: (context) => runTrials(context, { a: "study-a", b: "study-b" }),
+    run: (context) => runTrials(context, { a: "study-a", b: "study-b", c: "study-c" }),
   },
   {
     ...COMMON,
     name: "optuna-shared-study",
-    setup: "Both nodes add trials to one study",
+    setup: "No proxy; all nodes share one study",
     supported: false,
-    run: (context) => runTrials(context, { a: "shared", b: "shared" }),
+    run: (context) => runTrials(context, { a: "shared", b: "shared", c: "shared" }),
   },
 ];
 
 async function runTrials(context: ScenarioContext, studies: Record<NodeName, string>): Promise<Observation> {
   const { deployment, ledger } = context;
-  const a = await startDriver("optuna", "a", context);
+  const a = await startDriver("a", context);
   const version = await a<string>("create_old_database");
-  await deployment.start();
-  const drivers = { a, b: await startDriver("optuna", "b", context) };
+  await deployment.createNodes();
+  for (const node of ["b", "c"] as const) await deployment.startNode(node);
+  const drivers = { a, b: await startDriver("b", context), c: await startDriver("c", context) };
 
   // The rebuild drops AUTOINCREMENT, and Marmot must add it again.
-  await onBothNodes(async (node) => {
+  await onEveryNode(async (node) => {
     await drivers[node]("upgrade");
     await waitUntil(`IDs cannot collide on node ${node}`, async () => (await deployment.doctor(node)).errors === 0);
   });
@@ -43,19 +46,33 @@ async function runTrials(context: ScenarioContext, studies: Record<NodeName, str
 
   let count = 0;
   const runPhase = () =>
-    onBothNodes((node) =>
+    onEveryNode((node) =>
       repeat(TRIALS_PER_PHASE, async () => {
-        ledger.acknowledge(
+        ledger.confirm(
           await drivers[node]<Fact>("run_trial", { study: studies[node], label: `${node}${++count}` }),
         );
       })
     );
   await runPhase();
+  await deployment.settle();
   await deployment.outage("b", runPhase);
+  await deployment.settle();
   await runPhase();
   await deployment.settle();
 
   // Even a shared study must keep every row. It only hides the trials whose numbers are duplicates.
-  assert.deepEqual(ledger.findLost(await onBothNodes((node) => drivers[node]<Fact[]>("list_stored_trials"))), []);
-  return { version, facts: await onBothNodes((node) => drivers[node]<Fact[]>("list_trials")) };
+  const list = async (op: string) => Object.values(await onEveryNode((node) => drivers[node]<Fact[]>(op)));
+  assert.deepEqual(ledger.findLost(await list("list_stored_trials")), []);
+  return { version, facts: await list("list_trials") };
+}
+
+type Driver = <T = void>(op: string, args?: Readonly<Record<string, unknown>>) => Promise<T>;
+
+/** Starts `driver.py`, which calls Optuna's API on request. */
+async function startDriver(node: NodeName, { deployment, log }: ScenarioContext): Promise<Driver> {
+  const { env: { PYTHONPATH = "" } } = await ensurePython("optuna", log);
+  const args = [PYTHONPATH, applicationFile("optuna/driver.py"), deployment.database(node)];
+  const program = await PythonProgram.start(applicationFile("serve_driver.py"), args);
+  deployment.own({ [Symbol.asyncDispose]: () => program.kill() });
+  return <T>(op: string, args = {}) => program.send({ op, args }) as Promise<T>;
 }

@@ -20,22 +20,22 @@ export function renderCompatibility(page: string, results: readonly ScenarioResu
   if (!BLOCK.test(page)) throw new Error("Cannot generate the table: the page has no <!-- results --> block.");
   const commits = [...new Set(results.map(({ commit }) => commit))];
   const parts = [
-    `With the recipes on this page (one run each, on commit ${commits.join(", ")}):`,
+    `With the setups on this page (one run each, on commit ${commits.join(", ")}):`,
     renderTable(results.filter(({ supported }) => supported)),
-    "The test also shows what goes wrong without a recipe, and in a failover that comes too early:",
+    "Without them, the same checks find damage:",
     renderTable(results.filter(({ supported }) => !supported)),
   ];
   return page.replace(BLOCK, () => `<!-- results -->\n\n${parts.join("\n\n")}\n\n<!-- end -->`);
 }
 
 function renderTable(results: readonly ScenarioResult[]): string {
-  const header = ["Application", "Setup", "Acknowledged writes", "Lost", "Other damage"];
-  const rows = results.map(({ application, version, setup, acknowledged, lost, anomalies }) => [
+  const header = ["Application", "Setup", "Confirmed writes", "Lost", "Other effects"];
+  const rows = results.map(({ application, version, setup, confirmed, lost, anomalies, sideEffects }) => [
     `[${application}](#${application.toLowerCase()}) ${version}`,
     setup,
-    String(acknowledged),
+    String(confirmed),
     String(lost.length),
-    describeAnomalies(anomalies).join(", ") || "None found",
+    describeAnomalies({ ...anomalies, ...sideEffects }).join(", ") || "None found",
   ]);
   // The columns are padded as `deno fmt` would pad them.
   const widths = header.map((_, column) => Math.max(...[header, ...rows].map((row) => row[column]!.length)));

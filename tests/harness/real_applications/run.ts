@@ -1,22 +1,41 @@
 /** Runs one scenario on a new deployment and counts its lost writes. */
 import assert from "node:assert/strict";
+import { writeFile } from "node:fs/promises";
 import type { Findings } from "../../../src/doctor/findings.ts";
 import { describeRevision } from "../commit.ts";
-import { Deployment, onBothNodes } from "./deployment.ts";
+import { Deployment, onEveryNode } from "./deployment.ts";
 import { Ledger } from "./ledger.ts";
-import type { Scenario, ScenarioResult } from "./scenario.ts";
+import type { Scenario, ScenarioContext, ScenarioResult } from "./scenario.ts";
 
-/** @throws Error if a request fails unexpectedly, the nodes differ, or `marmot doctor` omits a warning. */
-export async function runScenario(scenario: Scenario, log: (line: string) => void): Promise<ScenarioResult> {
-  const commit = describeRevision("src", "tests", "scripts");
+/**
+ * @param logFile receives the output of the nodes and their applications
+ * @throws Error if a request fails unexpectedly, the nodes differ, or `marmot doctor` omits a warning.
+ */
+export async function runScenario(
+  scenario: Scenario,
+  log: (line: string) => void,
+  logFile: string,
+): Promise<ScenarioResult> {
   await using deployment = await Deployment.create();
-  const ledger = new Ledger();
-  const { version, facts, anomalies = {} } = await scenario.run({ deployment, ledger, log });
+  try {
+    return await measure(scenario, { deployment, ledger: new Ledger(), log });
+  } finally {
+    await writeFile(logFile, await deployment.readLogs());
+  }
+}
+
+async function measure(scenario: Scenario, context: ScenarioContext): Promise<ScenarioResult> {
+  const { deployment, ledger, log } = context;
+  const commit = describeRevision("src", "tests", "scripts");
+  const { version, facts, anomalies, sideEffects = {} } = await scenario.run(context);
   await deployment.settle();
   await deployment.marmot("a", "verify");
-  const reports = await onBothNodes((node) => deployment.doctor(node));
+  const reports = Object.values(await onEveryNode((node) => deployment.doctor(node)));
   for (const report of reports) assertWarnings(scenario, report);
-  const errors = reports.flatMap(({ findings }) => findings).filter(({ severity }) => severity === "error");
+  const findings = reports.flatMap(({ findings }) => findings);
+  const describe = ({ kind, items }: typeof findings[number]) =>
+    `${kind} (${items.map(({ table, detail }) => table ?? detail).join(", ")})`;
+  for (const finding of new Set(findings.map(describe))) log(`marmot doctor reports ${finding}`);
   const { name, application, setup, supported } = scenario;
   return {
     name,
@@ -25,15 +44,16 @@ export async function runScenario(scenario: Scenario, log: (line: string) => voi
     setup,
     supported,
     commit,
-    acknowledged: ledger.acknowledged,
-    rejected: ledger.rejected,
+    confirmed: ledger.confirmed,
+    unconfirmed: ledger.unconfirmed,
     lost: ledger.findLost(facts),
-    anomalies,
-    doctorErrors: [...new Set(errors.map(({ kind }) => kind))],
+    anomalies: { ...anomalies, "rejected writes were applied": ledger.findAppliedRejections(facts).length },
+    sideEffects,
+    doctorErrors: [...new Set(findings.filter(({ severity }) => severity === "error").map(({ kind }) => kind))],
   };
 }
 
-function assertWarnings({ warnings }: Scenario, { findings }: Findings): void {
+function assertWarnings({ warnings = {} }: Scenario, { findings }: Findings): void {
   const listTables = (kind: string) => findings.find((found) => found.kind === kind)?.items.map(({ table }) => table);
   assert.equal(listTables("unreplicated_tables"), undefined, `Not replicated: ${listTables("unreplicated_tables")}`);
   for (const [kind, tables] of Object.entries(warnings)) {

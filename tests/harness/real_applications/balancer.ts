@@ -1,0 +1,32 @@
+/** Runs HAProxy in front of the nodes, with the configuration from the guide. */
+import { writeFile } from "node:fs/promises";
+import { blocksOf, readDocument } from "../documents.ts";
+import { type Program, startProgram } from "../process.ts";
+import type { NodeName } from "./deployment.ts";
+import { ensureHaproxy } from "./install.ts";
+import type { ScenarioContext } from "./scenario.ts";
+
+/** Names the node that answered. HAProxy's own errors lack it. */
+export const NODE_HEADER = "test-node";
+
+export interface BalancerOptions {
+  readonly port: number;
+  readonly targets: Record<NodeName, number>;
+  /** Without Marmot's proxy there is no health route, so HAProxy only checks that it can connect. */
+  readonly hasHealthRoute: boolean;
+}
+
+export async function startBalancer({ deployment, log }: ScenarioContext, options: BalancerOptions): Promise<Program> {
+  const { port, targets: { a, b, c }, hasHealthRoute } = options;
+  const { program, env } = await ensureHaproxy(log);
+  const [example = []] = blocksOf(readDocument("docs/guides/applications.md"), "haproxy");
+  const lines = example.filter((line) => hasHealthRoute || !line.includes("httpchk"));
+  const ports: Record<string, number> = { "": port, "10.0.0.1": a, "10.0.0.2": b, "10.0.0.3": c };
+  const config = lines.join("\n").replace(/(\S*):\d+/g, (address, host: string) => {
+    if (ports[host] === undefined) throw new Error(`Cannot map ${address} in the HAProxy example to a test server.`);
+    return `127.0.0.1:${ports[host]}`;
+  });
+  const file = deployment.folder.file("haproxy.cfg");
+  await writeFile(file, `${config}\n  http-response set-header ${NODE_HEADER} %s\n`);
+  return deployment.own(await startProgram([program, "-db", "-f", file], { env }));
+}

@@ -1,0 +1,125 @@
+/** Takes a site through the faults that every web application's scenario shares, while its clients write. */
+import assert from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
+import { waitUntil } from "../cluster.ts";
+import { Client, Clients } from "./clients.ts";
+import { type Deployment, type NodeName, NODES } from "./deployment.ts";
+import type { Observation, ScenarioContext } from "./scenario.ts";
+import { type InstallSite, SiteServers } from "./site.ts";
+
+/** There are six phases: before, during and after each of the two faults. */
+const WRITES_PER_PHASE = 85;
+/** Longer than the delay of a status file, and shorter than the silence after which the lease is revoked. */
+const STALL_MS = 1_000;
+const MAX_LOGGED_ERRORS = 5;
+
+/** Kills the holder of the write lease and restarts it, and then cuts off the holder and reconnects it. */
+export async function runWithProxy(context: ScenarioContext, install: InstallSite): Promise<Observation> {
+  const { deployment, log } = context;
+  const servers = await SiteServers.start(context, install);
+  const { site } = servers;
+  await using clients = await startClients(context, servers);
+  const serving = site.isExclusive ? [] : NODES;
+
+  const survive = async (fallback: NodeName, fault: Fault) => {
+    await clients.write(WRITES_PER_PHASE, serving);
+    const victim = await servers.findActive() ?? fallback;
+    const rewinds = fault.restarts ? 0 : countRewinds(deployment, victim);
+    await clients.during(() => stallWhileHolding(deployment, victim));
+    log(`${fault.description} node ${victim}, which holds the lease and has unconfirmed writes`);
+    await fault.begin(victim);
+    await clients.write(WRITES_PER_PHASE, serving.filter((node) => node !== victim));
+    await servers.findActive(NODES.filter((node) => node !== victim));
+    log(`node ${victim} returns`);
+    await settleAll([fault.end(victim), clients.write(WRITES_PER_PHASE)]);
+    const hasRewound = () => countRewinds(deployment, victim) > rewinds && !deployment.status(victim)?.lease?.rewinding;
+    await waitUntil(`node ${victim} has rewound`, () => Promise.resolve(hasRewound()));
+  };
+  await survive("a", {
+    description: "killing",
+    restarts: true,
+    begin: async (node) => {
+      await servers.killNode(node);
+      deployment.links[node].cut();
+      deployment.links[node].clearFaults();
+    },
+    end: (node) => servers.startNode(node),
+  });
+  await survive("b", {
+    description: "cutting off",
+    restarts: false,
+    begin: (node) => Promise.resolve(deployment.links[node].refuse()),
+    end: (node) => Promise.resolve(deployment.links[node].clearFaults()),
+  });
+  if (site.cronJob) {
+    const job = await deployment.lock("c", [], site.cronJob("c"));
+    assert.equal((await clients.during(() => job.exited)).code, 0, `The cron job failed:\n${job.output}`);
+  }
+  // The nodes that returned must accept writes again.
+  await clients.write(1, serving);
+  return await finish(context, servers, clients);
+}
+
+/** Sends the same clients straight to the applications, and cuts off one node for a while. */
+export async function runWithoutProxy(context: ScenarioContext, install: InstallSite): Promise<Observation> {
+  const servers = await SiteServers.start(context, install, { proxy: false });
+  await using clients = await startClients(context, servers);
+  await clients.write(WRITES_PER_PHASE, NODES);
+  await context.deployment.outage("b", () => clients.write(WRITES_PER_PHASE, NODES));
+  return await finish(context, servers, clients);
+}
+
+interface Fault {
+  readonly description: string;
+  /** A new process counts its rewinds from zero. */
+  readonly restarts: boolean;
+  begin(node: NodeName): Promise<void>;
+  end(node: NodeName): Promise<void>;
+}
+
+async function startClients({ deployment, ledger, log }: ScenarioContext, servers: SiteServers): Promise<Clients> {
+  const { site, balanced } = servers;
+  await site.prepare?.(new Client(balanced, ledger, site));
+  await deployment.settle();
+  log("the clients start");
+  return new Clients(balanced, ledger, site);
+}
+
+/**
+ * Stops the node's messages to the broker at a moment at which it holds the lease or waits for it. It then commits writes
+ * that it can neither publish nor confirm, which is the worst moment for a fault.
+ */
+function stallWhileHolding(deployment: Deployment, victim: NodeName): Promise<void> {
+  const witness = victim === "c" ? "a" : "c";
+  return waitUntil(`node ${victim} holds the lease and has unpublished writes`, async () => {
+    deployment.links[victim].stall("forward");
+    await sleep(STALL_MS);
+    const isHolder = deployment.status(witness)?.lease?.holder === deployment.status(victim)?.id;
+    if (isHolder && await deployment.hasPending(victim)) return true;
+    deployment.links[victim].clearFaults();
+    return false;
+  });
+}
+
+function countRewinds(deployment: Deployment, node: NodeName): number {
+  return deployment.status(node)?.lease?.rewinds ?? 0;
+}
+
+/** Waits for all tasks before it fails, so that none starts a process after the scenario has ended. */
+async function settleAll(tasks: readonly Promise<void>[]): Promise<void> {
+  await Promise.allSettled(tasks);
+  await Promise.all(tasks);
+}
+
+async function finish(context: ScenarioContext, servers: SiteServers, clients: Clients): Promise<Observation> {
+  const { site, apis, balanced } = servers;
+  await clients.finish();
+  await site.drain?.(apis);
+  await context.deployment.settle();
+  context.log("checking every node");
+  const observation = await site.observe(apis, balanced);
+  const { staleReads, surprises } = clients;
+  for (const { message } of surprises.slice(0, MAX_LOGGED_ERRORS)) context.log(message);
+  const anomalies = { ...observation.anomalies, "stale reads": staleReads, "unexpected errors": surprises.length };
+  return { ...observation, anomalies };
+}
