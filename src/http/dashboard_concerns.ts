@@ -146,8 +146,8 @@ function checkNodes({ report, nodes, quorum }: Facts): Concern[] {
     const subject = found.length === 1 ? found[0]!.label : formatCount(found.length, "node");
     const describe = ({ label, stops }: ShownNode) =>
       health === "blocked" ? [`${label}: ${stops.join("; ")}`] : found.length > 1 ? [label] : [];
-    // A node that shut down has reported whether it had anything left to send.
-    const holdsData = health === "stopped" ? found.some(({ pending }) => pending > 0) : health !== "lagging";
+    // The application of a stopped node can keep writing, so its last report proves nothing.
+    const holdsData = health !== "lagging";
     // The node's poll and the stream's heartbeats can notice a failure at different times.
     const countsForQuorum = health !== "lagging" && health !== "blocked" && quorum !== null &&
       quorum.brokers.some(({ server, state }) => state === "current" && found.some((node) => node.server === server));

@@ -131,7 +131,7 @@ test("conflicts, blocked nodes and unsent writes put data in doubt", () => {
   assertAnswers({ report: { problems: [problem({ stands: false })] } }, "Not entirely | Yes | Check this node");
   assertAnswers({ nodes: listNodes({}, {}, {}, { stops: ["why"] }) }, "Not entirely | Yes | Unblock web4");
   assertAnswers({ nodes: listNodes({}, {}, {}, { state: "stopped" }) }, "Not entirely | Yes | Start web4");
-  assertAnswers({ nodes: listNodes({}, {}, {}, { state: "stopped", pending: 0 }) }, "Yes | Yes | Start web4");
+  assertAnswers({ nodes: listNodes({}, {}, {}, { state: "stopped", pending: 0 }) }, "Not entirely | Yes | Start web4");
 });
 
 test("every error of the doctor puts data at risk, and a remedy's command can be copied whole", () => {
