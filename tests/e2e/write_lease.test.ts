@@ -266,6 +266,20 @@ test("with local schemas, the rows of a rebuilt table have reached the next hold
   assert.equal(await next, "1 converted,2 added");
 });
 
+test("a migration does not wait for a table that was rebuilt before it began", async () => {
+  await using cluster = await startMembers(2);
+  const [first, second] = cluster.members;
+  await second.node.withWriteLease(() => second.createIssue("old"));
+  await second.node.stop();
+  first.app.exec(`BEGIN IMMEDIATE; CREATE TABLE new_issue(number INT PRIMARY KEY, title TEXT, votes);
+    INSERT INTO new_issue SELECT number, title, 0 FROM issue; DROP TABLE issue;
+    ALTER TABLE new_issue RENAME TO issue; COMMIT`);
+  const hasGap = () => first.column("SELECT 1 FROM __marmot__gaps").length > 0;
+  await waitUntil("the rebuild has left a capture gap", () => Promise.resolve(hasGap()));
+  await first.node.withWriteLease(() => first.app.exec("ALTER TABLE project ADD COLUMN closed"));
+  assert.ok(hasGap());
+});
+
 test("a large write on a slow link keeps its lease while another node waits", async () => {
   await using cluster = await startMembers(2);
   const [slow, other] = cluster.members;

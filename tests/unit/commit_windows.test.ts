@@ -65,11 +65,11 @@ test("stops waiting after one second for a transaction that stays open", () => {
   assert.ok(state.now >= MAX_READER_WAIT_MS - 1);
 });
 
-test("waits much longer, but not forever, with a commit that nothing depends on", () => {
+test("waits longer, but within the timeout of /position, with a commit that only deletes entries", () => {
   const { state, commit } = createFixture();
   [state.reading, state.mayPostpone] = [1, true];
-  for (; !commit(); state.now += 10) assert.ok(state.now <= 30 * MAX_READER_WAIT_MS);
-  assert.ok(state.now >= 20 * MAX_READER_WAIT_MS);
+  for (; !commit(); state.now += 10) assert.ok(state.now < 5_000);
+  assert.ok(state.now >= 3 * MAX_READER_WAIT_MS);
 });
 
 test("fails at most one in a hundred transactions of an application that runs them back to back", () => {

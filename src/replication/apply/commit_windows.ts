@@ -65,8 +65,11 @@ const SKIP_MS = 1_000;
 const BRIEF_WAIT_MS = 100;
 const FULL_WAIT_INTERVAL_MS = 30_000;
 
-/** The maximum wait of a commit that nothing depends on, to which the limits above do not apply. */
-const MAX_POSTPONE_MS = 20_000;
+/**
+ * How long a commit that only deletes published entries waits before the limits above begin to apply. `GET /position`
+ * waits for that commit, and fails after 5 seconds.
+ */
+const MAX_POSTPONE_MS = 3_000;
 
 /** Rolls back a transaction because the application started one before the commit. */
 class InterruptedError extends Error {}
@@ -150,7 +153,7 @@ export class CommitWindows {
   /**
    * Runs `action`, which performs one transaction, if there is a window or the wait for one has reached its limit.
    * @param action receives true if it should apply as much as possible, because the next window may be far off
-   * @param mayPostpone returns true if nothing depends on the transaction, which then waits much longer
+   * @param mayPostpone returns true if the transaction only deletes published entries, so that it can wait longer
    * @returns undefined, with nothing changed, if the application is in a transaction or started one before the commit,
    * or if messages are being left to accumulate
    */

@@ -45,6 +45,8 @@ export interface ConfirmationOptions {
 
 export class Confirmations {
   private pending: Pending[] = [];
+  /** The IDs of the capture gaps that were already open when work was admitted, by schema version. */
+  private readonly earlierGaps = new Map<number, ReadonlySet<string>>();
 
   constructor(private readonly options: ConfirmationOptions) {}
 
@@ -61,6 +63,12 @@ export class Confirmations {
   get areLeasedWritesSent(): boolean {
     const isSent = ({ stage }: Progress) => stage === "published" || stage === "sent";
     return this.pending.every(({ request, progress }) => request.kind !== "leased" || isSent(progress));
+  }
+
+  /** Call this before admitting work, so that its confirmation does not wait for an earlier migration's rows. */
+  recordAdmission(): void {
+    const { db, engine: { installed: { version } } } = this.options;
+    if (!this.earlierGaps.has(version)) this.earlierGaps.set(version, new Set(readGaps(db).map(({ id }) => id)));
   }
 
   add(request: ConfirmationRequest): Promise<number> {
@@ -102,7 +110,7 @@ export class Confirmations {
     const hasMigrated = work.schemaVersion !== engine.installed.version;
     const hasPeers = engine.applier.getAcceptanceState(0).size > 1;
     const isWaiting = ((hasMigrated || work.use === "command") && schema.hasChangesToPropose) ||
-      (hasMigrated && hasPeers && readGaps(db).length > 0);
+      (hasMigrated && hasPeers && readGaps(db).some(({ id }) => !this.earlierGaps.get(work.schemaVersion)?.has(id)));
     const limitMs = schema.isReplicated ? MAX_MIGRATION_WAIT_MS : MAX_LOCAL_MIGRATION_WAIT_MS;
     if (!isWaiting || now - since < limitMs) return isWaiting;
     const cause = schema.isReplicated

@@ -406,6 +406,7 @@ export class LeaseProtocol implements LeaseSession {
       // Other nodes must first learn that they have to wait longer for heartbeats.
       if (waiter.use === "exclusive" && intent.use !== "exclusive") continue;
       if (!lease.mayHaveUnconfirmed) this.admittedVersion = engine.installed.version;
+      this.confirmations.recordAdmission();
       lease.admit(waiter, engine.installed.version);
       turn.firstAdmittedAt ??= now;
     }
