@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
 import { test } from "node:test";
 import { Browser, REMOTE_HOST } from "../harness/browser.ts";
-import { type Cluster, startCluster } from "../harness/cluster.ts";
+import { type Cluster, startCluster, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -24,12 +24,15 @@ test("the dashboard works on plain HTTP from another host, and withdraws its ans
   const port = await freePort();
   await cluster.a.stop();
   await cluster.a.start("--http", `127.0.0.1:${port}`, "--http-token-file", folder.file("token"));
+  // `start` returns at once for a database that is already initialized.
+  const isListening = () => fetch(`http://127.0.0.1:${port}/healthz`, { method: "HEAD" }).then(() => true, () => false);
+  await waitUntil("the node serves HTTP", isListening, { nodes: [cluster.a] });
   await browser.open(`http://${REMOTE_HOST}:${port}/?token=${TOKEN}`);
 
   await browser.waitForText("#verdicts", /safe\? At risk IDs can collide.*machine\? No .*one NATS server.*Prevent ID/);
   await browser.waitForText("[data-key=facts]", /1 of 1 current.*Backup none last snapshot never.*lease not used/);
-  assert.match(
-    await browser.text("section[data-key=nodes]"),
+  await browser.waitForText(
+    "section[data-key=nodes]",
     /2 of 2 running.*a\.db \(this node\) running.*b\.db running/,
   );
   await checkConflictsAndSelection(cluster, browser);

@@ -52,7 +52,8 @@ export class Browser implements AsyncDisposable {
   }
 
   async open(url: string): Promise<void> {
-    await this.send("Page.navigate", { url });
+    const { errorText } = await this.send<{ errorText?: string }>("Page.navigate", { url });
+    if (errorText) throw new Error(`Cannot open ${url}: ${errorText}`);
   }
 
   /** Evaluates an expression in the page. */
