@@ -42,7 +42,7 @@ async function restartWithHttp({ nodes }: Cluster): Promise<number[]> {
 /** Runs a section's first shell block on the cluster's databases and returns its standard output. */
 async function runShellExample(section: string, { a, b, folder }: Cluster): Promise<string> {
   const marmot = marmotCommand().map((word) => `'${word}'`).join(" ");
-  const commands = findCodeBlocks("sh", section)[0]!.replaceAll("my-2.db", b.path).replaceAll("my.db", a.path)
+  const commands = findCodeBlocks("sh", section)[0]!.replaceAll("other.db", b.path).replaceAll("app.db", a.path)
     .replaceAll("/etc/prometheus", folder.path).replace("packaging", join(PROJECT, "packaging"));
   const result = await runProgram(["bash", "-ec", `marmot() { ${marmot} "$@"; }\n${commands}`], { cwd: folder.path });
   assert.equal(result.code, 0, result.stderr + result.stdout);
