@@ -4,6 +4,7 @@ import { copyFileSync } from "node:fs";
 import { join } from "node:path";
 import { decodeFrame, decodeMessage } from "../../../src/wire/message_codec.ts";
 import { bytesToHex } from "../../../src/wire/bytes.ts";
+import { id, quoteString } from "../../../src/sqlite/driver/quote.ts";
 import type { Random } from "../random.ts";
 import { OriginalNames } from "./migration_oracle.ts";
 import { checkInvariants } from "./checks.ts";
@@ -186,8 +187,10 @@ export class World {
     for (const [table, { through }] of JSON.parse(String(record?.[0] ?? "[]"))) {
       const log = `__marmot__${table}_change_log`;
       // The table may have been renamed since.
-      if (node.file.rows(`SELECT 1 FROM sqlite_schema WHERE name = '${log}' COLLATE NOCASE`).length === 0) continue;
-      const stamps = node.file.rows(`SELECT stamp FROM "${log}" WHERE op > 0 AND seq <= ${through}`);
+      if (node.file.rows(`SELECT 1 FROM sqlite_schema WHERE name = ${quoteString(log)} COLLATE NOCASE`).length === 0) {
+        continue;
+      }
+      const stamps = node.file.rows(`SELECT stamp FROM ${id(log)} WHERE op > 0 AND seq <= ${through}`);
       for (const [stamp] of stamps) node.discardableStamps.add(String(stamp));
     }
   }
