@@ -15,6 +15,9 @@ const UNSTABLE = [
   /^file\/backup\.json \$\.behindSince/,
   /^store\/tables .*\.changed\[\]/,
   /^cli\/diagnose .*\.mode = /,
+  // These serve only the dashboard, and change while a node learns about its cluster.
+  /^http\/state \$\.(backup|concerns|quorum|verdicts)[.[]/,
+  /^http\/state \$\.(quorum|backup): /,
 ];
 
 /** Keys that have a successor with the same fields. `roll-call` is written only while older nodes are running. */
