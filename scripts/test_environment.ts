@@ -1,7 +1,7 @@
 /** Prepares the programs that tests start hundreds of times, so that each start costs less CPU time. */
 import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
-import { mkdtemp, rm } from "node:fs/promises";
+import { cp, mkdtemp, rm } from "node:fs/promises";
 import { delimiter, dirname, join, resolve } from "node:path";
 import { env } from "node:process";
 import { promisify } from "node:util";
@@ -27,6 +27,8 @@ export async function resolvePython(): Promise<void> {
 export async function bundleMarmot(parent: string): Promise<AsyncDisposable> {
   const folder = await mkdtemp(join(resolve(parent), "bundle-"));
   await bundleInChunks(folder);
+  // The dashboard reads its files from the directory of the module that contains it.
+  await cp(new URL("../src/http/page", import.meta.url), join(folder, "page"), { recursive: true });
   env.TEST_BUNDLE = join(folder, "cli.js");
   return { [Symbol.asyncDispose]: () => rm(folder, { recursive: true }) };
 }
