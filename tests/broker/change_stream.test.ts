@@ -1,9 +1,11 @@
 /** Tests publishing to and reading from a JetStream change stream, including gaps and broker outages. */
 import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
 import { createHash } from "node:crypto";
 import process from "node:process";
 import { test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
+import { promisify } from "node:util";
 import { type JetStreamManager, jetstreamManager } from "@nats-io/jetstream";
 import type { ChangeStream, StreamMessage, Subscription } from "../../src/core/change_stream_interface.ts";
 import { BrokerUnreachableError, StreamGapError, SubscriptionLostError } from "../../src/core/errors.ts";
@@ -12,6 +14,7 @@ import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
 import { ensureStreams } from "../../src/nats/stream_setup.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, startNatsServer } from "../harness/nats.ts";
+import { scriptCommand } from "../harness/runtime.ts";
 
 const NAME = "changes-1";
 const SUBJECT = "changes.1";
@@ -348,22 +351,21 @@ test("reports a gap instead of waiting if the stream is too short, deleted or re
 test("bounds memory while 300 MB are published to an idle subscriber, then delivers them in order", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
-  await using publisher = await open(server);
   const count = 3_000;
   const body = new Uint8Array(100_000);
   const subscription = await opened.stream.subscribe(1);
-  await publishAll(publisher.stream, 1, 100, () => body);
+  await publishAll(opened.stream, 1, 100, () => body);
   // Delivery starts with the first take. After that, the server keeps sending even if the subscriber is idle.
   const [first] = await take(subscription, 1);
   assert.equal(first?.sequence, 1);
   const before = process.memoryUsage().rss;
-  await publishAll(publisher.stream, 101, count, () => body);
+  const [runtime, ...args] = scriptCommand("tests/harness/publisher_program.ts");
+  await promisify(execFile)(runtime!, [...args, server.url, SUBJECT, String(count - 100), String(body.length)]);
   await opened.stream.state();
   const received = opened.link.connection.stats().inBytes / MB;
   assert.ok(received < 40, `${received} MB received`);
-  // The limit is generous because it includes the publisher's garbage. It only has to rule out buffering all 300 MB.
   const growthMb = (process.memoryUsage().rss - before) / MB;
-  assert.ok(growthMb < 250, `${growthMb} MB`);
+  assert.ok(growthMb < 100, `${growthMb} MB`);
   let next = 2;
   while (next <= count) {
     for (const message of await take(subscription)) {
