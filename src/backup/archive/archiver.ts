@@ -3,16 +3,16 @@
  * While the store is unreachable, the messages remain in the streams and are archived later.
  */
 import { sleepUnlessAborted } from "../../core/async.ts";
-import { errorMessage } from "../../core/errors.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
-import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { RegistryKey, supportsKeys } from "../../core/registry_client.ts";
 import { type Claim, TaskLease } from "../../core/task_lease.ts";
+import { BackupProblem } from "../snapshot/backup_problem.ts";
+import { type ArchivedStream, markBrokerErrors } from "./archived_stream.ts";
 import { Archive, isDamaged, type SegmentChain } from "./archive.ts";
 import { requestSnapshot } from "../snapshot/scheduler.ts";
 import { hasSnapshot, listManifestNames, type Manifest, readManifests } from "../snapshot/manifest.ts";
@@ -80,8 +80,7 @@ export async function runArchiver(
   if (!supportsKeys(registry) || streams.some(({ read }) => read === undefined)) return;
   const { runtime: { clock }, problems, signal, stopping } = context;
   const sleepSignal = stopping === undefined ? signal : AbortSignal.any([signal, stopping]);
-  const says = "cannot archive changes; they remain in the streams";
-  const problem = problems.condition({ subject: "node", message: says, warnsOnly: true });
+  const problem = new BackupProblem("cannot archive changes; they remain in the streams", context);
   const lease = new TaskLease(registry, KEY, { durationMs: LEASE_DURATION_MS, reentrant: true });
   const holdsLease = async () => {
     const { id, connected, shards } = context.status();
@@ -112,9 +111,7 @@ export async function runArchiver(
     } catch (error) {
       // Reload the state from the store, because another node may have taken over.
       archiver = undefined;
-      if (!signal.aborted && context.status().connected) {
-        problem.raise(errorMessage(error), {}, "backup_failing");
-      }
+      if (!signal.aborted && context.status().connected) problem.fail(error);
       delayMs = SEGMENT_INTERVAL_MS;
     }
     if (stopping?.aborted) return;
@@ -142,14 +139,14 @@ class Archiver {
   /** Segments that no snapshot needs and that have not been removed yet. */
   private unused: SegmentName[] = [];
 
-  private readonly streams: readonly ChangeStream[];
+  private readonly streams: readonly ArchivedStream[];
 
   constructor(
     private readonly store: Store,
     private readonly broker: Pick<Broker, "registry" | "streams">,
     private readonly context: ArchiverContext,
   ) {
-    this.streams = broker.streams;
+    this.streams = broker.streams.map(markBrokerErrors);
     this.cluster = readDatabaseClusterId(context.dbPath) ?? "";
     this.archive = new Archive(store, this.cluster, context.signal);
   }

@@ -1,5 +1,7 @@
 /** Merges the messages of several streams by timestamp, preserving the order within each shard. */
-import type { ChangeStream, StreamMessage } from "../../core/change_stream_interface.ts";
+import type { StreamMessage } from "../../core/change_stream_interface.ts";
+import { BrokerUnreachableError } from "../../core/errors.ts";
+import type { ArchivedStream } from "./archived_stream.ts";
 import type { Positions } from "./segment.ts";
 
 /** The read size for all shards together. Each shard reads at least MIN_READ_BYTES. */
@@ -13,10 +15,10 @@ interface ShardMessage {
 
 /**
  * Yields the messages after `from`, up to and including the sequences in `to`.
- * @throws StreamGapError if a message has been deleted, or Error if a read returns no messages.
+ * @throws StreamGapError if a message has been deleted, or BrokerUnreachableError if a read returns no messages.
  */
 export async function* mergeStreams(
-  streams: readonly ChangeStream[],
+  streams: readonly ArchivedStream[],
   from: Positions,
   to: readonly number[],
 ): AsyncGenerator<ShardMessage> {
@@ -27,7 +29,7 @@ export async function* mergeStreams(
     for (const [shard, stream] of streams.entries()) {
       if (buffers[shard]!.length > 0 || next[shard]! > to[shard]!) continue;
       const messages = await stream.read!({ from: next[shard]!, to: to[shard]!, maxBytes });
-      if (messages.length === 0) throw new Error(`stream ${stream.name} returned no messages`);
+      if (messages.length === 0) throw new BrokerUnreachableError(`stream ${stream.name} returned no messages`);
       buffers[shard] = messages;
       next[shard] = messages.at(-1)!.sequence + 1;
     }

@@ -11,6 +11,7 @@ import type { Store } from "../../core/store_interface.ts";
 import { type Heartbeat, withHeartbeat } from "../../core/heartbeat.ts";
 import { jsonKey, type RegistryKey, supportsKeys } from "../../core/registry_client.ts";
 import { type Claim, TaskLease, TimestampClamp } from "../../core/task_lease.ts";
+import { BackupProblem } from "./backup_problem.ts";
 import { createSnapshot, measureClockLead } from "./create.ts";
 import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
 import type { TableMonitor } from "./table_monitor.ts";
@@ -178,12 +179,8 @@ export class SnapshotScheduler {
 
   /** Returns the callbacks that report the success or failure of each check. */
   protected createReporter(): { onSuccess(): void; onFailure(error: Error): void } {
-    const says = "cannot store snapshot";
-    const problem = this.context.problems.condition({ subject: "node", message: says, warnsOnly: true });
-    return {
-      onSuccess: () => problem.clear(),
-      onFailure: ({ message }) => problem.raise(message, {}, "backup_failing"),
-    };
+    const problem = new BackupProblem("cannot store snapshot", this.context);
+    return { onSuccess: () => problem.clear(), onFailure: (error) => problem.fail(error) };
   }
 
   /** Acquires the lease if a snapshot is due and no other node is taking it. Returns whether it was acquired. */

@@ -1,11 +1,11 @@
 /** Reports changes that the archive does not contain to the store, and tells the scheduler when they need a snapshot. */
 import { sleepUnlessAborted } from "../../core/async.ts";
-import { errorMessage } from "../../core/errors.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
-import type { Condition, Problems } from "../../core/problems.ts";
+import type { Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { isUncapturedHistoryTable } from "../../core/table_filter.ts";
+import { BackupProblem } from "./backup_problem.ts";
 import { listManifestNames, type Manifest, readManifests } from "./manifest.ts";
 import { compareWithSnapshot, diffTables, type TableReport, TableReports } from "./table_reports.ts";
 import { cooperativeReads, TableWatcher } from "./table_watcher.ts";
@@ -18,7 +18,6 @@ const LIST_INTERVAL_MS = 60_000;
 /** A migration is considered finished after this long without a schema change. */
 const QUIET_MS = 2_000;
 const MAX_DEBOUNCE_MS = 30_000;
-const FAILED = "cannot record schema changes in the backup store";
 
 export interface MonitorContext {
   readonly dbPath: string;
@@ -30,6 +29,8 @@ export interface MonitorContext {
 
 export class TableMonitor {
   private readonly watcher: TableWatcher;
+  private readonly updateProblem: BackupProblem;
+  private readonly scanProblem: BackupProblem;
   private queue: Promise<unknown> = Promise.resolve();
   private cluster: string | undefined;
   private serial = 0;
@@ -47,6 +48,8 @@ export class TableMonitor {
   constructor(private readonly store: Store, private readonly context: MonitorContext) {
     const { dbPath, runtime, signal } = context;
     this.watcher = new TableWatcher(dbPath, cooperativeReads(dbPath, runtime, signal));
+    this.updateProblem = new BackupProblem("cannot record schema changes in the backup store", context);
+    this.scanProblem = new BackupProblem("cannot check unreplicated tables for changes", context);
   }
 
   /** Whether this node has changes that the newest snapshot lacks, and how soon they need a snapshot. */
@@ -79,14 +82,14 @@ export class TableMonitor {
 
   /** Reports any schema change or capture gap up to now. A failure is raised as a problem and retried later. */
   async check(): Promise<void> {
-    await (this.queue = this.queue.then(() => this.attempt(FAILED, () => this.update())));
+    await (this.queue = this.queue.then(() => this.attempt(this.updateProblem, () => this.update())));
   }
 
   /** Like check, but also reads uncaptured tables. Returns how long reading took, in milliseconds. */
   async scan(): Promise<number> {
     const { clock } = this.context.runtime;
     const started = clock.now();
-    await this.attempt("cannot check unreplicated tables for changes", () => this.watcher.scanRows());
+    await this.attempt(this.scanProblem, () => this.watcher.scanRows());
     const elapsed = clock.now() - started;
     await this.check();
     return elapsed;
@@ -99,13 +102,12 @@ export class TableMonitor {
     await this.check();
   }
 
-  private async attempt(message: string, action: () => Promise<void>): Promise<void> {
-    const problem: Condition = this.context.problems.condition({ subject: "node", message, warnsOnly: true });
+  private async attempt(problem: BackupProblem, action: () => Promise<void>): Promise<void> {
     try {
       await action();
       problem.clear();
     } catch (error) {
-      if (!this.context.signal.aborted) problem.raise(errorMessage(error), {}, "backup_failing");
+      if (!this.context.signal.aborted) problem.fail(error);
     }
   }
 
