@@ -38,17 +38,14 @@ test("the dashboard works on plain HTTP from another host, and withdraws its ans
   await checkConflictsAndSelection(cluster, browser);
 
   assert.equal(await browser.evaluate("isSecureContext"), false);
-  const dismiss = `${CONFLICTS} .card:last-child .command:last-child`;
-  await browser.click(`${dismiss} button`);
-  await browser.waitForText(`${dismiss} button`, /Copied/);
+  assert.equal(await browser.click(`${CONFLICTS} .card:last-child .command:last-child button`), "Copied");
   const { code, stderr } = await runProgram([...marmotCommand(), ...(await browser.paste()).split(" ").slice(1)]);
   assert.equal(code, 0, stderr);
   await browser.waitForText(CONFLICTS, /^(?!.*onerror).*number of copies/);
 
   await browser.open(`http://127.0.0.1:${port}/?token=${TOKEN}`);
   await browser.waitForText("[data-key=colliding_ids]", /--fix/);
-  await browser.click("[data-key=colliding_ids] button");
-  await browser.waitForText("[data-key=colliding_ids] button", /Copied/);
+  assert.equal(await browser.click("[data-key=colliding_ids] button"), "Copied");
   assert.equal(await browser.paste(), `marmot doctor ${cluster.a.path} --fix`);
   await checkFailures(cluster, browser);
 });

@@ -1,6 +1,6 @@
 /** Drives a headless Chromium through the DevTools protocol. */
 import { waitUntil } from "./cluster.ts";
-import { type Program, startProgram } from "./process.ts";
+import { type Program, startProgram, WAIT_TIMEOUT_MS } from "./process.ts";
 import { type TempFolder, tempFolder } from "./tmp.ts";
 
 /** Resolves to 127.0.0.1 in the browser, which treats it as another machine. No other name resolves. */
@@ -56,11 +56,11 @@ export class Browser implements AsyncDisposable {
     if (errorText) throw new Error(`Cannot open ${url}: ${errorText}`);
   }
 
-  /** Evaluates an expression in the page. */
-  async evaluate<T = unknown>(expression: string): Promise<T> {
+  /** Evaluates an expression in the page, optionally with the permissions of a user's action. */
+  async evaluate<T = unknown>(expression: string, userGesture = false): Promise<T> {
     const { result, exceptionDetails } = await this.send<
       { result: { value: T; description?: string }; exceptionDetails?: object }
-    >("Runtime.evaluate", { expression, returnByValue: true, awaitPromise: true });
+    >("Runtime.evaluate", { expression, userGesture, returnByValue: true, awaitPromise: true });
     if (exceptionDetails !== undefined) throw new Error(`${expression}: ${result.description}`);
     return result.value;
   }
@@ -77,17 +77,20 @@ export class Browser implements AsyncDisposable {
       .catch((cause) => Promise.reject(new Error(`${selector} does not match ${pattern}: ${text}`, { cause })));
   }
 
-  /** Clicks with the mouse, because the clipboard is only open to a user's action. */
-  async click(selector: string): Promise<void> {
-    const point = await this.evaluate<object>(`{
+  /**
+   * Clicks the center of a button as a user's action, which the clipboard requires, and returns the text to which the
+   * button changes. It is a single script, because the page can move the button or restore its text between two.
+   */
+  click(selector: string): Promise<string> {
+    const script = `new Promise((resolve, reject) => {
       const target = document.querySelector(${JSON.stringify(selector)});
       target.scrollIntoView({ block: "center" });
       const { x, y, width, height } = target.getBoundingClientRect();
-      ({ x: x + width / 2, y: y + height / 2 });
-    }`);
-    for (const type of ["mousePressed", "mouseReleased"]) {
-      await this.send("Input.dispatchMouseEvent", { type, ...point, button: "left", clickCount: 1 });
-    }
+      new MutationObserver(() => resolve(target.textContent)).observe(target, { childList: true });
+      setTimeout(() => reject(new Error("The button did not change.")), ${WAIT_TIMEOUT_MS});
+      document.elementFromPoint(x + width / 2, y + height / 2).click();
+    })`;
+    return this.evaluate(script, true);
   }
 
   /** Returns the clipboard's text by pasting it into a temporary field. */
