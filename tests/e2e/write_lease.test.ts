@@ -5,7 +5,6 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
-import { readNodeReports } from "../../src/cluster/node_directory.ts";
 import { renderMetrics } from "../../src/http/metrics.ts";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { listConflicts, restoreConflict } from "../../src/node/admin/conflicts.ts";
@@ -15,7 +14,9 @@ import { waitUntilPublished } from "../../src/state/position.ts";
 import { formatStatus, readStatus } from "../../src/state/status.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { startNatsServer } from "../harness/nats.ts";
+import { waitUntilListed } from "../harness/node_directory.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
+import { createRunningClock } from "../harness/running_clock.ts";
 import { SlowLink } from "../harness/slow_link.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -24,7 +25,7 @@ const SCHEMA = `PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF;
   CREATE TABLE project(id INT PRIMARY KEY, issues INT); INSERT INTO project VALUES (1, 0);
   CREATE TABLE visit(page TEXT)`;
 const NEVER = new AbortController().signal;
-const runtime = systemRuntime(createRecordingLog());
+const runtime = { ...systemRuntime(createRecordingLog()), clock: createRunningClock() };
 
 class Member {
   node!: Node;
@@ -73,6 +74,12 @@ async function startMembers(count: number, options: Partial<NodeOptions> = {}) {
     stack.defer(() => member.node.stop());
     members.push(member);
   }
+  await waitUntilListed(server, count, options.shards);
+  // A node whose database is locked before this point cannot request the lease.
+  await until(
+    "all nodes can publish",
+    () => members.every(({ node }) => node.status().shards[0]?.publisher === "ready"),
+  );
   return Object.assign(stack.move(), { folder, members: members as [Member, Member, ...Member[]] });
 }
 
@@ -302,7 +309,6 @@ test("several shards or an old node make the lease fail with a remedy, and nothi
   const [member] = mixed.members;
   const broker = await member.connect();
   mixed.defer(() => broker.close());
-  await waitUntil("the node has reported", async () => (await readNodeReports(broker.registry)).length > 0);
   const old = { id: "0".repeat(32), name: "old-host:/app.db", version: "0.3.0", features: ["keyless", "merge"] };
   await broker.registry.change!("nodes", (text) => JSON.stringify([...JSON.parse(text ?? "[]"), old]));
   await assert.rejects(run(member), { reason: "unsupported", message: /older version.*old-host.*Upgrade/ });
