@@ -11,6 +11,7 @@ import { SlowLink } from "../harness/slow_link.ts";
 const BYTES_PER_SECOND = 400_000;
 const ROWS = 800;
 const ROW_BYTES = 4_096;
+const CUT_CHECK_INTERVAL_MS = 10;
 const CREATE_TABLE_SQL = "CREATE TABLE t(id TEXT PRIMARY KEY, body BLOB)";
 
 const buildInsertSql = (name: string) =>
@@ -53,14 +54,19 @@ test("a transaction crosses a link that drops out before it is complete, in both
     () => link.bytesFromTarget,
   ]] as const;
   for (const [index, [sender, receiver, countBytes]] of directions.entries()) {
+    // The previous sender may still be reading back its transaction, which must not count for this direction.
+    await cluster.settled();
     const [bytesBefore, connectionsBefore] = [countBytes(), link.connectionCount];
     let bytesAtCut = bytesBefore;
+    // The link runs on this process's timers too, so the transfer cannot outrun this one, as it could a query.
+    const cutter = setInterval(() => {
+      if (countBytes() - bytesAtCut < 0.3 * ROWS * ROW_BYTES) return;
+      bytesAtCut = countBytes();
+      link.cut();
+    }, CUT_CHECK_INTERVAL_MS);
+    using _cutter = { [Symbol.dispose]: () => clearInterval(cutter) };
     await sender.app.script(buildInsertSql(sender.name));
     await waitUntil("the transaction has arrived", async () => {
-      if (countBytes() - bytesAtCut > ROWS * ROW_BYTES / 4) {
-        bytesAtCut = countBytes();
-        link.cut();
-      }
       const count = await receiver.app.value("SELECT count(*) FROM t");
       assert.equal(Number(count) % ROWS, 0, "part of the transaction is visible");
       return Number(count) === (index + 1) * ROWS;
