@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { test } from "node:test";
 import { createProgram } from "../../src/cli/parse.ts";
-import { type Cluster, startCluster, waitForLog } from "../harness/cluster.ts";
+import { type Cluster, startCluster, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { listKeys, listSections, listUndocumented } from "../harness/json_reference.ts";
 import { freePort } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
@@ -42,7 +42,7 @@ test("every command that reports something prints only JSON with --json", async 
   assert.equal((await json("doctor")).errors, 0);
   assert.deepEqual(await json("ids"), { tables: [{ table: "note", kind: "given", next: null }] });
   assert.deepEqual(await json("conflicts", "--dismiss", "all"), { dismissed: 0 });
-  assert.equal((await json("schema")).nodes.length, 2);
+  await waitUntil("both nodes are listed", async () => (await json("schema")).nodes.length === 2);
   assert.deepEqual(await json("schema", "local"), { schema: "local" });
   assert.deepEqual((await json("keyless")).tables, []);
   assert.equal((await json("merge")).merge, "column");

@@ -40,8 +40,10 @@ test("three machines form a cluster with the guide's commands, and converge afte
   await firstNode.waitFor("cluster formed", { timeoutMs: CLUSTER_FORMED_TIMEOUT_MS });
   const [example] = readSession("docs/guides/topologies.md", "Three machines");
   assert.ok(example?.kind === "command");
-  const listed = await second.run(example.command);
-  assert.ok(matchesShown(listed, example.shown), listed);
+  // A replica can be behind for a moment, and a node reports its broker only when it responds to the poll.
+  let listed = "";
+  const matches = async () => matchesShown(listed = await second.run(example.command), example.shown);
+  await waitUntil("the output matches", matches).catch((cause) => Promise.reject(new Error(listed, { cause })));
 
   await first.disconnect();
   write(first, "1: alone");
