@@ -104,7 +104,7 @@ test("moves consumers to the connected broker without losing or repeating a mess
   await eventually(() => client.manager.streams.add({ name: STREAM, subjects: [STREAM], num_replicas: 3 }));
   await using opened = await openStream(local);
   const subscriptions = await Promise.all(
-    Array.from({ length: MOVED_SUBSCRIPTIONS }, () => opened.stream.subscribe(1)),
+    Array.from({ length: MOVED_SUBSCRIPTIONS }, () => eventually(() => opened.stream.subscribe(1))),
   );
   const received = subscriptions.map(async (subscription) => {
     const texts: string[] = [];
@@ -112,7 +112,11 @@ test("moves consumers to the connected broker without losing or repeating a mess
     return texts;
   });
   const published: string[] = [];
-  const publish = (body: string) => opened.stream.publish(new TextEncoder().encode(body), `${published.push(body)}`);
+  const publish = (body: string) => {
+    const id = `${published.push(body)}`;
+    // A publish that fails may or may not have been stored. Repeating it with the same ID stores it exactly once.
+    return eventually(() => opened.stream.publish(new TextEncoder().encode(body), id));
+  };
   const listServers = async () =>
     (await opened.manager.consumers.list(STREAM).next()).map(({ cluster }) => cluster?.leader);
   await eventually(async () => {

@@ -79,10 +79,13 @@ test("restores a stream on the connected broker, and waits until a quorum has it
   try {
     await eventually(async () => assert.ok(await inspector.isComplete(3)));
     const limits = { limitMs: COPY_TIMEOUT_MS, signal: AbortSignal.timeout(COPY_TIMEOUT_MS) };
-    await waitForReplicas(inspector, await copyStreams(from, to, { ...limits, replicas: 3 }), limits);
-    const complete = (await inspector.fetchPositions()).filter(({ sequence }) => sequence === MESSAGES);
+    // Check the positions that ended the wait, because a busy broker may not respond to another request.
+    let positions: Awaited<ReturnType<ClusterInspector["fetchPositions"]>> = [];
+    const fetchPositions = async () => positions = await inspector.fetchPositions();
+    await waitForReplicas({ fetchPositions }, await copyStreams(from, to, { ...limits, replicas: 3 }), limits);
+    const complete = positions.filter(({ sequence }) => sequence === MESSAGES);
     assert.ok(complete.length >= 2 && complete.some(({ broker }) => broker === server.name));
-    const { config, cluster } = await to.manager.streams.info("s");
+    const { config, cluster } = await eventually(() => to.manager.streams.info("s"));
     assert.deepEqual([config.num_replicas, config.placement, cluster?.leader], [3, undefined, server.name]);
   } finally {
     await Promise.all([inspector.close(), from.connection.close(), to.connection.close()]);

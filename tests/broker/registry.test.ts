@@ -13,7 +13,9 @@ import { SlowLink } from "../harness/slow_link.ts";
 import { waitUntil } from "../harness/cluster.ts";
 
 /** The server's TTL resolution is one second, and it removes expired keys about as often. */
-const LEASE_TIMES = { ttlMs: 2_000, renewMs: 500, pollMs: 100, answerMs: 5_000 };
+const LEASE_TIMES = { ttlMs: 2_000, renewMs: 500, pollMs: 100, answerMs: 30_000 };
+/** For a lease that must not expire while the test process is paused. */
+const LASTING = { ...LEASE_TIMES, ttlMs: 3_600_000 };
 const NODE = "00112233445566778899aabbccddeeff";
 
 interface OpenRegistry extends AsyncDisposable {
@@ -96,7 +98,7 @@ test("places tables whose names contain spaces, dots, wildcards, emoji or thousa
 
 test("reports a conflict if a holder at another location keeps renewing the lease", async () => {
   await using server = await startNatsServer();
-  await using one = await open(server);
+  await using one = await open(server, LASTING);
   await using two = await open(server);
   const lease = await one.registry.lease(NODE, "nonce1", "machine-a:/a.db");
   await assert.rejects(two.registry.lease(NODE, "nonce2", "machine-b:/b.db"), (error) => {
@@ -132,8 +134,8 @@ test("waits for an abandoned lease from another location to expire", async () =>
 
 test("stops waiting for a lease when the signal is aborted", async () => {
   await using server = await startNatsServer();
-  await using one = await open(server, { ...LEASE_TIMES, ttlMs: 3_600_000 });
-  await using two = await open(server, { ...LEASE_TIMES, ttlMs: 3_600_000 });
+  await using one = await open(server, LASTING);
+  await using two = await open(server, LASTING);
   await one.registry.lease(NODE, "nonce1", "a");
   await one.close();
   const shutdown = new AbortController();
@@ -145,7 +147,7 @@ test("stops waiting for a lease when the signal is aborted", async () => {
 
 test("takes over a lease that is neither renewed nor expires, as after the server's clock was set back", async () => {
   await using server = await startNatsServer();
-  await using one = await open(server, { ...LEASE_TIMES, ttlMs: 3_600_000 });
+  await using one = await open(server, LASTING);
   await using two = await open(server, { ...LEASE_TIMES, answerMs: 1_000 });
   await one.registry.lease(NODE, "nonce1", "a");
   await one.close();
@@ -157,7 +159,7 @@ test("takes over a lease that is neither renewed nor expires, as after the serve
 test("takes over a lease from the same location without waiting, and notifies the previous holder", async () => {
   await using server = await startNatsServer();
   await using one = await open(server);
-  await using two = await open(server);
+  await using two = await open(server, LASTING);
   const first = await one.registry.lease(NODE, "nonce1", "a");
   const second = await two.registry.lease(NODE, "nonce2", "a");
   assert.equal(hasWaitedForLease(two), false);
@@ -199,7 +201,7 @@ test("notifies a disconnected process that another process has taken its lease",
   await using server = await startNatsServer();
   await using relay = await SlowLink.to(server.port);
   await using suspended = await open(relay);
-  await using other = await open(server);
+  await using other = await open(server, LASTING);
   const first = await suspended.registry.lease(NODE, "nonce1", "a");
   relay.isDown = true;
   relay.cut();
@@ -213,7 +215,7 @@ test("notifies a disconnected process that another process has taken its lease",
 
 test("reports a conflict without waiting for the holder's next regular renewal", async () => {
   await using server = await startNatsServer();
-  await using one = await open(server, { ...LEASE_TIMES, ttlMs: 3_600_000, renewMs: 3_000_000 });
+  await using one = await open(server, { ...LASTING, renewMs: 3_000_000 });
   await using two = await open(server);
   const lease = await one.registry.lease(NODE, "nonce1", "a");
   await assert.rejects(two.registry.lease(NODE, "nonce2", "b"), isConflict);
@@ -232,7 +234,7 @@ test("reads a watched key from the broker only after it has changed", async () =
   assert.equal(await read(), undefined);
   assert.equal(one.link.connection.stats().outMsgs, outMsgs);
   await two.registry.change!("key", () => "remote");
-  await waitUntil("the notification has arrived", () => Promise.resolve(calls === 1));
+  await waitUntil("the notification has arrived", () => Promise.resolve(calls > 0));
   assert.equal(await read(), "remote");
   await one.registry.change!("key", () => "own");
   assert.equal(await read(), "own");

@@ -15,6 +15,7 @@ import { ensureStreams } from "../../src/nats/stream_setup.ts";
 import { systemClock } from "../../src/runtime/system_runtime.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { startNatsServer } from "../harness/nats.ts";
+import { WAIT_TIMEOUT_MS } from "../harness/process.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { SlowLink } from "../harness/slow_link.ts";
 
@@ -28,8 +29,10 @@ async function connectThroughRelay() {
   const relay = stack.use(await SlowLink.to(server.port));
   const log = createRecordingLog();
   const link = stack.adopt(await connectNats({ urls: [relay.url] }, log), (link) => link.close());
-  const manager = await jetstreamManager(link.connection, { checkAPI: false, timeout: 1_000 });
-  await ensureStreams(manager, [PLAN], false, log);
+  const openManager = (timeout: number) => jetstreamManager(link.connection, { checkAPI: false, timeout });
+  // Creating a stream waits for the disk.
+  await ensureStreams(await openManager(WAIT_TIMEOUT_MS), [PLAN], false, log);
+  const manager = await openManager(1_000);
   const stream = new JetStreamChangeStream(link, manager, PLAN.name, PLAN.subject, () => Promise.resolve());
   return Object.assign(stack.move(), { relay, log, link, stream });
 }
