@@ -142,6 +142,11 @@ async function verifyTables({ samples, a, b, http }: Pair): Promise<void> {
   b.exec(`BEGIN IMMEDIATE; UPDATE note SET body = 'diverged' WHERE id = 'first';
     DELETE FROM __marmot__note_change_log WHERE op > 0; COMMIT`);
   samples.add("cli/verify", await b.json(["verify"], 1));
+  // The command exits before the node has stored the result.
+  await b.until(
+    "the difference is stored",
+    () => b.readJson<{ last?: { differences: number } }>("verify.json")?.last?.differences === 1,
+  );
   recorders.recordDataDirectory(samples, b);
   const { id } = a.readJson<{ id: string }>("status.json")!;
   samples.add("cli/verify --repair", await b.json(["verify", "--repair", "--from", id, "--table", "note"]));
