@@ -23,7 +23,7 @@ const DIRECT_POLL_FEATURE = "direct-poll";
 const ACCOMPANYING_SUFFIX = "-direct";
 /** A poll ends when no further node has responded for this long, plus twice the time of a request to the broker. */
 export const RESPONSE_TIMEOUT_MS = 3_000;
-const ROLL_CALL_CHECK_INTERVAL_MS = 100;
+const CHECK_INTERVAL_MS = 100;
 const DIGEST_DIGITS = 16;
 
 interface RespondingNode extends ReportSource {
@@ -243,8 +243,11 @@ class Poll {
       if (this.needsRollCall || !supportsDirectPolls(registry)) await this.readRollCall();
       const remainingMs = this.lastProgressAt + timeoutMs - clock.now();
       if (this.listAwaited().length === 0 || remainingMs <= 0) return;
-      if (this.needsRollCall) await clock.sleep(ROLL_CALL_CHECK_INTERVAL_MS, signal);
-      else await sleepUntilWoken(woken, (stop) => clock.sleep(remainingMs, AbortSignal.any([stop, signal])));
+      const dueAt = clock.now() + CHECK_INTERVAL_MS;
+      if (this.needsRollCall) await clock.sleep(CHECK_INTERVAL_MS, signal);
+      else await sleepUntilWoken(woken, (stop) => clock.sleep(CHECK_INTERVAL_MS, AbortSignal.any([stop, signal])));
+      // Responses stay unread while this process is blocked, so that time does not count.
+      this.lastProgressAt = Math.min(clock.now(), this.lastProgressAt + Math.max(0, clock.now() - dueAt));
     }
   }
 

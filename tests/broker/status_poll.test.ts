@@ -1,12 +1,13 @@
 /** Tests status polls on a real broker, with distant nodes and with nodes that only have the roll call. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { type ListedNode, readNodeReports, removeFromDirectory } from "../../src/cluster/node_directory.ts";
+import { type ListedNode, listNodes, readNodeReports, removeFromDirectory } from "../../src/cluster/node_directory.ts";
 import type { Broker, Registry } from "../../src/core/broker_interface.ts";
+import type { Clock } from "../../src/core/runtime_interface.ts";
 import { connectNats } from "../../src/nats/connection.ts";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { type Node, startNode } from "../../src/node/node.ts";
-import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { systemClock, systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
@@ -47,7 +48,15 @@ async function startCluster(count: number, oldCount = 0) {
   await observer.flush();
   const countWrites = (key: string) => observer.flush().then(() => writes.filter((other) => other === key).length);
   const { registry } = broker;
-  return { nodes, relay, registry, countWrites, waitUntilListed, [Symbol.asyncDispose]: () => stack.disposeAsync() };
+  return {
+    nodes,
+    relay,
+    broker,
+    registry,
+    countWrites,
+    waitUntilListed,
+    [Symbol.asyncDispose]: () => stack.disposeAsync(),
+  };
 }
 
 function listStates(nodes: readonly ListedNode[]): string[] {
@@ -62,6 +71,16 @@ test("distant nodes respond to a poll at once, with one write each", async () =>
   assert.deepEqual(listStates(await nodes[0]!.nodes()), nodes.map(() => "runs"));
   assert.equal(await countWrites("report") - before, nodes.length);
   assert.deepEqual([await countWrites("nodes"), await countWrites("roll-call")], [0, 0]);
+
+  // A pause of the polling process does not count against the nodes.
+  let pausedMs = 0;
+  const clock: Clock = {
+    now: () => systemClock.now() + pausedMs,
+    sleep: (ms, signal) => pausedMs > 0 ? systemClock.sleep(ms, signal) : Promise.resolve(void (pausedMs = 60_000)),
+  };
+  const runtime = { ...systemRuntime(createRecordingLog()), clock };
+  const listed = await listNodes(cluster.broker, runtime, new AbortController().signal);
+  assert.deepEqual(listStates(listed), nodes.map(() => "runs"));
   relay.roundTripMs = 0;
 });
 

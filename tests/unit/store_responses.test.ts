@@ -117,6 +117,20 @@ test("lets a steady download and a large upload take longer than the timeout", a
   assert.deepEqual([new TextDecoder().decode(download.body), upload.response.status], ["a".repeat(parts), 200]);
 });
 
+test("does not time out because the process was paused", async () => {
+  const timeoutMs = 1_000;
+  using server = await serve(async (response) => {
+    for (const part of ["a", "b"]) {
+      await sleep(50);
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, timeoutMs);
+      response.write(await sleep(50, part));
+    }
+    response.end();
+  });
+  const { body } = await fetchUnlessStalled(server.endpoint, {}, SIGNAL, timeoutMs);
+  assert.equal(new TextDecoder().decode(body), "ab");
+});
+
 /** Sends an upload that no socket buffer can hold. Time that is granted for unobserved progress is set by `rate`. */
 async function uploadTo(receive: (socket: Socket, size: number) => void, timeoutMs: number, rate?: number) {
   const body = new Uint8Array(32_000_000);

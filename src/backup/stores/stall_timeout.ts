@@ -7,6 +7,7 @@ import { systemClock } from "../../runtime/system_runtime.ts";
 import { concatBytes } from "../../wire/bytes.ts";
 
 export const STALL_TIMEOUT_MS = 90_000;
+/** Silence is counted in samples, so that a blocked or suspended process does not blame the store. */
 const SAMPLES_PER_TIMEOUT = 10;
 /**
  * A proxy may buffer an entire upload, and not every system shows its send queues. Where progress cannot be observed,
@@ -21,21 +22,23 @@ let bytesInFlight = 0;
 /** Aborts its signal unless `restart` is called regularly. */
 export class StallTimer implements Disposable {
   private readonly stalled = new AbortController();
-  private timer: ReturnType<typeof setTimeout> | undefined;
+  private readonly timer: ReturnType<typeof setInterval>;
+  private silentSamples = 0;
   readonly signal: AbortSignal = this.stalled.signal;
 
-  constructor(private readonly timeoutMs: number = STALL_TIMEOUT_MS) {
-    this.restart();
+  constructor(timeoutMs: number = STALL_TIMEOUT_MS) {
+    this.timer = setInterval(() => {
+      if (++this.silentSamples > SAMPLES_PER_TIMEOUT) this.stalled.abort(stallError(timeoutMs));
+    }, timeoutMs / SAMPLES_PER_TIMEOUT);
   }
 
   /** Records progress. */
   restart(): void {
-    clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.stalled.abort(stallError(this.timeoutMs)), this.timeoutMs);
+    this.silentSamples = 0;
   }
 
   [Symbol.dispose](): void {
-    clearTimeout(this.timer);
+    clearInterval(this.timer);
   }
 }
 
@@ -88,7 +91,7 @@ async function watchRequest(
   answered: AbortSignal,
 ): Promise<void> {
   let previous = new Map<string, number>();
-  let progressAt = systemClock.now();
+  let silentSamples = 0;
   let unobservedBytes = bytesInFlight;
   while (await sleepUnlessAborted(systemClock, timeoutMs / SAMPLES_PER_TIMEOUT, answered)) {
     const queues = await readSendQueues(listPorts(url));
@@ -96,9 +99,9 @@ async function watchRequest(
     const busy = [...queues.keys()].filter((socket) => previous.has(socket));
     const isMoving = busy.some((socket) => queues.get(socket) !== previous.get(socket));
     previous = queues;
-    if (isMoving) progressAt = systemClock.now();
+    silentSamples = isMoving ? 0 : silentSamples + 1;
     unobservedBytes = Math.max(unobservedBytes, bytesInFlight);
-    const silentMs = systemClock.now() - progressAt;
+    const silentMs = silentSamples * timeoutMs / SAMPLES_PER_TIMEOUT;
     const limitMs = timeoutMs + (busy.length > 0 ? 0 : unobservedBytes / unobservedBytesPerMs);
     if (silentMs >= limitMs && !answered.aborted) throw stallError(silentMs);
   }
