@@ -4,6 +4,7 @@ import { copyFileSync, readdirSync } from "node:fs";
 import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { test, type TestContext } from "node:test";
+import { waitUntil } from "../harness/cluster.ts";
 import { blocksOf, readDocument } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
 import type { Program } from "../harness/process.ts";
@@ -77,7 +78,10 @@ test("the tutorial's site loses no confirmed write when a node is killed, and is
     assert.equal(await machine.run(...page.next()), page.output());
   }
   await using first = await startSite(machine, page.next());
-  for (const line of page.output().split("\n")) assert.ok(mask(first.output).includes(mask(line)), line);
+  // Marmot and the site write to different pipes, whose output can arrive in any order.
+  for (const line of page.output().split("\n")) {
+    await waitUntil(`the log has "${line}"`, () => Promise.resolve(mask(first.output).includes(mask(line))));
+  }
   const [, pid = ""] = await first.waitFor(/ capturing .* pid=(\d+)$/m);
   await machine.run(...page.next());
   await using second = await startSite(machine, page.next());
