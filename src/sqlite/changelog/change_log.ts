@@ -90,6 +90,8 @@ export class ChangeLog {
   private readonly countRange: Statement;
   private readonly selectWithdrawn: Statement;
   private readonly markWithdrawn: Statement;
+  /** The statements that name particular columns, by their SQL. */
+  private readonly columnStatements = new Map<string, Statement>();
   private readonly classifier: UpdateClassifier;
   /** Entries up to this sequence number were logged before the table had all of its current columns. */
   private readonly lastBackfilledSeq: number;
@@ -209,15 +211,20 @@ export class ChangeLog {
   hasValue(seq: number, column: number, sql: string): boolean {
     const value = id(valueColumn(this.shape.columns[column]!));
     const query = `SELECT 1 FROM ${id(logName(this.shape.table))} WHERE seq = ? AND ${value} IS (${sql})`;
-    return this.db.prepare(query).get(BigInt(seq)) !== undefined;
+    return this.prepareOnce(query).get(BigInt(seq)) !== undefined;
   }
 
   /** Makes an unpublished patch leave columns alone, by copying their values to its before-image. */
   removeFromPatch(seq: number, columns: readonly number[]): void {
     const log = id(logName(this.shape.table));
     const names = columns.map((column) => id(valueColumn(this.shape.columns[column]!))).join(", ");
-    this.db.prepare(`UPDATE ${log} SET (${names}) = (SELECT ${names} FROM ${log} WHERE seq = ?1) WHERE seq = ?1 - 1`)
+    this.prepareOnce(`UPDATE ${log} SET (${names}) = (SELECT ${names} FROM ${log} WHERE seq = ?1) WHERE seq = ?1 - 1`)
       .run(BigInt(seq));
+  }
+
+  private prepareOnce(sql: string): Statement {
+    if (!this.columnStatements.has(sql)) this.columnStatements.set(sql, this.db.prepare(sql));
+    return this.columnStatements.get(sql)!;
   }
 
   /** Returns the withdrawn entries between the lowest and the highest of `seqs`. */
