@@ -65,6 +65,8 @@ const REGRESSIONS: readonly [seed: number, defect: string, coveredBy: string][] 
   [838196313, "the correction of a late update overrode a cluster restore", "unit/cluster_restore"],
   [840314249, "a --max patch for a late row overrode a cluster restore", "property/simulation"],
   [841601223, "simulation bug: a clone's surviving update counted as lost", "property/simulation"],
+  [869942748, "a whole row without a new column superseded its repair", "unit/capture_gaps_three_nodes"],
+  [869943328, "simulation bug: verification while a node reopened its file", "property/simulation"],
 ];
 
 /** Histories are identical on both runtimes, so the slower Deno runs only every fifth seed. */

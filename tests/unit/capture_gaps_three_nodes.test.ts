@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
 import { readGaps } from "../../src/sqlite/metadata/capture_gaps.ts";
+import type { MergePolicy } from "../../src/sqlite/metadata/merge_policy.ts";
 import { decodeMessage } from "../../src/wire/message_codec.ts";
 import { settle } from "../harness/core_node.ts";
 import { CoreMember, corePair } from "../harness/core_pair.ts";
@@ -13,10 +14,11 @@ const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 const REBUILD = "BEGIN; CREATE TABLE new_t(id INTEGER PRIMARY KEY, v); INSERT INTO new_t SELECT * FROM t; " +
   "DROP TABLE t; ALTER TABLE new_t RENAME TO t; COMMIT;";
 
-async function startThreeNodes(schema = SCHEMA) {
+async function startThreeNodes(schema = SCHEMA, mergePolicy?: MergePolicy) {
   const folder = await tempFolder();
   let [count, time] = [0, 0];
-  const options = { hex: (digits: number) => (++count).toString(16).padStart(digits, "0"), now: () => time += 50 };
+  const hex = (digits: number) => (++count).toString(16).padStart(digits, "0");
+  const options = { hex, now: () => time += 50, mergePolicy };
   const pair = await corePair(schema, options);
   const { stream } = pair;
   const createMember = (path = folder.file("c.db"), memberSchema = schema) =>
@@ -179,4 +181,27 @@ test("distinguishes digest requests for a renamed table and for a new table that
   const rows = [["unseen", "unseen, too"]];
   const read = (member: CoreMember) => member.rows("SELECT v, w FROM n, t");
   assert.deepEqual([a, b, c].map(read), [rows, rows, rows]);
+});
+
+test("a new column's uncaptured values reach all nodes when a node without it replaces the rows during the repair", async () => {
+  await using nodes = await startThreeNodes(SCHEMA, { mode: "column", tables: [] });
+  const { a, b, c, hear: receiveAndApply, go: runRounds, asked: runUntilRequests } = nodes;
+  a.run("INSERT INTO t VALUES (1, 'one'), (2, 'two'), (3, 'three')");
+  await runRounds([a, b, c], 3);
+  a.run(`BEGIN; CREATE TABLE new_t(id INTEGER PRIMARY KEY, v, note DEFAULT 'none');
+    INSERT INTO new_t(id, v) SELECT * FROM t; DROP TABLE t; ALTER TABLE new_t RENAME TO t; COMMIT;
+    UPDATE t SET note = 'unseen' WHERE id = 1; UPDATE t SET note = NULL WHERE id = 2`);
+  await runUntilRequests(a, 1);
+  b.run("REPLACE INTO t VALUES (1, 'of b'), (2, 'of b'), (3, 'of b')");
+  b.node.publish(0);
+  nodes.stream.flush();
+  receiveAndApply(a);
+  // This edit is concurrent with whatever node a now publishes.
+  b.run("UPDATE t SET v = 'edited' WHERE id = 1");
+  b.node.publish(0);
+  for (const { app } of [b, c]) app.exec("ALTER TABLE t ADD COLUMN note DEFAULT 'none'");
+  await runRounds([c, b, a], 20);
+  assert.deepEqual(readGaps(a.node.db), []);
+  const rows = [[1, "edited", "unseen"], [2, "of b", null], [3, "of b", "none"]];
+  assert.deepEqual([a, b, c].map((member) => member.rows("SELECT * FROM t")), [rows, rows, rows]);
 });

@@ -276,7 +276,9 @@ export class Applier {
       tx.acknowledge(log, seqs, delivery);
     }
     for (const item of items) {
-      if ("changes" in item) repairs.trackChanges(shard, message.origin, sequence, item.changes, mapping);
+      if (!("changes" in item)) continue;
+      if (message.origin !== this.options.nodeId) repairs.keepUncapturedColumns(shard, item.changes, mapping, tx);
+      repairs.trackChanges(shard, message.origin, sequence, item.changes, mapping);
     }
     for (const item of items) {
       switch (item.kind) {

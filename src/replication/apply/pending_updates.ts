@@ -10,6 +10,7 @@ import { EntryWriter } from "../../sqlite/changelog/entry_writer.ts";
 import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
 import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
+import { exactColumns, readExact } from "../../sqlite/driver/values.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
@@ -87,6 +88,27 @@ export class PendingUpdates {
         for (const column of unsent.filter((column) => !isIdenticalValue(before[column]!, values[column]!))) {
           this.addToPatch(local, local.writer.extractKey(values), column, before[column]!);
         }
+      }
+    }
+  }
+
+  /**
+   * Logs a patch for each row's values in the columns that a change lacks, unless they are the defaults. A patch cannot
+   * set a UNIQUE value, and a whole row would undo concurrent updates, so such columns are left to verification.
+   */
+  publishOtherColumns(local: LocalTable, { carried }: ColumnMapping, keys: readonly Key[]): void {
+    const { table, writer, log: { shape: { merge } } } = local;
+    if (!this.publishes || merge === undefined || keys.length === 0) return;
+    const columns = [...table.columns.keys()].filter((column) =>
+      !carried.columns.includes(column) && !merge.whole.includes(fold(table.columns[column]!))
+    );
+    if (columns.length === 0) return;
+    const select = this.db.prepare(`SELECT ${exactColumns(columns.map((column) => `(${table.defaults[column]})`))}`);
+    const defaults = readExact(select.get()!, 0, columns.length, this.installed.schema.encoding);
+    for (const key of keys) {
+      const row = writer.read(key);
+      for (const [i, column] of row === undefined ? [] : columns.entries()) {
+        if (!isIdenticalValue(row![column]!, defaults[i]!)) this.addToPatch(local, key, column, defaults[i]!);
       }
     }
   }

@@ -22,7 +22,7 @@ import { serializeKey } from "../../wire/row_key.ts";
 import type { ConflictRecorder } from "./conflict_recorder.ts";
 import type { RepairRangeItem, RepairRequestItem } from "./control_messages.ts";
 import type { ChangeSource } from "./precedence.ts";
-import type { TableMapping } from "./table_mapping.ts";
+import { extractKey, type TableMapping } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
 
 /** A request expires after this many messages. Its later ranges are ignored, and the requester starts over. */
@@ -86,6 +86,26 @@ export class RepairMessageHandler {
         else if (change.patch !== undefined) this.trackPatch(request, rowChange.row, changes.columns, change);
       }
     }
+  }
+
+  /**
+   * Handles another node's whole rows that lack some local columns, while this node repairs a gap in their table. They
+   * supersede the range, but leave the uncaptured values of those columns in place, which must then be published.
+   * Call this before the changes are tracked.
+   */
+  keepUncapturedColumns(shard: number, changes: TableChanges, mapping: TableMapping, tx: ApplyTransaction): void {
+    if (!this.hasOpenRequest(shard)) return;
+    const target = mapping.resolve(changes);
+    if (target.kind !== "write" || target.mapping.translator !== undefined) return;
+    const { table } = target.local;
+    const request = this.requests.listForTable(shard, fold(table.name)).find(({ origin, id }) =>
+      origin === this.nodeId && !id.startsWith(NO_GAP_REQUEST_PREFIX)
+    );
+    if (request === undefined || target.mapping.carried.columns.length === table.columns.length) return;
+    const keys = changes.changes.filter((change) => change.op !== OP_DELETE && replacesRow(change))
+      .map((change) => extractKey(change, target.mapping))
+      .filter((key) => !this.requests.hasRowChanged(request, serializeKey(key, table.collations)));
+    tx.updates.publishOtherColumns(target.local, target.mapping, keys);
   }
 
   private trackPatch(request: OpenRepairRequest, row: string, columns: readonly string[], change: Change): void {

@@ -21,7 +21,8 @@ function startVerification(world: World, node: SimulatedNode, from?: string): Pr
   const running = world.nodes.flatMap(({ alive }) => alive?.started ? [alive.running] : []);
   const engine = node.alive?.running["active"]?.replication.engine;
   if (!node.alive?.started || engine === undefined || engine.publishers.length === 0) return undefined;
-  if (verifying.has(engine)) return undefined;
+  // While the node reopens its file, the active session's connection is already closed.
+  if (verifying.has(engine) || node.alive.running["opened"] !== node.alive.running["active"]) return undefined;
   verifying.add(engine);
   const members = running.map(({ id }) => id);
   const run = engine.createVerification({ members, from, rest: 0 }).run(new AbortController().signal);
