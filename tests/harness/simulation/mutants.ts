@@ -88,6 +88,7 @@ const TEST_BY_NAME: Readonly<Record<string, string>> = {
   "patch supersedes a repair range": "unit/column_merge",
   "repair range overwrites a patch": "unit/column_merge",
   "new column missing from a patch": "unit/column_merge",
+  "uncaptured column kept locally": "unit/capture_gaps_three_nodes",
 };
 
 export const MUTANTS: readonly Mutant[] = [

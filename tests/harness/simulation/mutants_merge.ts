@@ -97,6 +97,13 @@ export const MERGE_MIGRATIONS: readonly Mutant[] = [
     "range;",
   ),
   mutant(
+    "uncaptured column kept locally",
+    "a gap's values are published in the columns that a superseding row lacks",
+    "replication/apply/repair_messages",
+    "tx.updates.publishOtherColumns(target.local, target.mapping, keys);",
+    "",
+  ),
+  mutant(
     "new column missing from a patch",
     "a patch includes a new column that the application wrote before the triggers knew it",
     "sqlite/changelog/log_migration",
