@@ -43,7 +43,7 @@ const ADVICE = {
     title: (count) => `${formatCount(count, "row")} not the same on all nodes`,
     consequence:
       "The application sees different data on each node, and updates do not reach a node that lacks the row. " +
-      "The table was excluded for a time, a write bypassed the triggers, or a disk is damaged.",
+      "The table was excluded for a time or renamed during writes, a write bypassed the triggers, or a disk is damaged.",
     remedy: (command) =>
       "Copy the rows to keep to one node, and make the others match it with --repair --from NODE. To list the rows, " +
       `and to confirm the repair: ${command("verify")}`,
@@ -93,10 +93,11 @@ const ADVICE = {
   },
   uncompared_tables: {
     severity: "warning",
-    title: (count) => `${tables(count)} formerly excluded and not yet compared with all nodes`,
-    consequence: "Rows that were written during the exclusion exist only on the node that wrote them.",
+    title: (count) => `${tables(count)} formerly excluded or renamed, and not yet compared with all nodes`,
+    consequence: "Rows that were written during the exclusion or the migration may differ between nodes.",
     remedy: (command) =>
-      `Start all nodes without the exclusion. Marmot then compares the tables. To do so now: ${command("verify")}`,
+      "Start all nodes without the exclusion, or finish the migration on all of them. Marmot then compares the " +
+      `tables. To do so now: ${command("verify")}`,
   },
   contended_unique: {
     severity: "warning",

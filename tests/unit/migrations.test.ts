@@ -287,3 +287,17 @@ test("a displaced row that is rewritten by a node without one of its columns get
   b.node.install();
   await pair.converged("t");
 });
+
+test("a renamed table is marked for comparison only on a node that had parked changes under the new name", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'first')");
+  const { a, b } = pair;
+  await pair.converged("t");
+  a.run("ALTER TABLE t RENAME TO u");
+  await pair.converged();
+  a.run("UPDATE u SET v = 'of a'");
+  await pair.converged();
+  b.run("ALTER TABLE t RENAME TO u");
+  await pair.converged("u");
+  const marked = [a, b].map(({ node }) => node.engine.installed.inclusions.map(({ table }) => table));
+  assert.deepEqual(marked, [[], ["u"]]);
+});

@@ -30,7 +30,7 @@ import {
   ROW_FORMAT_VERSION,
   writeMetadata,
 } from "../catalog/internal_tables.ts";
-import { renameParkedTables } from "../metadata/parked_changes.ts";
+import { readParkedOrigins, renameParkedTables } from "../metadata/parked_changes.ts";
 import { fold, id } from "../driver/quote.ts";
 import { recordRenames } from "../ddl/stable_ids.ts";
 import type { MigrationPlan } from "../ddl/migration_planner.ts";
@@ -341,6 +341,10 @@ class Installation {
       return !isNameInUse && this.logs.has(oldName);
     });
     this.logs.rename(renamed.map(({ oldName, newName }) => [oldName, newName]));
+    // Changes under the old name were applied ahead of those that are parked under the new name.
+    for (const { newName } of renamed) {
+      if (readParkedOrigins(this.db, newName).origins.length > 0) recordInclusion(this.db, newName);
+    }
     renameParkedTables(this.db, renamed.map(({ oldName, newName }) => [oldName, newName]));
     renameRepairState(this.db, renamed.map(({ oldName, newName }) => [oldName, newName]));
     const homes = renamed.map(({ oldName, newName }) => this.names.getHomeNameAfterRename(oldName, newName));

@@ -1,6 +1,6 @@
 /**
- * Remembers the tables that began to replicate after they were excluded. Their rows may differ between nodes, and only
- * the operator knows which are current.
+ * Remembers the tables that began to replicate after they were excluded, or under a name that had parked changes. Their
+ * rows may differ between nodes, and only the operator knows which are current.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
