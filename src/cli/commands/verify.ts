@@ -55,7 +55,7 @@ export async function verify(
     try {
       const report = await waitForReport(context, broker, place, request);
       const exitCode = report.isEqual ? EXIT.ok : EXIT.failure;
-      return { text: formatReport(report, context.dbPath), json: report, exitCode };
+      return { text: formatReport(report, context.dbPath, table), json: report, exitCode };
     } finally {
       await requestVerify(broker.registry, undefined);
     }
@@ -101,8 +101,9 @@ async function waitForReport(
 /**
  * Formats the report as text.
  * @param dbPath The database path to use in suggested commands.
+ * @param onlyTable The value of --table. The suggested repair keeps it, or it would change rows that were not listed.
  */
-function formatReport(report: VerifyReport, dbPath: string): string {
+export function formatReport(report: VerifyReport, dbPath: string, onlyTable: string | undefined): string {
   const { nodes, silent, differing, differences, rows, tables, unfinished, published, skipped, settled } = report;
   const names = new Map(nodes.map(({ id, name }) => [id, name]));
   const getNodeName = (id: string) => names.get(id) ?? id;
@@ -134,7 +135,8 @@ function formatReport(report: VerifyReport, dbPath: string): string {
   const compared = `${formatCount(rows, "row")} of ${formatCount(tables, "table")} on ${
     formatCount(respondingCount, "node")
   }`;
-  const found = differences === 0 ? "no difference" : `${formatCount(differences, "row")} differ`;
+  const verb = differences === 1 ? "differs" : "differ";
+  const found = differences === 0 ? "no difference" : `${formatCount(differences, "row")} ${verb}`;
   lines.push(
     respondingCount < 2 ? "Nothing was compared: no other node responded." : `Compared ${compared}: ${found}.`,
   );
@@ -142,9 +144,11 @@ function formatReport(report: VerifyReport, dbPath: string): string {
     lines.push(`Not compared: ${formatCount(notCompared.length, "table")}, listed above.`);
   }
   if (differences > 0) {
+    const scope = onlyTable === undefined ? "" : ` --table ${quoteShellWord(onlyTable)}`;
     lines.push(
-      "Marmot cannot determine which node is correct. To copy one node's rows to all nodes, run: " +
-        `marmot verify --db-path ${quoteShellWord(dbPath)} --repair --from NODE`,
+      "Marmot cannot determine which node is correct. To copy one node's rows to all nodes and delete those that it " +
+        "lacks, run: " +
+        `marmot verify --db-path ${quoteShellWord(dbPath)}${scope} --repair --from NODE`,
     );
   }
   return joinLines([...lines, ...formatOrphans(report, dbPath)]);
