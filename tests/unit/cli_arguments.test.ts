@@ -125,6 +125,7 @@ test("rejects an unknown flag or command and suggests the closest match", () => 
     [["statsu", "--db-path", "x"], /"statsu": it is neither a command nor a flag\. Did you mean status\?$/],
     [["join", "x"], /Start the new node with --join, as in `marmot app\.db --join INVITATION`/],
     [["my.db", "join", "x"], /Start the new node with --join/],
+    [["my.db", "marmot-invitation-eyJhIj"], /^Cannot use an invitation without --join\. [^-]*--join INVITATION`\.$/],
     [["mydb"], /To name a database, use --db-path mydb\.$/],
     [["my.db", "other.db"], /"other\.db": it is neither a command nor a flag/],
     [["--json"], /belongs to another command/],

@@ -65,6 +65,9 @@ export function unexpectedArgumentError(given: string, commands: readonly string
         "`marmot invite` prints the invitation.",
     );
   }
+  if (given.startsWith("marmot-invitation-eyJ")) {
+    return usageError("Cannot use an invitation without --join. Pass it as in `marmot app.db --join INVITATION`.");
+  }
   const word = redactValue(given);
   const hint = didYouMean(word, commands) || ` To name a database, use --db-path ${quoteShellWord(word)}.`;
   return usageError(`Cannot parse ${JSON.stringify(word)}: it is neither a command nor a flag.${hint}`);
