@@ -83,8 +83,8 @@ function checkConnection({ report }: Facts): Concern[] {
       ...reasons.map(({ reason }) => reason),
       ...pending > 0 ? [`${formatCount(pending, "change")} pending`] : [],
     ],
-    advice: "New writes stay on this machine, and those that need the write lease fail. This passes if the brokers " +
-      "are forming a cluster or electing a leader. Otherwise, start them or repair the network. If most are lost for " +
+    advice: "New writes stay on this machine, and those that need the write lease fail. If the brokers are forming " +
+      "a cluster or electing a leader, wait. Otherwise, start them or repair the network. If a majority is lost for " +
       'good, see "Choose a topology" in the manual.',
     command: formatCommand("status", report.db),
   }];
@@ -130,7 +130,8 @@ function checkThisNode({ report, notReady, pendingSeconds }: Facts, isOffline: b
       affects: BOTH,
       title: `This node has not yet sent ${formatCount(countPending(report), "change")}`,
       action: "Keep this node running",
-      advice: "They exist only on this machine. This is normal after a large write or an outage. To follow them, run:",
+      advice:
+        "They exist only on this machine. This is normal after a large write or an outage. To see the progress, run:",
       command,
     });
   }
@@ -212,7 +213,7 @@ function checkTopology({ report, nodes, quorum }: Facts): Concern[] {
     concern(
       title,
       "Add a machine",
-      "Replication survives the loss of one machine out of three. Join each with an invitation from a broker's node:",
+      "Surviving the loss of a machine takes three. To invite another, run this on the node that has the broker:",
       formatCommand("invite", report.db),
     );
   const servers = brokers.filter(({ state }) => state === "current").map(({ server }) => server);
@@ -224,7 +225,7 @@ function checkTopology({ report, nodes, quorum }: Facts): Concern[] {
     }
     const title = `Replication depends on the broker on ${embedded[0]!.label}`;
     if (nodes.length < 3) return invite(title);
-    const advice = "Three brokers form on nodes that joined by invitation and can reach each other. If they do not:";
+    const advice = "Three brokers form on nodes that joined by invitation and can reach each other. Otherwise, run:";
     return concern(title, "Grow to three brokers", advice, formatCommand("cluster grow", report.db));
   }
   const [crowded] = [...Map.groupBy(embedded, hostOf)].sort(([, a], [, b]) => b.length - a.length);
