@@ -4,13 +4,12 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
-import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
+import { evaluateDefaults, RowFinder } from "../../sqlite/catalog/table_reader.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { EntryWriter } from "../../sqlite/changelog/entry_writer.ts";
 import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
 import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { exactColumns, readExact } from "../../sqlite/driver/values.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
@@ -103,8 +102,7 @@ export class PendingUpdates {
       !carried.columns.includes(column) && !merge.whole.includes(fold(table.columns[column]!))
     );
     if (columns.length === 0) return;
-    const select = this.db.prepare(`SELECT ${exactColumns(columns.map((column) => `(${table.defaults[column]})`))}`);
-    const defaults = readExact(select.get()!, 0, columns.length, this.installed.schema.encoding);
+    const defaults = evaluateDefaults(this.db, table, columns, this.installed.schema.encoding);
     for (const key of keys) {
       const row = writer.read(key);
       for (const [i, column] of row === undefined ? [] : columns.entries()) {

@@ -211,3 +211,14 @@ export class RowFinder {
     return row === undefined ? undefined : readExact(row, 0, columns.length, this.encoding);
   }
 }
+
+/** Returns the values that a new row would get in the listed columns. */
+export function evaluateDefaults(
+  db: Database,
+  { defaults }: Table,
+  columns: readonly number[],
+  encoding: TextEncoding,
+): SqlValue[] {
+  const row = db.prepare(`SELECT ${exactColumns(columns.map((column) => `(${defaults[column]})`))}`).get()!;
+  return readExact(row, 0, columns.length, encoding);
+}
