@@ -116,7 +116,11 @@ export type UnknownOutcomeReason =
 /** The work has run but was not confirmed. Each of its transactions ends up on every node or in the conflict log. */
 export class OutcomeUnknownError extends MarmotError {
   override name = "OutcomeUnknownError";
-  constructor(readonly reason: UnknownOutcomeReason, cause: string) {
-    super(`Cannot confirm the writes: ${cause}. Check whether they took effect before repeating them.`, EXIT.failure);
+  constructor(
+    readonly reason: UnknownOutcomeReason,
+    cause: string,
+    remedy: string = "Check whether they took effect before repeating them",
+  ) {
+    super(`Cannot confirm the writes: ${cause}. ${remedy}.`, EXIT.failure);
   }
 }

@@ -3,6 +3,7 @@ import { formatCommand, formatCount } from "../core/format.ts";
 import type { ExaminedStatus } from "../doctor/examine.ts";
 import type { Finding, FindingKind } from "../doctor/findings.ts";
 import { describeSilence, formatProblem } from "../state/health_check.ts";
+import { isPausedForRewind } from "../state/status.ts";
 import type { Backup, Concern, Quorum, ShownNode } from "./page/state.ts";
 
 /** Changes that take longer to reach the broker or another node are reported. */
@@ -71,7 +72,7 @@ function unknown(id: string, affects: Concern["affects"], title: string, command
 
 function checkConnection({ report }: Facts): Concern[] {
   const reasons = report.problems?.filter(({ subject, stands }) => subject === "broker" && stands) ?? [];
-  if (report.connected && reasons.length === 0) return [];
+  if ((report.connected || isPausedForRewind(report)) && reasons.length === 0) return [];
   const pending = countPending(report);
   return [{
     id: "broker",

@@ -9,7 +9,7 @@ import type { Node } from "../node/node.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { findDatabase } from "../state/data_directory.ts";
-import { readStatusInProcess, type StatusReport } from "../state/status.ts";
+import { isPausedForRewind, readStatusInProcess, type StatusReport } from "../state/status.ts";
 import type { ClusterCache } from "./cluster_cache.ts";
 import { decideVerdicts, describeNodes, findWeakestQuorum } from "./dashboard_verdicts.ts";
 import type { Backup, State } from "./page/state.ts";
@@ -51,13 +51,17 @@ function retryWhileLocked<T>(read: () => T): Promise<T> {
   return retry(read, policy, { sleep: (ms) => sleep(ms) }, new AbortController().signal);
 }
 
-type ReadinessStatus = Pick<StatusReport, "running" | "connected" | "shards" | "parked" | "stops">;
+type ReadinessStatus = Pick<
+  StatusReport,
+  "running" | "connected" | "shards" | "parked" | "stops" | "lease" | "problems"
+>;
 
 /** Returns the reasons why the node is not fully replicating. The list is empty if the node is ready. */
-export function listNotReadyReasons({ running, connected, shards, parked, stops }: ReadinessStatus): string[] {
+export function listNotReadyReasons(status: ReadinessStatus): string[] {
+  const { running, connected, shards, parked, stops } = status;
   if (!running) return ["node is starting"];
   return [
-    ...connected ? [] : ["broker is unreachable"],
+    ...connected ? [] : [isPausedForRewind(status) ? "node is rewinding" : "broker is unreachable"],
     ...stops,
     ...shards.flatMap(({ stream, stopped }) => stopped === null ? [] : [`${stream}: ${stopped}`]),
     ...parked.map(({ table, reason }) => `${table}: ${reason}`),

@@ -181,7 +181,7 @@ async function readUntil(connection: Connection, delimiter: string, maxBytes: nu
 }
 
 function truncatedError(): HttpError {
-  return new HttpError(400, "the connection ended in the middle of it");
+  return new HttpError(400, "the connection ended before it was complete");
 }
 
 /** Reads a body without its framing. Trailers are discarded. */

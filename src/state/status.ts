@@ -452,9 +452,15 @@ export function formatStatus(report: StatusReport): string {
   return joinLines(lines);
 }
 
+/** A rewinding node does not use the streams, so `connected` is false even if the broker is reachable. */
+export function isPausedForRewind({ lease, problems = [] }: Pick<StatusReport, "lease" | "problems">): boolean {
+  return lease?.rewinding === true && !problems.some(({ subject }) => subject === "broker");
+}
+
 /** A node stays connected to a broker that has lost its quorum or its hub, although nothing can be published. */
-function describeConnection({ connected, problems = [] }: StatusReport): string {
-  if (!connected) return "unreachable";
+function describeConnection(report: StatusReport): string {
+  const { connected, problems = [] } = report;
+  if (!connected) return isPausedForRewind(report) ? "paused for the rewind" : "unreachable";
   const isFailing = ({ subject, stands, code }: Problem) =>
     subject === "broker" ? stands : code === "stream_unavailable";
   return problems.some(isFailing) ? "unavailable" : "connected";

@@ -5,6 +5,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
+import { listNotReadyReasons } from "../../src/http/dashboard_state.ts";
 import { renderMetrics } from "../../src/http/metrics.ts";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { listConflicts, restoreConflict } from "../../src/node/admin/conflicts.ts";
@@ -165,6 +166,26 @@ test("a holder that is cut off rewinds, fails the waits for its writes, and keep
   assert.deepEqual(overflow.row, { number: 10, title: "taken" });
   await restoreConflict(other.path, conflicts.find(({ loser }) => loser.row!.title === "a")!.id);
   await waitForIssues(cluster.members, "1 taken,2 later,7 a");
+});
+
+test("a rewind that waits for another node reports one revocation, and does not blame the broker", async () => {
+  await using cluster = await startMembers(2);
+  const [revoked, other] = cluster.members;
+  const hold = await revoked.node.writeLease.acquire({ use: "request", holdLimitMs: 0 });
+  await other.node.withWriteLease(() => other.createIssue("confirmed"));
+  await other.node.stop();
+  revoked.app.exec("INSERT INTO visit VALUES ('late')");
+  await assert.rejects(hold.release(), { name: "OutcomeUnknownError" });
+  await waitUntil(
+    "the status shows the rewind",
+    async () => /^broker .*\(paused for the rewind\)$/m.test(formatStatus(await readStatus(revoked.path))),
+  );
+  assert.equal(listNotReadyReasons({ running: true, ...revoked.node.status() })[0], "node is rewinding");
+  await other.start();
+  await revoked.node.withWriteLease(() => revoked.createIssue("next"));
+  const { events = [], lease } = revoked.node.status();
+  assert.equal(lease!.rewinds, 1);
+  assert.deepEqual(events.filter(({ code }) => code === "lease_revoked").map(({ times }) => times), [1]);
 });
 
 test("a rewind ends while the application keeps writing, also to a table without a key", async () => {

@@ -94,6 +94,12 @@ test("a machine can be lost only while more brokers are current than a quorum ne
   }
 });
 
+test("a rewind blocks this node, and is not blamed on the brokers", () => {
+  const lease = { rewinding: true } as NonNullable<ExaminedStatus["lease"]>;
+  const { concerns } = decide({ report: { connected: false, lease, problems: [problem({})] } });
+  assert.deepEqual(concerns.map(({ id }) => id), ["self"]);
+});
+
 test("one broker, or several on one machine, do not tolerate its loss", () => {
   const quorum = quorumOf("current");
   assertAnswers({ quorum, nodes: listNodes({}) }, "Yes | No | Add a machine");

@@ -51,7 +51,7 @@ function createHealthCheck(node: Node, clock: Clock): () => string | undefined {
   return () => {
     const { connected, stops, parked, lease, shards: [shard] } = node.status();
     if (stops.length > 0 || parked.length > 0 || shard?.stopped || lease?.rewinding) {
-      return "this node cannot apply changes; see marmot status";
+      return "this node cannot apply changes; `marmot status` shows why";
     }
     if (!connected || shard === undefined) return undefined;
     goal ??= { sequence: shard.end, deadline: -Infinity };
@@ -77,7 +77,7 @@ async function acquireNamedLock(
   const lease = new CommandLease(broker()!.registry, "lock", name, runtime);
   await retryBroker(() => lease.acquire(signal), clock, signal);
   const [lost, released] = [new AbortController(), new AbortController()];
-  const renewing = renew(lease, lost, released.signal, runtime);
+  const renewing = renewNamedLock(lease, lost, released.signal, runtime);
   const free = async () => {
     released.abort();
     await renewing;
@@ -102,18 +102,25 @@ async function acquireNamedLock(
   };
 }
 
-async function renew(lease: CommandLease, lost: AbortController, stop: AbortSignal, runtime: Runtime): Promise<void> {
+/** Renews the lock until `stop` is aborted. It is valid from when a claim or renewal was sent, however late the reply. */
+export async function renewNamedLock(
+  lease: CommandLease,
+  lost: AbortController,
+  stop: AbortSignal,
+  runtime: Runtime,
+): Promise<void> {
   const { clock } = runtime;
   const giveUp = () => lost.abort(new BrokerUnreachableError("the lock could not be renewed"));
   const signal = AbortSignal.any([stop, lost.signal]);
-  let timer = setTimeout(giveUp, GIVE_UP_MS);
+  const startTimer = (sentAt: number) => setTimeout(giveUp, Math.max(0, sentAt + GIVE_UP_MS - clock.now()));
+  let timer = startTimer(lease.claimedAt);
   while (await sleepUnlessAborted(clock, RENEW_INTERVAL_MS, signal)) {
     const sentAt = clock.now();
     const isHeld = await lease.renew().catch((error) => logFailure(runtime, error));
     if (isHeld === undefined) continue;
     if (!isHeld) lost.abort(new Error("another node has taken the lock"));
     clearTimeout(timer);
-    timer = setTimeout(giveUp, Math.max(0, sentAt + GIVE_UP_MS - clock.now()));
+    timer = startTimer(sentAt);
   }
   clearTimeout(timer);
 }

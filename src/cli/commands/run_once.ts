@@ -37,6 +37,8 @@ interface LeaseRecord {
 
 /** The cluster-wide lease for running one command line, or for a named lock, which is never "done". */
 export class CommandLease {
+  /** The time at which `acquire` last sent a claim. */
+  claimedAt = -Infinity;
   private readonly key: RegistryKey<LeaseRecord | undefined>;
   private readonly holder: string;
 
@@ -65,7 +67,9 @@ export class CommandLease {
         const isFree = record === undefined ||
           (record.state !== "runs" && (lastSeen === undefined || record.state === "failed"));
         const isExpired = hasTimedOut && record?.holder === lastSeen?.holder && record?.beat === lastSeen?.beat;
-        return isFree || isExpired ? { holder: this.holder, state: "runs", beat: 0 } : undefined;
+        if (!isFree && !isExpired) return undefined;
+        this.claimedAt = clock.now();
+        return { holder: this.holder, state: "runs", beat: 0 };
       });
       if (holder === this.holder) return true;
       if (state === "done") return false;

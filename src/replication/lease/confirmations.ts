@@ -113,10 +113,13 @@ export class Confirmations {
       (hasMigrated && hasPeers && readGaps(db).some(({ id }) => !this.earlierGaps.get(work.schemaVersion)?.has(id)));
     const limitMs = schema.isReplicated ? MAX_MIGRATION_WAIT_MS : MAX_LOCAL_MIGRATION_WAIT_MS;
     if (!isWaiting || now - since < limitMs) return isWaiting;
-    const cause = schema.isReplicated
-      ? "the migration has not reached the other nodes yet; `marmot status` shows why"
-      : "the migration has rebuilt a table, whose rows follow once another running node has the same columns";
-    outcome.reject(new OutcomeUnknownError("aborted", cause));
+    const [cause, remedy] = schema.isReplicated
+      ? ["the migration has not reached the other nodes yet; `marmot status` shows why"]
+      : [
+        "the migration has rebuilt a table, and no other running node with the same columns has received its rows",
+        "It has taken effect on this node, so do not repeat it here. Migrate the other nodes, and the rows will follow",
+      ];
+    outcome.reject(new OutcomeUnknownError("aborted", cause, remedy));
     return false;
   }
 

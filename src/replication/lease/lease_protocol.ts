@@ -21,8 +21,9 @@ import { type LeaseRecord, listOpenTickets, type OpenTicket } from "../../wire/l
 import type { MessageNumber } from "../stream/publisher.ts";
 import { type ConfirmationOptions, Confirmations } from "./confirmations.ts";
 import { Fence, type FenceOptions } from "./fence.ts";
-import { EXCLUSIVE_TIMEOUT_MS, getMaxMessageBytes, Heartbeat, HolderWatch } from "./liveness.ts";
+import { EXCLUSIVE_TIMEOUT_MS, Heartbeat, HolderWatch, MAX_LEASED_MESSAGE_BYTES } from "./liveness.ts";
 import { type ObstacleOptions, Obstacles } from "./obstacles.ts";
+import { OwnMessages } from "./own_messages.ts";
 import { ReadWaiters } from "./read_waiters.ts";
 import type { ConfirmationRequest, LeaseSession } from "./write_lease.ts";
 
@@ -76,6 +77,9 @@ export class LeaseProtocol implements LeaseSession {
   private turn: Turn | undefined;
   private lastTicket = 0;
   private heartbeat: Heartbeat | undefined;
+  private readonly ownMessages = new OwnMessages();
+  /** The start of the loop's current step, and the last sequence that had been received by then. */
+  private stepStart = { at: -Infinity, sequence: 0 };
   private watch: HolderWatch | undefined;
   private holderMessage: LastAccepted | undefined;
   private watchUntil = -Infinity;
@@ -102,7 +106,9 @@ export class LeaseProtocol implements LeaseSession {
     const { db, lease } = this.options;
     this.clusterId = readPosition(db).cluster;
     this.fence.load(isOlderCopy);
-    this.handledFence = this.fence.settledTicket;
+    // A rewind reopens the database, and the previous session has reported its revocation.
+    const { revokedTicket, settledTicket } = this.fence;
+    this.handledFence = Math.max(settledTicket, revokedTicket === lease.reportedRevocation ? revokedTicket : 0);
     lease.session = this;
     // Nobody waits for this confirmation. If a revocation comes first, the fence deals with the writes.
     if (lease.mayHaveUnconfirmed) this.confirm({ kind: "leased" }).catch(() => {});
@@ -218,11 +224,29 @@ export class LeaseProtocol implements LeaseSession {
     return link.subscribers[0]?.origins ?? engine.applier.getAcceptanceState(0);
   }
 
-  /** Tells the listeners about newly received changes. Call it before applying them. */
+  /** Notes the newly received messages, and tells the listeners about changes. Call it before publishing and applying. */
   announceReceived(): void {
+    this.recordOwnMessages();
     const { behindListeners } = this.options.lease;
     if (behindListeners.size === 0 || !(this.reads.takeNewChanges() || this.isRewinding)) return;
     for (const listener of behindListeners) listener();
+  }
+
+  /** Records what the previous step has sent, and what has been read back since. Only exclusive use needs that. */
+  private recordOwnMessages(): void {
+    const { stepStart: previous, options: { runtime: { clock }, engine, link, nonce } } = this;
+    const [subscriber, lastSent] = [link.subscribers[0], engine.publishers[0]?.lastSent];
+    this.stepStart = { at: clock.now(), sequence: subscriber?.received ?? 0 };
+    if (subscriber === undefined || lastSent === undefined) return;
+    if (this.intent?.use !== "exclusive") return this.ownMessages.skip(lastSent);
+    this.ownMessages.recordSent(lastSent, previous.at);
+    const { queue } = subscriber;
+    const firstNew = queue.findLastIndex(({ sequence }) => sequence <= previous.sequence) + 1;
+    for (const { message, verdict, time } of queue.slice(firstNew)) {
+      if (verdict.accepted && message.nonce === nonce) {
+        this.ownMessages.recordReceived(message, time, this.stepStart.at);
+      }
+    }
   }
 
   /** Returns the time until the next call is due, in milliseconds. Throws if the database is locked. */
@@ -266,8 +290,10 @@ export class LeaseProtocol implements LeaseSession {
     if (own?.nonce === nonce) this.confirmations.resolveAccepted(own, link.subscribers[0]!.received);
     if (hadLeased && !this.confirmations.hasLeased && lease.running.size === 0) lease.mayHaveUnconfirmed = false;
     const revokedTicket = own?.lease?.fence?.ticket ?? 0;
-    if (revokedTicket > this.handledFence) problems.recordEvent("leaseRevoked", { ticket: revokedTicket });
-    this.handledFence = Math.max(this.handledFence, revokedTicket);
+    if (revokedTicket > this.handledFence) {
+      problems.recordEvent("leaseRevoked", { ticket: revokedTicket });
+      this.handledFence = lease.reportedRevocation = revokedTicket;
+    }
     if (revokedTicket <= this.fence.settledTicket || !lease.mayHaveUnconfirmed) return;
     const hasMigrated = engine.installed.version !== (this.admittedVersion ?? engine.installed.version);
     const detail = hasMigrated ? " during a migration, whose schema changes remain even if its rows are undone" : "";
@@ -282,7 +308,7 @@ export class LeaseProtocol implements LeaseSession {
     this.hasSeenCommand ||= schema.isReplicated && this.queue.some(({ use }) => use !== "request");
     const isHolder = holder?.origin === engine.nodeId;
     const [publisher] = engine.publishers;
-    if (publisher !== undefined) publisher.leasedMessageBytes = isHolder ? getMaxMessageBytes(holder.use) : Infinity;
+    if (publisher !== undefined) publisher.leasedMessageBytes = isHolder ? MAX_LEASED_MESSAGE_BYTES : Infinity;
     if (!isHolder) return void (this.turn = undefined);
     if (this.turn?.ticket !== holder.ticket) {
       const unset = { firstAdmittedAt: undefined, contendedSince: undefined, revokedInEpoch: undefined };
@@ -321,14 +347,18 @@ export class LeaseProtocol implements LeaseSession {
       if (hasNewMessage || isBlind) watch.reset(now);
       return watch.step(now, broker);
     }
-    const heartbeat = this.heartbeat ??= new Heartbeat(holder!.ticket, this.options);
-    if (hasNewMessage) heartbeat.reachedAt = now;
+    const heartbeat = this.heartbeat ??= new Heartbeat(holder!, this.options);
     const delayMs = heartbeat.step(now, holder!.use, broker);
-    const remainingMs = heartbeat.reachedAt + EXCLUSIVE_TIMEOUT_MS - now;
+    const remainingMs = this.exclusiveUntil - now;
     if (holder!.use !== "exclusive") return delayMs;
     if (remainingMs > 0) return Math.min(delayMs, remainingMs);
     lease.loseAll(new OutcomeUnknownError("unreachable", "the broker is unreachable, so another node may take over"));
     return delayMs;
+  }
+
+  /** The time at which an exclusive holder must stop, counted from when it sent its last sign of life. */
+  private get exclusiveUntil(): number {
+    return Math.max(this.heartbeat?.reachedAt ?? -Infinity, this.ownMessages.storedAt) + EXCLUSIVE_TIMEOUT_MS;
   }
 
   /** Fails the work that would have to wait until an exclusive application on another node ends. */
@@ -400,11 +430,13 @@ export class LeaseProtocol implements LeaseSession {
     const { lease, engine } = this.options;
     const turn = lease.waiters.size === 0 ? undefined : this.findOpenTurn(intent);
     if (turn === undefined || this.obstacles.isBlocked || this.isOver(turn, now) || !this.checkSchema(turn)) return;
-    const isHeard = now < (this.heartbeat?.reachedAt ?? now) + EXCLUSIVE_TIMEOUT_MS;
-    if (engine.applier.isPartiallyApplied || (intent.use === "exclusive" && !isHeard)) return;
+    const remainingMs = this.heartbeat === undefined ? Infinity : this.exclusiveUntil - now;
+    if (engine.applier.isPartiallyApplied || (intent.use === "exclusive" && remainingMs <= 0)) return;
     for (const waiter of lease.waiters) {
       // Other nodes must first learn that they have to wait longer for heartbeats.
       if (waiter.use === "exclusive" && intent.use !== "exclusive") continue;
+      // A grant can arrive long after its request. The application must not start just before it has to stop.
+      if (waiter.use === "exclusive" && remainingMs < EXCLUSIVE_TIMEOUT_MS / 2) continue;
       if (!lease.mayHaveUnconfirmed) this.admittedVersion = engine.installed.version;
       this.confirmations.recordAdmission();
       lease.admit(waiter, engine.installed.version);

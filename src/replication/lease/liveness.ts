@@ -17,7 +17,7 @@ const getTimes = (use: LeaseUse) => use === "exclusive" ? EXCLUSIVE_TIMES : SHAR
 
 /** An exclusive holder stops its application after this time without a heartbeat, before a standby starts its own. */
 export const EXCLUSIVE_TIMEOUT_MS = 12_000;
-/** Turns that are shorter than this need no heartbeat. */
+/** Turns that are shorter than this need no heartbeat, unless they are exclusive. */
 const FIRST_HEARTBEAT_MS = 300;
 /** The permitted silence grows by this many round trips. */
 const SILENCE_ROUND_TRIPS = 6;
@@ -28,12 +28,10 @@ const SLOW_PROBE_MS = 500;
 const SLOW_LINK_BYTES_PER_MS = 16 / 3;
 
 /**
- * Returns the size limit for the holder's messages. Its heartbeats wait behind them on a slow link, so each must arrive
- * before the holder counts as dead.
+ * The size limit for the holder's messages. Its heartbeats wait behind them on a slow link, so each must arrive before
+ * the holder counts as dead.
  */
-export function getMaxMessageBytes(use: LeaseUse): number {
-  return SLOW_LINK_BYTES_PER_MS * (use === "exclusive" ? EXCLUSIVE_TIMEOUT_MS : SHARED_TIMES.silenceMs);
-}
+export const MAX_LEASED_MESSAGE_BYTES = SLOW_LINK_BYTES_PER_MS * SHARED_TIMES.silenceMs;
 
 export interface LivenessOptions {
   readonly runtime: Pick<Runtime, "clock" | "log">;
@@ -42,13 +40,14 @@ export interface LivenessOptions {
 
 /** Sends the heartbeats for one ticket. */
 export class Heartbeat {
-  /** The time at which the last successful heartbeat was sent, or at which a message of this node was read back. */
-  reachedAt: number;
+  /** The time at which the last successful heartbeat was sent. */
+  reachedAt = -Infinity;
+  readonly ticket: number;
   private nextAt: number;
 
-  constructor(readonly ticket: number, private readonly options: LivenessOptions) {
-    this.reachedAt = options.runtime.clock.now();
-    this.nextAt = this.reachedAt + FIRST_HEARTBEAT_MS;
+  constructor({ ticket, use }: OpenTicket, private readonly options: LivenessOptions) {
+    this.ticket = ticket;
+    this.nextAt = options.runtime.clock.now() + (use === "exclusive" ? 0 : FIRST_HEARTBEAT_MS);
   }
 
   /** Returns the time until the next call is due, in milliseconds. */

@@ -59,6 +59,8 @@ export class NodeWriteLease implements WriteLease {
   readonly running = new Set<Work>();
   /** True from the admission of work until all work has ended and been confirmed. Undefined before the first session. */
   mayHaveUnconfirmed: boolean | undefined;
+  /** The last revoked ticket for which an event was recorded. */
+  reportedRevocation = 0;
   /** Totals since the node started. */
   readonly counters = { acquired: 0, waitMs: 0, rewinds: 0, writesOutside: 0 };
   readonly behindListeners = new Set<() => void>();
