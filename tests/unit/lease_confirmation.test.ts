@@ -4,6 +4,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { decodeMessage } from "../../src/wire/message_codec.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { tempFolder } from "../harness/tmp.ts";
@@ -25,6 +26,37 @@ test("work that wrote nothing is confirmed only by a message that follows it", a
     stream.autoDeliver = true;
     stream.flush();
     assert.equal(await confirmed, true);
+  } finally {
+    await node.stop();
+  }
+});
+
+test("no work is admitted while the release of the previous turn is in flight", async () => {
+  await using folder = await tempFolder();
+  const stream = new MemoryStream("changes-1");
+  const broker = memoryBroker(stream);
+  const runtime = systemRuntime(createRecordingLog());
+  const connect = () => Promise.resolve(broker);
+  const node = await startNode({ dbPath: folder.file("a.db"), create: true, runtime, connect });
+  const waitUntilSent = async (kind: string) => {
+    const listKinds = () => stream.inFlight.map(({ data }) => decodeMessage(data).lease?.kind);
+    for (; !listKinds().includes(kind); await sleep(1)) if (!listKinds().includes("release")) stream.flush();
+  };
+  try {
+    const first = await node.writeLease.acquire({ use: "request" });
+    stream.autoDeliver = false;
+    const released = first.release();
+    await waitUntilSent("release");
+    const second = node.writeLease.acquire({ use: "request" });
+    await waitUntilSent("request");
+    // Each new waiter makes the node consider all of them again.
+    const third = node.writeLease.acquire({ use: "request" });
+    await sleep(50);
+    assert.equal(node.status().lease!.waiting, 2);
+    stream.autoDeliver = true;
+    stream.flush();
+    await released;
+    for (const hold of await Promise.all([second, third])) await hold.release();
   } finally {
     await node.stop();
   }

@@ -63,6 +63,7 @@ const FOCUS_BY_NAME: Readonly<Record<string, Focus>> = {
 const TEST_BY_NAME: Readonly<Record<string, string>> = {
   "lost message ignored": "unit/publish",
   "leased read confirmed without a message": "unit/lease_confirmation",
+  "lease used after its release": "unit/lease_confirmation",
   "file rollback not detected": "unit/file_replaced",
   "commit lost on a lock error": "unit/capture_locked",
   "displaced parent not logged": "unit/displaced_parent",
