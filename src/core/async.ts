@@ -3,6 +3,8 @@ import type { Clock } from "./runtime_interface.ts";
 
 /** Settles like `promise`, or rejects with the signal's reason if the signal is aborted first. */
 export function untilAborted<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
+  // The abandoned operation usually fails for the same reason, and an unhandled rejection would end the process.
+  if (signal.aborted) promise.catch(() => {});
   signal.throwIfAborted();
   const { promise: aborted, reject } = Promise.withResolvers<never>();
   const abort = () => reject(signal.reason);
