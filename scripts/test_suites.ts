@@ -147,10 +147,10 @@ const CPU_BOUND: Names = ["property/"];
 const MANY_PROCESSES: Names = ["cluster/"];
 
 /**
- * Counts transactions that start between Marmot's last check for readers and its commit. That interval grows whenever
- * another test preempts the process, so these run alone.
+ * These count transactions that start between Marmot's last check for readers and its commit. That interval grows whenever
+ * another test preempts the process, so they run alone.
  */
-const RUNS_ALONE: Names = ["e2e/deferred"];
+const RUNS_ALONE: Names = ["e2e/deferred", "applications/django_deferred"];
 
 /** The longest files, longest first. They start early, so that no core is idle while a run waits for its last file. */
 const LONGEST: Names = [

@@ -1,64 +1,12 @@
 /** Tests replication of a Django project that runs its migrations separately on each node. */
 import assert from "node:assert/strict";
-import { cp } from "node:fs/promises";
 import { test } from "node:test";
-import { fileURLToPath } from "node:url";
-import { createEmptyCluster, haveDjango, type Installed, runInstalled } from "../harness/applications.ts";
-import { type Cluster, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { createEmptyCluster, haveDjango } from "../harness/applications.ts";
+import { type Cluster, waitUntil } from "../harness/cluster.ts";
+import { converged, createSites, MIGRATION_TABLE, onEachSite, type Site } from "../harness/django_site.ts";
 
-const PROJECT = fileURLToPath(new URL("./django/", import.meta.url));
-/** Django's migration history table. Marmot does not replicate it and reports that in its log. */
-const MIGRATION_TABLE = "django_migrations";
 const MAX_MIGRATE_ATTEMPTS = 5;
-/** The number of sign-ups on each node. */
-const SIGN_UPS_PER_NODE = 100;
-/** The number of sign-ups that may fail with "database is locked". Few do normally, but about 10% on a busy machine. */
-const MAX_FAILED_SIGN_UPS = 2 * SIGN_UPS_PER_NODE / 5;
 const SHOP_TABLES = ["shop_author", "shop_book", "shop_book_tags", "shop_review", "shop_tag"];
-
-/** The Django project on one node, at the code version that was deployed there. */
-class Site {
-  #version = 0;
-
-  constructor(
-    readonly node: TestNode,
-    private readonly django: Installed,
-    private readonly folder: string,
-    private readonly settings = "settings",
-  ) {}
-
-  /** Deploys a version of the code: its models and the migrations up to that version. */
-  async deploy(version: number): Promise<void> {
-    const isInVersion = (path: string) => Number(/000(\d)_\w+\.py$/.exec(path)?.[1] ?? 0) <= version;
-    await cp(PROJECT, this.folder, { recursive: true, filter: isInVersion });
-    this.#version = version;
-  }
-
-  /** Runs manage.py and returns its output. */
-  manage(...args: string[]): Promise<string> {
-    const firstId = (1 + "abcdefgh".indexOf(this.node.name)) * 1_000_000;
-    const env = {
-      DJANGO_SETTINGS_MODULE: this.settings,
-      SHOP_DATABASE: this.node.path,
-      SHOP_VERSION: String(this.#version),
-      SHOP_FIRST_ID: String(firstId),
-    };
-    return runInstalled(this.django, ["manage.py", ...args], { cwd: this.folder, env });
-  }
-
-  /** Runs Python code with all models in scope and returns its output. */
-  async orm(code: string): Promise<string> {
-    const imports = "from django.contrib.auth.models import Permission, User\nfrom shop.ids import own_id\n";
-    return (await this.manage("shell", "--verbosity", "0", "--command", imports + code.replace(/^ {4}/gm, ""))).trim();
-  }
-}
-
-function createSites(cluster: Cluster, django: Installed, settings?: string): Site[] {
-  return cluster.nodes.map((node) => new Site(node, django, cluster.folder.file(`site-${node.name}`), settings));
-}
-
-const onEachSite = <T>(all: readonly Site[], action: (site: Site) => Promise<T>) => Promise.all(all.map(action));
-const converged = (cluster: Cluster) => cluster.converged({ except: [MIGRATION_TABLE] });
 
 async function migrateOneSite(site: Site, cluster: Cluster, version: number, migration: string): Promise<void> {
   await site.deploy(version);
@@ -224,44 +172,6 @@ test("replicates after Django's first migration runs on both nodes at once, in d
   await converged(cluster);
   assert.equal(await both[0].orm("print(Author.objects.count(), Book.objects.count())"), "81 160");
   for (const { node } of both) await node.assertRunning();
-});
-
-test("with Django's default settings, few concurrent sign-ups on two nodes fail and none is lost", async (context) => {
-  const django = await haveDjango(context);
-  if (django === undefined) return;
-  await using cluster = await createEmptyCluster(2);
-  const both = createSites(cluster, django, "defaults");
-  await onEachSite(both, async (site) => {
-    await site.deploy(4);
-    await site.node.app.script("PRAGMA journal_mode = WAL");
-    await site.manage("migrate");
-  });
-  for (const { node } of both) await node.start();
-  const failureCounts = await onEachSite(both, (site) =>
-    site.orm(`
-    import time
-    from django.db import OperationalError, transaction
-    refused = 0
-    for i in range(${SIGN_UPS_PER_NODE}):
-        name = f"{i}@${site.node.name}"
-        try:
-            with transaction.atomic():
-                assert not User.objects.filter(username=name).exists()
-                time.sleep(0.01)
-                user = User.objects.create(username=name)
-                Author.objects.create(email=f"{user.pk}@x", name=name)
-        except OperationalError as error:
-            assert "locked" in str(error), error
-            refused += 1
-        time.sleep(0.02)
-    print(refused)`));
-  const count = failureCounts.map(Number).reduce((sum, one) => sum + one);
-  assert.ok(count <= MAX_FAILED_SIGN_UPS, `${count} of ${2 * SIGN_UPS_PER_NODE} sign-ups failed`);
-  await converged(cluster);
-  const succeeded = 2 * SIGN_UPS_PER_NODE - count;
-  for (const site of both) {
-    assert.equal(await site.orm("print(User.objects.count(), Author.objects.count())"), `${succeeded} ${succeeded}`);
-  }
 });
 
 /**

@@ -38,7 +38,7 @@ test("no work is admitted while the release of the previous turn is in flight", 
   const runtime = systemRuntime(createRecordingLog());
   const connect = () => Promise.resolve(broker);
   const node = await startNode({ dbPath: folder.file("a.db"), create: true, runtime, connect });
-  const waitUntilSent = async (kind: string) => {
+  const waitUntilSent = async (kind: "request" | "release") => {
     const listKinds = () => stream.inFlight.map(({ data }) => decodeMessage(data).lease?.kind);
     for (; !listKinds().includes(kind); await sleep(1)) if (!listKinds().includes("release")) stream.flush();
   };
