@@ -16,7 +16,15 @@ export interface WritingRoute {
   readonly writes: number;
 }
 
+/**
+ * What the proxy knows of its application. One that is "starting" has not answered yet, and requests wait for it. One
+ * that is "down" refuses or drops connections, and a "hung" one accepts them but answers nothing. A "standby" runs none.
+ */
+export type ApplicationState = "starting" | "up" | "down" | "hung" | "standby";
+
 export interface ProxyReport {
+  /** Missing from the reports of version 0.4. */
+  readonly application?: ApplicationState;
   /** The number of requests since the proxy started. */
   readonly requests: Readonly<Record<ProxyOutcome, number>>;
   readonly writingRoutes: readonly WritingRoute[];
