@@ -22,10 +22,10 @@ Examples:
   marmot snapshots --store /mnt/backup/my
 `;
 
-/** The commands by name, in the order of the help. */
-export const COMMANDS: Readonly<Record<string, CommandDefinition>> = {
-  run: defineCommand({
-    description: "run an application alongside the node",
+/** `run` and `serve` differ only in their defaults. */
+function defineRunCommand(name: "run" | "serve", texts: Pick<CommandDefinition, "description" | "notes">) {
+  return defineCommand({
+    ...texts,
     group: "application",
     settings: [SETTINGS.all],
     usage: "--db-path FILE [options] -- COMMAND",
@@ -33,6 +33,35 @@ export const COMMANDS: Readonly<Record<string, CommandDefinition>> = {
       once: flag("if several nodes use --once at the same time, run the command on only one; for migrations"),
       exclusive: flag("run the application on one node at a time, and on another one if that node fails"),
     },
+    acceptsTrailing: true,
+    withoutJson: true,
+    parse({ options: { once, exclusive }, trailing: program }) {
+      if (once && exclusive) throw usageError("Cannot use --once with --exclusive. Use only one of them.");
+      if (!(once || exclusive) || program.length > 0) return { program, once, exclusive };
+      const flag = once ? "--once" : "--exclusive";
+      throw usageError(
+        `Cannot use ${flag} without a command. Put it after --, as in \`marmot ${name} ${flag} app.db -- COMMAND\`.`,
+      );
+    },
+    run: async (request, flags) => (await import("./commands/run_entry.ts")).run(flags, request, name),
+  });
+}
+
+/** The commands by name, in the order of the help. */
+export const COMMANDS: Readonly<Record<string, CommandDefinition>> = {
+  serve: defineRunCommand("serve", {
+    description: "run a web site alongside the node, with defaults that suit it",
+    notes: `
+This is \`marmot run\` with other defaults: WAL mode, forwarding of write requests, mirrored virtual tables and, in a
+cluster that it creates, a replicated schema. Flags, variables and the configuration file override them.
+
+Example:
+  marmot serve app.db --proxy 0.0.0.0:8080 --proxy-target http://127.0.0.1:3000 -- node server.js
+`,
+  }),
+
+  run: defineRunCommand("run", {
+    description: "run an application alongside the node",
     notes: `
 The application starts once the database exists and change capture is installed. Signals are forwarded to it. When it
 exits, Marmot publishes the remaining changes and exits with the application's exit code.
@@ -47,17 +76,6 @@ Examples:
   marmot run --db-path /data/app.db --join /run/secrets/invitation -- node server.js
   marmot run app.db --proxy 0.0.0.0:8080 --proxy-target http://127.0.0.1:3000 -- node server.js
 `,
-    acceptsTrailing: true,
-    withoutJson: true,
-    parse({ options: { once, exclusive }, trailing: program }) {
-      if (once && exclusive) throw usageError("Cannot use --once with --exclusive. Use only one of them.");
-      if (!(once || exclusive) || program.length > 0) return { program, once, exclusive };
-      const flag = once ? "--once" : "--exclusive";
-      throw usageError(
-        `Cannot use ${flag} without a command. Put it after --, as in \`marmot run ${flag} app.db -- COMMAND\`.`,
-      );
-    },
-    run: async (request, flags) => (await import("./commands/run_entry.ts")).run(flags, request),
   }),
 
   lock: defineCommand({

@@ -151,8 +151,8 @@ function buildInvocation(
   const name = selected === program ? "run" : selected.name();
   const { dbPath, operand, extra } = splitOperands(selected.args, COMMANDS[name]!, { ...given, ...globalOptions });
   if (extra !== undefined) {
-    if (selected.name() !== "run") throw unexpectedArgumentError(extra, Object.keys(COMMANDS));
-    const example = `as in \`marmot run app.db -- ${quoteShellWord(extra)}\``;
+    if (!["run", "serve"].includes(selected.name())) throw unexpectedArgumentError(extra, Object.keys(COMMANDS));
+    const example = `as in \`marmot ${name} app.db -- ${quoteShellWord(extra)}\``;
     throw usageError(`Cannot parse ${JSON.stringify(extra)}: put the application after --, ${example}.`);
   }
   if (globalOptions.cleanup && name !== "run") {

@@ -93,6 +93,7 @@ export interface MembershipOptions extends TablePatterns {
   readonly readOnly?: boolean | undefined;
   readonly idBlock?: number | undefined;
   readonly schema?: SchemaMode | undefined;
+  readonly defaultSchema?: SchemaMode | undefined;
   readonly merge?: MergeMode | undefined;
 }
 
@@ -334,7 +335,8 @@ export class Membership {
 
   private async buildClusterEntry(readSeedDigests: () => Promise<TableDigests | null>): Promise<ClusterEntry> {
     const { mode, tables } = this.initialSettings.merge;
-    const { backfill, schema = this.initialSettings.schema, merge = mode } = this.options;
+    const { backfill, defaultSchema, schema = this.initialSettings.schema ?? defaultSchema, merge = mode } =
+      this.options;
     const rows = await readSeedDigests();
     return {
       id: this.newId(),

@@ -82,6 +82,8 @@ export interface NodeOptions extends Partial<TablePatterns> {
   readonly idBlock?: number | undefined;
   /** Whether schema changes are replicated. The first node sets it for the cluster. Defaults to "local". */
   readonly schema?: SchemaMode | undefined;
+  /** Like `schema`, but an existing cluster with another mode causes no warning. */
+  readonly defaultSchema?: SchemaMode | undefined;
   /** Whether an update replicates its changed columns or its whole row. The first node sets it for the cluster. */
   readonly merge?: MergeMode | undefined;
   /**
@@ -121,6 +123,7 @@ export type Settings =
       | "signal"
       | "idBlock"
       | "schema"
+      | "defaultSchema"
       | "merge"
       | "maxLockMs"
       | "maxApplyDelayMs"

@@ -101,6 +101,7 @@ test("the command-line reference's commands and exit codes match the help", asyn
     "restore",
     "run",
     "schema",
+    "serve",
     "snapshot",
     "snapshots",
     "status",

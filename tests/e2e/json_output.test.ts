@@ -10,7 +10,7 @@ import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 /** `run` prints only a log, which has --log-format, `lock` the output of its command, and `completion` a script. */
-const WITHOUT_JSON = ["run", "lock", "completion"];
+const WITHOUT_JSON = ["serve", "run", "lock", "completion"];
 
 /** Runs commands on the first node's database and records their names. */
 function createRunner({ a, folder }: Cluster) {

@@ -36,7 +36,7 @@ const DRAIN_TIMEOUT_MS = 60_000;
 const BRIEF_DRAIN_MS = 1_000;
 const POLL_INTERVAL_MS = 100;
 
-interface RunOptions extends Pick<StartRequest, "given" | "reconfigure"> {
+interface RunOptions extends Pick<StartRequest, "given" | "reconfigure" | "overrides"> {
   readonly dbPath: string;
   readonly log: Log;
   readonly stop: AbortSignal;
@@ -131,7 +131,7 @@ async function startConfiguredHttp(
 
 /** `stop` aborts only the startup. A running node is stopped gracefully so that it can publish its pending changes. */
 async function startNode(
-  { given, reconfigure, once }: RunOptions,
+  { given, reconfigure, overrides, once }: RunOptions,
   runtime: Runtime,
   stop: AbortSignal,
 ): Promise<StartedNode> {
@@ -143,6 +143,7 @@ async function startNode(
     return await startFromConfig({
       given,
       reconfigure,
+      overrides,
       isTransient: once,
       recoverMissingDatabase: true,
       runtime,

@@ -1,7 +1,8 @@
-/** Starts `marmot run`. Signals are handled before the node's modules are loaded, which takes a while. */
+/** Starts `marmot run` or `serve`. Signals are handled before the node's modules are loaded, which takes a while. */
 import { existsSync } from "node:fs";
 import { readConfig, requireDatabase } from "../../app/resolve_config.ts";
 import type { Flags } from "../../config/load.ts";
+import { withServeDefaults } from "../../config/serve_defaults.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { createStopSignal, ENVIRONMENT } from "./context.ts";
 import { createCommandLog, type Report } from "./output.ts";
@@ -20,19 +21,27 @@ interface RunRequest {
 const REQUEST_DRAIN_MS = 5_000;
 
 /** Runs a node and, if configured, its HTTP server and application. All output goes to the log. */
-export async function run(flags: Flags, { program, once, exclusive }: RunRequest): Promise<Report> {
-  const given = await readConfig(flags, ENVIRONMENT);
+export async function run(
+  flags: Flags,
+  { program, once, exclusive }: RunRequest,
+  command: "run" | "serve",
+): Promise<Report> {
+  const reconfigure = async (memberFlags: Flags) => {
+    const loaded = await readConfig({ ...memberFlags, ...flags }, ENVIRONMENT);
+    return command === "serve" ? withServeDefaults(loaded) : loaded;
+  };
+  const given = await reconfigure({});
   const log = createCommandLog(given);
   for (const warning of given.warnings) log.warn(warning);
   const dbPath = requireDatabase(given);
   const application = program.length === 0 ? undefined : new Application(program, log);
   const stop = application?.stop ?? createStopSignal(log, given.config.proxy === undefined ? 0 : REQUEST_DRAIN_MS);
   const isNew = !given.config.create && !existsSync(dbPath);
-  const reconfigure = (memberFlags: Flags) => readConfig({ ...memberFlags, ...flags }, ENVIRONMENT);
   const { runNode } = await import("./run.ts");
   const options = {
     given,
     reconfigure,
+    overrides: command === "serve" ? { defaultSchema: "replicated" } as const : {},
     dbPath,
     log,
     stop,
