@@ -26,7 +26,16 @@ const RULES: readonly Rule[] = [
     reason: "it requires --cluster-addr",
   },
   {
-    keys: ["proxyWrite", "proxyRead", "proxyReads", "proxyOffline", "proxyMaxHold", "proxyMaxBody", "proxyTrust"],
+    keys: [
+      "proxyForward",
+      "proxyWrite",
+      "proxyRead",
+      "proxyReads",
+      "proxyOffline",
+      "proxyMaxHold",
+      "proxyMaxBody",
+      "proxyTrust",
+    ],
     applies: ({ proxy }) => proxy === undefined,
     reason: "it requires --proxy",
   },

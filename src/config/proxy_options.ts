@@ -1,6 +1,6 @@
 /** Defines the options of the HTTP proxy. They are part of the table in options.ts. */
 import { isIP } from "node:net";
-import { checkedString, checkedStrings, choice, duration, hostPort, option, size } from "./option_types.ts";
+import { boolean, checkedString, checkedStrings, choice, duration, hostPort, option, size } from "./option_types.ts";
 import { RULE_SYNTAX } from "./route_rules.ts";
 import { type HostPort, parseHostPort } from "./value_parsers.ts";
 
@@ -32,6 +32,10 @@ export const proxyOptions = {
     checkedString("URL", (text) => parseTargetUrl(text) !== undefined, "an address such as http://127.0.0.1:3000"),
     { group, help: "the application's address on this node", example: "http://127.0.0.1:3000" },
   ),
+  proxyForward: option(boolean(), {
+    group,
+    help: "run write requests on the node that holds the write lease, so that a slow one delays no others",
+  }),
   proxyWrite: option(rules(), {
     group,
     help: "treat these requests as writes although their method is GET, HEAD or OPTIONS (* matches any text)",
