@@ -1,13 +1,13 @@
 /** Joins a cluster by invitation and saves the membership, so that later starts need no flags. */
 import { createHash } from "node:crypto";
-import { existsSync, lstatSync, mkdirSync, readlinkSync, realpathSync, rmSync } from "node:fs";
+import { existsSync, lstatSync, readlinkSync, realpathSync, rmSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
 import { nkeys } from "@nats-io/transport-node";
 import type { Broker } from "../core/broker_interface.ts";
 import { findEmbeddedOnlyOptions } from "../config/validate.ts";
 import { type EffectiveConfig, nameAsGiven } from "../config/effective.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
-import { PRIVATE_DIRECTORY_MODE, readIfExists, readOptionFile } from "../runtime/files.ts";
+import { readIfExists, readOptionFile } from "../runtime/files.ts";
 import { type MemberFile, readFormerInvitation, readMemberFile, retireMemberFile } from "../state/membership_file.ts";
 import {
   GatewayUnavailableError,
@@ -29,7 +29,7 @@ import { openDatabase } from "../sqlite/driver/connection.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { connectServer } from "./broker_provider.ts";
 import { AUTHORITY_FILE, saveMembership } from "./known_gateways.ts";
-import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { createDirectoryDurably, writeFileAtomic } from "../runtime/atomic_file.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 
 /** The file in the data directory that contains the member's private key. */
@@ -109,7 +109,7 @@ export async function resolveMembership(
   if (invitation === undefined || before?.invitation === invitationHash) return existing;
   requireNoBroker({ dbPath, folder });
   requireNoOtherCluster({ dbPath, folder }, invitation);
-  mkdirSync(folder, { recursive: true, mode: PRIVATE_DIRECTORY_MODE });
+  createDirectoryDurably(folder);
   try {
     const { key, addresses, flags } = await redeemInvitation(invitation, { dbPath, folder }, log, signal);
     const undo = saveMembership(folder, invitation, { key, invitation: invitationHash, addresses, flags });

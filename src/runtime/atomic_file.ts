@@ -1,10 +1,23 @@
-/** Replaces files atomically and durably. */
+/** Writes files so that they survive a power failure. The code rules require these functions for every durable file. */
 import { randomUUID } from "node:crypto";
-import { closeSync, fsyncSync, openSync, renameSync, rmSync, writeFileSync } from "node:fs";
-import { dirname } from "node:path";
+import {
+  appendFileSync,
+  closeSync,
+  existsSync,
+  fsyncSync,
+  linkSync,
+  mkdirSync,
+  openSync,
+  renameSync,
+  rmSync,
+  statSync,
+  writeFileSync,
+} from "node:fs";
+import { open, rename } from "node:fs/promises";
+import { dirname, resolve } from "node:path";
 import process from "node:process";
 import { errorCode } from "../core/errors.ts";
-import { PRIVATE_FILE_MODE } from "./files.ts";
+import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "./files.ts";
 
 /**
  * Writes a file that by default only its owner can read. Readers see either the old or the new content, even if several
@@ -34,17 +47,79 @@ export function writeFileAtomic(
   if (sync) syncDirectory(dirname(path));
 }
 
+/** Like `writeFileAtomic`, but does not block the thread on a slow disk. A failure can leave `temporary` behind. */
+export async function writeFileAtomicAsync(path: string, data: Uint8Array, temporary: string): Promise<void> {
+  {
+    await using file = await open(temporary, "w", PRIVATE_FILE_MODE);
+    await file.writeFile(data);
+    await file.sync();
+  }
+  await rename(temporary, path);
+  try {
+    await using directory = await open(dirname(path), "r");
+    await directory.sync();
+  } catch (error) {
+    if (!isDirectorySyncUnsupported(error)) throw error;
+  }
+}
+
+export function appendDurably(path: string, text: string): void {
+  appendFileSync(path, text, { mode: PRIVATE_FILE_MODE });
+  syncFile(path);
+  syncDirectory(dirname(path));
+}
+
+/** Moves a complete file, which SQLite must not have open in this process, or a directory. */
+export function renameDurably(from: string, to: string): void {
+  if (statSync(from).isFile()) syncFile(from);
+  renameSync(from, to);
+  for (const folder of new Set([dirname(to), dirname(from)])) syncDirectory(folder);
+}
+
+/** Like `renameDurably`, but returns false if `to` exists. The file may also keep its old name. */
+export function linkDurably(from: string, to: string): boolean {
+  syncFile(from);
+  try {
+    linkSync(from, to);
+  } catch {
+    if (existsSync(to)) return false;
+    // The file system does not support hard links.
+    renameSync(from, to);
+  }
+  syncDirectory(dirname(to));
+  return true;
+}
+
+/** Creates a directory and its missing parents, which by default only their owner can use. */
+export function createDirectoryDurably(path: string, mode: number = PRIVATE_DIRECTORY_MODE): void {
+  const parents: string[] = [];
+  for (let folder = resolve(path); !existsSync(folder) && folder !== dirname(folder); folder = dirname(folder)) {
+    parents.push(dirname(folder));
+  }
+  mkdirSync(path, { recursive: true, mode });
+  for (const parent of parents) syncDirectory(parent);
+}
+
 /** Makes the creation, renaming and removal of a directory's entries durable. */
 export function syncDirectory(path: string): void {
-  // Windows cannot sync a directory; NTFS journals its entries.
-  if (process.platform === "win32") return;
-  const directory = openSync(path, "r");
   try {
-    fsyncSync(directory);
+    syncFile(path);
   } catch (error) {
-    // Some file systems do not support it.
-    if (errorCode(error) !== "EINVAL") throw error;
+    if (!isDirectorySyncUnsupported(error)) throw error;
+  }
+}
+
+/** Windows and some file systems cannot sync a directory, and a directory may be writable without being readable. */
+function isDirectorySyncUnsupported(error: unknown): boolean {
+  return process.platform === "win32" || ["EINVAL", "EACCES"].includes(errorCode(error) ?? "");
+}
+
+function syncFile(path: string): void {
+  // Only Windows needs write access for this.
+  const file = openSync(path, process.platform === "win32" ? "r+" : "r");
+  try {
+    fsyncSync(file);
   } finally {
-    closeSync(directory);
+    closeSync(file);
   }
 }

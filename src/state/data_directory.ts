@@ -5,7 +5,6 @@ import {
   closeSync,
   existsSync,
   ftruncateSync,
-  mkdirSync,
   openSync,
   realpathSync,
   rmSync,
@@ -33,6 +32,7 @@ import {
   switchToWal,
   syncAtCheckpoints,
 } from "../sqlite/driver/pragmas.ts";
+import { createDirectoryDurably } from "../runtime/atomic_file.ts";
 
 const GROUP_WRITE_BIT = 0o020;
 /** A large file is truncated in steps of this size, with a pause after each step so that commits can proceed. */
@@ -140,7 +140,7 @@ export function removeIfEmpty({ dbPath }: NodePlace): void {
 
 export function createDataDirectory({ folder }: NodePlace): void {
   withErrorContext(`Cannot use the data directory ${folder}, which holds Marmot's lock and the broker's files`, () => {
-    mkdirSync(folder, { recursive: true, mode: PRIVATE_DIRECTORY_MODE });
+    createDirectoryDurably(folder);
     chmodSync(folder, PRIVATE_DIRECTORY_MODE);
   });
 }

@@ -1,7 +1,7 @@
 /** Reads and writes member.json, which records how a node joined its cluster with an invitation. */
-import { existsSync, renameSync, rmSync } from "node:fs";
+import { existsSync, rmSync } from "node:fs";
 import { join } from "node:path";
-import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { renameDurably, writeFileAtomic } from "../runtime/atomic_file.ts";
 import { readIfExists } from "../runtime/files.ts";
 
 export interface MemberFile {
@@ -35,7 +35,7 @@ export function writeMemberFile(folder: string, member: MemberFile | undefined):
 
 /** Renames member.json to former-member.json when the node starts running the broker itself. */
 export function retireMemberFile(folder: string): void {
-  if (existsSync(memberPath(folder))) renameSync(memberPath(folder), formerMemberPath(folder));
+  if (existsSync(memberPath(folder))) renameDurably(memberPath(folder), formerMemberPath(folder));
 }
 
 /** Returns the SHA-256 hash of the secret of a former member's last invitation. */

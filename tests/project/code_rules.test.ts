@@ -233,6 +233,45 @@ test("only the listed files read the wall clock", () => {
   );
 });
 
+/** The functions of node:fs, with or without "Sync", that can create or change a file without syncing it. */
+const UNSYNCED_WRITE =
+  /\b(appendFile|copyFile|cp|createWriteStream|link|mkdir|open|rename|symlink|writeFile)(?:Sync)?\b/g;
+const FS_IMPORT = /(\{[^{}]*\}|\w+(?= from)) (?:from |= [\w. ]+\()"node:fs(?:\/promises)?"/g;
+const UNSYNCED_WRITERS: Record<string, string[]> = {
+  // These open files only for reading or locking.
+  "src/broker/gateway/store.ts": ["open"],
+  "src/broker/server/log_tail.ts": ["open"],
+  "src/channel/protocol.ts": ["open"],
+  "src/runtime/files.ts": ["open"],
+  "src/runtime/proc_locks.ts": ["open"],
+  "src/sqlite/driver/wal_guard.ts": ["open"],
+  // These fill a temporary file, which is discarded or moved into place with `renameDurably`.
+  "src/backup/restore/restore.ts": ["writeFile"],
+  "src/backup/snapshot/chunk_workers.ts": ["open"],
+  "src/backup/snapshot/chunks.ts": ["open"],
+  "src/backup/snapshot/clone.ts": ["rename", "writeFile"],
+  "src/proxy/spool.ts": ["open"],
+  "src/sqlite/copy/online_copy.ts": ["open", "rename", "writeFile"],
+  // A node starts even if these files are missing or incomplete.
+  "src/broker/server/bundled_binary.ts": ["mkdir"],
+  "src/cli/commands/diagnose.ts": ["writeFile"],
+  "src/state/data_directory.ts": ["open", "writeFile"],
+  "src/state/metadata_backup.ts": ["open"],
+  "src/state/sent_log.ts": ["open", "rename"],
+};
+
+test("durable files are written through atomic_file.ts, which syncs them", () => {
+  const others = PRODUCT_FILES.filter(({ path }) => path !== "src/runtime/atomic_file.ts");
+  assertNoViolations(others.flatMap(({ path }) =>
+    [...readFileSync(join(PROJECT, path), "utf8").matchAll(FS_IMPORT)]
+      .flatMap(([, names = ""]) =>
+        names.startsWith("{") ? [...names.matchAll(UNSYNCED_WRITE)].map(([, name]) => name!) : ["all"]
+      )
+      .filter((name) => !UNSYNCED_WRITERS[path]?.includes(name))
+      .map((name) => `${path} imports ${name} of node:fs`)
+  ));
+});
+
 test("no code loads node:dns/promises, which prints a deprecation warning on Deno 2.6", () => {
   assertNoViolations(findMatchingLines(PRODUCT_FILES, /"node:dns\/promises"/));
 });

@@ -1,15 +1,5 @@
 /** Restores a backup to a database file. No running cluster is needed. */
-import {
-  chmodSync,
-  chownSync,
-  existsSync,
-  realpathSync,
-  renameSync,
-  rmSync,
-  type Stats,
-  statSync,
-  writeFileSync,
-} from "node:fs";
+import { chmodSync, chownSync, existsSync, realpathSync, rmSync, type Stats, statSync, writeFileSync } from "node:fs";
 import { dirname, resolve } from "node:path";
 import { BrokerUnreachableError, errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
@@ -25,6 +15,7 @@ import { findRecoveryPoint, type RecoveryPoint, type RecoveryTarget } from "./re
 import type { IncompleteTable } from "../snapshot/table_reports.ts";
 import { findStaleTables, mergeIncomplete } from "./completeness.ts";
 import { downloadChunks, type TransferContext } from "../snapshot/chunks.ts";
+import { renameDurably } from "../../runtime/atomic_file.ts";
 
 const TEMP_SUFFIX = ".marmot-restore";
 const REPLACE_BUSY_TIMEOUT_MS = 1_000;
@@ -131,7 +122,7 @@ export async function downloadSnapshot(
       using db = openDatabase(tempPath);
       switchToWal(db);
     }
-    renameSync(tempPath, to);
+    renameDurably(tempPath, to);
   } catch (cause) {
     const error = isDiskFull(cause) ? diskFullError(to, cause) : cause;
     const isTransient = context.signal.aborted || error instanceof BrokerUnreachableError ||
@@ -225,6 +216,6 @@ function prepareReplacement(to: string, id: string, log: Log): void {
   for (const suffix of JOURNAL_SUFFIXES) rmSync(to + suffix, { force: true });
   if (!existsSync(paths.folder)) return;
   const renamed = `${paths.folder}-before-${id}`;
-  renameSync(paths.folder, renamed);
+  renameDurably(paths.folder, renamed);
   log.warn(DIRECTORY_RENAMED_WARNING, { folder: renamed });
 }

@@ -44,6 +44,7 @@ import { isPartlyInstalled } from "../../sqlite/install/installed_state.ts";
 import { configureTemporaryCopy, journalMode, readDatabaseSize } from "../../sqlite/driver/pragmas.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { installReadOnlyTriggers } from "../../sqlite/changelog/read_only_triggers.ts";
+import { renameDurably } from "../../runtime/atomic_file.ts";
 
 const POLL_INTERVAL_MS = 100;
 const WAIT_LOG_INTERVAL_MS = 5_000;
@@ -122,7 +123,8 @@ export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
     } finally {
       source.close();
     }
-    renameSync(tempPath, to);
+    if (options.isStep) renameSync(tempPath, to);
+    else renameDurably(tempPath, to);
     log[options.isStep ? "debug" : "info"]("clone completed", { from: paths.dbPath, to });
     return isRebuilt;
   } catch (error) {

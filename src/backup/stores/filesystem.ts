@@ -1,11 +1,11 @@
 /** Implements a store in a directory, typically on another disk or a network file system. */
 import { constants } from "node:fs";
-import { access, mkdir, open, readdir, readFile, rename, rm, rmdir } from "node:fs/promises";
+import { access, readdir, readFile, rm, rmdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { DirectoryTracker, isTempFile, TEMP_SUFFIX } from "./directory_tracking.ts";
+import { createDirectoryDurably, writeFileAtomicAsync } from "../../runtime/atomic_file.ts";
 
 export class FilesystemStore implements Store {
   readonly description: string;
@@ -19,16 +19,8 @@ export class FilesystemStore implements Store {
     const path = join(this.folder, name);
     await this.attempt("write to", signal, async () => {
       await this.requireRoot();
-      await mkdir(dirname(path), { recursive: true, mode: PRIVATE_DIRECTORY_MODE });
-      const file = await open(path + TEMP_SUFFIX, "w", PRIVATE_FILE_MODE);
-      try {
-        await file.writeFile(data);
-        // Without a sync, a power failure could leave an empty file under the final name.
-        await file.sync();
-      } finally {
-        await file.close();
-      }
-      await rename(path + TEMP_SUFFIX, path);
+      if (!await this.has(dirname(name), signal)) createDirectoryDurably(dirname(path));
+      await writeFileAtomicAsync(path, data, path + TEMP_SUFFIX);
       this.directories.recordAddition(name);
     });
   }

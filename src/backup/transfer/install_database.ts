@@ -1,5 +1,4 @@
 /** Installs a downloaded database at a path where an application may already have created and opened one. */
-import { existsSync, linkSync, renameSync } from "node:fs";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { toCommandError } from "../../state/data_directory.ts";
 import { retryDatabase } from "../../sqlite/driver/retry.ts";
@@ -7,6 +6,7 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { findTablesLosingData } from "../../sqlite/copy/content_digest.ts";
 import { overwriteDatabase, readModificationTimes } from "../../sqlite/copy/online_copy.ts";
+import { linkDurably } from "../../runtime/atomic_file.ts";
 
 /** Writes that are closer together than this may have the same modification time. */
 const MTIME_RESOLUTION_MS = 20;
@@ -22,7 +22,8 @@ export async function installDatabase(
   signal: AbortSignal,
 ): Promise<void> {
   try {
-    while (!installIfAbsent(downloaded, to)) {
+    // Replacing the file would leave an application that has it open writing to an unlinked file.
+    while (!linkDurably(downloaded, to)) {
       const modifiedAt = readModificationTimes(to);
       await runtime.clock.sleep(MTIME_RESOLUTION_MS, signal);
       await requireNoDataLoss(downloaded, to, runtime, signal);
@@ -30,22 +31,6 @@ export async function installDatabase(
     }
   } catch (error) {
     throw toCommandError(to, error);
-  }
-}
-
-/**
- * Links or moves the file to `to`, and returns false if `to` exists. Replacing the file would leave an application that
- * has it open writing to an unlinked file.
- */
-function installIfAbsent(downloaded: string, to: string): boolean {
-  try {
-    linkSync(downloaded, to);
-    return true;
-  } catch {
-    if (existsSync(to)) return false;
-    // The file system does not support hard links.
-    renameSync(downloaded, to);
-    return true;
   }
 }
 

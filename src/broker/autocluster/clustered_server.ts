@@ -2,7 +2,7 @@
  * Runs this node's broker as a member of an automatic cluster, and moves its store when it becomes standalone again.
  */
 import { existsSync } from "node:fs";
-import { rename, rm } from "node:fs/promises";
+import { rm } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Log } from "../../core/runtime_interface.ts";
 import { ClusterMonitor } from "../server/cluster_monitor.ts";
@@ -21,7 +21,7 @@ import {
   ClusterPlanStore,
 } from "../server/cluster_topology.ts";
 import { requireDiskSpace } from "./disk_space_check.ts";
-import { syncDirectory } from "../../runtime/atomic_file.ts";
+import { renameDurably } from "../../runtime/atomic_file.ts";
 import { copyPeerRevocations } from "../gateway/revocation_sync.ts";
 import { excludeRevokedKeys } from "../server/authorized_keys.ts";
 import { isStorageFormatSupported } from "../server/storage_format.ts";
@@ -140,8 +140,7 @@ export async function convertToStandaloneStore(nodeFolder: string, log: Log): Pr
   if (existsSync(clustered.store)) {
     await createBrokerDirectories(nodeFolder, standalone);
     await rm(standalone.store, { recursive: true, force: true });
-    await rename(clustered.store, standalone.store);
-    for (const { folder } of [standalone, clustered]) syncDirectory(folder);
+    renameDurably(clustered.store, standalone.store);
   }
   // Only a shrink gets here with an untested format, and it has already set the replica counts through the API.
   const corrupt = isStorageFormatSupported(readBrokerState(clustered)?.serverVersion)

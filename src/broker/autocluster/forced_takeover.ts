@@ -3,7 +3,7 @@
  * while the node is stopped. For an automatic cluster, `convertToStandaloneStore` finishes the work at the next start.
  */
 import { readFileSync } from "node:fs";
-import { copyFile } from "node:fs/promises";
+import { readFile } from "node:fs/promises";
 import { GatewayStore } from "../gateway/store.ts";
 import { resetReplicaCounts } from "../server/offline_replica_reset.ts";
 import { getBrokerFiles, loadOrCreatePublicKey, readBrokerState, writeBrokerState } from "../server/files.ts";
@@ -11,6 +11,7 @@ import { findUnreachablePeers } from "../server/cluster_view.ts";
 import { isCandidateReachable } from "./candidates.ts";
 import { type ClusterPlan, ClusterPlanStore } from "../server/cluster_topology.ts";
 import { requireRewritableStore } from "../server/storage_format.ts";
+import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 const ROUTES_PATTERN = /routes: \[ (.*) \]/;
 
@@ -70,7 +71,7 @@ async function planAutoClusterTakeover(
     },
     execute: async () => {
       requireRewritableStore(readBrokerState(getBrokerFiles(new ClusterPlanStore(folder).path))?.serverVersion);
-      if (memberKeyFile !== undefined) await copyFile(memberKeyFile, credentials);
+      if (memberKeyFile !== undefined) writeFileAtomic(credentials, await readFile(memberKeyFile));
       becomeSoleMember(folder, plan, key);
     },
   };

@@ -4,7 +4,7 @@
  * back to it. Atomically writing the plan with `ready` set commits the migration.
  */
 import { randomBytes } from "node:crypto";
-import { copyFile } from "node:fs/promises";
+import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { sleepUnlessAborted } from "../../core/async.ts";
@@ -47,6 +47,7 @@ import { measureDirectorySize } from "./disk_space_check.ts";
 import { BrokerReplacer } from "./replace_server.ts";
 import { becomeSoleMember } from "./forced_takeover.ts";
 import { CLUSTER_SIZE, computeReplicaCount } from "../../nats/replica_count.ts";
+import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 const POLL_INTERVAL_MS = 2_000;
 /** The time limit for the three brokers to connect to each other. Replication continues during this time. */
@@ -360,7 +361,7 @@ export class ClusterSeed {
     this.#plans.clear();
     this.#plans.write(plan);
     this.#plans.writeSecret(secret);
-    await copyFile(credentials, join(this.#plans.path, "credentials"));
+    writeFileAtomic(join(this.#plans.path, "credentials"), await readFile(credentials));
     const started = performance.now();
     let newBroker: ClusterBroker | undefined;
     try {

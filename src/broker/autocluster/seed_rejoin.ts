@@ -3,7 +3,7 @@
  * the changes that its standalone broker accepted. The seed therefore fetches the plan from another member and rejoins
  * with an empty store, like a broker that has lost its disk.
  */
-import { copyFile, readFile } from "node:fs/promises";
+import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
@@ -21,6 +21,7 @@ import {
   readTopology,
 } from "../server/cluster_topology.ts";
 import { CLUSTER_SIZE } from "../../nats/replica_count.ts";
+import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 const rejoinStateSchema = v.object({
   plan: clusterPlanSchema,
@@ -129,7 +130,7 @@ export async function prepareRejoin(
   // The restored files lack the nodes that this gateway admitted after the backup was taken.
   const names = new Map(plan.members.map((member) => [member.key, member.name]));
   new GatewayStore(folder).importMembers(admitted.map((key) => [key, names.get(key)]), new Date());
-  await copyFile(getBrokerFiles(folder).credentials, join(plans.path, "credentials"));
+  writeFileAtomic(join(plans.path, "credentials"), await readFile(getBrokerFiles(folder).credentials));
   plans.writeSecret(secret);
   plans.write(plan);
   log.warn(

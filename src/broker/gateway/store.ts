@@ -3,25 +3,14 @@
  * separate file that is written or deleted atomically, so `marmot invite` and the running node need no lock.
  */
 import { createHash, randomBytes } from "node:crypto";
-import {
-  closeSync,
-  constants,
-  existsSync,
-  fchownSync,
-  mkdirSync,
-  openSync,
-  readFileSync,
-  rmSync,
-  statSync,
-} from "node:fs";
-import { dirname, join } from "node:path";
+import { closeSync, constants, existsSync, fchownSync, openSync, readFileSync, rmSync, statSync } from "node:fs";
+import { join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
 import { errorCode } from "../../core/errors.ts";
-import { PRIVATE_DIRECTORY_MODE } from "../../runtime/files.ts";
 import { formatHostPort, type HostPort } from "../server/server_config.ts";
 import type { GatewayCertificates } from "./certificate_authority.ts";
-import { syncDirectory, writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { createDirectoryDurably, writeFileAtomic } from "../../runtime/atomic_file.ts";
 import {
   gatewayDirectory,
   listRecords,
@@ -218,9 +207,8 @@ export class GatewayStore {
     for (const folder of ["", "invitations", "members", "revoked"]) {
       const path = join(this.folder, folder);
       if (existsSync(path)) continue;
-      mkdirSync(path, { recursive: true, mode: PRIVATE_DIRECTORY_MODE });
+      createDirectoryDurably(path);
       this.inheritOwner(path);
-      syncDirectory(dirname(path));
     }
     const file = join(this.folder, name + RECORD_SUFFIX);
     writeFileAtomic(file, `${JSON.stringify(value)}\n`);

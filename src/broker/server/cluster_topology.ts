@@ -3,15 +3,14 @@
  * cluster plan. The property names in the schemas are stored formats.
  */
 import { createHash } from "node:crypto";
-import { existsSync, mkdirSync, readFileSync, rmSync } from "node:fs";
+import { existsSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
 import { errorCode } from "../../core/errors.ts";
 import { RegistryKey } from "../../core/registry_client.ts";
-import { PRIVATE_DIRECTORY_MODE } from "../../runtime/files.ts";
 import { findStablePort } from "./ports.ts";
-import { writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { createDirectoryDurably, writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { BROKERS_KEY_NAME, CLUSTER_SIZE } from "../../nats/replica_count.ts";
 
 /** The supported numbers of brokers. Three tolerate one failure, and five tolerate two. */
@@ -294,7 +293,7 @@ export class ClusterPlanStore {
 
   /** Replaces a file atomically and durably. */
   #writeFile(name: string, text: string): void {
-    mkdirSync(this.path, { recursive: true, mode: PRIVATE_DIRECTORY_MODE });
+    createDirectoryDurably(this.path);
     writeFileAtomic(join(this.path, name), text);
   }
 }

@@ -1,11 +1,11 @@
 /** Manages the embedded broker's files in the data directory: its state, credentials and configuration. */
 import { randomBytes } from "node:crypto";
-import { chmod, mkdir, readdir } from "node:fs/promises";
+import { chmod, readdir } from "node:fs/promises";
 import { join } from "node:path";
 import { nkeys } from "@nats-io/transport-node";
 import * as v from "valibot";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { createDirectoryDurably, writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, readIfExists } from "../../runtime/files.ts";
 
 const SECRET_BYTES = 24;
@@ -71,7 +71,7 @@ export function getBrokerFiles(folder: string): BrokerFiles {
 /** Creates the directories and restricts them to their owner. */
 export async function createBrokerDirectories(folder: string, files: BrokerFiles): Promise<void> {
   for (const path of [folder, files.folder]) {
-    await mkdir(path, { recursive: true, mode: PRIVATE_DIRECTORY_MODE });
+    createDirectoryDurably(path);
     await chmod(path, PRIVATE_DIRECTORY_MODE);
   }
 }

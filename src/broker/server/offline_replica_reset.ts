@@ -3,11 +3,11 @@
  * a cluster without a quorum cannot change them through the API.
  */
 import { createHash } from "node:crypto";
-import { existsSync, readdirSync, readFileSync, renameSync } from "node:fs";
+import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { buildResumeUpdate } from "../../nats/stream_pause.ts";
 import { highwayHash } from "./highway_hash.ts";
-import { writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { renameDurably, writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 /**
  * Sets every stream's replica count to one. Idempotent.
@@ -34,7 +34,7 @@ function resetStreamReplicaCount(folder: string, name: string): boolean {
   // Write the checksum before the rename, so that `finishInterruptedReset` can recover from a crash between them.
   writeFileAtomic(`${metadataPath}.once`, after);
   writeFileAtomic(checksumPath, computeChecksum(after, name));
-  renameSync(`${metadataPath}.once`, metadataPath);
+  renameDurably(`${metadataPath}.once`, metadataPath);
   return true;
 }
 
@@ -44,7 +44,7 @@ function finishInterruptedReset(metadataPath: string, checksumPath: string, name
   if (
     !existsSync(tempPath) || readFileSync(checksumPath, "utf8").trim() !== computeChecksum(readFileSync(tempPath), name)
   ) return false;
-  renameSync(tempPath, metadataPath);
+  renameDurably(tempPath, metadataPath);
   return true;
 }
 

@@ -2,11 +2,9 @@
  * Discards all pending entries of a node whose lease was revoked, and restores its rows from another node's snapshot.
  * Entries that the application adds meanwhile may build on discarded rows, so they are discarded too.
  */
-import { appendFileSync } from "node:fs";
 import { join } from "node:path";
 import type { Database } from "../../core/database_interface.ts";
 import { SHORT_ID_LENGTH } from "../../core/format.ts";
-import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { readSchema } from "../../sqlite/catalog/introspect.ts";
 import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
 import { type ChangeLog, countDiscard } from "../../sqlite/changelog/change_log.ts";
@@ -19,6 +17,7 @@ import { serializeKey } from "../../wire/row_key.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
 import { type ChunkUpdate, columnIndexes, isEqual, type TableDiff, UNKNOWN_ORIGIN } from "../repair/table_diff.ts";
+import { appendDurably } from "../../runtime/atomic_file.ts";
 
 /** The file in the data directory for discarded rows that do not fit in the conflict log. */
 const OVERFLOW_FILE = "rewound.jsonl";
@@ -139,7 +138,7 @@ export class Rewind {
       if (size !== undefined) this.logged.add(conflict.id);
     }
     if (lines.length === 0) return;
-    appendFileSync(join(this.folder, OVERFLOW_FILE), lines.join(""), { mode: PRIVATE_FILE_MODE, flush: true });
+    appendDurably(join(this.folder, OVERFLOW_FILE), lines.join(""));
     for (const { id } of conflicts) if (!this.logged.has(id)) this.overflowed.add(id);
   }
 }

@@ -3,7 +3,7 @@
  * Updates are incremental because there may be millions of parked changes. Each update is one transaction on the
  * backup, so a crash leaves the previous backup intact.
  */
-import { closeSync, existsSync, fsyncSync, openSync, renameSync, rmSync } from "node:fs";
+import { existsSync, rmSync } from "node:fs";
 import type { Database } from "../../core/database_interface.ts";
 import { openDatabase, sqliteProblem, transaction } from "../driver/connection.ts";
 import {
@@ -15,6 +15,7 @@ import {
   PARTS_TABLE,
 } from "../catalog/internal_tables.ts";
 import { id, quoteString } from "../driver/quote.ts";
+import { renameDurably } from "../../runtime/atomic_file.ts";
 
 /**
  * Maps the tables that store whole messages to their grouping column. New rows have higher IDs, and within a group the
@@ -70,20 +71,9 @@ export function backUpInternalTables(db: Database, path: string, isIncremental: 
       return syncTables(db, false);
     });
   }
-  syncFile(temporary);
   // SQLite would apply a journal left by the damaged backup to the new file.
   rmSync(`${path}-journal`, { force: true });
-  renameSync(temporary, path);
-}
-
-/** Syncs a file while no lock is held. Otherwise the next update would have to sync it inside its transaction. */
-function syncFile(path: string): void {
-  const file = openSync(path, "r+");
-  try {
-    fsyncSync(file);
-  } finally {
-    closeSync(file);
-  }
+  renameDurably(temporary, path);
 }
 
 /** Throws if a schema tool has just dropped the internal tables, so that the previous backup is not overwritten. */
