@@ -6,7 +6,8 @@
  *     deno task simulate --seed S --seed T…                          run several histories in one process
  *     … --heal                                                       also purge streams and resync nodes
  *     … --lease                                                      also run requests under the write lease
- *     deno task simulate --mutants [--only NAME]… [--json FILE]      measure how soon each injected bug is detected
+ *     deno task simulate --mutants [--only NAME]… [--json FILE]      check that each injected bug is detected
+ *     … --save-seeds                                                 let later runs try the detecting seeds first
  *
  * --json saves the result and its commit when the run ends, replacing the file. For a failing history, the script
  * prints the shortest failing prefix and the command that replays it.
@@ -22,7 +23,7 @@ import { Counters } from "../tests/harness/simulation/counters.ts";
 import type { Focus } from "../tests/harness/simulation/focus.ts";
 import { hasFocus, type HistoryOptions, type HistoryResult, runHistory } from "../tests/harness/simulation/history.ts";
 import { MUTANTS } from "../tests/harness/simulation/mutants.ts";
-import { type MutantResult, testMutant } from "../tests/harness/simulation/mutation.ts";
+import { type MutantResult, saveKnownSeed, testMutant } from "../tests/harness/simulation/mutation.ts";
 import { saveRun, type SeedReport } from "../tests/harness/simulation/report.ts";
 
 const DEFAULT_SEEDS = 1_000;
@@ -58,7 +59,8 @@ async function main(): Promise<number> {
       digests: { type: "boolean" },
       mutants: { type: "boolean" },
       only: { type: "string", multiple: true },
-      /** Stops at the first failing history and prints it as JSON. */
+      "save-seeds": { type: "boolean" },
+      /** Stops at the first failing history and prints it as JSON. Any further --seed is tried before the range. */
       "first-failure": { type: "boolean" },
       /** With --first-failure, skips the histories outside this class. */
       focus: { type: "string" },
@@ -69,7 +71,10 @@ async function main(): Promise<number> {
   const first = Number(values.seed?.[0] ?? Date.now() % SEED_LIMIT);
   const seconds = Number(values.seconds ?? Infinity);
   if (values.mutants) return await testMutants(first, Number(values.seeds ?? MUTANT_SEEDS), values);
-  if (values["first-failure"]) return await runUntilFailure(first, Number(values.seeds), values.focus as Focus);
+  if (values["first-failure"]) {
+    const range = Array.from({ length: Number(values.seeds) }, (_, index) => first + index);
+    return await runUntilFailure([...values.seed?.slice(1).map(Number) ?? [], ...range], values.focus as Focus);
+  }
   if (values.part !== undefined) return await runWorker(first, Number(values.seeds), Number(values.part), seconds);
   if (values.seed !== undefined && values.seeds === undefined) {
     const steps = values.steps === undefined ? undefined : Number(values.steps);
@@ -103,8 +108,8 @@ async function runWorker(first: number, seeds: number, stride: number, seconds: 
   return 0;
 }
 
-async function runUntilFailure(first: number, seeds: number, focus: Focus | undefined): Promise<number> {
-  for (let seed = first; seed < first + seeds; seed++) {
+async function runUntilFailure(seeds: readonly number[], focus: Focus | undefined): Promise<number> {
+  for (const seed of seeds) {
     if (focus !== undefined && !hasFocus(seed, focus)) continue;
     const { failure } = await simulate({ seed });
     if (failure === undefined) continue;
@@ -117,7 +122,9 @@ async function runUntilFailure(first: number, seeds: number, focus: Focus | unde
 async function testMutants(
   first: number,
   seeds: number,
-  { only, json, jobs }: { readonly only?: readonly string[]; readonly json?: string; readonly jobs?: string },
+  { only, json, jobs, "save-seeds": savesSeeds }: Readonly<
+    { only?: string[]; json?: string; jobs?: string; "save-seeds"?: boolean }
+  >,
 ): Promise<number> {
   const queue = MUTANTS.filter(({ name }) => only === undefined || only.some((part) => name.includes(part)));
   print(`${queue.length} mutants, starting at seed ${first}`);
@@ -127,6 +134,7 @@ async function testMutants(
     for (let mutant = queue.shift(); mutant !== undefined; mutant = queue.shift()) {
       const result = await testMutant(mutant, first, seeds);
       found.push(result);
+      if (savesSeeds) saveKnownSeed(result);
       print(`${result.name}: ${result.detectedBy ?? "NOT FOUND"} (${result.seconds} s) ${result.summary}`);
     }
   };

@@ -10,6 +10,8 @@ import type { Mutant } from "./mutant.ts";
 
 const PROJECT = fileURLToPath(new URL("../../../", import.meta.url));
 const COPIED = ["package.json", "src", "tests/harness", "scripts/simulate.ts"];
+/** The seed that last detected each mutant. It is tried first, and usually still does. */
+const KNOWN_SEEDS_FILE = new URL("mutant_seeds.json", import.meta.url);
 const TEST_TIMEOUT_MS = 60_000;
 
 /** The maximum length of a failure summary. */
@@ -46,6 +48,15 @@ export function copyMutated(folder: string, mutant: Mutant): void {
   writeFileSync(file, mutate(readFileSync(file, "utf8"), mutant));
 }
 
+function readKnownSeeds(): Record<string, number | undefined> {
+  return JSON.parse(readFileSync(KNOWN_SEEDS_FILE, "utf8"));
+}
+
+export function saveKnownSeed({ name, detectedBy }: MutantResult): void {
+  const seeds = { ...readKnownSeeds(), [name]: typeof detectedBy === "number" ? detectedBy : undefined };
+  writeFileSync(KNOWN_SEEDS_FILE, `${JSON.stringify(seeds, undefined, 2)}\n`);
+}
+
 export async function testMutant(mutant: Mutant, firstSeed: number, maxSeeds: number): Promise<MutantResult> {
   const folder = mkdtempSync(join(tmpdir(), "marmot-mutant-"));
   const started = performance.now();
@@ -68,13 +79,15 @@ export async function testMutant(mutant: Mutant, firstSeed: number, maxSeeds: nu
 
 async function findFirstFailure(
   folder: string,
-  { focus, needsLeases }: Mutant,
+  { name, focus, needsLeases }: Mutant,
   firstSeed: number,
   maxSeeds: number,
 ): Promise<{ seed: number; failure: string } | undefined> {
   const options = process.versions.bun === undefined ? ["run", "--quiet", "--allow-all", "--no-check"] : [];
   const script = join(folder, "scripts/simulate.ts");
   const args = [...options, script, "--seed", `${firstSeed}`, "--seeds", `${maxSeeds}`, "--first-failure"];
+  const knownSeed = readKnownSeeds()[name];
+  if (knownSeed !== undefined) args.push("--seed", `${knownSeed}`);
   if (needsLeases) args.push("--lease");
   if (focus !== undefined) args.push("--focus", focus);
   const { code, output } = await runRuntime(args, folder);
