@@ -93,7 +93,7 @@ export class RunningNode implements Node {
   private readonly resync: Resync;
   private readonly messageVersion: MessageVersionCheck;
   private readonly log: Log;
-  private readonly problems: Problems;
+  readonly problems: Problems;
   /** The session that has the database open. It becomes `active` once it is installed. */
   private opened: DatabaseSession | undefined;
   /** The last session that replicated. It continues to provide the status while the database is being reopened. */

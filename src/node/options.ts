@@ -3,6 +3,7 @@ import type { ArrivedTransaction, ChangesOptions } from "./change_feed.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { DEFAULT_SHARDS } from "../core/defaults.ts";
 import type { MarmotError } from "../core/errors.ts";
+import type { Problems } from "../core/problems.ts";
 import type { WriteLease } from "../core/write_lease_interface.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
@@ -57,6 +58,8 @@ export interface Node {
     options?: { readonly signal?: AbortSignal },
   ): Promise<T>;
   readonly writeLease: WriteLease;
+  /** The problems that `status` reports. */
+  readonly problems: Problems;
   /** Publishes pending changes if the broker is reachable, then releases all resources. */
   stop(): Promise<void>;
   /** Resolves if the node fails permanently, for example because another process is using its node ID. */

@@ -19,7 +19,7 @@ const LAYERS = [
   ["sqlite", "nats"],
   ["state", "schema", "broker"],
   ["replication", "cluster"],
-  ["backup", "doctor"],
+  ["backup", "doctor", "files"],
   ["node"],
   ["channel"],
   ["http", "proxy"],
@@ -29,7 +29,7 @@ const LAYERS = [
 
 /** The same rule within a folder. "." stands for the files directly in the folder. */
 const SUBLAYERS: Record<string, string[][]> = {
-  sqlite: [["driver"], ["catalog"], ["changelog"], ["metadata", "ddl"], ["install", "copy"], ["writer"]],
+  sqlite: [["driver"], ["catalog"], ["changelog"], ["metadata", "ddl", "files"], ["install", "copy"], ["writer"]],
   broker: [["server"], ["gateway"], ["autocluster"]],
   replication: [["capture", "stream", "apply"], ["repair"], ["lease"], ["."]],
   backup: [["stores"], ["snapshot"], ["archive"], ["restore"], ["transfer"]],
@@ -250,6 +250,8 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   "src/backup/snapshot/chunk_workers.ts": ["open"],
   "src/backup/snapshot/chunks.ts": ["open"],
   "src/backup/snapshot/clone.ts": ["rename", "writeFile"],
+  "src/files/apply.ts": ["copyFile"],
+  "src/files/content.ts": ["open"],
   "src/proxy/spool.ts": ["open"],
   "src/sqlite/copy/online_copy.ts": ["open", "rename", "writeFile"],
   // A node starts even if these files are missing or incomplete.

@@ -1,0 +1,100 @@
+/** Makes one file on disk follow its row. Every step can be repeated after a crash. */
+import { randomUUID } from "node:crypto";
+import { lstatSync, readdirSync, rmdirSync, rmSync, type Stats } from "node:fs";
+import { copyFile } from "node:fs/promises";
+import { dirname, join } from "node:path";
+import { createDirectoryDurably, renameDurably, syncDirectory } from "../runtime/atomic_file.ts";
+import type { StoredFile } from "../sqlite/files/file_tables.ts";
+import type { PlacedFile } from "../sqlite/files/placed_files.ts";
+import { readContent, requireUnchanged, writeTemporary } from "./content.ts";
+import type { MirrorContext } from "./context.ts";
+import { fingerprintOf, type Location } from "./directories.ts";
+
+/** Writes or deletes the file if its row has changed. If the file has changed too, the row wins and a copy is kept. */
+export async function applyFile(context: MirrorContext, path: string): Promise<void> {
+  const { directories, tables, placed, signal } = context;
+  const stored = tables.find(path);
+  if (stored === undefined && placed.find(path) === undefined) return;
+  const location = directories.locateFile(path);
+  const known = findKnown(context, path, location);
+  if (stored?.version === known?.version) return;
+  const { file, stats } = location;
+  if (stats !== undefined) {
+    const digest = fingerprintOf(stats) === known?.fingerprint ? known.digest : await readContent(file, stats, signal);
+    if (digest === stored?.digest && known === undefined) return recordPlaced(context, stored, stats);
+    const isOnlyCopy = digest !== stored?.digest && (digest !== known?.digest || known.isProvisional);
+    if (isOnlyCopy) await keepCopy(context, path, file, digest);
+  }
+  if (stored !== undefined) return recordPlaced(context, stored, await placeFile(tables, stored, location, signal));
+  if (stats !== undefined) {
+    requireUnchanged(file, stats);
+    rmSync(file);
+    syncDirectory(dirname(file));
+  }
+  placed.forget(path);
+}
+
+/** Writes a stored file in such a way that no reader sees a part of it. */
+export async function placeFile(
+  tables: MirrorContext["tables"],
+  stored: StoredFile,
+  location: Location,
+  signal: AbortSignal,
+): Promise<Stats> {
+  const { file } = location;
+  const temporary = await writeTemporary(tables, stored, file, signal);
+  try {
+    const written = lstatSync(temporary);
+    requireUnchanged(file, location.stats);
+    if (lstatSync(file, { throwIfNoEntry: false })?.isDirectory()) removeEmptyTree(file);
+    renameDurably(temporary, file);
+    // The rename changes only the ctime. Any other difference is a new local change.
+    return Object.assign(written, { ctimeMs: lstatSync(file).ctimeMs });
+  } catch (error) {
+    rmSync(temporary, { force: true });
+    throw error;
+  }
+}
+
+/** Returns the record of a file. On another volume, a missing or different file is no local change, so it has none. */
+export function findKnown(
+  { placed }: MirrorContext,
+  path: string,
+  { stats, volume }: Location,
+): PlacedFile | undefined {
+  const known = placed.find(path);
+  if (known === undefined || known.volume === volume) return known;
+  // Some file systems get a new device number at every mount.
+  if (stats !== undefined && fingerprintOf(stats) === known.fingerprint) placed.put(path, { ...known, volume });
+  else placed.forget(path);
+  return placed.find(path);
+}
+
+function recordPlaced({ placed, directories }: MirrorContext, stored: StoredFile, stats: Stats): void {
+  const { volume } = directories.locate(stored.path);
+  placed.put(stored.path, { ...stored, fingerprint: fingerprintOf(stats), volume, isProvisional: false });
+}
+
+async function keepCopy(context: MirrorContext, path: string, file: string, digest: string): Promise<void> {
+  const copy = join(context.displacedFolder, digest.slice(0, 12), path);
+  const temporary = join(context.displacedFolder, randomUUID());
+  createDirectoryDurably(dirname(copy));
+  try {
+    await copyFile(file, temporary);
+    renameDurably(temporary, copy);
+  } finally {
+    rmSync(temporary, { force: true });
+  }
+  context.log.warn("a local file conflicts with the cluster's version, which replaces it; keeping a copy", {
+    path,
+    copy,
+  });
+}
+
+/** Deleting a directory's files leaves the directory on other nodes, where it can be in the way of a new file. */
+function removeEmptyTree(directory: string): void {
+  for (const entry of readdirSync(directory, { withFileTypes: true })) {
+    if (entry.isDirectory()) removeEmptyTree(join(directory, entry.name));
+  }
+  rmdirSync(directory);
+}

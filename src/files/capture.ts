@@ -1,0 +1,148 @@
+/** Writes local changes of files into the replicated database, as an application would. */
+import { randomBytes } from "node:crypto";
+import type { Stats } from "node:fs";
+import { retry } from "../core/retry.ts";
+import { syncDirectory } from "../runtime/atomic_file.ts";
+import { sqliteProblem } from "../sqlite/driver/connection.ts";
+import type { StoredFile } from "../sqlite/files/file_tables.ts";
+import { findKnown } from "./apply.ts";
+import { ChangedError, PERMISSION_BITS, PIECE_BYTES, readContent } from "./content.ts";
+import type { MirrorContext } from "./context.ts";
+import { fingerprintOf, SkippedError } from "./directories.ts";
+
+export const MAX_FILE_BYTES = 2 * 2 ** 30;
+/** Bounds the change log and the batches that other nodes apply. */
+const MAX_UNCONFIRMED_BYTES = 4 * PIECE_BYTES;
+const BUSY_RETRY_MS = 5;
+
+export interface CaptureOptions {
+  /** The file was written. Its timestamps are too coarse to show every write. */
+  readonly wasWritten: boolean;
+  readonly isLeased: boolean;
+}
+
+export class FileCapture {
+  private readonly versionPrefix: string;
+  private readonly versionsInProgress = new Set<string>();
+  private unusedVersions = new Set<string>();
+  private unconfirmedBytes = 0;
+  private provisional: StoredFile[] = [];
+
+  /** @param confirmWrites resolves once the broker has stored all commits so far */
+  constructor(
+    private readonly context: MirrorContext,
+    nodeId: string,
+    private readonly confirmWrites: () => Promise<unknown>,
+  ) {
+    this.versionPrefix = nodeId.slice(0, 12);
+  }
+
+  /** @throws ChangedError if the file or its row changes meanwhile, or if the row has not been applied */
+  async capture(path: string, { wasWritten, isLeased }: CaptureOptions): Promise<void> {
+    const { directories, tables, placed, signal } = this.context;
+    const location = directories.locateFile(path);
+    const { file, stats, parent, volume } = location;
+    const known = findKnown(this.context, path, location);
+    const previous = tables.find(path);
+    if (previous?.version !== known?.version) throw new ChangedError();
+    if (stats === undefined) {
+      if (known === undefined && path.includes("\uFFFD")) throw new SkippedError("its name is not UTF-8; rename it");
+      if (known === undefined) return;
+      syncDirectory(parent);
+      await this.replace(path, previous, () => tables.delete(path));
+      return placed.forget(path);
+    }
+    const fingerprint = fingerprintOf(stats);
+    if (fingerprint === known?.fingerprint && !wasWritten) return;
+    if (stats.size > MAX_FILE_BYTES) throw new SkippedError("it is larger than 2 GiB; keep it in an object store");
+    syncDirectory(parent);
+    const mayBeEqual = previous?.size === stats.size && previous.mode === (stats.mode & PERMISSION_BITS);
+    // Reading a large file twice is cheaper than publishing parts of one that is still being written.
+    const digest = mayBeEqual || stats.size > PIECE_BYTES ? await readContent(file, stats, signal) : undefined;
+    if (mayBeEqual && digest === previous.digest) return placed.put(path, { ...known!, fingerprint });
+    const stored = await this.publish(path, file, stats, previous);
+    // If the record outlived the row, the file would count as deleted by another node.
+    tables.sync();
+    placed.put(path, { ...stored, fingerprint, volume, isProvisional: !isLeased });
+    if (!isLeased) this.provisional.push(stored);
+  }
+
+  /** Waits until the broker has stored everything that was captured. */
+  async confirm(): Promise<void> {
+    const { placed } = this.context;
+    const files = this.provisional.splice(0);
+    await this.confirmWrites();
+    this.unconfirmedBytes = 0;
+    for (const { path, version } of files) {
+      const known = placed.find(path);
+      if (known?.version === version) placed.put(path, { ...known, isProvisional: false });
+    }
+  }
+
+  /**
+   * Deletes the chunks that a crash or a lost conflict left, once two calls have found them unused. Only their origin
+   * knows that no row will follow them.
+   */
+  async deleteUnusedChunks(): Promise<void> {
+    const unused = new Set(this.context.tables.listUnusedVersions(this.versionPrefix));
+    const earlier = this.unusedVersions;
+    this.unusedVersions = unused.difference(this.versionsInProgress);
+    for (const version of this.unusedVersions.intersection(earlier)) await this.deleteChunks(version);
+  }
+
+  /** The row is committed with the last piece, so a small file needs one transaction. */
+  private async publish(path: string, file: string, stats: Stats, previous?: StoredFile): Promise<StoredFile> {
+    const { tables, signal } = this.context;
+    const { size } = stats;
+    const version = this.versionPrefix + randomBytes(10).toString("hex");
+    let last: Uint8Array = new Uint8Array();
+    this.versionsInProgress.add(version);
+    try {
+      const digest = await readContent(file, stats, signal, async (piece, offset) => {
+        if (this.unconfirmedBytes >= MAX_UNCONFIRMED_BYTES) await this.confirm();
+        this.unconfirmedBytes += piece.length;
+        if (offset + piece.length === size) last = piece;
+        else await this.write(() => tables.addChunks(version, offset, piece));
+      });
+      const mode = stats.mode & PERMISSION_BITS;
+      const stored = { path, version, size, digest, mode, modifiedMs: Math.max(0, Math.floor(stats.mtimeMs)) };
+      await this.replace(path, previous, () => {
+        tables.addChunks(version, size - last.length, last);
+        // A rewind may have undone the earlier pieces.
+        if (!tables.hasAllChunks(stored)) throw new ChangedError();
+        tables.put(stored);
+      });
+      return stored;
+    } catch (error) {
+      if (error instanceof ChangedError) await this.deleteChunks(version);
+      throw error;
+    } finally {
+      this.versionsInProgress.delete(version);
+    }
+  }
+
+  /** Changes the row unless another node has done so first, and deletes the content that it had. */
+  private async replace(path: string, previous: StoredFile | undefined, change: () => void): Promise<void> {
+    const { tables } = this.context;
+    const hasChunksLeft = await this.write(() => {
+      if (tables.find(path)?.version !== previous?.version) throw new ChangedError();
+      change();
+      return previous !== undefined && tables.deleteChunks(previous.version);
+    });
+    if (hasChunksLeft) await this.deleteChunks(previous!.version);
+  }
+
+  private async deleteChunks(version: string): Promise<void> {
+    const { tables, clock, signal } = this.context;
+    // A rewind or a restore can bring the file back between two batches.
+    while (await this.write(() => !tables.isUsed(version) && tables.deleteChunks(version))) {
+      await clock.sleep(0, signal);
+    }
+  }
+
+  private write<T>(body: () => T): Promise<T> {
+    const { tables, clock, signal } = this.context;
+    const policy = (error: unknown) => sqliteProblem(error) === "busy" ? BUSY_RETRY_MS : undefined;
+    return retry(() => tables.write(body), policy, clock, signal);
+  }
+}

@@ -1,0 +1,159 @@
+/** Reads and writes the replicated database of `--files`: a row per file, and its content in chunks. */
+import type { Database, DriverValue, Row, Statement } from "../../core/database_interface.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { BUSY_TIMEOUT_MS, openDatabase, transaction } from "../driver/connection.ts";
+
+/** Lists the paths whose rows changed most recently. It must be excluded from replication, so that apply fills it. */
+export const CHANGED_PATHS_TABLE = "changed_paths";
+export const CHUNK_BYTES = 65_536;
+const FILES_FORMAT_VERSION = 1;
+const CHANGES_KEPT = 10_000;
+const DELETE_BATCH_CHUNKS = 256;
+
+const SCHEMA = `
+  CREATE TABLE files(path TEXT NOT NULL PRIMARY KEY, version TEXT NOT NULL, size INTEGER NOT NULL,
+    digest TEXT NOT NULL, mode INTEGER NOT NULL, modified INTEGER NOT NULL) WITHOUT ROWID;
+  CREATE INDEX files_version ON files(version);
+  CREATE TABLE chunks(version TEXT NOT NULL, number INTEGER NOT NULL, data BLOB NOT NULL, PRIMARY KEY (version, number));
+  CREATE TABLE ${CHANGED_PATHS_TABLE}(id INTEGER PRIMARY KEY, path TEXT NOT NULL);
+  ${defineTrigger("insert", "NEW")} ${defineTrigger("update", "NEW")} ${defineTrigger("delete", "OLD")}
+  PRAGMA user_version = ${FILES_FORMAT_VERSION};`;
+
+function defineTrigger(operation: string, row: string): string {
+  return `CREATE TRIGGER files_${operation} AFTER ${operation} ON files BEGIN
+    INSERT INTO ${CHANGED_PATHS_TABLE}(path) VALUES (${row}.path);
+    DELETE FROM ${CHANGED_PATHS_TABLE} WHERE id <= last_insert_rowid() - ${CHANGES_KEPT};
+  END;`;
+}
+
+export interface StoredFile {
+  /** The directory's name and the path below it, separated by slashes. */
+  readonly path: string;
+  /** Unique to one publication, so that no two files share chunks. It starts with the ID of the publishing node. */
+  readonly version: string;
+  readonly size: number;
+  /** The content's SHA-256, in hexadecimal. */
+  readonly digest: string;
+  readonly mode: number;
+  readonly modifiedMs: number;
+}
+
+/** Creates the database, or completes one whose creation was interrupted. */
+export function createFileTables(path: string): void {
+  using db = openDatabase(path, { busyTimeoutMs: BUSY_TIMEOUT_MS });
+  db.exec("PRAGMA journal_mode = WAL");
+  if (readFormat(db) === 0) transaction(db, "IMMEDIATE", () => db.exec(SCHEMA));
+}
+
+function readFormat(db: Database): number {
+  return Number(db.prepare("PRAGMA user_version").get()![0]);
+}
+
+export class FileTables implements Disposable {
+  private readonly db: Database;
+  private readonly statements = new Map<string, Statement>();
+
+  /** The connection waits for no lock, because the node that holds it may run on the same thread. */
+  constructor(readonly path: string) {
+    this.db = openDatabase(path);
+    try {
+      if (readFormat(this.db) > FILES_FORMAT_VERSION) {
+        throw new MarmotError(`Cannot open ${path}: a newer version wrote it. Upgrade Marmot.`, EXIT.database);
+      }
+      this.db.exec("PRAGMA synchronous = NORMAL");
+    } catch (error) {
+      this.db.close();
+      throw error;
+    }
+  }
+
+  find(path: string): StoredFile | undefined {
+    const row = this.get("SELECT version, size, digest, mode, modified FROM files WHERE path = ?", path);
+    if (row === undefined) return undefined;
+    const [size, mode, modifiedMs] = [Number(row[1]), Number(row[3]), Number(row[4])];
+    return { path, version: String(row[0]), size, digest: String(row[2]), mode, modifiedMs };
+  }
+
+  /** Returns the version of every path. */
+  listVersions(): Map<string, string> {
+    return new Map(this.prepare("SELECT path, version FROM files").all() as [string, string][]);
+  }
+
+  readChunk(version: string, number: number): Uint8Array | undefined {
+    const row = this.get("SELECT data FROM chunks WHERE version = ? AND number = ?", version, BigInt(number));
+    return row?.[0] as Uint8Array | undefined;
+  }
+
+  readLastChange(): number {
+    return Number(this.get(`SELECT max(id) FROM ${CHANGED_PATHS_TABLE}`)![0]);
+  }
+
+  /** Returns the paths of a range of changes, or undefined if some of them are no longer listed. */
+  listChanges(after: number, last: number): string[] | undefined {
+    const sql = `SELECT path FROM ${CHANGED_PATHS_TABLE} WHERE id > ? AND id <= ? ORDER BY id`;
+    const paths = this.prepare(sql).all(BigInt(after), BigInt(last)).map(String);
+    return paths.length === last - after ? paths : undefined;
+  }
+
+  /** Returns the versions with this prefix that have chunks but belong to no file. */
+  listUnusedVersions(prefix: string): string[] {
+    const sql = "SELECT version FROM chunks WHERE version GLOB ? EXCEPT SELECT version FROM files";
+    return this.prepare(sql).all(`${prefix}*`).map(String);
+  }
+
+  isUsed(version: string): boolean {
+    return this.get("SELECT 1 FROM files WHERE version = ?", version) !== undefined;
+  }
+
+  /** Runs the methods below in one transaction. */
+  write<T>(body: () => T): T {
+    return transaction(this.db, "IMMEDIATE", body);
+  }
+
+  /** @param offset the position of `data` in its file, a multiple of the chunk size */
+  addChunks(version: string, offset: number, data: Uint8Array): void {
+    const insert = this.prepare("INSERT INTO chunks VALUES (?, ?, ?)");
+    for (let start = 0; start < data.length; start += CHUNK_BYTES) {
+      insert.run(version, BigInt((offset + start) / CHUNK_BYTES), data.subarray(start, start + CHUNK_BYTES));
+    }
+  }
+
+  hasAllChunks({ version, size }: StoredFile): boolean {
+    const count = this.get("SELECT count(*) FROM chunks WHERE version = ?", version)![0];
+    return Number(count) === Math.ceil(size / CHUNK_BYTES);
+  }
+
+  /** Deletes one batch of a version's chunks, and returns true if more may remain. */
+  deleteChunks(version: string): boolean {
+    const batch = `SELECT rowid FROM chunks WHERE version = ? LIMIT ${DELETE_BATCH_CHUNKS}`;
+    return this.prepare(`DELETE FROM chunks WHERE rowid IN (${batch})`).run(version) === DELETE_BATCH_CHUNKS;
+  }
+
+  /** Replaces the whole row, because column merge could combine the updates of two nodes. */
+  put({ path, version, size, digest, mode, modifiedMs }: StoredFile): void {
+    this.prepare("REPLACE INTO files VALUES (?, ?, ?, ?, ?, ?)")
+      .run(path, version, BigInt(size), digest, BigInt(mode), BigInt(modifiedMs));
+  }
+
+  delete(path: string): void {
+    this.prepare("DELETE FROM files WHERE path = ?").run(path);
+  }
+
+  /** Makes all commits survive a power failure. */
+  sync(): void {
+    this.db.walGuard?.syncWal();
+  }
+
+  [Symbol.dispose](): void {
+    this.db.close();
+  }
+
+  private get(sql: string, ...params: DriverValue[]): Row | undefined {
+    return this.prepare(sql).get(...params);
+  }
+
+  private prepare(sql: string): Statement {
+    if (!this.statements.has(sql)) this.statements.set(sql, this.db.prepare(sql));
+    return this.statements.get(sql)!;
+  }
+}
