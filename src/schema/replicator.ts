@@ -12,7 +12,11 @@ import { BusyError, isStatementRejected, transaction } from "../sqlite/driver/co
 import { findMissingHistory, importHistory, readFormerSchema } from "../sqlite/metadata/schema_history_sync.ts";
 import type { SchemaChange } from "../sqlite/install/install.ts";
 import type { InstalledState } from "../sqlite/install/installed_state.ts";
-import { applyMigrationHistoryChange, readMigrationHistories } from "../sqlite/ddl/migration_tables.ts";
+import {
+  applyMigrationHistoryChange,
+  mayHaveMigrated,
+  readMigrationHistories,
+} from "../sqlite/ddl/migration_tables.ts";
 import {
   assignStableIds,
   listBackfills,
@@ -32,6 +36,7 @@ import {
   readAppliedSchema,
   SCHEMA_KEY,
   SCHEMA_MODE_KEY,
+  type SchemaMode,
   writeAppliedSchema,
 } from "./cluster_schema.ts";
 import { findCommonAncestor } from "./common_ancestor.ts";
@@ -136,6 +141,7 @@ export class SchemaReplicator {
   private hasImportedHistory = false;
   /** True if the application has written since the migration history was last read. */
   private isWritten = false;
+  private isCheckRequested = false;
   private retryAfter = -Infinity;
   private retryMs = INITIAL_RETRY_MS;
   private isProposing = false;
@@ -181,10 +187,32 @@ export class SchemaReplicator {
   /** Reads the cluster schema without waiting for a notification. Resolves with false if that failed. */
   refresh(): Promise<boolean> {
     const { registry, options: { runtime: { clock, log } } } = this;
-    return SCHEMA_KEY.get(registry!).then((agreed) => this.receiveClusterSchema(agreed, clock.now())).then(
+    return Promise.all([SCHEMA_MODE_KEY.get(registry!), SCHEMA_KEY.get(registry!)]).then(([mode, agreed]) =>
+      this.receiveRegistryState(mode, agreed, clock.now())
+    ).then(
       () => true,
       (error) => (log.debug("failed to read the cluster schema", { error: String(error) }), false),
     );
+  }
+
+  /** Like `isReplicated`, but also true while the registry is being read for the first time. */
+  get mayBeReplicated(): boolean {
+    return this.isReplicated || (this.registry !== undefined && this.agreed === undefined);
+  }
+
+  /** The version of the cluster schema as far as this node knows, or 0 if there is none. */
+  get clusterVersion(): number {
+    return this.agreed?.version ?? 0;
+  }
+
+  /** True if the local schema differs from the cluster's in a way that needs an operator. */
+  get hasMismatch(): boolean {
+    return this.mismatch.reason !== undefined;
+  }
+
+  /** Makes the next step check the migration history. Until then, `hasChangesToPropose` assumes a change. */
+  requestCheck(): void {
+    this.isCheckRequested = this.isWritten = true;
   }
 
   /** True if the cluster has a schema that this node has not applied. */
@@ -195,7 +223,7 @@ export class SchemaReplicator {
   /** True while a local schema change may still be sent to the cluster. */
   get hasChangesToPropose(): boolean {
     const hasChanges = this.localChanges.length > 0 || this.version !== this.options.installed().version;
-    return this.isReplicated && hasChanges && this.mismatch.reason === undefined;
+    return this.isReplicated && (hasChanges || this.isCheckRequested) && !this.hasMismatch;
   }
 
   /** Returns true if publishing should wait until a local schema change has been sent to the cluster. */
@@ -227,6 +255,7 @@ export class SchemaReplicator {
     }
     this.isWritten ||= isWritten;
     if (!this.refreshLocalSchema(now)) return RECHECK_DELAY_MS;
+    this.isCheckRequested = false;
     if (!this.hasImportedHistory) this.importClusterHistory();
     const idleMs = this.isWritten ? this.nextHistoryPollAt - now : REGISTRY_POLL_INTERVAL_MS;
     const proposeAt = Math.min(this.changedAt + PROPOSAL_DEBOUNCE_MS, this.localChangesSince + MAX_ROW_HOLD_MS);
@@ -283,11 +312,15 @@ export class SchemaReplicator {
     this.nextFetchAt = now + REGISTRY_POLL_INTERVAL_MS;
     const { registry, options: { runtime: { clock, log }, wake } } = this;
     Promise.all([SCHEMA_MODE_KEY.getWatched(registry!), SCHEMA_KEY.getWatched(registry!)]).then(([mode, agreed]) => {
-      this.isReplicated = mode === "replicated";
-      if (this.isReplicated) this.watchFileOpens(clock.now());
-      this.receiveClusterSchema(agreed, clock.now());
+      this.receiveRegistryState(mode, agreed, clock.now());
       wake();
     }).catch((error) => log.debug("failed to read the cluster schema; will retry", { error: String(error) }));
+  }
+
+  private receiveRegistryState(mode: SchemaMode, agreed: AgreedSchema, now: number): void {
+    this.isReplicated = mode === "replicated";
+    if (this.isReplicated) this.watchFileOpens(now);
+    this.receiveClusterSchema(agreed, now);
   }
 
   private watchFileOpens(now: number): void {
@@ -323,7 +356,8 @@ export class SchemaReplicator {
     // Checked after every write, so that the rows of a data migration are not published before its version.
     const userVersion = hasSchemaChanged || this.isWritten ? readUserVersion(db) : this.local!.userVersion;
     const isSame = !hasSchemaChanged && userVersion === this.local!.userVersion;
-    if (isSame && !(this.isWritten && now >= this.nextHistoryPollAt)) return true;
+    const isPollDue = this.isWritten && now >= this.nextHistoryPollAt;
+    if (isSame && !isPollDue && !(this.isCheckRequested && mayHaveMigrated(db, this.local!.ledgers))) return true;
     if (hasSchemaChanged) [this.base, this.hasImportedHistory] = [readAppliedSchema(db), false];
     this.highestVersion = Math.max(this.highestVersion, this.base.version);
     [this.nextHistoryPollAt, this.isWritten] = [now + HISTORY_POLL_INTERVAL_MS, false];

@@ -4,6 +4,7 @@
  * revocation closes the epoch, so that message proves both that the writes count and that the lease was still held.
  */
 import type { Database } from "../../core/database_interface.ts";
+import { assertInvariant } from "../../core/errors.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { OutcomeUnknownError } from "../../core/write_lease_interface.ts";
 import type { SchemaReplicator } from "../../schema/replicator.ts";
@@ -47,6 +48,8 @@ export class Confirmations {
   private pending: Pending[] = [];
   /** The IDs of the capture gaps that were already open when work was admitted, by schema version. */
   private readonly earlierGaps = new Map<number, ReadonlySet<string>>();
+  /** The unsent entries that the last scan after leased work has found: the last one of each table. */
+  private leasedEnds: { readonly epoch: number; readonly ends: ReadonlyMap<string, number> } | undefined;
 
   constructor(private readonly options: ConfirmationOptions) {}
 
@@ -65,6 +68,19 @@ export class Confirmations {
     return this.pending.every(({ request, progress }) => request.kind !== "leased" || isSent(progress));
   }
 
+  /** Checks the condition for a release against capture's own positions. */
+  assertLeasedRowsSent(): void {
+    const { leasedEnds, options: { engine: { capture, publishers } } } = this;
+    const isScanned = this.pending.every(({ request, progress }) =>
+      request.kind !== "leased" || progress.stage !== "scanning"
+    );
+    const ends = this.hasLeased && leasedEnds?.epoch === publishers[0]!.epoch ? [...leasedEnds!.ends] : [];
+    assertInvariant(
+      isScanned && ends.every((end) => capture.hasRead(0, ...end)),
+      "no release precedes unsent leased rows",
+    );
+  }
+
   /** Call this before admitting work, so that its confirmation does not wait for an earlier migration's rows. */
   recordAdmission(): void {
     const { db, engine: { installed: { version } } } = this.options;
@@ -72,12 +88,13 @@ export class Confirmations {
   }
 
   add(request: ConfirmationRequest): Promise<number> {
-    const { clock, capture, engine } = this.options;
+    const { clock, capture, engine, schema } = this.options;
     const outcome = Promise.withResolvers<number>();
     const sentBefore = engine.publishers[0]?.lastSent;
     const start = { since: clock.now(), scans: capture.scans, sentBefore };
     this.pending.push({ request, outcome, ...start, progress: { stage: "scanning" } });
     if (request.kind !== "barrier") capture.requestImmediateScan();
+    if (request.kind === "leased") schema.requestCheck();
     return outcome.promise;
   }
 
@@ -94,6 +111,7 @@ export class Confirmations {
       }
       if (pending.progress.stage === "scanning" && scans > pending.scans && !this.awaitsMigration(pending, now)) {
         pending.progress = { stage: "publishing", epoch, ends: unread ??= capture.listUnreadEnds(0) };
+        if (pending.request.kind === "leased") this.leasedEnds = pending.progress;
       }
       const { progress } = pending;
       if (progress.stage === "publishing" && progress.ends.entries().every((end) => capture.hasRead(0, ...end))) {
@@ -109,7 +127,7 @@ export class Confirmations {
     if (work === undefined) return false;
     const hasMigrated = work.schemaVersion !== engine.installed.version;
     const hasPeers = engine.applier.getAcceptanceState(0).size > 1;
-    const isWaiting = ((hasMigrated || work.use === "command") && schema.hasChangesToPropose) ||
+    const isWaiting = schema.hasChangesToPropose ||
       (hasMigrated && hasPeers && readGaps(db).some(({ id }) => !this.earlierGaps.get(work.schemaVersion)?.has(id)));
     const limitMs = schema.isReplicated ? MAX_MIGRATION_WAIT_MS : MAX_LOCAL_MIGRATION_WAIT_MS;
     if (!isWaiting || now - since < limitMs) return isWaiting;

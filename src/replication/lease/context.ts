@@ -23,5 +23,6 @@ export interface LeaseLink {
 export interface LeaseCapture {
   readonly scans: number;
   readonly scansWithChanges: number;
+  readonly isHoldingForMigration: boolean;
   requestImmediateScan(): void;
 }

@@ -6,6 +6,7 @@
  * applied view admits work, because work must see the earlier holders' rows.
  */
 import { Alarm, untilAborted } from "../../core/async.ts";
+import { assertInvariant } from "../../core/errors.ts";
 import {
   LEASE_USES,
   type LeaseHolder,
@@ -16,16 +17,18 @@ import {
 import { sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { readPosition } from "../../state/position.ts";
 import type { NodeStatus } from "../../state/status.ts";
-import type { LastAccepted } from "../../wire/acceptance.ts";
+import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import { type LeaseRecord, listOpenTickets, type OpenTicket } from "../../wire/lease_records.ts";
 import type { MessageNumber } from "../stream/publisher.ts";
 import { type ConfirmationOptions, Confirmations } from "./confirmations.ts";
 import { Fence, type FenceOptions } from "./fence.ts";
+import { type LateCommitOptions, LateCommits } from "./late_commits.ts";
 import { EXCLUSIVE_TIMEOUT_MS, Heartbeat, HolderWatch, MAX_LEASED_MESSAGE_BYTES } from "./liveness.ts";
 import { type ObstacleOptions, Obstacles } from "./obstacles.ts";
 import { OwnMessages } from "./own_messages.ts";
 import { ReadWaiters } from "./read_waiters.ts";
-import type { ConfirmationRequest, LeaseSession } from "./write_lease.ts";
+import { SchemaHandover } from "./schema_handover.ts";
+import type { ConfirmationRequest, LeaseSession, Work } from "./write_lease.ts";
 
 /** While other nodes wait, the holder admits requests for this long after its first one. */
 const TURN_MS = 10;
@@ -35,12 +38,21 @@ const LINGER_MS = 1_000;
 const STANDBY_WATCH_MS = 30_000;
 /** After its work has ended, a holder sends heartbeats for at most this long. Then only its messages keep the lease. */
 const MAX_CONFIRMING_MS = 90_000;
+/** A holder that can neither release the lease nor apply what it has received stops its heartbeats after this time. */
+const MAX_STUCK_MS = 3_000;
+/** The hold limit for a transaction that is still open after work that had no limit. */
+const LATE_COMMIT_LIMIT_MS = 30_000;
 /** The polling interval for a confirmation that waits for a migration. */
 const MIGRATION_POLL_MS = 1_000;
 
-export type LeaseProtocolOptions = ObstacleOptions & FenceOptions & Omit<ConfirmationOptions, "clock"> & {
-  readonly nonce: string;
-};
+export type LeaseProtocolOptions =
+  & ObstacleOptions
+  & FenceOptions
+  & LateCommitOptions
+  & Omit<ConfirmationOptions, "clock">
+  & {
+    readonly nonce: string;
+  };
 
 /** This node's ticket as it will be once its messages are accepted, and the last message that changes it. */
 interface Intent extends MessageNumber {
@@ -60,7 +72,8 @@ interface Turn {
   contendedSince: number | undefined;
   /** The publisher's epoch in which this node has revoked its own grant. */
   revokedInEpoch: number | undefined;
-  schema: "unchecked" | "checking" | "checked";
+  /** Set while the holder can neither release the lease nor apply the message after `cursor`. */
+  stuck: { readonly cursor: number; readonly since: number } | undefined;
 }
 
 export class LeaseProtocol implements LeaseSession {
@@ -69,11 +82,14 @@ export class LeaseProtocol implements LeaseSession {
   readonly wake: () => void;
   private readonly confirmations: Confirmations;
   private readonly obstacles: Obstacles;
+  private readonly lateCommits: LateCommits;
+  private readonly schemaHandover: SchemaHandover;
   private readonly stepped = new Alarm();
   /** The open tickets in the received view, as of the last step. */
   private queue: readonly OpenTicket[] = [];
   private isInUse = false;
   private intent: Intent | undefined;
+  private lastRelease: MessageNumber | undefined;
   private turn: Turn | undefined;
   private lastTicket = 0;
   private heartbeat: Heartbeat | undefined;
@@ -83,8 +99,6 @@ export class LeaseProtocol implements LeaseSession {
   private watch: HolderWatch | undefined;
   private holderMessage: LastAccepted | undefined;
   private watchUntil = -Infinity;
-  /** True if a command, which may be a migration, has wanted the lease since this node last checked the schema. */
-  private hasSeenCommand = false;
   /** The schema version at the start of the oldest work that may be unconfirmed. */
   private admittedVersion: number | undefined;
   private handledFence = 0;
@@ -97,6 +111,8 @@ export class LeaseProtocol implements LeaseSession {
     this.wake = options.wake;
     this.fence = new Fence(options);
     this.obstacles = new Obstacles(options);
+    this.lateCommits = new LateCommits(options);
+    this.schemaHandover = new SchemaHandover(options);
     this.confirmations = new Confirmations({ ...options, clock: options.runtime.clock });
     this.reads = new ReadWaiters({ ...options, isRewinding: () => this.isRewinding });
   }
@@ -131,9 +147,9 @@ export class LeaseProtocol implements LeaseSession {
 
   /** Resolves once this node has no ticket, so that other nodes need not revoke it. Call `NodeWriteLease.stop` first. */
   async waitUntilReleased(signal: AbortSignal): Promise<void> {
-    const { engine } = this.options;
+    const { engine, lease } = this.options;
     const hasTicket = () => this.intent?.use ?? engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.use;
-    while (hasTicket() && this.options.lease.running.size === 0) {
+    while (hasTicket() && lease.running.size === lease.ending.size) {
       const stepped = this.stepped.next();
       this.wake();
       await untilAborted(stepped, signal);
@@ -198,7 +214,9 @@ export class LeaseProtocol implements LeaseSession {
     if (this.options.shards > 1) {
       return Promise.reject(new OutcomeUnknownError("aborted", "the cluster has more than one shard"));
     }
-    this.wake();
+    // Work finishes at the start of a step, which needs no second one.
+    const work = request.kind === "leased" ? request.work : undefined;
+    if (work === undefined || this.options.lease.running.has(work)) this.wake();
     return this.confirmations.add(request);
   }
 
@@ -224,25 +242,31 @@ export class LeaseProtocol implements LeaseSession {
     return link.subscribers[0]?.origins ?? engine.applier.getAcceptanceState(0);
   }
 
-  /** Notes the newly received messages, and tells the listeners about changes. Call it before publishing and applying. */
+  /**
+   * Notes the newly received messages, tells the listeners about changes, and finishes the work that has ended. Call it
+   * before scanning, publishing and applying. Throws if the database is locked.
+   */
   announceReceived(): void {
-    this.recordOwnMessages();
-    const { behindListeners } = this.options.lease;
-    if (behindListeners.size === 0 || !(this.reads.takeNewChanges() || this.isRewinding)) return;
-    for (const listener of behindListeners) listener();
+    const { stepStart: previous, options: { runtime: { clock }, link, lease: { behindListeners } } } = this;
+    const { queue, received } = link.subscribers[0] ?? { queue: [], received: 0 };
+    this.stepStart = { at: clock.now(), sequence: received };
+    const deliveries = queue.slice(queue.findLastIndex(({ sequence }) => sequence <= previous.sequence) + 1);
+    for (const delivery of deliveries) this.schemaHandover.observeMessage(delivery);
+    this.recordOwnMessages(previous.at, deliveries);
+    if (behindListeners.size > 0 && (this.reads.takeNewChanges() || this.isRewinding)) {
+      for (const listener of behindListeners) listener();
+    }
+    this.lateCommits.step();
   }
 
   /** Records what the previous step has sent, and what has been read back since. Only exclusive use needs that. */
-  private recordOwnMessages(): void {
-    const { stepStart: previous, options: { runtime: { clock }, engine, link, nonce } } = this;
-    const [subscriber, lastSent] = [link.subscribers[0], engine.publishers[0]?.lastSent];
-    this.stepStart = { at: clock.now(), sequence: subscriber?.received ?? 0 };
-    if (subscriber === undefined || lastSent === undefined) return;
+  private recordOwnMessages(previousStepAt: number, deliveries: readonly Delivery[]): void {
+    const { engine, nonce } = this.options;
+    const lastSent = engine.publishers[0]?.lastSent;
+    if (lastSent === undefined) return;
     if (this.intent?.use !== "exclusive") return this.ownMessages.skip(lastSent);
-    this.ownMessages.recordSent(lastSent, previous.at);
-    const { queue } = subscriber;
-    const firstNew = queue.findLastIndex(({ sequence }) => sequence <= previous.sequence) + 1;
-    for (const { message, verdict, time } of queue.slice(firstNew)) {
+    this.ownMessages.recordSent(lastSent, previousStepAt);
+    for (const { message, verdict, time } of deliveries) {
       if (verdict.accepted && message.nonce === nonce) {
         this.ownMessages.recordReceived(message, time, this.stepStart.at);
       }
@@ -269,7 +293,11 @@ export class LeaseProtocol implements LeaseSession {
     }
     const isGrantQueued = this.turn !== undefined && !this.isApplied(this.turn);
     const state = { isInUse: this.isInUse, isRewinding: this.isRewinding, isGrantQueued };
-    const delayMs = Math.min(this.obstacles.step(now, state), this.checkLiveness(now));
+    const delayMs = Math.min(
+      this.obstacles.step(now, state),
+      this.checkLiveness(now),
+      this.lateCommits.getDelayMs(now),
+    );
     this.rejectOnStandby(now);
     if (this.fence.isFenced) return Math.min(delayMs, this.fence.step());
     return Math.min(delayMs, this.advance(now), this.recordIdleTicket(now));
@@ -303,25 +331,43 @@ export class LeaseProtocol implements LeaseSession {
   }
 
   private followTurn(now: number): void {
-    const { lease, engine, schema } = this.options;
+    const { lease, engine } = this.options;
     const [holder, next] = this.queue;
-    this.hasSeenCommand ||= schema.isReplicated && this.queue.some(({ use }) => use !== "request");
+    this.schemaHandover.observeQueue(this.queue);
     const isHolder = holder?.origin === engine.nodeId;
     const [publisher] = engine.publishers;
     if (publisher !== undefined) publisher.leasedMessageBytes = isHolder ? MAX_LEASED_MESSAGE_BYTES : Infinity;
     if (!isHolder) return void (this.turn = undefined);
     if (this.turn?.ticket !== holder.ticket) {
       const unset = { firstAdmittedAt: undefined, contendedSince: undefined, revokedInEpoch: undefined };
-      const check = this.hasSeenCommand ? "unchecked" : "checked";
       const { ticket } = holder;
       const isRepeated = ticket === this.lastTicket + 1;
       this.lastTicket = ticket;
-      this.turn = { ticket, isRepeated, lastRunningAt: now, lastBusyAt: now, schema: check, ...unset };
-      this.hasSeenCommand = false;
+      this.turn = { ticket, isRepeated, lastRunningAt: now, lastBusyAt: now, stuck: undefined, ...unset };
+      this.schemaHandover.beginTurn();
     }
     if (lease.running.size > 0) this.turn.lastRunningAt = now;
     if (lease.mayHaveUnconfirmed) this.turn.lastBusyAt = now;
     this.turn.contendedSince = next === undefined ? undefined : this.turn.contendedSince ?? now;
+    const cursor = engine.applier.cursor(0).sequence;
+    if (!this.needsApplyToRelease(now)) this.turn.stuck = undefined;
+    else if (this.turn.stuck?.cursor !== cursor) this.turn.stuck = { cursor, since: now };
+  }
+
+  /** Returns true if no work or migration is running, but the release cannot be sent and messages wait for apply. */
+  private needsApplyToRelease(now: number): boolean {
+    const { lease, engine: { publishers: [publisher] }, link: { subscribers: [subscriber] }, capture, schema } =
+      this.options;
+    if (lease.running.size > 0 || subscriber === undefined) return false;
+    if (subscriber.stopped.reason !== undefined) return true;
+    if (capture.isHoldingForMigration || schema.getApplyDelayMs(now) > 0) return false;
+    return subscriber.queue.length > 0 && (publisher?.kind !== "ready" || !this.confirmations.areLeasedWritesSent);
+  }
+
+  /** A holder that should give up the lease may be unable to publish that. Its silence lets the others revoke it. */
+  private mayKeepLease(turn: Turn, now: number): boolean {
+    const isStuck = now - (turn.stuck?.since ?? now) >= MAX_STUCK_MS;
+    return !isStuck && now < this.getHoldDeadline(turn) && now - turn.lastRunningAt < MAX_CONFIRMING_MS;
   }
 
   /** Sends this node's heartbeats, or watches the holder's. Returns the time until the next call is due. */
@@ -329,7 +375,7 @@ export class LeaseProtocol implements LeaseSession {
     const { lease, engine, link: { broker } } = this.options;
     const [holder] = this.queue;
     const place = this.queue.findIndex(({ origin }) => origin === engine.nodeId);
-    const isMakingProgress = this.turn !== undefined && now - this.turn.lastRunningAt < MAX_CONFIRMING_MS;
+    const isMakingProgress = this.turn !== undefined && this.mayKeepLease(this.turn, now);
     const mustBeat = isMakingProgress && (this.queue.length > 1 || holder!.use === "exclusive");
     const mustWatch = holder !== undefined && (place > 0 || place < 0 && now < this.watchUntil);
     if (!mustBeat || this.heartbeat?.ticket !== holder!.ticket) this.heartbeat = undefined;
@@ -429,7 +475,8 @@ export class LeaseProtocol implements LeaseSession {
   private admitWaiters(now: number, intent: Intent): void {
     const { lease, engine } = this.options;
     const turn = lease.waiters.size === 0 ? undefined : this.findOpenTurn(intent);
-    if (turn === undefined || this.obstacles.isBlocked || this.isOver(turn, now) || !this.checkSchema(turn)) return;
+    if (turn === undefined || this.obstacles.isBlocked || this.isOver(turn, now)) return;
+    if (!this.schemaHandover.confirmKnown()) return;
     const remainingMs = this.heartbeat === undefined ? Infinity : this.exclusiveUntil - now;
     if (engine.applier.isPartiallyApplied || (intent.use === "exclusive" && remainingMs <= 0)) return;
     for (const waiter of lease.waiters) {
@@ -438,22 +485,28 @@ export class LeaseProtocol implements LeaseSession {
       // A grant can arrive long after its request. The application must not start just before it has to stop.
       if (waiter.use === "exclusive" && remainingMs < EXCLUSIVE_TIMEOUT_MS / 2) continue;
       if (!lease.mayHaveUnconfirmed) this.admittedVersion = engine.installed.version;
+      this.assertGrantApplied();
       this.confirmations.recordAdmission();
       lease.admit(waiter, engine.installed.version);
       turn.firstAdmittedAt ??= now;
     }
   }
 
-  /** Returns true once the turn may rely on the schema. A migration's notification can arrive after its release. */
-  private checkSchema(turn: Turn): boolean {
-    if (turn.schema === "unchecked") {
-      turn.schema = "checking";
-      this.options.schema.refresh().then((isRead) => {
-        turn.schema = isRead ? "checked" : "unchecked";
-        this.wake();
-      });
-    }
-    return turn.schema === "checked";
+  private assertGrantApplied(): void {
+    const { engine: { applier, nodeId, publishers: [publisher] } } = this.options;
+    const [holder] = listOpenTickets(applier.getAcceptanceState(0));
+    assertInvariant(holder?.origin === nodeId && !this.fence.isFenced, "work is admitted only under an applied grant");
+    const [applied, release] = [applier.getLastAccepted(0, nodeId)!, this.lastRelease];
+    const isReleasing = release !== undefined && release.epoch === publisher!.epoch && release.number > applied.number;
+    assertInvariant(!isReleasing, "no work is admitted while a release is in flight");
+  }
+
+  private release(): Intent {
+    assertInvariant(this.options.lease.running.size === 0, "no release precedes the end of leased work");
+    this.confirmations.assertLeasedRowsSent();
+    if (this.schemaHandover.takeAnnouncement()) this.send({ kind: "request", use: "command" });
+    this.lastRelease = this.send({ kind: "release" });
+    return this.intent = { ...this.lastRelease, use: null };
   }
 
   /** Requests or releases the lease as the local work requires. Returns the time until the next call is due. */
@@ -466,9 +519,7 @@ export class LeaseProtocol implements LeaseSession {
       const mayLinger = turn?.isRepeated && turn.contendedSince === undefined && intent.use !== "exclusive";
       const lingerMs = mayLinger && !isStopping ? turn.lastBusyAt + LINGER_MS - now : 0;
       if (wanted === undefined && lingerMs > 0) return lingerMs;
-      if (wanted === undefined || (turn !== undefined && this.isOver(turn, now))) {
-        intent = this.intent = { ...this.send({ kind: "release" }), use: null };
-      }
+      if (wanted === undefined || (turn !== undefined && this.isOver(turn, now))) intent = this.release();
     }
     if (wanted !== undefined && wanted !== intent.use) {
       this.intent = { ...this.send({ kind: "request", use: wanted }), use: wanted };
@@ -476,16 +527,27 @@ export class LeaseProtocol implements LeaseSession {
     return Infinity;
   }
 
+  /** Returns the time at which the running work will have kept other nodes waiting for too long. */
+  private getHoldDeadline({ contendedSince }: Turn): number {
+    if (contendedSince === undefined) return Infinity;
+    const deadlines = [...this.options.lease.running].map((work) => this.getWorkDeadline(work, contendedSince));
+    // Work without a limit keeps the others waiting anyway, and a revocation would discard its writes.
+    return deadlines.includes(Infinity) ? Infinity : Math.min(...deadlines);
+  }
+
+  private getWorkDeadline(work: Work, contendedSince: number): number {
+    if (work.holdLimitMs < Infinity) return Math.max(work.since, contendedSince) + work.holdLimitMs;
+    return Math.max(this.options.lease.ending.get(work)?.since ?? Infinity, contendedSince) + LATE_COMMIT_LIMIT_MS;
+  }
+
   /** Revokes this node's own grant if a request has kept other nodes waiting for too long. */
   private enforceHoldLimit(now: number, epoch: number): number {
     const { turn, options: { lease: { running } } } = this;
     if (turn?.contendedSince === undefined || turn.revokedInEpoch === epoch) return Infinity;
-    const deadlines = [...running].map(({ since, holdLimitMs }) => Math.max(since, turn.contendedSince!) + holdLimitMs);
-    // Work without a limit keeps the others waiting anyway, and a revocation would discard its writes.
-    if (deadlines.includes(Infinity)) return Infinity;
-    if (now < Math.min(...deadlines)) return Math.min(...deadlines) - now;
+    const remainingMs = this.getHoldDeadline(turn) - now;
+    if (remainingMs > 0) return remainingMs;
     const error = new OutcomeUnknownError("hold limit", "the work held the write lease for too long");
-    for (const [index, { lost }] of [...running].entries()) if (now >= deadlines[index]!) lost.abort(error);
+    for (const work of running) if (now >= this.getWorkDeadline(work, turn.contendedSince)) work.lost.abort(error);
     turn.revokedInEpoch = epoch;
     this.send({ kind: "revoke", ticket: turn.ticket });
     return Infinity;

@@ -7,6 +7,8 @@ import type { NodeWriteLease } from "./write_lease.ts";
 
 /** Waiters outlast an obstacle for this long, which covers a reconnection or a small rewind. */
 const GRACE_MS = 5_000;
+/** A node delays another node's migration for up to 10 seconds while the application opens the database. */
+const SCHEMA_GRACE_MS = 10_000 + GRACE_MS;
 /** A node that has just started may not have reported its version yet. */
 const VERSION_GRACE_MS = 2_000;
 const VERSION_RETRY_MS = 500;
@@ -107,8 +109,9 @@ export class Obstacles {
       const remedy = "If this node lacks a migration, run it without the lease.";
       return lasting("not ready", `changes to table ${table} are parked: ${reason}. ${remedy}`);
     }
-    if (schema.isOutdated) return lasting("not ready", "this node lacks the cluster's schema. Run `marmot schema`.");
-    return undefined;
+    if (!schema.isOutdated) return undefined;
+    const outdated = lasting("not ready", "this node lacks the cluster's schema. Run `marmot schema`.");
+    return schema.hasMismatch ? outdated : { ...outdated, graceMs: SCHEMA_GRACE_MS };
   }
 
   /** A full disk or a long lock on one node must not keep the whole cluster from writing. */

@@ -57,6 +57,8 @@ const STOPPED = "the node is stopping";
 export class NodeWriteLease implements WriteLease {
   readonly waiters = new Set<Waiter>();
   readonly running = new Set<Work>();
+  /** The running work that has been released, but may have left a transaction open. See late_commits.ts. */
+  readonly ending = new Map<Work, { readonly since: number; readonly finish: () => void }>();
   /** True from the admission of work until all work has ended and been confirmed. Undefined before the first session. */
   mayHaveUnconfirmed: boolean | undefined;
   /** The last revoked ticket for which an event was recorded. */
@@ -115,12 +117,21 @@ export class NodeWriteLease implements WriteLease {
     this.counters.acquired++;
     this.counters.waitMs += work.since - since;
     let released: Promise<Confirmation> | undefined;
-    const release = (signal?: AbortSignal) => {
-      this.running.delete(work);
-      return untilConfirmed(released ??= this.confirm(work), signal);
-    };
+    const release = (signal?: AbortSignal) => untilConfirmed(released ??= this.end(work), signal);
     const confirm = (signal?: AbortSignal) => untilConfirmed(released ?? this.confirm(work), signal);
     outcome.resolve({ lost: work.lost.signal, confirm, release });
+  }
+
+  private end(work: Work): Promise<Confirmation> {
+    const { promise, resolve } = Promise.withResolvers<Confirmation>();
+    const finish = () => {
+      this.ending.delete(work);
+      this.running.delete(work);
+      resolve(this.confirm(work));
+    };
+    this.ending.set(work, { since: this.clock.now(), finish });
+    this.session.wake();
+    return untilConfirmed(promise, work.lost.signal);
   }
 
   private async confirm(work: Work): Promise<Confirmation> {

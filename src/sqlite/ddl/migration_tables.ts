@@ -54,6 +54,13 @@ export function readMigrationHistories(
   }));
 }
 
+/** A cheap test for a migration since `known` was read. Frameworks either add a row or update the only one. */
+export function mayHaveMigrated(db: Database, known: MigrationHistories): boolean {
+  return Object.entries(known).some(([table, { rows }]) =>
+    rows.length === 1 || Number(db.prepare(`SELECT count(*) FROM main.${id(table)}`).get()![0]) !== rows.length
+  );
+}
+
 /** Returns true if a table records migrations. Backups keep such a table with the schema, even if it is excluded. */
 export function holdsMigrationHistory(db: Database, table: string): boolean {
   return isMigrationHistoryTable(table) || (isKeylessMigrationHistoryTable(table) &&

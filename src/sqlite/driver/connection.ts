@@ -295,6 +295,18 @@ export function blockWriters(db: Database, read: () => void): void {
   });
 }
 
+/** Returns true if no other connection has a write transaction open. */
+export function canTakeWriteLock(db: Database): boolean {
+  try {
+    begin(db, "IMMEDIATE", 1);
+  } catch (error) {
+    if (sqliteProblem(error) === "busy") return false;
+    throw error;
+  }
+  rollback(db);
+  return true;
+}
+
 /** Like an IMMEDIATE `transaction`, but with an asynchronous body. The body must be brief because it blocks writers. */
 export async function asyncTransaction<T>(db: Database, body: () => Promise<T>): Promise<T> {
   begin(db, "IMMEDIATE", 1);
