@@ -9,6 +9,7 @@ import { EXIT, MarmotError } from "./src/core/errors.ts";
 async function main(): Promise<number> {
   const { run, request, flags, json, warnings } = parseArguments(process.argv.slice(2), process.env);
   for (const warning of warnings) printError(warning);
+  if (process.pid === 1) (await import("./src/runtime/orphan_reaper.ts")).startOrphanReaper();
   const result = await run(request, flags);
   if (!(Symbol.asyncIterator in result)) {
     printReport(result, json);

@@ -3,6 +3,7 @@ import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { Clock } from "../core/runtime_interface.ts";
 import { LeaseUnavailableError, OutcomeUnknownError } from "../core/write_lease_interface.ts";
 import { Connection } from "./connection.ts";
+import { enforceDeadline } from "./hold_deadline.ts";
 import {
   type Calls,
   type Claim,
@@ -100,7 +101,7 @@ export class ChannelClient {
       if (error instanceof MarmotError) throw error;
       throw new NodeAbsentError(errorMessage(error));
     }
-    const session = this.session = new Session(connection);
+    const session = this.session = new Session(connection, this.clock);
     void session.run((cluster) => {
       this.cluster = cluster;
       this.mayBeBehind = true;
@@ -120,7 +121,7 @@ class Session {
   private readonly holds = new Map<number, AbortController>();
   private ended: NodeAbsentError | undefined;
 
-  constructor(readonly connection: Connection) {}
+  constructor(readonly connection: Connection, private readonly clock: Clock) {}
 
   /** Dispatches the node's messages, and resolves when the connection has ended. */
   async run(onBehind: (cluster: string) => void): Promise<void> {
@@ -165,13 +166,28 @@ class Session {
       this.holds.delete(hold);
       throw error;
     });
+    // Requests and commands need no deadline: they promise only that their writes are fenced, not that they run alone.
+    const watch = claim.use === "request" || claim.use === "command" ? undefined : this.watchDeadline(hold, lost);
     const explain = (error: unknown) => Promise.reject(error === this.ended ? lost.signal.reason : error);
     return {
       commits,
       lost: lost.signal,
       confirm: (signal) => this.call("confirm", { hold }, signal).catch(explain),
-      release: (signal) => this.call("release", { hold }, signal).catch(explain).finally(() => this.holds.delete(hold)),
+      release: (signal) => {
+        watch?.abort();
+        return this.call("release", { hold }, signal).catch(explain).finally(() => this.holds.delete(hold));
+      },
     };
+  }
+
+  /** Returns the controller that ends the watch. */
+  private watchDeadline(hold: number, lost: AbortController): AbortController {
+    const watch = new AbortController();
+    // Version 0.4 rejects the call, which still shows that it responds. A closed connection loses the hold anyway.
+    const ask = () =>
+      this.call("validity", { hold }, undefined).then(({ remainingMs }) => remainingMs, () => undefined);
+    void enforceDeadline(ask, lost, watch.signal, this.clock);
+    return watch;
   }
 }
 

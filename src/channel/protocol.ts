@@ -34,6 +34,7 @@ export interface Calls {
   acquire(claim: Claim): Progress;
   confirm(argument: { readonly hold: number }): Progress;
   release(argument: { readonly hold: number }): Progress;
+  validity(argument: { readonly hold: number }): { readonly remainingMs?: number | undefined };
   catchUp(argument: { readonly position?: string | undefined; readonly isFresh?: boolean }): Progress & {
     readonly isCaughtUp: boolean;
   };

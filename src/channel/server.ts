@@ -25,6 +25,8 @@ import {
 /** The part of a `LeaseHold` that a named lock also has. */
 export interface Hold {
   readonly lost: AbortSignal;
+  /** Returns how long the hold lasts if it is not renewed. */
+  getRemainingMs?(): number;
   confirm?(signal: AbortSignal): Promise<Pick<Progress, "position">>;
   release(signal: AbortSignal): Promise<Pick<Progress, "position">>;
 }
@@ -192,6 +194,8 @@ class Client {
         return progress(await this.find(message.argument.hold).hold.confirm?.(signal));
       case "release":
         return progress(await this.release(message.argument.hold, signal));
+      case "validity":
+        return { remainingMs: this.find(message.argument.hold).hold.getRemainingMs?.() };
       case "catchUp": {
         this.knowsOfBacklog = false;
         return progress({ isCaughtUp: await lease.catchUp({ ...message.argument, signal }) });

@@ -18,6 +18,7 @@ export interface CLibrary {
   inotify_init1(flags: number): number;
   /** @param path Must be NUL-terminated. */
   inotify_add_watch(descriptor: number, path: Uint8Array, mask: number): number;
+  waitpid(pid: number, status: null, options: number): number;
 }
 
 interface BunFfi {
@@ -66,6 +67,7 @@ function loadOnDeno(): CLibrary | undefined {
     read: { parameters: ["i32", "buffer", "usize"], result: "i32" },
     inotify_init1: { parameters: ["i32"], result: "i32" },
     inotify_add_watch: { parameters: ["i32", "buffer", "u32"], result: "i32" },
+    waitpid: { parameters: ["i32", "pointer", "i32"], result: "i32" },
   }).symbols as CLibrary;
 }
 
@@ -79,5 +81,6 @@ function loadOnBun(): CLibrary {
     read: { args: ["i32", "ptr", "usize"], returns: "i32" },
     inotify_init1: { args: ["i32"], returns: "i32" },
     inotify_add_watch: { args: ["i32", "ptr", "u32"], returns: "i32" },
+    waitpid: { args: ["i32", "ptr", "i32"], returns: "i32" },
   }).symbols;
 }

@@ -4,6 +4,7 @@ import { clusterTests, type TestNode } from "../harness/cluster.ts";
 import { waitUntilListed } from "../harness/node_directory.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { haveProgram } from "../harness/skip.ts";
 
 const test = clusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE job(number INTEGER PRIMARY KEY)" });
 
@@ -15,6 +16,7 @@ db.execute("INSERT INTO job VALUES (?)", (last + 1,))
 db.commit()`;
 /** The shell does not pass signals on to its child, which keeps the output open until it ends too. */
 const LONG_COMMAND = ["sh", "-c", "echo started; sleep 600; echo finished"];
+const CONTROL_SIGNALS = ["SIGHUP", "SIGUSR1", "SIGUSR2"] as const;
 
 function lock(node: TestNode, command: readonly string[], ...flags: string[]): string[] {
   return [...marmotCommand(), "lock", node.path, ...flags, "--", ...command];
@@ -83,6 +85,49 @@ test("a named lock runs its command on one node, blocks no writer, and moves on"
   assert.equal((await runProgram(lock(b, ["true"]))).code, 0);
   assert.equal((await runProgram(lock(b, ["true"], "--name", "another"))).code, 0);
   assert.equal(second.stdout, "");
+  for (const signal of CONTROL_SIGNALS) second.signal(signal);
+  await using canceled = await startProgram(lock(b, ["true"], "--name", "queue"));
+  await canceled.waitFor("standing by");
+  assert.equal((await canceled.stop()).code, 1);
+  assert.match(canceled.stderr, /before the command could finish/);
   await first.stop();
   await second.waitFor("started");
+});
+
+test("control signals reach the command and stop neither Marmot nor a node without one", async ({ a }) => {
+  const script = `import os, signal, sys, time
+for name in sys.argv[1:]: signal.signal(signal.Signals[name], lambda *_, name=name: os.write(1, name.encode()))
+print("started", flush=True)
+time.sleep(600)`;
+  a.marmot!.signal("SIGUSR1");
+  await using holder = await startProgram(lock(a, ["python3", "-c", script, ...CONTROL_SIGNALS]));
+  await holder.waitFor("started");
+  for (const signal of CONTROL_SIGNALS) {
+    holder.signal(signal);
+    await holder.waitFor(signal);
+  }
+  assert.equal((await holder.stop()).code, 143);
+  assert.doesNotMatch(holder.stderr, /debugger|inspector/i);
+});
+
+test("processes in a group or session of their own end with the lease", async ({ a }, context) => {
+  if (!await haveProgram(context, ["setsid", "timeout", "9", "true"])) return;
+  const job = (name: string) => `sh -c 'echo ${name}; sleep 30; echo late'`;
+  const script = `(timeout 60 ${job("orphan")} &); (trap "" TERM; exec setsid ${job("session")}) & wait`;
+  for (const signal of ["SIGTERM", "SIGKILL"] as const) {
+    await using holder = await startProgram(lock(a, ["sh", "-c", script]));
+    await Promise.all([holder.waitFor("orphan"), holder.waitFor("session")]);
+    holder.signal(signal);
+    // This waits for every process that has the output open.
+    await holder.exited;
+    assert.doesNotMatch(holder.stdout, /late/, signal);
+  }
+});
+
+test("as a container's first process, Marmot reaps orphans and keeps the exit code", async ({ a }, context) => {
+  const container = ["unshare", "--pid", "--kill-child", "--mount-proc"];
+  if (!await haveProgram(context, [...container, "true"])) return;
+  const script = "orphan=$(sh -c 'sleep 0.1 & echo $!'); while [ -d /proc/$orphan ]; do sleep 0.1; done; exit 42";
+  const { code, stderr } = await runProgram([...container, ...lock(a, ["sh", "-c", script])]);
+  assert.equal(code, 42, stderr);
 });

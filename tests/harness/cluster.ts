@@ -8,7 +8,7 @@ import { App, type ReplicationState } from "./app.ts";
 import { freePort, type NatsServer, natsServerFlags, startNatsServer } from "./nats.ts";
 import { type Program, startProgram, WAIT_TIMEOUT_MS } from "./process.ts";
 import { marmotCommand } from "./runtime.ts";
-import { haveProgram } from "./skip.ts";
+import { haveProgram, type SkippableTest } from "./skip.ts";
 import { type TempFolder, tempFolder } from "./tmp.ts";
 
 /** Tables with this prefix are excluded when nodes are compared. */
@@ -311,7 +311,7 @@ async function embeddedFlags(index: number, port: number, folder: TempFolder): P
   return ["--nats-url", `nats://127.0.0.1:${port}`, "--nats-credentials", folder.file("a.db-marmot", "credentials")];
 }
 
-type ClusterTest = (name: string, body: (cluster: Cluster) => Promise<void>) => void;
+type ClusterTest = (name: string, body: (cluster: Cluster, context: SkippableTest) => Promise<void>) => void;
 
 /**
  * Returns a `test` function whose tests share one cluster. The cluster starts on first use and is replaced after a
@@ -331,7 +331,7 @@ export function clusterTests(options: ClusterOptions = {}): ClusterTest {
       shared ??= startCluster(options);
       try {
         const cluster = await shared;
-        await body(cluster);
+        await body(cluster, context);
         for (const node of cluster.nodes) await node.assertRunning();
       } catch (error) {
         await disposeShared().catch(() => {/* Report the test's error instead. */});
@@ -347,7 +347,7 @@ export function isolatedClusterTests(options: ClusterOptions = {}): ClusterTest 
     test(name, async (context) => {
       if (!await haveProgram(context, ["python3", "--version"])) return;
       await using cluster = await startCluster(options);
-      await body(cluster);
+      await body(cluster, context);
       for (const node of cluster.nodes) await node.assertRunning();
     });
   };

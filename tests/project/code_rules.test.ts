@@ -242,6 +242,7 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   "src/broker/gateway/store.ts": ["open"],
   "src/broker/server/log_tail.ts": ["open"],
   "src/channel/protocol.ts": ["open"],
+  "src/cli/commands/control_signals.ts": ["open"],
   "src/runtime/files.ts": ["open"],
   "src/runtime/proc_locks.ts": ["open"],
   "src/sqlite/driver/wal_guard.ts": ["open"],

@@ -3,8 +3,9 @@ import { createHash } from "node:crypto";
 import process from "node:process";
 import { ChannelClient, NodeAbsentError, type RemoteHold } from "../../channel/client.ts";
 import type { Claim } from "../../channel/protocol.ts";
+import { untilAborted } from "../../core/async.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
-import type { Runtime } from "../../core/runtime_interface.ts";
+import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
@@ -17,6 +18,8 @@ const NODE_TIMEOUT_MS = 10_000;
 const CONFIRM_TIMEOUT_MS = 600_000;
 /** The same for a long-running command, whose supervisor does not wait long. */
 const HANDOVER_TIMEOUT_MS = 3_000;
+/** A node that takes this long to end a canceled call or a handover is hung. */
+const HUNG_NODE_MS = HANDOVER_TIMEOUT_MS + 1_000;
 /** A wait is logged once it has lasted this long, so that a cron job normally prints nothing. */
 const QUIET_WAIT_MS = 3_000;
 const NO_CHANNEL =
@@ -34,6 +37,9 @@ export async function lock({ dbPath, runtime }: CommandContext, { program, name 
   const exitCode = name === undefined
     ? await runUnderLease(place, application, runtime)
     : await runWhileHeld({ place, claim: { use: "named", name }, application, runtime });
+  if (exitCode === undefined) {
+    throw new MarmotError("Stopped by a signal before the command could finish under the lock.", EXIT.failure);
+  }
   return { text: "", json: {}, exitCode };
 }
 
@@ -59,7 +65,7 @@ async function runUnderLease(place: NodePlace, application: Application, { clock
   const { stop } = application;
   const absent = () => new MarmotError(`Cannot acquire the write lease: ${describeAbsence(place)}.`, EXIT.failure);
   if (!isRunning(place)) throw absent();
-  const node = new ChannelClient(place.folder, clock);
+  const node = connectNode(place, application, clock);
   const notice = setTimeout(() => log.info("waiting for the write lease"), QUIET_WAIT_MS);
   const patience = AbortSignal.any([stop, AbortSignal.timeout(NODE_TIMEOUT_MS)]);
   const hold = await node.whenPresent(() => node.acquire({ use: "command" }, stop), patience).catch((error) => {
@@ -74,6 +80,13 @@ async function runUnderLease(place: NodePlace, application: Application, { clock
     log.error(errorMessage(error));
   }
   return code;
+}
+
+/** Even a canceled call waits for the node's reply, which must not keep a stopped command from exiting. */
+function connectNode({ folder }: NodePlace, { stop }: Application, clock: Clock): ChannelClient {
+  const node = new ChannelClient(folder, clock);
+  stop.addEventListener("abort", () => setTimeout(() => node.close(), HUNG_NODE_MS));
+  return node;
 }
 
 function describeAbsence(place: NodePlace): string {
@@ -97,12 +110,12 @@ export interface Singleton {
 
 /**
  * Runs the application whenever this node has the claim, and stands by otherwise. Returns the application's exit code
- * once it exits by itself or on a signal.
+ * once it exits by itself or on a signal, or undefined if Marmot is stopped while it does not have the claim.
  */
-export async function runWhileHeld(singleton: Singleton): Promise<number> {
+export async function runWhileHeld(singleton: Singleton): Promise<number | undefined> {
   const { place, claim, application, runtime: { clock, log }, failed = new AbortController().signal } = singleton;
   const stop = AbortSignal.any([application.stop, failed]);
-  const node = new ChannelClient(place.folder, clock);
+  const node = connectNode(place, application, clock);
   for (;;) {
     log.info("standing by until this node may run the application");
     let hold: RemoteHold;
@@ -113,20 +126,22 @@ export async function runWhileHeld(singleton: Singleton): Promise<number> {
     try {
       hold = await node.whenPresent(() => node.acquire(claim, stop), stop);
     } catch (error) {
-      if (stop.aborted) return EXIT.ok;
+      if (stop.aborted) return undefined;
       throw error;
     } finally {
       clearTimeout(notice);
     }
-    const code = stop.aborted || hold.lost.aborted ? EXIT.ok : await runActive(singleton, hold.lost, failed);
+    const code = stop.aborted || hold.lost.aborted ? undefined : await runActive(singleton, hold.lost, failed);
+    const wasCutShort = hold.lost.aborted && code === EXIT.ok;
     const isFinished = !hold.lost.aborted || application.isTerminating || stop.aborted;
     if (isFinished) singleton.onFinished?.();
-    await hold.release(AbortSignal.timeout(HANDOVER_TIMEOUT_MS)).catch((error) => {
+    const releasing = hold.release(AbortSignal.timeout(HANDOVER_TIMEOUT_MS));
+    await untilAborted(releasing, AbortSignal.timeout(HUNG_NODE_MS)).catch((error) => {
       if (!hold.lost.aborted) {
         log.warn("the application's last writes are not confirmed", { reason: errorMessage(error) });
       }
     });
-    if (isFinished) return code;
+    if (isFinished) return wasCutShort ? undefined : code;
   }
 }
 

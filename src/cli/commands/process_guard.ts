@@ -5,6 +5,7 @@ import process from "node:process";
 import type { Writable } from "node:stream";
 import { pollUntil } from "../../core/retry.ts";
 import type { Log } from "../../core/runtime_interface.ts";
+import { KILL_TREE_SCRIPT, ProcessTree, sendSignal } from "../../runtime/process_tree.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 
 export const CAN_GROUP = process.platform !== "win32";
@@ -12,7 +13,7 @@ export const CAN_GROUP = process.platform !== "win32";
 const GRACE_MS = 2_000;
 const POLL_INTERVAL_MS = 20;
 /** The read ends when Marmot's end of the pipe closes, which the system does however Marmot exits. */
-const WATCHDOG_SCRIPT = 'read line; kill -s KILL -- "$1"';
+const WATCHDOG_SCRIPT = `read line; ${KILL_TREE_SCRIPT}`;
 /** Replaces itself with the command once a line arrives, and exits if the pipe closes first. */
 const PAUSE_SCRIPT = 'read __marmot_line <&3 && exec "$@" 3<&-';
 const SHELL = "/bin/sh";
@@ -40,21 +41,23 @@ export function spawnPaused(
 }
 
 export class ProcessGuard implements AsyncDisposable {
+  readonly tree: ProcessTree;
   private readonly watchdog: ChildProcess | undefined;
   private terminated: Promise<void> | undefined;
-  private readonly terminate = () => this.terminated ??= terminate(this.target);
+  private readonly terminate = () => this.terminated ??= terminate(this.tree);
 
-  /** @param target a process ID, or the negated ID of a process group */
-  constructor(private readonly target: number, private readonly cancel: AbortSignal, log: Log) {
+  /** @param target a process ID, negated if the process leads a session */
+  constructor(target: number, private readonly cancel: AbortSignal, log: Log) {
+    this.tree = new ProcessTree(target);
     this.watchdog = CAN_GROUP ? startWatchdog(target, log) : undefined;
     if (cancel.aborted) void this.terminate();
     cancel.addEventListener("abort", this.terminate);
   }
 
-  /** Call it once the process has exited. It stops what remains of the group. */
+  /** Call it once the process has exited. It stops what remains of its tree. */
   async [Symbol.asyncDispose](): Promise<void> {
     this.cancel.removeEventListener("abort", this.terminate);
-    await (this.target < 0 ? this.terminate() : this.terminated);
+    await (CAN_GROUP ? this.terminate() : this.terminated);
     if (this.watchdog?.pid && this.watchdog.exitCode === null) sendSignal(this.watchdog.pid, "SIGKILL");
   }
 }
@@ -71,24 +74,13 @@ function startWatchdog(target: number, log: Log): ChildProcess | undefined {
   }
 }
 
-async function terminate(target: number): Promise<void> {
-  if (!sendSignal(target, "SIGTERM")) return;
+async function terminate(tree: ProcessTree): Promise<void> {
   const never = new AbortController().signal;
-  if (!await pollUntil(() => !isAlive(target), POLL_INTERVAL_MS, systemClock, never, GRACE_MS)) {
-    sendSignal(target, "SIGKILL");
-  }
+  const repeatUntilGone = (signal: NodeJS.Signals | 0) =>
+    pollUntil(() => !tree.signal(signal), POLL_INTERVAL_MS, systemClock, never, GRACE_MS);
+  if (tree.signal("SIGTERM") && !await repeatUntilGone(0)) await repeatUntilGone("SIGKILL");
 }
 
-export function isAlive(target: number): boolean {
-  return sendSignal(target, 0);
-}
-
-/** Returns false if no process is left that Marmot may signal. */
-function sendSignal(target: number, signal: NodeJS.Signals | 0): boolean {
-  try {
-    process.kill(target, signal);
-    return true;
-  } catch {
-    return false;
-  }
+export function isAlive(pid: number): boolean {
+  return sendSignal(pid, 0);
 }

@@ -261,7 +261,7 @@ async function runWithApplication(
   await proxy?.drain(drainMs);
   await publishFinalChanges(application, node, log);
   await node.stop();
-  return failed.signal.aborted ? (failed.signal.reason as MarmotError).exitCode : code;
+  return failed.signal.aborted ? (failed.signal.reason as MarmotError).exitCode : code ?? EXIT.ok;
 }
 
 interface RunOnceContext {
@@ -306,7 +306,7 @@ async function runOnce({ application, node, broker, runtime }: RunOnceContext): 
 
 /** Waits until the application's final changes are published, because the disk may not outlive this process. */
 async function publishFinalChanges(application: Application, node: Replicator, log: Log): Promise<void> {
-  const timeout = AbortSignal.timeout(application.wasSignaled ? SIGNAL_DRAIN_TIMEOUT_MS : DRAIN_TIMEOUT_MS);
+  const timeout = AbortSignal.timeout(application.isTerminating ? SIGNAL_DRAIN_TIMEOUT_MS : DRAIN_TIMEOUT_MS);
   try {
     await node.settled(AbortSignal.any([timeout, application.stop]));
   } catch {

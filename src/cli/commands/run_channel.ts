@@ -92,6 +92,7 @@ async function acquireNamedLock(
   }
   return {
     lost: lost.signal,
+    getRemainingMs: () => getRemainingMs(lease, clock),
     async release(signal) {
       // The next holder must see this one's writes. The lock expires by itself if it cannot be freed.
       await node.settled(signal).finally(() => {
@@ -112,17 +113,20 @@ export async function renewNamedLock(
   const { clock } = runtime;
   const giveUp = () => lost.abort(new BrokerUnreachableError("the lock could not be renewed"));
   const signal = AbortSignal.any([stop, lost.signal]);
-  const startTimer = (sentAt: number) => setTimeout(giveUp, Math.max(0, sentAt + GIVE_UP_MS - clock.now()));
-  let timer = startTimer(lease.claimedAt);
+  const startTimer = () => setTimeout(giveUp, getRemainingMs(lease, clock));
+  let timer = startTimer();
   while (await sleepUnlessAborted(clock, RENEW_INTERVAL_MS, signal)) {
-    const sentAt = clock.now();
     const isHeld = await lease.renew().catch((error) => logFailure(runtime, error));
     if (isHeld === undefined) continue;
     if (!isHeld) lost.abort(new Error("another node has taken the lock"));
     clearTimeout(timer);
-    timer = startTimer(sentAt);
+    timer = startTimer();
   }
   clearTimeout(timer);
+}
+
+function getRemainingMs({ claimedAt }: CommandLease, clock: Clock): number {
+  return Math.max(0, claimedAt + GIVE_UP_MS - clock.now());
 }
 
 function logFailure({ log }: Runtime, error: unknown): undefined {

@@ -4,10 +4,11 @@ import { constants } from "node:os";
 import process from "node:process";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
+import { sendSignal } from "../../runtime/process_tree.ts";
+import { onControlSignal } from "./control_signals.ts";
 import { CAN_GROUP, ProcessGuard, spawnPaused } from "./process_guard.ts";
 
 /** On a terminal, SIGINT is not forwarded, because Ctrl-C already reaches the whole foreground process group. */
-const FORWARDED_SIGNALS = ["SIGTERM", "SIGINT", "SIGHUP", "SIGUSR2", "SIGQUIT"] as const;
 const TERMINATING_SIGNALS: readonly NodeJS.Signals[] = ["SIGTERM", "SIGINT", "SIGQUIT"];
 /** Shells report termination by a signal as this value plus the signal number. */
 const SIGNAL_EXIT_CODE_BASE = 128;
@@ -15,10 +16,9 @@ const NOT_FOUND_EXIT_CODE = 127;
 
 export class Application {
   private child: ChildProcess | undefined;
+  private guard: ProcessGuard | undefined;
   private readonly stopController = new AbortController();
-  /** True once a signal has been passed to the application. The sender is unlikely to wait long for the exit. */
-  wasSignaled = false;
-  /** True once a signal has asked the application to exit. */
+  /** True once a signal has asked the application to exit. The sender is unlikely to wait long. */
   isTerminating = false;
   /** Delays the first signal that asks the application to exit. */
   beforeTermination: (() => Promise<void>) | undefined;
@@ -29,14 +29,15 @@ export class Application {
     private readonly log: Log,
     private readonly addedEnv: NodeJS.ProcessEnv = {},
   ) {
-    for (const name of FORWARDED_SIGNALS) process.on(name, () => void this.handleSignal(name));
+    for (const name of TERMINATING_SIGNALS) process.on(name, () => void this.terminate(name));
+    onControlSignal((name, isHangup) => isHangup && !this.isRunning ? void this.terminate(name) : this.forward(name));
   }
 
   get commandLine(): string {
     return this.command.join(" ");
   }
 
-  /** Aborted if a signal arrives while the application is not running. */
+  /** Aborted if a signal asks Marmot to exit while the application is not running. */
   get stop(): AbortSignal {
     return this.stopController.signal;
   }
@@ -74,7 +75,7 @@ export class Application {
     }
     const pid = this.child?.pid;
     if (cancel === undefined || !pid) return await promise;
-    await using _guard = new ProcessGuard(detached ? -pid : pid, cancel, this.log);
+    await using _guard = this.guard = new ProcessGuard(detached ? -pid : pid, cancel, this.log);
     resume?.();
     return await promise;
   }
@@ -84,14 +85,20 @@ export class Application {
     return child?.pid !== undefined && child.exitCode === null && child.signalCode === null;
   }
 
-  private async handleSignal(name: NodeJS.Signals): Promise<void> {
+  private async terminate(name: NodeJS.Signals): Promise<void> {
     if (!this.isRunning) return this.stopController.abort(new MarmotError(`Stopped by ${name}.`, EXIT.failure));
-    this.wasSignaled = true;
-    if (TERMINATING_SIGNALS.includes(name) && !this.isTerminating) {
+    if (!this.isTerminating) {
       this.isTerminating = true;
       await this.beforeTermination?.();
     }
+    if (name !== "SIGINT" || !process.stdin.isTTY) this.forward(name);
+  }
+
+  private forward(name: NodeJS.Signals): void {
+    if (!this.isRunning) return;
+    // The signal may end a shell, whose children could then no longer be traced to it.
+    this.guard?.tree.refresh();
     // Avoid child.kill(): after it is used to send a signal, Deno does not report the child's exit.
-    if (this.isRunning && (name !== "SIGINT" || !process.stdin.isTTY)) process.kill(this.child!.pid!, name);
+    sendSignal(this.child!.pid!, name);
   }
 }

@@ -5,6 +5,7 @@ import type { Flags } from "../../config/load.ts";
 import { withServeDefaults } from "../../config/serve_defaults.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { createStopSignal, ENVIRONMENT } from "./context.ts";
+import { ignoreControlSignals } from "./control_signals.ts";
 import { createCommandLog, type Report } from "./output.ts";
 import { Application } from "./run_child.ts";
 
@@ -35,6 +36,7 @@ export async function run(
   for (const warning of given.warnings) log.warn(warning);
   const dbPath = requireDatabase(given);
   const application = program.length === 0 ? undefined : new Application(program, log);
+  if (application === undefined) ignoreControlSignals();
   const stop = application?.stop ?? createStopSignal(log, given.config.proxy === undefined ? 0 : REQUEST_DRAIN_MS);
   const isNew = !given.config.create && !existsSync(dbPath);
   const { runNode } = await import("./run.ts");
@@ -57,5 +59,7 @@ export async function run(
     log.error(error.message);
     return error.exitCode;
   });
+  // A server may stop at any time, but the next step of a deploy relies on this command.
+  if (once && exitCode === EXIT.ok) stop.throwIfAborted();
   return { text: "", json: {}, exitCode };
 }

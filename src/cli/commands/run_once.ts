@@ -37,7 +37,7 @@ interface LeaseRecord {
 
 /** The cluster-wide lease for running one command line, or for a named lock, which is never "done". */
 export class CommandLease {
-  /** The time at which `acquire` last sent a claim. */
+  /** The time at which the last claim, or the last successful renewal, was sent. */
   claimedAt = -Infinity;
   private readonly key: RegistryKey<LeaseRecord | undefined>;
   private readonly holder: string;
@@ -100,9 +100,11 @@ export class CommandLease {
 
   /** Sends a heartbeat. Returns false if another process has taken the lease. */
   async renew(): Promise<boolean> {
+    const sentAt = this.runtime.clock.now();
     const { holder } = await this.update((record) =>
       record?.holder === this.holder ? { ...record, beat: record.beat + 1 } : undefined
     );
+    if (holder === this.holder) this.claimedAt = sentAt;
     return holder === this.holder;
   }
 
