@@ -3,13 +3,14 @@
  * or "#" makes an address invalid, and that is when the address appears in an error.
  */
 
+export const INVITATION_PREFIX = "marmot-invitation-";
 /** An IPv6 address in the position of a host, whose colons do not start a password. */
 const IPV6_HOST = /(?<=^|@)\[[\da-f:.]+\]/i;
 /** The schemes whose paths may contain an `@`. NATS addresses have no path, and S3 buckets no port. */
 const SCHEME_WITH_PATH = /(webdavs?|sftp|(?<!endpoint=)https?)$/i;
 const SCHEME_CONTEXT_LENGTH = "endpoint=https".length;
 const MAX_PORT = 65_535;
-const INVITATION = /(?<=marmot-invitation-)eyJ[\w-]*/g;
+const INVITATION = new RegExp(`(?<=${INVITATION_PREFIX})eyJ[\\w-]*`, "g");
 
 /** Removes everything between an address's scheme (or its start) and its last `@`. */
 export function stripUserInfo(address: string): string {
@@ -44,4 +45,8 @@ export function redactValue(value: string): string {
 /** Redacts each word of a message, which may quote input or another program's error. */
 export function redactMessage(message: string): string {
   return message.replace(/\S+/g, redactValue);
+}
+
+export function isInvitation(text: string): boolean {
+  return text.search(INVITATION) === INVITATION_PREFIX.length;
 }

@@ -54,7 +54,7 @@ const REPAIR_ROUND_DELAY_MS = 1_000;
 const STOPPED_SHARD_TIMEOUT_MS = 30_000;
 /** Limits the size of the registry entry, which lists orphaned rows by foreign key and differing rows by table. */
 const MAX_SHARED_ITEMS = 100;
-/** The longest wait before a formerly excluded table is compared again, if some node could not take part. */
+/** The longest wait before a renamed or formerly excluded table is compared again, if some node was absent. */
 const MAX_INCLUSION_RETRY_MS = 3_600_000;
 
 /** A request from `marmot verify` to the node that runs on its database, as stored in the registry. */
@@ -192,7 +192,7 @@ class VerifyScheduler {
     return now - this.lastRunTime.clamp(time) >= this.intervalMs;
   }
 
-  /** Starts comparing the formerly excluded tables, if that is due. Returns true if it is. */
+  /** Starts comparing the renamed and formerly excluded tables, if that is due. Returns true if it is. */
   private startInclusionCheck(stored: VerifyFile): boolean {
     const { node, inclusionRetry: retry } = this;
     const { nodeId, inclusions } = node.engine().installed;
@@ -210,7 +210,7 @@ class VerifyScheduler {
     return true;
   }
 
-  /** Shares the tables that differ with all nodes, and notes which formerly excluded tables have been compared. */
+  /** Shares the tables that differ with all nodes, and notes which renamed or formerly excluded ones were compared. */
   private async recordDifferences({ result }: VerifyRun, { finished, nodes }: VerifyReport): Promise<void> {
     if (finished === null || result === undefined) return;
     const { captured, inclusions } = this.node.engine().installed;

@@ -108,7 +108,7 @@ export function writeVerifyFile(place: Pick<NodePlace, "folder">, contents: Veri
   writeFileAtomic(verifyFilePath(place), JSON.stringify(contents));
 }
 
-/** Returns the formerly excluded tables that have not been compared with all other nodes. */
+/** Returns the renamed and formerly excluded tables that have not been compared with all other nodes. */
 export function findUncomparedInclusions(file: VerifyFile, inclusions: readonly Inclusion[]): Inclusion[] {
   return inclusions.filter(({ id }) => !file.comparedInclusions?.includes(id));
 }

@@ -18,6 +18,10 @@ export const NO_GAP = "";
 /** The prefix of the ID of a request that uses NO_GAP. */
 export const NO_GAP_REQUEST_PREFIX = "rows-";
 
+export function isGapRequest(request: { readonly id: string }): boolean {
+  return !request.id.startsWith(NO_GAP_REQUEST_PREFIX);
+}
+
 /** Starts the comparison of a table. It is sent by a node on which the table was written without triggers. */
 export interface RepairRequestHeader {
   readonly id: string;

@@ -5,9 +5,8 @@
 import { Buffer } from "node:buffer";
 import * as v from "valibot";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { INVITATION_PREFIX } from "../../core/redaction.ts";
 import { decodePem, encodePem } from "./certificate_authority.ts";
-
-const INVITATION_PREFIX = "marmot-invitation-";
 
 /** "eyJ" encodes the start of the JSON payload. A terminal or mail program may have wrapped the rest. */
 const INVITATION_PATTERN = new RegExp(`${INVITATION_PREFIX}(eyJ[\\w\\s-]*)`);

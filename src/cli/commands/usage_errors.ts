@@ -4,7 +4,7 @@ import { OPTIONS } from "../../config/options.ts";
 import { didYouMean, suggest } from "../../config/suggest.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { quoteShellWord } from "../../core/format.ts";
-import { redactValue } from "../../core/redaction.ts";
+import { isInvitation, redactValue } from "../../core/redaction.ts";
 
 export function usageError(message: string): MarmotError {
   return new MarmotError(message, EXIT.usage);
@@ -65,7 +65,7 @@ export function unexpectedArgumentError(given: string, commands: readonly string
         "`marmot invite` prints the invitation.",
     );
   }
-  if (given.startsWith("marmot-invitation-eyJ")) {
+  if (isInvitation(given)) {
     return usageError("Cannot use an invitation without --join. Pass it as in `marmot app.db --join INVITATION`.");
   }
   const word = redactValue(given);

@@ -15,7 +15,7 @@ import {
 import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { type Change, OP_DELETE, replacesRow, type TableChanges } from "../../wire/change.ts";
-import { NO_GAP, NO_GAP_REQUEST_PREFIX } from "../../wire/gap_repair_codec.ts";
+import { isGapRequest, NO_GAP } from "../../wire/gap_repair_codec.ts";
 import { composePatches, KEEP, larger, RAISE } from "../../wire/patch.ts";
 import type { RestoreBarrierMessage, VerifyMessage } from "../../wire/verify_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
@@ -48,9 +48,7 @@ export class RepairMessageHandler {
 
   /** Returns true if some node has an open request to repair a capture gap in the table. */
   isGapUnderRepair(shard: number, table: string): boolean {
-    return this.requests.listForShard(shard).some((request) =>
-      request.table === table && !request.id.startsWith(NO_GAP_REQUEST_PREFIX)
-    );
+    return this.requests.listForShard(shard).some((request) => request.table === table && isGapRequest(request));
   }
 
   /**
@@ -79,7 +77,7 @@ export class RepairMessageHandler {
     for (const request of tableRequests) {
       // A patch leaves the uncaptured writes in other columns unrepaired, so it must not supersede the range of a gap.
       // Its values are applied on top of the range instead.
-      const hasGap = !request.id.startsWith(NO_GAP_REQUEST_PREFIX);
+      const hasGap = isGapRequest(request);
       for (const [index, rowChange] of rowChanges.entries()) {
         const change = changes.changes[index]!;
         if (!hasGap || replacesRow(change)) this.requests.recordChange(request, rowChange);
@@ -98,8 +96,8 @@ export class RepairMessageHandler {
     const target = mapping.resolve(changes);
     if (target.kind !== "write" || target.mapping.translator !== undefined) return;
     const { table } = target.local;
-    const request = this.requests.listForTable(shard, fold(table.name)).find(({ origin, id }) =>
-      origin === this.nodeId && !id.startsWith(NO_GAP_REQUEST_PREFIX)
+    const request = this.requests.listForTable(shard, fold(table.name)).find((request) =>
+      request.origin === this.nodeId && isGapRequest(request)
     );
     if (request === undefined || target.mapping.carried.columns.length === table.columns.length) return;
     const keys = changes.changes.filter((change) => change.op !== OP_DELETE && replacesRow(change))
