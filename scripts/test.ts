@@ -23,6 +23,7 @@ import { bundleMarmot, resolvePython } from "./test_environment.ts";
 import {
   describeFailures,
   describeTotals,
+  DURATIONS_FILE,
   joinJUnit,
   type RunSummary,
   type TestCase,
@@ -39,7 +40,6 @@ import {
   type RuntimeName,
   runtimesInSuite,
   runtimesOf,
-  startRank,
   type Suite,
   SUITES,
 } from "./test_suites.ts";
@@ -48,6 +48,7 @@ const FILE_TIMEOUT_MS = 900_000;
 const SOAK_SCALE = 10;
 const MAX_SEED = 2 ** 30;
 const SLOWEST_SHOWN = 5;
+const UNRECORDED_SECONDS = 30;
 const RESULTS = ".test-results";
 const RECORDED_SKIPS = "MARMOT_TEST_SKIPS";
 /** Other MARMOT_ variables are removed because they would configure the nodes that tests start. */
@@ -188,7 +189,10 @@ async function runAll(jobs: readonly Job[], capacity: number, cost: (file: strin
   const results: FileResult[] = [];
   const running = new Set<Promise<void>>();
   let reserved = 0;
-  for (const job of jobs.toSorted((a, b) => cost(b.file) - cost(a.file) || startRank(a.file) - startRank(b.file))) {
+  const durations: RunSummary["seconds"] = JSON.parse(await readFile(DURATIONS_FILE, "utf8"));
+  const seconds = ({ file }: Job) => durations[file] ?? UNRECORDED_SECONDS;
+  // Long files start first, so that no core is idle while the run waits for its last file.
+  for (const job of jobs.toSorted((a, b) => cost(b.file) - cost(a.file) || seconds(b) - seconds(a))) {
     while (running.size > 0 && reserved + cost(job.file) > capacity) await Promise.race(running);
     reserved += cost(job.file);
     const run: Promise<void> = runFile(job).then((result) => {
@@ -263,7 +267,11 @@ function killGroup(group: number): void {
 async function report(runtime: TestRuntime, reports: string, results: readonly FileResult[]): Promise<void> {
   const cases = results.flatMap((result) => result.cases);
   const seconds = results.reduce((sum, result) => sum + result.seconds, 0);
-  const summary: RunSummary = { ...total(cases), failures: listFailures(results) };
+  const summary: RunSummary = {
+    ...total(cases),
+    failures: listFailures(results),
+    seconds: Object.fromEntries(results.map(({ file, seconds }) => [file, Math.ceil(seconds)])),
+  };
   await writeFile(`${reports}.json`, JSON.stringify(summary));
   await writeFile(`${reports}.xml`, joinJUnit(runtime.name, results.map((result) => result.junit)));
   print();

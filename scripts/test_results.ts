@@ -22,7 +22,12 @@ export interface Totals {
 export interface RunSummary extends Totals {
   /** One line for each failed test. */
   readonly failures: readonly string[];
+  /** The duration of each file. */
+  readonly seconds: Readonly<Record<string, number>>;
 }
+
+/** The durations of an earlier run, by which the runner orders the files. */
+export const DURATIONS_FILE: URL = new URL("test_durations.json", import.meta.url);
 
 export interface RunnerOutput {
   /** The path of the test file, relative to the project root. */

@@ -29,8 +29,11 @@ const NEEDS_TOOLS: Names = [
   "unit/wal_guard",
 ];
 
-/** These take a minute or more and cover rare situations. */
+/** These take a minute or more and cover rare situations, or they measure failure rates on an idle machine. */
 const SOAK_ONLY: Names = [
+  "applications/django_deferred",
+  "cluster/five_brokers",
+  "e2e/deferred",
   "cluster/manifest_full_stop",
   "cluster/address_change",
   "cluster/demo",
@@ -48,8 +51,33 @@ const LARGER_IN_SOAK: Names = ["e2e/crash", "e2e/tables", "e2e/transactions"];
 
 const BOTH_RUNTIMES: Names = ["unit/", "e2e/essentials"];
 
-/** To keep the fast suite short, it runs these only on Deno. The integration suite runs them on Bun. */
-const BUN_IN_INTEGRATION: Names = ["unit/"];
+/** To keep the fast suite short, it runs these only on Deno. The soak suite runs them on Bun. */
+const BUN_IN_SOAK: Names = ["unit/"];
+
+/** The unit tests that depend most on the runtime's SQLite, files and sockets. CI runs them on Bun too. */
+const BUN_IN_INTEGRATION: Names = [
+  "unit/application_triggers",
+  "unit/atomic_file",
+  "unit/capture",
+  "unit/checkpoint",
+  "unit/connection",
+  "unit/content_digest",
+  "unit/entry_reader",
+  "unit/file_identity",
+  "unit/file_mirror",
+  "unit/file_replaced",
+  "unit/log",
+  "unit/log_heads",
+  "unit/memory_trimmer",
+  "unit/migration_planner",
+  "unit/proxy",
+  "unit/rows",
+  "unit/streamed_response",
+  "unit/transient_errors",
+  "unit/trigger_policy",
+  "unit/unique_violations",
+  "unit/unusual_schemas",
+];
 
 /**
  * Tests that start processes are too slow to run twice. These run on Bun and all others on Deno, so that each runtime
@@ -152,30 +180,6 @@ const MANY_PROCESSES: Names = ["cluster/"];
  */
 const RUNS_ALONE: Names = ["e2e/deferred", "applications/django_deferred"];
 
-/** The longest files, longest first. They start early, so that no core is idle while a run waits for its last file. */
-const LONGEST: Names = [
-  "property/simulation",
-  "cluster/five_brokers",
-  "e2e/stream_recovery",
-  "e2e/snapshot",
-  "e2e/lifecycle",
-  "e2e/cluster_clone",
-  "compatibility/written_formats",
-  "e2e/tables",
-  "e2e/crash",
-  "e2e/transactions",
-  "e2e/run_child",
-  "e2e/resync",
-  "e2e/verify",
-  "project/package",
-  "e2e/triggers",
-  "e2e/store_safety",
-  "e2e/values",
-  "unit/encrypted_store",
-  "e2e/essentials",
-  "unit/pending_index",
-];
-
 /** Every name above, so that a test can detect names that no longer exist. */
 export const LISTED_NAMES: Names = [
   FAST,
@@ -192,7 +196,7 @@ export const LISTED_NAMES: Names = [
   CPU_BOUND,
   MANY_PROCESSES,
   RUNS_ALONE,
-  LONGEST,
+  BUN_IN_SOAK,
 ].flat();
 
 export function isListed(file: string, names: Names): boolean {
@@ -215,10 +219,9 @@ export function isInSuite(file: string, suite: Suite): boolean {
 
 /** Returns the runtimes on which a suite runs a file against the source code. */
 export function runtimesInSuite(file: string, suite: Suite): RuntimeName[] {
-  if (suite !== "soak" && isInSuite(file, "fast") && isListed(file, BUN_IN_INTEGRATION)) {
-    return [suite === "fast" ? "deno" : "bun"];
-  }
-  return isInSuite(file, suite) ? runtimesOf(file) : [];
+  const isSplit = isInSuite(file, "fast") && isListed(file, BUN_IN_SOAK);
+  if (isInSuite(file, suite)) return isSplit && suite === "fast" ? ["deno"] : runtimesOf(file);
+  return isSplit && suite === (isListed(file, BUN_IN_INTEGRATION) ? "integration" : "soak") ? ["bun"] : [];
 }
 
 export function canTestExecutable(file: string): boolean {
@@ -231,10 +234,4 @@ export function coresFor(file: string): number {
   if (isListed(file, CPU_BOUND)) return 1;
   // All other tests spend about half of their time waiting.
   return isListed(file, MANY_PROCESSES) ? 0.625 : 0.5;
-}
-
-/** Among files that reserve the same number of cores, the runner starts those with a lower rank first. */
-export function startRank(file: string): number {
-  const rank = LONGEST.findIndex((name) => isListed(file, [name]));
-  return rank < 0 ? LONGEST.length : rank;
 }

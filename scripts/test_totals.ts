@@ -1,14 +1,18 @@
-/** Prints the totals of each run in .test-results, then every failed test, and finally `N passed, N failed`. */
-import { readdir, readFile } from "node:fs/promises";
+/**
+ * Prints the totals of each run in .test-results, then every failed test, and finally `N passed, N failed`. With
+ * --record, it also saves the duration of each file.
+ */
+import { readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import process from "node:process";
-import { describeTotals, type RunSummary } from "./test_results.ts";
+import { describeTotals, DURATIONS_FILE, type RunSummary } from "./test_results.ts";
 
 const RESULTS = ".test-results";
 
 const runs = (await readdir(RESULTS)).filter((name) => name.endsWith(".json")).sort();
 const sum = { passed: 0, failed: 0, skipped: 0 };
 const failures: string[] = [];
+const durations = new Map<string, number>();
 for (const name of runs) {
   const totals: RunSummary = JSON.parse(await readFile(join(RESULTS, name), "utf8"));
   process.stdout.write(`${name.slice(0, -".json".length)}: ${describeTotals(totals)}\n`);
@@ -16,6 +20,12 @@ for (const name of runs) {
   sum.failed += totals.failed;
   sum.skipped += totals.skipped;
   failures.push(...totals.failures);
+  for (const [file, seconds] of Object.entries(totals.seconds)) {
+    durations.set(file, Math.max(seconds, durations.get(file) ?? 0));
+  }
+}
+if (process.argv.includes("--record")) {
+  await writeFile(DURATIONS_FILE, `${JSON.stringify(Object.fromEntries([...durations].sort()), null, 2)}\n`);
 }
 for (const failure of failures) process.stdout.write(`${failure}\n`);
 process.stdout.write(`${describeTotals(sum)}\n`);

@@ -25,24 +25,25 @@ test("every name in the suite lists matches a test file", () => {
 test("the fast and integration suites together run every file once, except for soak tests", () => {
   const others = FILES.filter((file) => isInSuite(file, "fast") === isInSuite(file, "integration"));
   assert.deepEqual(others.toSorted(), [
+    "tests/applications/django_deferred.test.ts",
     "tests/cluster/address_change.test.ts",
     "tests/cluster/demo.test.ts",
     "tests/cluster/distant_brokers.test.ts",
+    "tests/cluster/five_brokers.test.ts",
     "tests/cluster/manifest_full_stop.test.ts",
     "tests/cluster/seed_rollback_early.test.ts",
+    "tests/e2e/deferred.test.ts",
     "tests/e2e/lock_library.test.ts",
     "tests/project/package_from_git.test.ts",
   ]);
   assert.ok(others.every((file) => isInSuite(file, "soak")));
 });
 
-test("the fast and integration suites together run each of their files once on each of its runtimes", () => {
-  for (const file of FILES.filter((file) => isInSuite(file, "fast") || isInSuite(file, "integration"))) {
-    assert.deepEqual(
-      [...runtimesInSuite(file, "fast"), ...runtimesInSuite(file, "integration")],
-      runtimesOf(file),
-      file,
-    );
+test("every file runs on each of its runtimes, and at most once on each in CI", () => {
+  for (const file of FILES) {
+    const inCi = [...runtimesInSuite(file, "fast"), ...runtimesInSuite(file, "integration")];
+    const onlyInSoak = runtimesInSuite(file, "soak").filter((runtime) => !inCi.includes(runtime));
+    assert.deepEqual([...inCi, ...onlyInSoak], runtimesOf(file), file);
   }
 });
 
