@@ -42,6 +42,8 @@ type CommandOptions = Readonly<Record<string, CommandOption>>;
 export interface CommandLine<Options extends CommandOptions = CommandOptions> {
   readonly options: { readonly [Key in keyof Options]: Options[Key]["absent"] };
   readonly operand: string | undefined;
+  /** The databases after the main one. */
+  readonly databases: readonly string[];
   /** The arguments after `--`. */
   readonly trailing: readonly string[];
   readonly force: boolean;
@@ -70,7 +72,7 @@ export interface CommandDefinition<Options extends CommandOptions = CommandOptio
    * The operand besides the database. If only one word is given, a required operand takes it even if it looks like a
    * path. An action may precede the database. A destination is a path, and is required unless --to is given.
    */
-  readonly operand?: "optional" | "required" | "action" | "destination";
+  readonly operand?: "optional" | "required" | "action" | "destination" | "databases";
   /** What --force does. Commands without it reject the flag. */
   readonly force?: string;
   readonly acceptsTrailing?: true;

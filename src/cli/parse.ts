@@ -149,7 +149,10 @@ function buildInvocation(
     return { command: "version", flags: {}, request: {}, json, run: COMMANDS.version!.run, warnings: [] };
   }
   const name = selected === program ? "run" : selected.name();
-  const { dbPath, operand, extra } = splitOperands(selected.args, COMMANDS[name]!, { ...given, ...globalOptions });
+  const { dbPath, operand, extra, databases = [] } = splitOperands(selected.args, COMMANDS[name]!, {
+    ...given,
+    ...globalOptions,
+  });
   if (extra !== undefined) {
     if (!["run", "serve"].includes(selected.name())) throw unexpectedArgumentError(extra, Object.keys(COMMANDS));
     const example = `as in \`marmot ${name} app.db -- ${quoteShellWord(extra)}\``;
@@ -158,6 +161,7 @@ function buildInvocation(
   if (globalOptions.cleanup && name !== "run") {
     throw usageError(`Cannot use --cleanup with ${name}: they are mutually exclusive.`);
   }
+  if (globalOptions.cleanup && databases.length > 0) throw unexpectedArgumentError(databases[0]!, []);
   const command = globalOptions.cleanup ? "cleanup" : name;
   const definition = COMMANDS[command]!;
   const force = globalOptions.force === true;
@@ -181,7 +185,7 @@ function buildInvocation(
     Object.entries(definition.options ?? {}).map(([key, { absent }]) => [key, given[key] ?? absent]),
   );
   const { ignore, ignored } = trackIgnoredOptions({ ...flags, ...given, force: globalOptions.force });
-  const request = definition.parse?.({ options, operand, trailing, force, json, program, ignore }) ?? {};
+  const request = definition.parse?.({ options, operand, databases, trailing, force, json, program, ignore }) ?? {};
   const others = Object.fromEntries(Object.entries(flags).filter(([key]) => !ignored.has(key)));
   const warnings = [...ignored.values(), ...describeUnusedFlags(command, listSettings(definition), others, variables)];
   return { command, flags, request, json, run: definition.run, warnings };
@@ -205,11 +209,19 @@ function splitOperands(
   words: readonly string[],
   { operand: kind }: CommandDefinition,
   options: OptionValues,
-): Record<"dbPath" | "operand" | "extra", string | undefined> {
+): Record<"dbPath" | "operand" | "extra", string | undefined> & { databases?: readonly string[] } {
   const rest = kind === "action" ? words.toSorted((a, b) => Number(isPath(b)) - Number(isPath(a))) : [...words];
   const isRequired = kind === "required" || (kind === "destination" && options.to === undefined);
   const hasDatabase = options.dbPath === undefined && isPath(rest[0]) && rest.length > (isRequired ? 1 : 0);
   const dbPath = hasDatabase ? rest.shift() : options.dbPath;
+  if (kind === "databases") {
+    return {
+      dbPath,
+      operand: undefined,
+      databases: rest,
+      extra: rest.find((word) => !isPath(word)),
+    };
+  }
   const hasOperand = kind === "destination" ? isPath(rest[0]) : kind !== undefined;
   const operand = hasOperand ? rest.shift() : undefined;
   return { dbPath, operand, extra: rest[0] };

@@ -80,6 +80,9 @@ export interface BrokerDisk {
   readonly freeBytes: number;
 }
 
+/** The part of a broker that belongs to one database. */
+export type DatabaseStreams = Pick<Broker, "streams" | "registry" | "handover" | "newest" | "fitRetention">;
+
 /** A connection to the cluster's broker. */
 export interface Broker {
   /** One stream per shard, in shard order. */
@@ -93,6 +96,8 @@ export interface Broker {
   freeBytes?(): Promise<number | undefined>;
   /** Adjusts the default size limit of the streams to a disk. Absent if a limit was configured. */
   fitRetention?(disk: BrokerDisk): Promise<void>;
+  /** Opens the streams and the registry of another database of the site on this connection. Custom brokers may omit it. */
+  openDatabase?(name: string): Promise<DatabaseStreams>;
   /** The server version and address, without credentials, for logs and status output. */
   readonly description: string;
   /** Returns the server name of this node's embedded broker. */

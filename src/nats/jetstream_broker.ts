@@ -1,6 +1,12 @@
 /** Implements the broker interface on NATS JetStream. */
+import { createHash } from "node:crypto";
 import { jetstreamManager } from "@nats-io/jetstream";
-import { type Broker, type BrokerDisk, MAX_SNAPSHOT_CACHE_BYTES } from "../core/broker_interface.ts";
+import {
+  type Broker,
+  type BrokerDisk,
+  type DatabaseStreams,
+  MAX_SNAPSHOT_CACHE_BYTES,
+} from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { JetStreamChangeStream } from "./change_stream.ts";
@@ -8,7 +14,7 @@ import { connectNats, type NatsLink } from "./connection.ts";
 import { fitRetention } from "./disk_retention.ts";
 import { NatsStore } from "./object_store.ts";
 import type { BrokerOptions, StreamsOptions } from "./options.ts";
-import { openRegistry } from "./registry.ts";
+import { type KvRegistry, openRegistry } from "./registry.ts";
 import { ensureStreams, findStream, planStreams, STREAM_DEFAULTS } from "./stream_setup.ts";
 
 export type { BrokerOptions } from "./options.ts";
@@ -42,43 +48,21 @@ export interface NatsBroker extends Broker {
  */
 export async function connectBroker(given: BrokerOptions, log: Log): Promise<NatsBroker> {
   const requested = { ...STREAM_DEFAULTS, ...given };
-  const hasDefaultSize = given.retentionBytes === undefined;
   validatePrefixes(requested);
   validateRetentionSize(requested);
   const link = await connectNats(requested, log);
   try {
-    const setup = await jetstreamManager(link.connection, { checkAPI: false, timeout: SETUP_TIMEOUT_MS });
-    const prepare = async () => {
-      // Looking up the streams now saves round trips. `ensureStreams` repeats a failed lookup and reports its error.
-      const known = Promise.all(
-        planStreams(requested).map(({ name }) => findStream(setup, name).catch(() => undefined)),
-      );
-      const registry = await openRegistry(link, setup, { ...requested, replicas: given.replicas }, log);
-      const options = { ...requested, replicas: registry.replicas };
-      await registry.agreeShards(options.shards);
-      const plans = planStreams(options).map((plan) => ({ ...plan, hasDefaultSize }));
-      await ensureStreams(setup, plans, options.updateStreams, log, await known);
-      return { registry, options, plans };
+    const main = await openStreams(link, given, log);
+    const members = new Map<string, DatabaseStreams>();
+    const openDatabase = async (name: string) => {
+      const opened = members.get(name) ??
+        await openStreams(link, { ...given, ...buildMemberPrefixes(requested, name) }, log, main.registry);
+      members.set(name, opened);
+      return opened;
     };
-    const { registry, options, plans } = await prepare();
-    const manager = await jetstreamManager(link.connection, { checkAPI: false, timeout: API_TIMEOUT_MS });
-    const streams = plans.map(({ name, subject }) => new JetStreamChangeStream(link, manager, name, subject, prepare));
-    const fit = async (disk: BrokerDisk) => {
-      const hasChanged = await link.request(() => fitRetention(manager, plans, disk, log));
-      // Reading the state applies the new limit to publishing backpressure.
-      if (hasChanged) await Promise.all(streams.map((stream) => stream.state()));
-    };
-    const replicas = () => registry.readReplicaCount();
     return {
-      streams,
-      ...(hasDefaultSize ? { fitRetention: fit } : {}),
-      registry,
-      handover: new NatsStore(link, { name: `${options.streamPrefix}-handover`, replicas }),
-      newest: new NatsStore(link, {
-        name: `${options.streamPrefix}-snapshots`,
-        replicas,
-        maxBytes: MAX_SNAPSHOT_CACHE_BYTES,
-      }),
+      ...main,
+      openDatabase,
       description: link.description,
       onConnection: (listener) => watchConnection(link, listener),
       address: () => link.connection.getServer(),
@@ -90,6 +74,55 @@ export async function connectBroker(given: BrokerOptions, log: Log): Promise<Nat
     await link.close();
     throw error;
   }
+}
+
+/** @param main the registry of the site's main database, whose replica count the other databases follow */
+async function openStreams(link: NatsLink, given: BrokerOptions, log: Log, main?: KvRegistry) {
+  const requested = { ...STREAM_DEFAULTS, ...given };
+  const hasDefaultSize = given.retentionBytes === undefined;
+  const setup = await jetstreamManager(link.connection, { checkAPI: false, timeout: SETUP_TIMEOUT_MS });
+  const prepare = async () => {
+    // Looking up the streams now saves round trips. `ensureStreams` repeats a failed lookup and reports its error.
+    const known = Promise.all(
+      planStreams(requested).map(({ name }) => findStream(setup, name).catch(() => undefined)),
+    );
+    const registry = await openRegistry(link, setup, {
+      ...requested,
+      replicas: await main?.readReplicaCount() ?? given.replicas,
+    }, log);
+    const options = { ...requested, replicas: registry.replicas };
+    await registry.agreeShards(options.shards);
+    const plans = planStreams(options).map((plan) => ({ ...plan, hasDefaultSize }));
+    await ensureStreams(setup, plans, options.updateStreams, log, await known);
+    return { registry, options, plans };
+  };
+  const { registry, options, plans } = await prepare();
+  const manager = await jetstreamManager(link.connection, { checkAPI: false, timeout: API_TIMEOUT_MS });
+  const streams = plans.map(({ name, subject }) => new JetStreamChangeStream(link, manager, name, subject, prepare));
+  const fit = async (disk: BrokerDisk) => {
+    const hasChanged = await link.request(() => fitRetention(manager, plans, disk, log));
+    // Reading the state applies the new limit to publishing backpressure.
+    if (hasChanged) await Promise.all(streams.map((stream) => stream.state()));
+  };
+  const replicas = () => (main ?? registry).readReplicaCount();
+  return {
+    streams,
+    ...(hasDefaultSize ? { fitRetention: fit } : {}),
+    registry,
+    handover: new NatsStore(link, { name: `${options.streamPrefix}-handover`, replicas }),
+    newest: new NatsStore(link, {
+      name: `${options.streamPrefix}-snapshots`,
+      replicas,
+      maxBytes: MAX_SNAPSHOT_CACHE_BYTES,
+    }),
+  };
+}
+
+/** The digest keeps names apart that differ only in characters that a stream's name cannot have. */
+function buildMemberPrefixes({ streamPrefix, subjectPrefix }: StreamsOptions, name: string) {
+  const digest = createHash("sha256").update(name).digest("hex").slice(0, 8);
+  const suffix = `_${name.replace(/\W+/g, "_").slice(0, 24)}_${digest}`;
+  return { streamPrefix: streamPrefix + suffix, subjectPrefix: subjectPrefix + suffix };
 }
 
 function watchConnection(link: NatsLink, listener: (connected: boolean) => void): () => void {
