@@ -10,7 +10,9 @@ import { connect, type NetConnectOpts, type Socket } from "node:net";
 export class Connection {
   /** Data that arrived before the connection closed can still be read. */
   isClosed = false;
-  /** Called when the connection closes, possibly more than once. */
+  /** True once the peer has finished sending. On a half-open connection, it may still be receiving. */
+  hasEnded = false;
+  /** Called when the connection ends or closes, possibly more than once. */
   onClose: (() => void) | undefined;
   /** True if the connection was reset or destroyed, so that its end does not mark the end of the data. */
   isBroken = false;
@@ -23,14 +25,15 @@ export class Connection {
   private unsent: Buffer[] = [];
   private flushed: (() => void)[] = [];
 
-  constructor(private readonly socket: Socket) {
+  /** @param allowsHalfOpen whether the socket was created with `allowHalfOpen` */
+  constructor(private readonly socket: Socket, allowsHalfOpen = false) {
     // Reading one chunk ahead reveals the end of an idle connection.
     socket.on("readable", () => {
       this.next ??= socket.read() ?? undefined;
       if (this.next !== undefined) this.wakeReader?.();
     });
     socket.on("error", () => this.isBroken = true);
-    socket.on("end", () => this.markClosed());
+    socket.on("end", () => allowsHalfOpen ? this.markEnded() : this.markClosed());
     socket.on("close", () => this.markClosed());
   }
 
@@ -55,7 +58,7 @@ export class Connection {
       const chunk: Buffer | undefined = this.next ?? this.socket.read() ?? undefined;
       this.next = undefined;
       if (chunk !== undefined) this.progress++;
-      if (chunk !== undefined || this.isClosed) return chunk;
+      if (chunk !== undefined || this.hasEnded) return chunk;
       await new Promise<void>((resolve) => this.wakeReader = resolve);
       this.wakeReader = undefined;
     }
@@ -82,6 +85,13 @@ export class Connection {
     this.socket.end(() => this.socket.destroy());
   }
 
+  /** Tells the peer that no more data follows, but continues to read. */
+  endWriting(): void {
+    if (this.isClosed || this.socket.writableEnded) return;
+    if (this.isWriting) return void this.flushed.push(() => queueMicrotask(() => this.endWriting()));
+    this.socket.end();
+  }
+
   destroy(): void {
     this.isBroken ||= !this.isClosed;
     this.socket.destroy();
@@ -103,8 +113,13 @@ export class Connection {
 
   private markClosed(): void {
     this.isClosed = true;
-    this.wakeReader?.();
     for (const resolve of this.flushed.splice(0)) resolve();
+    this.markEnded();
+  }
+
+  private markEnded(): void {
+    this.hasEnded = true;
+    this.wakeReader?.();
     this.onClose?.();
   }
 }

@@ -1,14 +1,15 @@
 /** Holds what the handlers of reads and writes share, including the cookie that carries a client's position. */
 import type { ChannelClient } from "../channel/client.ts";
-import type { Connection } from "../channel/connection.ts";
 import type { Progress } from "../channel/protocol.ts";
 import { untilAborted } from "../core/async.ts";
+import { LogThrottle } from "../core/log_throttle.ts";
 import { findSequence, matchPosition } from "../core/position.ts";
-import type { Clock } from "../core/runtime_interface.ts";
+import type { Clock, Log } from "../core/runtime_interface.ts";
+import { ApplicationMonitor } from "./application.ts";
 import type { Exchange } from "./exchange.ts";
 import { getField, HttpError } from "./http.ts";
 import type { ProxySettings } from "./settings.ts";
-import type { SpoolSpace } from "./spool.ts";
+import { SpoolSpace } from "./spool.ts";
 import { Upstream } from "./upstream.ts";
 
 /** Longer than a healthy node can lag. It also bounds the harm of a position from before the streams were recreated. */
@@ -18,30 +19,41 @@ const MAX_WAITING_REQUESTS = 1_024;
 const SPOOL_BODIES = 4;
 const MIN_SPOOL_BYTES = 1024 ** 3;
 /** A shared abort reason, which saves a stack trace for each wait. */
-const GAVE_UP = new Error("the wait timed out or the client disconnected");
+const GAVE_UP = new Error("the wait timed out");
+const LOG_INTERVAL_MS = 10_000;
 
 export class ProxyContext {
+  readonly application: ApplicationMonitor;
   readonly upstream: Upstream;
   readonly space: SpoolSpace;
   /** The node's commit counter, as of its last reply. */
   commits: number | undefined;
   runningWrites = 0;
   finishedWrites = 0;
-  private waiting = 0;
+  /** Counted separately, so that reads with an unreachable position cannot keep writes out. */
+  private readonly waiting = { read: 0, write: 0 };
+  private readonly throttle = new LogThrottle(LOG_INTERVAL_MS);
 
-  constructor(readonly settings: ProxySettings, readonly node: ChannelClient, readonly clock: Clock) {
-    this.upstream = new Upstream(settings.target);
-    const freeBytes = Math.max(MIN_SPOOL_BYTES, SPOOL_BODIES * settings.maxBodyBytes);
-    this.space = { folder: settings.folder, freeBytes };
+  constructor(
+    readonly settings: ProxySettings,
+    readonly node: ChannelClient,
+    readonly clock: Clock,
+    readonly log: Log,
+  ) {
+    this.application = new ApplicationMonitor(settings.target, clock);
+    this.upstream = new Upstream(this.application);
+    this.space = new SpoolSpace(settings.folder, Math.max(MIN_SPOOL_BYTES, SPOOL_BODIES * settings.maxBodyBytes));
   }
 
-  /** Runs `action` with a signal that is aborted after `ms`, or when `client` disconnects. */
-  async limit<T>(ms: number, action: (signal: AbortSignal) => Promise<T>, client?: Connection): Promise<T> {
+  /** Logs a warning, unless one with the same reason was logged recently. */
+  warn(message: string, reason: string, route?: string): void {
+    if (this.throttle.shouldLog(reason, this.clock.now())) this.log.warn(message, { route, reason });
+  }
+
+  /** Runs `action` with a signal that is aborted after `ms`. */
+  async limit<T>(ms: number, action: (signal: AbortSignal) => Promise<T>): Promise<T> {
     const limit = new AbortController();
-    const abort = () => limit.abort(GAVE_UP);
-    const timer = setTimeout(abort, ms);
-    if (client !== undefined) client.onClose = abort;
-    if (client?.isClosed) abort();
+    const timer = setTimeout(() => limit.abort(GAVE_UP), ms);
     try {
       return await action(limit.signal);
     } finally {
@@ -49,14 +61,17 @@ export class ProxyContext {
     }
   }
 
-  /** Like `limit`, for a request that cannot be forwarded yet. @throws HttpError (503) if too many are waiting */
-  async queue<T>({ client }: Exchange, ms: number, action: (signal: AbortSignal) => Promise<T>): Promise<T> {
-    if (this.waiting >= MAX_WAITING_REQUESTS) throw new HttpError(503, "too many requests are waiting");
-    this.waiting++;
+  /**
+   * Like `limit`, for a request that cannot be forwarded yet. It keeps its place even if its sender does not wait.
+   * @throws HttpError (503) if too many are waiting
+   */
+  async queue<T>(kind: "read" | "write", ms: number, action: (signal: AbortSignal) => Promise<T>): Promise<T> {
+    if (this.waiting[kind] >= MAX_WAITING_REQUESTS) throw new HttpError(503, "too many requests are waiting");
+    this.waiting[kind]++;
     try {
-      return await this.limit(ms, (signal) => this.node.whenPresent(() => action(signal), signal), client.connection);
+      return await this.limit(ms, (signal) => this.node.whenPresent(() => action(signal), signal));
     } finally {
-      this.waiting--;
+      this.waiting[kind]--;
     }
   }
 

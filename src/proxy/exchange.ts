@@ -15,10 +15,19 @@ import {
   toBytes,
 } from "./http.ts";
 import { Spool, type SpoolSpace } from "./spool.ts";
+import { toRule } from "./writing_routes.ts";
 
 const CRLF = toBytes("\r\n");
 const LAST_CHUNK = toBytes("0\r\n\r\n");
 const CONTINUE = toBytes("HTTP/1.1 100 Continue\r\n\r\n");
+/** The fields in which front ends state the scheme, with the values that mean TLS. The first one present decides. */
+const SCHEME_FIELDS = Object.entries({
+  "x-forwarded-proto": /^https\b/i,
+  "x-forwarded-ssl": /^on\b/i,
+  "x-forwarded-protocol": /^(ssl|https)\b/i,
+  "x-forwarded-scheme": /^https\b/i,
+  "forwarded": /^([^,]*;)? ?proto="?https\b/i,
+});
 
 /** One connection from a browser or a front end. */
 export interface Client {
@@ -38,20 +47,29 @@ export class Exchange {
   /** Set by `receiveBody`, unless the request has none. */
   body: Spool | undefined;
   outcome: ProxyOutcome = "rejected";
+  /** True once the whole request has been written to the application. */
+  isSent = false;
+  /** True once the client's disconnection has been passed on to the application. */
+  isAbandoned = false;
   private hasResponded = false;
 
   constructor(readonly client: Client, readonly request: RequestHead) {
     client.isLast ||= !keepsAlive(request);
   }
 
-  /** The method and path, for the log. The query is left out, because it can hold secrets. */
+  /** The method and path, for the log. */
   get route(): string {
-    return `${this.request.method} ${this.request.target.split("?", 1)[0]!.slice(0, 200).replace(/[^!-~]/g, "?")}`;
+    return toRule(this.request);
   }
 
   /** True if a trusted front end received the request over TLS. */
   get isSecure(): boolean {
-    return this.client.isTrusted && /^https\b/i.test(getField(this.request, "x-forwarded-proto") ?? "");
+    if (!this.client.isTrusted) return false;
+    for (const [name, secure] of SCHEME_FIELDS) {
+      const value = getField(this.request, name);
+      if (value !== undefined) return secure.test(value);
+    }
+    return false;
   }
 
   /** @throws HttpError if the body is malformed, incomplete or too large */
@@ -59,11 +77,12 @@ export class Exchange {
     const { client, request } = this;
     const tooLarge = () => new HttpError(413, `its body is larger than ${formatSize(maxBytes)}`);
     if (typeof request.framing === "number" && request.framing > maxBytes) throw tooLarge();
+    const body = this.body = new Spool(space);
+    if (typeof request.framing === "number") body.requireSpace(request.framing);
     client.phase = "body";
     if (request.isHttp11 && getField(request, "expect")?.toLowerCase() === "100-continue") {
       await client.connection.write(CONTINUE);
     }
-    const body = this.body = new Spool(space);
     const reader = new BodyReader(client.connection, request.framing);
     for (let piece; (piece = await reader.read()) !== undefined;) {
       if (body.length + piece.length > maxBytes) throw tooLarge();
@@ -105,7 +124,6 @@ export class Exchange {
       for (let piece; !target.isClosed && (piece = await source.read()) !== undefined;) await target.write(piece);
       target.end();
     };
-    connection.onClose = undefined;
     await Promise.all([copy(connection, upstream), copy(upstream, connection)]);
   }
 

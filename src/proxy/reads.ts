@@ -35,13 +35,13 @@ export class Reads {
   async serve(exchange: Exchange): Promise<void> {
     const { context } = this;
     const position = context.findPosition(exchange);
-    if (context.settings.areReadsFresh || getSequence(position) > this.applied) await this.reach(exchange, position);
+    if (context.settings.areReadsFresh || getSequence(position) > this.applied) await this.reach(position);
     else if (context.node.mayBeBehind || this.catchingUp !== undefined) await this.catchUpBriefly();
     const { commits, finishedWrites } = context;
     const stamp = this.readStamp();
     const response = await context.upstream.fetch(exchange).catch((error) => {
       // Browsers abandon reads all the time, which is no failure.
-      if (exchange.client.connection.isClosed) exchange.outcome = "read";
+      if (exchange.client.connection.hasEnded && exchange.outcome === "unknown") exchange.outcome = "read";
       throw error;
     });
     const isAlone = context.runningWrites === 0 && context.finishedWrites === finishedWrites;
@@ -61,11 +61,11 @@ export class Reads {
       .finally(() => this.catchingUp = undefined);
   }
 
-  private async reach(exchange: Exchange, position: string | undefined): Promise<void> {
+  private async reach(position: string | undefined): Promise<void> {
     const isFresh = this.context.settings.areReadsFresh;
     const behind = (cause?: unknown) => new HttpError(503, "this node is not up to date", { cause });
     const isReached = await this.context
-      .queue(exchange, POSITION_TIMEOUT_MS, (signal) => this.catchUp(position, signal, isFresh))
+      .queue("read", POSITION_TIMEOUT_MS, (signal) => this.catchUp(position, signal, isFresh))
       .catch((cause) => Promise.reject(behind(cause)));
     if (!isReached) throw behind();
   }

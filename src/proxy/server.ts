@@ -6,10 +6,10 @@ import { Connection } from "../channel/connection.ts";
 import { RouteRules } from "../config/route_rules.ts";
 import { Alarm, sleepUnlessAborted, untilAborted } from "../core/async.ts";
 import { errorMessage } from "../core/errors.ts";
-import { LogThrottle } from "../core/log_throttle.ts";
-import { PROXY_OUTCOMES, type ProxyOutcome } from "../core/proxy_report.ts";
+import { type ApplicationState, PROXY_OUTCOMES, type ProxyOutcome } from "../core/proxy_report.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
+import { APPLICATION_PROBLEMS, HEALTH_PATH } from "./application.ts";
 import { ProxyContext } from "./context.ts";
 import { type Client, Exchange, formatError } from "./exchange.ts";
 import { HttpError, readRequestHead } from "./http.ts";
@@ -17,7 +17,6 @@ import { Reads } from "./reads.ts";
 import type { ProxySettings } from "./settings.ts";
 import { serveWrite } from "./writes.ts";
 
-const HEALTH_PATH = "/.marmot/health";
 const HEALTH_TIMEOUT_MS = 1_000;
 /** The health check tolerates a node that is busy or being replaced for this long. */
 const MAX_NODE_SILENCE_MS = 10_000;
@@ -29,7 +28,6 @@ const CLIENT_TIMEOUT_MS = 120_000;
 const LINGER_MS = 2_000;
 /** Lets the request of a client that has just connected arrive before a shutdown closes idle connections. */
 const CLOSE_GRACE_MS = 100;
-const LOG_INTERVAL_MS = 10_000;
 
 interface TimedClient extends Client {
   /** The connection's progress at the last sweep, and when it last changed. */
@@ -38,8 +36,6 @@ interface TimedClient extends Client {
 }
 
 export class ProxyServer {
-  /** While this is true, another node or process runs the application, and every request is rejected. */
-  isStandby = false;
   private readonly context: ProxyContext;
   private readonly reads: Reads;
   private readonly rules: RouteRules;
@@ -50,19 +46,34 @@ export class ProxyServer {
     ProxyOutcome,
     number
   >;
-  private readonly throttle = new LogThrottle(LOG_INTERVAL_MS);
   private readonly sweeper = setInterval(() => this.sweep(), SWEEP_INTERVAL_MS);
   private server: Server | undefined;
+  private isDraining = false;
   private reported = "";
   private silentSince: number | undefined;
 
   constructor(private readonly settings: ProxySettings, private readonly clock: Clock, private readonly log: Log) {
-    this.context = new ProxyContext(settings, new ChannelClient(settings.folder, clock), clock);
+    this.context = new ProxyContext(settings, new ChannelClient(settings.folder, clock), clock, log);
+    this.context.application.onChange = (previous) => this.reportApplication(previous);
     this.reads = new Reads(this.context);
     this.rules = new RouteRules(settings.writeRules, settings.readRules);
     for (const [address = "", bits] of settings.trusted.map((network) => network.split("/"))) {
       this.trusted.addSubnet(address, Number(bits ?? (isIPv6(address) ? 128 : 32)), getFamily(address));
     }
+  }
+
+  /** While this is true, another node or process runs the application, and every request is rejected. */
+  get isStandby(): boolean {
+    return this.context.application.state === "standby";
+  }
+
+  set isStandby(isStandby: boolean) {
+    this.context.application.setStandby(isStandby);
+  }
+
+  /** Keeps the application's state current without requests or health checks, until the signal is aborted. */
+  async watchApplication(signal: AbortSignal): Promise<void> {
+    while (await sleepUnlessAborted(this.clock, SWEEP_INTERVAL_MS, signal)) void this.context.application.check();
   }
 
   /** @throws the socket's error, after which it can be called again */
@@ -71,30 +82,42 @@ export class ProxyServer {
     // The node's first reply names the cluster, without which cookies would be ignored. It may not be running yet.
     await context.limit(HEALTH_TIMEOUT_MS, (signal) => context.awaitReply(context.node.call("progress", null), signal))
       .catch((error) => this.log.debug("the proxy has not reached the node yet", { reason: errorMessage(error) }));
-    const server = createServer((socket) => this.accept(socket));
+    const server = createServer({ allowHalfOpen: true }, (socket) => this.accept(socket));
     await once(server.listen({ host: listen.host, port: listen.port, backlog: LISTEN_BACKLOG }), "listening");
-    server.on("error", (error) => this.warn("the proxy cannot accept a connection", errorMessage(error)));
+    server.on("error", (error) => this.context.warn("the proxy cannot accept a connection", errorMessage(error)));
     this.server = server;
+    context.application.expectStart();
   }
 
-  /** Stops listening, and lets running requests finish until the signal is aborted. */
-  async close(signal: AbortSignal): Promise<void> {
-    this.server?.close();
-    const isBusy = ({ phase }: Client) => phase === "body" || phase === "response";
-    for (const client of this.clients) client.isLast = true;
-    if (this.clients.size > 0) await sleepUnlessAborted(this.clock, CLOSE_GRACE_MS, signal);
+  /** Stops listening, and waits for the running requests. They continue if the signal is aborted first. */
+  async drain(signal: AbortSignal): Promise<void> {
+    if (!this.isDraining) {
+      this.isDraining = true;
+      this.server?.close();
+      this.context.application.stop();
+      for (const client of this.clients) client.isLast = true;
+      if (this.clients.size > 0) await sleepUnlessAborted(this.clock, CLOSE_GRACE_MS, signal);
+    }
     while ([...this.clients].some(isBusy) && !signal.aborted) await this.clientLeft.nextUnlessAborted(signal);
+    // An application that stops gracefully would wait for these connections.
+    for (const client of this.clients) if (!isBusy(client)) client.connection.destroy();
+    this.context.upstream.closeUnused();
+    this.context.upstream.closeUnused();
+  }
+
+  /** Drains until the signal is aborted, and then disconnects the remaining clients. */
+  async close(signal: AbortSignal): Promise<void> {
+    await this.drain(signal);
     for (const { connection } of this.clients) connection.destroy();
     clearInterval(this.sweeper);
-    this.context.upstream.closeUnused();
-    this.context.upstream.closeUnused();
     // Disconnecting would release the lease of a write that is still running.
     if (this.context.runningWrites === 0) this.context.node.close();
   }
 
   private accept(socket: Socket): void {
-    const connection = new Connection(socket);
-    if (this.clients.size >= MAX_CONNECTIONS || socket.remoteAddress === undefined) return connection.destroy();
+    const connection = new Connection(socket, true);
+    if (socket.remoteAddress === undefined) return connection.destroy();
+    if (this.clients.size >= MAX_CONNECTIONS && !this.closeIdleClient()) return void this.refuse(connection);
     socket.setNoDelay(true);
     const address = socket.remoteAddress.replace(/^::ffff:(?=\d+\.)/, "");
     const isTrusted = this.settings.trusted.length > 0 && this.trusted.check(address, getFamily(address));
@@ -103,11 +126,29 @@ export class ProxyServer {
     this.clients.add(client);
     void this.serveClient(client).catch((error) => {
       connection.destroy();
-      this.warn("the proxy closed a connection after an unexpected error", errorMessage(error));
+      this.context.warn("the proxy closed a connection after an unexpected error", errorMessage(error));
     }).finally(() => {
       this.clients.delete(client);
       this.clientLeft.ring();
     });
+  }
+
+  /** Makes room for a new connection. Returns false if every connection has a request. */
+  private closeIdleClient(): boolean {
+    this.context.warn("the proxy is at its connection limit", `${MAX_CONNECTIONS} connections are open`);
+    for (const client of this.clients) {
+      if (client.phase !== "head") continue;
+      client.connection.destroy();
+      return this.clients.delete(client);
+    }
+    return false;
+  }
+
+  private async refuse(connection: Connection): Promise<void> {
+    this.requests.rejected++;
+    await connection.write(formatError(new HttpError(503, "too many connections are open"), false));
+    await linger(connection);
+    connection.end();
   }
 
   private async serveClient(client: TimedClient): Promise<void> {
@@ -135,17 +176,19 @@ export class ProxyServer {
   private async serve(exchange: Exchange): Promise<void> {
     const { context, settings } = this;
     const { method, target, framing } = exchange.request;
-    if (target === HEALTH_PATH && framing === 0) {
+    if ((target === HEALTH_PATH || target.startsWith(`${HEALTH_PATH}?`)) && framing === 0) {
       const problem = await this.findHealthProblem();
       return await exchange.reply(problem === undefined ? 200 : 503, problem ?? "ok");
     }
     try {
       if (method === "CONNECT") throw new HttpError(501, "CONNECT is not supported");
-      if (this.isStandby) throw new HttpError(503, "this node is a standby");
+      if (this.isStandby) await context.application.waitUntilActive();
       if (framing !== 0) await exchange.receiveBody(context.space, settings.maxBodyBytes);
       if (this.rules.isWrite(method, target)) {
-        await serveWrite(context, exchange, (error) => this.fail(exchange, error));
-      } else await this.reads.serve(exchange);
+        await context.application.whenAccepting(() =>
+          serveWrite(context, exchange, (error) => this.fail(exchange, error))
+        );
+      } else await context.application.whenAccepting(() => this.reads.serve(exchange));
     } catch (error) {
       await this.fail(exchange, error);
     }
@@ -156,24 +199,28 @@ export class ProxyServer {
   private async fail(exchange: Exchange, thrown: unknown): Promise<void> {
     const status = exchange.outcome === "rejected" ? 503 : 502;
     const error = thrown instanceof HttpError ? thrown : new HttpError(status, "the proxy failed", { cause: thrown });
-    if (error.status === 504 || (error.status >= 500 && !exchange.client.connection.isClosed && !this.isStandby)) {
+    const isExpected = exchange.isAbandoned || exchange.client.connection.isClosed || this.isStandby;
+    if (error.status === 504 || (error.status >= 500 && !isExpected)) {
       const reason = error.cause === undefined ? error.message : `${error.message}: ${errorMessage(error.cause)}`;
       const message = exchange.outcome === "rejected" ? "rejected a request" : "a request's outcome is unknown";
-      this.warn(message, reason, exchange.route);
+      this.context.warn(message, reason, exchange.route);
     }
     await exchange.fail(error);
   }
 
   private async findHealthProblem(): Promise<string | undefined> {
     const { context, clock } = this;
-    if (this.isStandby) return "this node is a standby";
-    const [application, node] = await context.limit(HEALTH_TIMEOUT_MS, (signal) =>
+    if (this.isStandby) return APPLICATION_PROBLEMS.standby;
+    const { application } = context;
+    const [listening, , node] = await context.limit(HEALTH_TIMEOUT_MS, (signal) =>
       Promise.allSettled([
-        untilAborted(context.upstream.connect().then((connection) => connection.end()), signal),
+        untilAborted(application.state === "up" ? application.isListening() : Promise.resolve(false), signal),
+        untilAborted(application.check(), signal),
         untilAborted(context.node.call("health", null), signal),
       ]));
     this.silentSince = node.status === "fulfilled" ? undefined : this.silentSince ?? clock.now();
-    if (application.status === "rejected") return "the application is not accepting connections";
+    if (application.state !== "up") return APPLICATION_PROBLEMS[application.state];
+    if (listening.status === "rejected") return APPLICATION_PROBLEMS.down;
     if (node.status === "fulfilled") return node.value.problem;
     return clock.now() - this.silentSince! > MAX_NODE_SILENCE_MS ? "this node is not replicating" : undefined;
   }
@@ -184,24 +231,39 @@ export class ProxyServer {
     for (const client of this.clients) {
       const { connection, phase } = client;
       // A head must arrive as a whole in time. Everything else only has to make progress.
-      const isActive = phase !== "head" &&
-        (connection.progress !== client.progress || (phase !== "body" && !connection.isWriting));
-      if (isActive) Object.assign(client, { progress: connection.progress, activeAt: now });
+      const awaitsApplication = phase !== "body" && !connection.isWriting && !connection.hasEnded;
+      const isActive = phase !== "head" && (connection.progress !== client.progress || awaitsApplication);
+      if (this.isDraining && phase === "stream") connection.destroy();
+      else if (isActive) Object.assign(client, { progress: connection.progress, activeAt: now });
       else if (now - client.activeAt > CLIENT_TIMEOUT_MS) connection.destroy();
     }
-    const { upstream, node } = this.context;
-    upstream.closeUnused();
-    const report = { requests: this.requests, writingRoutes: this.reads.routes.list() };
+    this.context.upstream.closeUnused();
+    this.sendReport();
+  }
+
+  private reportApplication(previous: ApplicationState): void {
+    const { state } = this.context.application;
+    const { host, port } = this.settings.target;
+    if (state === "down" || state === "hung") this.log.warn(APPLICATION_PROBLEMS[state], { target: `${host}:${port}` });
+    else if (state === "up" && previous !== "starting") this.log.info("the application is answering again");
+    this.sendReport();
+  }
+
+  private sendReport(): void {
+    // During a rolling deploy, only the process that listens describes the site.
+    if (this.server === undefined || this.isDraining) return;
+    const { application, node } = this.context;
+    const report = { application: application.state, requests: this.requests, writingRoutes: this.reads.routes.list() };
     const text = JSON.stringify(report);
     if (text === this.reported && node.isConnected) return;
     this.reported = text;
     // The next sweep repeats a report that no node has received.
     node.call("report", report).catch(() => this.reported = "");
   }
+}
 
-  private warn(message: string, reason: string, route?: string): void {
-    if (this.throttle.shouldLog(reason, this.clock.now())) this.log.warn(message, { route, reason });
-  }
+function isBusy({ phase }: Client): boolean {
+  return phase === "body" || phase === "response";
 }
 
 function getFamily(address: string): "ipv4" | "ipv6" {

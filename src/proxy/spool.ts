@@ -1,9 +1,10 @@
 /** Buffers a body between a fast side and a slow one, so that a slow client never holds the write lease. */
 import { Buffer } from "node:buffer";
 import { randomUUID } from "node:crypto";
+import { statfsSync } from "node:fs";
 import { type FileHandle, open, unlink } from "node:fs/promises";
 import { join } from "node:path";
-import { errorMessage } from "../core/errors.ts";
+import { Alarm } from "../core/async.ts";
 import { PRIVATE_FILE_MODE } from "../runtime/files.ts";
 import { HttpError } from "./http.ts";
 
@@ -12,11 +13,23 @@ const MEMORY_BYTES = 64 * 1024;
 /** Pieces are counted as at least this large, so that a body of tiny chunks cannot exhaust the memory. */
 const MIN_PIECE_BYTES = 128;
 const READ_BYTES = 256 * 1024;
+/** The free space that spools always leave for the database. */
+const RESERVE_BYTES = 16 * 1024 ** 2;
 
-/** The disk space that all spools of a proxy share. */
-export interface SpoolSpace {
-  readonly folder: string;
-  freeBytes: number;
+/** The disk space that all spools of a proxy share. They take at most half of what the database could use. */
+export class SpoolSpace {
+  usedBytes = 0;
+
+  constructor(readonly folder: string, private readonly maxBytes: number) {}
+
+  /** @throws HttpError (503) if this many more bytes do not fit */
+  require(bytes: number): void {
+    const total = this.usedBytes + bytes;
+    if (total > this.maxBytes) throw new HttpError(503, "too many large bodies are being transferred");
+    if (readFreeBytes(this.folder) - bytes < Math.max(RESERVE_BYTES, total)) {
+      throw new HttpError(503, "this node has too little disk space for its body");
+    }
+  }
 }
 
 /** A queue of bytes with one writer and one reader, which may run concurrently. */
@@ -26,10 +39,14 @@ export class Spool {
   private readonly memory: Buffer[] = [];
   private memoryBytes = 0;
   private file: Promise<FileHandle> | undefined;
+  /** On Deno 2.6, concurrent operations on one file move each other's offset, so they take turns. */
+  private lastOperation: Promise<unknown> = Promise.resolve();
   private fileBytes = 0;
   private reservedBytes = 0;
   private readOffset = 0;
   private state: "open" | "ended" | "discarded" = "open";
+  private last: Buffer | undefined;
+  private emptied: Alarm | undefined;
   private wakeReader: (() => void) | undefined;
 
   constructor(private readonly space: SpoolSpace) {}
@@ -38,21 +55,40 @@ export class Spool {
     return this.state === "ended";
   }
 
+  /** True if everything has been read. The next piece then needs no disk space. */
+  get isEmpty(): boolean {
+    return this.state === "discarded" || (this.memory.length === 0 && this.readOffset === this.fileBytes);
+  }
+
+  /** @throws HttpError (503) if a body of this length does not fit at present */
+  requireSpace(bytes: number): void {
+    if (bytes > MEMORY_BYTES) this.space.require(bytes);
+  }
+
   /**
    * Does nothing once the spool is discarded.
-   * @throws HttpError if there is no space
+   * @throws HttpError if there is no space, in which case nothing is appended
    */
   async append(piece: Buffer): Promise<void> {
     if (this.state !== "open") return;
-    this.length += piece.length;
+    const { isEmpty } = this;
+    if (isEmpty) this.memoryBytes = this.readOffset = this.fileBytes = 0;
     this.memoryBytes += Math.max(piece.length, MIN_PIECE_BYTES);
     // A piece is a view of a larger buffer, which the copy does not keep alive.
-    if (this.memoryBytes <= MEMORY_BYTES) this.memory.push(Buffer.from(piece));
+    if (isEmpty || this.memoryBytes <= MEMORY_BYTES) this.memory.push(Buffer.from(piece));
     else await this.appendToFile(piece);
+    this.length += piece.length;
     this.wakeReader?.();
   }
 
-  end(): void {
+  /** Resolves once the spool is empty or the signal is aborted. */
+  async waitUntilEmpty(signal: AbortSignal): Promise<void> {
+    while (!this.isEmpty && !signal.aborted) await (this.emptied ??= new Alarm()).nextUnlessAborted(signal);
+  }
+
+  /** @param last a final piece, which stays in memory */
+  end(last?: Buffer): void {
+    this.last = last;
     if (this.state === "open") this.state = "ended";
     this.wakeReader?.();
   }
@@ -63,12 +99,17 @@ export class Spool {
       if (this.memory.length > 0) return this.memory.shift();
       if (this.readOffset < this.fileBytes) {
         const piece = Buffer.allocUnsafe(Math.min(READ_BYTES, this.fileBytes - this.readOffset));
-        const { bytesRead } = await (await this.file!).read(piece, 0, piece.length, this.readOffset);
+        const { bytesRead } = await this.useFile((file) => file.read(piece, 0, piece.length, this.readOffset));
         if (bytesRead === 0) throw new Error("the spool file is shorter than what was written to it");
         this.readOffset += bytesRead;
         return piece.subarray(0, bytesRead);
       }
-      if (this.state === "ended") break;
+      if (this.state === "ended") {
+        const { last } = this;
+        this.last = undefined;
+        return last;
+      }
+      this.emptied?.ring();
       await new Promise<void>((resolve) => this.wakeReader = resolve);
     }
     return undefined;
@@ -78,25 +119,45 @@ export class Spool {
   async discard(): Promise<void> {
     if (this.state === "discarded") return;
     this.state = "discarded";
-    this.space.freeBytes += this.reservedBytes;
+    this.space.usedBytes -= this.reservedBytes;
     this.wakeReader?.();
+    this.emptied?.ring();
+    await this.lastOperation;
     // `append` has reported a file that could not be created.
     await this.file?.then((file) => file.close(), () => {});
   }
 
   private async appendToFile(piece: Buffer): Promise<void> {
-    if (piece.length > this.space.freeBytes) throw new HttpError(503, "too many large bodies are being transferred");
-    this.space.freeBytes -= piece.length;
-    this.reservedBytes += piece.length;
+    const growth = Math.max(0, this.fileBytes + piece.length - this.reservedBytes);
+    if (growth > 0) this.space.require(growth);
+    this.space.usedBytes += growth;
+    this.reservedBytes += growth;
     try {
-      const file = await (this.file ??= createUnlinkedFile(this.space.folder));
-      for (let offset = 0; offset < piece.length;) {
-        offset += (await file.write(piece, offset, piece.length - offset, this.fileBytes + offset)).bytesWritten;
-      }
+      await this.useFile(async (file) => {
+        for (let offset = 0; offset < piece.length;) {
+          offset += (await file.write(piece, offset, piece.length - offset, this.fileBytes + offset)).bytesWritten;
+        }
+      });
       this.fileBytes += piece.length;
-    } catch (error) {
-      if (this.state !== "discarded") throw new HttpError(503, `its body cannot be stored: ${errorMessage(error)}`);
+    } catch (cause) {
+      if (this.state !== "discarded") throw new HttpError(503, "its body cannot be stored", { cause });
     }
+  }
+
+  private useFile<T>(operation: (file: FileHandle) => Promise<T>): Promise<T> {
+    const result = this.lastOperation.then(() => this.file ??= createUnlinkedFile(this.space.folder)).then(operation);
+    this.lastOperation = Promise.allSettled([result]);
+    return result;
+  }
+}
+
+/** File systems without a fixed capacity report no blocks, and some have no statistics. A failed write then tells. */
+function readFreeBytes(folder: string): number {
+  try {
+    const { blocks, bavail, bsize } = statfsSync(folder);
+    return blocks > 0 && bavail >= 0 ? bavail * bsize : Infinity;
+  } catch {
+    return Infinity;
   }
 }
 

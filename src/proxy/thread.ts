@@ -31,7 +31,7 @@ export interface Proxy {
   /** Resolves if the proxy stops working. */
   readonly failed: Promise<MarmotError>;
   setStandby(isStandby: boolean): void;
-  /** Stops accepting requests, and waits at most `timeoutMs` for the running ones. Later calls share the first wait. */
+  /** Stops accepting requests, and waits at most `timeoutMs` for the running ones, which continue until `close`. */
   drain(timeoutMs: number): Promise<void>;
   /** Ends the thread. Call it after the node has stopped, which otherwise releases the lease of unfinished writes. */
   close(): Promise<void>;
@@ -40,16 +40,18 @@ export interface Proxy {
 /** @throws MarmotError (usage) if it cannot listen on the address */
 export async function startProxy(start: ProxyStart, log: Log): Promise<Proxy> {
   const worker = new Worker(new URL(import.meta.url), { workerData: { proxy: start } });
-  const [started, drained] = [Promise.withResolvers<undefined>(), Promise.withResolvers<void>()];
+  const started = Promise.withResolvers<undefined>();
+  /** The worker answers the calls of `drain` in order. */
+  const drains: (() => void)[] = [];
   const { promise: failed, resolve: fail } = Promise.withResolvers<MarmotError>();
   worker.on("message", (event: Event) => {
     if (event.type === "log") log[event.level](...event.args);
     else if (event.type === "failed") fail(new MarmotError(event.message, EXIT.usage));
-    else (event.type === "started" ? started : drained).resolve(undefined);
+    else if (event.type === "started") started.resolve(undefined);
+    else drains.shift()?.();
   });
   worker.on("error", (cause) => {
     fail(new MarmotError(`Cannot continue serving --proxy: ${errorMessage(cause)}`, EXIT.failure, { cause }));
-    drained.resolve();
   });
   const close = async () => void await worker.terminate();
   const failure = await Promise.race([started.promise, failed]);
@@ -62,7 +64,10 @@ export async function startProxy(start: ProxyStart, log: Log): Promise<Proxy> {
     failed,
     close,
     setStandby: (isStandby) => post({ isStandby }),
-    drain: (drainMs) => (post({ drainMs }), drained.promise),
+    async drain(drainMs) {
+      post({ drainMs });
+      await Promise.race([new Promise<void>((resolve) => drains.push(resolve)), failed]);
+    },
   };
 }
 
@@ -76,10 +81,10 @@ async function runWorker({ settings, isStandby, waitsForAddress }: ProxyStart, p
   const closing = new AbortController();
   port.on("message", (command: Command) => {
     if ("isStandby" in command) return void (server.isStandby = command.isStandby);
-    if (closing.signal.aborted) return;
     closing.abort();
-    void server.close(AbortSignal.timeout(command.drainMs)).then(() => post({ type: "drained" }));
+    void server.drain(AbortSignal.timeout(command.drainMs)).then(() => post({ type: "drained" }));
   });
+  void server.watchApplication(closing.signal);
   const address = `${settings.listen.host}:${settings.listen.port}`;
   const policy = (error: unknown, attempt: number) => {
     if (!waitsForAddress || errorCode(error) !== "EADDRINUSE") return undefined;

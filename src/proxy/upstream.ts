@@ -1,7 +1,7 @@
 /** The application's side of a request: connects, forwards the request and reads the head of the response. */
-import { Connection } from "../channel/connection.ts";
+import type { Connection } from "../channel/connection.ts";
 import { isSafeMethod } from "../config/route_rules.ts";
-import type { HostPort } from "../config/value_parsers.ts";
+import type { ApplicationMonitor } from "./application.ts";
 import type { Exchange } from "./exchange.ts";
 import {
   BodyReader,
@@ -16,6 +16,8 @@ import {
 } from "./http.ts";
 
 const MAX_IDLE_CONNECTIONS = 256;
+/** Many servers drop a request when its client half-closes, so they get this long to answer first. */
+const DISCONNECT_DELAY_MS = 500;
 
 export interface Response {
   readonly head: ResponseHead;
@@ -33,16 +35,7 @@ export class Upstream {
   /** The number of idle connections that have not been used since the last `closeUnused`. */
   private unused = 0;
 
-  constructor(private readonly target: HostPort) {}
-
-  /** @throws HttpError (503) */
-  async connect(): Promise<Connection> {
-    try {
-      return await Connection.open(this.target);
-    } catch (cause) {
-      throw new HttpError(503, "the application is not accepting connections", { cause });
-    }
-  }
+  constructor(private readonly application: ApplicationMonitor) {}
 
   /**
    * Sends a request on a new connection. A reused one may turn out to be closed, and then nobody knows whether the
@@ -53,16 +46,14 @@ export class Upstream {
     return requireResponse(await this.transmit(exchange, connection, false), connection);
   }
 
-  /** Sends a request that needs no lease. It is abandoned if the client disconnects. @throws HttpError */
+  /** Sends a request that needs no lease. @throws HttpError */
   async fetch(exchange: Exchange): Promise<Response> {
-    const client = exchange.client.connection;
     const isRepeatable = exchange.body === undefined && isSafeMethod(exchange.request.method);
     for (let reused = isRepeatable ? this.takeIdle() : undefined;; reused = undefined) {
-      const connection = reused ?? await this.connect();
-      client.onClose = () => connection.destroy();
-      if (client.isClosed) connection.destroy();
-      const head = await this.transmit(exchange, connection, isRepeatable);
-      if (head !== undefined || reused === undefined || client.isClosed) return requireResponse(head, connection);
+      const connection = reused ?? await this.application.connect();
+      const stopWatching = passOnDisconnection(exchange, connection);
+      const head = await this.transmit(exchange, connection, isRepeatable).finally(stopWatching);
+      if (head !== undefined || reused === undefined || exchange.isAbandoned) return requireResponse(head, connection);
       connection.destroy();
     }
   }
@@ -71,7 +62,7 @@ export class Upstream {
   async relay(exchange: Exchange, { head, connection }: Response, added: string): Promise<void> {
     const { client, request } = exchange;
     const body = new BodyReader(connection, head.framing);
-    client.connection.onClose = () => connection.destroy();
+    const stopWatching = head.status === 101 ? undefined : passOnDisconnection(exchange, connection);
     if (isEndless(head)) client.phase = "stream";
     try {
       if (head.status === 101) await exchange.tunnel(head, added, connection);
@@ -79,9 +70,9 @@ export class Upstream {
     } catch (error) {
       throw toGatewayError(error);
     } finally {
-      client.connection.onClose = undefined;
+      stopWatching?.();
       const isReusable = body.isDone && keepsAlive(head) && exchange.body === undefined && isSafeMethod(request.method);
-      if (isReusable && client.phase !== "stream" && this.idle.length < MAX_IDLE_CONNECTIONS) {
+      if (isReusable && !exchange.isAbandoned && client.phase !== "stream" && this.idle.length < MAX_IDLE_CONNECTIONS) {
         this.idle.push(connection);
       } else connection.destroy();
     }
@@ -109,6 +100,7 @@ export class Upstream {
     try {
       const head = await readResponseHead(connection, request.method);
       if (head?.status === 101 && getUpgrade(request) === undefined) throw new Error("no upgrade was requested");
+      if (head !== undefined) this.application.recordAnswer(head.status < 400 ? getField(request, "host") : undefined);
       return head;
     } catch (error) {
       connection.destroy();
@@ -116,7 +108,7 @@ export class Upstream {
     }
   }
 
-  private formatRequest({ client, request, body }: Exchange, keepAlive: boolean): string {
+  private formatRequest({ client, request, body, isSecure }: Exchange, keepAlive: boolean): string {
     const { isTrusted, address } = client;
     const isReplaced = (name: string) =>
       name === "expect" || name === "x-forwarded-for" || (!isTrusted && isForwardingField(name));
@@ -127,7 +119,7 @@ export class Upstream {
     let text = `${request.method} ${request.target} HTTP/1.1\r\n${formatEndToEnd(request, isReplaced)}`;
     if (host === undefined) text += "Host: localhost\r\n";
     else if (kept("x-forwarded-host") === undefined) text += `X-Forwarded-Host: ${host}\r\n`;
-    if (kept("x-forwarded-proto") === undefined) text += "X-Forwarded-Proto: http\r\n";
+    if (kept("x-forwarded-proto") === undefined) text += `X-Forwarded-Proto: ${isSecure ? "https" : "http"}\r\n`;
     text += `X-Forwarded-For: ${earlier === undefined ? "" : `${earlier}, `}${address}\r\n`;
     if (request.framing === "chunked") text += `Content-Length: ${body!.length}\r\n`;
     if (upgrade !== undefined) text += `Connection: Upgrade\r\nUpgrade: ${upgrade}\r\n`;
@@ -147,12 +139,35 @@ function requireResponse(head: ResponseHead | undefined, connection: Connection)
   throw new HttpError(502, "the application closed the connection without a response");
 }
 
-async function sendRequest({ body }: Exchange, head: string, connection: Connection): Promise<void> {
+/**
+ * Ends the application's connection in the way that the client ends its own. A client that has left looks like one
+ * that has half-closed and still waits, until a write to it fails. Returns a function that stops watching.
+ */
+function passOnDisconnection(exchange: Exchange, upstream: Connection): () => void {
+  const client = exchange.client.connection;
+  let timer: ReturnType<typeof setInterval> | undefined;
+  const passOn = () => {
+    if (!exchange.isSent && !client.isClosed) return;
+    exchange.isAbandoned = true;
+    if (client.isClosed) upstream.destroy();
+    else upstream.endWriting();
+  };
+  client.onClose = () => timer ??= setInterval(passOn, DISCONNECT_DELAY_MS);
+  if (client.hasEnded) client.onClose();
+  return () => {
+    client.onClose = undefined;
+    clearInterval(timer);
+  };
+}
+
+async function sendRequest(exchange: Exchange, head: string, connection: Connection): Promise<void> {
+  const { body } = exchange;
   const unsent = [toBytes(head)];
   for (let piece; body !== undefined && !connection.isClosed && (piece = await body.read()) !== undefined;) {
     await connection.write(...unsent.splice(0), piece);
   }
   if (unsent.length > 0) await connection.write(...unsent);
+  exchange.isSent = true;
 }
 
 /** An upgrade to HTTP/2 is ignored, because its requests would pass through the tunnel without the lease. */

@@ -11,12 +11,15 @@ import type { Exchange } from "./exchange.ts";
 import { BodyReader, HttpError } from "./http.ts";
 import { Spool } from "./spool.ts";
 import { isEndless, type Response, toGatewayError } from "./upstream.ts";
+import { WriteWatch } from "./write_watch.ts";
 
 /** The longest wait for the lease or a confirmation, unless a request on another node may hold the lease longer. */
 const MIN_TIMEOUT_MS = 35_000;
 const HANDOVER_MS = 5_000;
 /** A response that takes longer to arrive is streamed, which needs a second confirmation. */
 const BUFFER_MS = 100;
+/** A response that does not fit on the disk may wait for its client for this part of the hold limit. */
+const OVERFLOW_HOLD_SHARE = 0.25;
 
 const UNAVAILABLE_MESSAGES: Record<UnavailableReason, string> = {
   "unsupported": "this node cannot accept writes",
@@ -36,7 +39,7 @@ export async function serveWrite(
   exchange: Exchange,
   fail: (error: unknown) => Promise<void>,
 ): Promise<void> {
-  const hold = await acquire(context, exchange);
+  const hold = await acquire(context);
   context.runningWrites++;
   try {
     if (hold !== undefined) return await new LeasedWrite(context, exchange, hold).run(fail);
@@ -53,11 +56,11 @@ function getTimeoutMs({ settings }: ProxyContext): number {
 }
 
 /** Returns undefined if the request may run without the lease. */
-async function acquire(context: ProxyContext, exchange: Exchange): Promise<RemoteHold | undefined> {
+async function acquire(context: ProxyContext): Promise<RemoteHold | undefined> {
   const { node, settings } = context;
   const claim = { use: "request", holdLimitMs: settings.maxHoldMs } as const;
   try {
-    return await context.queue(exchange, getTimeoutMs(context), (signal) => node.acquire(claim, signal));
+    return await context.queue("write", getTimeoutMs(context), (signal) => node.acquire(claim, signal));
   } catch (cause) {
     if (cause instanceof NodeAbsentError) throw new HttpError(503, "this node is not replicating", { cause });
     if (!(cause instanceof LeaseUnavailableError)) throw cause;
@@ -68,6 +71,7 @@ async function acquire(context: ProxyContext, exchange: Exchange): Promise<Remot
 
 class LeasedWrite {
   private readonly body: Spool;
+  private overflowDeadline: AbortSignal | undefined;
 
   constructor(
     private readonly context: ProxyContext,
@@ -77,12 +81,25 @@ class LeasedWrite {
     this.body = new Spool(context.space);
   }
 
-  /** The application's side runs to its end whatever happens to the client or the lease, because it may still write. */
+  /**
+   * The application's side outlasts the client and the lease, because it may still write. `WriteWatch` bounds that.
+   * @throws HttpError if the request was not forwarded
+   */
   async run(fail: (error: unknown) => Promise<void>): Promise<void> {
-    const responding = this.forward();
-    const draining = responding.then((response) => isEndless(response.head) ? undefined : this.drain(response));
-    const release = () => this.confirm((signal) => this.hold.release(signal));
-    const released = draining.then(release, release);
+    const { context, exchange, hold } = this;
+    const release = () => this.confirm((signal) => hold.release(signal));
+    const connection = await this.connect().catch(async (error) => {
+      // Nothing was written, so the confirmation does not matter.
+      await Promise.allSettled([hold.release(AbortSignal.abort())]);
+      throw error;
+    });
+    const watch = new WriteWatch(context, exchange, connection, hold.lost);
+    const responding = context.upstream.send(exchange, connection);
+    const draining = responding.then((response) => {
+      watch.hasResponse = true;
+      return isEndless(response.head) ? undefined : this.drain(response, fail);
+    });
+    const released = draining.then(() => watch.finish(true), () => watch.finish(false)).then(release);
     const finished = Promise.allSettled([responding, released]);
     try {
       await this.respond(responding, draining, released);
@@ -90,29 +107,45 @@ class LeasedWrite {
       await fail(error instanceof OutcomeUnknownError ? toTimeoutError(error) : error);
     }
     await this.body.discard();
-    const [response] = await finished;
-    if (response.status === "fulfilled") response.value.connection.destroy();
+    await finished;
+    connection.destroy();
   }
 
-  private async forward(): Promise<Response> {
-    const { upstream } = this.context;
-    const connection: Connection = await upstream.connect();
-    if (!this.hold.lost.aborted) return await upstream.send(this.exchange, connection);
+  private async connect(): Promise<Connection> {
+    const connection = await this.context.application.connect();
+    if (!this.hold.lost.aborted) return connection;
     connection.destroy();
     throw new HttpError(503, UNAVAILABLE_MESSAGES.unreachable, { cause: this.hold.lost.reason });
   }
 
   /** Spools the body. If its length is known, returns the last piece instead, which would complete the response. */
-  private async drain({ head, connection }: Response): Promise<Buffer | undefined> {
+  private async drain(
+    { head, connection }: Response,
+    fail: (error: unknown) => Promise<void>,
+  ): Promise<Buffer | undefined> {
     const reader = new BodyReader(connection, head.framing);
     const read = () => reader.read().catch((error) => Promise.reject(toGatewayError(error)));
     let overflow: unknown;
     let piece = await read();
     for (; piece !== undefined && !reader.isDone; piece = await read()) {
-      if (overflow === undefined) await this.body.append(piece).catch((error) => overflow = error);
+      if (overflow !== undefined || this.exchange.client.connection.isClosed) continue;
+      await this.store(piece).catch((error) => fail(overflow = error));
     }
-    if (overflow !== undefined) throw new HttpError(502, "the response cannot be buffered", { cause: overflow });
+    if (overflow !== undefined) throw overflow;
     return piece;
+  }
+
+  /** Without disk space, the response continues at the client's pace for a limited time. */
+  private async store(piece: Buffer): Promise<void> {
+    const { body, context } = this;
+    try {
+      await body.append(piece);
+    } catch (cause) {
+      this.overflowDeadline ??= AbortSignal.timeout(Math.ceil(OVERFLOW_HOLD_SHARE * context.settings.maxHoldMs));
+      await body.waitUntilEmpty(this.overflowDeadline);
+      if (!body.isEmpty) throw new HttpError(502, "the response cannot be buffered", { cause });
+      await body.append(piece);
+    }
   }
 
   private async respond(
@@ -136,9 +169,8 @@ class LeasedWrite {
       exchange.outcome = isSafeMethod(exchange.request.method) ? "confirmed" : "unleased";
       return await context.upstream.relay(exchange, response, added);
     }
-    const completed = Promise.all([draining, drained, released]).then(async ([last]) => {
-      if (last !== undefined) await body.append(last).catch((error) => Promise.reject(toGatewayError(error)));
-      body.end();
+    const completed = Promise.all([draining, drained, released]).then(([last]) => {
+      body.end(last);
       exchange.outcome = "confirmed";
     });
     if (isDrained) await completed;

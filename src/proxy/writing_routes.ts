@@ -60,7 +60,8 @@ function isMostlyWriting({ requests, writes }: Counts): boolean {
   return writes >= MIN_WRITES && 2 * writes > requests;
 }
 
-function toRule({ method, target }: Route): string {
+/** Returns a rule that matches the request. It has no query, IDs or tokens, so it is safe to log. */
+export function toRule({ method, target }: Route): string {
   const segments = toOriginForm(target).split("?", 1)[0]!.split("/", MAX_SEGMENTS + 2);
   const pattern = segments.map((segment, index) =>
     index <= MAX_SEGMENTS && LITERAL_SEGMENT.test(segment) ? segment : "*"

@@ -254,12 +254,16 @@ test("without a broker, a write is rejected as safe to repeat, unless offline wr
 
 test("the health route fails for a standby, a node with a problem and an application that is down", async () => {
   await using site = await startSite();
-  const check = async () => (await site.send("GET /.marmot/health HTTP/1.0\r\n\r\n")).receive();
-  assert.match(await check(), /^HTTP\/1.1 200 /);
+  const check = async () => (await site.send("GET /.marmot/health?from=balancer HTTP/1.0\r\n\r\n")).receive();
   site.proxy.isStandby = true;
   assert.match(await check(), /^HTTP\/1.1 503 .*standby/s);
   assert.match(await (await site.send(GET)).receive(), /^HTTP\/1.1 503 .*standby/s);
   site.proxy.isStandby = false;
+  assert.match(await check(), /^HTTP\/1.1 503 .*not answered yet/s);
+  const probe = await site.application.accept();
+  assert.match(await probe.receiveHead(), /^GET \/.marmot\/health /);
+  await probe.send("HTTP/1.1 404 Not Found\r\n\r\n");
+  assert.match(await check(), /^HTTP\/1.1 200 /);
   site.node.problem = "far behind";
   assert.match(await check(), /^HTTP\/1.1 503 .*far behind/s);
   await site.application.close();

@@ -1,0 +1,169 @@
+/** Tracks whether the application answers, and holds requests while it starts. */
+import { Connection } from "../channel/connection.ts";
+import type { HostPort } from "../config/value_parsers.ts";
+import { sleepUnlessAborted } from "../core/async.ts";
+import type { ApplicationState } from "../core/proxy_report.ts";
+import type { Clock } from "../core/runtime_interface.ts";
+import { HttpError, readResponseHead, toBytes } from "./http.ts";
+
+export const HEALTH_PATH = "/.marmot/health";
+/** How long an application counts as starting, and how long a request that arrives in that time waits for it. */
+const START_MS = 30_000;
+/** How long requests wait for an application that has stopped listening, or for the lease that lets it start. */
+const RESTART_MS = 5_000;
+const CONNECT_INTERVAL_MS = 50;
+/** An application that has answered nothing for this long is probed, and is hung after as long again. */
+const SILENCE_MS = 10_000;
+
+export const APPLICATION_PROBLEMS: Record<Exclude<ApplicationState, "up">, string> = {
+  starting: "the application has not answered yet",
+  down: "the application is not accepting connections",
+  hung: "the application is not answering",
+  standby: "this node is a standby",
+};
+
+/** The application has not seen the request. */
+class RefusedError extends HttpError {
+  constructor(cause: unknown) {
+    super(503, APPLICATION_PROBLEMS.down, { cause });
+  }
+}
+
+export class ApplicationMonitor {
+  onChange: ((previous: ApplicationState) => void) | undefined;
+  private current: ApplicationState = "starting";
+  private startedAt: number;
+  private answeredAt = -Infinity;
+  /** Until this time, requests wait for an application that is down or on standby. */
+  private expectedUntil = -Infinity;
+  /** Set if the latest attempt to connect failed. */
+  private refusal: RefusedError | undefined;
+  /** A name that the application accepts. Some frameworks report any other one as an attack. */
+  private host = "localhost";
+  private reconnecting: Promise<void> | undefined;
+  private probing: { readonly done: Promise<void>; readonly since: number; connection?: Connection } | undefined;
+  private readonly stopped = new AbortController();
+
+  constructor(private readonly target: HostPort, private readonly clock: Clock) {
+    this.startedAt = clock.now();
+  }
+
+  get state(): ApplicationState {
+    return this.current;
+  }
+
+  setStandby(isStandby: boolean): void {
+    if (!isStandby) this.startedAt = this.clock.now();
+    this.change(isStandby ? "standby" : "starting");
+  }
+
+  /** Call it when the proxy begins to listen. A standby may then be about to get the lease. */
+  expectStart(): void {
+    if (this.current === "standby") this.expectedUntil = this.clock.now() + RESTART_MS;
+  }
+
+  /** Ends all waits and probes. */
+  stop(): void {
+    this.stopped.abort();
+    this.probing?.connection?.destroy();
+  }
+
+  /** @throws HttpError (503) */
+  async connect(): Promise<Connection> {
+    try {
+      const connection = await Connection.open(this.target);
+      this.refusal = undefined;
+      return connection;
+    } catch (cause) {
+      this.recordFailure("down");
+      throw this.refusal = new RefusedError(cause);
+    }
+  }
+
+  /** @param host the request's Host header, if the application accepted it */
+  recordAnswer(host?: string): void {
+    this.answeredAt = this.clock.now();
+    this.host = host ?? this.host;
+    if (this.current !== "standby") this.change("up");
+  }
+
+  /** @throws HttpError (503) if this node remains a standby */
+  async waitUntilActive(): Promise<void> {
+    while (this.current === "standby") {
+      if (!this.mayWait(-Infinity)) throw new HttpError(503, APPLICATION_PROBLEMS.standby);
+      await sleepUnlessAborted(this.clock, CONNECT_INTERVAL_MS, this.stopped.signal);
+    }
+  }
+
+  /** Runs `action`, and repeats it if its `connect` fails while the application starts or restarts. */
+  async whenAccepting<T>(action: () => Promise<T>): Promise<T> {
+    const deadline = this.current === "starting" ? this.clock.now() + START_MS : -Infinity;
+    for (;;) {
+      while (this.refusal !== undefined && this.mayWait(deadline)) {
+        await (this.reconnecting ??= this.reconnect().finally(() => this.reconnecting = undefined));
+      }
+      try {
+        return await action();
+      } catch (error) {
+        if (!(error instanceof RefusedError) || !this.mayWait(deadline)) throw error;
+      }
+    }
+  }
+
+  /** Updates the state, with a probe unless the application has answered recently. Call it regularly. */
+  async check(): Promise<void> {
+    if (this.current === "standby" || this.stopped.signal.aborted) return;
+    const now = this.clock.now();
+    if (this.probing !== undefined && now - this.probing.since >= SILENCE_MS) {
+      if (this.answeredAt < this.probing.since) this.recordFailure("hung");
+      this.probing.connection?.destroy();
+    } else if (this.current !== "up" || now - this.answeredAt >= SILENCE_MS) {
+      this.probing ??= { since: now, done: this.probe(now).finally(() => this.probing = undefined) };
+      if (this.current !== "up") await this.probing.done;
+    }
+  }
+
+  /** Tests whether the application listens, without a request. */
+  async isListening(): Promise<boolean> {
+    return await this.connect().then((connection) => (connection.end(), true), () => false);
+  }
+
+  /** Any response counts, including 404. Unlike a page of the site, this path is unlikely to be slow or to write. */
+  private async probe(since: number): Promise<void> {
+    // `connect` records its failure.
+    const connection = await this.connect().catch(() => undefined);
+    if (connection === undefined) return;
+    this.probing!.connection = connection;
+    const fields = `Host: ${this.host}\r\nUser-Agent: Marmot\r\nConnection: close\r\n`;
+    void connection.write(toBytes(`GET ${HEALTH_PATH} HTTP/1.1\r\n${fields}\r\n`));
+    const head = await readResponseHead(connection, "GET").catch(() => undefined);
+    if (head !== undefined) this.recordAnswer();
+    else if (this.answeredAt < since && this.current !== "hung") this.recordFailure("down");
+    // Closing with unread data would reset the connection, which applications log as an error.
+    connection.endWriting();
+    while (await connection.read() !== undefined);
+    connection.destroy();
+  }
+
+  private async reconnect(): Promise<void> {
+    if (await sleepUnlessAborted(this.clock, CONNECT_INTERVAL_MS, this.stopped.signal)) await this.isListening();
+  }
+
+  private mayWait(deadline: number): boolean {
+    return !this.stopped.signal.aborted && this.clock.now() < Math.max(deadline, this.expectedUntil);
+  }
+
+  private recordFailure(state: "down" | "hung"): void {
+    const now = this.clock.now();
+    if (this.current === "standby" || this.stopped.signal.aborted) return;
+    if (this.current === "starting" && now - this.startedAt < START_MS) return;
+    if (this.current === "up" || this.current === "hung") this.expectedUntil = now + RESTART_MS;
+    this.change(state);
+  }
+
+  private change(state: ApplicationState): void {
+    const previous = this.current;
+    this.current = state;
+    if (state !== previous) this.onChange?.(previous);
+  }
+}
