@@ -45,6 +45,13 @@ export const EVENTS = {
     level: "warn",
     message: "this node's write lease was revoked",
   },
+  requestChangedSchema: {
+    code: "request_changed_schema",
+    name: "a request changed the schema",
+    level: "warn",
+    message: "the schema changed during a request; if the application caches its schema, restart it on the other " +
+      "nodes or run it with --exclusive",
+  },
   rewindStarted: {
     code: "rewind_started",
     name: "rewind started",

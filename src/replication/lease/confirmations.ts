@@ -11,6 +11,7 @@ import type { SchemaReplicator } from "../../schema/replicator.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import type { LastAccepted } from "../../wire/acceptance.ts";
 import type { LeaseCapture, LeaseEngine } from "./context.ts";
+import { RequestMigrations } from "./request_migrations.ts";
 import type { MessageNumber } from "../stream/publisher.ts";
 import type { ConfirmationRequest } from "./write_lease.ts";
 
@@ -50,8 +51,10 @@ export class Confirmations {
   private readonly earlierGaps = new Map<number, ReadonlySet<string>>();
   /** The unsent entries that the last scan after leased work has found: the last one of each table. */
   private leasedEnds: { readonly epoch: number; readonly ends: ReadonlyMap<string, number> } | undefined;
+  private readonly migrations = new RequestMigrations();
 
-  constructor(private readonly options: ConfirmationOptions) {}
+  /** @param onRequestMigration called when the schema has changed during a request */
+  constructor(private readonly options: ConfirmationOptions, private readonly onRequestMigration: () => void) {}
 
   get isEmpty(): boolean {
     return this.pending.length === 0;
@@ -84,6 +87,7 @@ export class Confirmations {
   /** Call this before admitting work, so that its confirmation does not wait for an earlier migration's rows. */
   recordAdmission(): void {
     const { db, engine: { installed: { version } } } = this.options;
+    this.migrations.recordAdmission(this.options.engine.installed);
     if (!this.earlierGaps.has(version)) this.earlierGaps.set(version, new Set(readGaps(db).map(({ id }) => id)));
   }
 
@@ -125,6 +129,9 @@ export class Confirmations {
     const { db, engine, schema } = this.options;
     const work = request.kind === "leased" ? request.work : undefined;
     if (work === undefined) return false;
+    if (work.use === "request" && this.migrations.takeChange(work.schemaVersion, engine.installed)) {
+      this.onRequestMigration();
+    }
     const hasMigrated = work.schemaVersion !== engine.installed.version;
     const hasPeers = engine.applier.getAcceptanceState(0).size > 1;
     const isWaiting = schema.hasChangesToPropose ||

@@ -113,7 +113,9 @@ export class LeaseProtocol implements LeaseSession {
     this.obstacles = new Obstacles(options);
     this.lateCommits = new LateCommits(options);
     this.schemaHandover = new SchemaHandover(options);
-    this.confirmations = new Confirmations({ ...options, clock: options.runtime.clock });
+    this.confirmations = new Confirmations({ ...options, clock: options.runtime.clock }, () => {
+      if (this.intent?.use !== "exclusive") options.problems.recordEvent("requestChangedSchema");
+    });
     this.reads = new ReadWaiters({ ...options, isRewinding: () => this.isRewinding });
   }
 
