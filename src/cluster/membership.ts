@@ -32,6 +32,8 @@ import {
 } from "../sqlite/metadata/merge_policy.ts";
 import { DEFAULT_SETTINGS, readInitialSettings, readSettings } from "../sqlite/metadata/restored_settings.ts";
 import { followSettings } from "./setting_copies.ts";
+import { areMirrorsEnabled } from "../sqlite/mirror/virtual_tables.ts";
+import { followVirtualTablesSetting } from "./virtual_tables_setting.ts";
 
 const CLUSTER_KEY = jsonKey<ClusterEntry | undefined>("cluster", undefined);
 /** Metadata key of the cluster ID in a database. */
@@ -72,6 +74,8 @@ interface ClusterEntry {
   readonly schema?: SchemaMode | undefined;
   /** True if tables without a primary key are replicated. Clusters created by older versions lack it. */
   readonly keyless?: true | undefined;
+  /** True if virtual tables are replicated. It is never unset. */
+  readonly virtualTables?: true | undefined;
   /** The merge mode that the cluster was created with. Older versions omit it, which means "row". */
   readonly merge?: MergeMode | undefined;
   /** The exceptions to that mode, if the cluster was created from a backup that had any. */
@@ -84,11 +88,13 @@ export interface JoiningNode extends PartitionHolder {
   replicateKeylessTables(): void;
   /** Stops capturing tables without a primary key and discards their entries. Nothing may have been published. */
   discardKeylessTables(): void;
+  readonly engine: { readonly nodeId: string; requestMirrors(): void };
 }
 
 /** The node options that determine what is replicated. */
 export interface MembershipOptions extends TablePatterns {
   readonly rowidTables: boolean;
+  readonly virtualTables?: boolean | undefined;
   readonly backfill: boolean;
   readonly readOnly?: boolean | undefined;
   readonly idBlock?: number | undefined;
@@ -121,6 +127,8 @@ export function readDatabaseClusterId(dbPath: string): string | undefined {
 export class Membership {
   /** True once the cluster is known to replicate tables without a primary key, or is expected to be new. */
   keylessTables = false;
+  /** True if the cluster replicated virtual tables when this database was admitted. */
+  virtualTables = false;
   private settingWatch: AbortController | undefined;
   private settingCopies: AbortController | undefined;
   /** The cluster's merge policy when this database was admitted, so that its first triggers already follow it. */
@@ -205,6 +213,7 @@ export class Membership {
     const cluster = await CLUSTER_KEY.get(registry) ??
       await this.createCluster(registry, streamStates, readSeedDigests);
     this.mergePolicy = await agreeMergePolicy(registry, cluster);
+    this.virtualTables = cluster.virtualTables === true;
     this.isSeed = cluster.id === this.proposedEntry?.id;
     if (this.isSeed) return;
     const hasFullHistory = streamStates.every(({ firstSequence }) => firstSequence <= 1);
@@ -280,6 +289,12 @@ export class Membership {
     this.settingCopies?.abort();
     const signal = AbortSignal.any([(this.settingCopies = new AbortController()).signal, this.signal]);
     void followSettings(registry, { db, node, runtime: this.runtime, signal, retryDatabase });
+    const hasMirrors = await retryDatabase(() => areMirrorsEnabled(db));
+    const enable = () => void (hasMirrors || node.engine.requestMirrors());
+    if (cluster.virtualTables) return enable();
+    const isRequested = hasMirrors || this.options.virtualTables === true;
+    const context = { nodeId: node.engine.nodeId, isRequested, runtime: this.runtime, signal, enable };
+    void followVirtualTablesSetting(registry, CLUSTER_KEY, context);
   }
 
   /** Tells the node when the cluster replicates tables without a primary key, which an operator can enable later. */
@@ -342,6 +357,7 @@ export class Membership {
       id: this.newId(),
       rows,
       inStreams: backfill || isEmpty(rows),
+      virtualTables: this.options.virtualTables || undefined,
       schema,
       merge,
       mergeTables: tables.length > 0 ? tables : undefined,

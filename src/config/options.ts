@@ -148,6 +148,10 @@ export const configSchema = v.object({
     shared: true,
     help: "identify rows of tables without a primary key by rowid; inserts on different nodes can overwrite each other",
   }),
+  virtualTables: option(boolean(), {
+    group: TABLES,
+    help: "replicate FTS3, FTS4, FTS5 and R-tree tables that have their own content; permanent for the whole cluster",
+  }),
   include: option(strings("PATTERN"), {
     group: TABLES,
     shared: true,

@@ -4,6 +4,7 @@ import type { Config, OptionKey } from "./options.ts";
 
 const SERVE_DEFAULTS: Partial<Config> = {
   wal: true,
+  virtualTables: true,
 };
 
 /** Applies the defaults to the options that no flag, variable or file has set. */

@@ -85,6 +85,22 @@ const TEMPORARY_COPY_PATTERNS = [
   "temporary_*",
 ];
 
+/** Matches the internal table through which a virtual table replicates. The name appears in messages. */
+const MIRROR_NAME = /^__marmot__(.*)_mirror_[0-9a-f]{8}$/s;
+
+export function formatMirrorName(virtualTable: string, hexDigest: string): string {
+  return `__marmot__${virtualTable}_mirror_${hexDigest.slice(0, 8)}`;
+}
+
+export function isMirror(table: string): boolean {
+  return MIRROR_NAME.test(table);
+}
+
+/** Returns the name by which the application knows a table. For a mirror, that is its virtual table. */
+export function toApplicationName(table: string): string {
+  return MIRROR_NAME.exec(table)?.[1] ?? table;
+}
+
 /** Returns true if a table belongs to one node's migration or backup and is irrelevant to other nodes. */
 export function isNodeLocalTable(table: string): boolean {
   return isBackupToolTable(table) || TEMPORARY_COPY_PATTERNS.some((pattern) => matches(table, pattern));
@@ -100,6 +116,7 @@ export function isBackupToolTable(table: string): boolean {
  * @param isKeyless true if the table's rows would be identified by their content, because it has no primary key
  */
 export function getExclusionReason(table: string, patterns: TablePatterns, isKeyless = false): string | undefined {
+  table = toApplicationName(table);
   if (patterns.exclude.some((pattern) => matches(table, pattern))) return "excluded by --exclude";
   if (patterns.include.some((pattern) => pattern.toLowerCase() === table.toLowerCase())) return undefined;
   if (isMigrationHistoryTable(table) || (isKeyless && isKeylessMigrationHistoryTable(table))) {
@@ -119,7 +136,8 @@ export function getExclusionReason(table: string, patterns: TablePatterns, isKey
 
 /** Returns true if --exclude or --include leaves the table out. */
 export function isExcludedByUser(table: string, { include, exclude }: TablePatterns): boolean {
-  const isListed = (patterns: readonly string[]) => patterns.some((pattern) => matches(table, pattern));
+  const isListed = (patterns: readonly string[]) =>
+    patterns.some((pattern) => matches(toApplicationName(table), pattern));
   return isListed(exclude) || (include.length > 0 && !isListed(include));
 }
 

@@ -1,6 +1,6 @@
 /** Finds the risks that follow from a database's schema. It scans no table. */
 import type { Database } from "../core/database_interface.ts";
-import { getExclusionReason, type TablePatterns } from "../core/table_filter.ts";
+import { getExclusionReason, isMirror, type TablePatterns } from "../core/table_filter.ts";
 import { canAddAutoincrement, withAutoincrement } from "../sqlite/catalog/autoincrement.ts";
 import { readForeignKeys } from "../sqlite/catalog/foreign_keys.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
@@ -28,6 +28,7 @@ import {
 import type { FindingItem, Observations } from "./findings.ts";
 import { hasDerivedKey, readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
 import { listIndexedColumns } from "../sqlite/catalog/row_matcher.ts";
+import { areMirrorsEnabled, explainVirtualTables, NO_ROWS_REASON } from "../sqlite/mirror/virtual_tables.ts";
 
 /** A trial edit takes a millisecond and rarely fails. Further tables are only parsed, and `--fix` still tries each. */
 const MAX_TRIAL_EDITS = 50;
@@ -35,6 +36,7 @@ const MAX_TRIAL_EDITS = 50;
 /** The settings to assume for a database on which Marmot has never run. */
 export interface TableSettings extends TablePatterns {
   readonly rowidTables: boolean;
+  readonly virtualTables?: boolean;
 }
 
 /**
@@ -56,9 +58,12 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
   const rejected = excluded.filter(({ name }) => schema.tables.has(fold(name)));
   const replicated = new Map([...schema.tables.values(), ...captured].filter(isWanted).map((t) => [fold(t.name), t]));
   for (const { name } of rejected) replicated.delete(fold(name));
-  const tables = [...replicated.values()].sort((a, b) => a.name < b.name ? -1 : 1);
-  const unreplicated = [...schema.skipped, ...rejected].filter(isWanted)
-    .filter(({ name, isShadow }) => !isShadow && !replicated.has(fold(name)));
+  const tables = [...replicated.values()].filter(({ name }) => !isMirror(name)).sort((a, b) =>
+    a.name < b.name ? -1 : 1
+  );
+  const hasMirrors = hasInternalTables(db) ? areMirrorsEnabled(db) : settings.virtualTables === true;
+  const unreplicated = [...explainVirtualTables(db, schema.skipped, patterns, hasMirrors), ...rejected].filter(isWanted)
+    .filter(({ name, reason, isShadow }) => !isShadow && reason !== NO_ROWS_REASON && !replicated.has(fold(name)));
   const objects = readSchemaObjects(db);
   const foreignKeys = Map.groupBy(readForeignKeys(db), ({ from }) => from);
   const getForeignKeys = ({ name }: Table) => foreignKeys.get(fold(name)) ?? [];

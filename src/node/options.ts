@@ -20,6 +20,7 @@ export const DEFAULTS = {
   wal: false,
   backfill: false,
   rowidTables: false,
+  virtualTables: false,
   readOnly: false,
   include: [],
   exclude: [],
@@ -77,6 +78,8 @@ export interface NodeOptions extends Partial<TablePatterns> {
   readonly backfill?: boolean;
   /** Identify the rows of tables without a primary key by rowid instead of by content. */
   readonly rowidTables?: boolean;
+  /** Make the whole cluster replicate the full-text and R-tree tables that have their own content, permanently. */
+  readonly virtualTables?: boolean;
   /** Make local writes to replicated tables fail, until the node is started without this option. */
   readonly readOnly?: boolean;
   /** The number of shards, which must equal the broker's number of streams. */

@@ -12,6 +12,7 @@ import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { MigrationHold } from "./capture/migration_hold.ts";
 import type { TablePlacements } from "./capture/table_placement.ts";
 import { DDL_BATCH_STATEMENTS, type Engine, type InstallSettings } from "./engine.ts";
+import { MirrorCapture } from "./capture/mirror_capture.ts";
 
 /** Polling interval for a publisher that is not ready. */
 const PUBLISHER_POLL_MS = 250;
@@ -51,8 +52,11 @@ export class CaptureScheduler {
   private isFileChecked = true;
   private workSinceScanMs = 0;
   private hasNewSettings = false;
+  private readonly mirrors: MirrorCapture;
 
-  constructor(private readonly options: CaptureSchedulerOptions) {}
+  constructor(private readonly options: CaptureSchedulerOptions) {
+    this.mirrors = new MirrorCapture(options);
+  }
 
   /** True from the detection of a schema change until it is installed. The loop writes nothing else during that time. */
   get isHoldingForMigration(): boolean {
@@ -113,10 +117,18 @@ export class CaptureScheduler {
     if (!this.isFileChecked && !engine.applier.isSameFile()) throw new ReplacedError(OLDER_COPY_REASON);
     this.isFileChecked = true;
     if (engine.hasUnloadedSchema) this.install();
+    // Catch up first, so that the existing rows of virtual tables yield to the changes that are parked for them.
+    if (engine.areMirrorsRequested && engine.publishers[0]?.kind === "ready") {
+      engine.areMirrorsRequested = false;
+      this.reinstallWith({ virtualTables: "publish" });
+    }
+    if (this.mirrors.sweep(now)) this.isScanRequested = true;
     this.isScanRequested ||= engine.hasUnscannedEntries;
     if (!this.isScanRequested) return commits.getRecheckDelayMs(now);
     if (now < commits.nextScanAt) return commits.nextScanAt - now;
     const start = runtime.clock.now();
+    const mirrorDelayMs = this.mirrors.catchUp(start);
+    if (mirrorDelayMs !== undefined) return mirrorDelayMs;
     const scan = engine.scan();
     if (scan.kind === "schema changed" || this.hasNewSettings) {
       if (!engine.capture.areLogsIntact()) throw new ReplacedError(OLDER_COPY_REASON);

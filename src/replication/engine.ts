@@ -99,7 +99,7 @@ export interface ResumePoint {
 }
 
 /** What an installation adopts. Without a setting, it keeps what the database has. */
-export type InstallSettings = Pick<InstallRequest, "keylessTables" | "mergePolicy">;
+export type InstallSettings = Pick<InstallRequest, "keylessTables" | "virtualTables" | "mergePolicy">;
 
 interface LoadedSchema {
   readonly applier: Applier;
@@ -117,6 +117,8 @@ export class Engine {
   publishers: readonly Publisher[] = [];
   /** Created by the first installation, if the option `mayRepairForeignKeys` is set. */
   foreignKeyRepair: ForeignKeyRepair | undefined;
+  /** Set when the cluster starts to replicate virtual tables, until their installation is scheduled. */
+  areMirrorsRequested = false;
   private settings: InstallSettings = {};
   private hasLoggedSinceScan = false;
   /** Set by the first installation, which creates the tables that the applier reads. */
@@ -165,6 +167,10 @@ export class Engine {
 
   get nodeId(): string {
     return this.installed.nodeId;
+  }
+
+  get isReadOnly(): boolean {
+    return this.options.tables.readOnly === true;
   }
 
   get parkedTables(): ParkedTable[] {
@@ -242,6 +248,11 @@ export class Engine {
       unconfirmedFrames.flatMap((frame) => decodeFrame(frame))
     );
     return { shards: this.resumablePositions, sent };
+  }
+
+  requestMirrors(): void {
+    this.areMirrorsRequested = true;
+    this.options.wake();
   }
 
   /** Changes the given settings for all later calls of `install`. */

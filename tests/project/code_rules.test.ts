@@ -29,7 +29,9 @@ const LAYERS = [
 
 /** The same rule within a folder. "." stands for the files directly in the folder. */
 const SUBLAYERS: Record<string, string[][]> = {
-  sqlite: [["driver"], ["catalog"], ["changelog"], ["metadata", "ddl", "files"], ["install", "copy"], ["writer"]],
+  sqlite: [["driver"], ["catalog"], ["changelog"], ["metadata", "ddl", "files"], ["mirror"], ["install", "copy"], [
+    "writer",
+  ]],
   broker: [["server"], ["gateway"], ["autocluster"]],
   replication: [["capture", "stream", "apply"], ["repair"], ["lease"], ["."]],
   backup: [["stores"], ["snapshot"], ["archive"], ["restore"], ["transfer"]],

@@ -12,7 +12,19 @@ import type { StartOptions } from "./options.ts";
 const CLUSTER_OPTION_PATTERN =
   /^(join|nats|listen$|brokerAddr|advertise|cluster|leaf|tls|stream|subject|replicas|retention|updateStreams|store|snapshot\w)/;
 const NODE_OPTION_NAMES = [
-  ...["dbPath", "create", "wal", "backfill", "rowidTables", "include", "exclude", "fixedColumns", "shards", "idBlock"],
+  ...[
+    "dbPath",
+    "create",
+    "wal",
+    "backfill",
+    "rowidTables",
+    "virtualTables",
+    "include",
+    "exclude",
+    "fixedColumns",
+    "shards",
+    "idBlock",
+  ],
   ...["schema", "merge", "maxLockMs", "heal", "snapshots", "verifyEveryMs", "connect", "runtime", "log", "signal"],
   "readOnly",
   ...["http", "httpTokenFile", "startOver", "conflictLimit", "conflictBytes", "snapshotEveryMs", "maxApplyDelayMs"],

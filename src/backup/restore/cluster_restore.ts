@@ -26,6 +26,7 @@ import { readSchema, schemaVersion, type Table } from "../../sqlite/catalog/intr
 import { type Change, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { isReadOnlyReplica } from "../../sqlite/changelog/read_only_triggers.ts";
+import { toApplicationName } from "../../core/table_filter.ts";
 
 /** How often to check for a batch boundary, or for the restore barriers to be read back. */
 const POLL_INTERVAL_MS = 50;
@@ -80,22 +81,25 @@ export class ClusterRestore {
       throw restoreError("this node is a read-only replica. Run the command on a writable node");
     }
     const installed = readInstalledState(db);
-    const include = ["*", ...[...installed.captured.values()].map(({ name }) => name)];
+    const include = ["*", ...[...installed.captured.values()].map(({ name }) => toApplicationName(name))];
     this.changeFeed = new ChangeFeedTable(db);
     this.changeFeed.useSchema(installed);
     this.mapping = new TableMapping(db, installed, { include, exclude: [] }, this.changeFeed);
     const pastTables = new Map(readCapturedTables(past).tables.map((table) => [fold(table.name), table]));
     const selected = new Set(only.map(fold));
-    const unknown = only.find((name) => !installed.captured.has(fold(name)));
+    const replicated = new Set(installed.captured.keys().map(toApplicationName));
+    const unknown = only.find((name) => !replicated.has(fold(name)));
     if (unknown !== undefined) throw restoreError(`${unknown} is not a replicated table`);
     const dropped = [...pastTables.values()].find(({ name }) =>
       selected.size === 0 && !installed.schema.tables.has(fold(name))
     );
-    if (dropped !== undefined) throw restoreError(`table ${dropped.name} has been dropped since the recovery point`);
+    if (dropped !== undefined) {
+      throw restoreError(`table ${toApplicationName(dropped.name)} has been dropped since the recovery point`);
+    }
     for (const [name, table] of installed.captured) {
-      if (selected.size > 0 && !selected.has(name)) continue;
+      if (selected.size > 0 && !selected.has(toApplicationName(name))) continue;
       const pastTable = pastTables.get(name);
-      if (pastTable === undefined) throw missingTableError(past, table.name);
+      if (pastTable === undefined) throw missingTableError(past, toApplicationName(table.name));
       if (!haveSameSchema(table, pastTable)) {
         throw restoreError(`the columns or constraints of table ${table.name} have changed since the recovery point`);
       }
@@ -247,7 +251,7 @@ export class ClusterRestore {
       overwriteRows(changes, pair.local, pair.mapping);
       for (const change of changes) pair.entries.add(change);
       lastSeqByTable.set(name, pair.local.log.highest());
-      changed.set(pair.liveTable.name, changes.length);
+      changed.set(toApplicationName(pair.liveTable.name), changes.length);
     }
     // Record the restore even if no row differs, because other nodes may have writes that have not arrived yet.
     const places = this.options.streams.map(() => null);

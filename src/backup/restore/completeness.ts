@@ -1,7 +1,7 @@
 /** Determines and describes the tables that a restore cannot reproduce. */
 import { SHORT_ID_LENGTH } from "../../core/format.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { isUncapturedHistoryTable } from "../../core/table_filter.ts";
+import { isUncapturedHistoryTable, toApplicationName } from "../../core/table_filter.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { Manifest } from "../snapshot/manifest.ts";
 import { type IncompleteTable, TableReports } from "../snapshot/table_reports.ts";
@@ -29,7 +29,10 @@ export async function findStaleTables(
 
 /** Combines stale tables and tables with parked changes into a sorted list with one entry per table. */
 export function mergeIncomplete(stale: readonly IncompleteTable[], parked: readonly string[]): IncompleteTable[] {
-  const all = [...stale, ...parked.map((table): IncompleteTable => ({ table, cause: "parked" }))];
+  const all = [
+    ...stale,
+    ...parked.map(toApplicationName).map((table): IncompleteTable => ({ table, cause: "parked" })),
+  ];
   const groups = Map.groupBy(all, ({ table }) => fold(table));
   return [...groups.keys()].sort().map((table) => groups.get(table)![0]!);
 }

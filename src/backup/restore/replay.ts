@@ -19,6 +19,7 @@ import { disableCheckConstraints } from "../../sqlite/driver/pragmas.ts";
 import { Acceptance, type Delivery } from "../../wire/acceptance.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import { decodeMessage } from "../../wire/message_codec.ts";
+import { toApplicationName } from "../../core/table_filter.ts";
 
 /** Transactions can be large, because no application is waiting for the write lock. */
 const REPLAY_LIMITS: ApplyLimits = {
@@ -70,7 +71,7 @@ class Replayer {
     const log = { debug() {}, info() {}, warn() {}, error() {} };
     // List the captured tables explicitly, because "*" does not match migration history tables.
     const { tables } = readCapturedTables(db);
-    const include = ["*", ...tables.map(({ name }) => name)];
+    const include = ["*", ...tables.map(({ name }) => toApplicationName(name))];
     const rowidTables = tables.some(({ key, rowid, assignedKey }) => !assignedKey && key[0] === rowid);
     this.engine = new Engine({
       db,

@@ -45,6 +45,7 @@ import { configureTemporaryCopy, journalMode, readDatabaseSize } from "../../sql
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { installReadOnlyTriggers } from "../../sqlite/changelog/read_only_triggers.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
+import { findUncapturedRows } from "../../sqlite/mirror/install_mirrors.ts";
 
 const POLL_INTERVAL_MS = 100;
 const WAIT_LOG_INTERVAL_MS = 5_000;
@@ -108,7 +109,7 @@ export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
       while (marks === undefined) {
         const version = schemaVersion(source);
         isRebuilt = await copyPages(source, tempPath, options);
-        marks = prepareCopy(tempPath, version, options);
+        marks = prepareCopy(tempPath, version, isSourceRunning(), options);
         if (marks !== undefined) break;
         await waitForCompleteBatch(source, isSourceRunning, options);
         createTempFile(tempPath, statSync(paths.dbPath));
@@ -154,6 +155,13 @@ async function copyPages(source: Database, to: string, { isStep, clock, log, sig
   return false;
 }
 
+function notRunningError(from: string, problem: string): MarmotError {
+  return new MarmotError(
+    `Cannot clone ${from}: ${problem}, and Marmot is not running on it. Start Marmot with access to its broker and try again.`,
+    EXIT.refused,
+  );
+}
+
 function schemaChangedError(from: string): MarmotError {
   return new MarmotError(
     `Cannot clone ${from}: its schema changed while pending changes were being read back from the stream. Try again.`,
@@ -189,7 +197,12 @@ function createTempFile(path: string, source: Stats): void {
  * @returns The pending entries that the source must read back before the copy can be used, or undefined if the copy
  * contains a partially applied remote transaction.
  */
-function prepareCopy(path: string, version: number, { isStep }: CloneOptions): PendingMarks | undefined {
+function prepareCopy(
+  path: string,
+  version: number,
+  isSourceRunning: boolean,
+  { from, isStep }: CloneOptions,
+): PendingMarks | undefined {
   const copy = openDatabase(path);
   try {
     if (isStep) configureTemporaryCopy(copy);
@@ -197,6 +210,11 @@ function prepareCopy(path: string, version: number, { isStep }: CloneOptions): P
       if (readPartiallyAppliedShards(copy).length > 0) return undefined;
       upgradeInternalTables(copy);
       const marks = readPendingMarks(copy, version);
+      // The source publishes these rows. In the copy, they would count as writes of the new node.
+      for (const { mirror, rowids } of findUncapturedRows(copy)) {
+        if (!isSourceRunning) throw notRunningError(from, `changes to ${mirror.table.name} have not been published`);
+        mirror.revert(rowids);
+      }
       clearChangeLogs(copy);
       clearNodeIdentity(copy);
       installReadOnlyTriggers(copy, []);
@@ -252,12 +270,7 @@ async function waitFor<T>(
   for (let loggedAt = clock.now();;) {
     const result = checkUnlessBusy(check);
     if (result !== undefined) return result;
-    if (!isSourceRunning()) {
-      throw new MarmotError(
-        `Cannot clone ${from}: ${problem}, and Marmot is not running on it. Start Marmot with access to its broker and try again.`,
-        EXIT.refused,
-      );
-    }
+    if (!isSourceRunning()) throw notRunningError(from, problem);
     if (clock.now() - loggedAt >= WAIT_LOG_INTERVAL_MS) {
       log.info(waiting, { from });
       loggedAt = clock.now();

@@ -6,6 +6,7 @@ import { findDatabase, isRunning, toCommandError, withDatabase } from "../../sta
 import { countPending } from "../../sqlite/changelog/change_log.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openDatabase, transaction } from "../../sqlite/driver/connection.ts";
 import { dropInternalObjects } from "../../sqlite/catalog/internal_tables.ts";
+import { findUncapturedRows } from "../../sqlite/mirror/install_mirrors.ts";
 
 export interface CleanUpOptions {
   readonly dbPath: string;
@@ -32,6 +33,9 @@ export function cleanUp({ dbPath, force, keepSettings }: CleanUpOptions): Promis
     using db = openDatabase(place.dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS });
     const removed = transaction(db, "IMMEDIATE", () => {
       const pending = countPending(db);
+      for (const { mirror, rowids } of force ? [] : findUncapturedRows(db)) {
+        pending.push({ table: mirror.table.name, entries: rowids.length });
+      }
       if (pending.length > 0 && !force) throw pendingError(dbPath, pending);
       return keepSettings ? dropAllButSettings(db) : dropInternalObjects(db);
     });

@@ -1,6 +1,6 @@
 /** Implements `marmot ids`, which reports how each table gets its IDs and adds AUTOINCREMENT where they can collide. */
 import { setTimeout as sleep } from "node:timers/promises";
-import type { TablePatterns } from "../../core/table_filter.ts";
+import { isMirror, type TablePatterns } from "../../core/table_filter.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { hasSingleId } from "../../sqlite/catalog/id_restrictions.ts";
 import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
@@ -63,7 +63,7 @@ export function readIdReport(dbPath: string): TableIdReport[] {
       if (isAutoincrement(table)) return "apart";
       return hasGivenIds(db, table) ? "given" : "colliding";
     };
-    const reports = [...tables.values()].map((table): TableIdReport => {
+    const reports = [...tables.values()].filter(({ name }) => !isMirror(name)).map((table): TableIdReport => {
       const kind = classify(table);
       return { table: table.name, kind, next: kind === "apart" ? next.get(table.name) : undefined };
     });

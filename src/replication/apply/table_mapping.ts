@@ -4,7 +4,7 @@
 import { type Change, NO_AFFINITY, OP_DELETE, type SqlValue, type TableShape } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { ProblemCode } from "../../core/problems.ts";
-import { getExclusionReason, type TablePatterns } from "../../core/table_filter.ts";
+import { getExclusionReason, isMirror, type TablePatterns } from "../../core/table_filter.ts";
 import { hasReachedAffinity, typeForAffinity } from "../../sqlite/catalog/affinity.ts";
 import { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { isStatementRejected } from "../../sqlite/driver/connection.ts";
@@ -22,6 +22,8 @@ import { CopyCounter } from "../../sqlite/changelog/copy_counter.ts";
 import { CountedRowWriter } from "../../sqlite/writer/counted_row_writer.ts";
 import { KeyTranslator } from "../../sqlite/writer/key_translator.ts";
 import { findUniqueInputs } from "../../sqlite/catalog/merge_rules.ts";
+import { MirrorTracker } from "../../sqlite/mirror/mirror_tracker.ts";
+import { readMirroredTables } from "../../sqlite/mirror/virtual_tables.ts";
 
 export const MISSING_TABLE_REASON = "the table does not exist on this node";
 const UNMATCHED_ROWS_REASON = "the origin node identifies the table's rows by different columns; run the " +
@@ -113,6 +115,7 @@ export class TableMapping {
   private readonly policy: TriggerPolicy;
   /** The change logs by folded table name, including those of dropped or excluded tables that still hold entries. */
   readonly logs = new Map<string, ChangeLog>();
+  readonly mirrors: readonly MirrorTracker[];
 
   constructor(
     private readonly db: Database,
@@ -121,6 +124,8 @@ export class TableMapping {
     private readonly changeFeed: ChangeFeedTable,
   ) {
     this.policy = new TriggerPolicy(db, installed.schema, installed.captured);
+    const virtual = installed.captured.keys().some(isMirror) ? readMirroredTables(db) : [];
+    this.mirrors = virtual.map((table) => new MirrorTracker(db, table));
     const { encoding } = installed.schema;
     const { names } = installed;
     for (const [name, table] of installed.captured) {
@@ -158,6 +163,11 @@ export class TableMapping {
         new ChangeLog(db, { ...known.shape, affinities, backfilledThrough: new Map(), nullableKey: false }, encoding),
       );
     }
+  }
+
+  /** Logs all writes to virtual tables that are not logged yet. The caller must hold the write lock. */
+  captureVirtualTables(): void {
+    for (const mirror of this.mirrors) mirror.rows.capture(mirror.listUncaptured());
   }
 
   /**
@@ -303,7 +313,11 @@ export class TableMapping {
     const { encoding } = this.installed.schema;
     try {
       const log = this.logs.get(fold(table.name))!;
-      const onWritten = (keys: readonly (readonly SqlValue[])[]) => this.changeFeed.trackKeys(table, keys);
+      const mirror = this.mirrors.find(({ rows }) => rows.table.mirror === table.name);
+      const onWritten = (keys: readonly (readonly SqlValue[])[]) => {
+        this.changeFeed.trackKeys(table, keys);
+        mirror?.recordOwnWrites(keys);
+      };
       const writer = new (isCounted(table) ? CountedRowWriter : RowWriter)(
         this.db,
         table,

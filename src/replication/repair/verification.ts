@@ -8,6 +8,7 @@ import { type ChunkResponse, type KeyDigest, ROW_MISSING, ROW_PENDING } from "..
 import { serializeKey } from "../../wire/row_key.ts";
 import { type ChunkExchange, MAX_QUEUED_MESSAGES, type Recipients } from "./chunk_exchange.ts";
 import { type RepairContext, SchemaChangedError } from "./context.ts";
+import { toApplicationName } from "../../core/table_filter.ts";
 
 /** The initial and maximum chunk size. A chunk shrinks if a node cannot read it in time. */
 const FIRST_CHUNK_ROWS = 200;
@@ -145,7 +146,9 @@ export class Verification {
   /** Compares the planned tables and resolves with the result. Rejects if the signal is aborted. */
   async run(signal: AbortSignal): Promise<VerificationResult> {
     const { result, plan, context: { node } } = this;
-    const tables = node.listTables().filter((table) => plan.table === undefined || table === fold(plan.table));
+    const tables = node.listTables().filter((table) =>
+      plan.table === undefined || [table, toApplicationName(table)].includes(fold(plan.table))
+    );
     for (const table of tables) result.tableDifferences.set(table, 0);
     if (tables.length === 0 && plan.table !== undefined) {
       throw new Error(`table ${plan.table} is not replicated on this node`);

@@ -16,6 +16,7 @@ import {
   readKeylessMode,
   type RowIdentity,
 } from "./keyless_tables.ts";
+import { isMirror } from "../../core/table_filter.ts";
 
 /** The name prefix of every object that Marmot adds to a database. */
 export const PREFIX = "__marmot__";
@@ -105,7 +106,7 @@ export interface Trigger {
 
 export interface Schema {
   readonly encoding: TextEncoding;
-  /** The tables that can be captured, by case-folded name. Internal tables are omitted. */
+  /** The tables that can be captured, by case-folded name. Internal tables other than mirrors are omitted. */
   readonly tables: ReadonlyMap<string, Table>;
   readonly skipped: readonly SkippedTable[];
   readonly triggers: readonly Trigger[];
@@ -181,7 +182,7 @@ export function readSchema(db: Database, rowidTables: boolean, byContent = readK
   const rows = readTables(db);
   const unknownModuleTables = findUnknownModuleTables(db, rows, definitions);
   for (const row of rows) {
-    if (fold(row.name).startsWith(PREFIX)) {
+    if (fold(row.name).startsWith(PREFIX) && !isMirror(row.name)) {
       internalTables.set(fold(row.name), row.columns.map((column) => column.name));
       continue;
     }

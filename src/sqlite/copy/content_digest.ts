@@ -6,6 +6,7 @@ import {
   getExclusionReason,
   isBackupToolTable,
   isMigrationHistoryTable,
+  isMirror,
   type TablePatterns,
 } from "../../core/table_filter.ts";
 import { SqlText, type SqlValue } from "../../wire/change.ts";
@@ -58,6 +59,7 @@ export class ContentDigestReader {
     const { tables, encoding } = await runRead(() => readSchema(this.db, this.rowidTables, this.byContent));
     const contents: Record<string, TableDigest> = {};
     for (const [name, table] of tables) {
+      if (isMirror(name)) continue;
       if (getExclusionReason(table.name, this.patterns, hasDerivedKey(table)) !== undefined) continue;
       const columns = [...listStoredColumns(table)].sort((a, b) => fold(a) < fold(b) ? -1 : 1).map(id);
       const next = this.createBatchReader(table, exactColumns(columns));
@@ -102,7 +104,9 @@ export async function findTablesLosingData(
   const [currentSchema, replacementSchema] = await runRead(() =>
     [readSchema(current, true, false), readSchema(replacement, true, false)] as const
   );
-  const names = [...currentSchema.tables.values()].map(({ name }) => name).filter((name) => !isBackupToolTable(name));
+  const names = [...currentSchema.tables.values()].map(({ name }) => name).filter((name) =>
+    !isBackupToolTable(name) && !isMirror(name)
+  );
   const lost = new Set(names.filter((name) => {
     const [currentTable, replacementTable] = [currentSchema.tables, replacementSchema.tables].map((tables) =>
       tables.get(fold(name))

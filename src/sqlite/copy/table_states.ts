@@ -1,7 +1,7 @@
 /** Summarizes the parts of a database that the change archive does not contain: the schema and uncaptured rows. */
 import { createHash } from "node:crypto";
 import type { Database, DriverValue, Row } from "../../core/database_interface.ts";
-import { isBackupToolTable, isExcludedByUser } from "../../core/table_filter.ts";
+import { isBackupToolTable, isExcludedByUser, isMirror, toApplicationName } from "../../core/table_filter.ts";
 import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
 import { parseTriggerName } from "../changelog/triggers.ts";
 import { holdsMigrationHistory } from "../ddl/migration_tables.ts";
@@ -58,15 +58,17 @@ export function readTableStates(db: Database): TableState[] {
       type !== "shadow" && !isBackupToolTable(name) &&
       (!isExcludedByUser(name, filter) || holdsMigrationHistory(db, name))
     );
+    const mirrors = new Map([...captured].filter(isMirror).map((mirror) => [toApplicationName(mirror), mirror]));
     const states = tables.map(({ name, type }): TableState => {
       const key = fold(name);
       const sql = JSON.stringify(definitions.get(key)?.map(({ sql }) => sql) ?? []);
       const definition = createHash("sha256").update(sql).digest("hex").slice(0, 16);
       if (type === "view") return { name, kind: "schema", definition };
       if (type === "virtual" && filledByTriggers.has(key)) return { name, kind: "derived", definition };
-      if (!captured.has(key)) return { name, kind: "uncaptured", definition };
-      const generation = readCaptureGeneration(db, name);
-      return { name, kind: "captured", definition, generation, ...gaps.has(key) ? { hasGap: true } : {} };
+      const logged = mirrors.get(key) ?? key;
+      if (!captured.has(logged)) return { name, kind: "uncaptured", definition };
+      const generation = readCaptureGeneration(db, logged);
+      return { name, kind: "captured", definition, generation, ...gaps.has(logged) ? { hasGap: true } : {} };
     });
     return [...states, { name: "PRAGMA user_version", kind: "schema", definition: readUserVersion(db) }];
   });

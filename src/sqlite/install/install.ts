@@ -4,7 +4,7 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { getExclusionReason, hasFixedColumns, type TablePatterns } from "../../core/table_filter.ts";
+import { getExclusionReason, hasFixedColumns, isMirror, type TablePatterns } from "../../core/table_filter.ts";
 import { transaction, tryInSavepoint } from "../driver/connection.ts";
 import { findDroppableColumns } from "../catalog/droppable_columns.ts";
 import {
@@ -69,6 +69,8 @@ import {
   recaptureResentBlobs,
 } from "./table_merge.ts";
 import { installReadOnlyTriggers } from "../changelog/read_only_triggers.ts";
+import { installMirrors, migrateWithMirrors } from "../mirror/install_mirrors.ts";
+import { areMirrorsEnabled, explainVirtualTables, MIRRORS_METADATA_KEY } from "../mirror/virtual_tables.ts";
 
 /** Lengths of node IDs and capture gap IDs, in hexadecimal digits. */
 const NODE_ID_DIGITS = 32;
@@ -79,6 +81,11 @@ export interface InstallRequest {
   readonly rowidTables: boolean;
   /** Starts replicating tables without a primary key. The database remembers this for all later installations. */
   readonly keylessTables?: boolean | undefined;
+  /**
+   * Starts replicating virtual tables, which the database remembers too. With "adopt", their existing rows are not
+   * published, because the cluster has its own.
+   */
+  readonly virtualTables?: "publish" | "adopt" | undefined;
   /** A merge policy to adopt. The database remembers it for all later installations. */
   readonly mergePolicy?: MergePolicy | undefined;
   /** Makes the application's writes to captured tables fail. */
@@ -129,7 +136,8 @@ export function install(
   const read = () => ({ schema: readRequestedSchema(db, request), version: schemaVersion(db) });
   const before = transaction(db, "DEFERRED", read);
   return transaction(db, "IMMEDIATE", () => {
-    request.change?.apply();
+    if (request.change !== undefined) migrateWithMirrors(db, request.change.apply);
+    if (request.virtualTables !== undefined || areMirrorsEnabled(db)) installMirrors(db, request.patterns);
     let { schema } = schemaVersion(db) === before.version ? before : read();
     if (enforceAutoincrementPolicy(db, schema, request.patterns)) schema = read().schema;
     return new Installation(db, request, schema).run(maxStatements);
@@ -145,7 +153,7 @@ function chooseKeylessMode(db: Database, { keylessTables, rowidTables }: Install
 /** Returns true if `next` asks for the same installation as `first`, given that only these settings can change. */
 function canContinue(first: InstallRequest, next: InstallRequest): boolean {
   return next.change === undefined && next.mergePolicy === first.mergePolicy &&
-    next.keylessTables === first.keylessTables;
+    next.keylessTables === first.keylessTables && next.virtualTables === first.virtualTables;
 }
 
 function readRequestedSchema(db: Database, request: InstallRequest): Schema {
@@ -179,6 +187,7 @@ class Installation {
   private readonly misorderedTables = new Set<string>();
   /** True if the schema has changed since the previous installation. */
   private hasSchemaChanged = true;
+  private adoptsMirrors = false;
   /** Approximate number of DDL statements that this batch executed for change logs and capture triggers. */
   private statements = 0;
   /** The tables that no batch has visited yet, by case-folded name. */
@@ -202,15 +211,16 @@ class Installation {
     writeTableFilter(this.db, this.request.patterns);
     const keylessMode = chooseKeylessMode(this.db, this.request);
     if (keylessMode !== readKeylessMode(this.db)) writeMetadata(this.db, KEYLESS_METADATA_KEY, keylessMode!);
+    const startsMirrors = this.request.virtualTables !== undefined && !areMirrorsEnabled(this.db);
+    if (startsMirrors) writeMetadata(this.db, MIRRORS_METADATA_KEY, "mirrored");
+    this.adoptsMirrors = startsMirrors && this.request.virtualTables === "adopt";
     storeRequestedPolicy(this.db, this.schema);
     storeRestoredSettings(this.db, this.schema);
     this.hasSchemaChanged = readMetadata(this.db, "schema") !== String(schemaVersion(this.db));
     this.names = SchemaHistory.read(this.db);
     this.migrateRenamedTables();
-    this.excluded = this.schema.skipped.filter(({ isShadow }) => !isShadow).map(({ name, reason }) => ({
-      name,
-      reason,
-    }));
+    const skipped = this.schema.skipped.filter(({ isShadow }) => !isShadow);
+    this.excluded = explainVirtualTables(this.db, skipped, this.request.patterns, areMirrorsEnabled(this.db));
     this.remainingTables = new Map(this.schema.tables);
     return this.runBatch(maxStatements, isFirstInstall);
   }
@@ -221,7 +231,7 @@ class Installation {
     for (const [folded, table] of this.remainingTables) {
       const reason = getExclusionReason(table.name, this.request.patterns, hasDerivedKey(table));
       if (reason !== undefined) {
-        excluded.push({ name: table.name, reason });
+        if (!isMirror(table.name)) excluded.push({ name: table.name, reason });
         this.excludeTable(table.name);
       } else {
         if (this.canSplit && this.statements >= maxStatements) return this.endBatch(isFirstInstall);
@@ -533,6 +543,7 @@ class Installation {
   }
 
   private logAllRows(table: Table, isFirstInstall: boolean): void {
+    if (this.adoptsMirrors && isMirror(table.name)) return;
     if (this.request.readOnly) {
       if (hasRows(this.db, table.name)) this.openGap(table.name, "its rows were written on a read-only replica");
       return;

@@ -6,7 +6,7 @@
  * change, which a running node notices without polling. The next installation moves the policy to the metadata table.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { getExclusionReason, type TablePatterns } from "../../core/table_filter.ts";
+import { getExclusionReason, isMirror, type TablePatterns } from "../../core/table_filter.ts";
 import { addAutoincrement, canAddAutoincrement, readHighestId, removeAutoincrement } from "../catalog/autoincrement.ts";
 import { describeIdRestriction, hasSingleId } from "../catalog/id_restrictions.ts";
 import { PREFIX, type Schema, type Table } from "../catalog/introspect.ts";
@@ -56,7 +56,7 @@ function hasParentKey(db: Database, table: Table): boolean {
 
 /** Returns true if the application must choose the table's IDs, because they are a parent's or only one is valid. */
 export function hasGivenIds(db: Database, table: Table): boolean {
-  return hasSingleId(table) || hasParentKey(db, table);
+  return isMirror(table.name) || hasSingleId(table) || hasParentKey(db, table);
 }
 
 /** Returns the reason why AUTOINCREMENT can make inserts into the table fail, if there is one. */

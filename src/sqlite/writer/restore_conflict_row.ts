@@ -15,6 +15,8 @@ import { readSchema, type Schema, type Table } from "../catalog/introspect.ts";
 import { placeholder, toDriver } from "../driver/values.ts";
 import { COUNT_COLUMN, decodeCount, isCounted } from "../../wire/counted_rows.ts";
 import { CopyFinder } from "../catalog/row_matcher.ts";
+import { MirrorTable } from "../mirror/mirror_table.ts";
+import { readMirroredTables } from "../mirror/virtual_tables.ts";
 
 /** Every node has the conflict, and two that restore it concurrently can assign different keys. */
 const DUPLICATE_ADVICE = "If this conflict was also restored on another node, delete one of the two rows.";
@@ -48,6 +50,8 @@ export function restoreRow(
   if (table === undefined) {
     throw new MarmotError(`Cannot restore the row: table ${row.table} does not exist on this node.`, EXIT.refused);
   }
+  const virtual = readMirroredTables(db).find(({ mirror }) => mirror === table.name);
+  if (virtual !== undefined) new MirrorTable(db, virtual).createTriggers();
   const hasAssignedId = table.assignedKey || table.key[0] === table.rowid;
   const needsNewId = conflictKind === "insert/insert" && hasAssignedId;
   const fullRow = mapToCurrentColumns(row, table, names);

@@ -24,9 +24,18 @@ import {
 } from "./trigger_selects.ts";
 import { listStoredColumns } from "../catalog/keyless_tables.ts";
 import { isReadOnlyTrigger } from "../changelog/read_only_triggers.ts";
+import { isMirror, toApplicationName } from "../../core/table_filter.ts";
 
-const { SQLITE_OK, SQLITE_IGNORE, SQLITE_INSERT, SQLITE_DELETE, SQLITE_UPDATE, SQLITE_SELECT, SQLITE_FUNCTION } =
-  constants;
+const {
+  SQLITE_OK,
+  SQLITE_IGNORE,
+  SQLITE_INSERT,
+  SQLITE_DELETE,
+  SQLITE_UPDATE,
+  SQLITE_SELECT,
+  SQLITE_FUNCTION,
+  SQLITE_READ,
+} = constants;
 
 const GUARD_PREFIX = "marmot_guard_";
 const NESTED_FUNCTION = "marmot_nested";
@@ -61,6 +70,8 @@ export class TriggerPolicy {
   /** Compilation counters for the probe trigger. Set only while `countSelects` runs. */
   private counted: { selects: number; programs: number; readonly silenced: boolean } | undefined;
   private readonly guarded = new Set<string>();
+  /** The virtual tables that replicate through a mirror. */
+  private readonly mirrored: ReadonlySet<string>;
   private readonly stubs: Set<string>;
   private readonly policies = new Map<string, TablePolicy>();
   private readonly triggers: ReadonlyMap<string, Trigger>;
@@ -73,6 +84,7 @@ export class TriggerPolicy {
     private readonly captured: ReadonlyMap<string, Table>,
   ) {
     this.stubs = getStubs(db);
+    this.mirrored = new Set([...captured.keys()].filter(isMirror).map(toApplicationName));
     this.triggers = new Map(schema.triggers.map((trigger) => [trigger.name, trigger]));
     db.function(NESTED_FUNCTION, { varargs: false, deterministic: false }, () => {
       const isOwnRow = this.armed;
@@ -123,6 +135,8 @@ export class TriggerPolicy {
       return SQLITE_OK;
     }
     if (trigger.startsWith(GUARD_PREFIX)) return SQLITE_OK;
+    // A virtual table cannot have guards. Its columns read as NULL instead, so updates and deletes find no rows.
+    if (action === SQLITE_READ && this.changesMirroredTable(trigger, fold(first!))) return SQLITE_IGNORE;
     // Marmot adjusts the ID counters itself when it applies rows.
     if (action === SQLITE_INSERT && isPartitionTrigger(trigger)) return SQLITE_IGNORE;
     if (action === SQLITE_INSERT && (this.isReplicated(first) || this.silenced.has(trigger))) return SQLITE_IGNORE;
@@ -148,6 +162,10 @@ export class TriggerPolicy {
     if (trigger === PROBE_TRIGGER && action === SQLITE_FUNCTION && name === NESTED_FUNCTION) counted.programs++;
     const silenced = trigger === PROBE_TRIGGER ? counted.silenced : this.silenced.has(trigger);
     return action === SQLITE_INSERT && (silenced || this.isReplicated(name)) ? SQLITE_IGNORE : SQLITE_OK;
+  }
+
+  private changesMirroredTable(trigger: string, table: string): boolean {
+    return this.mirrored.has(table) && this.effects.get(trigger)?.changes.has(table) === true;
   }
 
   /** Returns true for captured and internal tables, which triggers must not write during apply. */

@@ -1,0 +1,110 @@
+/** Copies the application's writes from virtual tables into their mirrors, in short transactions. */
+import type { Database } from "../../core/database_interface.ts";
+import type { Clock } from "../../core/runtime_interface.ts";
+import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
+import { sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
+import type { MirrorTracker } from "../../sqlite/mirror/mirror_tracker.ts";
+import type { Capture } from "./capture.ts";
+
+/** A long comparison is interrupted after this time, so that the write lease's heartbeats continue. */
+const MAX_STEP_MS = 250;
+/** The other tables wait this long for the mirrors, so that a transaction is normally published whole. */
+const MAX_SCAN_DELAY_MS = 1_000;
+const ROWS_PER_TRANSACTION = 1_000;
+/** The pause after a full transaction, in which the application can take the write lock. */
+const BATCH_PAUSE_MS = 5;
+const LOCK_ATTEMPTS = 50;
+const LOCK_RETRY_MS = 1;
+const SWEEP_INTERVAL_MS = 1_000;
+
+export interface MirrorCaptureOptions {
+  readonly db: Database;
+  readonly runtime: { readonly clock: Clock };
+  readonly engine: {
+    readonly mapping: { readonly mirrors: readonly MirrorTracker[] };
+    readonly installed: { readonly version: number };
+    readonly capture: Capture;
+    readonly dataVersion: number;
+    readonly isReadOnly: boolean;
+  };
+  readonly inCommitWindow: <T>(action: () => T) => T;
+}
+
+export class MirrorCapture {
+  private nextSweepAt = 0;
+  private pausedUntil = 0;
+  private waitingSince: number | undefined;
+
+  constructor(private readonly options: MirrorCaptureOptions) {}
+
+  /**
+   * Captures the writes that were committed before the call.
+   * @returns the delay before the next call, or undefined if they are all logged or the schema has changed
+   */
+  catchUp(now: number): number | undefined {
+    const delayMs = this.advance(now);
+    this.waitingSince = delayMs === undefined ? undefined : this.waitingSince ?? now;
+    if (now - (this.waitingSince ?? now) > MAX_SCAN_DELAY_MS) this.options.engine.capture.scanIfDue();
+    return delayMs;
+  }
+
+  private advance(now: number): number | undefined {
+    const { engine, runtime: { clock } } = this.options;
+    if (now < this.pausedUntil) return this.pausedUntil - now;
+    for (const mirror of engine.mapping.mirrors) {
+      for (let isInspected = false; !isInspected || mirror.hasWork;) {
+        if (mirror.found.length > 0) {
+          const pause = this.copyRows(mirror);
+          if (pause !== 0) return pause;
+        } else if (mirror.hasWork) {
+          if (clock.now() - now > MAX_STEP_MS) return 0;
+          if (!this.run("DEFERRED", () => mirror.compareNextRange())) return undefined;
+        } else {
+          isInspected = this.run("DEFERRED", () => mirror.inspect(engine.dataVersion));
+          if (!isInspected) return undefined;
+        }
+      }
+    }
+    return undefined;
+  }
+
+  /** Slowly compares all rows after the application has written. Returns true if `catchUp` has work. */
+  sweep(now: number): boolean {
+    const { engine } = this.options;
+    const isDue = now >= this.nextSweepAt;
+    if (isDue) this.nextSweepAt = now + SWEEP_INTERVAL_MS;
+    for (const mirror of engine.mapping.mirrors) {
+      if (mirror.hasOwnWrites) this.run("DEFERRED", () => mirror.skipOwnWrites(engine.dataVersion));
+      if (isDue && mirror.needsSweep) this.run("DEFERRED", () => mirror.sweepNextRange());
+    }
+    return engine.mapping.mirrors.some(({ hasWork }) => hasWork);
+  }
+
+  /** Runs one write transaction. Returns the pause before the next, or undefined if the schema has changed. */
+  private copyRows({ found, rows }: MirrorTracker): number | undefined {
+    const { engine, inCommitWindow, runtime: { clock } } = this.options;
+    const rowids = found.slice(0, ROWS_PER_TRANSACTION);
+    // No trigger can reject a write to a virtual table, so a read-only replica undoes it.
+    const copy = () => engine.isReadOnly ? rows.revert(rowids) : rows.capture(rowids);
+    try {
+      if (!inCommitWindow(() => this.run("IMMEDIATE", copy))) return undefined;
+    } catch (error) {
+      if (sqliteProblem(error) !== "busy") throw error;
+      return LOCK_RETRY_MS;
+    }
+    found.splice(0, rowids.length);
+    if (rowids.length < ROWS_PER_TRANSACTION) return 0;
+    this.pausedUntil = clock.now() + BATCH_PAUSE_MS;
+    return BATCH_PAUSE_MS;
+  }
+
+  /** Runs `action` in a transaction and returns true, unless the schema has changed. */
+  private run(kind: "DEFERRED" | "IMMEDIATE", action: () => void): boolean {
+    const { db, engine } = this.options;
+    return transaction(db, kind, () => {
+      const isCurrent = schemaVersion(db) === engine.installed.version;
+      if (isCurrent) action();
+      return isCurrent;
+    }, LOCK_ATTEMPTS);
+  }
+}

@@ -1,0 +1,38 @@
+/** Creates and drops mirror tables as the schema changes. They are then captured like the application's tables. */
+import type { Database } from "../../core/database_interface.ts";
+import { getExclusionReason, isMirror, type TablePatterns } from "../../core/table_filter.ts";
+import { id } from "../driver/quote.ts";
+import { MirrorTable } from "./mirror_table.ts";
+import { readMirroredTables, readVirtualTables } from "./virtual_tables.ts";
+
+/** The mirror of a table that is excluded later stays, so that including it again does not publish its stale rows. */
+export function installMirrors(db: Database, patterns: TablePatterns): void {
+  const tables = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table'").all().map(String);
+  const unused = new Set(tables.filter(isMirror));
+  for (const table of readVirtualTables(db).supported) {
+    const exists = unused.delete(table.mirror);
+    if (!exists && getExclusionReason(table.name, patterns) === undefined) new MirrorTable(db, table).create();
+  }
+  for (const name of unused) db.exec(`DROP TABLE main.${id(name)}`);
+}
+
+/**
+ * Runs another node's migration. If that recreates a virtual table with the same columns, for example to change its
+ * tokenizer, the table is refilled from its mirror. Its rows would otherwise count as deleted by the application.
+ */
+export function migrateWithMirrors(db: Database, migrate: () => void): void {
+  const before = readMirroredTables(db);
+  for (const table of before) new MirrorTable(db, table).dropTriggers();
+  migrate();
+  for (const table of readMirroredTables(db)) {
+    if (before.some(({ sql }) => sql === table.sql)) continue;
+    const mirror = new MirrorTable(db, table);
+    mirror.revert(mirror.compareAll());
+  }
+}
+
+/** Returns the rows of each virtual table that its mirror does not have yet, by comparing all of them. */
+export function findUncapturedRows(db: Database): { readonly mirror: MirrorTable; readonly rowids: bigint[] }[] {
+  return readMirroredTables(db).map((table) => new MirrorTable(db, table))
+    .map((mirror) => ({ mirror, rowids: mirror.compareAll() })).filter(({ rowids }) => rowids.length > 0);
+}
