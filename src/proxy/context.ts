@@ -75,9 +75,14 @@ export class ProxyContext {
     }
   }
 
+  recordProgress<T extends Progress>(progress: T): T {
+    this.commits = progress.commits;
+    return progress;
+  }
+
   /** Waits for the node's reply, but not after the signal is aborted, because the node's thread may be busy. */
   async awaitReply<T extends Progress>(reply: Promise<T>, signal: AbortSignal): Promise<T> {
-    const recorded = reply.then((progress) => (this.commits = progress.commits, progress));
+    const recorded = reply.then((progress) => this.recordProgress(progress));
     // `untilAborted` does not observe the promise if the signal is already aborted.
     recorded.catch(() => {});
     return await untilAborted(recorded, signal);

@@ -1,63 +1,111 @@
 /**
- * Finds the read routes that write, for `marmot doctor`. A commit is attributed to every read that is running, so a
- * route is reported only if the application commits during most of its requests.
+ * Learns which read routes write. A commit is attributed to every read that is running, so `marmot doctor` names a route
+ * only if the application commits during most of its requests, but not during a control period without them.
  */
 import { toOriginForm } from "../config/route_rules.ts";
 import type { WritingRoute } from "../core/proxy_report.ts";
 import type { RequestHead } from "./http.ts";
 
-const MAX_ROUTES = 200;
+const MAX_ROUTES = 2_000;
 const MAX_REPORTED_ROUTES = 20;
 const MAX_SEGMENTS = 6;
 const MIN_WRITES = 3;
+const MIN_READS = 3;
 /** Any other path segment is probably an ID or a token, and may not be safe to print. */
 const LITERAL_SEGMENT = /^(v\d|[a-z_.-]{0,32})$/i;
 
 type Route = Pick<RequestHead, "method" | "target">;
 
-interface Counts {
+export class RouteHistory {
+  writes = 0;
+  /** The commits between requests since the last control period. */
+  backgroundCommits = 0;
+  /** Whether the last control period was quiet, and whether there have been writes since. */
+  isVerified = false;
+  isUnchecked = false;
   /** Counted from the route's first write. */
-  requests: number;
-  writes: number;
+  private reads = 0;
+  private recentReads = 0;
+  private writeMs = 0;
+
+  constructor(readonly rule: string) {}
+
+  get isReadOnly(): boolean {
+    return this.recentReads >= MIN_READS;
+  }
+
+  get isWriting(): boolean {
+    return this.isVerified && this.writes >= MIN_WRITES && this.writes > this.reads;
+  }
+
+  get meanWriteMs(): number {
+    return this.writeMs / this.writes;
+  }
+
+  /** Records a request without a commit. */
+  recordRead(): void {
+    this.recentReads++;
+    if (this.writes > 0) this.reads++;
+  }
+
+  /** Records a request with a commit. @param isDoubtful whether a background job is active */
+  recordWrite(durationMs: number, isDoubtful: boolean): void {
+    if (!this.isUnchecked) this.backgroundCommits = 0;
+    if (!isDoubtful) this.recentReads = 0;
+    this.isUnchecked = true;
+    this.writes++;
+    this.writeMs += durationMs;
+  }
+
+  recordControl(result: "quiet" | "commits"): void {
+    // A job that committed repeatedly between the requests may have ended just before the control period.
+    this.isVerified = result === "quiet" && this.backgroundCommits < MIN_WRITES;
+    this.isUnchecked = false;
+    if (!this.isVerified) this.writes = this.reads = this.writeMs = 0;
+  }
 }
 
 export class WritingRoutes {
-  private readonly counts = new Map<string, Counts>();
+  private readonly histories = new Map<string, RouteHistory>();
+  private checks = 0;
 
-  record(route: Route, hasWritten: boolean): void {
-    if (!hasWritten && this.counts.size === 0) return;
+  /** Requests with a query have their own history, because it often selects an action. */
+  find(route: Route): RouteHistory {
     const rule = toRule(route);
-    const counts = this.counts.get(rule) ?? (hasWritten ? this.add(rule) : undefined);
-    if (counts === undefined) return;
-    counts.requests++;
-    if (hasWritten) counts.writes++;
+    const key = route.target.includes("?") ? `${rule}?` : rule;
+    let history = this.histories.get(key);
+    if (history === undefined) {
+      if (this.histories.size >= MAX_ROUTES) this.forgetRarest();
+      this.histories.set(key, history = new RouteHistory(rule));
+    }
+    return history;
   }
 
-  isWriting(route: Route): boolean {
-    const counts = this.counts.get(toRule(route));
-    return counts !== undefined && isMostlyWriting(counts);
+  /** Returns each of the routes that need a control period in turn. */
+  findUnchecked(): RouteHistory | undefined {
+    const unchecked = [...this.histories.values()].filter(({ isUnchecked }) => isUnchecked);
+    return unchecked.length === 0 ? undefined : unchecked[this.checks++ % unchecked.length];
+  }
+
+  recordBackgroundCommit(): void {
+    for (const history of this.histories.values()) history.backgroundCommits++;
   }
 
   /** Returns the routes with the most writes first. */
   list(): WritingRoute[] {
-    return [...this.counts].filter(([, counts]) => isMostlyWriting(counts))
-      .map(([rule, { writes }]) => ({ rule, writes }))
+    const totals = new Map<string, number>();
+    for (const { rule, writes, isWriting } of this.histories.values()) {
+      if (isWriting) totals.set(rule, writes + (totals.get(rule) ?? 0));
+    }
+    return [...totals].map(([rule, writes]) => ({ rule, writes }))
       .sort((a, b) => b.writes - a.writes).slice(0, MAX_REPORTED_ROUTES);
   }
 
-  private add(rule: string): Counts {
-    if (this.counts.size >= MAX_ROUTES) {
-      const [rarest] = [...this.counts].reduce((a, b) => b[1].writes < a[1].writes ? b : a);
-      this.counts.delete(rarest);
-    }
-    const counts = { requests: 0, writes: 0 };
-    this.counts.set(rule, counts);
-    return counts;
+  private forgetRarest(): void {
+    const weigh = ({ writes, isReadOnly }: RouteHistory) => writes + Number(isReadOnly);
+    const sorted = [...this.histories].sort(([, a], [, b]) => weigh(a) - weigh(b));
+    for (const [key] of sorted.slice(0, MAX_ROUTES / 2)) this.histories.delete(key);
   }
-}
-
-function isMostlyWriting({ requests, writes }: Counts): boolean {
-  return writes >= MIN_WRITES && 2 * writes > requests;
 }
 
 /** Returns a rule that matches the request. It has no query, IDs or tokens, so it is safe to log. */

@@ -1,80 +1,12 @@
 /** Tests the proxy and the local channel over real sockets, with a lease that the test controls. */
 import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
-import { appendFileSync, mkdirSync, readdirSync } from "node:fs";
-import process from "node:process";
+import { appendFileSync, readdirSync } from "node:fs";
 import { test } from "node:test";
 import { ChannelClient } from "../../src/channel/client.ts";
-import { ChannelServer } from "../../src/channel/server.ts";
-import type { ProxyReport } from "../../src/core/proxy_report.ts";
-import { ProxyServer } from "../../src/proxy/server.ts";
-import type { ProxySettings } from "../../src/proxy/settings.ts";
 import { systemClock } from "../../src/runtime/system_runtime.ts";
 import { waitUntil } from "../harness/cluster.ts";
-import { MemoryWriteLease } from "../harness/memory_write_lease.ts";
-import { freePort } from "../harness/nats.ts";
-import { Peer, ScriptedServer } from "../harness/raw_http.ts";
-import { createRecordingLog } from "../harness/recording_log.ts";
-import { tempFolder } from "../harness/tmp.ts";
-
-const GET = "GET /page HTTP/1.1\r\nHost: a\r\n\r\n";
-const POST = "POST /issues HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi";
-const OK = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
-const NEVER = new AbortController().signal;
-
-async function startSite(overrides: Partial<ProxySettings> = {}) {
-  const temporary = await tempFolder();
-  // Too long for a socket address.
-  const folder = temporary.file("data".repeat(process.platform === "linux" ? 30 : 1));
-  mkdirSync(folder);
-  const [lease, log, application, peers] = [
-    new MemoryWriteLease(),
-    createRecordingLog(),
-    new ScriptedServer(),
-    [] as Peer[],
-  ];
-  const node: { problem?: string; report?: ProxyReport } = {};
-  const openChannel = () =>
-    ChannelServer.open(folder, {
-      lease,
-      acquireNamedLock: () => assert.fail("the proxy needs no named lock"),
-      findHealthProblem: () => node.problem,
-      onProxyReport: (report) => node.report = report,
-    }, log);
-  const channels = [await openChannel()];
-  const settings: ProxySettings = {
-    listen: { host: "127.0.0.1", port: await freePort() },
-    target: { host: "127.0.0.1", port: await application.listen() },
-    ...{ writeRules: [], readRules: [], trusted: [], areReadsFresh: false, acceptsOffline: false },
-    ...{ maxHoldMs: 30_000, maxBodyBytes: 2 ** 26, dbPath: temporary.file("app.db"), folder },
-    ...overrides,
-  };
-  const proxy = new ProxyServer(settings, systemClock, log);
-  await proxy.listen();
-  const send = async (text: string) => {
-    peers.push(await Peer.connect(settings.listen.port));
-    void peers.at(-1)!.send(text);
-    return peers.at(-1)!;
-  };
-  return {
-    ...{ lease, log, application, node, proxy, settings, channels, openChannel, send },
-    /** Sends a request, and waits until the application has received it up to `end`. */
-    async forward(text: string, end = "\r\n\r\n") {
-      const client = await send(text);
-      const server = await application.accept();
-      return { client, server, request: await server.receive(end) };
-    },
-    called: (call: string) =>
-      waitUntil(`the node is asked to ${call}`, () => Promise.resolve(lease.calls.includes(call))),
-    async [Symbol.asyncDispose]() {
-      for (const peer of [...peers, application]) peer[Symbol.dispose]();
-      lease.setConfirming(true);
-      await proxy.close(NEVER);
-      for (const channel of channels) await channel.close(NEVER);
-      await temporary[Symbol.asyncDispose]();
-    },
-  };
-}
+import { GET, NEVER, OK, POST, startSite } from "../harness/scripted_site.ts";
 
 test("a read passes through byte for byte, except for hop-by-hop and forwarding headers", async () => {
   await using site = await startSite();
@@ -268,6 +200,7 @@ test("the health route fails for a standby, a node with a problem and an applica
   assert.match(await check(), /^HTTP\/1.1 503 .*far behind/s);
   await site.application.close();
   assert.match(await check(), /^HTTP\/1.1 503 .*not accepting/s);
+  site.skip(5_000);
   assert.match(await (await site.send(POST)).receiveHead(), /^HTTP\/1.1 503 .*rejected/s);
   await site.called("release");
 });
@@ -302,6 +235,7 @@ test("a read that writes is confirmed, gets the cookie and is reported with its 
     assert.equal((await client.receiveHead()).includes("Set-Cookie: marmot_"), isWrite);
   }
   await waitUntil("the proxy has reported all reads", () => Promise.resolve(site.node.report?.requests.read === 4));
+  await waitUntil("the route is reported", () => Promise.resolve(site.node.report!.writingRoutes.length > 0));
   assert.deepEqual(site.node.report!.writingRoutes, [{ rule: "GET /login/*", writes: 3 }]);
 });
 

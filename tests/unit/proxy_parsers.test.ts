@@ -8,7 +8,7 @@ import fc from "fast-check";
 import { Connection } from "../../src/channel/connection.ts";
 import { RouteRules } from "../../src/config/route_rules.ts";
 import { BodyReader, formatEndToEnd, HttpError, readRequestHead } from "../../src/proxy/http.ts";
-import { WritingRoutes } from "../../src/proxy/writing_routes.ts";
+import { toRule } from "../../src/proxy/writing_routes.ts";
 import { FIRST_SEED, SCALE } from "../harness/seeds.ts";
 
 const RUNS = { seed: FIRST_SEED, numRuns: 100 * SCALE };
@@ -85,9 +85,7 @@ test("the most specific rule decides, and the method decides without one", () =>
 
 test("a reported route is a valid rule that matches its requests and needs no escaping in double quotes", () => {
   const property = fc.property(fc.stringMatching(/^(\/[!-~]{0,5}){1,9}$/), (target) => {
-    const routes = new WritingRoutes();
-    for (let count = 0; count < 3; count++) routes.record({ method: "GET", target }, true);
-    const { rule } = routes.list()[0]!;
+    const rule = toRule({ method: "GET", target });
     assert.match(rule, /^GET [\w./*-]+$/);
     assert.ok(new RouteRules([rule], []).isWrite("GET", target));
   });

@@ -1,0 +1,77 @@
+/** Runs the proxy and the local channel over real sockets, with a lease and an application that the test controls. */
+import assert from "node:assert/strict";
+import { mkdirSync } from "node:fs";
+import process from "node:process";
+import { ChannelServer } from "../../src/channel/server.ts";
+import type { ProxyReport } from "../../src/core/proxy_report.ts";
+import { ProxyServer } from "../../src/proxy/server.ts";
+import type { ProxySettings } from "../../src/proxy/settings.ts";
+import { systemClock } from "../../src/runtime/system_runtime.ts";
+import { waitUntil } from "./cluster.ts";
+import { MemoryWriteLease } from "./memory_write_lease.ts";
+import { freePort } from "./nats.ts";
+import { Peer, ScriptedServer } from "./raw_http.ts";
+import { createRecordingLog } from "./recording_log.ts";
+import { tempFolder } from "./tmp.ts";
+
+export const GET = "GET /page HTTP/1.1\r\nHost: a\r\n\r\n";
+export const POST = "POST /issues HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi";
+export const OK = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+export const NEVER = new AbortController().signal;
+
+export async function startSite(overrides: Partial<ProxySettings> = {}) {
+  const temporary = await tempFolder();
+  // Too long for a socket address.
+  const folder = temporary.file("data".repeat(process.platform === "linux" ? 30 : 1));
+  mkdirSync(folder);
+  const [lease, log, application, peers] = [
+    new MemoryWriteLease(),
+    createRecordingLog(),
+    new ScriptedServer(),
+    [] as Peer[],
+  ];
+  const node: { problem?: string; report?: ProxyReport } = {};
+  const openChannel = () =>
+    ChannelServer.open(folder, {
+      lease,
+      acquireNamedLock: () => assert.fail("the proxy needs no named lock"),
+      findHealthProblem: () => node.problem,
+      onProxyReport: (report) => node.report = report,
+    }, log);
+  const channels = [await openChannel()];
+  const settings: ProxySettings = {
+    listen: { host: "127.0.0.1", port: await freePort() },
+    target: { host: "127.0.0.1", port: await application.listen() },
+    ...{ writeRules: [], readRules: [], trusted: [], areReadsFresh: false, acceptsOffline: false },
+    ...{ maxHoldMs: 30_000, maxBodyBytes: 2 ** 26, dbPath: temporary.file("app.db"), folder },
+    ...overrides,
+  };
+  let skippedMs = 0;
+  const proxy = new ProxyServer(settings, { ...systemClock, now: () => systemClock.now() + skippedMs }, log);
+  await proxy.listen();
+  const send = async (text: string) => {
+    peers.push(await Peer.connect(settings.listen.port));
+    void peers.at(-1)!.send(text);
+    return peers.at(-1)!;
+  };
+  return {
+    ...{ lease, log, application, node, proxy, settings, channels, openChannel, send },
+    /** Sends a request, and waits until the application has received it up to `end`. */
+    async forward(text: string, end = "\r\n\r\n") {
+      const client = await send(text);
+      const server = await application.accept();
+      return { client, server, request: await server.receive(end) };
+    },
+    /** Advances the proxy's clock. */
+    skip: (ms: number) => void (skippedMs += ms),
+    called: (call: string) =>
+      waitUntil(`the node is asked to ${call}`, () => Promise.resolve(lease.calls.includes(call))),
+    async [Symbol.asyncDispose]() {
+      for (const peer of [...peers, application]) peer[Symbol.dispose]();
+      lease.setConfirming(true);
+      await proxy.close(NEVER);
+      for (const channel of channels) await channel.close(NEVER);
+      await temporary[Symbol.asyncDispose]();
+    },
+  };
+}
