@@ -18,6 +18,8 @@ import { recoverMissingDatabase } from "./recover_missing_database.ts";
 import { openConfiguredStore, requireDatabase } from "./resolve_config.ts";
 import { restoreOnStart } from "./restore_on_start.ts";
 import { saveSettings } from "./saved_settings.ts";
+import { Site } from "./site.ts";
+import type { SiteMember } from "./site_member.ts";
 
 export interface StartRequest {
   /** The configuration as the caller specified it, without the flags of a saved membership. */
@@ -26,6 +28,8 @@ export interface StartRequest {
   readonly reconfigure: (memberFlags: Flags) => EffectiveConfig | Promise<EffectiveConfig>;
   /** Node options that take precedence over the configuration. A configured store still replaces `snapshots`. */
   readonly overrides?: Partial<NodeOptions>;
+  /** The site's databases besides the main one. */
+  readonly members?: readonly SiteMember[];
   /** True for a short-lived node (`marmot run --once`), which never runs one of the cluster's brokers. */
   readonly isTransient?: boolean;
   /** Fetch the database from the cluster if the file is missing but its data directory exists. */
@@ -35,11 +39,14 @@ export interface StartRequest {
 }
 
 export interface StartedNode {
+  /** Its lease, `settled`, `stop` and `failed` cover the whole site. The rest concerns the main database. */
   readonly node: Node;
+  /** Absent on a broker that the caller provides. */
+  readonly site?: Site;
   /** Returns undefined until the node has connected for the first time. */
   readonly broker: () => Broker | undefined;
   readonly store: Store | undefined;
-  /** The database was missing and has been restored from the store. */
+  /** A database was missing, and has been restored from the store or fetched for the site. */
   readonly wasRestored: boolean;
   /** Stops the embedded broker if `node.stop` has not, as after an unexpected error. */
   readonly close: () => Promise<void>;
@@ -54,6 +61,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
   }
   const joined = await resolveMembership(given, runtime.log, signal);
   let provider: BrokerProvider | undefined;
+  let site: Site | undefined;
   let closing: Promise<void> | undefined;
   const close = async () => await (closing ??= provider?.close());
   try {
@@ -68,7 +76,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       runtime.log,
     );
     if (request.recoverMissingDatabase) await recoverMissingDatabase(config, provider, runtime, signal);
-    const started = await startFromOptions({
+    const options = {
       dbPath: requireDatabase(effective),
       ...buildNodeSettings(config),
       startOver: config.startOver,
@@ -77,11 +85,14 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       connect: provider.connect,
       runtime,
       signal,
-    }, close);
+    };
+    site = new Site(options, request.members ?? []);
+    const started = await startFromOptions(options, close, (options) => site!.start(options, close));
     saveSettings(started.node.dbPath, effective, runtime.log);
-    return started;
+    return { ...started, site, wasRestored: started.wasRestored || site.hasFetched };
   } catch (error) {
-    if (error instanceof MarmotError && error.exitCode === EXIT.refused) joined?.undo();
+    // If only another database of the site was rejected, the node is a member of the cluster.
+    if (error instanceof MarmotError && error.exitCode === EXIT.refused && !site?.hasJoined) joined?.undo();
     await close();
     throw error;
   }
@@ -91,11 +102,12 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
 export async function startFromOptions(
   options: NodeOptions & { readonly startOver?: boolean },
   close: StartedNode["close"] = () => Promise.resolve(),
+  start: (options: NodeOptions) => Promise<Node> = (options) => startNode(options, close),
 ): Promise<StartedNode> {
   const wasRestored = !options.startOver && await restoreOnStart(options);
   let broker: Broker | undefined;
   const connect: NodeOptions["connect"] = async (place, signal) => broker = await options.connect(place, signal);
-  const node = await startNode({ ...options, connect }, close);
+  const node = await start({ ...options, connect });
   return { node, broker: () => broker, store: options.snapshots?.store, wasRestored, close };
 }
 

@@ -28,16 +28,19 @@ function defineRunCommand(name: "run" | "serve", texts: Pick<CommandDefinition, 
     ...texts,
     group: "application",
     settings: [SETTINGS.all],
-    usage: "--db-path FILE [options] -- COMMAND",
+    usage: "--db-path FILE [FILE...] [options] -- COMMAND",
+    operand: "databases",
     options: {
       once: flag("if several nodes use --once at the same time, run the command on only one; for migrations"),
       exclusive: flag("run the application on one node at a time, and on another one if that node fails"),
     },
     acceptsTrailing: true,
     withoutJson: true,
-    parse({ options: { once, exclusive }, trailing: program }) {
+    parse({ options: { once, exclusive }, databases, trailing: program }) {
       if (once && exclusive) throw usageError("Cannot use --once with --exclusive. Use only one of them.");
-      if (!(once || exclusive) || program.length > 0) return { program, once, exclusive };
+      if (!(once || exclusive) || program.length > 0) {
+        return { program, once, exclusive, ...databases.length > 0 && { databases } };
+      }
       const flag = once ? "--once" : "--exclusive";
       throw usageError(
         `Cannot use ${flag} without a command. Put it after --, as in \`marmot ${name} ${flag} app.db -- COMMAND\`.`,
@@ -55,8 +58,10 @@ export const COMMANDS: Readonly<Record<string, CommandDefinition>> = {
 This is \`marmot run\` with other defaults: WAL mode, forwarding of write requests, mirrored virtual tables and, in a
 cluster that it creates, a replicated schema. Flags, variables and the configuration file override them.
 
+A site has up to 16 databases. List the same main database first on every node, and the others after it.
+
 Example:
-  marmot serve app.db --proxy 0.0.0.0:8080 --proxy-target http://127.0.0.1:3000 -- node server.js
+  marmot serve app.db queue.db --proxy 0.0.0.0:8080 --proxy-target http://127.0.0.1:3000 -- node server.js
 `,
   }),
 

@@ -55,7 +55,7 @@ const NO_REWIND_REASON =
  * @param stopBroker stops the embedded broker before the node releases its lock, which also protects the broker's store
  * @throws MarmotError
  */
-export async function startNode(nodeOptions: NodeOptions, stopBroker?: () => Promise<void>): Promise<Node> {
+export async function startNode(nodeOptions: NodeOptions, stopBroker?: () => Promise<void>): Promise<RunningNode> {
   const place = findDatabase(nodeOptions.dbPath, nodeOptions.create ?? DEFAULTS.create);
   requireSqlite(place);
   createDataDirectory(place);
@@ -86,6 +86,9 @@ export class RunningNode implements Node {
   readonly failed: Promise<MarmotError>;
   readonly changes: Node["changes"];
   readonly writeLease: NodeWriteLease;
+  private readonly joining = Promise.withResolvers<Broker>();
+  /** Resolves once the node has joined its cluster, with the connection that it keeps until it stops. */
+  readonly joined: Promise<Broker> = this.joining.promise;
   private readonly fail: (error: MarmotError) => void;
   private readonly shutdown = new AbortController();
   private readonly membership: Membership;
@@ -386,6 +389,7 @@ export class RunningNode implements Node {
       throw error;
     }
     this.backgroundTasks.start(broker);
+    this.joining.resolve(broker);
     this.log.info("connected", { broker: broker.description });
   }
 

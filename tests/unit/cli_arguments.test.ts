@@ -127,7 +127,7 @@ test("rejects an unknown flag or command and suggests the closest match", () => 
     [["my.db", "join", "x"], /Start the new node with --join/],
     [["my.db", "marmot-invitation-eyJhIj"], /^Cannot use an invitation without --join\. [^-]*--join INVITATION`\.$/],
     [["mydb"], /To name a database, use --db-path mydb\.$/],
-    [["my.db", "other.db"], /"other\.db": it is neither a command nor a flag/],
+    [["status", "my.db", "other.db"], /"other\.db": it is neither a command nor a flag/],
     [["--json"], /belongs to another command/],
     [["help", "bogus"], /there is no such command\. See marmot --help\.$/],
   ];

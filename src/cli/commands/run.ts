@@ -10,6 +10,7 @@ import { createServiceManager } from "../../runtime/systemd.ts";
 import { runMemoryTrimmer } from "../../runtime/memory_trimmer.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { findDatabase } from "../../state/data_directory.ts";
+import { listStartedMembers } from "../../state/site_file.ts";
 import { readStatus, readStatusFile } from "../../state/status.ts";
 import { summarizeFindings } from "./status.ts";
 import type { Application } from "./run_child.ts";
@@ -36,7 +37,7 @@ const DRAIN_TIMEOUT_MS = 60_000;
 const BRIEF_DRAIN_MS = 1_000;
 const POLL_INTERVAL_MS = 100;
 
-interface RunOptions extends Pick<StartRequest, "given" | "reconfigure" | "overrides"> {
+interface RunOptions extends Pick<StartRequest, "given" | "reconfigure" | "overrides" | "members"> {
   readonly dbPath: string;
   readonly log: Log;
   readonly stop: AbortSignal;
@@ -131,7 +132,7 @@ async function startConfiguredHttp(
 
 /** `stop` aborts only the startup. A running node is stopped gracefully so that it can publish its pending changes. */
 async function startNode(
-  { given, reconfigure, overrides, once }: RunOptions,
+  { given, reconfigure, overrides, members, once }: RunOptions,
   runtime: Runtime,
   stop: AbortSignal,
 ): Promise<StartedNode> {
@@ -144,6 +145,7 @@ async function startNode(
       given,
       reconfigure,
       overrides,
+      members,
       isTransient: once,
       recoverMissingDatabase: true,
       runtime,
@@ -310,8 +312,10 @@ async function publishFinalChanges(application: Application, node: Replicator, l
   try {
     await node.settled(AbortSignal.any([timeout, application.stop]));
   } catch {
-    const { pending } = await readStatus(node.dbPath);
-    const changes = pending.reduce((sum, { entries }) => sum + entries, 0);
+    const reports = await Promise.all(
+      [node, ...listStartedMembers(node.dbPath)].map(({ dbPath }) => readStatus(dbPath)),
+    );
+    const changes = reports.flatMap(({ pending }) => pending).reduce((sum, { entries }) => sum + entries, 0);
     if (changes > 0) {
       log.error("some changes exist only on this node; keep the database and restart Marmot to publish them", {
         changes,

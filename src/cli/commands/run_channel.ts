@@ -33,7 +33,7 @@ export async function openChannel(started: StartedNode, runtime: Runtime): Promi
     return await ChannelServer.open(place.folder, {
       lease: node.writeLease,
       acquireNamedLock: (name, signal) => acquireNamedLock(started, name, runtime, signal),
-      findHealthProblem: createHealthCheck(node, clock),
+      findHealthProblem: createSiteHealthCheck(started, clock),
       onProxyReport,
     }, log);
   } catch (error) {
@@ -42,6 +42,18 @@ export async function openChannel(started: StartedNode, runtime: Runtime): Promi
     });
     return undefined;
   }
+}
+
+function createSiteHealthCheck({ node: main, site }: StartedNode, clock: Clock): () => string | undefined {
+  const checks = new Map<Node, () => string | undefined>();
+  const check = (node: Node) => {
+    if (!checks.has(node)) checks.set(node, createHealthCheck(node, clock));
+    return checks.get(node)!();
+  };
+  return () =>
+    site?.lacksDatabase
+      ? "this node lacks a database of the site; `marmot status` shows why"
+      : [main, ...site?.runningMembers.map(({ node }) => node) ?? []].map(check).find(Boolean);
 }
 
 /** An unreachable broker is no problem here, because a lost quorum would otherwise remove every reader. */

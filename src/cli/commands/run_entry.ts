@@ -10,6 +10,8 @@ import { createCommandLog, type Report } from "./output.ts";
 import { Application } from "./run_child.ts";
 
 interface RunRequest {
+  /** The site's databases after the main one. */
+  readonly databases?: readonly string[];
   /** The application to run alongside the node, unless it is empty. */
   readonly program: readonly string[];
   /** Only one of the requesting nodes runs the application. */
@@ -24,7 +26,7 @@ const REQUEST_DRAIN_MS = 5_000;
 /** Runs a node and, if configured, its HTTP server and application. All output goes to the log. */
 export async function run(
   flags: Flags,
-  { program, once, exclusive }: RunRequest,
+  { program, once, exclusive, databases = [] }: RunRequest,
   command: "run" | "serve",
 ): Promise<Report> {
   const reconfigure = async (memberFlags: Flags) => {
@@ -40,11 +42,13 @@ export async function run(
   const stop = application?.stop ?? createStopSignal(log, given.config.proxy === undefined ? 0 : REQUEST_DRAIN_MS);
   const isNew = !given.config.create && !existsSync(dbPath);
   const { runNode } = await import("./run.ts");
+  const members = (await import("../../app/site_member.ts")).listMembers(dbPath, databases);
   const options = {
     given,
     reconfigure,
     overrides: command === "serve" ? { defaultSchema: "replicated" } as const : {},
     dbPath,
+    members,
     log,
     stop,
     application,

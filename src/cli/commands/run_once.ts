@@ -12,6 +12,10 @@ import { type Heartbeat, withHeartbeat } from "../../core/heartbeat.ts";
 import { jsonKey, type RegistryKey } from "../../core/registry_client.ts";
 import { readClusterSchema, reportSchema } from "../../schema/admin.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
+import { openMemberBroker } from "../../cluster/site_databases.ts";
+import { findDatabase } from "../../state/data_directory.ts";
+import { listStartedMembers } from "../../state/site_file.ts";
+import { readStatusFile } from "../../state/status.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import type { Replicator } from "./run_standby.ts";
 
@@ -122,6 +126,18 @@ export class CommandLease {
 
 /** Waits until the node has applied everything published before the call, including replicated schema changes. */
 export async function waitUntilCaughtUp(
+  node: Pick<Replicator, "dbPath" | "status">,
+  broker: Broker,
+  context: WaitContext,
+): Promise<void> {
+  const members = listStartedMembers(node.dbPath).map(async ({ name, dbPath }) => {
+    const status = () => readStatusFile(findDatabase(dbPath, false)) ?? { shards: [] };
+    await waitForDatabase({ dbPath, status }, await openMemberBroker(broker, name), context);
+  });
+  await Promise.all([waitForDatabase(node, broker, context), ...members]);
+}
+
+async function waitForDatabase(
   node: Pick<Replicator, "dbPath" | "status">,
   { streams, registry }: Broker,
   context: WaitContext,

@@ -13,7 +13,7 @@ import type { LastAccepted } from "../../wire/acceptance.ts";
 import type { LeaseCapture, LeaseEngine } from "./context.ts";
 import { RequestMigrations } from "./request_migrations.ts";
 import type { MessageNumber } from "../stream/publisher.ts";
-import type { ConfirmationRequest } from "./write_lease.ts";
+import type { ConfirmationRequest, NodeWriteLease } from "./write_lease.ts";
 
 /** A migration keeps the lease for at most this long while other nodes receive it. */
 const MAX_MIGRATION_WAIT_MS = 60_000;
@@ -43,6 +43,7 @@ export interface ConfirmationOptions {
   readonly engine: LeaseEngine;
   readonly schema: SchemaReplicator;
   readonly capture: LeaseCapture;
+  readonly lease: NodeWriteLease;
 }
 
 export class Confirmations {
@@ -154,7 +155,8 @@ export class Confirmations {
    */
   assignMessages(lastSent: MessageNumber, sendEmpty: () => MessageNumber | undefined): void {
     const published = this.pending.filter(({ progress }) => progress.stage === "published");
-    const needsMessage = published.some(({ sentBefore }) =>
+    const needsMessage = published.some(({ sentBefore, request }) =>
+      (request.kind === "barrier" || !this.options.lease.site.isMember) &&
       lastSent.number === (sentBefore?.epoch === lastSent.epoch ? sentBefore.number : 1)
     );
     const message = needsMessage ? sendEmpty() : lastSent;

@@ -24,6 +24,7 @@ import { type ConfirmationOptions, Confirmations } from "./confirmations.ts";
 import { Fence, type FenceOptions } from "./fence.ts";
 import { type LateCommitOptions, LateCommits } from "./late_commits.ts";
 import { EXCLUSIVE_TIMEOUT_MS, Heartbeat, HolderWatch, MAX_LEASED_MESSAGE_BYTES } from "./liveness.ts";
+import type { Obstacle } from "./obstacle.ts";
 import { type ObstacleOptions, Obstacles } from "./obstacles.ts";
 import { OwnMessages } from "./own_messages.ts";
 import { ReadWaiters } from "./read_waiters.ts";
@@ -206,6 +207,10 @@ export class LeaseProtocol implements LeaseSession {
     return this.options.lease.running.size === 0 && this.confirmations.hasLeased;
   }
 
+  findLocalObstacle(now: number): Obstacle | undefined {
+    return this.obstacles.findForSite(now, this.isRewinding);
+  }
+
   readCommitCounter(): number {
     // After the connection has closed, any commit may go unnoticed, so report a change.
     return this.closed === undefined ? this.options.engine.dataVersion : -this.options.runtime.clock.now();
@@ -337,6 +342,7 @@ export class LeaseProtocol implements LeaseSession {
     const [holder, next] = this.queue;
     this.schemaHandover.observeQueue(this.queue);
     const isHolder = holder?.origin === engine.nodeId;
+    lease.site.observe(holder, isHolder, this.received);
     const [publisher] = engine.publishers;
     if (publisher !== undefined) publisher.leasedMessageBytes = isHolder ? MAX_LEASED_MESSAGE_BYTES : Infinity;
     if (!isHolder) return void (this.turn = undefined);
@@ -413,7 +419,7 @@ export class LeaseProtocol implements LeaseSession {
   private rejectOnStandby(now: number): void {
     const { lease, engine } = this.options;
     const first = this.queue.find(({ origin, use }) => origin === engine.nodeId || use === "exclusive");
-    if (first === undefined || first.origin === engine.nodeId) return;
+    if (first === undefined || first.origin === engine.nodeId || lease.site.isMember) return;
     const cause = `node ${first.origin} runs the application with --exclusive. Use that node.`;
     for (const waiter of lease.waiters) {
       if (waiter.use === "exclusive") continue;
@@ -437,7 +443,7 @@ export class LeaseProtocol implements LeaseSession {
     // A message between two parts of a batch would count as one of them.
     if (!engine.capture.isBetweenBatches(0)) return Infinity;
     const delayMs = Math.min(this.enforceHoldLimit(now, epoch), this.updateTicket(now, this.intent));
-    if (this.watch?.isSilent) {
+    if (this.watch !== undefined && (this.watch.isSilent || this.options.lease.site.mayRevoke(this.watch.holder))) {
       this.options.problems.recordEvent("leaseHolderSilent", { node: this.watch.holder.origin });
       this.send({ kind: "revoke", ticket: this.watch.holder.ticket });
       this.watch.reset(now);
@@ -445,6 +451,8 @@ export class LeaseProtocol implements LeaseSession {
     // A steady flow of barriers would otherwise keep the publisher congested, and small batches would never start.
     const hasRoom = publisher!.canSend && (!publisher!.isCongested || this.isPublishUrgent);
     this.confirmations.assignMessages(publisher!.lastSent!, () => hasRoom ? this.send() : undefined);
+    // An unchanged member is confirmed by a message that has been accepted already.
+    if (this.options.lease.site.isMember) this.resolveConfirmations();
     return this.confirmations.isEmpty ? delayMs : Math.min(delayMs, MIGRATION_POLL_MS);
   }
 
@@ -452,6 +460,7 @@ export class LeaseProtocol implements LeaseSession {
     const { publishers: [publisher], applier } = this.options.engine;
     const base = applier.cursor(0).sequence;
     publisher!.send({ kind: "changes", frame: new Uint8Array(0), base, last: true, lease });
+    if (lease !== undefined) this.options.lease.site.recordSent(lease);
     return publisher!.lastSent!;
   }
 
@@ -476,7 +485,7 @@ export class LeaseProtocol implements LeaseSession {
 
   private admitWaiters(now: number, intent: Intent): void {
     const { lease, engine } = this.options;
-    const turn = lease.waiters.size === 0 ? undefined : this.findOpenTurn(intent);
+    const turn = lease.waiters.size === 0 || lease.site.isUnproven ? undefined : this.findOpenTurn(intent);
     if (turn === undefined || this.obstacles.isBlocked || this.isOver(turn, now)) return;
     if (!this.schemaHandover.confirmKnown()) return;
     const remainingMs = this.heartbeat === undefined ? Infinity : this.exclusiveUntil - now;
@@ -513,17 +522,18 @@ export class LeaseProtocol implements LeaseSession {
 
   /** Requests or releases the lease as the local work requires. Returns the time until the next call is due. */
   private updateTicket(now: number, intent: Intent): number {
-    const { lease: { waiters, running, isStopping } } = this.options;
+    const { lease: { waiters, running, isStopping, site } } = this.options;
     const work = [...running, ...this.obstacles.isBlocked ? [] : waiters];
     const wanted = LEASE_USES.findLast((use) => work.some((one) => one.use === use));
     const turn = this.findOpenTurn(intent);
     if (intent.use !== null && running.size === 0 && this.confirmations.areLeasedWritesSent) {
-      const mayLinger = turn?.isRepeated && turn.contendedSince === undefined && intent.use !== "exclusive";
-      const lingerMs = mayLinger && !isStopping ? turn.lastBusyAt + LINGER_MS - now : 0;
+      const isLikelyNext = site.isMember ? site.isKept : turn?.isRepeated;
+      const mayLinger = isLikelyNext && turn && turn.contendedSince === undefined && intent.use !== "exclusive";
+      const lingerMs = mayLinger && !isStopping ? (site.isMember ? now : turn.lastBusyAt) + LINGER_MS - now : 0;
       if (wanted === undefined && lingerMs > 0) return lingerMs;
       if (wanted === undefined || (turn !== undefined && this.isOver(turn, now))) intent = this.release();
     }
-    if (wanted !== undefined && wanted !== intent.use) {
+    if (wanted !== undefined && (wanted !== intent.use || site.needsRequest)) {
       this.intent = { ...this.send({ kind: "request", use: wanted }), use: wanted };
     }
     return Infinity;

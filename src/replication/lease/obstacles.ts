@@ -1,8 +1,9 @@
 /** Finds the reason why this node cannot use the write lease now, and fails the waiters that should not wait for it. */
 import type { Runtime } from "../../core/runtime_interface.ts";
-import { LeaseUnavailableError, type LeaseUse, type UnavailableReason } from "../../core/write_lease_interface.ts";
+import { LeaseUnavailableError, type UnavailableReason } from "../../core/write_lease_interface.ts";
 import type { SchemaReplicator } from "../../schema/replicator.ts";
 import type { LeaseEngine, LeaseLink } from "./context.ts";
+import type { Obstacle } from "./obstacle.ts";
 import type { NodeWriteLease } from "./write_lease.ts";
 
 /** Waiters outlast an obstacle for this long, which covers a reconnection or a small rewind. */
@@ -14,14 +15,6 @@ const VERSION_GRACE_MS = 2_000;
 const VERSION_RETRY_MS = 500;
 /** A node that cannot apply its grant for this long lets the other nodes go first. */
 const MAX_STALL_MS = 2_000;
-
-export interface Obstacle {
-  readonly reason: UnavailableReason;
-  readonly cause: string;
-  /** The uses that fail once the obstacle has lasted for `graceMs`. The others keep waiting. */
-  readonly fails: readonly LeaseUse[];
-  readonly graceMs: number;
-}
 
 /** The state of the protocol that obstacles depend on. */
 export interface ProtocolState {
@@ -52,8 +45,13 @@ const unsupported = (cause: string, graceMs = 0): Obstacle => ({
   graceMs,
 });
 /** A state that ends by itself. A command has no client that is waiting for a response. */
-const temporary = (cause: string): Obstacle => ({ reason: "not ready", cause, fails: ["request"], graceMs: GRACE_MS });
-const lasting = (reason: UnavailableReason, cause: string): Obstacle => ({
+export const temporary = (cause: string): Obstacle => ({
+  reason: "not ready",
+  cause,
+  fails: ["request"],
+  graceMs: GRACE_MS,
+});
+export const lasting = (reason: UnavailableReason, cause: string): Obstacle => ({
   reason,
   cause,
   fails: ["request", "command"],
@@ -79,7 +77,7 @@ export class Obstacles {
   step(now: number, { isInUse, isRewinding, isGrantQueued }: ProtocolState): number {
     const { lease } = this.options;
     const obstacle = this.findLocalObstacle(isRewinding) ?? this.checkStall(now, isGrantQueued) ??
-      (isInUse ? undefined : this.checkVersions(now));
+      lease.site.findObstacle(now) ?? (isInUse ? undefined : this.checkVersions(now));
     if (obstacle === undefined) this.current = undefined;
     else if (this.current?.reason !== obstacle.reason) this.current = { reason: obstacle.reason, since: now };
     if (obstacle === undefined || lease.waiters.size === 0) return Infinity;
@@ -89,6 +87,11 @@ export class Obstacles {
       lease.reject(waiter, new LeaseUnavailableError(obstacle.reason, obstacle.cause));
     }
     return remainingMs > 0 ? Math.min(remainingMs, VERSION_RETRY_MS) : VERSION_RETRY_MS;
+  }
+
+  /** Returns the obstacle of a site's member, which the main lease treats as its own. */
+  findForSite(now: number, isRewinding: boolean): Obstacle | undefined {
+    return this.findLocalObstacle(isRewinding) ?? (this.stall && this.checkStall(now, false));
   }
 
   private findLocalObstacle(isRewinding: boolean): Obstacle | undefined {

@@ -17,16 +17,16 @@ import {
   type WriteLease,
 } from "../../core/write_lease_interface.ts";
 import type { ReadWaiters } from "./read_waiters.ts";
+import { type LinkedSession, SiteLink } from "./site_link.ts";
 
 /** The part of the lease that belongs to one database session. */
-export interface LeaseSession {
+export interface LeaseSession extends LinkedSession {
   readonly reads: ReadWaiters;
   readonly holder: LeaseHolder | undefined;
   readonly cluster: string;
   /** Resolves with the stream sequence up to which the node has received. Rejects with OutcomeUnknownError. */
   confirm(request: ConfirmationRequest): Promise<number>;
   readCommitCounter(): number;
-  wake(): void;
 }
 
 export interface Waiter {
@@ -66,6 +66,7 @@ export class NodeWriteLease implements WriteLease {
   /** Totals since the node started. */
   readonly counters = { acquired: 0, waitMs: 0, rewinds: 0, writesOutside: 0 };
   readonly behindListeners = new Set<() => void>();
+  readonly site: SiteLink = new SiteLink(() => this.session);
   isStopping = false;
   /** The latest session, which may have been closed. It is set before the node has finished starting. */
   session!: LeaseSession;

@@ -1,0 +1,100 @@
+/**
+ * Ties the lease of a site's member database to that of the main one. See docs/internals/site.md.
+ *
+ * A member admits work only after a request that it sent during the main lease's current turn. It has then applied all
+ * confirmed writes, and the main lease's confirmation shows that no others followed. An unchanged member therefore
+ * needs no message to be confirmed.
+ */
+import type { LastAccepted } from "../../wire/acceptance.ts";
+import type { LeaseRecord, OpenTicket } from "../../wire/lease_records.ts";
+import type { Obstacle } from "./obstacle.ts";
+
+export interface LinkedSession {
+  findLocalObstacle(now: number): Obstacle | undefined;
+  wake(): void;
+}
+
+interface MainTurn {
+  readonly ticket: number;
+  /** True if the previous holder was revoked. */
+  readonly isTakeover: boolean;
+  isReleased: boolean;
+}
+
+export class SiteLink {
+  /** Returns an obstacle that concerns no running database, such as a missing one. */
+  findOwnObstacle: () => Obstacle | undefined = () => undefined;
+  private main: SiteLink | undefined;
+  private readonly members = new Map<SiteLink, string>();
+  private turn: MainTurn | undefined;
+  private lastHolder: OpenTicket | undefined;
+  /** The main lease's turn in which this member last sent a request, and the last ticket that it revoked. */
+  private requestedIn: MainTurn | undefined;
+  private revokedTicket = 0;
+
+  constructor(private readonly session: () => LinkedSession) {}
+
+  follow(main: SiteLink, name: string): void {
+    this.main = main;
+    main.members.set(this, name);
+  }
+
+  leave(): void {
+    this.main?.members.delete(this);
+  }
+
+  get isMember(): boolean {
+    return this.main !== undefined;
+  }
+
+  /** True while a member must not admit work. */
+  get isUnproven(): boolean {
+    return this.main !== undefined && (this.main.turn === undefined || this.needsRequest);
+  }
+
+  get needsRequest(): boolean {
+    return this.main?.turn !== undefined && this.main.turn !== this.requestedIn;
+  }
+
+  /** True while a member keeps its lease without work. */
+  get isKept(): boolean {
+    return this.main?.turn?.isReleased === false;
+  }
+
+  /** True if a member revokes another node's ticket at once, because the main lease has already waited for that node. */
+  mayRevoke({ ticket }: OpenTicket): boolean {
+    return this.main?.turn?.isTakeover === true && ticket !== this.revokedTicket;
+  }
+
+  /** Follows the holder in the received view. */
+  observe(holder: OpenTicket | undefined, isLocal: boolean, origins: ReadonlyMap<string, LastAccepted>): void {
+    const { lastHolder: previous } = this;
+    const ticket = isLocal ? holder?.ticket : undefined;
+    this.lastHolder = holder ?? previous;
+    if (ticket === this.turn?.ticket) return;
+    const isTakeover = previous !== undefined && origins.get(previous.origin)?.lease?.fence?.ticket === previous.ticket;
+    this.turn = ticket === undefined ? undefined : { ticket, isTakeover, isReleased: false };
+    if (ticket === undefined) this.wakeMembers();
+  }
+
+  recordSent(record: LeaseRecord): void {
+    if (record.kind === "request") this.requestedIn = this.main?.turn;
+    if (record.kind === "revoke") this.revokedTicket = record.ticket;
+    if (record.kind !== "release" || this.turn === undefined) return;
+    this.turn.isReleased = true;
+    this.wakeMembers();
+  }
+
+  /** A node that held the main lease while it waits for one of its members would block all other nodes. */
+  findObstacle(now: number): Obstacle | undefined {
+    for (const [member, name] of this.members) {
+      const obstacle = member.session().findLocalObstacle(now);
+      if (obstacle !== undefined) return { ...obstacle, cause: `in ${name}, ${obstacle.cause}` };
+    }
+    return this.findOwnObstacle();
+  }
+
+  private wakeMembers(): void {
+    for (const member of this.members.keys()) member.session().wake();
+  }
+}

@@ -1,0 +1,73 @@
+/** Records in the data directories which databases one process replicates together, so that commands find them all. */
+import { existsSync, realpathSync, rmSync } from "node:fs";
+import { dirname, join, relative, resolve } from "node:path";
+import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { readIfExists } from "../runtime/files.ts";
+
+/** A database of a site other than the main one. */
+export interface SiteDatabase {
+  /** Identifies the database on all nodes. */
+  readonly name: string;
+  readonly dbPath: string;
+}
+
+export interface SiteLayout {
+  /** The path of the main database, whose data directory has the node's key, broker and socket. */
+  readonly main: string;
+  /** Their files may not exist yet. */
+  readonly members: readonly SiteDatabase[];
+  /** The member that was named, unless the main database was. */
+  readonly named?: SiteDatabase;
+}
+
+/** Paths are relative to the database's directory, because a volume can be mounted at several places. */
+interface SiteFile {
+  readonly main?: string;
+  readonly members?: readonly SiteDatabase[];
+}
+
+const toRealPath = (path: string) => existsSync(path) ? realpathSync(path) : resolve(path);
+export const siteFilePath = (dbPath: string): string => join(`${toRealPath(dbPath)}-marmot`, "site.json");
+
+/** Returns the site of any of its databases. A database that is replicated alone is a site without members. */
+export function readSite(dbPath: string): SiteLayout {
+  const { main, members = [] } = readSiteFile(dbPath);
+  if (main === undefined) return { main: dbPath, members };
+  const { members: listed = [] } = readSiteFile(main);
+  const named = listed.find((member) => toRealPath(member.dbPath) === toRealPath(dbPath));
+  return named === undefined ? { main: dbPath, members: [] } : { main, members: listed, named };
+}
+
+/** Lists the members of a main database that have been replicated on this node. For a member, the list is empty. */
+export function listStartedMembers(dbPath: string): SiteDatabase[] {
+  return (readSiteFile(dbPath).members ?? []).filter((member) => existsSync(siteFilePath(member.dbPath)));
+}
+
+export function saveMembers(main: string, members: readonly SiteDatabase[]): void {
+  if (members.length === 0) return rmSync(siteFilePath(main), { force: true });
+  save(main, { members: members.map(({ name, dbPath }) => ({ name, dbPath: relative(dirname(main), dbPath) })) });
+}
+
+export function saveMain(member: string, main: string): void {
+  save(member, { main: relative(dirname(member), main) });
+}
+
+/** Does not rewrite an unchanged file, so that a node can restart on a full disk. */
+function save(dbPath: string, file: SiteFile): void {
+  const [path, text] = [siteFilePath(dbPath), `${JSON.stringify(file)}\n`];
+  if (readIfExists(path) !== text) writeFileAtomic(path, text);
+}
+
+function readSiteFile(dbPath: string): SiteFile {
+  const path = siteFilePath(dbPath);
+  if (!existsSync(path)) return {};
+  const locate = (other: string) => resolve(dirname(dirname(path)), other);
+  try {
+    const { main, members }: SiteFile = JSON.parse(readIfExists(path) ?? "{}");
+    return { main: main && locate(main), members: members?.map((one) => ({ ...one, dbPath: locate(one.dbPath) })) };
+  } catch (cause) {
+    const remedy = "Delete the file and restart Marmot to recreate it.";
+    throw new MarmotError(`Cannot read ${path}: ${errorMessage(cause)}. ${remedy}`, EXIT.failure, { cause });
+  }
+}
