@@ -144,7 +144,7 @@ const BUN: Names = [
 
 /** These tests start Marmot as a process, so they can also test a compiled executable. */
 const STARTS_MARMOT: Names = ["e2e/", "cluster/", "applications/"];
-const EXECUTABLE_ONLY: Names = ["e2e/smoke"];
+const EXECUTABLE_ONLY: Names = ["e2e/runtime_conformance", "e2e/smoke"];
 
 /** The tests that compilation could affect, by executable. With --executables, they replace the tests of the source. */
 export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
@@ -159,13 +159,21 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "e2e/lock",
     "e2e/proxy",
     "e2e/run_child",
+    "e2e/runtime_conformance",
     "e2e/smoke",
     "e2e/snapshot",
     "e2e/snapshot_time",
     "e2e/store_network",
     "e2e/values",
   ],
-  "dist/marmot-bun": ["cluster/forwarding", "cluster/invite", "e2e/proxy", "e2e/smoke", "e2e/values"],
+  "dist/marmot-bun": [
+    "cluster/forwarding",
+    "cluster/invite",
+    "e2e/proxy",
+    "e2e/runtime_conformance",
+    "e2e/smoke",
+    "e2e/values",
+  ],
 };
 
 /** These tests compute continuously. */

@@ -6,6 +6,7 @@
  */
 import { Buffer } from "node:buffer";
 import { connect, type NetConnectOpts, type Socket } from "node:net";
+import { halfClose } from "../runtime/half_close.ts";
 
 export class Connection {
   /** Data that arrived before the connection closed can still be read. */
@@ -20,6 +21,7 @@ export class Connection {
   isWriting = false;
   /** Counts reads and writes, so that the owner can detect a stall without a timer for each of them. */
   progress = 0;
+  private isHalfClosed = false;
   private next: Buffer | undefined;
   private wakeReader: (() => void) | undefined;
   private unsent: Buffer[] = [];
@@ -87,9 +89,10 @@ export class Connection {
 
   /** Tells the peer that no more data follows, but continues to read. */
   endWriting(): void {
-    if (this.isClosed || this.socket.writableEnded) return;
+    if (this.isClosed || this.isHalfClosed || this.socket.writableEnded) return;
     if (this.isWriting) return void this.flushed.push(() => queueMicrotask(() => this.endWriting()));
-    this.socket.end();
+    this.isHalfClosed = true;
+    halfClose(this.socket);
   }
 
   destroy(): void {

@@ -4,12 +4,12 @@
  */
 import { Buffer } from "node:buffer";
 import { createHash } from "node:crypto";
-import { closeSync, openSync } from "node:fs";
 import { join } from "node:path";
 import process from "node:process";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { ProxyReport } from "../core/proxy_report.ts";
 import type { LeaseUse, UnavailableReason, UnknownOutcomeReason } from "../core/write_lease_interface.ts";
+import { openShortPath } from "../runtime/short_path.ts";
 import type { Connection } from "./connection.ts";
 
 const SOCKET_NAME = "channel.sock";
@@ -102,6 +102,6 @@ export function openAddress(folder: string): Address {
       EXIT.database,
     );
   }
-  const directory = openSync(folder, "r");
-  return { path: `/proc/self/fd/${directory}/${SOCKET_NAME}`, [Symbol.dispose]: () => closeSync(directory) };
+  const directory = openShortPath(folder);
+  return { ...directory, path: join(directory.path, SOCKET_NAME) };
 }

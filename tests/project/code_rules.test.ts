@@ -243,10 +243,10 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   // These open files only for reading or locking.
   "src/broker/gateway/store.ts": ["open"],
   "src/broker/server/log_tail.ts": ["open"],
-  "src/channel/protocol.ts": ["open"],
   "src/cli/commands/control_signals.ts": ["open"],
   "src/runtime/files.ts": ["open"],
   "src/runtime/proc_locks.ts": ["open"],
+  "src/runtime/short_path.ts": ["open"],
   "src/sqlite/driver/wal_guard.ts": ["open"],
   // These fill a temporary file, which is discarded or moved into place with `renameDurably`.
   "src/backup/restore/restore.ts": ["writeFile"],

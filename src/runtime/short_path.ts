@@ -1,0 +1,18 @@
+/** Gives a directory a short name on Linux, because the path of a socket is limited to about 100 bytes. */
+import { closeSync, openSync } from "node:fs";
+import { type CLibrary, loadCLibrary } from "./libc.ts";
+
+const O_CLOEXEC = 0o2000000;
+
+let libc: CLibrary | undefined;
+
+/** The path is valid in this process until it is disposed. */
+export function openShortPath(folder: string): Disposable & { readonly path: string } {
+  // On Deno 2.6, `openSync` returns a number of its own instead of the system's descriptor.
+  const native = (libc ??= loadCLibrary())?.open(new TextEncoder().encode(`${folder}\0`), O_CLOEXEC) ?? -1;
+  const descriptor = native >= 0 ? native : openSync(folder, "r");
+  return {
+    path: `/proc/self/fd/${descriptor}`,
+    [Symbol.dispose]: () => native >= 0 ? void libc!.close(descriptor) : closeSync(descriptor),
+  };
+}

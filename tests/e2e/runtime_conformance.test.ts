@@ -1,0 +1,30 @@
+/** Repeats the tests of files and sockets on the version of Deno or Bun that the executable contains. */
+import assert from "node:assert/strict";
+import { dirname, join } from "node:path";
+import { test } from "node:test";
+import { findCompilerRuntime } from "../../scripts/build/compile.ts";
+import { ensureDenort } from "../../scripts/denort.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand, PROJECT } from "../harness/runtime.ts";
+
+const FILES = ["runtime_files", "runtime_sockets", "streamed_response"].map((name) => `./tests/unit/${name}.test.ts`);
+const TIMEOUT_MS = 300_000;
+const TEST_ARGUMENTS = {
+  // Another version of Deno must not relink the packages that other tests are using.
+  deno: ["test", "--allow-all", "--no-check", "--no-lock", "--node-modules-dir=manual"],
+  bun: ["test", "--isolate", `--timeout=${TIMEOUT_MS}`],
+};
+
+test("the executable's runtime handles files and sockets as Marmot assumes", async () => {
+  const { stdout } = await runProgram([...marmotCommand(), "--version"]);
+  const [name, version] = stdout.split("\n")[1]!.split(" ") as ["deno" | "bun", string];
+  const pinned = await findCompilerRuntime(name);
+  const program = pinned.version === version ? pinned.program : join(dirname(await ensureDenort(() => {})), "deno");
+  const found = (await runProgram([program, "--version"])).stdout.split(/\s/);
+  assert.ok(found.includes(version), `Cannot find ${name} ${version}. Set DENORT_BIN as for the build.`);
+  const result = await runProgram([program, ...TEST_ARGUMENTS[name], ...FILES], {
+    cwd: PROJECT,
+    timeoutMs: TIMEOUT_MS,
+  });
+  assert.equal(result.code, 0, result.stdout + result.stderr);
+});
