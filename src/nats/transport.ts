@@ -6,6 +6,7 @@ import { errors, type Parser, setTransportFactory, timeout } from "@nats-io/tran
 // The package's index does not export this module. The pinned version in package.json keeps the path stable.
 import { nodeResolveHost, NodeTransport } from "@nats-io/transport-node/lib/node_transport.js";
 import { createTlsAdapter } from "../runtime/tls.ts";
+import { findBrokerBehind } from "./gateway_bypass.ts";
 import { useResponseTimeouts } from "./response_timeout.ts";
 
 /** Idle time is counted in ticks, so that a blocked event loop does not cause a disconnect. */
@@ -36,6 +37,7 @@ export const LOCAL_REQUEST_OPTIONS: ConnectionOptions = { pingInterval: 60_000 }
  * 2. It does not pass the host to TLS, so for an IP address the certificate is checked against "localhost".
  * 3. It waits for a pong, which on a slow link is queued behind megabytes of messages. See `watchLiveness`.
  * 4. It closes a connection only after flushing its writes, which never happens on a dead link.
+ * 5. It disables Nagle's algorithm before the socket has connected, which has no effect on Deno 2.6.
  */
 class GuardedTransport extends NodeTransport {
   idleTicks = 0;
@@ -54,17 +56,28 @@ class GuardedTransport extends NodeTransport {
   }
 
   override async connect(server: Server & { tlsName: string }, options: ConnectionOptions): Promise<void> {
-    // nats.js passes `host` through to node:tls.
-    const tls = options.tls && { host: server.hostname, ...options.tls };
     const greetingTimeout = timeout<void>(GREETING_TIMEOUT_MS);
     try {
-      await Promise.race([super.connect(server, tls ? { ...options, tls } : options), greetingTimeout]);
+      await Promise.race([this.open(server, options), greetingTimeout]);
     } catch (error) {
       this.discard();
       throw error;
     } finally {
       greetingTimeout.cancel();
     }
+  }
+
+  private async open(server: Server & { tlsName: string }, { tls, ...options }: ConnectionOptions): Promise<void> {
+    const broker = tls?.handshakeFirst ? await findBrokerBehind(server.listen) : undefined;
+    if (broker !== undefined) return super.connect({ hostname: broker.host, port: broker.port, tlsName: "" }, options);
+    // nats.js passes `host` through to node:tls.
+    const withHost = tls && { host: server.hostname, ...tls };
+    return super.connect(server, withHost === undefined ? options : { ...options, tls: withHost });
+  }
+
+  override async dial(server: { hostname: string; port: number }): Promise<Socket> {
+    // The socket remembers the earlier call, and would skip one with the same value.
+    return (await super.dial(server)).setNoDelay(false).setNoDelay(true);
   }
 
   /** Only gateways expect the handshake first. nats.js needs a stream with `encrypted`, not an actual socket. */

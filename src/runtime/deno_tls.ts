@@ -1,7 +1,7 @@
 /**
  * Implements the TLS adapter with Deno's own API, for versions whose node:tls is incomplete. Other versions do not use
- * it, because this API cannot reject TLS 1.2 or disable Nagle's algorithm on accepted connections, and keeps the socket
- * of an abandoned handshake open until the peer responds or disconnects.
+ * it, because this API cannot reject TLS 1.2, and keeps the socket of an abandoned handshake open until the peer
+ * responds or disconnects.
  *
  * The functions that are not exported are also used as source text, so they must not refer to module scope.
  */
@@ -21,15 +21,15 @@ type WithInternals = { internal: symbol } & Record<symbol, { getPeerCertificate:
 type WithPeerCertificate = Record<symbol, (detailed: boolean) => { raw: Uint8Array }>;
 
 export function createDenoTls(): TlsAdapter {
-  return createAdapter(toDuplex, isSignedBy);
+  return createAdapter(toDuplex, isSignedBy, disableNagle);
 }
 
 /** Returns an expression that is equivalent to `createDenoTls()`. */
 export function getDenoTlsSource(): string {
-  return `(${createAdapter})(${toDuplex}, ${isSignedBy})`;
+  return `(${createAdapter})(${toDuplex}, ${isSignedBy}, ${disableNagle})`;
 }
 
-function createAdapter(wrap: typeof toDuplex, verify: typeof isSignedBy): TlsAdapter {
+function createAdapter(wrap: typeof toDuplex, verify: typeof isSignedBy, noDelay: typeof disableNagle): TlsAdapter {
   const ACCEPT_RETRY_MS = 100;
   // On Deno 2.6, the lookup of node:dns/promises prints a deprecation warning about punycode.
   const lookup = process.getBuiltinModule("node:util").promisify(process.getBuiltinModule("node:dns").lookup);
@@ -75,6 +75,7 @@ function createAdapter(wrap: typeof toDuplex, verify: typeof isSignedBy): TlsAda
     Promise.try(() => {
       const { host, port, certificate, key, protocols, handshakeTimeoutMs } = options;
       const listener = Deno.listenTls({ hostname: host, port, cert: certificate, key, alpnProtocols: [...protocols] });
+      noDelay(listener.addr.port);
       const serve = (tls: TlsConnection) => {
         const close = () => tls[Symbol.dispose]();
         const timer = setTimeout(close, handshakeTimeoutMs);
@@ -97,6 +98,28 @@ function createAdapter(wrap: typeof toDuplex, verify: typeof isSignedBy): TlsAda
     });
 
   return { connect, listen };
+}
+
+/**
+ * Disables Nagle's algorithm for a listener's future connections, where it would delay messages by 40 ms. Deno has no
+ * such option and hides the descriptor, so this finds it by its port. It needs Linux and access to the C library.
+ */
+function disableNagle(port: number): void {
+  const [LIBRARY, DESCRIPTORS, IPPROTO_TCP, TCP_NODELAY, PORT_OFFSET] = ["libc.so.6", "/proc/self/fd", 6, 1, 2];
+  const { existsSync, readdirSync } = process.getBuiltinModule("node:fs");
+  const mayLoad = Deno.permissions.querySync({ name: "ffi", path: LIBRARY }).state === "granted";
+  if (process.platform !== "linux" || !mayLoad || !existsSync(DESCRIPTORS)) return;
+  const library = Deno.dlopen(LIBRARY, {
+    getsockname: { parameters: ["i32", "buffer", "buffer"], result: "i32" },
+    setsockopt: { parameters: ["i32", "i32", "i32", "buffer", "u32"], result: "i32" },
+  });
+  for (const descriptor of readdirSync(DESCRIPTORS).map(Number)) {
+    const [address, enabled] = [new Uint8Array(PORT_OFFSET + 2), Int32Array.of(1)];
+    const isSocket = library.symbols.getsockname(descriptor, address, Uint32Array.of(address.length)) === 0;
+    if (!isSocket || new DataView(address.buffer).getUint16(PORT_OFFSET) !== port) continue;
+    library.symbols.setsockopt(descriptor, IPPROTO_TCP, TCP_NODELAY, enabled, enabled.byteLength);
+  }
+  library.close();
 }
 
 function toDuplex(connection: TlsConnection): Duplex {

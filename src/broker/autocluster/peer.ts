@@ -7,6 +7,7 @@ import type { Registry } from "../../core/broker_interface.ts";
 import { type ClusterNotFormedError, errorMessage } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { Alarm, sleepUnlessAborted, sleepUntilWoken } from "../../core/async.ts";
+import { addGatewayBypass } from "../../nats/gateway_bypass.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 import type { GatewayEntry } from "../gateway/address_book.ts";
 import { AddressExchange, type StoredMembership } from "../gateway/address_exchange.ts";
@@ -125,6 +126,10 @@ export class BrokerPeer {
       listOwnAddresses: () => this.#gateway?.listen === undefined ? [] : options.addressesOf(this.#gateway.listen),
       onMove: (gateway) => this.#followMove(gateway),
     }, log);
+    addGatewayBypass(
+      (gateway) => gateway === this.#ownAddress ? this.#plans.ports().then(({ clients }) => clients) : undefined,
+      this.#shutdown.signal,
+    );
   }
 
   /**

@@ -124,10 +124,10 @@ function tunnel(
     const isRoute = protocol === routeProtocol;
     const address = isRoute ? target.routes : target.clients;
     if (address === undefined) return void node.destroy();
-    const upstream = connect(address.port, address.host);
+    // Deno 2.6 ignores this option until the socket has connected.
+    const upstream: Socket = connect(address.port, address.host, () => upstream.setNoDelay(true));
     upstream.on("error", () => node.destroy());
     node.on("close", () => upstream.destroy());
-    upstream.setNoDelay(true);
     if (isRoute) forward(node, upstream);
     else forwardClient(upstream, node, target.tls, forward);
   };
