@@ -72,6 +72,8 @@ export interface OpenTransactions {
   writing(): boolean;
   /** Returns true only if it is certain that no connection of any process holds the write lock. */
   isWriteLockFree?(): boolean;
+  /** Returns the number of pages in the WAL and the number that are checkpointed, if the WAL's index can be read. */
+  countWalPages?(): readonly [pages: number, copied: number] | undefined;
 }
 
 /** Detects processes that open a file. Opening the database is the first sign of a migration. */

@@ -99,6 +99,12 @@ class WalTransactionDetector implements OpenTransactions {
     return this.descriptor !== undefined && !locks.isLocked(this.descriptor, WRITE_LOCK, "anybody");
   }
 
+  countWalPages(): readonly [pages: number, copied: number] | undefined {
+    if (performance.now() >= this.nextResolveAt) this.resolveDescriptor();
+    if (this.descriptor === undefined || !this.files.locks.read(this.descriptor, this.headerBytes)) return undefined;
+    return [this.header.getUint32(LAST_FRAME_OFFSET, true), this.header.getUint32(BACKFILLED_OFFSET, true)];
+  }
+
   /**
    * Returns true if the holder of a read lock sees the latest commit. Lock 0 is for readers that do not use the WAL.
    */

@@ -90,7 +90,7 @@ export class WalCheckpointer {
   private readonly clock: Clock;
   /** Detects other processes' transactions. Undefined if the system does not support that. */
   private readonly transactions: OpenTransactions | undefined;
-  /** If Marmot's own SQLite has the bug, its checkpoints need protection. Before 3.51, NOOP runs a checkpoint too. */
+  /** If Marmot's own SQLite has the bug, its checkpoints need protection. */
   private readonly needsGuard: boolean;
 
   constructor(private readonly db: Database, runtime: Runtime, version: string = sqliteVersion()) {
@@ -121,8 +121,7 @@ export class WalCheckpointer {
     this.polledCommitAt = commit;
     this.nextPollAt = now + POLL_INTERVAL_MS;
     this.nextSizePollAt = now + SIZE_POLL_INTERVAL_MS;
-    if (this.needsGuard) this.requireSameFile();
-    const [pages, copied] = this.run(this.noopCheckpoint);
+    const [pages, copied] = this.countPages();
     if (pages <= 0) return Infinity;
     if (pages - copied >= CHECKPOINT_THRESHOLD_PAGES && now >= this.nextCheckpointAt) {
       return this.checkpointLargeWal(now);
@@ -189,8 +188,15 @@ export class WalCheckpointer {
    * truncation would have to copy while holding the write lock.
    */
   private isCopied(): boolean {
-    const [pages, copied] = this.run(this.noopCheckpoint);
+    const [pages, copied] = this.countPages();
     return pages === copied;
+  }
+
+  /** Before SQLite 3.51, NOOP runs a real checkpoint and waits for the disk, so it is the last resort there. */
+  private countPages(): readonly [pages: number, copied: number] {
+    if (!this.needsGuard) return this.run(this.noopCheckpoint);
+    this.requireSameFile();
+    return this.transactions?.countWalPages?.() ?? this.run(this.noopCheckpoint);
   }
 
   /** Copies the WAL's pages into the database file after checking that the file was not replaced. */
