@@ -4,6 +4,7 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import type { SchemaReplicator } from "../schema/replicator.ts";
 import type { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
 import type { MetadataBackup } from "../state/metadata_backup.ts";
+import type { Delivery } from "../wire/acceptance.ts";
 import type { CommitWindows } from "./apply/commit_windows.ts";
 import type { LeaseProtocol } from "./lease/lease_protocol.ts";
 import { ApplyDelayMonitor } from "./apply/delay_monitor.ts";
@@ -109,8 +110,16 @@ export class ApplyScheduler {
     if (lease.fence.isFenced) return Infinity;
     const migrationDelayMs = schema.getApplyDelayMs(now);
     if (migrationDelayMs > 0 || lease.isApplyUrgent) return migrationDelayMs;
-    const ackDelayMs = this.ackBatcher.getDelayMs(now, queues, engine.applier.isLikelyAckOnly);
-    const untilIdleMs = wal.canTruncateWhenIdle(now) ? commits.getTimeUntilQuietMs(now) : Infinity;
+    const changesNoRows = (shard: number, delivery: Delivery) =>
+      isLeaseTraffic(delivery) || engine.applier.isLikelyAckOnly(shard, delivery);
+    const ackDelayMs = this.ackBatcher.getDelayMs(now, queues, changesNoRows);
+    const mayTruncate = !commits.isServingRequests(now) && wal.canTruncateWhenIdle(now);
+    const untilIdleMs = mayTruncate ? commits.getTimeUntilQuietMs(now) : Infinity;
     return ackDelayMs > 0 ? Math.min(ackDelayMs, untilIdleMs) : this.applyAfter - now;
   }
+}
+
+/** Returns true if a message only requests, confirms or releases the write lease. */
+function isLeaseTraffic({ message: { kind, number, part, frame, lease } }: Delivery): boolean {
+  return kind === "changes" && number > 1 && part === 1 && frame.length === 0 && lease?.kind !== "revoke";
 }

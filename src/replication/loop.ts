@@ -19,7 +19,7 @@ import { CommitWindows } from "./apply/commit_windows.ts";
 import { ParkedRetry } from "./apply/parked_retry.ts";
 import { ApplyScheduler } from "./apply_scheduler.ts";
 import { BrokerLink } from "./broker_link.ts";
-import { CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
+import { CommitWatcher, ReplacedError, SERVING_INTERVAL_MS } from "./capture/commit_watcher.ts";
 import { TablePlacements } from "./capture/table_placement.ts";
 import { CaptureScheduler } from "./capture_scheduler.ts";
 import { AutoincrementSync, followMergePolicy, type KeyFollower } from "./cluster_settings.ts";
@@ -298,6 +298,7 @@ export class Replication {
     const now = this.options.runtime.clock.now();
     try {
       this.lease.announceReceived();
+      if (this.hasRequests) this.commits.recordRequest(now);
       // A schema tool is dropping Marmot's tables. Restart once it has finished, or it would drop the new tables too.
       if (this.stepErrors.hasDroppedTables && this.commits.debounceSchemaChange(now) === 0) {
         throw new ReplacedError(TABLES_DROPPED_REASON);
@@ -309,7 +310,7 @@ export class Replication {
       if (this.captureScheduler.isHoldingForMigration || this.lease.fence.isFenced) {
         this.stepErrors.recordSuccess();
         this.reporter.write(now);
-        return pollDelayMs;
+        return Math.min(pollDelayMs, this.commits.isServingRequests(now) ? SERVING_INTERVAL_MS : Infinity);
       }
       const pause = Math.min(
         pollDelayMs,
@@ -317,15 +318,33 @@ export class Replication {
         this.applyScheduler.step(this.link.subscribers),
       );
       if (this.lease.fence.isFenced) return 0;
-      // While busy, postpone maintenance, because published messages leave the process only after the step ends.
-      this.nextMaintenanceAt = pause > 0 ? now : Math.min(this.nextMaintenanceAt, now + MAINTENANCE_INTERVAL_MS);
-      return now < this.nextMaintenanceAt ? 0 : this.runMaintenance(now, pause);
+      return this.maintainIfDue(now, pause);
     } catch (error) {
       if (error instanceof ReplacedError) throw error;
       const pause = this.stepErrors.recordFailure(error, now);
       this.reporter.write(now);
       return pause;
     }
+  }
+
+  /** True if a local request wants the lease, or if messages are arriving while any node holds it for requests. */
+  private get hasRequests(): boolean {
+    const { waiters, running } = this.options.lease;
+    if (this.lease.holder?.use === "request" && this.link.subscribers[0]?.queue.length) return true;
+    return [waiters, running].some((work) => work.values().some(({ use }) => use === "request"));
+  }
+
+  /**
+   * Postpones maintenance while there is other work, because messages and replies leave the process only after the step.
+   * @param idleMs the time until capture or apply needs another step
+   */
+  private maintainIfDue(now: number, idleMs: number): number {
+    const isServing = this.commits.isServingRequests(now);
+    const delayMs = isServing ? SERVING_INTERVAL_MS : idleMs > 0 ? 0 : MAINTENANCE_INTERVAL_MS;
+    this.nextMaintenanceAt = Math.min(this.nextMaintenanceAt, now + delayMs);
+    if (now < this.nextMaintenanceAt) return Math.min(idleMs, this.nextMaintenanceAt - now);
+    this.nextMaintenanceAt = isServing ? now + delayMs : Infinity;
+    return this.runMaintenance(now, idleMs, isServing);
   }
 
   /** Runs even if `step` has failed, because a migration that locks the database must not stop the heartbeats. */
@@ -344,8 +363,7 @@ export class Replication {
    * @param idleMs the time until capture or apply needs another step
    * @returns the time until the next step is due, in milliseconds
    */
-  private runMaintenance(now: number, idleMs: number): number {
-    this.nextMaintenanceAt = Infinity;
+  private runMaintenance(now: number, idleMs: number, isServing: boolean): number {
     const parkedDelayMs = this.parkedRetry.step(this.engine.applier, now, this.commits.isWriting(now));
     const maintenanceDelayMs = Math.min(parkedDelayMs, this.advanceRepairs(now), this.autoincrement.step(now));
     if (maintenanceDelayMs <= 0) this.nextMaintenanceAt = now;
@@ -353,12 +371,9 @@ export class Replication {
     this.conflictLogger.logIfDue(now, () => this.engine.takeConflictCounts());
     this.reporter.write(now);
     this.metadataBackup.update(this.engine.installed.version, this.commits.lastCommits.own);
-    return Math.min(
-      idleMs,
-      maintenanceDelayMs,
-      this.mergePolicy.step(now),
-      this.wal.step(this.commits.lastCommits, idleMs === 0 || maintenanceDelayMs === 0),
-    );
+    const delayMs = Math.min(idleMs, maintenanceDelayMs, this.mergePolicy.step(now));
+    const walDelayMs = this.wal.step(this.commits.lastCommits, isServing || delayMs === 0);
+    return Math.min(delayMs, isServing ? SERVING_INTERVAL_MS : walDelayMs);
   }
 
   private advanceRepairs(now: number): number {

@@ -63,6 +63,10 @@ const VALIDATION_POLL_INTERVAL_MS = 50;
 const WRITING_MS = 200;
 /** The application counts as quiet this long after a commit. */
 const QUIET_AFTER_MS = 3;
+/** The cluster counts as serving write requests for this long after each one. */
+const SERVING_MS = 1_000;
+/** During that time, maintenance, file checks and polls for other commits all run at this interval. */
+export const SERVING_INTERVAL_MS = 50;
 /** Dropped internal tables are recreated once the schema has been stable for this long, or after the maximum wait. */
 const SCHEMA_QUIET_MS = 100;
 const MAX_SCHEMA_WAIT_MS = 1_000;
@@ -111,6 +115,7 @@ export class CommitWatcher {
   private isRewritten = false;
   private readonly applicationLoad = new LoadDetector();
   private readonly ownLoad = new LoadDetector();
+  private servingUntil = -Infinity;
   private scannedAt = 0;
   private scanCredits = MAX_SCAN_CREDITS;
   /** The earliest time for the next scan. */
@@ -127,7 +132,7 @@ export class CommitWatcher {
    */
   isReplaced(now: number): boolean {
     if (now < this.nextFileCheckAt) return false;
-    this.nextFileCheckAt = now + FILE_CHECK_INTERVAL_MS;
+    this.nextFileCheckAt = now + (this.isServingRequests(now) ? SERVING_INTERVAL_MS : FILE_CHECK_INTERVAL_MS);
     if (isReplaced(this.db)) return true;
     this.versionAtFileCheck = this.lastDataVersion;
     if (this.file.isRewritten()) this.needsValidation = true;
@@ -173,7 +178,8 @@ export class CommitWatcher {
 
   /**
    * Calls `wake` on file events until the signal is aborted. Under sustained writes by any process, it polls instead:
-   * every write causes an event, and handling them is a sixth of this process's work (measured on Deno).
+   * every write causes an event, and handling them is a sixth of this process's work (measured on Deno). It does
+   * neither while `isServingRequests`.
    */
   async watchFile({ clock, watch, openTransactions }: Runtime, wake: () => void, signal: AbortSignal): Promise<void> {
     this.transactions = openTransactions?.(this.db.path);
@@ -184,7 +190,7 @@ export class CommitWatcher {
           // Commits made before the watch started caused no event.
           this.notifiedAt = clock.now();
           wake();
-          while (!this.isUnderSustainedLoad(clock.now())) {
+          while (!this.isUnderSustainedLoad(clock.now()) && !this.isServingRequests(clock.now())) {
             if (await watcher.wait(WATCH_TIMEOUT_MS, signal)) this.recordFileEvent(clock.now());
             wake();
             if (clock.now() < this.nextScanAt) await clock.sleep(this.nextScanAt - clock.now(), signal);
@@ -192,8 +198,9 @@ export class CommitWatcher {
         } finally {
           watcher.close();
         }
-        while (this.isUnderSustainedLoad(clock.now())) {
-          await clock.sleep(Math.max(MIN_SCAN_INTERVAL_MS, this.nextScanAt - clock.now()), signal);
+        while (this.isUnderSustainedLoad(clock.now()) || this.isServingRequests(clock.now())) {
+          const dueAt = Math.max(this.nextScanAt, this.servingUntil);
+          await clock.sleep(Math.max(MIN_SCAN_INTERVAL_MS, dueAt - clock.now()), signal);
           this.notifiedAt = clock.now();
           wake();
         }
@@ -227,6 +234,19 @@ export class CommitWatcher {
 
   private isUnderSustainedLoad(now: number): boolean {
     return this.applicationLoad.isSustained(now) || this.ownLoad.isSustained(now);
+  }
+
+  /** Records that a request on any node is using the write lease. */
+  recordRequest(now: number): void {
+    this.servingUntil = now + SERVING_MS;
+  }
+
+  /**
+   * Returns true during and shortly after write requests. Each one announces its own commits, and the gaps between them
+   * are not idle time. The caller must poll for other commits meanwhile.
+   */
+  isServingRequests(now: number): boolean {
+    return now < this.servingUntil;
   }
 
   /** Records a file event, which may indicate a commit. */
@@ -265,7 +285,7 @@ export class CommitWatcher {
     const { isRewritten } = this;
     this.isRewritten = false;
     if (previous === undefined || previous === version) return isRewritten;
-    this.hasMissedEvent ||= now - this.notifiedAt > IDLE_POLL_INTERVAL_MS;
+    this.hasMissedEvent ||= now - Math.max(this.notifiedAt, this.servingUntil) > IDLE_POLL_INTERVAL_MS;
     this.externalCommitAt = now;
     this.sameCommitUntil = now + SAME_COMMIT_MS;
     this.eventAt = -Infinity;
