@@ -2,6 +2,8 @@
  * Injects faults into a cluster of real processes, and checks that it converges without losing data.
  *
  *     deno task torture [--minutes M | --seconds S] [--seed N] [--nodes 3..5] [--embedded] [--json FILE] [--keep]
+ *     … --lease      send write requests through the proxies instead, with embedded brokers and three nodes by default
+ *     … --forward    the same with --proxy-forward
  *
  * The cluster has three to five Marmot nodes on a mix of Deno and Bun, three NATS servers, and application processes.
  * Faults include kills, freezes, network partitions and rollbacks to older copies. With --embedded, the nodes run the
@@ -15,6 +17,7 @@ import { dirname } from "node:path";
 import process, { env } from "node:process";
 import { parseArgs } from "node:util";
 import { describeRevision } from "../tests/harness/commit.ts";
+import { BROKER_COUNT } from "../tests/harness/torture/brokers.ts";
 import { formatTortureResult } from "../tests/harness/torture/report.ts";
 import { runTorture } from "../tests/harness/torture/run.ts";
 import { ensureNatsServer } from "./nats_server.ts";
@@ -31,6 +34,8 @@ async function main(): Promise<number> {
       nodes: { type: "string" },
       json: { type: "string" },
       embedded: { type: "boolean" },
+      lease: { type: "boolean" },
+      forward: { type: "boolean" },
       keep: { type: "boolean" },
     },
   });
@@ -42,8 +47,10 @@ async function main(): Promise<number> {
   const commit = describeRevision("src", "tests/harness/torture");
   const started = performance.now();
   const log = (line: string) => print(`${((performance.now() - started) / 1_000).toFixed(1).padStart(7)} ${line}`);
-  const nodes = values.nodes === undefined ? undefined : Number(values.nodes);
-  const result = await runTorture({ seconds, seed, nodes, embedded: values.embedded, keep: values.keep, log });
+  const lease = values.forward ? "forward" : values.lease ? "turns" : undefined;
+  const embedded = values.embedded || lease !== undefined;
+  const nodes = values.nodes === undefined ? lease && BROKER_COUNT : Number(values.nodes);
+  const result = await runTorture({ seconds, seed, nodes, embedded, lease, keep: values.keep, log });
   print(formatTortureResult(result));
   if (values.json !== undefined) {
     await mkdir(dirname(values.json), { recursive: true });

@@ -5,6 +5,7 @@ import { test } from "node:test";
 import { tempFolder } from "../harness/tmp.ts";
 import { Journal, type LossWindow } from "../harness/torture/journal.ts";
 import { checkFinalState } from "../harness/torture/invariants.ts";
+import { checkIssues, type Outcome } from "../harness/torture/leased_requests.ts";
 
 type Writes = Record<string, string | null>;
 
@@ -134,4 +135,15 @@ test("distinguishes a kill during COMMIT from a kill before it or during a journ
     `${toJsonLines({ begin: "a-3-1" })}{"tx": "a-3-1", "do": {"li`,
   ]);
   assert.deepEqual([counts.commits, counts.interrupted, counts.unanswered], [0, 2, 1]);
+});
+
+test("detects leased requests that are lost, share a number, run twice or run after a rejection", () => {
+  const check = (outcomes: Outcome[], requests: number[], count = requests.length) =>
+    checkIssues(outcomes, new Map(requests.map((id, index) => [index + 1, id])), count).problems.join();
+  assert.equal(check([{ number: 1 }, "unknown", "unknown", "rejected"], [0, 2]), "");
+  assert.match(check([{ number: 1 }], []), /issue 1 of request 0 is lost/);
+  assert.match(check([{ number: 1 }, { number: 1 }], [1]), /issue 1 of request 0 is lost/);
+  assert.match(check([{ number: 1 }], [0, 0]), /has run twice/);
+  assert.match(check(["rejected"], [0]), /although it was rejected/);
+  assert.match(check(["unknown"], [0], 2), /not numbered from 1 to 2/);
 });

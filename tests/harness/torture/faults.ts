@@ -310,7 +310,9 @@ export function replaceMember(targets: FaultTargets, random: Random): Fault {
       await node.killApplications();
       // Do not remove another broker until the previous one has been replaced.
       const started = performance.now();
-      while (!await node.isCaughtUp() || !await isRecovered()) {
+      // Confirmed requests must survive even if their node is lost while it is busy.
+      const isExpendable = async () => node.setup.siteArgs !== undefined || await node.isCaughtUp();
+      while (!await isExpendable() || !await isRecovered()) {
         if (performance.now() - started > RECOVERY_TIMEOUT_MS) {
           const nodes = await Promise.all(others.map((other) => other.nodes()));
           throw new Error(`The broker cluster did not recover although no fault is active:\n${nodes.join("\n")}`);
@@ -365,7 +367,13 @@ const ALL_FAULTS: readonly FaultFactory[] = [
 const EMBEDDED_BROKER_FAULTS: readonly FaultFactory[] = ALL_FAULTS.filter((factory) =>
   !EXTERNAL_BROKER_FAULTS.includes(factory)
 );
+/** The web application ends with Marmot, and stalls when a request tells it to. */
+const SITE_FAULTS: readonly FaultFactory[] = [
+  ...[killMarmot, killMarmot, killMarmot, killMarmot, freezeMarmot, freezeMarmot, freezeMarmot],
+  ...[killBrokers(1), killBrokers(2), freezeBrokers(1), freezeBrokers(2)],
+];
 
 export function pickFault(targets: FaultTargets, random: Random): Fault {
+  if (targets.nodes[0]!.setup.siteArgs !== undefined) return random.pick(SITE_FAULTS)(targets, random);
   return random.pick(targets.brokers.routes.length > 0 ? ALL_FAULTS : EMBEDDED_BROKER_FAULTS)(targets, random);
 }

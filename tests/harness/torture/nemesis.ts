@@ -15,6 +15,8 @@ export interface NemesisOptions {
   readonly nodes: readonly TortureNode[];
   readonly brokers: BrokerControl;
   readonly random: Random;
+  /** The longest time between the starts of two faults. */
+  readonly maxIntervalMs?: number | undefined;
   readonly log: (line: string) => void;
 }
 
@@ -36,7 +38,7 @@ export class Nemesis {
     while (!this.#ended.signal.aborted) {
       for (let attempt = 0; attempt < FAULTS_PER_ROUND && !this.#ended.signal.aborted; attempt++) {
         const fault = pickFault({ nodes, brokers, pause }, random);
-        const ms = random.below(MAX_FAULT_INTERVAL_MS);
+        const ms = random.below(this.options.maxIntervalMs ?? MAX_FAULT_INTERVAL_MS);
         if (this.#canStart(fault)) this.#startFault(fault);
         await this.#pause(ms);
       }

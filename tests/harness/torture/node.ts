@@ -46,6 +46,8 @@ export interface NodeSetup {
   readonly gatewayAddress?: string | undefined;
   /** Additional flags for the seed node. Its replacement joins as an ordinary node and does not use them. */
   readonly seedArgs?: readonly string[] | undefined;
+  /** The last arguments of `marmot run`, if Marmot runs a web application instead of the writer and the reader. */
+  readonly siteArgs?: readonly string[] | undefined;
 }
 
 interface DatabaseCopy {
@@ -126,13 +128,19 @@ export class TortureNode {
   }
 
   async startMarmot(): Promise<void> {
-    this.#watch(await startProgram([...this.setup.command, "--db-path", this.path, ...this.#args]));
+    this.#watch(await this.#spawnMarmot());
+  }
+
+  #spawnMarmot(...more: string[]): Promise<Program> {
+    const { command, siteArgs } = this.setup;
+    const args = ["--db-path", this.path, ...more, ...this.#args];
+    return startProgram([...command, ...siteArgs === undefined ? args : ["run", ...args, ...siteArgs]]);
   }
 
   /** Starts Marmot for the first time. Retries because Marmot exits if the brokers cannot create streams yet. */
   async setUp(): Promise<void> {
     for (let attempt = 1;; attempt++) {
-      const marmot = await startProgram([...this.setup.command, "--db-path", this.path, ...this.#args]);
+      const marmot = await this.#spawnMarmot();
       try {
         await marmot.waitFor(/connected/, { timeoutMs: SET_UP_TIMEOUT_MS });
         return this.#watch(marmot);
@@ -150,13 +158,7 @@ export class TortureNode {
     const invite = ["invite", "--db-path", host.path, "--address", gatewayAddress, "--broker-addr", gatewayAddress];
     const { code, stdout: invitation, stderr } = await runProgram([...host.setup.command, ...invite]);
     if (code !== EXIT.ok) throw new Error(`Cannot create an invitation for ${this.name} on ${host.name}: ${stderr}`);
-    this.#watch(
-      await startProgram([
-        ...this.setup.command,
-        ...["--db-path", this.path, "--join", invitation.trim()],
-        ...this.#args,
-      ]),
-    );
+    this.#watch(await this.#spawnMarmot("--join", invitation.trim()));
     await this.#marmot!.waitFor(/ connected /, { timeoutMs: JOIN_TIMEOUT_MS });
     await this.#waitForCatchUp();
   }
@@ -208,6 +210,7 @@ export class TortureNode {
   }
 
   async startApplications(): Promise<void> {
+    if (this.setup.siteArgs !== undefined) return;
     this.generation++;
     const common = { path: this.path, ownSum: OWN_SUM, sharedSum: SHARED_SUM };
     await this.#startApplication("write", {

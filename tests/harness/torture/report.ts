@@ -8,14 +8,7 @@ export function formatTortureResult(result: TortureResult): string {
     ["seconds of faults", result.seconds],
     ["nodes", result.nodes.join(", ")],
     ["shards", result.shards],
-    ["transactions committed", result.commits],
-    ["rows written", result.rows],
-    ["transactions rolled back", result.rolledBack],
-    ["writers killed before COMMIT", result.interrupted],
-    ["commits with unknown outcome", result.unanswered],
-    ["commits at risk from a restore", result.lapsed],
-    ["writes failed on a full disk", result.writesWithoutRoom],
-    ["invariant checks by readers", result.reads],
+    ...describeWorkload(result),
     ...Object.entries(faults).sort(),
     ["keys compared on each node", result.keys],
     ["time to converge (ms)", result.convergedMs],
@@ -27,4 +20,18 @@ export function formatTortureResult(result: TortureResult): string {
   const table = rows.map(([name, value]) => `${name.padEnd(width)}  ${value}`);
   const kept = result.kept === undefined ? [] : [`databases, journals and logs: ${result.kept}`];
   return [...table, ...violations.map((text) => `VIOLATION ${text}`), ...kept].join("\n");
+}
+
+function describeWorkload(result: TortureResult): [string, number][] {
+  if (result.requests) return Object.entries(result.requests).map(([outcome, count]) => [`requests ${outcome}`, count]);
+  return [
+    ["transactions committed", result.commits],
+    ["rows written", result.rows],
+    ["transactions rolled back", result.rolledBack],
+    ["writers killed before COMMIT", result.interrupted],
+    ["commits with unknown outcome", result.unanswered],
+    ["commits at risk from a restore", result.lapsed],
+    ["writes failed on a full disk", result.writesWithoutRoom],
+    ["invariant checks by readers", result.reads],
+  ];
 }

@@ -9,6 +9,7 @@ import { BROKER_COUNT, type BrokerControl, ExternalBrokers } from "./brokers.ts"
 import { LimitedDisk } from "../disk.ts";
 import { Journal } from "./journal.ts";
 import { checkFinalState, type Verdict } from "./invariants.ts";
+import { LeasedRequests } from "./leased_requests.ts";
 import { Link } from "./link.ts";
 import { Nemesis } from "./nemesis.ts";
 import { TortureNode } from "./node.ts";
@@ -25,6 +26,8 @@ const REPLACE_AFTER = "15s";
 const CONVERGED_TIMEOUT_MS = 120_000;
 const POLL_INTERVAL_MS = 200;
 const PROGRESS_INTERVAL_MS = 5_000;
+/** Leased requests need a quorum of brokers, which more frequent faults would never leave them. */
+const LEASE_FAULT_INTERVAL_MS = 14_000;
 const FINAL_WRITES = 20;
 /**
  * The size of the last node's disk, which must hold its database and a restored copy. A full-disk fault writes all of
@@ -40,6 +43,8 @@ export interface TortureOptions {
   readonly nodes?: number | undefined;
   /** Uses an automatically formed cluster of embedded brokers, whose nodes are also destroyed and replaced. */
   readonly embedded?: boolean | undefined;
+  /** Sends leased requests through the proxies, which take turns or forward them. Requires `embedded`. */
+  readonly lease?: "turns" | "forward" | undefined;
   /** Preserves the databases, journals and logs even if the run passes. */
   readonly keep?: boolean | undefined;
   readonly log: (line: string) => void;
@@ -62,6 +67,8 @@ export interface TortureResult {
   /** The number of operations that failed because the disk was full. */
   readonly writesWithoutRoom: number;
   readonly faults: Readonly<Record<string, number>>;
+  /** The outcomes of the leased requests, if there were any. */
+  readonly requests?: LeasedRequests["counts"] | undefined;
   readonly convergedMs: number;
   readonly keys: number;
   readonly lost: number;
@@ -95,19 +102,21 @@ class TortureRun {
     private readonly brokers: BrokerControl,
     private readonly nodes: readonly TortureNode[],
     private readonly shards: number,
+    private readonly requests: LeasedRequests | undefined,
   ) {}
 
   static async build(options: TortureOptions): Promise<TortureRun> {
     const random = new Random(options.seed);
     const count = options.nodes ?? MIN_NODES + random.below(MAX_NODES - MIN_NODES + 1);
-    const shards = 1 + random.below(MAX_SHARDS);
+    const requests = options.lease && new LeasedRequests(options.seed, options.lease === "forward");
+    const shards = requests ? 1 : 1 + random.below(MAX_SHARDS);
     const folder = await tempFolder();
     const nodes: TortureNode[] = [];
     const brokers = options.embedded ? new EmbeddedBrokers(nodes) : await ExternalBrokers.start();
-    const run = new TortureRun(options, random, folder.path, brokers, nodes, shards);
-    run.#resources = [brokers];
+    const run = new TortureRun(options, random, folder.path, brokers, nodes, shards, requests);
+    run.#resources = requests ? [requests, brokers] : [brokers];
     const bytes = DISK_BYTES + Math.ceil(options.seconds / 60) * DISK_BYTES_PER_MINUTE;
-    const disk = await LimitedDisk.mount(folder.file("disk"), bytes);
+    const disk = requests ? undefined : await LimitedDisk.mount(folder.file("disk"), bytes);
     const runtimes = await nodeRuntimes();
     for (let index = 0; index < count; index++) {
       const name = "abcde".charAt(index);
@@ -130,6 +139,7 @@ class TortureRun {
           ],
           gatewayAddress,
           seedArgs,
+          siteArgs: await requests?.addNode(folder.file(`${name}.db`)),
           links,
           disk: last ? disk : undefined,
         }),
@@ -146,18 +156,22 @@ class TortureRun {
   }
 
   async execute(): Promise<TortureResult> {
-    const { nodes, options: { log, embedded } } = this;
+    const { nodes, requests, options: { log, embedded } } = this;
     log(`nodes ${this.#nodeNames().join(", ")}; shards ${this.shards}; files in ${this.folder}`);
     const names = nodes.map(({ name }) => name);
     const prepared = embedded ? nodes.slice(0, 1) : nodes;
     await Promise.all(prepared.map((node) => node.prepare(names)));
+    await requests?.prepare(nodes[0]!.path);
     const initial = (await nodes[0]!.readState()).state;
     for (const node of prepared) await node.setUp();
     if (embedded) await this.#grow();
     await Promise.all(nodes.map((node) => node.startApplications()));
+    requests?.start();
     const faults = await this.#injectFaults();
     await Promise.all(nodes.map((node) => node.killApplications()));
     const faultsEndedAt = performance.now();
+    await requests?.finish();
+    this.violations.push(...requests?.violations ?? []);
     const settled = await this.#waitForConvergence();
     const convergedMs = Math.round(performance.now() - faultsEndedAt);
     log(`${settled ? "settled" : "NOT settled"} ${convergedMs} ms after the last fault`);
@@ -184,16 +198,17 @@ class TortureRun {
   }
 
   async #injectFaults(): Promise<Record<string, number>> {
-    const { nodes, brokers, random, options: { seconds, log } } = this;
+    const { nodes, brokers, random, requests, options: { seconds, log } } = this;
     const end = new AbortController();
-    const nemesis = new Nemesis({ nodes, brokers, random, log });
+    const maxIntervalMs = requests && LEASE_FAULT_INTERVAL_MS;
+    const nemesis = new Nemesis({ nodes, brokers, random, maxIntervalMs, log });
     const started = performance.now();
     const elapsed = () => (performance.now() - started) / 1_000;
     const timer = setTimeout(() => end.abort(), seconds * 1_000);
     const ticker = setInterval(() => {
       const sum = (select: (node: TortureNode) => number) => nodes.reduce((total, node) => total + select(node), 0);
-      log(`after ${elapsed().toFixed(0)} s: ${sum(({ commits }) => commits)} commits`);
-      if (nodes.some((node) => node.hasViolations)) end.abort();
+      log(`after ${elapsed().toFixed(0)} s: ${requests?.counts.confirmed ?? sum(({ commits }) => commits)} commits`);
+      if (requests?.violations.length || nodes.some((node) => node.hasViolations)) end.abort();
     }, PROGRESS_INTERVAL_MS);
     try {
       // A fault that fails to run also indicates a problem in the cluster.
@@ -246,7 +261,9 @@ class TortureRun {
     const verdicts: Verdict[] = [];
     for (const node of this.#timedOut ? [] : this.nodes) {
       const { state, problems } = await node.readState();
-      const verdict = checkFinalState(state, initial, journals);
+      const keys = checkFinalState(state, initial, journals);
+      const issues = await this.requests?.checkDatabase(node.path) ?? { lost: 0, problems: [] };
+      const verdict = { ...keys, lost: keys.lost + issues.lost, problems: [...keys.problems, ...issues.problems] };
       verdicts.push(verdict);
       this.violations.push(...[...problems, ...verdict.problems].map((text) => `${node.name}: ${text}`));
     }
@@ -299,7 +316,7 @@ class TortureRun {
       seconds,
       nodes: this.#nodeNames(),
       shards: this.shards,
-      commits: counts("commits"),
+      commits: this.requests?.counts.confirmed ?? counts("commits"),
       rows: counts("rows"),
       reads: sum(nodes, (node) => node.reads),
       rolledBack: counts("rolledBack"),
@@ -308,6 +325,7 @@ class TortureRun {
       lapsed: counts("lapsed"),
       writesWithoutRoom: sum(nodes, (node) => node.diskFullErrors),
       faults,
+      requests: this.requests?.counts,
       convergedMs,
       keys: verdicts[0]?.keys ?? 0,
       lost: sum(verdicts, ({ lost }) => lost),
