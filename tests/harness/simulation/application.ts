@@ -42,10 +42,18 @@ export class Application {
     return migrationModel!.withoutTriggers(file, this.node.rebuilt!, () => this.tryWrite());
   }
 
-  /** Commits the given statements as one transaction. */
-  commit(sql: string): void {
-    this.node.file.app.exec(`BEGIN IMMEDIATE; ${sql}; COMMIT`);
-    this.recordCommit();
+  /** Runs the statements in a transaction. The returned function commits it, or rolls it back. */
+  begin(sql: string): (commits: boolean) => boolean {
+    const { app } = this.node.file;
+    app.exec(`BEGIN IMMEDIATE; ${sql}`);
+    const lock = this.heldLock = {};
+    return (commits) => {
+      if (this.heldLock !== lock) return false;
+      this.heldLock = undefined;
+      app.exec(commits ? "COMMIT" : "ROLLBACK");
+      if (commits) this.recordCommit();
+      return commits;
+    };
   }
 
   private tryWrite(): boolean {

@@ -1,8 +1,9 @@
 /**
  * Runs requests under the write lease, and checks its guarantees. A request creates the next numbered issue and
- * increments a counter, or only reads that counter. It ends with its Marmot process, as under `marmot run`.
+ * increments a counter, or only reads that counter. Some commit after their response, hang in their transaction or
+ * create an index. A request ends with its Marmot process, as under `marmot run`.
  */
-import { LeaseUnavailableError, OutcomeUnknownError } from "../../../src/core/write_lease_interface.ts";
+import { type LeaseHold, LeaseUnavailableError, OutcomeUnknownError } from "../../../src/core/write_lease_interface.ts";
 import { decodeFrame } from "../../../src/wire/message_codec.ts";
 import type { Random } from "../random.ts";
 import type { SimulatedNode } from "./node.ts";
@@ -33,6 +34,17 @@ const HANDOVER_LATENCIES = 5;
 const OUTAGE_MS = 5_000;
 /** A fault also starts a request on another node, up to this many times. */
 const MAX_FOLLOW_UPS = 10;
+/** One write in this many commits up to MAX_LATE_MS after its response. */
+const LATE_COMMIT_INTERVAL = 5;
+const MAX_LATE_MS = 150;
+/** One history in this many has a registry, and thus heartbeats and a replicated schema. */
+const REGISTRY_INTERVAL = 3;
+const NOTIFICATION_DELAY_MS = 2_000;
+/** In such a history, one write in this many migrates. */
+const MIGRATION_INTERVAL = 5;
+/** Without faults, a request that hangs must lose the lease within this time while another node waits. */
+const MAX_HANG_MS = 60_000;
+const HANG_POLL_MS = 500;
 
 const IS_FENCED_SQL =
   `SELECT 1 FROM __marmot__node WHERE name = 'lease ' || (SELECT value FROM __marmot__node WHERE name = 'id')
@@ -40,9 +52,12 @@ const IS_FENCED_SQL =
 
 /** Turns a history without migrations into one with leased requests. */
 export function withLeases(scenario: Scenario, random: Random): Scenario {
-  const { weights } = scenario;
+  const { weights, network, kind, merging } = scenario;
+  const hasRegistry = random.below(REGISTRY_INTERVAL) === 0 && kind !== "triggers" && merging !== "switching";
   return {
     ...scenario,
+    replicatesSchema: hasRegistry,
+    network: { ...network, notificationDelayMs: NOTIFICATION_DELAY_MS },
     hasLeases: true,
     shards: 1,
     steps: scenario.steps + 6,
@@ -85,6 +100,9 @@ export class LeaseChecker {
   /** The issue number that each request has committed. */
   private readonly committed = new Map<number, { readonly number: number; readonly node: SimulatedNode }>();
   private readonly confirmed = new Set<number>();
+  /** The indexes that confirmed requests have created. */
+  private readonly indexes: string[] = [];
+  private hasHung = false;
   private highestConfirmed = 0;
   private followUps = MAX_FOLLOW_UPS;
 
@@ -126,24 +144,57 @@ export class LeaseChecker {
     }
     await sleep(beforeMs);
     while (node.application.isHoldingLock) await sleep(LOCK_POLL_MS);
+    const { replicatesSchema } = world.scenario;
+    if (replicatesSchema && holdLimitMs < Infinity && !this.hasHung) return await this.hang(node, process, hold);
     const count = Number(node.file.rows("SELECT n FROM counter")[0]?.[0] ?? 0);
-    const isStale = count < this.highestConfirmed;
+    const isStale = count < this.highestConfirmed || !this.indexes.every((name) => node.file.has(name));
     world.trace(node.name, () => `request ${id} reads ${count}`);
-    if (isWrite) {
-      node.application.commit(
-        `REPLACE INTO issue VALUES (${count + 1}, ${id}); REPLACE INTO counter VALUES (1, ${count + 1})`,
-      );
-      this.committed.set(id, { number: count + 1, node });
+    const index = replicatesSchema && random.below(MIGRATION_INTERVAL) === 0 ? `migration_${id}` : undefined;
+    const sql = `REPLACE INTO issue VALUES (${count + 1}, ${id}); REPLACE INTO counter VALUES (1, ${count + 1})` +
+      (index === undefined ? "" : `; CREATE INDEX ${index} ON issue(n)`);
+    const end = isWrite ? node.application.begin(sql) : undefined;
+    const commit = () => end?.(!process.dead && process.started) && this.committed.set(id, { number: count + 1, node });
+    if (isWrite && random.below(LATE_COMMIT_INTERVAL) === 0) {
+      world.counters.add("late commits");
+      time.after(MAX_LATE_MS * random.next(), commit);
+    } else {
+      commit();
+      await sleep(afterMs);
     }
-    await sleep(afterMs);
     await hold.release();
     if (process.dead) return;
     world.trace(node.name, () => `request ${id} is confirmed`);
     world.counters.add("requests confirmed");
     if (isStale) throw new Violation(`lease: the confirmed request ${id} on ${node.name} has read stale data`);
-    if (!isWrite) return;
+    if (!isWrite || !process.started) return;
+    if (!this.committed.has(id)) throw new Violation(`lease: request ${id} is confirmed before its commit`);
+    if (index !== undefined) this.indexes.push(index);
     this.confirmed.add(id);
     this.highestConfirmed = Math.max(this.highestConfirmed, count + 1);
+  }
+
+  /** Keeps the database locked across a reconnection, for as long as that blocks another node. */
+  private async hang(node: SimulatedNode, process: SimulatedProcess, hold: LeaseHold): Promise<void> {
+    const { world, world: { time, random, nodes } } = this;
+    const sleep = (ms: number) => new Promise<void>((resolve) => time.after(ms, resolve));
+    this.hasHung = true;
+    world.counters.add("requests hung");
+    const end = node.application.begin("");
+    node.setOffline(true);
+    node.setOffline(false);
+    await sleep(HANG_POLL_MS);
+    const other = random.pick(nodes.filter((other) => other !== node));
+    this.startRequest(other);
+    const isBlocking = () =>
+      !process.dead && process.started && !hold.lost.aborted && other.alive?.started &&
+      other.alive.running.writeLease.waiters.size > 0 &&
+      process.running.writeLease.running.values().every(({ holdLimitMs }) => holdLimitMs < Infinity);
+    for (let calmMs = 0; isBlocking(); calmMs += world.isEnding ? HANG_POLL_MS : 0) {
+      if (calmMs > MAX_HANG_MS) throw new Violation(`lease: a request on ${node.name} outlasts its hold limit`);
+      await sleep(HANG_POLL_MS);
+    }
+    end(false);
+    if (!process.dead) await hold.release();
   }
 
   /** Kills the holder, cuts it off or leaves it running, and lets the other nodes take the lease from it. */

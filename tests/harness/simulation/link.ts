@@ -35,6 +35,8 @@ export interface NetworkFaults {
   late: number;
   /** The typical delay in milliseconds. */
   latency: number;
+  /** An additional delay for the registry's notifications, which stream messages can then overtake. */
+  notificationDelayMs?: number;
 }
 
 /** The fault probabilities of a healthy network. */
@@ -85,7 +87,9 @@ export class Link implements Broker {
       ...registry && {
         change: (key, change) => this.requestRegistry(() => registry.change(key, change)),
         onChange: (key, listener) => {
-          const end = registry.listen(key, () => this.deliver(listener));
+          const { time, network: { notificationDelayMs: delayMs } } = this.options;
+          const notify = () => this.deliver(listener);
+          const end = registry.listen(key, () => delayMs === undefined ? notify() : time.after(delayMs, notify));
           const notifyListeners = (connected: boolean) => connected && listener();
           this.listeners.add(notifyListeners);
           return () => {

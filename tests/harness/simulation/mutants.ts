@@ -64,6 +64,7 @@ const TEST_BY_NAME: Readonly<Record<string, string>> = {
   "lost message ignored": "unit/publish",
   "leased read confirmed without a message": "unit/lease_confirmation",
   "lease used after its release": "unit/lease_confirmation",
+  "locked holder sends heartbeats": "unit/lease_handover",
   "file rollback not detected": "unit/file_replaced",
   "commit lost on a lock error": "unit/capture_locked",
   "displaced parent not logged": "unit/displaced_parent",

@@ -3,6 +3,41 @@ import { type Mutant, mutant } from "./mutant.ts";
 
 export const LEASE: readonly Mutant[] = [
   mutant(
+    "late commit passed",
+    "work runs until the transaction that was open at its end is over",
+    "replication/lease/late_commits",
+    "if (isFree || this.hasSeenCommit(work)) finish();",
+    "finish();",
+  ),
+  mutant(
+    "leased migration not announced",
+    "a holder announces a new schema before its release",
+    "replication/lease/schema_handover",
+    "return this.announcedVersion !== previous;",
+    "return false;",
+  ),
+  mutant(
+    "leased migration not read",
+    "a holder reads the schema after an announcement",
+    "replication/lease/schema_handover",
+    "if (this.mayHaveChanged) this.check",
+    "if (false) this.check",
+  ),
+  mutant(
+    "overdue holder sends heartbeats",
+    "heartbeats stop at the hold limit",
+    "replication/lease/lease_protocol",
+    " && now < this.getHoldDeadline(turn)",
+    "",
+  ),
+  mutant(
+    "locked holder sends heartbeats",
+    "heartbeats stop if the holder can neither apply nor release",
+    "replication/lease/lease_protocol",
+    "!isStuck && ",
+    "",
+  ),
+  mutant(
     "lease without a fence",
     "a revocation closes the holder's epoch",
     "wire/acceptance",

@@ -84,7 +84,10 @@ export class SimulatedNode {
 
   /** The number of the history's schema changes that this node has. */
   get changes(): number {
-    return this.world.scenario.replicatesSchema ? this.file.cachePerSchema(this.countChanges) : this.localChanges;
+    const { replicatesSchema, migrations } = this.world.scenario;
+    return replicatesSchema && migrations !== undefined
+      ? this.file.cachePerSchema(this.countChanges)
+      : this.localChanges;
   }
 
   set changes(changes: number) {
