@@ -19,13 +19,17 @@ export class Peer implements Disposable {
   /** Returns everything up to and including `end`. Without it, or if the connection closes first, returns the rest. */
   async receive(end?: string): Promise<string> {
     let text = "";
-    for (let chunk; (chunk = await this.connection.read()) !== undefined;) {
-      const searched = Math.max(0, text.length - (end?.length ?? 0));
-      text += chunk.toString("latin1");
-      const found = end === undefined ? -1 : text.indexOf(end, searched);
-      if (found < 0) continue;
-      this.connection.unread(Buffer.from(text.slice(found + end!.length), "latin1"));
-      return text.slice(0, found + end!.length);
+    // Searching the whole text would copy it for every chunk.
+    for (let chunk, tail = ""; (chunk = await this.connection.read()) !== undefined;) {
+      const piece = chunk.toString("latin1");
+      const found = end === undefined ? -1 : (tail + piece).indexOf(end);
+      if (found >= 0) {
+        const length = found + end!.length - tail.length;
+        this.connection.unread(chunk.subarray(length));
+        return text + piece.slice(0, length);
+      }
+      text += piece;
+      if (end !== undefined) tail = (tail + piece).slice(-end.length);
     }
     return text;
   }
@@ -50,8 +54,8 @@ export class ScriptedServer implements Disposable {
   });
 
   /** Returns the port. */
-  async listen(): Promise<number> {
-    await once(this.server.listen(0, "127.0.0.1"), "listening");
+  async listen(port = 0): Promise<number> {
+    await once(this.server.listen(port, "127.0.0.1"), "listening");
     return (this.server.address() as AddressInfo).port;
   }
 
