@@ -124,7 +124,10 @@ export function duration(min: string, max: string, defaultValue: string) {
 
 /** A duration without a default. */
 export function optionalDuration(min: string, max: string) {
-  const allowed = `a duration from ${min} to ${max}, such as 7d, 12h, 30m, 45s or 500ms`;
+  const isAllowed = (text: string) =>
+    parseDuration(text)! >= parseDuration(min)! && parseDuration(text)! <= parseDuration(max)!;
+  const examples = ["7d", "12h", "30m", "45s", "500ms"].filter(isAllowed).join(", ").replace(/, (?=\w+$)/, " or ");
+  const allowed = `a duration from ${min} to ${max}, such as ${examples || max}`;
   const range = inRange(parseDuration, min, max, allowed);
   return {
     schema: v.optional(v.pipe(v.string(allowed), v.transform(parseDuration), range)),

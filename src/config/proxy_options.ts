@@ -29,7 +29,11 @@ export const proxyOptions = {
     example: "0.0.0.0:8080",
   }),
   proxyTarget: option(
-    checkedString("URL", (text) => parseTargetUrl(text) !== undefined, "an address such as http://127.0.0.1:3000"),
+    checkedString(
+      "URL",
+      (text) => parseTargetUrl(text) !== undefined,
+      "an address such as http://127.0.0.1:3000, without a user name, password or path",
+    ),
     { group, help: "the application's address on this node", example: "http://127.0.0.1:3000" },
   ),
   proxyForward: option(boolean(), {

@@ -111,7 +111,7 @@ test("reports all unknown keys, unknown variables and invalid values at once, wi
     "natz_url in /etc/marmot.toml, line 7, column 2: there is no such option. Did you mean nats_url?",
     "the variable MARMOT_DB_PAHT: there is no such option. Did you mean MARMOT_DB_PATH?",
     "retention_age = 90 in /etc/marmot.toml, line 1, column 1: it must be a duration from 1m to 3650d, " +
-    "such as 7d, 12h, 30m, 45s or 500ms.",
+    "such as 7d, 12h or 30m.",
     'stream_prefix = "shards=3\\n" in /etc/marmot.toml, line 3, column 1: ' +
     "it must be 1 to 32 letters, digits, dashes or underscores.",
     "shards = 3.5 in /etc/marmot.toml, line 6, column 3: it must be a whole number from 1 to 256.",
