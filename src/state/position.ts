@@ -13,6 +13,7 @@ import { readPartiallyAppliedShards, readPositions } from "../sqlite/metadata/cu
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { readParkedTables } from "../sqlite/metadata/parked_changes.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
+import { findUncapturedRows, type UncapturedRows } from "../sqlite/mirror/install_mirrors.ts";
 
 export { formatPosition, type Position };
 
@@ -87,9 +88,12 @@ export interface WaitOptions {
  */
 export async function waitUntilPublished(dbPath: string, options: WaitOptions): Promise<Position> {
   let marks: PendingMarks | undefined;
+  let uncaptured: UncapturedRows[] | undefined;
   return await pollDatabase(dbPath, options, (db) => {
     // A newly created table has no capture triggers until the node loads the new schema.
     if (readMetadata(db, "schema") !== String(schemaVersion(db))) return "the node has not loaded the new schema yet";
+    if (uncaptured?.length !== 0) uncaptured = findUncapturedRows(db, uncaptured);
+    if (uncaptured.length > 0) return `changes to ${uncaptured[0]!.mirror.table.name} are not published yet`;
     marks ??= readPendingMarks(db);
     const tables = countTablesStillPending(db, marks);
     return tables === 0 ? readPosition(db) : `changes to ${tables} table(s) are not published yet`;

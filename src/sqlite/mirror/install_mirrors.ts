@@ -31,8 +31,20 @@ export function migrateWithMirrors(db: Database, migrate: () => void): void {
   }
 }
 
-/** Returns the rows of each virtual table that its mirror does not have yet, by comparing all of them. */
-export function findUncapturedRows(db: Database): { readonly mirror: MirrorTable; readonly rowids: bigint[] }[] {
-  return readMirroredTables(db).map((table) => new MirrorTable(db, table))
-    .map((mirror) => ({ mirror, rowids: mirror.compareAll() })).filter(({ rowids }) => rowids.length > 0);
+export interface UncapturedRows {
+  readonly mirror: MirrorTable;
+  readonly rowids: readonly bigint[];
+}
+
+/**
+ * Returns the rows of each virtual table that its mirror does not have yet.
+ * @param earlier limits the comparison to the rows of an earlier result, which may be from another connection
+ */
+export function findUncapturedRows(db: Database, earlier?: readonly UncapturedRows[]): UncapturedRows[] {
+  return readMirroredTables(db).flatMap((table) => {
+    const mirror = new MirrorTable(db, table);
+    const candidates = earlier?.flatMap((rows) => rows.mirror.table.mirror === table.mirror ? rows.rowids : []);
+    const rowids = candidates ? mirror.compareRows(candidates).map(({ rowid }) => rowid) : mirror.compareAll();
+    return rowids.length === 0 ? [] : { mirror, rowids };
+  });
 }
