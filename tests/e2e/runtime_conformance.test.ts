@@ -22,9 +22,12 @@ test("the executable's runtime handles files and sockets as Marmot assumes", asy
   const program = pinned.version === version ? pinned.program : join(dirname(await ensureDenort(() => {})), "deno");
   const found = (await runProgram([program, "--version"])).stdout.split(/\s/);
   assert.ok(found.includes(version), `Cannot find ${name} ${version}. Set DENORT_BIN as for the build.`);
-  const result = await runProgram([program, ...TEST_ARGUMENTS[name], ...FILES], {
-    cwd: PROJECT,
-    timeoutMs: TIMEOUT_MS,
-  });
-  assert.equal(result.code, 0, result.stdout + result.stderr);
+  // The last file inspects all sockets of its process.
+  for (const files of [FILES, ["./tests/broker/no_delay.test.ts"]]) {
+    const result = await runProgram([program, ...TEST_ARGUMENTS[name], ...files], {
+      cwd: PROJECT,
+      timeoutMs: TIMEOUT_MS,
+    });
+    assert.equal(result.code, 0, result.stdout + result.stderr);
+  }
 });

@@ -1,8 +1,10 @@
 /** Tests when the WAL checkpointer truncates the WAL, using a virtual clock. */
 import assert from "node:assert/strict";
 import { statSync } from "node:fs";
+import process from "node:process";
 import { test } from "node:test";
 import type { Runtime } from "../../src/core/runtime_interface.ts";
+import { openTransactions } from "../../src/runtime/open_transactions.ts";
 import { WalCheckpointer } from "../../src/sqlite/driver/checkpoint.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { tempFolder } from "../harness/tmp.ts";
@@ -60,6 +62,26 @@ test("truncates the WAL soon after the application stops, even on a busy disk", 
   assert.equal(fixture.walBytes(), 0);
   assert.ok(fixture.now - stopped < 15_000, String(fixture.now - stopped));
 });
+
+test(
+  "with an old SQLite, runs no checkpoint statement until the WAL is large",
+  { skip: process.platform !== "linux" },
+  async () => {
+    await using fixture = await createFixture();
+    using db = openDatabase(fixture.app.path);
+    const prepare = db.prepare.bind(db);
+    // Before 3.51, SQLite treats an unknown mode as PASSIVE.
+    db.prepare = (sql) => prepare(sql.replace("NOOP", "PASSIVE"));
+    const runtime = { clock: { now: () => fixture.now += IDLE_MS }, openTransactions };
+    const wal = new WalCheckpointer(db, runtime as unknown as Runtime, "3.50.2");
+    const { size } = statSync(db.path);
+    wal.step(LONG_AGO, true);
+    assert.equal(statSync(db.path).size, size);
+    fixture.app.exec("PRAGMA wal_autocheckpoint = 0; INSERT INTO t VALUES (zeroblob(5000000))");
+    wal.step(LONG_AGO, true);
+    assert.ok(statSync(db.path).size > 5_000_000);
+  },
+);
 
 /** Creates a database with one commit in its WAL, and a virtual clock that advances each time it is read. */
 async function createFixture() {
