@@ -35,6 +35,8 @@ const CATCH_UP_TIMEOUT_MS = 60_000;
 const DRAIN_TIMEOUT_MS = 60_000;
 /** How long a node without an application waits for the requests of another process. Its own time is short. */
 const BRIEF_DRAIN_MS = 1_000;
+/** How long running requests delay the application's stop signal, or the exit after its crash. */
+const REQUEST_GRACE_MS = 5_000;
 const POLL_INTERVAL_MS = 100;
 
 interface RunOptions extends Pick<StartRequest, "given" | "reconfigure" | "overrides" | "members"> {
@@ -248,7 +250,7 @@ async function runWithApplication(
   };
   void node.failed.then((failure) => report(failure, exclusive));
   void proxy?.failed.then((failure) => report(failure, true));
-  application.beforeTermination = proxy && (() => proxy.drain(drainMs));
+  application.beforeTermination = proxy && (() => proxy.drain(REQUEST_GRACE_MS));
   const code = !exclusive ? await application.run(proxy && failed.signal) : await runWhileHeld({
     place: findDatabase(node.dbPath, false),
     claim: { use: "exclusive" },
@@ -260,7 +262,8 @@ async function runWithApplication(
     onFinished: () => services.channel?.stopAdmitting(),
   });
   log.info("application exited", { code });
-  await proxy?.drain(drainMs);
+  // Slow clients may still be receiving spooled responses.
+  await proxy?.drain(application.isTerminating ? drainMs : REQUEST_GRACE_MS);
   await publishFinalChanges(application, node, log);
   await node.stop();
   return failed.signal.aborted ? (failed.signal.reason as MarmotError).exitCode : code ?? EXIT.ok;

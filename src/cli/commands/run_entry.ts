@@ -20,8 +20,8 @@ interface RunRequest {
   readonly exclusive: boolean;
 }
 
-/** How long a stopping proxy waits for running requests. `docker stop` kills the process after ten seconds. */
-const REQUEST_DRAIN_MS = 5_000;
+/** How long a stopping proxy waits for running requests, unless --proxy-max-hold allows longer ones. */
+const MIN_DRAIN_MS = 30_000;
 
 /** Runs a node and, if configured, its HTTP server and application. All output goes to the log. */
 export async function run(
@@ -39,7 +39,8 @@ export async function run(
   const dbPath = requireDatabase(given);
   const application = program.length === 0 ? undefined : new Application(program, log);
   if (application === undefined) ignoreControlSignals();
-  const stop = application?.stop ?? createStopSignal(log, given.config.proxy === undefined ? 0 : REQUEST_DRAIN_MS);
+  const drainMs = Math.max(MIN_DRAIN_MS, given.config.proxyMaxHold);
+  const stop = application?.stop ?? createStopSignal(log, given.config.proxy === undefined ? 0 : drainMs);
   const isNew = !given.config.create && !existsSync(dbPath);
   const { runNode } = await import("./run.ts");
   const members = (await import("../../app/site_member.ts")).listMembers(dbPath, databases);
@@ -55,7 +56,7 @@ export async function run(
     once,
     exclusive,
     isNew,
-    drainMs: REQUEST_DRAIN_MS,
+    drainMs,
   };
   const exitCode = await runNode(options).catch((error) => {
     if (!(error instanceof MarmotError)) throw error;
