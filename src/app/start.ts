@@ -12,6 +12,7 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { type Node, type NodeOptions, startNode } from "../node/node.ts";
 import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
+import { createFilesMember } from "./files_member.ts";
 import { withGatewayOptions } from "./gateway_options.ts";
 import { downloadMemberDatabase, resolveMembership } from "./join_by_invitation.ts";
 import { recoverMissingDatabase } from "./recover_missing_database.ts";
@@ -59,6 +60,10 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
   for (const warning of describeIgnoredOptions({ ...given, config: { ...given.config, create } })) {
     runtime.log.warn(warning);
   }
+  const members = [...request.members ?? []];
+  if (given.config.files.length > 0) {
+    members.push(createFilesMember(requireDatabase(given), members, given.config, runtime));
+  }
   const joined = await resolveMembership(given, runtime.log, signal);
   let provider: BrokerProvider | undefined;
   let site: Site | undefined;
@@ -86,7 +91,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       runtime,
       signal,
     };
-    site = new Site(options, request.members ?? []);
+    site = new Site(options, members);
     const started = await startFromOptions(options, close, (options) => site!.start(options, close));
     saveSettings(started.node.dbPath, effective, runtime.log);
     return { ...started, site, wasRestored: started.wasRestored || site.hasFetched };
@@ -119,6 +124,7 @@ function buildNodeSettings(config: Config): Partial<NodeOptions> {
     readOnly: config.readOnly,
     backfill: config.backfill,
     rowidTables: config.rowidTables,
+    virtualTables: config.virtualTables,
     include: config.include,
     exclude: config.exclude,
     fixedColumns: config.fixedColumns,

@@ -59,11 +59,11 @@ export function loadConfig(sources: ConfigSources): EffectiveConfig {
       problems.push(`Cannot use ${written}${formatLocation(origin)}: it must be ${checked.issues[0].message}.`);
       continue;
     }
-    const isPath = option.path && !URL_SCHEME.test(String(checked.output));
-    values.set(
-      option.key,
-      isPath ? resolve(getBaseDirectory(origin, sources), String(checked.output)) : checked.output,
-    );
+    const locate = (value: unknown) =>
+      option.path && !URL_SCHEME.test(String(value))
+        ? resolve(getBaseDirectory(origin, sources), String(value))
+        : value;
+    values.set(option.key, Array.isArray(checked.output) ? checked.output.map(locate) : locate(checked.output));
     origins.set(option.key, origin);
   }
   if (problems.length > 0) throw new MarmotError(problems.join("\n"), EXIT.usage);

@@ -170,6 +170,12 @@ export const configSchema = v.object({
     help: "use faster triggers for these tables; speeds up bulk writes, but SQLite then rejects DROP COLUMN",
     example: ["measurements"],
   }),
+  files: option(strings("DIRECTORY"), {
+    group: TABLES,
+    path: true,
+    help: "also replicate the files in this directory, such as uploads; it needs the same name on every node",
+    example: ["uploads"],
+  }),
   shards: option(wholeNumber(1, MAX_SHARDS, DEFAULT_SHARDS), {
     group: STREAMS,
     shared: true,

@@ -84,7 +84,7 @@ export class FileMirror {
   }
 
   get isApplied(): boolean {
-    return this.appliedChange === this.context.tables.readLastChange();
+    return !this.closing.signal.aborted && this.appliedChange === this.context.tables.readLastChange();
   }
 
   /** Puts the files of all rows so far in place. One that cannot be written is reported, and does not block the site. */
@@ -204,7 +204,9 @@ export class FileMirror {
     const paths = this.putDeletionsLast([...quiet, ...backlog]);
     while (paths.length > 0) {
       const { isReadOnly, node } = this.options;
-      if (!isReadOnly && !await node.writeLease.catchUp({ isFresh: true, signal })) return;
+      if (!isReadOnly && !await node.writeLease.catchUp({ isFresh: true, signal })) {
+        throw new Error("this node cannot catch up with its cluster");
+      }
       for (const path of paths.splice(0, CAPTURE_BATCH_FILES)) await this.captureFile(path, false);
       if (!isReadOnly) await this.capture.confirm();
     }
