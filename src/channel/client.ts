@@ -9,8 +9,10 @@ import {
   type Claim,
   type ClientMessage,
   type Failure,
+  type IncomingMail,
   type NodeMessage,
   openAddress,
+  type OutgoingMail,
   type Progress,
   receive,
   send,
@@ -29,6 +31,8 @@ export class NodeAbsentError extends MarmotError {
 /** A `LeaseHold` or named lock of the node. It is lost, and released, if the channel closes. */
 export interface RemoteHold {
   readonly lost: AbortSignal;
+  /** For a worker. It is aborted, with the `LeaseUse` as its reason, when another node needs the lease. */
+  readonly wanted?: AbortSignal | undefined;
   /** The node's commit counter when the hold began. */
   readonly commits: number;
   confirm(signal: AbortSignal): Promise<Progress>;
@@ -41,6 +45,8 @@ export class ChannelClient {
   cluster: string | undefined;
   /** False if the node is known to have applied everything that it has received. */
   mayBeBehind = true;
+  /** Called without mail when the connection ends, which closes the mailbox. */
+  onMail: ((mail: IncomingMail | undefined) => void) | undefined;
   private session: Session | undefined;
   private connecting: Promise<Session> | undefined;
   private isClosed = false;
@@ -83,6 +89,10 @@ export class ChannelClient {
     return await (this.session ?? await this.connect()).acquire(claim, signal);
   }
 
+  sendMail(mail: OutgoingMail): void {
+    if (this.session !== undefined) void send(this.session.connection, mail);
+  }
+
   close(): void {
     this.isClosed = true;
     this.session?.connection.destroy();
@@ -105,8 +115,9 @@ export class ChannelClient {
     void session.run((cluster) => {
       this.cluster = cluster;
       this.mayBeBehind = true;
-    }).then(() => {
+    }, (mail) => this.onMail?.(mail)).then(() => {
       this.session = undefined;
+      this.onMail?.(undefined);
       this.mayBeBehind = true;
     });
     if (this.isClosed) connection.destroy();
@@ -119,14 +130,17 @@ class Session {
   private lastId = 0;
   private readonly calls = new Map<number, PromiseWithResolvers<unknown>>();
   private readonly holds = new Map<number, AbortController>();
+  private readonly workers = new Map<number, AbortController>();
   private ended: NodeAbsentError | undefined;
 
   constructor(readonly connection: Connection, private readonly clock: Clock) {}
 
   /** Dispatches the node's messages, and resolves when the connection has ended. */
-  async run(onBehind: (cluster: string) => void): Promise<void> {
+  async run(onBehind: (cluster: string) => void, onMail: (mail: IncomingMail) => void): Promise<void> {
     const cause = await receive<NodeMessage>(this.connection, (message) => {
       if ("behind" in message) onBehind(message.cluster);
+      else if ("mail" in message) onMail(message);
+      else if ("wanted" in message) this.workers.get(message.wanted)?.abort(message.use);
       else if ("lost" in message) this.holds.get(message.lost)?.abort(toError(message.failure));
       else if ("failure" in message) this.calls.get(message.id)?.reject(toError(message.failure));
       else this.calls.get(message.id)?.resolve(message.result);
@@ -162,8 +176,10 @@ class Session {
     const hold = ++this.lastId;
     const lost = new AbortController();
     this.holds.set(hold, lost);
+    if (claim.use === "worker") this.workers.set(hold, new AbortController());
     const { commits } = await this.call("acquire", claim, signal, hold).catch((error) => {
       this.holds.delete(hold);
+      this.workers.delete(hold);
       throw error;
     });
     // Requests and commands need no deadline: they promise only that their writes are fenced, not that they run alone.
@@ -172,9 +188,11 @@ class Session {
     return {
       commits,
       lost: lost.signal,
+      wanted: this.workers.get(hold)?.signal,
       confirm: (signal) => this.call("confirm", { hold }, signal).catch(explain),
       release: (signal) => {
         watch?.abort();
+        this.workers.delete(hold);
         return this.call("release", { hold }, signal).catch(explain).finally(() => this.holds.delete(hold));
       },
     };

@@ -5,8 +5,18 @@
  * can be truncated. A connection therefore never pauses, and has one write in flight.
  */
 import { Buffer } from "node:buffer";
-import { connect, type NetConnectOpts, type Socket } from "node:net";
+import { connect, type NetConnectOpts } from "node:net";
 import { halfClose } from "../runtime/half_close.ts";
+
+/** What a connection uses of a `node:net` socket. */
+export interface Socket {
+  readonly writableEnded: boolean;
+  on(event: "readable" | "error" | "end" | "close", listener: () => void): unknown;
+  read(): Buffer | null;
+  write(data: Buffer, onWritten: () => void): unknown;
+  end(onEnded?: () => void): unknown;
+  destroy(): unknown;
+}
 
 export class Connection {
   /** Data that arrived before the connection closed can still be read. */

@@ -7,8 +7,14 @@ import { createHash } from "node:crypto";
 import { join } from "node:path";
 import process from "node:process";
 import { EXIT, MarmotError } from "../core/errors.ts";
+import type { Offer, Opening } from "../core/forwarding_interface.ts";
 import type { ProxyReport } from "../core/proxy_report.ts";
-import type { LeaseUse, UnavailableReason, UnknownOutcomeReason } from "../core/write_lease_interface.ts";
+import type {
+  FollowOptions,
+  LeaseUse,
+  UnavailableReason,
+  UnknownOutcomeReason,
+} from "../core/write_lease_interface.ts";
 import { openShortPath } from "../runtime/short_path.ts";
 import type { Connection } from "./connection.ts";
 
@@ -18,7 +24,9 @@ const MAX_SOCKET_PATH_BYTES = 103;
 
 /** What to acquire: the write lease, or a named lock, which does not block writers. */
 export type Claim =
-  | { readonly use: LeaseUse; readonly holdLimitMs?: number | undefined }
+  | { readonly use: LeaseUse; readonly holdLimitMs?: number | undefined } & Omit<FollowOptions, "worker">
+  /** The write lease, for a command that follows it. */
+  | { readonly use: "worker"; readonly name: string }
   | { readonly use: "named"; readonly name: string };
 
 /** The node's state when it replied. */
@@ -27,6 +35,7 @@ export interface Progress {
   readonly commits: number;
   /** Present if the call confirmed writes. */
   readonly position?: string | undefined;
+  readonly blockedMs?: number | undefined;
 }
 
 /** The argument and result of each call. A hold is identified by the ID of the call that acquired it. */
@@ -41,10 +50,27 @@ export interface Calls {
   progress(argument: null): Progress;
   confirmUnleased(argument: null): Progress;
   health(argument: null): { readonly problem?: string | undefined };
+  offer(argument: null): Offer | null;
+  /** Later calls only change `isAccepting`. */
+  openMailbox(argument: { readonly address: string; readonly isAccepting: boolean }): null;
+  closeMailbox(argument: null): null;
   report(argument: ProxyReport): null;
 }
 
+export interface OutgoingMail {
+  readonly to: string;
+  readonly base64: string;
+  readonly opening?: Opening | undefined;
+}
+
+export type IncomingMail =
+  | { readonly mail: "packet"; readonly base64: string }
+  | { readonly mail: "undelivered"; readonly tunnel: number }
+  /** The node waits for `closeMailbox` as it does for running requests. */
+  | { readonly mail: "stopping" };
+
 export type ClientMessage =
+  | OutgoingMail
   | {
     [Name in keyof Calls]: { readonly id: number; readonly call: Name; readonly argument: Parameters<Calls[Name]>[0] };
   }[
@@ -64,6 +90,9 @@ export type NodeMessage =
   | { readonly id: number; readonly result: unknown }
   | { readonly id: number; readonly failure: Failure }
   | { readonly lost: number; readonly failure: Failure }
+  /** Another node needs the lease that this worker holds. */
+  | { readonly wanted: number; readonly use: LeaseUse }
+  | IncomingMail
   /** The node may have changes to apply. It is sent on connection, and then at most once after each `catchUp`. */
   | { readonly behind: true; readonly cluster: string };
 

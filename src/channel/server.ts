@@ -7,10 +7,17 @@ import { Alarm } from "../core/async.ts";
 import { errorMessage } from "../core/errors.ts";
 import type { ProxyReport } from "../core/proxy_report.ts";
 import type { Log } from "../core/runtime_interface.ts";
-import { LeaseUnavailableError, OutcomeUnknownError, type WriteLease } from "../core/write_lease_interface.ts";
+import {
+  type AcquireOptions,
+  LeaseUnavailableError,
+  type LeaseUse,
+  OutcomeUnknownError,
+  type WriteLease,
+} from "../core/write_lease_interface.ts";
 import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { Connection } from "./connection.ts";
+import { MailboxService } from "./mailbox_service.ts";
 import {
   type Address,
   type Claim,
@@ -106,7 +113,7 @@ export class ChannelServer {
 /** Counts the holds of all clients, including those that are being acquired or released. */
 class Holds {
   readonly admission = new AbortController();
-  private readonly counts = { request: 0, command: 0, exclusive: 0, named: 0 };
+  private readonly counts = { request: 0, command: 0, exclusive: 0, named: 0, worker: 0 };
   /** Commands on one node share its grant, so they are put in order here. */
   private readonly ended = new Alarm();
 
@@ -135,6 +142,7 @@ class Client {
   private readonly replies = new Set<Promise<void>>();
   private knowsOfBacklog = false;
   private isClosing = false;
+  private mailbox: MailboxService | undefined;
 
   constructor(
     private readonly connection: Connection,
@@ -148,6 +156,7 @@ class Client {
     await receive<ClientMessage>(this.connection, (message) => this.handle(message))
       .catch((error) => this.log.warn("closing a local connection", { reason: errorMessage(error) }));
     this.connection.destroy();
+    this.closeMailbox();
     for (const call of this.calls.values()) call.abort();
     await Promise.all(this.replies);
     // A release would let a stopping node hand over the lease while the work still runs.
@@ -169,6 +178,7 @@ class Client {
 
   private handle(message: ClientMessage): void {
     if (this.isClosing) return;
+    if ("to" in message) return this.mailbox?.send(message);
     if ("cancel" in message) return this.calls.get(message.cancel)?.abort();
     const { id } = message;
     const call = new AbortController();
@@ -183,7 +193,7 @@ class Client {
     this.replies.add(reply);
   }
 
-  private async execute(message: Exclude<ClientMessage, { cancel: number }>, call: AbortController): Promise<unknown> {
+  private async execute(message: Extract<ClientMessage, { id: number }>, call: AbortController): Promise<unknown> {
     const { lease } = this.services;
     const { signal } = call;
     const progress = <T>(result: T) => ({ ...result, commits: readCommits(lease) });
@@ -206,12 +216,44 @@ class Client {
         return progress(await lease.confirmUnleased(signal));
       case "health":
         return { problem: this.services.findHealthProblem() };
+      case "offer":
+        return lease.forwarding.offer ?? null;
+      case "openMailbox":
+        (this.mailbox ??= this.openMailbox(message.argument.address)).setAccepting(message.argument.isAccepting);
+        return null;
+      case "closeMailbox":
+        this.closeMailbox();
+        return null;
       case "report":
         this.services.onProxyReport(message.argument);
         return null;
       default:
         throw new Error("The running node is too old for this operation. Upgrade it.");
     }
+  }
+
+  /** An open mailbox counts as a running request, because forwarded ones depend on it. */
+  private openMailbox(address: string): MailboxService {
+    const { signal } = this.holds.admission;
+    const mailbox = new MailboxService(this.services.lease.forwarding, address, this.connection, signal);
+    void this.holds.enter({ use: "request" }, signal);
+    return mailbox;
+  }
+
+  private closeMailbox(): void {
+    if (this.mailbox === undefined) return;
+    this.mailbox.close();
+    this.mailbox = undefined;
+    this.holds.leave({ use: "request" });
+  }
+
+  private describeWorker(id: number, name: string): AcquireOptions {
+    let isReported = false;
+    const onWanted = (use: LeaseUse) => {
+      if (!isReported) void send(this.connection, { wanted: id, use });
+      isReported = true;
+    };
+    return { use: "command", worker: { name, onWanted } };
   }
 
   private async acquire(id: number, claim: Claim, call: AbortController): Promise<Progress> {
@@ -225,7 +267,7 @@ class Client {
       await holds.enter(claim, signal);
       const acquiring = claim.use === "named"
         ? services.acquireNamedLock(claim.name, signal)
-        : services.lease.acquire({ ...claim, signal });
+        : services.lease.acquire({ ...claim.use === "worker" ? this.describeWorker(id, claim.name) : claim, signal });
       const hold: Hold = await acquiring.catch((error) => {
         holds.leave(claim);
         throw error;

@@ -87,22 +87,30 @@ Examples:
     description: "run a command while no other node writes, or on only one node",
     group: "application",
     usage: "--db-path FILE [options] -- COMMAND",
-    options: { name: value("NAME", "hold the lock with this name instead of the write lease; does not block writers") },
+    options: {
+      name: value("NAME", "hold the lock with this name instead of the write lease; does not block writers"),
+      "with-lease": flag("with --name, run on the node that holds the write lease, and keep the lease there"),
+    },
     notes: `
 Marmot must be running on the database, as the same user. The command sees all confirmed writes. The exit code is the
 command's, but ${EXIT.ok} only if its writes are confirmed. If the lease is lost, the command is stopped.
 
-With --name, the command runs on one node, and the others stand by until it exits or its node fails.
+With --name, the command runs on one node, and the others stand by until it exits or its node fails. Add
+--with-lease if it writes and the site uses --proxy-forward. When another node needs the lease, the command gets
+SIGTERM and starts again on the next holder.
 
 Examples:
-  marmot lock app.db -- ./manage.py clearsessions         a cron job or a migration
-  marmot lock app.db --name queue -- ./manage.py worker   a queue consumer, started on every node
+  marmot lock app.db -- ./manage.py clearsessions                      a cron job or a migration
+  marmot lock app.db --name queue --with-lease -- ./manage.py worker   a queue consumer, started on every node
 `,
     acceptsTrailing: true,
     withoutJson: true,
-    parse({ options: { name }, trailing: program }) {
+    parse({ options: { name, "with-lease": withLease = false }, trailing: program }) {
       if (name?.trim() === "") throw usageError("Cannot use an empty --name. Name the lock, as in `--name queue`.");
-      if (program.length > 0) return { program, name };
+      if (withLease && name === undefined) {
+        throw usageError("Cannot use --with-lease without --name. Name the worker, as in `--name queue --with-lease`.");
+      }
+      if (program.length > 0) return { program, name, withLease };
       throw usageError("Cannot lock without a command. Put it after --, as in `marmot lock app.db -- COMMAND`.");
     },
     run: async (request, flags) => (await import("./commands/lock.ts")).lock(await loadContext(flags), request),

@@ -4,6 +4,7 @@ import type { Config, OptionKey } from "./options.ts";
 
 const SERVE_DEFAULTS: Partial<Config> = {
   wal: true,
+  proxyForward: true,
   virtualTables: true,
 };
 

@@ -83,11 +83,29 @@ export interface BrokerDisk {
 /** The part of a broker that belongs to one database. */
 export type DatabaseStreams = Pick<Broker, "streams" | "registry" | "handover" | "newest" | "fitRetention">;
 
+/** Sends messages between running nodes. They are not stored, and arrive at most once. */
+export interface Messenger {
+  /** True if messages cross a network to the broker without encryption. */
+  readonly isExposed: boolean;
+  /**
+   * Returns false if the message was not sent.
+   * @param returnSubject its subscriber is called without data if the broker has no recipient for the message
+   */
+  publish(subject: string, data: Uint8Array, returnSubject?: string): boolean;
+  /**
+   * @param pattern a subject, in which `*` stands for any part between dots
+   * @returns a function that unsubscribes
+   */
+  subscribe(pattern: string, listener: (data: Uint8Array | undefined, subject: string) => void): () => void;
+}
+
 /** A connection to the cluster's broker. */
 export interface Broker {
   /** One stream per shard, in shard order. */
   readonly streams: readonly ChangeStream[];
   readonly registry: Registry;
+  /** Carries forwarded requests. Custom brokers may omit it. */
+  readonly messenger?: Messenger;
   /** The store through which a node transfers its database to a new node. Custom brokers may omit it. */
   readonly handover?: Store;
   /** The cache of recent snapshots for nodes that join or resync. Its size is limited to `MAX_SNAPSHOT_CACHE_BYTES`. */

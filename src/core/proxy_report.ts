@@ -22,10 +22,20 @@ export interface WritingRoute {
  */
 export type ApplicationState = "starting" | "up" | "down" | "hung" | "standby";
 
+/** A route whose requests have kept the requests of other nodes waiting for the write lease. */
+export interface BlockingRoute {
+  readonly rule: string;
+  readonly requests: number;
+  readonly waitSeconds: number;
+}
+
 export interface ProxyReport {
   /** Missing from the reports of version 0.4. */
   readonly application?: ApplicationState;
   /** The number of requests since the proxy started. */
   readonly requests: Readonly<Record<ProxyOutcome, number>>;
   readonly writingRoutes: readonly WritingRoute[];
+  readonly blockingRoutes?: readonly BlockingRoute[] | undefined;
+  /** Present with --proxy-forward. `requests` counts each request on the node that its client has connected to. */
+  readonly forwarded?: { readonly sent: number; readonly received: number } | undefined;
 }

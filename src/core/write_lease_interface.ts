@@ -1,11 +1,22 @@
 /** Defines the cluster-wide write lease, as the proxy, `marmot lock`, `--exclusive` and the library use it. */
 import { EXIT, MarmotError } from "./errors.ts";
+import type { Forwarding } from "./forwarding_interface.ts";
 
 /** What the lease is held for. Messages encode a use as its index in this array. */
 export const LEASE_USES = ["request", "command", "exclusive"] as const;
 export type LeaseUse = typeof LEASE_USES[number];
 
-export interface AcquireOptions {
+/** How work follows the lease instead of moving it. */
+export interface FollowOptions {
+  /** Fails with "moved" as soon as another node offers to run the request. */
+  readonly mayForward?: boolean | undefined;
+  /** For a request of another node. It fails with "moved" unless this node holds this ticket. */
+  readonly ticket?: number | undefined;
+  /** For a command that waits while another node runs workers, and ends when another node needs the lease. */
+  readonly worker?: { readonly name: string; onWanted(use: LeaseUse): void } | undefined;
+}
+
+export interface AcquireOptions extends FollowOptions {
   /**
    * A "request" shares short turns with other nodes. A "command" keeps the lease until it ends. "exclusive" does too,
    * makes the other uses fail on other nodes, and waits through outages instead of failing.
@@ -21,6 +32,8 @@ export interface AcquireOptions {
 export interface Confirmation {
   /** A position that includes the writes, in the format of `marmot wait`. */
   readonly position: string;
+  /** For how long other nodes had been waiting for the work, if they were. */
+  readonly blockedMs?: number | undefined;
 }
 
 /** One piece of work under the lease. Any number of them can run on the node that holds it. */
@@ -79,6 +92,7 @@ export interface WriteLease {
    */
   confirmUnleased(signal: AbortSignal): Promise<Confirmation>;
   readonly holder: LeaseHolder | undefined;
+  readonly forwarding: Forwarding;
   /** The first 8 digits of the cluster ID, with which every position starts. */
   readonly cluster: string;
 }
@@ -92,6 +106,8 @@ export type UnavailableReason =
   | "not ready"
   /** Another node runs the application exclusively. */
   | "standby"
+  /** The request must run on another node; see `FollowOptions`. */
+  | "moved"
   /** The caller's signal was aborted, or the node was stopped. */
   | "aborted";
 

@@ -12,6 +12,7 @@ import type { Log } from "../core/runtime_interface.ts";
 import { JetStreamChangeStream } from "./change_stream.ts";
 import { connectNats, type NatsLink } from "./connection.ts";
 import { fitRetention } from "./disk_retention.ts";
+import { createMessenger } from "./messenger.ts";
 import { NatsStore } from "./object_store.ts";
 import type { BrokerOptions, StreamsOptions } from "./options.ts";
 import { type KvRegistry, openRegistry } from "./registry.ts";
@@ -109,6 +110,7 @@ async function openStreams(link: NatsLink, given: BrokerOptions, log: Log, main?
     streams,
     ...(hasDefaultSize ? { fitRetention: fit } : {}),
     registry,
+    messenger: createMessenger(link, options.streamPrefix),
     handover: new NatsStore(link, { name: `${options.streamPrefix}-handover`, replicas }),
     newest: new NatsStore(link, {
       name: `${options.streamPrefix}-snapshots`,

@@ -63,6 +63,10 @@ export class SiteLease implements WriteLease {
     return this.main.holder;
   }
 
+  get forwarding(): WriteLease["forwarding"] {
+    return this.main.forwarding;
+  }
+
   get cluster(): string {
     return this.main.cluster;
   }

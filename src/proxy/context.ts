@@ -6,6 +6,7 @@ import { LogThrottle } from "../core/log_throttle.ts";
 import { findSequence, matchPosition } from "../core/position.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import { ApplicationMonitor } from "./application.ts";
+import { BlockingRoutes } from "./blocking_routes.ts";
 import type { Exchange } from "./exchange.ts";
 import { getField, HttpError } from "./http.ts";
 import type { ProxySettings } from "./settings.ts";
@@ -26,6 +27,7 @@ export class ProxyContext {
   readonly application: ApplicationMonitor;
   readonly upstream: Upstream;
   readonly space: SpoolSpace;
+  readonly blockingRoutes = new BlockingRoutes();
   /** The node's commit counter, as of its last reply. */
   commits: number | undefined;
   runningWrites = 0;

@@ -12,10 +12,15 @@ import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
 import { APPLICATION_PROBLEMS, HEALTH_PATH } from "./application.ts";
 import { ProxyContext } from "./context.ts";
 import { type Client, Exchange, formatError } from "./exchange.ts";
+import { Endpoint } from "./forward_endpoint.ts";
+import type { Visitor } from "./forward_packet.ts";
+import { serveForwarded } from "./forward_receiver.ts";
+import { Sender } from "./forward_sender.ts";
+import type { Tunnel } from "./forward_tunnel.ts";
 import { HttpError, readRequestHead } from "./http.ts";
 import { Reads } from "./reads.ts";
 import type { ProxySettings } from "./settings.ts";
-import { serveWrite } from "./writes.ts";
+import { acquire, runWrite } from "./writes.ts";
 
 const HEALTH_TIMEOUT_MS = 1_000;
 /** The health check tolerates a node that is busy or being replaced for this long. */
@@ -47,6 +52,9 @@ export class ProxyServer {
     number
   >;
   private readonly sweeper = setInterval(() => this.sweep(), SWEEP_INTERVAL_MS);
+  private readonly endpoint: Endpoint | undefined;
+  private readonly sender: Sender | undefined;
+  private receivedRequests = 0;
   private server: Server | undefined;
   private isDraining = false;
   private reported = "";
@@ -56,6 +64,10 @@ export class ProxyServer {
     this.context = new ProxyContext(settings, new ChannelClient(settings.folder, clock), clock, log);
     this.context.application.onChange = (previous) => this.reportApplication(previous);
     this.reads = new Reads(this.context);
+    if (settings.isForwarding) {
+      this.endpoint = new Endpoint(this.context, (tunnel, visitor) => this.acceptForwarded(tunnel, visitor));
+      this.sender = new Sender(this.context, this.endpoint);
+    }
     this.rules = new RouteRules(settings.writeRules, settings.readRules);
     for (const [address = "", bits] of settings.trusted.map((network) => network.split("/"))) {
       this.trusted.addSubnet(address, Number(bits ?? (isIPv6(address) ? 128 : 32)), getFamily(address));
@@ -87,12 +99,14 @@ export class ProxyServer {
     server.on("error", (error) => this.context.warn("the proxy cannot accept a connection", errorMessage(error)));
     this.server = server;
     context.application.expectStart();
+    this.updateOffer();
   }
 
   /** Stops listening, and waits for the running requests. They continue if the signal is aborted first. */
   async drain(signal: AbortSignal): Promise<void> {
     if (!this.isDraining) {
       this.isDraining = true;
+      this.updateOffer();
       this.server?.close();
       this.context.application.stop();
       for (const client of this.clients) client.isLast = true;
@@ -121,11 +135,27 @@ export class ProxyServer {
     socket.setNoDelay(true);
     const address = socket.remoteAddress.replace(/^::ffff:(?=\d+\.)/, "");
     const isTrusted = this.settings.trusted.length > 0 && this.trusted.check(address, getFamily(address));
-    const activeAt = this.clock.now();
-    const client: TimedClient = { connection, address, isTrusted, phase: "head", isLast: false, progress: 0, activeAt };
+    this.track({ connection, address, isTrusted, phase: "head", isLast: false }, (client) => this.serveClient(client));
+  }
+
+  private acceptForwarded(tunnel: Tunnel, { ticket, address, isTrusted }: Visitor): void {
+    const connection = new Connection(tunnel, true);
+    this.track({ connection, address, isTrusted, phase: "response", isLast: true }, async (client) => {
+      tunnel.isEndless = () => client.phase === "stream";
+      const isServed = await serveForwarded(this.context, client, ticket, (...failure) => this.fail(...failure));
+      if (!isServed) return tunnel.abort("refuse");
+      this.receivedRequests++;
+      connection.end();
+      // Unlike a socket, a tunnel needs this process until its data has been delivered.
+      while (!connection.isClosed) await new Promise<void>((resolve) => connection.onClose = resolve);
+    });
+  }
+
+  private track(accepted: Client, serve: (client: TimedClient) => Promise<void>): void {
+    const client: TimedClient = Object.assign(accepted, { progress: 0, activeAt: this.clock.now() });
     this.clients.add(client);
-    void this.serveClient(client).catch((error) => {
-      connection.destroy();
+    void serve(client).catch((error) => {
+      client.connection.destroy();
       this.context.warn("the proxy closed a connection after an unexpected error", errorMessage(error));
     }).finally(() => {
       this.clients.delete(client);
@@ -184,16 +214,29 @@ export class ProxyServer {
       if (method === "CONNECT") throw new HttpError(501, "CONNECT is not supported");
       if (this.isStandby) await context.application.waitUntilActive();
       if (framing !== 0) await exchange.receiveBody(context.space, settings.maxBodyBytes);
-      if (this.rules.isWrite(method, target)) {
-        await context.application.whenAccepting(() =>
-          serveWrite(context, exchange, (error) => this.fail(exchange, error))
-        );
-      } else await context.application.whenAccepting(() => this.reads.serve(exchange));
+      if (this.rules.isWrite(method, target)) await this.serveWrite(exchange);
+      else await context.application.whenAccepting(() => this.reads.serve(exchange));
     } catch (error) {
       await this.fail(exchange, error);
     }
     this.requests[exchange.outcome]++;
     if (exchange.body !== undefined) await exchange.body.discard();
+  }
+
+  private serveWrite(exchange: Exchange): Promise<void> {
+    const { context, sender } = this;
+    const serveLocally = (mayForward: boolean) =>
+      context.application.whenAccepting(async () =>
+        await runWrite(context, exchange, await acquire(context, { mayForward }), (error) => this.fail(exchange, error))
+      );
+    return sender === undefined ? serveLocally(false) : sender.serve(exchange, serveLocally);
+  }
+
+  /** Tells the node whether this proxy can run other nodes' requests. */
+  private updateOffer(): void {
+    if (this.server !== undefined) {
+      void this.endpoint?.register(this.context.application.state === "up" && !this.isDraining);
+    }
   }
 
   private async fail(exchange: Exchange, thrown: unknown): Promise<void> {
@@ -238,6 +281,9 @@ export class ProxyServer {
       else if (now - client.activeAt > CLIENT_TIMEOUT_MS) connection.destroy();
     }
     this.context.upstream.closeUnused();
+    this.endpoint?.sweep();
+    void this.sender?.checkHolder();
+    this.updateOffer();
     this.sendReport();
   }
 
@@ -246,6 +292,7 @@ export class ProxyServer {
     const { host, port } = this.settings.target;
     if (state === "down" || state === "hung") this.log.warn(APPLICATION_PROBLEMS[state], { target: `${host}:${port}` });
     else if (state === "up" && previous !== "starting") this.log.info("the application is answering again");
+    this.updateOffer();
     this.sendReport();
   }
 
@@ -253,7 +300,13 @@ export class ProxyServer {
     // During a rolling deploy, only the process that listens describes the site.
     if (this.server === undefined || this.isDraining) return;
     const { application, node } = this.context;
-    const report = { application: application.state, requests: this.requests, writingRoutes: this.reads.routes.list() };
+    const report = {
+      application: application.state,
+      requests: this.requests,
+      writingRoutes: this.reads.routes.list(),
+      blockingRoutes: this.context.blockingRoutes.list,
+      forwarded: this.sender && { sent: this.sender.sent, received: this.receivedRequests },
+    };
     const text = JSON.stringify(report);
     if (text === this.reported && node.isConnected) return;
     this.reported = text;

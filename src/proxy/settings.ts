@@ -11,6 +11,8 @@ export interface ProxySettings {
   readonly areReadsFresh: boolean;
   /** Writes are forwarded without the lease while the broker is unreachable. */
   readonly acceptsOffline: boolean;
+  /** Write requests run on the node that holds the lease. */
+  readonly isForwarding?: boolean;
   readonly maxHoldMs: number;
   readonly maxBodyBytes: number;
   /** The addresses and networks of the front ends whose forwarding headers are kept. */

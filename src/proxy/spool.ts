@@ -98,11 +98,9 @@ export class Spool {
     while (this.state !== "discarded") {
       if (this.memory.length > 0) return this.memory.shift();
       if (this.readOffset < this.fileBytes) {
-        const piece = Buffer.allocUnsafe(Math.min(READ_BYTES, this.fileBytes - this.readOffset));
-        const { bytesRead } = await this.useFile((file) => file.read(piece, 0, piece.length, this.readOffset));
-        if (bytesRead === 0) throw new Error("the spool file is shorter than what was written to it");
-        this.readOffset += bytesRead;
-        return piece.subarray(0, bytesRead);
+        const piece = await this.readFile(this.readOffset);
+        this.readOffset += piece.length;
+        return piece;
       }
       if (this.state === "ended") {
         const { last } = this;
@@ -115,6 +113,14 @@ export class Spool {
     return undefined;
   }
 
+  /** Yields the appended pieces of an ended spool without consuming them. */
+  async *peek(): AsyncGenerator<Buffer> {
+    yield* this.memory;
+    for (let offset = this.readOffset, piece; offset < this.fileBytes; offset += piece.length) {
+      yield piece = await this.readFile(offset);
+    }
+  }
+
   /** Frees the spool's space. */
   async discard(): Promise<void> {
     if (this.state === "discarded") return;
@@ -125,6 +131,13 @@ export class Spool {
     await this.lastOperation;
     // `append` has reported a file that could not be created.
     await this.file?.then((file) => file.close(), () => {});
+  }
+
+  private async readFile(offset: number): Promise<Buffer> {
+    const piece = Buffer.allocUnsafe(Math.min(READ_BYTES, this.fileBytes - offset));
+    const { bytesRead } = await this.useFile((file) => file.read(piece, 0, piece.length, offset));
+    if (bytesRead === 0) throw new Error("the spool file is shorter than what was written to it");
+    return piece.subarray(0, bytesRead);
   }
 
   private async appendToFile(piece: Buffer): Promise<void> {

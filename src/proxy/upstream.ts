@@ -171,7 +171,7 @@ async function sendRequest(exchange: Exchange, head: string, connection: Connect
 }
 
 /** An upgrade to HTTP/2 is ignored, because its requests would pass through the tunnel without the lease. */
-function getUpgrade(request: RequestHead): string | undefined {
+export function getUpgrade(request: RequestHead): string | undefined {
   if (request.method !== "GET" || !request.options.includes("upgrade")) return undefined;
   const protocols = getField(request, "upgrade");
   return protocols === undefined || /\b(h2c?|http|tls)\b/i.test(protocols) ? undefined : protocols;

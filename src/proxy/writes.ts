@@ -5,7 +5,12 @@ import type { Connection } from "../channel/connection.ts";
 import type { Progress } from "../channel/protocol.ts";
 import { isSafeMethod } from "../config/route_rules.ts";
 import { sleepUntilWoken, untilAborted } from "../core/async.ts";
-import { LeaseUnavailableError, OutcomeUnknownError, type UnavailableReason } from "../core/write_lease_interface.ts";
+import {
+  type FollowOptions,
+  LeaseUnavailableError,
+  OutcomeUnknownError,
+  type UnavailableReason,
+} from "../core/write_lease_interface.ts";
 import { formatPositionFields, type ProxyContext } from "./context.ts";
 import type { Exchange } from "./exchange.ts";
 import { BodyReader, HttpError } from "./http.ts";
@@ -26,20 +31,25 @@ const UNAVAILABLE_MESSAGES: Record<UnavailableReason, string> = {
   "unreachable": "this node cannot reach its cluster",
   "not ready": "this node is not up to date",
   "standby": "another node is running the application",
+  "moved": "another node holds the write lease",
   "aborted": "other writes are taking too long",
 };
 
+/** The request has not started, and must run on another node. */
+export class LeaseMovedError extends HttpError {}
+
 /**
  * Resolves once the application has finished, which can be long after the client has received an error.
+ * @param hold the result of `acquire`
  * @param fail reports an error to the client
  * @throws HttpError if the request was not forwarded
  */
-export async function serveWrite(
+export async function runWrite(
   context: ProxyContext,
   exchange: Exchange,
+  hold: RemoteHold | undefined,
   fail: (error: unknown) => Promise<void>,
 ): Promise<void> {
-  const hold = await acquire(context);
   context.runningWrites++;
   try {
     if (hold !== undefined) return await new LeasedWrite(context, exchange, hold).run(fail);
@@ -55,15 +65,19 @@ function getTimeoutMs({ settings }: ProxyContext): number {
   return Math.max(MIN_TIMEOUT_MS, settings.maxHoldMs + HANDOVER_MS);
 }
 
-/** Returns undefined if the request may run without the lease. */
-async function acquire(context: ProxyContext): Promise<RemoteHold | undefined> {
+/** Returns undefined if the request may run without the lease. @throws HttpError (503) */
+export async function acquire(
+  context: ProxyContext,
+  follow: Omit<FollowOptions, "worker">,
+): Promise<RemoteHold | undefined> {
   const { node, settings } = context;
-  const claim = { use: "request", holdLimitMs: settings.maxHoldMs } as const;
+  const claim = { use: "request", holdLimitMs: settings.maxHoldMs, ...follow } as const;
   try {
     return await context.queue("write", getTimeoutMs(context), (signal) => node.acquire(claim, signal));
   } catch (cause) {
     if (cause instanceof NodeAbsentError) throw new HttpError(503, "this node is not replicating", { cause });
     if (!(cause instanceof LeaseUnavailableError)) throw cause;
+    if (cause.reason === "moved") throw new LeaseMovedError(503, UNAVAILABLE_MESSAGES.moved);
     if (cause.reason === "unreachable" && settings.acceptsOffline) return undefined;
     throw new HttpError(503, UNAVAILABLE_MESSAGES[cause.reason], { cause });
   }
@@ -107,8 +121,18 @@ class LeasedWrite {
       await fail(error instanceof OutcomeUnknownError ? toTimeoutError(error) : error);
     }
     await this.body.discard();
-    await finished;
+    const [, ending] = await finished;
     connection.destroy();
+    const hasOverrun = hold.lost.reason instanceof OutcomeUnknownError && hold.lost.reason.reason === "hold limit";
+    if (ending.status === "fulfilled") this.reportBlocking(ending.value.blockedMs ?? 0);
+    else if (hasOverrun) this.reportBlocking(context.settings.maxHoldMs);
+  }
+
+  private reportBlocking(blockedMs: number): void {
+    const { context, exchange } = this;
+    if (blockedMs === 0 || !context.blockingRoutes.record(exchange.route, blockedMs)) return;
+    const reason = "nodes take turns; use --proxy-forward on every node, or --proxy-read if the route does not write";
+    context.warn("a request delayed the writes of other nodes", reason, exchange.route);
   }
 
   private async connect(): Promise<Connection> {

@@ -1,13 +1,18 @@
 /** Closes the sending side of a socket, on every supported runtime. */
-import type { Socket } from "node:net";
 
 type Handle = Record<symbol, { closeWrite?(): Promise<void> } | undefined>;
+
+interface Socket {
+  readonly _handle?: Handle | null;
+  end(): unknown;
+  destroy(error: Error): unknown;
+}
 
 /**
  * Call it once, while no write is in flight. On Deno 2.6, `end` closes both directions, which looks as if the peer had
  * finished too. That version keeps its own connection in an undocumented field.
  */
-export function halfClose(socket: Socket & { readonly _handle?: Handle | null }): void {
+export function halfClose(socket: Socket): void {
   const handle = socket._handle ?? {};
   const field = Object.getOwnPropertySymbols(handle).find(({ description }) => description === "kStreamBaseField");
   const native = field && handle[field];

@@ -12,10 +12,13 @@ import {
   type UnknownOutcomeReason,
   type WriteLease,
 } from "../../src/core/write_lease_interface.ts";
+import { Mailboxes } from "../../src/replication/lease/mailboxes.ts";
+import { systemClock } from "../../src/runtime/system_runtime.ts";
 
 export class MemoryWriteLease implements WriteLease {
   readonly cluster = "0123abcd";
   readonly holder: LeaseHolder | undefined = undefined;
+  readonly forwarding = new Mailboxes(systemClock, () => {});
   /** The calls so far: "acquire", "confirm", "release", "catch up" and "confirm unleased". */
   readonly calls: string[] = [];
   unavailable: UnavailableReason | undefined;

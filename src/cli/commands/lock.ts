@@ -8,6 +8,7 @@ import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
 import type { CommandContext } from "./context.ts";
+import { acquireWithLease, stopWhenWanted } from "./lock_worker.ts";
 import type { Report } from "./output.ts";
 import { isAlive } from "./process_guard.ts";
 import { Application } from "./run_child.ts";
@@ -29,14 +30,18 @@ const NO_CHANNEL =
 export interface LockRequest {
   readonly program: readonly string[];
   readonly name: string | undefined;
+  readonly withLease: boolean;
 }
 
-export async function lock({ dbPath, runtime }: CommandContext, { program, name }: LockRequest): Promise<Report> {
+export async function lock(
+  { dbPath, runtime }: CommandContext,
+  { program, name, withLease }: LockRequest,
+): Promise<Report> {
   const place = findDatabase(dbPath, false);
   const application = new Application(program, runtime.log, markAsLocked(place, name));
   const exitCode = name === undefined
     ? await runUnderLease(place, application, runtime)
-    : await runWhileHeld({ place, claim: { use: "named", name }, application, runtime });
+    : await runWhileHeld({ place, claim: { use: withLease ? "worker" : "named", name }, application, runtime });
   if (exitCode === undefined) {
     throw new MarmotError("Stopped by a signal before the command could finish under the lock.", EXIT.failure);
   }
@@ -116,6 +121,8 @@ export async function runWhileHeld(singleton: Singleton): Promise<number | undef
   const { place, claim, application, runtime: { clock, log }, failed = new AbortController().signal } = singleton;
   const stop = AbortSignal.any([application.stop, failed]);
   const node = connectNode(place, application, clock);
+  const acquire = () =>
+    claim.use === "worker" ? acquireWithLease(node, claim.name, singleton.runtime, stop) : node.acquire(claim, stop);
   for (;;) {
     log.info("standing by until this node may run the application");
     let hold: RemoteHold;
@@ -124,16 +131,17 @@ export async function runWhileHeld(singleton: Singleton): Promise<number | undef
       if (!node.isConnected) log.warn("cannot reach the node; still trying", { reason: describeAbsence(place) });
     }, NODE_TIMEOUT_MS);
     try {
-      hold = await node.whenPresent(() => node.acquire(claim, stop), stop);
+      hold = await node.whenPresent(acquire, stop);
     } catch (error) {
       if (stop.aborted) return undefined;
       throw error;
     } finally {
       clearTimeout(notice);
     }
-    const code = stop.aborted || hold.lost.aborted ? undefined : await runActive(singleton, hold.lost, failed);
+    const isInterrupted = () => hold.lost.aborted || hold.wanted?.aborted;
+    const code = stop.aborted || isInterrupted() ? undefined : await runActive(singleton, hold, failed);
     const wasCutShort = hold.lost.aborted && code === EXIT.ok;
-    const isFinished = !hold.lost.aborted || application.isTerminating || stop.aborted;
+    const isFinished = !isInterrupted() || application.isTerminating || stop.aborted;
     if (isFinished) singleton.onFinished?.();
     const releasing = hold.release(AbortSignal.timeout(HANDOVER_TIMEOUT_MS));
     await untilAborted(releasing, AbortSignal.timeout(HUNG_NODE_MS)).catch((error) => {
@@ -145,7 +153,8 @@ export async function runWhileHeld(singleton: Singleton): Promise<number | undef
   }
 }
 
-async function runActive(singleton: Singleton, lost: AbortSignal, failed: AbortSignal): Promise<number> {
+async function runActive(singleton: Singleton, hold: RemoteHold, failed: AbortSignal): Promise<number> {
+  const { lost } = hold;
   const { application, runtime: { log } } = singleton;
   const onLost = () => {
     singleton.onActive?.(false);
@@ -155,7 +164,8 @@ async function runActive(singleton: Singleton, lost: AbortSignal, failed: AbortS
   singleton.onActive?.(true);
   lost.addEventListener("abort", onLost);
   try {
-    return await application.run(AbortSignal.any([lost, failed]));
+    using handover = stopWhenWanted(hold, application, log);
+    return await application.run(AbortSignal.any([lost, failed, handover.overdue]));
   } finally {
     lost.removeEventListener("abort", onLost);
     singleton.onActive?.(false);

@@ -94,7 +94,8 @@ export class Application {
     if (name !== "SIGINT" || !process.stdin.isTTY) this.forward(name);
   }
 
-  private forward(name: NodeJS.Signals): void {
+  /** Sends a signal to the application, if it is running. */
+  forward(name: NodeJS.Signals): void {
     if (!this.isRunning) return;
     // The signal may end a shell, whose children could then no longer be traced to it.
     this.guard?.tree.refresh();

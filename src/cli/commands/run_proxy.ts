@@ -22,6 +22,8 @@ export async function startConfiguredProxy(
     readRules: config.proxyRead,
     areReadsFresh: config.proxyReads === "fresh",
     acceptsOffline: config.proxyOffline === "accept",
+    // Only --exclusive starts as a standby, and its other nodes reject requests.
+    isForwarding: config.proxyForward && !start.isStandby,
     maxHoldMs: config.proxyMaxHold,
     maxBodyBytes: config.proxyMaxBody,
     trusted: config.proxyTrust,

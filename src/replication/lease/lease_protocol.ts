@@ -26,6 +26,7 @@ import { type LateCommitOptions, LateCommits } from "./late_commits.ts";
 import { EXCLUSIVE_TIMEOUT_MS, Heartbeat, HolderWatch, MAX_LEASED_MESSAGE_BYTES } from "./liveness.ts";
 import type { Obstacle } from "./obstacle.ts";
 import { type ObstacleOptions, Obstacles } from "./obstacles.ts";
+import { Offers } from "./offers.ts";
 import { OwnMessages } from "./own_messages.ts";
 import { ReadWaiters } from "./read_waiters.ts";
 import { SchemaHandover } from "./schema_handover.ts";
@@ -85,6 +86,7 @@ export class LeaseProtocol implements LeaseSession {
   private readonly obstacles: Obstacles;
   private readonly lateCommits: LateCommits;
   private readonly schemaHandover: SchemaHandover;
+  private readonly offers: Offers;
   private readonly stepped = new Alarm();
   /** The open tickets in the received view, as of the last step. */
   private queue: readonly OpenTicket[] = [];
@@ -112,6 +114,7 @@ export class LeaseProtocol implements LeaseSession {
     this.wake = options.wake;
     this.fence = new Fence(options);
     this.obstacles = new Obstacles(options);
+    this.offers = new Offers(options);
     this.lateCommits = new LateCommits(options);
     this.schemaHandover = new SchemaHandover(options);
     this.confirmations = new Confirmations({ ...options, clock: options.runtime.clock }, () => {
@@ -167,6 +170,10 @@ export class LeaseProtocol implements LeaseSession {
       if (sqliteProblem(error) !== "busy") throw error;
     }
     return this.clusterId;
+  }
+
+  get contendedSince(): number | undefined {
+    return this.queue[1]?.use === "request" ? this.turn?.contendedSince : undefined;
   }
 
   get isRewinding(): boolean {
@@ -286,6 +293,7 @@ export class LeaseProtocol implements LeaseSession {
     this.reads.step();
     this.isInUse ||= this.received.values().some(({ lease }) => lease !== undefined);
     this.countWritesOutside();
+    this.offers.connect();
     if (!this.isInUse && lease.waiters.size === 0 && this.confirmations.isEmpty && !this.obstacles.isBlocked) {
       return Infinity;
     }
@@ -302,6 +310,7 @@ export class LeaseProtocol implements LeaseSession {
     const state = { isInUse: this.isInUse, isRewinding: this.isRewinding, isGrantQueued };
     const delayMs = Math.min(
       this.obstacles.step(now, state),
+      this.stepOffers(now),
       this.checkLiveness(now),
       this.lateCommits.getDelayMs(now),
     );
@@ -339,7 +348,7 @@ export class LeaseProtocol implements LeaseSession {
 
   private followTurn(now: number): void {
     const { lease, engine } = this.options;
-    const [holder, next] = this.queue;
+    const [holder] = this.queue;
     this.schemaHandover.observeQueue(this.queue);
     const isHolder = holder?.origin === engine.nodeId;
     lease.site.observe(holder, isHolder, this.received);
@@ -356,7 +365,6 @@ export class LeaseProtocol implements LeaseSession {
     }
     if (lease.running.size > 0) this.turn.lastRunningAt = now;
     if (lease.mayHaveUnconfirmed) this.turn.lastBusyAt = now;
-    this.turn.contendedSince = next === undefined ? undefined : this.turn.contendedSince ?? now;
     const cursor = engine.applier.cursor(0).sequence;
     if (!this.needsApplyToRelease(now)) this.turn.stuck = undefined;
     else if (this.turn.stuck?.cursor !== cursor) this.turn.stuck = { cursor, since: now };
@@ -376,6 +384,17 @@ export class LeaseProtocol implements LeaseSession {
   private mayKeepLease(turn: Turn, now: number): boolean {
     const isStuck = now - (turn.stuck?.since ?? now) >= MAX_STUCK_MS;
     return !isStuck && now < this.getHoldDeadline(turn) && now - turn.lastRunningAt < MAX_CONFIRMING_MS;
+  }
+
+  /** Lets work follow the lease, and notes whether a node still waits for it. Returns the time until the next call. */
+  private stepOffers(now: number): number {
+    const { queue, turn, offers, obstacles: { isBlocked } } = this;
+    const isReleasing = this.intent?.use === null ||
+      (turn !== undefined && (turn.revokedInEpoch !== undefined || !this.mayKeepLease(turn, now)));
+    const delayMs = offers.step(now, { queue, isBlocked, isReleasing });
+    const isContended = queue.length > 1 && !offers.expectsWithdrawal;
+    if (turn !== undefined) turn.contendedSince = isContended ? turn.contendedSince ?? now : undefined;
+    return delayMs;
   }
 
   /** Sends this node's heartbeats, or watches the holder's. Returns the time until the next call is due. */
@@ -491,6 +510,7 @@ export class LeaseProtocol implements LeaseSession {
     const remainingMs = this.heartbeat === undefined ? Infinity : this.exclusiveUntil - now;
     if (engine.applier.isPartiallyApplied || (intent.use === "exclusive" && remainingMs <= 0)) return;
     for (const waiter of lease.waiters) {
+      if (this.offers.isOnStandby(waiter)) continue;
       // Other nodes must first learn that they have to wait longer for heartbeats.
       if (waiter.use === "exclusive" && intent.use !== "exclusive") continue;
       // A grant can arrive long after its request. The application must not start just before it has to stop.
@@ -522,18 +542,21 @@ export class LeaseProtocol implements LeaseSession {
 
   /** Requests or releases the lease as the local work requires. Returns the time until the next call is due. */
   private updateTicket(now: number, intent: Intent): number {
-    const { lease: { waiters, running, isStopping, site } } = this.options;
-    const work = [...running, ...this.obstacles.isBlocked ? [] : waiters];
+    const { lease: { running, isStopping, site, ownWorkAt } } = this.options;
+    const work = [...running, ...this.obstacles.isBlocked ? [] : this.offers.listClaimants()];
     const wanted = LEASE_USES.findLast((use) => work.some((one) => one.use === use));
     const turn = this.findOpenTurn(intent);
     if (intent.use !== null && running.size === 0 && this.confirmations.areLeasedWritesSent) {
-      const isLikelyNext = site.isMember ? site.isKept : turn?.isRepeated;
+      const isLikelyNext = site.isMember ? site.isKept : turn?.isRepeated || this.offers.isOffering;
       const mayLinger = isLikelyNext && turn && turn.contendedSince === undefined && intent.use !== "exclusive";
-      const lingerMs = mayLinger && !isStopping ? (site.isMember ? now : turn.lastBusyAt) + LINGER_MS - now : 0;
+      // Forwarded requests do not count, so that the lease moves to the node whose clients write.
+      const usedAt = site.isMember ? now : this.offers.isOffering ? ownWorkAt : undefined;
+      const lingerMs = mayLinger && !isStopping ? (usedAt ?? turn.lastBusyAt) + LINGER_MS - now : 0;
       if (wanted === undefined && lingerMs > 0) return lingerMs;
       if (wanted === undefined || (turn !== undefined && this.isOver(turn, now))) intent = this.release();
     }
     if (wanted !== undefined && (wanted !== intent.use || site.needsRequest)) {
+      if (intent.use === null) this.offers.recordRequest(now);
       this.intent = { ...this.send({ kind: "request", use: wanted }), use: wanted };
     }
     return Infinity;

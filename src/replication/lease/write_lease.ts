@@ -8,6 +8,7 @@ import type { Clock } from "../../core/runtime_interface.ts";
 import {
   type AcquireOptions,
   type Confirmation,
+  type FollowOptions,
   type LeaseHold,
   type LeaseHolder,
   LeaseUnavailableError,
@@ -16,6 +17,7 @@ import {
   type ReadOptions,
   type WriteLease,
 } from "../../core/write_lease_interface.ts";
+import { Mailboxes } from "./mailboxes.ts";
 import type { ReadWaiters } from "./read_waiters.ts";
 import { type LinkedSession, SiteLink } from "./site_link.ts";
 
@@ -24,19 +26,21 @@ export interface LeaseSession extends LinkedSession {
   readonly reads: ReadWaiters;
   readonly holder: LeaseHolder | undefined;
   readonly cluster: string;
+  /** Set while a request on another node waits for this node. */
+  readonly contendedSince: number | undefined;
   /** Resolves with the stream sequence up to which the node has received. Rejects with OutcomeUnknownError. */
   confirm(request: ConfirmationRequest): Promise<number>;
   readCommitCounter(): number;
 }
 
-export interface Waiter {
+export interface Waiter extends FollowOptions {
   readonly use: LeaseUse;
   readonly holdLimitMs: number;
   readonly since: number;
   readonly outcome: PromiseWithResolvers<LeaseHold>;
 }
 
-export interface Work {
+export interface Work extends FollowOptions {
   readonly use: LeaseUse;
   readonly holdLimitMs: number;
   readonly since: number;
@@ -52,6 +56,7 @@ export type ConfirmationRequest =
   /** Confirms no writes. It only proves that the node has received everything stored before the request. */
   | { readonly kind: "barrier" };
 
+const ROUND_TRIP_SAMPLES = 16;
 const STOPPED = "the node is stopping";
 
 export class NodeWriteLease implements WriteLease {
@@ -70,8 +75,26 @@ export class NodeWriteLease implements WriteLease {
   isStopping = false;
   /** The latest session, which may have been closed. It is set before the node has finished starting. */
   session!: LeaseSession;
+  readonly forwarding: Mailboxes;
+  /** When work that was not forwarded from another node last ended. */
+  ownWorkAt = -Infinity;
+  /** The durations of the latest waits that included a round trip to the stream. */
+  private readonly roundTrips: number[] = [];
 
-  constructor(private readonly clock: Clock) {}
+  constructor(private readonly clock: Clock) {
+    this.forwarding = new Mailboxes(clock, (concerns) => {
+      if (concerns === "holder" || this.waiters.size > 0) this.session.wake();
+    });
+  }
+
+  /** An upper bound, which is infinite before the first grant. */
+  get roundTripMs(): number {
+    return Math.min(...this.roundTrips);
+  }
+
+  recordRoundTrip(sentAt: number): void {
+    if (this.roundTrips.push(this.clock.now() - sentAt) > ROUND_TRIP_SAMPLES) this.roundTrips.shift();
+  }
 
   get holder(): LeaseHolder | undefined {
     return this.session.holder;
@@ -81,9 +104,9 @@ export class NodeWriteLease implements WriteLease {
     return this.session.cluster;
   }
 
-  async acquire({ use, signal, holdLimitMs = Infinity }: AcquireOptions): Promise<LeaseHold> {
+  async acquire({ use, signal, holdLimitMs = Infinity, ...follow }: AcquireOptions): Promise<LeaseHold> {
     if (this.isStopping) throw new LeaseUnavailableError("aborted", `${STOPPED}.`);
-    const waiter: Waiter = { use, holdLimitMs, since: this.clock.now(), outcome: Promise.withResolvers() };
+    const waiter: Waiter = { ...follow, use, holdLimitMs, since: this.clock.now(), outcome: Promise.withResolvers() };
     const abort = () => this.reject(waiter, new LeaseUnavailableError("aborted", this.describeWait()));
     this.waiters.add(waiter);
     if (signal?.aborted) abort();
@@ -110,8 +133,16 @@ export class NodeWriteLease implements WriteLease {
 
   /** Starts a waiter's work. The node must hold the lease. */
   admit(waiter: Waiter, schemaVersion: number): void {
-    const { use, holdLimitMs, since, outcome } = waiter;
-    const work: Work = { use, holdLimitMs, since: this.clock.now(), schemaVersion, lost: new AbortController() };
+    const { use, holdLimitMs, since, outcome, ticket, worker } = waiter;
+    const work: Work = {
+      use,
+      holdLimitMs,
+      ticket,
+      worker,
+      since: this.clock.now(),
+      schemaVersion,
+      lost: new AbortController(),
+    };
     this.waiters.delete(waiter);
     this.running.add(work);
     this.mayHaveUnconfirmed = true;
@@ -138,7 +169,12 @@ export class NodeWriteLease implements WriteLease {
   private async confirm(work: Work): Promise<Confirmation> {
     // Ask even for work that has lost the lease. If it was not revoked, its writes must precede the release.
     const confirmed = this.session.confirm({ kind: "leased", work });
-    return this.toConfirmation(await untilConfirmed(confirmed, work.lost.signal));
+    const now = this.clock.now();
+    const blockedMs = now - Math.max(work.since, this.session.contendedSince ?? now);
+    if (work.ticket === undefined) this.ownWorkAt = now;
+    const confirmation = this.toConfirmation(await untilConfirmed(confirmed, work.lost.signal));
+    this.recordRoundTrip(now);
+    return blockedMs > 0 ? { ...confirmation, blockedMs } : confirmation;
   }
 
   async confirmUnleased(signal: AbortSignal): Promise<Confirmation> {

@@ -1,0 +1,36 @@
+/** Sends messages between nodes through core NATS, which stores nothing. */
+import type { NatsConnectionImpl } from "@nats-io/transport-node";
+import type { Messenger } from "../core/broker_interface.ts";
+import type { NatsLink } from "./connection.ts";
+
+const NO_RESPONDERS_STATUS = 503;
+const LOOPBACK = /^(localhost|127(\.\d+){3}|\[?::1\]?):\d+$/;
+
+export function createMessenger(link: NatsLink, streamPrefix: string): Messenger {
+  const { connection } = link;
+  // Every user who can make requests may publish and subscribe below `_INBOX`.
+  const prefix = `_INBOX.${streamPrefix}-forwarding.`;
+  return {
+    get isExposed() {
+      const { options, protocol: { transport } } = connection as NatsConnectionImpl;
+      return !LOOPBACK.test(connection.getServer()) && !options.tls && !transport.isEncrypted();
+    },
+    publish(subject, data, returnSubject) {
+      if (!link.connected || connection.isClosed()) return false;
+      connection.publish(prefix + subject, data, returnSubject === undefined ? {} : { reply: prefix + returnSubject });
+      return true;
+    },
+    subscribe(pattern, listener) {
+      if (connection.isClosed()) return () => {};
+      const subscription = connection.subscribe(prefix + pattern, {
+        callback(error, message) {
+          // The link reports a denied subscription.
+          if (error !== null) return;
+          const isReturned = message.headers?.code === NO_RESPONDERS_STATUS;
+          listener(isReturned ? undefined : message.data, message.subject.slice(prefix.length));
+        },
+      });
+      return () => subscription.unsubscribe();
+    },
+  };
+}

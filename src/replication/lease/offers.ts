@@ -1,0 +1,164 @@
+/**
+ * Decides when work follows the lease instead of moving it: when the holder offers to run other nodes' requests, and
+ * where workers run. Safety depends on none of this. See docs/internals/forwarding.md.
+ */
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { LeaseUnavailableError } from "../../core/write_lease_interface.ts";
+import type { OpenTicket } from "../../wire/lease_records.ts";
+import type { LeaseLink } from "./context.ts";
+import type { NodeWriteLease, Waiter } from "./write_lease.ts";
+
+const ANNOUNCE_INTERVAL_MS = 300;
+/** If the holder's round trip to the stream is longer, another node completes a short write sooner by taking a turn. */
+const MAX_NEAR_ROUND_TRIP_MS = 50;
+/** Bounds the estimate of the round trip, which is too high while all its samples include other waits. */
+const MAX_ROUND_TRIP_MS = 1_000;
+/** How long a node has, besides three round trips, to withdraw its ticket before the holder's turn or its workers end. */
+const WITHDRAWAL_MS = { turn: 100, workers: 2_000 };
+/** After a node has ignored an offer, the holder expects the same for this long. */
+const TURNS_MS = 2_000;
+const MISSING_WORKER_MS = 30_000;
+
+export interface OfferOptions {
+  readonly runtime: Pick<Runtime, "log">;
+  readonly lease: NodeWriteLease;
+  readonly link: LeaseLink;
+  readonly engine: { readonly nodeId: string };
+}
+
+export interface LeaseView {
+  readonly queue: readonly OpenTicket[];
+  /** True if this node cannot use the lease now. */
+  readonly isBlocked: boolean;
+  /** True if this node has sent a record that closes its ticket, or should. */
+  readonly isReleasing: boolean;
+}
+
+export class Offers {
+  /** True while this node holds the lease and accepts other nodes' requests. */
+  isOffering = false;
+  /** True while the nodes that wait are expected to withdraw their tickets and forward their requests. */
+  expectsWithdrawal = false;
+  private areWorkersOnStandby = false;
+  private offeredTicket = 0;
+  private announced = { text: "", at: -Infinity };
+  /** The first ticket that waits for this node. */
+  private next: { readonly ticket: number; readonly since: number } | undefined;
+  private requestedAt: number | undefined;
+  private ownTicket = 0;
+  private turnsUntil = -Infinity;
+  /** For each worker on standby, the last time at which it ran elsewhere or could have. */
+  private readonly coveredAt = new WeakMap<Waiter, number>();
+
+  constructor(private readonly options: OfferOptions) {}
+
+  /** Subscribes to other nodes' messages once a proxy or a worker needs them. */
+  connect(): void {
+    const { lease: { forwarding }, link, runtime } = this.options;
+    if (!forwarding.isEmpty || this.hasWaitingWorkers) forwarding.connect(link.broker?.messenger, runtime.log);
+  }
+
+  private get hasWaitingWorkers(): boolean {
+    return this.options.lease.waiters.values().some(({ worker }) => worker !== undefined);
+  }
+
+  /** Returns the waiters for which this node needs a ticket. */
+  listClaimants(): Waiter[] {
+    return [...this.options.lease.waiters].filter((waiter) => waiter.ticket === undefined && !this.isOnStandby(waiter));
+  }
+
+  /** Call it when this node requests a ticket. */
+  recordRequest(now: number): void {
+    this.requestedAt ??= now;
+  }
+
+  /** Returns true for a worker that must neither start nor request the lease now. */
+  isOnStandby({ worker }: Waiter): boolean {
+    return worker !== undefined && this.areWorkersOnStandby;
+  }
+
+  /** Returns the time until the next call is due, in milliseconds. */
+  step(now: number, { queue, isBlocked, isReleasing }: LeaseView): number {
+    const { lease, lease: { forwarding }, engine } = this.options;
+    const [holder] = queue;
+    const isLocal = holder?.origin === engine.nodeId;
+    const heldTicket = isLocal && !isBlocked && !isReleasing && holder.use !== "exclusive" ? holder.ticket : undefined;
+    const ownTicket = queue.find(({ origin }) => origin === engine.nodeId)?.ticket ?? this.ownTicket;
+    if (ownTicket !== this.ownTicket && this.requestedAt !== undefined) {
+      lease.recordRoundTrip(this.requestedAt);
+      this.requestedAt = undefined;
+    }
+    this.ownTicket = ownTicket;
+    forwarding.followedTicket = isLocal || isBlocked ? undefined : holder?.ticket;
+    for (const waiter of lease.waiters) {
+      const { ticket, mayForward } = waiter;
+      const hasMoved = ticket === undefined ? mayForward && forwarding.offer !== undefined : ticket !== heldTicket;
+      if (hasMoved) lease.reject(waiter, new LeaseUnavailableError("moved", "the request must run on another node."));
+    }
+    if (heldTicket !== undefined) return this.stepAsHolder(now, heldTicket, queue.slice(1));
+    this.isOffering = this.expectsWithdrawal = false;
+    this.next = undefined;
+    this.areWorkersOnStandby = forwarding.remoteWorkers.length > 0;
+    this.reportMissingWorkers(now);
+    return this.hasWaitingWorkers && this.areWorkersOnStandby ? 2 * ANNOUNCE_INTERVAL_MS : Infinity;
+  }
+
+  private stepAsHolder(now: number, ticket: number, waiting: readonly OpenTicket[]): number {
+    const { forwarding, running, roundTripMs } = this.options.lease;
+    const tripMs = Math.min(roundTripMs, MAX_ROUND_TRIP_MS);
+    const [next] = waiting;
+    if (this.next?.ticket !== next?.ticket) this.next = next && { ticket: next.ticket, since: now };
+    const overdueMs = this.next === undefined ? -Infinity : now - this.next.since - 3 * tripMs;
+    const address = forwarding.acceptingAddress;
+    const untilOfferMs = address === undefined ? Infinity : this.computeOfferDelayMs(now, ticket, tripMs);
+    this.isOffering = untilOfferMs <= 0;
+    if (this.isOffering) this.offeredTicket = ticket;
+    if (this.expectsWithdrawal && overdueMs >= WITHDRAWAL_MS.turn) this.turnsUntil = now + TURNS_MS;
+    this.expectsWithdrawal = this.isOffering && next?.use === "request" && overdueMs < WITHDRAWAL_MS.turn &&
+      now >= this.turnsUntil;
+    this.areWorkersOnStandby = overdueMs >= WITHDRAWAL_MS.workers &&
+      running.values().every(({ use, worker }) => use === "request" || worker !== undefined);
+    const workers: string[] = [];
+    for (const { worker } of running) {
+      if (worker !== undefined) workers.push(worker.name);
+      if (this.areWorkersOnStandby) worker?.onWanted(next!.use);
+    }
+    if (this.offeredTicket !== ticket && workers.length === 0) return untilOfferMs;
+    const announcement = { ticket, address: this.isOffering ? address : undefined, workers };
+    // A node that draws a ticket may have missed the last announcement.
+    const text = JSON.stringify([announcement, waiting.at(-1)?.ticket]);
+    if (text !== this.announced.text || now >= this.announced.at + ANNOUNCE_INTERVAL_MS) {
+      this.announced = { text, at: now };
+      forwarding.announce(announcement);
+    }
+    const untilTurnMs = this.expectsWithdrawal ? WITHDRAWAL_MS.turn - overdueMs : Infinity;
+    return Math.min(untilTurnMs, this.announced.at + ANNOUNCE_INTERVAL_MS - now);
+  }
+
+  /** Where turns are faster or unavoidable, the offer waits until some work runs long enough to delay other nodes. */
+  private computeOfferDelayMs(now: number, ticket: number, tripMs: number): number {
+    if (this.offeredTicket === ticket || (tripMs <= MAX_NEAR_ROUND_TRIP_MS && now >= this.turnsUntil)) return 0;
+    const { running, waiters } = this.options.lease;
+    const slowMs = Math.max(tripMs, MAX_NEAR_ROUND_TRIP_MS);
+    const [oldest] = running;
+    return oldest !== undefined ? oldest.since + slowMs - now : waiters.size > 0 ? slowMs : Infinity;
+  }
+
+  private reportMissingWorkers(now: number): void {
+    const { lease: { waiters, forwarding: { remoteWorkers } }, runtime: { log } } = this.options;
+    for (const waiter of waiters) {
+      const name = waiter.worker?.name;
+      if (name === undefined) continue;
+      const isCovered = remoteWorkers.length === 0 || remoteWorkers.includes(name);
+      if (isCovered || !this.coveredAt.has(waiter)) this.coveredAt.set(waiter, now);
+      if (now - this.coveredAt.get(waiter)! < MISSING_WORKER_MS) continue;
+      this.coveredAt.set(waiter, Infinity);
+      log.warn(
+        "a worker runs nowhere, because others keep the write lease on a node without it; start it on every node",
+        {
+          name,
+        },
+      );
+    }
+  }
+}
