@@ -25,7 +25,9 @@ export class RouteHistory {
   isUnchecked = false;
   /** Counted from the route's first write. */
   private reads = 0;
+  /** The requests without a commit since the last write, and those before writes that may yet prove to be a job's. */
   private recentReads = 0;
+  private disputedReads = 0;
   private writeMs = 0;
 
   constructor(readonly rule: string) {}
@@ -51,7 +53,7 @@ export class RouteHistory {
   /** Records a request with a commit. @param isDoubtful whether a background job is active */
   recordWrite(durationMs: number, isDoubtful: boolean): void {
     if (!this.isUnchecked) this.backgroundCommits = 0;
-    if (!isDoubtful) this.recentReads = 0;
+    if (!isDoubtful) [this.disputedReads, this.recentReads] = [this.disputedReads + this.recentReads, 0];
     this.isUnchecked = true;
     this.writes++;
     this.writeMs += durationMs;
@@ -61,7 +63,11 @@ export class RouteHistory {
     // A job that committed repeatedly between the requests may have ended just before the control period.
     this.isVerified = result === "quiet" && this.backgroundCommits < MIN_WRITES;
     this.isUnchecked = false;
-    if (!this.isVerified) this.writes = this.reads = this.writeMs = 0;
+    if (!this.isVerified) {
+      this.writes = this.reads = this.writeMs = 0;
+      this.recentReads += this.disputedReads;
+    }
+    this.disputedReads = 0;
   }
 }
 

@@ -56,3 +56,13 @@ test("a route is reported only if the commits stop with its requests", () => {
   assert.deepEqual(report("quiet", false), [{ rule: "GET /page", writes: 5 }]);
   assert.deepEqual([report(undefined, false), report("commits", false), report("quiet", true)], [[], [], []]);
 });
+
+test("a route counts as read-only again once a background job explains its commit", () => {
+  for (const control of ["quiet", "commits"] as const) {
+    const route = new WritingRoutes().find({ method: "GET", target: "/page" });
+    for (let count = 0; count < 3; count++) route.recordRead();
+    route.recordWrite(10, false);
+    route.recordControl(control);
+    assert.equal(route.isReadOnly, control === "commits");
+  }
+});
