@@ -6,6 +6,7 @@
  */
 import { Buffer } from "node:buffer";
 import { connect, type NetConnectOpts } from "node:net";
+import type { Writable } from "node:stream";
 import { halfClose } from "../runtime/half_close.ts";
 
 /** What a connection uses of a `node:net` socket. */
@@ -49,12 +50,17 @@ export class Connection {
     socket.on("close", () => this.markClosed());
   }
 
-  /** @throws the socket's error if the connection cannot be established */
-  static open(options: NetConnectOpts): Promise<Connection> {
+  /**
+   * @param outlivesWrites whether to continue reading after a failed write, for a peer that may answer and close early
+   * @throws the socket's error if the connection cannot be established
+   */
+  static open(options: NetConnectOpts, outlivesWrites = false): Promise<Connection> {
     return new Promise((resolve, reject) => {
       const socket = connect(options, () => {
         if (!("path" in options)) socket.setNoDelay(true);
-        resolve(new Connection(socket));
+        const connection = new Connection(socket);
+        if (outlivesWrites) interceptWriteErrors(socket, () => connection.isBroken = true);
+        resolve(connection);
       });
       socket.once("error", reject);
     });
@@ -135,4 +141,14 @@ export class Connection {
     this.wakeReader?.();
     this.onClose?.();
   }
+}
+
+/** A stream destroys itself when a write fails, and loses the data that the system has already received. */
+function interceptWriteErrors(socket: Writable, onError: () => void): void {
+  const write = socket._write.bind(socket);
+  socket._write = (chunk, encoding, done) =>
+    write(chunk, encoding, (error) => {
+      if (error) onError();
+      done();
+    });
 }

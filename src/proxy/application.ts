@@ -71,7 +71,7 @@ export class ApplicationMonitor {
   /** @throws HttpError (503) */
   async connect(): Promise<Connection> {
     try {
-      const connection = await Connection.open(this.target);
+      const connection = await Connection.open(this.target, true);
       this.refusal = undefined;
       return connection;
     } catch (cause) {

@@ -165,6 +165,7 @@ async function sendRequest(exchange: Exchange, head: string, connection: Connect
   const unsent = [toBytes(head)];
   for (let piece; body !== undefined && !connection.isClosed && (piece = await body.read()) !== undefined;) {
     await connection.write(...unsent.splice(0), piece);
+    if (connection.isBroken) break;
   }
   if (unsent.length > 0) await connection.write(...unsent);
   exchange.isSent = true;

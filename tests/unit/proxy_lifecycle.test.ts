@@ -1,8 +1,12 @@
 /** Tests how the proxy treats clients that leave, and an application that starts, hangs or stops. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { ChannelClient } from "../../src/channel/client.ts";
+import { ProxyContext } from "../../src/proxy/context.ts";
+import { systemClock } from "../../src/runtime/system_runtime.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { ScriptedServer } from "../harness/raw_http.ts";
+import { RUNTIME } from "../harness/runtime.ts";
 import { GET, NEVER, OK, POST, startSite } from "../harness/scripted_site.ts";
 
 const until = (what: string, condition: () => boolean) => waitUntil(what, () => Promise.resolve(condition()));
@@ -126,4 +130,30 @@ test("every way in which a trusted front end states TLS is understood", async ()
     await server.send(OK);
     assert.match(await client.receiveHead(), /; Secure\r\n/);
   }
+});
+
+// Bun discards what a socket has received when a write to it fails.
+if (RUNTIME === "deno") {
+  test("a response arrives although the application closes without reading the upload", async () => {
+    await using site = await startSite();
+    const upload = `PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: ${2 ** 23}\r\n\r\n${"x".repeat(2 ** 23)}`;
+    for (let count = 0; count < 5; count++) {
+      const { client, server } = await site.forward(upload);
+      await server.send("HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n");
+      server.connection.destroy();
+      assert.match(await client.receiveHead(), /^HTTP\/1.1 401 /);
+    }
+  });
+}
+
+test("reads that wait for an unreachable position do not keep a write out", async () => {
+  await using site = await startSite();
+  const node = new ChannelClient(site.settings.folder, systemClock);
+  const context = new ProxyContext(site.settings, node, systemClock, site.log);
+  const { promise, resolve } = Promise.withResolvers<void>();
+  const reads = Array.from({ length: 1_024 }, () => context.queue("read", 60_000, () => promise));
+  await assert.rejects(context.queue("read", 60_000, () => promise), /too many requests/);
+  assert.equal(await context.queue("write", 60_000, () => Promise.resolve("admitted")), "admitted");
+  resolve();
+  await Promise.all(reads);
 });
