@@ -57,16 +57,18 @@ export class UniqueProbe {
     db.exec(`DROP TABLE IF EXISTS ${this.name}`);
     policy.withStubs(() => db.exec(`CREATE TABLE ${this.name}${definition}`));
     const key = exactColumns(table.key.map(id));
+    // The condition of a partial index may qualify its columns with the table name.
+    const probe = `${this.name} AS ${id(table.name)}`;
     this.conflictQueries = table.uniques.map(({ terms, where }) => {
       const equal = terms.map(({ sql, collation }) =>
         `${sql} COLLATE ${id(collation)} = (SELECT ${sql} FROM ${this.name})`
       );
-      if (where !== null) equal.push(`(${where})`, `(SELECT (${where}) FROM ${this.name})`);
+      if (where !== null) equal.push(`(${where})`, `(SELECT (${where}) FROM ${probe})`);
       return db.prepare(`SELECT ${key} FROM main.${id(table.name)} WHERE ${equal.join(" AND ")}`);
     });
     this.values = table.uniques.map(({ terms, where }) => {
       const condition = where === null ? "" : ` WHERE (${where})`;
-      return db.prepare(`SELECT ${exactColumns(terms.map(({ sql }) => sql))} FROM ${this.name}${condition}`);
+      return db.prepare(`SELECT ${exactColumns(terms.map(({ sql }) => sql))} FROM ${probe}${condition}`);
     });
   }
 
