@@ -56,7 +56,7 @@ export const EVENTS = {
     code: "rewind_started",
     name: "rewind started",
     level: "warn",
-    message: "discarding unconfirmed writes and restoring their rows from another node",
+    message: "discarding unconfirmed writes and restoring their rows",
   },
   rewindCompleted: {
     code: "rewind_completed",

@@ -18,6 +18,8 @@ import { isDatabaseRolledBack, readStatusFile } from "../state/status.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import type { Settings } from "./options.ts";
 import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
+import { setResyncing } from "../state/resync_marker.ts";
+import { isResyncInProgress } from "../sqlite/metadata/resync_state.ts";
 
 /** Maximum wait for the broker's acknowledgements during shutdown, which must complete within two seconds. */
 const DRAIN_TIMEOUT_MS = 800;
@@ -101,6 +103,10 @@ export class DatabaseSession {
     const last = previous?.replication.status() ?? readStatusFile(place);
     const isOlderCopy = await this.retry(() => isDatabaseRolledBack(last, db));
     if (isOlderCopy) problems.recordEvent("databaseRolledBack", { db: place.dbPath });
+    setResyncing(
+      place.folder,
+      replication.engine.applier.isPartiallyApplied && await this.retry(() => isResyncInProgress(db)),
+    );
     await this.retry(() => replication.lease.open(isOlderCopy));
   }
 

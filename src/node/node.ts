@@ -46,8 +46,6 @@ export type { Node, NodeOptions } from "./options.ts";
 const RETRY_DELAY_MS = 1_000;
 /** `marmot status` briefly holds the data directory's lock. Wait, so as not to mistake it for a running node. */
 const LOCK_TIMEOUT_MS = 500;
-const NO_REWIND_REASON =
-  "unconfirmed writes must be discarded, which needs a resync. Restart this node without --no-heal";
 
 /**
  * Starts a node. A database's first start requires a reachable broker, and nothing is written before it is reached. On
@@ -199,7 +197,7 @@ export class RunningNode implements Node {
       maySendVersion5: () => this.messageVersion.isSupported(),
       lease: this.writeLease,
       listOldNodes: () => this.messageVersion.listOldNodes(),
-      rewind: () => this.canResync(this.connection!.broker) ? this.resync.requestRewind() : NO_REWIND_REASON,
+      rewind: () => this.resync.rewind(this.active!.db, this.replication, this.canResync(this.connection!.broker)),
       conflict: (reason) => this.failWithIdConflict(reason),
       replaced: (reason) => this.restart("databaseReopened", reason),
       leftBehind: (...loss) => {

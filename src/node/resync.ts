@@ -37,6 +37,9 @@ import {
   markResyncStarted,
 } from "../sqlite/metadata/resync_state.ts";
 import { writeSettledTicket } from "../sqlite/metadata/rewind_state.ts";
+import { DiscardedRows } from "../replication/lease/discarded_rows.ts";
+import { undoPendingEntries } from "../replication/lease/local_undo.ts";
+import { setResyncing } from "../state/resync_marker.ts";
 
 /** The delay after a failed attempt if the tables have already been partly resynced. */
 const PARTIAL_RETRY_DELAY_MS = 5_000;
@@ -110,11 +113,38 @@ export class Resync {
     return this.blockedReason;
   }
 
-  /** Requests a rewind. The node reopens its database to perform it. */
-  requestRewind(): undefined {
+  /**
+   * Rewinds the node locally, or else requests a rewind from a snapshot. In both cases the node reopens its database.
+   * @returns the reason if neither is possible
+   * @throws if the database is locked
+   */
+  rewind(
+    db: Database,
+    { engine, inCommitWindow, lease: { fence } }: Replication,
+    canResync: boolean,
+  ): string | undefined {
     if (this.requestedMode !== undefined) return;
+    const { place, restart } = this.options;
+    const discarded = new DiscardedRows(db, engine.mapping, place.folder);
+    const obstacle = inCommitWindow(() => undoPendingEntries(db, engine, discarded, fence.revokedTicket));
+    if (obstacle === undefined) {
+      restart("rewindStarted", "the write lease was revoked");
+      return void this.completeRewind(discarded);
+    }
+    if (!canResync) {
+      return `unconfirmed writes must be discarded, which needs a resync because ${obstacle}. ` +
+        "Restart this node without --no-heal";
+    }
     this.requestedMode = "follow";
-    this.options.restart("rewindStarted", "the write lease was revoked");
+    restart("rewindStarted", `the write lease was revoked; another node's snapshot is needed because ${obstacle}`);
+  }
+
+  private completeRewind({ logged, overflowed }: DiscardedRows): void {
+    const { lease, problems } = this.options;
+    lease.mayHaveUnconfirmed = false;
+    lease.counters.rewinds++;
+    problems.recordEvent("rewindCompleted", { rows: logged.size + overflowed.size });
+    if (overflowed.size > 0) problems.recordEvent("rewindOverflowed", { rows: overflowed.size });
   }
 
   /** Work that is still running could write after the rows are restored, so a resync then keeps the pending entries. */
@@ -227,14 +257,17 @@ export class Resync {
 
   /** Makes the local rows match the copy, and then adopts the copy's cursors. */
   private async applyCopy(db: Database, replication: Replication, copy: Database, rows: TableDiff): Promise<void> {
-    const { place, problems, lease, runtime: { clock } } = this.options;
+    const { place, problems, runtime: { clock } } = this.options;
     const { engine, lease: { fence } } = replication;
-    const rewind = this.mustRewind(replication) ? new Rewind(db, copy, engine.mapping, rows, place.folder) : undefined;
+    const rewind = this.mustRewind(replication)
+      ? new Rewind(db, copy, engine.mapping, rows, new DiscardedRows(db, engine.mapping, place.folder))
+      : undefined;
     const apply = (body: (work: ApplyTransaction) => void) => this.applyTransaction(replication, body);
     await apply((work) => {
       markResyncStarted(db);
       this.acknowledge(engine, copy, work);
     });
+    setResyncing(place.folder, true);
     for (const difference of rewind?.steps() ?? rows.differences()) {
       if (difference !== undefined) await apply(difference);
       await clock.sleep(0, this.options.signal);
@@ -244,16 +277,16 @@ export class Resync {
       rewind?.finish(work);
       if (rewind !== undefined) writeSettledTicket(db, fence.revokedTicket);
       adoptSnapshotMetadata(db, copy);
+      // The skipped messages may have changed the rows of pending entries.
+      for (const undo of engine.mapping.undoLogs.values()) undo.invalidate();
     });
+    setResyncing(place.folder, false);
     // Uncaptured writes cannot be preserved, because they are indistinguishable from rows that were not yet resynced.
     if (gapTables.length > 0 && !this.options.readOnly) {
       problems.recordEvent("uncapturedWritesLost", { tables: gapTables.join(", ") });
     }
     if (rewind === undefined) return problems.recordEvent("resyncCompleted", {});
-    lease.mayHaveUnconfirmed = false;
-    lease.counters.rewinds++;
-    problems.recordEvent("rewindCompleted", { rows: rewind.logged.size + rewind.overflowed.size });
-    if (rewind.overflowed.size > 0) problems.recordEvent("rewindOverflowed", { rows: rewind.overflowed.size });
+    this.completeRewind(rewind.discarded);
   }
 
   /** Deletes pending entries that the cluster has already accepted. Republishing them could overwrite newer changes. */

@@ -13,6 +13,7 @@ import { MigrationHold } from "./capture/migration_hold.ts";
 import type { TablePlacements } from "./capture/table_placement.ts";
 import { DDL_BATCH_STATEMENTS, type Engine, type InstallSettings } from "./engine.ts";
 import { MirrorCapture } from "./capture/mirror_capture.ts";
+import { UndoMaintenance } from "./lease/undo_maintenance.ts";
 
 /** Polling interval for a publisher that is not ready. */
 const PUBLISHER_POLL_MS = 250;
@@ -52,9 +53,11 @@ export class CaptureScheduler {
   private isFileChecked = true;
   private workSinceScanMs = 0;
   private hasNewSettings = false;
+  private readonly undo: UndoMaintenance;
   private readonly mirrors: MirrorCapture;
 
   constructor(private readonly options: CaptureSchedulerOptions) {
+    this.undo = new UndoMaintenance(options);
     this.mirrors = new MirrorCapture(options);
   }
 
@@ -123,6 +126,7 @@ export class CaptureScheduler {
       this.reinstallWith({ virtualTables: "publish" });
     }
     if (this.mirrors.sweep(now)) this.isScanRequested = true;
+    if (this.undo.step(now, this.isHoldingForMigration)) this.reinstallWith({ undo: true });
     this.isScanRequested ||= engine.hasUnscannedEntries;
     if (!this.isScanRequested) return commits.getRecheckDelayMs(now);
     if (now < commits.nextScanAt) return commits.nextScanAt - now;

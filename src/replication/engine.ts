@@ -99,7 +99,7 @@ export interface ResumePoint {
 }
 
 /** What an installation adopts. Without a setting, it keeps what the database has. */
-export type InstallSettings = Pick<InstallRequest, "keylessTables" | "virtualTables" | "mergePolicy">;
+export type InstallSettings = Pick<InstallRequest, "keylessTables" | "virtualTables" | "mergePolicy" | "undo">;
 
 interface LoadedSchema {
   readonly applier: Applier;

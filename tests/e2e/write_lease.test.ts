@@ -168,13 +168,31 @@ test("a holder that is cut off rewinds, fails the waits for its writes, and keep
   await waitForIssues(cluster.members, "1 taken,2 later,7 a");
 });
 
+test("two revoked nodes undo their writes without a snapshot, although the third node is lost", async () => {
+  await using cluster = await startMembers(3, { heal: false });
+  const [lost, ...survivors] = cluster.members;
+  await lost.node.withWriteLease(() => lost.app.exec("INSERT INTO issue VALUES (8, 'deleted'), (9, 'displaced')"));
+  const holds = [];
+  for (const [index, member] of survivors.entries()) {
+    holds.push(await member.node.writeLease.acquire({ use: "request", holdLimitMs: 0 }));
+    await lost.node.withWriteLease(() => lost.createIssue(`confirmed ${index}`));
+    member.createIssue("unconfirmed");
+    member.app.exec("DELETE FROM issue WHERE number = 8; REPLACE INTO issue VALUES (10, 'displaced')");
+  }
+  await lost.node.stop();
+  await Promise.all(holds.map((hold) => assert.rejects(hold.release(), { name: "OutcomeUnknownError" })));
+  await survivors[0].node.withWriteLease(() => survivors[0].createIssue("later"));
+  await waitForIssues(survivors, "1 confirmed 0,2 confirmed 1,3 later,8 deleted,9 displaced");
+});
+
 test("a rewind that waits for another node reports one revocation, and does not blame the broker", async () => {
   await using cluster = await startMembers(2);
   const [revoked, other] = cluster.members;
   const hold = await revoked.node.writeLease.acquire({ use: "request", holdLimitMs: 0 });
   await other.node.withWriteLease(() => other.createIssue("confirmed"));
   await other.node.stop();
-  revoked.app.exec("INSERT INTO visit VALUES ('late')");
+  // Writes that precede a schema change cannot be undone locally.
+  revoked.app.exec("INSERT INTO visit VALUES ('late'); VACUUM");
   await assert.rejects(hold.release(), { name: "OutcomeUnknownError" });
   await waitUntil(
     "the status shows the rewind",
@@ -188,13 +206,13 @@ test("a rewind that waits for another node reports one revocation, and does not 
   assert.deepEqual(events.filter(({ code }) => code === "lease_revoked").map(({ times }) => times), [1]);
 });
 
-test("a rewind ends while the application keeps writing, also to a table without a key", async () => {
+test("a rewind from a snapshot ends while the application keeps writing, also to a table without a key", async () => {
   await using cluster = await startMembers(2);
   const [busy, other] = cluster.members;
   await other.node.withWriteLease(() => other.app.exec("INSERT INTO visit VALUES ('kept'), ('kept')"));
   const hold = await busy.node.writeLease.acquire({ use: "request", holdLimitMs: 0 });
   await other.node.withWriteLease(() => other.createIssue("confirmed"));
-  busy.app.exec("DELETE FROM visit WHERE rowid = 1; INSERT INTO visit VALUES ('late')");
+  busy.app.exec("DELETE FROM visit WHERE rowid = 1; INSERT INTO visit VALUES ('late'); VACUUM");
   await assert.rejects(hold.release(), { name: "OutcomeUnknownError" });
   // Each of these writes builds on a row that is being discarded, and none takes the lease.
   while (busy.node.status().lease!.rewinds === 0) {

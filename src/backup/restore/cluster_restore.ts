@@ -250,6 +250,7 @@ export class ClusterRestore {
       if (changes.length === 0) continue;
       overwriteRows(changes, pair.local, pair.mapping);
       for (const change of changes) pair.entries.add(change);
+      pair.local.undo?.invalidate();
       lastSeqByTable.set(name, pair.local.log.highest());
       changed.set(toApplicationName(pair.liveTable.name), changes.length);
     }

@@ -46,6 +46,7 @@ import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { installReadOnlyTriggers } from "../../sqlite/changelog/read_only_triggers.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
 import { findUncapturedRows } from "../../sqlite/mirror/install_mirrors.ts";
+import { dropUndoObjects } from "../../sqlite/install/undo_install.ts";
 
 const POLL_INTERVAL_MS = 100;
 const WAIT_LOG_INTERVAL_MS = 5_000;
@@ -218,6 +219,7 @@ function prepareCopy(
       clearChangeLogs(copy);
       clearNodeIdentity(copy);
       installReadOnlyTriggers(copy, []);
+      dropUndoObjects(copy);
       return marks;
     });
   } finally {

@@ -383,11 +383,19 @@ export class Applier {
       this.mapping.installed.ids?.adjustCounters(tx.writtenTables);
       this.writeCursors(tx);
       tx.finish();
+      this.updateUndoLogs(tx);
     });
     const abortReason = transaction(db, "IMMEDIATE", write, lockAttempts);
     if (abortReason !== undefined) return abortReason;
     this.recordCommit(tx);
     return tx;
+  }
+
+  private updateUndoLogs({ acknowledged, updates }: ApplyTransaction): void {
+    const { undoLogs } = this.mapping;
+    for (const log of acknowledged.keys()) undoLogs.get(fold(log.shape.table))?.prune();
+    // Apply logs a row if other nodes have another version of it, which no record describes.
+    if (updates.hasNewEntries) { for (const { name } of updates.loggedTables) undoLogs.get(fold(name))?.invalidate(); }
   }
 
   private writeCursors({ shards, split }: ApplyTransaction): void {

@@ -195,6 +195,11 @@ export class PendingUpdates {
     for (const [log, head] of heads) restores.extendOlderEntries(log.shape.table, head, log.highest());
   }
 
+  /** The tables for which `finish` writes entries. */
+  get loggedTables(): Set<Table> {
+    return new Set([...this.newPatches.values().map(({ local }) => local.table), ...this.republished.keys()]);
+  }
+
   private writeEntries(): void {
     const { encoding } = this.installed.schema;
     for (const { local: { writer, table }, key, before } of this.newPatches.values()) {

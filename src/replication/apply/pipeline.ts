@@ -25,6 +25,7 @@ import {
   type WriteTarget,
 } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
+import { guardUndo } from "./undo_guard.ts";
 
 type Key = readonly SqlValue[];
 
@@ -53,6 +54,7 @@ export function applyChanges(
     for (const change of receivedMapping.translator === undefined ? [] : received) {
       if (change.omitted !== undefined) tx.conflictRecorder.recordIncomplete(change, origin, local, receivedMapping);
     }
+    guardUndo(tx, changes, local, mapping);
     const pipeline = new Pipeline(tx, local, mapping, origin, parked);
     local.writer.withKeys(() => changes.map((change) => extractKey(change, mapping)), () => pipeline.run(changes));
     if (parked?.isLocal) tx.updates.checkReapplied(changes, local, mapping);

@@ -24,6 +24,8 @@ import { KeyTranslator } from "../../sqlite/writer/key_translator.ts";
 import { findUniqueInputs } from "../../sqlite/catalog/merge_rules.ts";
 import { MirrorTracker } from "../../sqlite/mirror/mirror_tracker.ts";
 import { readMirroredTables } from "../../sqlite/mirror/virtual_tables.ts";
+import { UndoLog } from "../../sqlite/changelog/undo_log.ts";
+import { supportsUndo } from "../../sqlite/changelog/undo_triggers.ts";
 
 export const MISSING_TABLE_REASON = "the table does not exist on this node";
 const UNMATCHED_ROWS_REASON = "the origin node identifies the table's rows by different columns; run the " +
@@ -35,6 +37,7 @@ export interface LocalTable {
   readonly writer: RowWriter;
   readonly log: ChangeLog;
   readonly pending: PendingIndex;
+  readonly undo: UndoLog | undefined;
   /** True if application triggers fire on the table, in which case each row is read before it is written. */
   readonly hasTriggers: boolean;
   /** The indexes of the columns on which a UNIQUE value depends. */
@@ -115,6 +118,8 @@ export class TableMapping {
   private readonly policy: TriggerPolicy;
   /** The change logs by folded table name, including those of dropped or excluded tables that still hold entries. */
   readonly logs = new Map<string, ChangeLog>();
+  /** The tables whose pending entries a rewind can undo locally, by folded name. */
+  readonly undoLogs = new Map<string, UndoLog>();
   readonly mirrors: readonly MirrorTracker[];
 
   constructor(
@@ -154,6 +159,9 @@ export class TableMapping {
           isCounted(table) ? new CopyCounter(db, table, encoding, () => installed.version) : undefined,
         ),
       );
+      if (installed.hasUndo && supportsUndo(table)) {
+        this.undoLogs.set(name, new UndoLog(db, table, this.logs.get(name)!, encoding));
+      }
     }
     for (const [name, known] of names.tables) {
       if (this.logs.has(name) || known.shape === null || !installed.logs.has(name)) continue;
@@ -167,7 +175,13 @@ export class TableMapping {
 
   /** Logs all writes to virtual tables that are not logged yet. The caller must hold the write lock. */
   captureVirtualTables(): void {
-    for (const mirror of this.mirrors) mirror.rows.capture(mirror.listUncaptured());
+    for (const mirror of this.mirrors) this.captureVirtualRows(mirror.rows, mirror.listUncaptured());
+  }
+
+  /** See `MirrorTable.capture`, which fires no undo triggers. */
+  captureVirtualRows(mirror: MirrorTracker["rows"], rowids: readonly bigint[]): void {
+    this.undoLogs.get(fold(mirror.table.mirror))?.saveRows(rowids);
+    mirror.capture(rowids);
   }
 
   /**
@@ -327,7 +341,11 @@ export class TableMapping {
       );
       const pending = new PendingIndex(this.db, table, encoding, writer.uniqueValues, log);
       const uniqueInputs = new Set(findUniqueInputs(table).map((name) => table.columns.map(fold).indexOf(name)));
-      return { kind: "ready", local: { table, writer, log, pending, hasTriggers: policy.hasTriggers, uniqueInputs } };
+      const undo = this.undoLogs.get(fold(table.name));
+      return {
+        kind: "ready",
+        local: { table, writer, log, pending, undo, hasTriggers: policy.hasTriggers, uniqueInputs },
+      };
     } catch (error) {
       if (!isStatementRejected(error)) throw error;
       return park(table.name, error.message);

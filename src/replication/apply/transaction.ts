@@ -152,7 +152,7 @@ export class ApplyTransaction {
     return oldest;
   }
 
-  private flushDeletions(): void {
+  flushDeletions(): void {
     if (this.deletions.size > 0) this.oldest.clear();
     for (const [log, seqs] of this.deletions) log.delete(seqs);
     this.deletions.clear();

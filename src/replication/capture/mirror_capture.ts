@@ -21,7 +21,10 @@ export interface MirrorCaptureOptions {
   readonly db: Database;
   readonly runtime: { readonly clock: Clock };
   readonly engine: {
-    readonly mapping: { readonly mirrors: readonly MirrorTracker[] };
+    readonly mapping: {
+      readonly mirrors: readonly MirrorTracker[];
+      captureVirtualRows(mirror: MirrorTracker["rows"], rowids: readonly bigint[]): void;
+    };
     readonly installed: { readonly version: number };
     readonly capture: Capture;
     readonly dataVersion: number;
@@ -85,7 +88,7 @@ export class MirrorCapture {
     const { engine, inCommitWindow, runtime: { clock } } = this.options;
     const rowids = found.slice(0, ROWS_PER_TRANSACTION);
     // No trigger can reject a write to a virtual table, so a read-only replica undoes it.
-    const copy = () => engine.isReadOnly ? rows.revert(rowids) : rows.capture(rowids);
+    const copy = () => engine.isReadOnly ? rows.revert(rowids) : engine.mapping.captureVirtualRows(rows, rowids);
     try {
       if (!inCommitWindow(() => this.run("IMMEDIATE", copy))) return undefined;
     } catch (error) {

@@ -96,6 +96,7 @@ export class Fence {
   private hasLocalChanges(): boolean {
     const { db, engine } = this.options;
     const hasEntries = engine.mapping.logs.values().some((log) => log.lowest() !== undefined);
-    return hasEntries || engine.applier.isPartiallyApplied || readGaps(db).length > 0;
+    return hasEntries || engine.applier.isPartiallyApplied || readGaps(db).length > 0 ||
+      engine.mapping.mirrors.some((mirror) => transaction(db, "DEFERRED", () => mirror.listUncaptured().length > 0));
   }
 }

@@ -151,10 +151,10 @@ export function haveSameSchema(own: Table | undefined, other: Table | undefined)
   return own.fingerprint === other.fingerprint && columns(own).join() === columns(other).join();
 }
 
-function createDelete(values: readonly SqlValue[]): Change {
+export function createDelete(values: readonly SqlValue[]): Change {
   return { op: OP_DELETE, seq: 0, stamp: 0n, values };
 }
 
-function createUpsert(values: readonly SqlValue[]): Change {
+export function createUpsert(values: readonly SqlValue[]): Change {
   return { op: OP_INSERT, seq: 0, stamp: 0n, values };
 }

@@ -159,7 +159,7 @@ export function buildCaptureTriggers(
   const keyChanged = table.key.map((column, i) => `OLD.${id(column)}${table.keyCollates[i]!} IS NOT NEW.${id(column)}`)
     .join(" OR ");
   // SQLite skips this trigger when an UPDATE sets only other columns, which saves a fifth of the overhead on updates.
-  const setsKey = `UPDATE OF ${[...table.key.map(id), ...ROWID_NAMES].join(", ")}`;
+  const setsKey = keyUpdateEvent(table);
   const cascadesWithKey = table.cascadesOnUpdate === "of the key";
   const updateOp = updates === "upsert" ? OP_UPDATE : OP_MERGED_UPDATE;
   // The before-image needs no stamp, because it is never published.
@@ -194,8 +194,13 @@ export function fallbackRowSql(columns: readonly string[], value: string, name: 
   return `(SELECT ${columns.map((column) => `${value} AS ${id(column)}`).join(", ")}) AS ${name}`;
 }
 
+/** Returns the trigger event that matches every UPDATE that can change the key. */
+export function keyUpdateEvent(table: Table): string {
+  return `UPDATE OF ${[...table.key.map(id), ...ROWID_NAMES].join(", ")}`;
+}
+
 /** Returns the trigger event that matches every UPDATE that can displace a row. */
-function displacingUpdateEvent(table: Table, setsKey: string): string {
+export function displacingUpdateEvent(table: Table, setsKey: string): string {
   const terms = table.uniques.flatMap((unique) => unique.terms.map((term) => term.sql));
   const stored = new Set(table.columns.map(id));
   const plain = terms.every((sql) => stored.has(sql)) && table.uniques.every(({ where }) => where === null);
@@ -335,5 +340,10 @@ function list(sql: string, open: number): string[] {
 /** Splits a capture trigger's name into its original table and its suffix. Returns undefined for any other name. */
 export function parseTriggerName(name: string): { table: string; suffix: string } | undefined {
   const match = /^__marmot__(.*)_(insert|update|key|delete|displace|displaced|gone)$/s.exec(name);
-  return match ? { table: match[1]!, suffix: match[2]! } : undefined;
+  return match && !isUndoTrigger(name) ? { table: match[1]!, suffix: match[2]! } : undefined;
+}
+
+/** See undo_triggers.ts. They are named like capture triggers, so that version 0.4 removes them after a downgrade. */
+export function isUndoTrigger(name: string): boolean {
+  return name.startsWith(PREFIX) && /_undo(insert|update|key|unique|delete)_displace$/.test(name);
 }

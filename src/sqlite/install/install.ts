@@ -54,6 +54,7 @@ import {
   parseLogName,
   parseTriggerColumns,
   parseTriggerName,
+  type UpdateCapture,
 } from "../changelog/triggers.ts";
 import { hasDerivedKey, KEYLESS_METADATA_KEY, readKeylessMode } from "../catalog/keyless_tables.ts";
 import { buildKeylessTriggers } from "../changelog/keyless_triggers.ts";
@@ -71,6 +72,7 @@ import {
 import { installReadOnlyTriggers } from "../changelog/read_only_triggers.ts";
 import { installMirrors, migrateWithMirrors } from "../mirror/install_mirrors.ts";
 import { areMirrorsEnabled, explainVirtualTables, MIRRORS_METADATA_KEY } from "../mirror/virtual_tables.ts";
+import { dropUndoTriggers, hasUndoObjects, installUndoTriggers, invalidateUndo, prepareUndo } from "./undo_install.ts";
 
 /** Lengths of node IDs and capture gap IDs, in hexadecimal digits. */
 const NODE_ID_DIGITS = 32;
@@ -88,6 +90,8 @@ export interface InstallRequest {
   readonly virtualTables?: "publish" | "adopt" | undefined;
   /** A merge policy to adopt. The database remembers it for all later installations. */
   readonly mergePolicy?: MergePolicy | undefined;
+  /** Starts saving the old rows that a rewind needs. The database remembers this for all later installations. */
+  readonly undo?: boolean | undefined;
   /** Makes the application's writes to captured tables fail. */
   readonly readOnly?: boolean | undefined;
   /** Whether the first installation queues the existing rows for publishing. */
@@ -152,7 +156,7 @@ function chooseKeylessMode(db: Database, { keylessTables, rowidTables }: Install
 
 /** Returns true if `next` asks for the same installation as `first`, given that only these settings can change. */
 function canContinue(first: InstallRequest, next: InstallRequest): boolean {
-  return next.change === undefined && next.mergePolicy === first.mergePolicy &&
+  return next.change === undefined && next.undo === first.undo && next.mergePolicy === first.mergePolicy &&
     next.keylessTables === first.keylessTables && next.virtualTables === first.virtualTables;
 }
 
@@ -170,6 +174,7 @@ class Installation {
   private mergePolicy!: MergePolicy;
   private previousPatterns!: TablePatterns;
   private readonly logs: ChangeLogMigrator;
+  private readonly hasUndo: boolean;
   /**
    * Staging copies that replaced a table, by the table's case-folded name. Each value holds the name under which the
    * copy was captured and the temporary name that now identifies its log.
@@ -198,6 +203,7 @@ class Installation {
 
   constructor(private readonly db: Database, private readonly request: InstallRequest, private schema: Schema) {
     this.logs = new ChangeLogMigrator(db);
+    this.hasUndo = request.undo === true || hasUndoObjects(schema);
     this.triggers = groupTriggersByTable(this.schema);
   }
 
@@ -218,6 +224,7 @@ class Installation {
     storeRestoredSettings(this.db, this.schema);
     this.hasSchemaChanged = readMetadata(this.db, "schema") !== String(schemaVersion(this.db));
     this.names = SchemaHistory.read(this.db);
+    if (this.hasUndo) prepareUndo(this.db, this.schema);
     this.migrateRenamedTables();
     const skipped = this.schema.skipped.filter(({ isShadow }) => !isShadow);
     this.excluded = explainVirtualTables(this.db, skipped, this.request.patterns, areMirrorsEnabled(this.db));
@@ -259,13 +266,16 @@ class Installation {
     if (this.request.change === undefined) recordRenames(this.db, this.renames, this.renamedColumns);
     const { schema, names, notes } = this;
     const version = schemaVersion(this.db);
-    if (readMetadata(this.db, "schema") !== String(version)) writeMetadata(this.db, "schema", String(version));
+    if (readMetadata(this.db, "schema") !== String(version)) {
+      writeMetadata(this.db, "schema", String(version));
+      if (this.hasUndo) invalidateUndo(this.db, captured.values());
+    }
     const logs = new Set(
       this.listInternalTables().map((name) => parseLogName(fold(name))).filter((table) => table !== undefined),
     );
-    const { nodeId, moved, renames } = this;
+    const { nodeId, moved, renames, hasUndo } = this;
     const inclusions = readInclusions(this.db, names);
-    return { nodeId, schema, version, captured, excluded, inclusions, names, logs, moved, renames, notes };
+    return { nodeId, schema, version, captured, excluded, inclusions, names, logs, moved, renames, notes, hasUndo };
   }
 
   /** False if this transaction has moved logs or changed tables itself, which a later batch could not detect. */
@@ -424,7 +434,10 @@ class Installation {
   private tryCapture(table: Table, isFirstInstall: boolean): string | undefined {
     const noteCount = this.notes.length;
     const { statements } = this;
-    const error = tryInSavepoint(this.db, () => this.captureTable(table, isFirstInstall));
+    const error = tryInSavepoint(this.db, () => {
+      this.captureTable(table, isFirstInstall);
+      if (this.hasUndo) this.statements += installUndoTriggers(this.db, table, this.chooseTriggerOptions(table));
+    });
     if (error === undefined) return undefined;
     this.notes.length = noteCount;
     this.statements = statements;
@@ -455,10 +468,7 @@ class Installation {
       this.renameColumns(table.name, rebuilt?.columns ?? detectRenamedColumns(this.db, table, this.schema.encoding));
     }
     const recreated = hasLog ? this.migrateColumns(table, insertTrigger?.sql, since) : [];
-    const droppable = hasFixedColumns(table.name, this.request.patterns)
-      ? new Set<string>()
-      : findDroppableColumns(table);
-    const updates = chooseUpdateCapture(this.mergePolicy, table, this.names, triggers.applicationTriggers);
+    const { droppable, updates } = this.chooseTriggerOptions(table);
     const expected = (hasDerivedKey(table) ? buildKeylessTriggers : buildCaptureTriggers)(table, droppable, updates);
     const isUpToDate = captureTriggers.length === expected.length &&
       captureTriggers.every((t, i) => t.name === expected[i]!.name && t.sql === expected[i]!.sql);
@@ -509,6 +519,15 @@ class Installation {
     updateSample(this.db, table, this.schema.encoding);
     if (backfilledThrough !== undefined) this.names.recordBackfill(table.name, added, backfilledThrough);
     if (!isFirstInstall) this.markInitialEntries(table.name, isNew && hadNoTriggers, added, since);
+  }
+
+  private chooseTriggerOptions(table: Table): { droppable: ReadonlySet<string>; updates: UpdateCapture } {
+    const triggers = this.getTriggers(table.name);
+    const droppable = hasFixedColumns(table.name, this.request.patterns)
+      ? new Set<string>()
+      : findDroppableColumns(table);
+    const updates = chooseUpdateCapture(this.mergePolicy, table, this.names, triggers.applicationTriggers);
+    return { droppable, updates };
   }
 
   /** Marks the entries of a new table or column, so that they can yield to the changes that were parked for it. */
@@ -577,6 +596,12 @@ class Installation {
   }
 
   private dropTriggers(table: string): void {
+    if (this.hasUndo) {
+      dropUndoTriggers(
+        this.db,
+        this.schema.triggers.filter((trigger) => fold(trigger.table) === fold(table)),
+      );
+    }
     for (const trigger of this.getTriggers(table).captureTriggers) this.db.exec(`DROP TRIGGER ${id(trigger.name)}`);
   }
 

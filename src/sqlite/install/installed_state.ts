@@ -8,6 +8,7 @@ import { hasInternalTables, readMetadata } from "../catalog/internal_tables.ts";
 import { fold } from "../driver/quote.ts";
 import { readSchema, type Schema, schemaVersion, type Table } from "../catalog/introspect.ts";
 import { parseTriggerColumns, parseTriggerName } from "../changelog/triggers.ts";
+import { UNDO_TABLE } from "../changelog/undo_triggers.ts";
 
 /** Conditions that every installation reports for as long as they hold. */
 export type InstallCondition = "notReplicated" | "captureRejected" | "idsMayCollide";
@@ -39,6 +40,8 @@ export interface InstalledState {
   /** Maps the case-folded old name to the new name for the logs in `moved` whose entries are unchanged. */
   readonly renames: ReadonlyMap<string, string>;
   readonly notes: readonly InstallNote[];
+  /** True if the undo table and its triggers exist. */
+  readonly hasUndo: boolean;
   /** The ID allocator from the installation request. */
   readonly ids?: IdSequences;
 }
@@ -46,9 +49,10 @@ export interface InstalledState {
 /** Reads the state installed by a running node, for commands that write to its tables concurrently. */
 export function readInstalledState(db: Database): InstalledState {
   const { names, tables } = readCapturedTables(db);
+  const schema = readSchema(db, true);
   return {
     nodeId: readMetadata(db, "id") ?? "",
-    schema: readSchema(db, true),
+    schema,
     version: schemaVersion(db),
     captured: new Map(tables.map((table) => [fold(table.name), table])),
     excluded: [],
@@ -58,6 +62,7 @@ export function readInstalledState(db: Database): InstalledState {
     moved: new Set(),
     renames: new Map(),
     notes: [],
+    hasUndo: schema.internalTables.has(UNDO_TABLE),
   };
 }
 

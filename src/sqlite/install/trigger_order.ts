@@ -2,7 +2,7 @@
 import { isPartitionTrigger } from "../metadata/id_partitions.ts";
 import { fold } from "../driver/quote.ts";
 import type { Schema, Trigger } from "../catalog/introspect.ts";
-import { parseTriggerName } from "../changelog/triggers.ts";
+import { isUndoTrigger, parseTriggerName } from "../changelog/triggers.ts";
 import { isReadOnlyTrigger } from "../changelog/read_only_triggers.ts";
 
 /** The triggers of one table. */
@@ -15,7 +15,7 @@ export interface TableTriggers {
 export function groupTriggersByTable({ triggers }: Schema): Map<string, TableTriggers> {
   const tables = new Map<string, TableTriggers>();
   for (const trigger of triggers) {
-    if (isPartitionTrigger(trigger.name) || isReadOnlyTrigger(trigger.name)) continue;
+    if (isPartitionTrigger(trigger.name) || isReadOnlyTrigger(trigger.name) || isUndoTrigger(trigger.name)) continue;
     let table = tables.get(fold(trigger.table));
     if (table === undefined) tables.set(fold(trigger.table), table = { captureTriggers: [], applicationTriggers: [] });
     (parseTriggerName(trigger.name) === undefined ? table.applicationTriggers : table.captureTriggers).push(trigger);

@@ -53,7 +53,6 @@ export function restoreRow(
   const virtual = readMirroredTables(db).find(({ mirror }) => mirror === table.name);
   if (virtual !== undefined) new MirrorTable(db, virtual).createTriggers();
   const hasAssignedId = table.assignedKey || table.key[0] === table.rowid;
-  const needsNewId = conflictKind === "insert/insert" && hasAssignedId;
   const fullRow = mapToCurrentColumns(row, table, names);
   const omitted = row.changes[0]!.omitted?.map((index) => row.columns[index]!) ?? [];
   if (omitted.length > 0 && conflictKind !== "update/update") {
@@ -75,6 +74,9 @@ export function restoreRow(
     );
     return restoreColumns(db, schema, table, fullRow, lost);
   }
+  // Another node may have assigned the ID of a rewound insert since.
+  const needsNewId = hasAssignedId &&
+    (conflictKind === "insert/insert" || conflictKind === "rewound" && hasKey(db, schema, table, fullRow));
   const toWrite = needsNewId ? fullRow.filter(([column]) => !table.key.includes(column)) : fullRow;
   if (!needsNewId) assertKeyUnused(db, schema, table, fullRow);
   insertRow(db, schema, table, toWrite);

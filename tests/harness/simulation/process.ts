@@ -50,6 +50,13 @@ class InstrumentedNode extends RunningNode {
   constructor(nodeOptions: NodeOptions, place: NodePlace, lock: NodeLock, private readonly process: SimulatedProcess) {
     super(nodeOptions, place, lock);
     this.frameBytes = process.options.frameBytes;
+    // A local undo can follow the revocation within one event, so the checks between events would miss the fence.
+    const [resync, { node }] = [this["resync"], process.options];
+    const rewind = resync.rewind.bind(resync);
+    resync.rewind = (...args) => {
+      if (!node.application.isHoldingLock) node.world.recordDiscardable(node);
+      return rewind(...args);
+    };
   }
 
   protected override getInitialMergePolicy(): MergePolicy | undefined {

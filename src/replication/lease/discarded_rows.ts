@@ -1,0 +1,115 @@
+/** Records the rows that a rewind discards, in the conflict log or, if that is full, in a file. */
+import { join } from "node:path";
+import type { Database } from "../../core/database_interface.ts";
+import { SHORT_ID_LENGTH } from "../../core/format.ts";
+import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
+import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { type Conflict, ConflictStore } from "../../sqlite/metadata/conflicts.ts";
+import { readPositions } from "../../sqlite/metadata/cursors.ts";
+import { OP_INSERT, OP_UPDATE, type SqlValue, type TableChanges, toDisplayValue } from "../../wire/change.ts";
+import { serializeKey } from "../../wire/row_key.ts";
+import type { TableMapping } from "../apply/table_mapping.ts";
+import { isEqual, UNKNOWN_ORIGIN } from "../repair/table_diff.ts";
+import { appendDurably } from "../../runtime/atomic_file.ts";
+
+/** The file in the data directory for discarded rows that do not fit in the conflict log. */
+const OVERFLOW_FILE = "rewound.jsonl";
+/** The number of rows that are read at a time. */
+const CHUNK_ROWS = 500;
+
+type Values = readonly SqlValue[];
+
+/** A row that has pending entries, described by the first of them. */
+interface ChangedRow {
+  readonly id: string;
+  readonly key: readonly SqlValue[];
+  readonly isInserted: boolean;
+}
+
+export class DiscardedRows {
+  /** The IDs of the discarded rows in the conflict log, and of those in the overflow file. */
+  readonly logged = new Set<string>();
+  readonly overflowed = new Set<string>();
+  private readonly conflicts: ConflictStore;
+
+  constructor(
+    private readonly db: Database,
+    private readonly mapping: TableMapping,
+    private readonly folder: string,
+  ) {
+    this.conflicts = new ConflictStore(db);
+  }
+
+  /** Lists a log's entries, and their rows in chunks for `record`. */
+  list(log: ChangeLog): { seqs: number[]; chunks: ChangedRow[][] } {
+    const { table, key: keyIndexes, collations } = log.shape;
+    const prefix = `${this.mapping.installed.nodeId.slice(0, SHORT_ID_LENGTH)}-${table}`;
+    const seqs: number[] = [];
+    const rows = new Map<string, ChangedRow>();
+    for (const { seq, op, stamp, values } of log.readEntries(0, log.highest())) {
+      const key = keyIndexes.map((index) => values[index]!);
+      const name = serializeKey(key, collations);
+      // The stamp distinguishes entries whose number was reused after a rollback.
+      const id = `${prefix}-${seq}r${BigInt.asUintN(16, stamp).toString(16)}`;
+      if (!rows.has(name)) rows.set(name, { id, key, isInserted: op === OP_INSERT });
+      seqs.push(seq);
+    }
+    const all = [...rows.values()];
+    const chunks: ChangedRow[][] = [];
+    for (let start = 0; start < all.length; start += CHUNK_ROWS) chunks.push(all.slice(start, start + CHUNK_ROWS));
+    return { seqs, chunks };
+  }
+
+  /** Records each row as the application left it, unless the rewind restores the same row. */
+  record(
+    { shape }: ChangeLog,
+    rows: readonly ChangedRow[],
+    readRestored: (keys: readonly Values[]) => (Values | undefined)[],
+  ): void {
+    const { db, mapping: { installed } } = this;
+    const table = installed.captured.get(fold(shape.table))!;
+    const keys = rows.map(({ key }) => key);
+    const finder = new RowFinder(db, table, installed.schema.encoding);
+    const losers = finder.withKeys(() => keys, () => keys.map((key) => finder.read(key)));
+    const winners = readRestored(keys);
+    const { columns, key, fingerprint, affinities } = shape;
+    const toChanges = (values: readonly SqlValue[] | undefined): TableChanges | undefined => {
+      const changes = values && [{ op: OP_UPDATE, seq: 0, stamp: 0n, values } as const];
+      return changes && { table: table.name, columns, key, fingerprint, affinities, changes };
+    };
+    const time = readPositions(db).get(0)!.time;
+    const conflicts = rows.flatMap(({ id, isInserted }, index): Conflict[] => {
+      const [winner, loser] = [winners[index], losers[index]];
+      if (loser === undefined ? winner === undefined : isEqual(loser, winner)) return [];
+      // Restoring such a row must not overwrite the cluster's, which is another record.
+      const kind = isInserted && winner && loser ? "insert/insert" : "rewound";
+      const nodes = { winnerNode: UNKNOWN_ORIGIN, loserNode: installed.nodeId };
+      return [{ id, time, table: table.name, kind, ...nodes, winner: toChanges(winner), loser: toChanges(loser) }];
+    });
+    this.store(conflicts);
+  }
+
+  private store(conflicts: readonly Conflict[]): void {
+    let { entries, bytes } = this.conflicts.getRemainingCapacity();
+    const lines: string[] = [];
+    for (const conflict of conflicts) {
+      const size = entries-- > 0 ? this.conflicts.record(conflict, bytes) : undefined;
+      bytes -= size ?? 0;
+      if (size === undefined && !this.overflowed.has(conflict.id)) lines.push(formatLine(conflict));
+      if (size !== undefined) this.logged.add(conflict.id);
+    }
+    if (lines.length === 0) return;
+    appendDurably(join(this.folder, OVERFLOW_FILE), lines.join(""));
+    for (const { id } of conflicts) if (!this.logged.has(id)) this.overflowed.add(id);
+  }
+}
+
+/** Formats a discarded row, or the key of a discarded deletion, as a line of JSON. Large integers become strings. */
+function formatLine({ id, table, winner, loser }: Conflict): string {
+  const { columns, key, changes: [change] } = (loser ?? winner)!;
+  const indexes = loser === undefined ? key : [...columns.keys()];
+  const row = Object.fromEntries(indexes.map((index) => [columns[index], toDisplayValue(change!.values[index]!)]));
+  const line = { id, table, deleted: loser === undefined, row };
+  return `${JSON.stringify(line, (_, value) => typeof value === "bigint" ? String(value) : value)}\n`;
+}

@@ -1,0 +1,67 @@
+/** Installs and removes the undo table and its triggers, which only a node that may hold the write lease needs. */
+import type { Database } from "../../core/database_interface.ts";
+import { PREFIX, type Schema, type Table } from "../catalog/introspect.ts";
+import { invalidateUndoSql } from "../changelog/undo_log.ts";
+import {
+  buildUndoTriggers,
+  supportsUndo,
+  UNDO_TABLE,
+  undoColumn,
+  type UndoTriggerOptions,
+} from "../changelog/undo_triggers.ts";
+import { fold, id } from "../driver/quote.ts";
+import { isUndoTrigger } from "../changelog/triggers.ts";
+
+/** Returns true even if a schema tool has dropped the table or the triggers. */
+export function hasUndoObjects({ internalTables, triggers }: Schema): boolean {
+  return internalTables.has(UNDO_TABLE) || triggers.some(({ name }) => isUndoTrigger(name));
+}
+
+/** Drops the undo triggers among `objects`. */
+export function dropUndoTriggers(db: Database, objects: readonly { readonly name: string }[]): void {
+  for (const { name } of objects) if (isUndoTrigger(name)) db.exec(`DROP TRIGGER IF EXISTS main.${id(name)}`);
+}
+
+export function dropUndoObjects(db: Database): void {
+  const triggers = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'trigger'").all();
+  dropUndoTriggers(db, triggers.map(([name]) => ({ name: String(name) })));
+  db.exec(`DROP TABLE IF EXISTS main.${UNDO_TABLE}`);
+}
+
+/**
+ * Drops the triggers of renamed tables, whose change logs are about to move, and makes the undo table wide enough. It
+ * never shrinks, because outdated triggers may still use it.
+ */
+export function prepareUndo(db: Database, { tables, triggers }: Schema): void {
+  dropUndoTriggers(
+    db,
+    triggers.filter(({ name, table }) => name.slice(0, name.lastIndexOf("_undo")) !== PREFIX + table),
+  );
+  const width = Math.max(1, ...tables.values().filter(supportsUndo).map(({ columns }) => columns.length));
+  const columns = ["table_name", "seq", "kind", ...Array.from({ length: width }, (_, index) => undoColumn(index))];
+  if (db.prepare("SELECT 1 FROM pragma_table_info(?, 'main')").all(UNDO_TABLE).length < columns.length) {
+    db.exec(`DROP TABLE IF EXISTS main.${UNDO_TABLE}; CREATE TABLE main.${UNDO_TABLE}(${columns.join(", ")})`);
+  }
+  db.exec(`CREATE INDEX IF NOT EXISTS main.${UNDO_TABLE}_order ON ${UNDO_TABLE}(table_name, seq)`);
+}
+
+/** Creates or updates a table's undo triggers, and returns the number of DDL statements that this took. */
+export function installUndoTriggers(db: Database, table: Table, options: Omit<UndoTriggerOptions, "indexes">): number {
+  const objects = db.prepare(
+    "SELECT name, sql, rowid FROM main.sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql NOTNULL",
+  )
+    .all(table.name).map(([name, sql, rowid]) => ({ name: String(name), sql: String(sql), rowid: Number(rowid) }));
+  const indexes = objects.filter(({ sql }) => fold(sql).startsWith("create unique index"));
+  const wanted = supportsUndo(table) ? buildUndoTriggers(table, { ...options, indexes }) : [];
+  const existing = objects.filter(({ name }) => isUndoTrigger(name));
+  if (existing.length === wanted.length && existing.every(({ sql }, i) => sql === wanted[i]!.sql)) return 0;
+  dropUndoTriggers(db, existing);
+  for (const { sql } of wanted) db.exec(sql);
+  return existing.length + wanted.length;
+}
+
+/** Call this after a schema change, when the records may have other columns and the triggers may have missed rows. */
+export function invalidateUndo(db: Database, captured: Iterable<Table>): void {
+  db.exec(`DELETE FROM ${UNDO_TABLE}`);
+  for (const table of captured) if (supportsUndo(table)) db.exec(invalidateUndoSql(table.name).join("; "));
+}
