@@ -2,13 +2,13 @@
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
+import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { renewNamedLock } from "../../src/cli/commands/run_channel.ts";
 import { CommandLease } from "../../src/cli/commands/run_once.ts";
 import type { Registry } from "../../src/core/broker_interface.ts";
 import type { Runtime } from "../../src/core/runtime_interface.ts";
 import { startNode } from "../../src/node/node.ts";
-import { EXCLUSIVE_TIMEOUT_MS } from "../../src/replication/lease/liveness.ts";
+import { EXCLUSIVE_TIMEOUT_MS, HolderWatch } from "../../src/replication/lease/liveness.ts";
 import { OwnMessages } from "../../src/replication/lease/own_messages.ts";
 import { systemClock, systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { encodeMessage } from "../../src/wire/message_codec.ts";
@@ -104,6 +104,41 @@ test("a rebuild that no other node can receive says that it has taken effect, an
   hold.release().catch((error) => failure = error);
   await until("the confirmation has failed", () => (time.now += 5_000, failure !== undefined));
   assert.match(String(failure), /rebuilt a table.*has taken effect on this node.*Migrate the other nodes/);
+});
+
+/**
+ * Returns the second in which a standby gives up on an exclusive holder. The broker fails at time 0, just after the
+ * holder's last heartbeat and message, which the standby therefore sees only after the outage.
+ */
+async function watchThroughOutage(outageMs: number, holderReturnsAt = Infinity): Promise<number> {
+  const time = { now: -30_000 };
+  const change: Registry["change"] = () => {
+    if (time.now >= 0 && time.now < outageMs) return Promise.reject(new Error("no leader"));
+    const sentAt = time.now >= 0 && time.now < holderReturnsAt ? 0 : Math.floor(time.now / 3_000) * 3_000;
+    return Promise.resolve(`1 ${START + sentAt}`);
+  };
+  const base = memoryBroker(new MemoryStream("changes-1"));
+  const watch = new HolderWatch({ origin: "a", ticket: 1, use: "exclusive" }, 0, {
+    runtime: createRuntime(time),
+    wake() {},
+  });
+  for (; time.now < 100_000; time.now += 500) {
+    if (time.now < 0 || time.now === outageMs) watch.recordSign("message", Math.min(0, time.now), time.now);
+    watch.step(time.now, { ...base, registry: { ...base.registry, change } });
+    await setImmediate();
+    if (watch.isSilent) return Math.floor(time.now / 1_000);
+  }
+  return Infinity;
+}
+
+test("a broker election does not delay the replacement of an exclusive holder", async () => {
+  assert.equal(await watchThroughOutage(8_000), 16);
+  assert.equal(await watchThroughOutage(0), 15);
+});
+
+test("an exclusive holder has time to reconnect after an election, and more after a long outage", async () => {
+  assert.equal(await watchThroughOutage(14_000, 19_500), Infinity);
+  assert.equal(await watchThroughOutage(60_000, 72_000), Infinity);
 });
 
 test("messages that wait behind each other count from when the broker stored them", () => {

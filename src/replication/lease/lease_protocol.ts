@@ -100,7 +100,6 @@ export class LeaseProtocol implements LeaseSession {
   /** The start of the loop's current step, and the last sequence that had been received by then. */
   private stepStart = { at: -Infinity, sequence: 0 };
   private watch: HolderWatch | undefined;
-  private holderMessage: LastAccepted | undefined;
   private watchUntil = -Infinity;
   /** The schema version at the start of the oldest work that may be unconfirmed. */
   private admittedVersion: number | undefined;
@@ -155,10 +154,9 @@ export class LeaseProtocol implements LeaseSession {
   async waitUntilReleased(signal: AbortSignal): Promise<void> {
     const { engine, lease } = this.options;
     const hasTicket = () => this.intent?.use ?? engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.use;
+    this.wake();
     while (hasTicket() && lease.running.size === lease.ending.size) {
-      const stepped = this.stepped.next();
-      this.wake();
-      await untilAborted(stepped, signal);
+      await untilAborted(this.stepped.next(), signal);
     }
   }
 
@@ -267,6 +265,10 @@ export class LeaseProtocol implements LeaseSession {
     const deliveries = queue.slice(queue.findLastIndex(({ sequence }) => sequence <= previous.sequence) + 1);
     for (const delivery of deliveries) this.schemaHandover.observeMessage(delivery);
     this.recordOwnMessages(previous.at, deliveries);
+    const sign = deliveries.findLast(({ message, verdict }) =>
+      verdict.accepted && message.origin === this.watch?.holder.origin
+    );
+    if (sign !== undefined) this.watch!.recordSign("message", sign.time, this.stepStart.at);
     if (behindListeners.size > 0 && (this.reads.takeNewChanges() || this.isRewinding)) {
       for (const listener of behindListeners) listener();
     }
@@ -410,14 +412,11 @@ export class LeaseProtocol implements LeaseSession {
       this.watch = undefined;
     }
     if (broker === undefined || !(mustBeat || mustWatch)) return Infinity;
-    const message = this.received.get(holder!.origin);
-    const hasNewMessage = message !== this.holderMessage;
-    this.holderMessage = message;
     if (mustWatch) {
       const watch = this.watch ??= new HolderWatch(holder, Math.max(0, place - 1), this.options);
       // A full queue hides the holder's later messages, which may include its release.
       const isBlind = engine.publishers[0]!.kind !== "ready" || this.options.link.subscribers[0]!.isQueueFull;
-      if (hasNewMessage || isBlind) watch.reset(now);
+      if (isBlind) watch.recordOutage(now);
       return watch.step(now, broker);
     }
     const heartbeat = this.heartbeat ??= new Heartbeat(holder!, this.options);

@@ -8,11 +8,16 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import type { LeaseUse } from "../../core/write_lease_interface.ts";
 import type { OpenTicket } from "../../wire/lease_records.ts";
 
-/** The holder's ticket and a value that changes with each heartbeat. */
+/** The holder's ticket and the time on its clock at which it sent the heartbeat. */
 const HEARTBEAT_KEY = textKey("write-lease.heartbeat");
 
-const SHARED_TIMES = { heartbeatMs: 1_000, probeMs: 500, silenceMs: 3_000 };
-const EXCLUSIVE_TIMES = { heartbeatMs: 3_000, probeMs: 2_000, silenceMs: 15_000 };
+/**
+ * A holder is revoked `silenceMs` after its last sign of life, but no sooner than `recoveryMs` after a broker outage. A
+ * holder that led the stream causes such an outage by failing. An exclusive holder's recovery outlasts the timeout of a
+ * heartbeat that was sent during the election.
+ */
+const SHARED_TIMES = { heartbeatMs: 1_000, probeMs: 500, silenceMs: 3_000, recoveryMs: 3_000 };
+const EXCLUSIVE_TIMES = { heartbeatMs: 3_000, probeMs: 2_000, silenceMs: 15_000, recoveryMs: 6_000 };
 const getTimes = (use: LeaseUse) => use === "exclusive" ? EXCLUSIVE_TIMES : SHARED_TIMES;
 
 /** An exclusive holder stops its application after this time without a heartbeat, before a standby starts its own. */
@@ -24,6 +29,8 @@ const SILENCE_ROUND_TRIPS = 6;
 /** A probe that exceeds this many round trips plus SLOW_PROBE_MS suggests that the broker was unavailable. */
 const SLOW_PROBE_ROUND_TRIPS = 4;
 const SLOW_PROBE_MS = 500;
+/** After an outage that is longer than any election, nodes return at different times, so the silence counts anew. */
+const MAX_ELECTION_MS = 30_000;
 /** Two thirds of 64 kbit/s, the slowest supported link. */
 const SLOW_LINK_BYTES_PER_MS = 16 / 3;
 
@@ -32,6 +39,8 @@ const SLOW_LINK_BYTES_PER_MS = 16 / 3;
  * the holder counts as dead.
  */
 export const MAX_LEASED_MESSAGE_BYTES = SLOW_LINK_BYTES_PER_MS * SHARED_TIMES.silenceMs;
+
+type SignOfLife = "heartbeat" | "message";
 
 export interface LivenessOptions {
   readonly runtime: Pick<Runtime, "clock" | "log">;
@@ -69,11 +78,15 @@ export class Heartbeat {
   }
 }
 
-/** Measures the silence of another node's ticket, counting only time in which this node can reach the broker. */
+/** Measures the silence of another node's ticket. */
 export class HolderWatch {
   /** True if the ticket should be revoked. */
   isSilent = false;
   private silentSince: number;
+  /** The last time at which a sign of life arrived, or could not have. */
+  private listeningSince = -Infinity;
+  private probedAt = -Infinity;
+  private readonly signs = new Map<SignOfLife, { readonly stamp: number; readonly seenAt: number }>();
   private nextProbeAt: number;
   private roundTripMs = Infinity;
   private heartbeat: { readonly value: string | undefined } | undefined;
@@ -84,7 +97,25 @@ export class HolderWatch {
     this.nextProbeAt = this.silentSince + SHARED_TIMES.probeMs;
   }
 
-  /** Restarts the count, after a sign of life or while this node could not have noticed one. */
+  /**
+   * An election can delay the holder's last sign of life, so it is dated by its distance from the previous one.
+   * @param stamp when it was sent or stored, on the holder's or the broker's clock
+   */
+  recordSign(kind: SignOfLife, stamp: number, now: number): void {
+    const previous = this.signs.get(kind);
+    this.signs.set(kind, { stamp, seenAt: now });
+    this.reset(previous && stamp >= previous.stamp ? Math.min(now, previous.seenAt + stamp - previous.stamp) : now);
+    this.listeningSince = now;
+  }
+
+  /** Call this while the holder could not have sent a sign of life, or this node could not have noticed one. */
+  recordOutage(now: number): void {
+    if (now - this.probedAt > MAX_ELECTION_MS) this.reset(now);
+    this.listeningSince = now;
+    this.isSilent = false;
+  }
+
+  /** Restarts the count. */
   reset(now: number): void {
     this.silentSince = Math.max(this.silentSince, now);
     this.isSilent = false;
@@ -94,13 +125,14 @@ export class HolderWatch {
   step(now: number, broker: Broker): number {
     if (now < this.nextProbeAt) return this.nextProbeAt - now;
     const { runtime: { clock, log }, wake } = this.options;
-    const { probeMs, silenceMs } = getTimes(this.holder.use);
+    const { probeMs, silenceMs, recoveryMs } = getTimes(this.holder.use);
     this.nextProbeAt = Infinity;
     this.probe(now, broker).catch((error) => {
       log.debug("failed to check the write lease's holder", { error: String(error) });
-      this.reset(clock.now());
+      this.recordOutage(clock.now());
     }).then(() => {
-      const untilLimitMs = this.silentSince + silenceMs + SILENCE_ROUND_TRIPS * this.roundTripMs - now;
+      const limit = Math.max(this.silentSince + silenceMs, this.listeningSince + recoveryMs);
+      const untilLimitMs = limit + SILENCE_ROUND_TRIPS * this.roundTripMs - now;
       this.isSilent = untilLimitMs <= 0;
       this.nextProbeAt = now + (this.isSilent ? probeMs : Math.min(probeMs, untilLimitMs));
       wake();
@@ -118,8 +150,11 @@ export class HolderWatch {
     const end = this.options.runtime.clock.now();
     this.roundTripMs = Math.min(this.roundTripMs, end - start);
     const wasSlow = end - start > SLOW_PROBE_ROUND_TRIPS * this.roundTripMs + SLOW_PROBE_MS;
+    if (wasSlow) this.recordOutage(end);
+    const [ticket, stamp] = (value ?? "").split(" ").map(Number);
     const isNew = this.heartbeat !== undefined && value !== this.heartbeat.value;
-    if (wasSlow || (isNew && value?.startsWith(`${this.holder.ticket} `))) this.reset(end);
+    if (isNew && ticket === this.holder.ticket) this.recordSign("heartbeat", stamp!, end);
+    this.probedAt = end;
     this.heartbeat = { value };
   }
 }
