@@ -44,7 +44,13 @@ const SOAK_ONLY: Names = [
 ];
 
 /** Tests that the soak suite repeats with fresh seeds and larger sizes. */
-const RANDOMIZED: Names = ["property/", "unit/message_codec", "unit/pending_index", "unit/row_key"];
+const RANDOMIZED: Names = [
+  "property/",
+  "unit/message_codec",
+  "unit/pending_index",
+  "unit/proxy_framing",
+  "unit/row_key",
+];
 
 /** Tests with fixed seeds that run at their full size only in the soak suite. See `sized` in tests/harness/seeds.ts. */
 const LARGER_IN_SOAK: Names = ["e2e/crash", "e2e/tables", "e2e/transactions"];
@@ -71,6 +77,8 @@ const BUN_IN_INTEGRATION: Names = [
   "unit/memory_trimmer",
   "unit/migration_planner",
   "unit/proxy",
+  "unit/proxy_lifecycle",
+  "unit/proxy_spool",
   "unit/rows",
   "unit/streamed_response",
   "unit/transient_errors",
@@ -158,6 +166,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "e2e/http",
     "e2e/lock",
     "e2e/proxy",
+    "e2e/proxy_bodies",
     "e2e/run_child",
     "e2e/runtime_conformance",
     "e2e/smoke",
@@ -170,6 +179,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "cluster/forwarding",
     "cluster/invite",
     "e2e/proxy",
+    "e2e/proxy_bodies",
     "e2e/runtime_conformance",
     "e2e/smoke",
     "e2e/values",
