@@ -33,6 +33,9 @@ const CLIENT_TIMEOUT_MS = 120_000;
 const LINGER_MS = 2_000;
 /** Lets the request of a client that has just connected arrive before a shutdown closes idle connections. */
 const CLOSE_GRACE_MS = 100;
+/** How long a shutdown waits for uploads, and for one that makes no progress. */
+const UPLOAD_DRAIN_MS = 30_000;
+const UPLOAD_STALL_MS = 3_000;
 
 interface TimedClient extends Client {
   /** The connection's progress at the last sweep, and when it last changed. */
@@ -102,7 +105,7 @@ export class ProxyServer {
     this.updateOffer();
   }
 
-  /** Stops listening, and waits for the running requests. They continue if the signal is aborted first. */
+  /** Stops listening, and waits for the running requests. The signal ends the wait, except for uploads, but no request. */
   async drain(signal: AbortSignal): Promise<void> {
     if (!this.isDraining) {
       this.isDraining = true;
@@ -111,6 +114,7 @@ export class ProxyServer {
       this.context.application.stop();
       for (const client of this.clients) client.isLast = true;
       if (this.clients.size > 0) await sleepUnlessAborted(this.clock, CLOSE_GRACE_MS, signal);
+      await this.waitForUploads();
     }
     while ([...this.clients].some(isBusy) && !signal.aborted) await this.clientLeft.nextUnlessAborted(signal);
     // An application that stops gracefully would wait for these connections.
@@ -126,6 +130,16 @@ export class ProxyServer {
     clearInterval(this.sweeper);
     // Disconnecting would release the lease of a write that is still running.
     if (this.context.runningWrites === 0) this.context.node.close();
+  }
+
+  /** The application has not seen these requests, so it would stop listening without waiting for them. */
+  private async waitForUploads(): Promise<void> {
+    const uploads = [...this.clients].filter(({ phase }) => phase === "body");
+    const isRunning = (client: TimedClient) =>
+      this.clients.has(client) && isBusy(client) && this.clock.now() - client.activeAt < UPLOAD_STALL_MS;
+    await this.context.limit(UPLOAD_DRAIN_MS, async (signal) => {
+      while (uploads.some(isRunning) && await sleepUnlessAborted(this.clock, CLOSE_GRACE_MS, signal));
+    });
   }
 
   private accept(socket: Socket): void {

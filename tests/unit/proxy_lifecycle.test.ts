@@ -115,6 +115,18 @@ test("a request outlasts the wait of a shutdown, but an event stream does not", 
   await site.proxy.drain(NEVER);
 });
 
+test("a shutdown waits for an upload that the application has not seen yet", async () => {
+  await using site = await startSite();
+  const client = await site.send("PUT / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n");
+  await client.receiveHead();
+  const forwarded = site.proxy.drain(AbortSignal.abort()).then(() => site.application.peers.length);
+  await client.send("hi");
+  const server = await site.application.accept();
+  await server.receive("hi");
+  await server.send(OK);
+  assert.equal(await forwarded, 1);
+});
+
 test("an upload that cannot fit on the disk is rejected before it is sent", async () => {
   await using site = await startSite({ maxBodyBytes: 10 ** 15 });
   const fields = `Host: a\r\nExpect: 100-continue\r\nContent-Length: ${10 ** 15 - 1}`;
