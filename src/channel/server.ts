@@ -87,9 +87,10 @@ export class ChannelServer {
   /** Leaves all waiting and future claims to the process that takes over. */
   stopAdmitting(): void {
     this.holds.admission.abort(new StoppingError("it is stopping"));
+    for (const client of this.clients) client.stopWorkers();
   }
 
-  /** Lets running requests finish until the signal is aborted. Their holds, and all other ones, are then lost. */
+  /** Lets running requests and workers finish until the signal is aborted. Their holds, and all other ones, are then lost. */
   async close(signal: AbortSignal): Promise<void> {
     this.stopAdmitting();
     await this.holds.waitForRequests(signal);
@@ -131,7 +132,7 @@ class Holds {
   }
 
   async waitForRequests(signal: AbortSignal): Promise<void> {
-    while (this.counts.request > 0 && !signal.aborted) await this.ended.nextUnlessAborted(signal);
+    while (this.counts.request + this.counts.worker > 0 && !signal.aborted) await this.ended.nextUnlessAborted(signal);
   }
 }
 
@@ -168,6 +169,13 @@ class Client {
   close(): void {
     this.isClosing = true;
     this.connection.end();
+  }
+
+  /** A worker that exits in time spares its node a revocation. */
+  stopWorkers(): void {
+    for (const [id, { claim }] of this.held) {
+      if (claim.use === "worker") void send(this.connection, { wanted: id, use: "command" });
+    }
   }
 
   reportBehind(): void {

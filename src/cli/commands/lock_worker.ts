@@ -70,7 +70,7 @@ export function stopWhenWanted(
   const overdue = new AbortController();
   let timer: ReturnType<typeof setTimeout> | undefined;
   const stop = () => {
-    if (wanted!.reason as LeaseUse !== "request") log.info("stopping the worker, because another node needs the lease");
+    if (wanted!.reason as LeaseUse !== "request") log.info("stopping the worker, because the write lease moves");
     else {
       log.warn("stopping the worker, because another node cannot forward its requests to this one", {
         remedy: "run the application with --proxy-forward on every node",

@@ -41,7 +41,7 @@ export class Offers {
   expectsWithdrawal = false;
   private areWorkersOnStandby = false;
   private offeredTicket = 0;
-  private announced = { text: "", at: -Infinity };
+  private announced = { text: "", at: -Infinity, isEmpty: true };
   /** The first ticket that waits for this node. */
   private next: { readonly ticket: number; readonly since: number } | undefined;
   private requestedAt: number | undefined;
@@ -95,7 +95,9 @@ export class Offers {
       const hasMoved = ticket === undefined ? mayForward && forwarding.offer !== undefined : ticket !== heldTicket;
       if (hasMoved) lease.reject(waiter, new LeaseUnavailableError("moved", "the request must run on another node."));
     }
-    if (heldTicket !== undefined) return this.stepAsHolder(now, heldTicket, queue.slice(1));
+    if (isLocal && holder.use !== "exclusive") {
+      return this.stepAsHolder(now, holder.ticket, queue.slice(1), heldTicket !== undefined);
+    }
     this.isOffering = this.expectsWithdrawal = false;
     this.next = undefined;
     this.areWorkersOnStandby = forwarding.remoteWorkers.length > 0;
@@ -103,32 +105,34 @@ export class Offers {
     return this.hasWaitingWorkers && this.areWorkersOnStandby ? 2 * ANNOUNCE_INTERVAL_MS : Infinity;
   }
 
-  private stepAsHolder(now: number, ticket: number, waiting: readonly OpenTicket[]): number {
+  private stepAsHolder(now: number, ticket: number, waiting: readonly OpenTicket[], canAdmit: boolean): number {
     const { forwarding, running, roundTripMs } = this.options.lease;
     const tripMs = Math.min(roundTripMs, MAX_ROUND_TRIP_MS);
     const [next] = waiting;
     if (this.next?.ticket !== next?.ticket) this.next = next && { ticket: next.ticket, since: now };
     const overdueMs = this.next === undefined ? -Infinity : now - this.next.since - 3 * tripMs;
     const address = forwarding.acceptingAddress;
-    const untilOfferMs = address === undefined ? Infinity : this.computeOfferDelayMs(now, ticket, tripMs);
+    const untilOfferMs = address === undefined || !canAdmit ? Infinity : this.computeOfferDelayMs(now, ticket, tripMs);
     this.isOffering = untilOfferMs <= 0;
     if (this.isOffering) this.offeredTicket = ticket;
     if (this.expectsWithdrawal && overdueMs >= WITHDRAWAL_MS.turn) this.turnsUntil = now + TURNS_MS;
     this.expectsWithdrawal = this.isOffering && next?.use === "request" && overdueMs < WITHDRAWAL_MS.turn &&
       now >= this.turnsUntil;
-    this.areWorkersOnStandby = overdueMs >= WITHDRAWAL_MS.workers &&
+    const mayWithdraw = address !== undefined || next?.use !== "request";
+    this.areWorkersOnStandby = overdueMs >= (mayWithdraw ? WITHDRAWAL_MS.workers : 0) &&
       running.values().every(({ use, worker }) => use === "request" || worker !== undefined);
     const workers: string[] = [];
     for (const { worker } of running) {
       if (worker !== undefined) workers.push(worker.name);
       if (this.areWorkersOnStandby) worker?.onWanted(next!.use);
     }
-    if (this.offeredTicket !== ticket && workers.length === 0) return untilOfferMs;
+    const isEmpty = !this.isOffering && workers.length === 0;
+    if (isEmpty && this.announced.isEmpty) return untilOfferMs;
     const announcement = { ticket, address: this.isOffering ? address : undefined, workers };
     // A node that draws a ticket may have missed the last announcement.
     const text = JSON.stringify([announcement, waiting.at(-1)?.ticket]);
     if (text !== this.announced.text || now >= this.announced.at + ANNOUNCE_INTERVAL_MS) {
-      this.announced = { text, at: now };
+      this.announced = { text, at: now, isEmpty };
       forwarding.announce(announcement);
     }
     const untilTurnMs = this.expectsWithdrawal ? WITHDRAWAL_MS.turn - overdueMs : Infinity;
