@@ -15,6 +15,7 @@ import type { Log } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { readIfExists } from "../runtime/files.ts";
+import { readSite } from "../state/site_file.ts";
 import { resolveDatabasePaths } from "./join_by_invitation.ts";
 import { openConfiguredStore, type ProcessEnvironment, readText } from "./resolve_config.ts";
 
@@ -154,7 +155,7 @@ export function readNodeSecret(dbPath: string | undefined, key: OptionKey): stri
 }
 
 function resolveSettingsPath(dbPath: string): string {
-  return join(resolveDatabasePaths(dbPath).folder, SETTINGS_FILE);
+  return join(resolveDatabasePaths(readSite(dbPath).main).folder, SETTINGS_FILE);
 }
 
 /** The database itself may be missing, as it is before a restore. */

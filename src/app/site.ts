@@ -2,12 +2,14 @@
  * Runs one node for each database of a site, on the broker connection of the main one, and presents them as one node.
  * A node with a single database is a site too, because the cluster may have more. See docs/internals/site.md.
  */
+import { existsSync } from "node:fs";
 import { DATABASES_KEY, openMemberBroker } from "../cluster/site_databases.ts";
 import { sleepUnlessAborted, untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { runWatchLoop } from "../core/registry_client.ts";
 import { pollUntil, retryBroker } from "../core/retry.ts";
+import type { ServedNode } from "../http/served_site.ts";
 import { type Node, type NodeOptions, type RunningNode, startNode } from "../node/node.ts";
 import { type LateMembers, type MemberHooks, SiteLease } from "../node/site_lease.ts";
 import type { Obstacle } from "../replication/lease/obstacle.ts";
@@ -33,9 +35,8 @@ const RETRY_INTERVAL_MS = 5_000;
 /** Without a broker, the application starts after this time even if it is unknown whether a database is new. */
 const BROKER_WAIT_MS = 10_000;
 
-export interface RunningMember {
+export interface RunningMember extends ServedNode {
   readonly name: string;
-  readonly node: Node;
   readonly hooks: MemberHooks | undefined;
   /** Called when the node no longer needs the shared connection. */
   onDisconnect?: () => void;
@@ -182,7 +183,6 @@ export class Site implements LateMembers {
     );
     let hooks: MemberHooks | undefined;
     try {
-      saveMain(node.dbPath, this.main.dbPath);
       node.writeLease.site.follow(this.main.writeLease.site, name);
       hooks = await member.attach?.(node);
     } catch (error) {
@@ -190,14 +190,19 @@ export class Site implements LateMembers {
       await node.stop();
       throw error;
     }
-    this.running.set(name, { name, node, hooks });
+    let broker: Broker | undefined;
+    void node.joined.then((joined) => broker = joined);
+    const store = buildMemberOptions(this.options, member).snapshots?.store;
+    this.running.set(name, { name, node, hooks, store, broker: () => broker });
     this.lease!.add({ lease: node.writeLease, hooks });
     void node.failed.then(this.failure.resolve);
   }
 
   private async obtain(member: SiteMember, signal: AbortSignal): Promise<RunningNode> {
     const { name, dbPath } = member;
-    const connect: NodeOptions["connect"] = async (_, signal) => {
+    const connect: NodeOptions["connect"] = async (place, signal) => {
+      // The first report and the first snapshot already name the site.
+      if (existsSync(place.folder) && existsSync(place.dbPath)) saveMain(place.dbPath, this.main.dbPath);
       if (this.broker === undefined) throw new BrokerUnreachableError("The site's main database is not connected yet.");
       const broker = await untilAborted(openMemberBroker(this.broker, name), signal);
       return { ...broker, close: () => Promise.resolve(this.running.get(name)?.onDisconnect?.()) };

@@ -6,8 +6,9 @@ import { EXIT } from "../core/errors.ts";
 import { quoteShellWord } from "../core/format.ts";
 import { type CommandDefinition, defineCommand, flag, list, value } from "./command_definition.ts";
 import { BROKER_SETTINGS, SETTINGS } from "./command_settings.ts";
-import { loadContext } from "./commands/context.ts";
+import { loadContext, loadMainContext } from "./commands/context.ts";
 import { exclusiveOptionsError, usageError } from "./commands/usage_errors.ts";
+import { forWholeSite } from "./commands/whole_site.ts";
 
 const SNAPSHOT_NOTES = `
 A snapshot contains the whole schema and the rows of all tables that the node's --include and --exclude allow, even of
@@ -113,7 +114,7 @@ Examples:
       if (program.length > 0) return { program, name, withLease };
       throw usageError("Cannot lock without a command. Put it after --, as in `marmot lock app.db -- COMMAND`.");
     },
-    run: async (request, flags) => (await import("./commands/lock.ts")).lock(await loadContext(flags), request),
+    run: async (request, flags) => (await import("./commands/lock.ts")).lock(await loadMainContext(flags), request),
   }),
 
   wait: defineCommand({
@@ -171,7 +172,7 @@ Examples:
       return options;
     },
     async run({ list, revoke, ...request }, flags) {
-      const context = await loadContext(flags);
+      const context = await loadMainContext(flags);
       if (!list && revoke === undefined) return (await import("./commands/invite.ts")).invite(context, request);
       const { listInvitations, revokeInvitation } = await import("./commands/invitations.ts");
       return revoke === undefined ? listInvitations(context) : revokeInvitation(context, revoke);
@@ -202,7 +203,7 @@ Example:
     group: "nodes",
     settings: [SETTINGS.connection, SETTINGS.shared],
     async run(_, flags) {
-      const { effective, dbPath } = await loadContext(flags);
+      const { effective, dbPath } = await loadMainContext(flags);
       const { commands, notes } = (await import("../app/join_info.ts")).joinCommand(effective, dbPath);
       return { text: commands, json: { commands: commands.split("\n"), notes }, notes };
     },
@@ -223,6 +224,8 @@ Example:
     notes: `
 Run it on any other node. It revokes the node's key and the invitation that the node used, and waits for the running
 gateways to confirm. To forget a node that has run one of the cluster's brokers, run \`marmot cluster shrink\` first.
+
+Given the file name of one of a site's databases instead of a node, it removes that database from the site.
 `,
     operand: "required",
     force: "forget the node despite its unpublished changes, a shared key or its knowledge of the broker secret",
@@ -231,7 +234,7 @@ gateways to confirm. To forget a node that has run one of the cluster's brokers,
       throw usageError("Cannot forget a node: none was specified. Run `marmot nodes` to list them.");
     },
     run: async ({ node, force }, flags) =>
-      (await import("./commands/forget.ts")).forget(await loadContext(flags), node, force),
+      (await import("./commands/forget.ts")).forget(await loadMainContext(flags), node, force),
   }),
 
   cluster: defineCommand({
@@ -264,7 +267,8 @@ Examples:
         "Cannot change the cluster: missing or unknown action. Use `marmot cluster shrink`, `grow` or `take-over`.",
       );
     },
-    run: async (request, flags) => (await import("./commands/cluster.ts")).cluster(await loadContext(flags), request),
+    run: async (request, flags) =>
+      (await import("./commands/cluster.ts")).cluster(await loadMainContext(flags), request),
   }),
 
   cleanup: defineCommand({
@@ -273,7 +277,10 @@ Examples:
     force: "also discard pending changes, which the other nodes will never receive",
     options: { keepSettings: flag("keep the cluster's settings for a new cluster that starts on this database") },
     parse: ({ force, options }) => ({ force, ...options }),
-    run: async (request, flags) => (await import("./commands/cleanup.ts")).cleanup(await loadContext(flags), request),
+    async run(request, flags) {
+      const { cleanupSite } = await import("./commands/cleanup.ts");
+      return cleanupSite(await loadContext(flags), request);
+    },
   }),
 
   status: defineCommand({
@@ -310,9 +317,12 @@ Example:
     },
     async run({ check, probe, watch }, flags) {
       const context = await loadContext(flags);
-      if (check || probe) return (await import("./commands/status_check.ts")).checkStatus(context, probe);
+      if (check || probe) {
+        const { checkStatus } = await import("./commands/status_check.ts");
+        return forWholeSite(context, (one) => checkStatus(one, probe), "together");
+      }
       const { status, watchStatus } = await import("./commands/status.ts");
-      return watch ? watchStatus(context) : status(context);
+      return watch ? watchStatus(context) : forWholeSite(context, status);
     },
   }),
 
@@ -334,7 +344,10 @@ Examples:
   marmot doctor app.db --fix
 `,
     parse: ({ options }) => options,
-    run: async (request, flags) => (await import("./commands/doctor.ts")).doctor(await loadContext(flags), request),
+    async run(request, flags) {
+      const { doctor } = await import("./commands/doctor.ts");
+      return forWholeSite(await loadContext(flags), (one) => doctor(one, request));
+    },
   }),
 
   conflicts: defineCommand({
@@ -404,8 +417,10 @@ Examples:
     },
     async run(request, flags) {
       const context = await loadContext(flags);
-      if (request.restore) return (await import("./commands/verify_restore.ts")).verifyRestore(context);
-      return (await import("./commands/verify.ts")).verify(context, request);
+      if (request.restore) return forWholeSite(context, (await import("./commands/verify_restore.ts")).verifyRestore);
+      const { verify } = await import("./commands/verify.ts");
+      if (request.repair || request.table !== undefined) return verify(context, request);
+      return forWholeSite(context, (one) => verify(one, request));
     },
   }),
 
@@ -445,7 +460,11 @@ Examples:
       }
       return { mode, drop, decide } as const;
     },
-    run: async (request, flags) => (await import("./commands/schema.ts")).schema(await loadContext(flags), request),
+    async run(request, flags) {
+      const [{ schema }, context] = [await import("./commands/schema.ts"), await loadContext(flags)];
+      if (request.decide || request.drop !== undefined) return schema(context, request);
+      return forWholeSite(context, (one) => schema(one, request));
+    },
   }),
 
   merge: defineCommand({
@@ -530,8 +549,10 @@ Examples:
     notes: SNAPSHOT_NOTES,
     force: "take over a store that another copy of the cluster writes to",
     parse: ({ force }) => ({ force }),
-    run: async ({ force }, flags) =>
-      (await import("./commands/snapshots.ts")).snapshot(await loadContext(flags), force),
+    async run({ force }, flags) {
+      const { snapshot } = await import("./commands/snapshots.ts");
+      return forWholeSite(await loadContext(flags), (one) => snapshot(one, force));
+    },
   }),
 
   snapshots: defineCommand({
@@ -560,7 +581,7 @@ Examples:
     },
     notes: `
 The result is an ordinary SQLite database. Starting Marmot on it creates a new cluster. Stop the application before
-you replace an existing database with --force.
+you replace an existing database with --force. The other databases of a site are restored next to it.
 
 Times are in UTC unless they include an offset, as in 2026-01-31T14:00+02:00. Marmot always prints times in UTC.
 
@@ -592,8 +613,8 @@ Examples:
     async run(request, flags) {
       const context = await loadContext(flags);
       if (request.list) return (await import("./commands/snapshots.ts")).listRecoveryPoints(context);
-      if (request.cluster) return (await import("./commands/restore_cluster.ts")).restoreCluster(context, request);
-      return (await import("./commands/snapshots.ts")).restore(context, request);
+      const { restoreRunningSite, restoreSite } = await import("./commands/restore_site.ts");
+      return request.cluster ? restoreRunningSite(context, request) : restoreSite(context, request);
     },
   }),
 

@@ -6,7 +6,8 @@ import { readDroppedTables } from "../sqlite/metadata/schema_history.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
 import { readMemberFile } from "../state/membership_file.ts";
-import { type NodeStatus, readStatusInProcess } from "../state/status.ts";
+import { type NodeStatus, readStatusFile, readStatusInProcess } from "../state/status.ts";
+import { readSite } from "../state/site_file.ts";
 import { readVersionVector, type VersionVector } from "./version_vector.ts";
 
 /** The feature of the nodes that read message version 5. */
@@ -26,6 +27,8 @@ export interface NodeReport {
   readonly key?: string | undefined;
   /** The host name and database path. */
   readonly name: string;
+  /** For a member of a site, the node's ID in the main database. */
+  readonly mainNode?: string | undefined;
   /** The server name of the node's embedded broker. */
   readonly server?: string | undefined;
   readonly version: string;
@@ -91,11 +94,13 @@ export function buildReport(
         "Run `marmot status` on this node to see whether it is recovering.",
     );
   }
+  const site = readSite(place.dbPath);
   const failure = problems?.find(({ code }) => code === "backup_failing")?.reason ?? null;
   return {
     id: current.id,
     key: readMemberFile(place.folder)?.key,
     name: formatLeaseHolder(place),
+    ...site.named && { mainNode: readStatusFile({ ...place, folder: `${site.main}-marmot` })?.id },
     server: server?.(),
     version: VERSION,
     features: FEATURES,

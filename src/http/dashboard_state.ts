@@ -11,8 +11,10 @@ import { readBackupFile } from "../state/backup_file.ts";
 import { findDatabase } from "../state/data_directory.ts";
 import { isPausedForRewind, readStatusInProcess, type StatusReport } from "../state/status.ts";
 import type { ClusterCache } from "./cluster_cache.ts";
+import type { Facts } from "./dashboard_concerns.ts";
 import { decideVerdicts, describeNodes, findWeakestQuorum } from "./dashboard_verdicts.ts";
 import type { Backup, State } from "./page/state.ts";
+import type { ServedDatabase, ServedSite } from "./served_site.ts";
 
 /** The dashboard shows only the most recent snapshots. */
 const MAX_SNAPSHOTS = 10;
@@ -24,13 +26,8 @@ const MAX_NODES_AGE_MS = 25_000;
 const MAX_REPLICAS_AGE_MS = 15_000;
 const MAX_STORE_CHECK_AGE_MS = 120_000;
 
-/** Reads the node's status with the findings of `marmot doctor`. Returns undefined while the node is starting. */
-export async function readReportIfStarted(node: Node | undefined): Promise<ExaminedStatus | undefined> {
-  return node && await readExaminedReport(node);
-}
-
 /** The schema is examined only after it has changed, and no check reads the application's rows. */
-function readExaminedReport(node: Node): Promise<ExaminedStatus> {
+export function readExaminedReport(node: Node): Promise<ExaminedStatus> {
   return retryWhileLocked(() => {
     const [report, schemaKey] = readStatusInProcess(node.dbPath, node.status(), readSchemaKey, 0);
     return addFindings(report, DEFAULT_SETTINGS, { busyTimeoutMs: 0, schemaKey });
@@ -69,8 +66,8 @@ export function listNotReadyReasons(status: ReadinessStatus): string[] {
 }
 
 /** Returns the JSON body of GET /state. */
-export async function renderDashboardState(node: Node | undefined, cache: ClusterCache | undefined): Promise<string> {
-  const state = node === undefined || cache === undefined ? describeStart() : await collectState(node, cache);
+export async function renderDashboardState(site: ServedSite | undefined, query: URLSearchParams): Promise<string> {
+  const state = site === undefined ? describeStart() : await collectSiteState(site, query);
   return JSON.stringify(state, (_, value) => typeof value === "bigint" ? String(value) : value);
 }
 
@@ -80,7 +77,19 @@ function describeStart(): State {
   return { time, report: null, ready: false, ...decideVerdicts(undefined), ...cluster, conflicts: [], events: [] };
 }
 
-async function collectState(node: Node, cache: ClusterCache): Promise<State> {
+/** The answers and concerns cover the whole site. The rest describes the selected database. */
+async function collectSiteState(site: ServedSite, query: URLSearchParams): Promise<State> {
+  const [{ databases }, selected] = [site, site.select(query)];
+  const all = await Promise.all(databases.map(async (one) => ({ name: one.name, ...await collectState(one) })));
+  const shown = all[databases.indexOf(selected)]!;
+  const others = all.filter((one) => one !== shown);
+  const listed = all.map(({ name, state: { ready } }) => ({ name, ready }));
+  return { ...shown.state, ...decideVerdicts(shown.facts, others), ...others.length > 0 && { databases: listed } };
+}
+
+async function collectState(
+  { node, cache }: ServedDatabase,
+): Promise<{ readonly facts: Facts; readonly state: Omit<State, "verdicts" | "concerns"> }> {
   const [listed, replicas, snapshots] = await Promise.all([cache.nodes(), cache.replicas(), cache.snapshots()]);
   const report = await readExaminedReport(node);
   const conflicts = await retryWhileLocked(() => cache.conflicts.read());
@@ -92,11 +101,10 @@ async function collectState(node: Node, cache: ClusterCache): Promise<State> {
   const backup = readBackup(report, cache);
   const notReady = listNotReadyReasons(report);
   const { pendingSeconds } = cache;
-  return {
+  const state = {
     time: new Date().toISOString(),
     report,
     ready: notReady.length === 0,
-    ...decideVerdicts({ report, notReady, pendingSeconds, nodes: nodesCurrent ? nodes : [], quorum, backup }),
     nodes,
     nodesCurrent,
     quorum,
@@ -105,6 +113,7 @@ async function collectState(node: Node, cache: ClusterCache): Promise<State> {
     conflicts,
     events: report.events?.map((count) => ({ ...count, description: describeEvent(count.event) })) ?? [],
   };
+  return { state, facts: { report, notReady, pendingSeconds, nodes: nodesCurrent ? nodes : [], quorum, backup } };
 }
 
 function readBackup({ db }: StatusReport, { storeUp, storeCheckAgeMs }: ClusterCache): Backup | null {

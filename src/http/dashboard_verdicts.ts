@@ -9,13 +9,23 @@ const WORST_FIRST: readonly Level[] = ["bad", "unknown", "warning"];
 const DATA_ANSWERS = { bad: "At risk", unknown: "Unknown", warning: "Not entirely" } as const;
 const STARTING: Verdict = { level: "unknown", answer: "Unknown", reason: "This node is starting." };
 
+interface OtherDatabase {
+  readonly name: string;
+  readonly facts: Facts;
+}
+
 /** @param facts undefined while the node is starting */
-export function decideVerdicts(facts: Facts | undefined): { verdicts: Verdicts; concerns: Concern[] } {
+export function decideVerdicts(
+  facts: Facts | undefined,
+  others: readonly OtherDatabase[] = [],
+): { verdicts: Verdicts; concerns: Concern[] } {
   if (facts === undefined) {
     const action = { ...STARTING, answer: "Wait", reason: "If the node does not start, read Marmot's log." };
     return { verdicts: { data: STARTING, machine: STARTING, action }, concerns: [] };
   }
-  const concerns = listConcerns(facts).sort((a, b) => WORST_FIRST.indexOf(a.level) - WORST_FIRST.indexOf(b.level));
+  const concerns = listSiteConcerns(facts, others).sort((a, b) =>
+    WORST_FIRST.indexOf(a.level) - WORST_FIRST.indexOf(b.level)
+  );
   const about = (topic: "data" | "machine") => concerns.filter(({ affects }) => affects.includes(topic));
   const verdicts = {
     data: judgeData(about("data"), facts),
@@ -23,6 +33,20 @@ export function decideVerdicts(facts: Facts | undefined): { verdicts: Verdicts; 
     action: chooseAction(concerns),
   };
   return { verdicts, concerns };
+}
+
+/** A lost machine or broker affects every database, but is listed once. */
+function listSiteConcerns(facts: Facts, others: readonly OtherDatabase[]): Concern[] {
+  const own = listConcerns(facts);
+  const isRepeated = ({ id, level, affects, items }: Concern) =>
+    own.some((one) =>
+      one.id === id && one.level === level && (affects.includes("machine") || `${one.items}` === `${items}`)
+    );
+  const added = others.flatMap(({ name, facts }) =>
+    listConcerns(facts).filter((concern) => !isRepeated(concern))
+      .map((concern) => ({ ...concern, id: `${name}/${concern.id}`, title: `${name}: ${concern.title}` }))
+  );
+  return [...own, ...added];
 }
 
 function judgeData(concerns: readonly Concern[], { nodes }: Facts): Verdict {

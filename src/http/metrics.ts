@@ -24,33 +24,49 @@ export interface ClusterMetricsInput {
 /** A single unlabeled value, or one value for each label value. */
 type Values = number | readonly (readonly [label: string, value: number])[];
 
+/** Adds the series of one database. Those of the main database have no `database` label. */
 class Metrics {
-  readonly registry = new Registry();
+  constructor(readonly registry = new Registry(), private readonly labels: { readonly database?: string } = {}) {}
 
   gauge(name: string, help: string, values: Values, label?: string): void {
-    const gauge = new Gauge(this.buildConfig(name, help, label));
-    if (typeof values === "number") gauge.set(values);
-    else for (const [labelValue, value] of values) gauge.set({ [label!]: labelValue }, value);
+    const config = this.buildConfig(name, help, label);
+    const gauge = this.registry.getSingleMetric(config.name) as Gauge | undefined ?? new Gauge(config);
+    for (const [labels, value] of this.listSeries(values, label)) gauge.set(labels, value);
   }
 
   counter(name: string, help: string, values: Values, label?: string): void {
-    const counter = new Counter(this.buildConfig(`${name}_total`, help, label));
-    if (typeof values === "number") counter.inc(values);
-    else for (const [labelValue, value] of values) counter.inc({ [label!]: labelValue }, value);
+    const config = this.buildConfig(`${name}_total`, help, label);
+    const counter = this.registry.getSingleMetric(config.name) as Counter | undefined ?? new Counter(config);
+    for (const [labels, value] of this.listSeries(values, label)) counter.inc(labels, value);
+  }
+
+  private listSeries(values: Values, label: string | undefined): [Record<string, string>, number][] {
+    if (typeof values === "number") return [[{ ...this.labels }, values]];
+    return values.map(([labelValue, value]) => [{ [label!]: labelValue, ...this.labels }, value]);
   }
 
   private buildConfig(name: string, help: string, label: string | undefined) {
-    return { name: `marmot_${name}`, help, labelNames: label === undefined ? [] : [label], registers: [this.registry] };
+    const labelNames = [...label === undefined ? [] : [label], "database"];
+    return { name: `marmot_${name}`, help, labelNames, registers: [this.registry] };
   }
 }
 
-/** Returns the content type and body of GET /metrics. Both arguments are undefined while the node is starting. */
+/** Returns the content type and body of GET /metrics. The first two arguments are undefined while the node is starting. */
 export async function renderMetrics(
   report: ExaminedStatus | undefined,
   cluster: ClusterMetricsInput | undefined,
+  members: readonly { name: string; report: ExaminedStatus; cluster: ClusterMetricsInput }[] = [],
 ): Promise<{ type: string; text: string }> {
   const metrics = new Metrics();
   metrics.gauge("build_info", "Always 1. The label contains the Marmot version.", [[VERSION, 1]], "version");
+  addDatabaseMetrics(metrics, report, cluster);
+  for (const { name, report, cluster } of members) {
+    addDatabaseMetrics(new Metrics(metrics.registry, { database: name }), report, cluster);
+  }
+  return { type: metrics.registry.contentType, text: await metrics.registry.metrics() };
+}
+
+function addDatabaseMetrics(metrics: Metrics, report?: ExaminedStatus, cluster?: ClusterMetricsInput): void {
   const ready = report !== undefined && listNotReadyReasons(report).length === 0;
   metrics.gauge("ready", "1 if the node is replicating, 0 otherwise.", Number(ready));
   if (report !== undefined) {
@@ -63,7 +79,6 @@ export async function renderMetrics(
     addProxyMetrics(metrics, report);
   }
   if (cluster !== undefined) addClusterMetrics(metrics, cluster);
-  return { type: metrics.registry.contentType, text: await metrics.registry.metrics() };
 }
 
 function addLeaseMetrics(metrics: Metrics, { lease, node }: StatusReport): void {

@@ -1,5 +1,6 @@
 /** Implements /readyz, /position and /wait, which let clients wait for a node to catch up and read their own writes. */
 import { setTimeout as sleep } from "node:timers/promises";
+import { joinPositions, splitPosition } from "../core/position.ts";
 import type { Node } from "../node/node.ts";
 import {
   formatPosition,
@@ -54,6 +55,15 @@ async function hasCaughtUp(node: Node): Promise<boolean> {
   return own?.behind.messages === 0;
 }
 
+/** The main node comes first, because its wait covers the whole site. */
+export async function getSitePosition(nodes: readonly Node[], signal: AbortSignal): Promise<string> {
+  const main = await getPositionAfterWrites(nodes[0]!, signal);
+  return joinPositions([
+    main,
+    ...nodes.slice(1).map((node) => formatPosition(getCurrentPosition(node, node.status()))),
+  ]);
+}
+
 /**
  * Waits until all earlier local commits have been published, and returns the node's position.
  * @throws MarmotError (failure) if the signal is aborted first
@@ -68,6 +78,13 @@ export async function getPositionAfterWrites(node: Node, signal: AbortSignal): P
     throw waitFailedError(connected ? "local changes have not been published yet" : "the broker is unreachable");
   }
   return formatPosition(getCurrentPosition(node, node.status()));
+}
+
+/** Waits for each part of a position. @param nodes the site's nodes, of which the first is the main one */
+export async function waitUntilSiteReached(nodes: readonly Node[], text: string, signal: AbortSignal): Promise<void> {
+  parsePosition(text);
+  const findNode = (part: string) => nodes.find(({ writeLease }) => part.startsWith(writeLease.cluster)) ?? nodes[0]!;
+  for (const part of splitPosition(text)) await waitUntilReached(findNode(part), part, signal);
 }
 
 /**

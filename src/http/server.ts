@@ -1,19 +1,16 @@
 /** Runs the --http server, which provides health checks, positions, metrics, the change feed and the dashboard. */
 import { createServer, type IncomingMessage, type RequestListener, type Server, type ServerResponse } from "node:http";
 import type { HostPort } from "../config/value_parsers.ts";
-import type { Broker } from "../core/broker_interface.ts";
 import { errorMessage, EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import type { Node } from "../node/node.ts";
-import type { Store } from "../core/store_interface.ts";
 import { streamResponse } from "../runtime/streamed_response.ts";
 import { AccessControl } from "./auth.ts";
 import { openFeed } from "./change_feed.ts";
-import { ClusterCache } from "./cluster_cache.ts";
 import { loadDashboard } from "./dashboard.ts";
-import { checkReadiness, getPositionAfterWrites, waitUntilReached } from "./position.ts";
-import { readReportIfStarted, renderDashboardState } from "./dashboard_state.ts";
+import { checkReadiness, getSitePosition, waitUntilSiteReached } from "./position.ts";
+import { readExaminedReport, renderDashboardState } from "./dashboard_state.ts";
+import { type ServedDatabase, type ServedNode, ServedSite } from "./served_site.ts";
 import { handleStandbyRoute, type StandbyDatabase } from "./standby.ts";
 
 /** The maximum wait of `/position` and `/wait`, which applications call while handling a user's request. */
@@ -34,14 +31,6 @@ export interface HttpOptions {
   readonly token?: string | undefined;
 }
 
-interface ServedNode {
-  readonly node: Node;
-  /** The store that holds the node's snapshots. */
-  readonly store: Store | undefined;
-  /** Returns undefined until the node has connected. */
-  broker(): Broker | undefined;
-}
-
 export interface HttpServer {
   /** Starts serving a node's data. Until this is called, the server reports that the node is starting. */
   attachNode(started: ServedNode): void;
@@ -59,11 +48,6 @@ interface Reply {
   readonly pieces?: AsyncIterable<string>;
 }
 
-interface AttachedNode {
-  readonly node: Node;
-  readonly cache: ClusterCache;
-}
-
 /**
  * Starts the HTTP server.
  * @param waitContext if set, an address that is in use is retried in the background until it is free
@@ -71,7 +55,7 @@ interface AttachedNode {
  */
 export async function startHttp({ listen, token }: HttpOptions, waitContext?: Runtime): Promise<HttpServer> {
   const access = new AccessControl(listen, token);
-  let attached: AttachedNode | undefined;
+  let attached: ServedSite | undefined;
   let standby: StandbyDatabase | undefined;
   const listener: RequestListener = (request, response) => {
     const disconnected = new AbortController();
@@ -86,11 +70,11 @@ export async function startHttp({ listen, token }: HttpOptions, waitContext?: Ru
     listening = openWhenFree(() => openServer(listener, listen), waitContext, closing.signal);
   });
   return {
-    attachNode: ({ node, store, broker }) => attached = { node, cache: new ClusterCache(node, store, broker) },
+    attachNode: (started) => attached = new ServedSite(started),
     attachStandby: (database) => standby = database,
     close: async () => {
       closing.abort();
-      attached?.cache.close();
+      attached?.close();
       const server = await listening;
       if (server === undefined) return;
       await new Promise<void>((resolve) => {
@@ -143,7 +127,7 @@ async function openWhenFree(
 async function handleRequest(
   request: IncomingMessage,
   access: AccessControl,
-  { attached, standby }: { readonly attached: AttachedNode | undefined; readonly standby: StandbyDatabase | undefined },
+  { attached, standby }: { readonly attached: ServedSite | undefined; readonly standby: StandbyDatabase | undefined },
   disconnected: AbortSignal,
 ): Promise<Reply> {
   const rejection = access.getRejectionReason(request);
@@ -164,55 +148,59 @@ async function handleRequest(
     case "/healthz":
       return textReply(200, "ok");
     case "/metrics": {
-      const report = await readReportIfStarted(attached?.node);
+      const [main, ...members] = await Promise.all(attached?.databases.map(collectMetrics) ?? []);
       // Imported on demand, because prom-client is slow to load and most runs never need it.
       const { renderMetrics } = await import("./metrics.ts");
-      return { status: 200, ...await renderMetrics(report, attached && await collectClusterMetrics(attached.cache)) };
+      return { status: 200, ...await renderMetrics(main?.report, main?.cluster, members) };
     }
     case "/state":
       return {
         status: 200,
         type: "application/json",
-        text: await renderDashboardState(attached?.node, attached?.cache),
+        text: await renderDashboardState(attached, query),
       };
   }
   if (!["/readyz", "/position", "/wait", "/changes"].includes(pathname)) {
     return textReply(404, `not found; the available paths are ${PATHS}`);
   }
-  if (attached !== undefined) return await handleNodeRoute(attached.node, pathname, query, { request, disconnected });
+  if (attached !== undefined) return await handleNodeRoute(attached, pathname, query, { request, disconnected });
   if (standby === undefined) return textReply(503, "node is starting");
   return textReply(200, await handleStandbyRoute(standby, url, WAIT_TIMEOUT_MS, disconnected));
 }
 
 /** Handles the routes that require a running node. */
 async function handleNodeRoute(
-  node: Node,
+  site: ServedSite,
   path: string,
   query: URLSearchParams,
   { request, disconnected }: { readonly request: IncomingMessage; readonly disconnected: AbortSignal },
 ): Promise<Reply> {
   const limit = () => AbortSignal.any([disconnected, AbortSignal.timeout(WAIT_TIMEOUT_MS)]);
+  const nodes = site.databases.map(({ node }) => node);
   switch (path) {
     case "/readyz": {
-      const reason = await checkReadiness(node, query.has("sync"), disconnected);
-      return reason === undefined ? textReply(200, "ok") : textReply(503, reason);
+      const reasons = await Promise.all(nodes.map((node) => checkReadiness(node, query.has("sync"), disconnected)));
+      const index = reasons.findIndex((reason) => reason !== undefined);
+      if (index < 0) return textReply(200, "ok");
+      return textReply(503, `${index === 0 ? "" : `${site.databases[index]!.name}: `}${reasons[index]}`);
     }
     case "/position":
-      return textReply(200, await getPositionAfterWrites(node, limit()));
+      return textReply(200, await getSitePosition(nodes, limit()));
     case "/wait": {
       // The position is empty for a user who has not written anything.
       const position = query.get("position") ?? "";
-      if (position !== "") await waitUntilReached(node, position, limit());
+      if (position !== "") await waitUntilSiteReached(nodes, position, limit());
       return textReply(200, "ok");
     }
     default:
-      return { status: 200, text: "", ...await openFeed(node, request, query, disconnected) };
+      return { status: 200, text: "", ...await openFeed(site.select(query).node, request, query, disconnected) };
   }
 }
 
-async function collectClusterMetrics(cache: ClusterCache) {
+async function collectMetrics({ name, node, cache }: ServedDatabase) {
+  const report = await readExaminedReport(node);
   const [nodes, snapshots] = await Promise.all([cache.nodesForMetrics(), cache.snapshots()]);
-  return { nodes, snapshots, storeUp: cache.storeUp, pendingSeconds: cache.pendingSeconds };
+  return { name, report, cluster: { nodes, snapshots, storeUp: cache.storeUp, pendingSeconds: cache.pendingSeconds } };
 }
 
 function textReply(status: number, text: string): Reply {

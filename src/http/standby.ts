@@ -1,7 +1,8 @@
 /** Implements /readyz, /position and /wait from the database's files, while another process replicates it. */
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Clock } from "../core/runtime_interface.ts";
-import { formatPosition, parsePosition, waitForPosition, waitUntilPublished } from "../state/position.ts";
+import { waitForPosition, waitUntilPublished } from "../state/position.ts";
+import { waitForSite } from "../state/site_position.ts";
 import { readStatus } from "../state/status.ts";
 import { listNotReadyReasons } from "./dashboard_state.ts";
 
@@ -35,10 +36,10 @@ export async function handleStandbyRoute(
       return "ok";
     }
     case "/position":
-      return formatPosition(await waitUntilPublished(dbPath, options));
+      return (await waitForSite(dbPath, undefined, options)).text;
     case "/wait": {
       const position = query.get("position") ?? "";
-      if (position !== "") await waitForPosition(dbPath, parsePosition(position), options);
+      if (position !== "") await waitForSite(dbPath, position, options);
       return "ok";
     }
     default:

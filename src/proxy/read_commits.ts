@@ -6,6 +6,7 @@
  */
 import { statSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
+import { readSite } from "../state/site_file.ts";
 import type { ProxyContext } from "./context.ts";
 import { getField, type RequestHead, type ResponseHead } from "./http.ts";
 import { BRIEF_WAIT_MS, OptionalCalls } from "./optional_calls.ts";
@@ -27,6 +28,7 @@ export class ReadCommits {
   readonly routes = new WritingRoutes();
   private readonly questions = new OptionalCalls(() => this.now());
   private readonly confirmations = new OptionalCalls(() => this.now());
+  private dbPaths: readonly string[] | undefined;
   private stamp = { text: "", seenAt: -Infinity };
   /** The stamp for which the context's commit counter is known to be current. */
   private countedStamp: string | undefined;
@@ -112,8 +114,9 @@ export class ReadCommits {
   private readStamp(): string | undefined {
     const { settings: { dbPath }, clock } = this.context;
     const options = { throwIfNoEntry: false };
-    const stats = statSync(`${dbPath}-wal`, options) ?? statSync(dbPath, options);
-    const text = `${stats?.size} ${stats?.mtimeMs}`;
+    this.dbPaths ??= [dbPath, ...readSite(dbPath).members.map((member) => member.dbPath)];
+    const text = this.dbPaths.map((path) => statSync(`${path}-wal`, options) ?? statSync(path, options))
+      .map((stats) => `${stats?.size} ${stats?.mtimeMs}`).join();
     if (text !== this.stamp.text) this.stamp = { text, seenAt: clock.now() };
     return clock.now() - this.stamp.seenAt < TIMESTAMP_RESOLUTION_MS ? undefined : text;
   }

@@ -7,7 +7,7 @@ import type { StreamReplica } from "../../src/core/change_stream_interface.ts";
 import type { Problem } from "../../src/core/problems.ts";
 import type { ExaminedStatus } from "../../src/doctor/examine.ts";
 import { buildFindings, listFindingKinds } from "../../src/doctor/findings.ts";
-import { ClusterCache } from "../../src/http/cluster_cache.ts";
+import { ServedSite } from "../../src/http/served_site.ts";
 import { loadDashboard } from "../../src/http/dashboard.ts";
 import type { Facts } from "../../src/http/dashboard_concerns.ts";
 import { readReport, renderDashboardState } from "../../src/http/dashboard_state.ts";
@@ -166,9 +166,10 @@ test("a list of nodes from an old poll does not count", async () => {
   await waitUntil("the status file shows the connection", async () => (await readReport(node)).connected);
   for (const [ageMs, isCurrent] of [[0, true], [60_000, false]] as const) {
     const nodes = listNodes({ id: node.id, time: new Date(Date.now() - ageMs).toISOString() });
-    const cache = new ClusterCache(Object.assign(node, { nodes: () => Promise.resolve(nodes) }), undefined);
-    const state: State = JSON.parse(await renderDashboardState(node, cache));
-    cache.close();
+    Object.assign(node, { nodes: () => Promise.resolve(nodes) });
+    const site = new ServedSite({ node, store: undefined, broker: () => undefined });
+    const state: State = JSON.parse(await renderDashboardState(site, new URLSearchParams()));
+    site.close();
     assert.deepEqual([state.nodesCurrent, state.concerns.some(({ id }) => id === "nodes")], [isCurrent, !isCurrent]);
   }
 });

@@ -10,7 +10,7 @@ import type { FindingKind, Findings } from "../../src/doctor/findings.ts";
 import { formatFindings } from "../../src/doctor/format.ts";
 import { findOrphans } from "../../src/doctor/orphan_check.ts";
 import { checkProxy } from "../../src/doctor/proxy_check.ts";
-import { readReportIfStarted } from "../../src/http/dashboard_state.ts";
+import { readExaminedReport } from "../../src/http/dashboard_state.ts";
 import { renderMetrics } from "../../src/http/metrics.ts";
 import { type BackupState, readBackupFile } from "../../src/state/backup_file.ts";
 import type { StatusReport } from "../../src/state/status.ts";
@@ -203,7 +203,7 @@ test("the metrics follow schema changes and use the node's own table filter", as
   await using cluster = await memoryCluster();
   const a = cluster.add("CREATE TABLE cache(id INTEGER PRIMARY KEY)");
   const node = await a.start({ exclude: ["cache"] });
-  const readMetrics = async () => (await renderMetrics(await readReportIfStarted(node), undefined)).text;
+  const readMetrics = async () => (await renderMetrics(await readExaminedReport(node), undefined)).text;
   assert.match(await readMetrics(), /^marmot_doctor_errors\{kind="colliding_ids"\} 0$/m);
   a.app.exec("CREATE TABLE job(id INTEGER PRIMARY KEY)");
   assert.match(await readMetrics(), /^marmot_doctor_errors\{kind="colliding_ids"\} 1$/m);

@@ -4,7 +4,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { ListedNode } from "../../src/cluster/node_directory.ts";
 import { ClusterCache } from "../../src/http/cluster_cache.ts";
-import { readReportIfStarted } from "../../src/http/dashboard_state.ts";
+import { readExaminedReport } from "../../src/http/dashboard_state.ts";
 import { renderMetrics } from "../../src/http/metrics.ts";
 import { memoryCluster } from "../harness/memory_cluster.ts";
 
@@ -32,7 +32,7 @@ test("the first scrape waits for a poll that a silent node delays", async () => 
 
 test("events are counted by name and by code", async () => {
   await using cluster = await memoryCluster();
-  const report = await readReportIfStarted(await cluster.add("").start());
+  const report = await readExaminedReport(await cluster.add("").start());
   const events = [{ code: "table_dropped", event: "table was dropped", times: 2, last: "" }];
   const { text } = await renderMetrics({ ...report!, events }, undefined);
   assert.match(text, /^marmot_events_total\{event="table was dropped"\} 2$/m);

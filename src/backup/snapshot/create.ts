@@ -16,6 +16,8 @@ import { readAheadPositions, readPositions } from "../../sqlite/metadata/cursors
 import { hasInternalTables, readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import { journalMode } from "../../sqlite/driver/pragmas.ts";
+import { listStartedMembers, readSite } from "../../state/site_file.ts";
+import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import { type NodeStatus, readStatusFile } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { findInconsistency } from "../../sqlite/metadata/resync_state.ts";
@@ -102,7 +104,14 @@ export async function createSnapshot(
     const identity = { id, ...times, database: basename(paths.dbPath), node, marmot: VERSION, journal };
     return await writeManifest(
       store,
-      { ...identity, ...metadata, bytes, stored, ...unscheduled ? { unscheduled } : {} },
+      {
+        ...identity,
+        ...await describeSite(paths.dbPath, runtime, signal),
+        ...metadata,
+        bytes,
+        stored,
+        ...unscheduled ? { unscheduled } : {},
+      },
       chunks,
       signal,
     );
@@ -191,4 +200,16 @@ function removeAbandonedTempFiles({ folder }: NodePlace): void {
     const modifiedAt = statSync(path, { throwIfNoEntry: false })?.mtimeMs ?? Infinity;
     if (modifiedAt < Date.now() - ABANDONED_AFTER_MS) rmSync(path, { force: true });
   }
+}
+
+/** Records which backups belong together. */
+async function describeSite(
+  dbPath: string,
+  runtime: SnapshotOptions["runtime"],
+  signal: AbortSignal,
+): Promise<Pick<Manifest, "site" | "members">> {
+  const { main, named } = readSite(dbPath);
+  if (named) return { site: await retryDatabase(() => readDatabaseClusterId(main), main, runtime, signal) };
+  const members = listStartedMembers(dbPath).map(({ name }) => name);
+  return members.length === 0 ? {} : { members };
 }

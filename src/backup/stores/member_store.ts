@@ -22,9 +22,9 @@ export async function listStoredMembers(store: Store, signal: AbortSignal): Prom
   return names.filter((name) => !/^\.*$|[/\\\p{Cc}]/u.test(name));
 }
 
-/** Escapes bytes like a URL, but with a dash, because object names allow few characters. */
+/** Escapes bytes like a URL, but with a dash, because object names allow few characters and hide ".new". */
 function encodeName(name: string): string {
-  return name.replace(/[^a-z0-9.]+/g, (text) => Buffer.from(text).toString("hex").replace(/../g, "-$&"));
+  return name.replace(/[^a-z0-9.]+|\.(?=new$)/g, (text) => Buffer.from(text).toString("hex").replace(/../g, "-$&"));
 }
 
 function decodeName(folder: string): string {

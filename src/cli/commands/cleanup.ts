@@ -1,10 +1,24 @@
 /** `marmot cleanup`: removes Marmot's tables and triggers from a database. */
+import { existsSync } from "node:fs";
 import { errorMessage, MarmotError } from "../../core/errors.ts";
-import { cleanUp, type CleanUpOptions, describeSettings } from "../../node/admin/cleanup.ts";
+import { cleanUp, type CleanUpOptions, describeSettings, requirePublished } from "../../node/admin/cleanup.ts";
+import { withDatabase } from "../../state/data_directory.ts";
+import { listStartedMembers, readSite } from "../../state/site_file.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
+import { forWholeSite } from "./whole_site.ts";
 
-export async function cleanup({ dbPath }: CommandContext, request: Omit<CleanUpOptions, "dbPath">): Promise<Report> {
+/** The main database stands for the whole site, whose other change logs would otherwise grow without a reader. */
+export function cleanupSite(context: CommandContext, request: Omit<CleanUpOptions, "dbPath">): Promise<Report> {
+  if (readSite(context.dbPath).named !== undefined) return cleanup(context, request);
+  // A partly removed site could not publish its pending changes.
+  const members = listStartedMembers(context.dbPath).filter(({ dbPath }) => existsSync(dbPath));
+  const all = members.length === 0 || request.force ? [] : [context, ...members];
+  for (const { dbPath } of all) withDatabase(dbPath, {}, (db) => requirePublished(db, dbPath));
+  return forWholeSite(context, (one) => cleanup(one, request));
+}
+
+async function cleanup({ dbPath }: CommandContext, request: Omit<CleanUpOptions, "dbPath">): Promise<Report> {
   const settings = describeReadableSettings(dbPath);
   const { removed } = await cleanUp({ dbPath, ...request });
   const text = removed.length === 0 ? "Nothing to remove." : removed.map((name) => `Removed ${name}`).join("\n");

@@ -2,12 +2,14 @@
 import process from "node:process";
 import { errors } from "@nats-io/transport-node";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
+import { openMemberBroker } from "../../cluster/site_databases.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
+import { readSite } from "../../state/site_file.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { parseStoredFlags } from "../../config/stored_flags.ts";
 import { connectServer } from "../../app/broker_provider.ts";
@@ -25,6 +27,17 @@ export const SILENT_LOG: Log = { debug() {}, info() {}, warn() {}, error() {} };
  * @returns undefined if no server is configured and Marmot has never run on the database
  */
 export async function connectNodeBroker(
+  given: EffectiveConfig,
+  dbPath: string,
+  signal: AbortSignal,
+): Promise<Broker | undefined> {
+  const { main, named } = readSite(dbPath);
+  const broker = await connectMainBroker(given, main, signal);
+  if (broker === undefined || named === undefined) return broker;
+  return await openMemberBroker(broker, named.name).catch((error) => broker.close().then(() => Promise.reject(error)));
+}
+
+async function connectMainBroker(
   given: EffectiveConfig,
   dbPath: string,
   signal: AbortSignal,

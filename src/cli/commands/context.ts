@@ -1,12 +1,14 @@
 /** Loads what commands depend on: the configuration, the log, the stop signal and the store. */
 import process from "node:process";
 import { type ProcessEnvironment, readConfig, requireDatabase } from "../../app/resolve_config.ts";
+import { openMemberStore } from "../../backup/stores/member_store.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import type { Flags } from "../../config/load.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
+import { readSite } from "../../state/site_file.ts";
 import { createCommandLog, printError } from "./output.ts";
 
 /** The process is forced to exit if a graceful shutdown takes longer than this. */
@@ -49,9 +51,35 @@ export async function loadContext(flags: Flags): Promise<CommandContext> {
   };
 }
 
+/** Like `loadContext`, for a command that concerns the node, whichever of its databases was named. */
+export async function loadMainContext(flags: Flags): Promise<CommandContext> {
+  const context = await loadContext(flags);
+  const { dbPath } = context.effective.config;
+  return dbPath === undefined ? context : withDatabasePath(context, readSite(dbPath).main);
+}
+
+export function withDatabasePath(context: CommandContext, dbPath: string): CommandContext {
+  const { effective, runtime } = context;
+  return {
+    effective: { ...effective, config: { ...effective.config, dbPath } },
+    runtime,
+    dbPath,
+    get signal() {
+      return context.signal;
+    },
+  };
+}
+
 /** Opens the configured store or, by default, the store of the database's node. */
 export async function openStore({ effective, runtime }: CommandContext): Promise<Store> {
-  return await (await import("../../app/saved_settings.ts")).openCommandStore(effective, ENVIRONMENT, runtime.log);
+  const store = await (await import("../../app/saved_settings.ts")).openCommandStore(
+    effective,
+    ENVIRONMENT,
+    runtime.log,
+  );
+  const { dbPath } = effective.config;
+  const member = dbPath === undefined ? undefined : readSite(dbPath).named;
+  return member === undefined ? store : openMemberStore(store, member.name);
 }
 
 /**

@@ -13,6 +13,7 @@ import { readMemberFile } from "../../state/membership_file.ts";
 import { awaitConfirmation } from "./invitations.ts";
 import { findNodeByName, withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
+import { findMemberEntries, forgetDatabase } from "./forget_site.ts";
 import type { Report } from "./output.ts";
 
 const REPLACE_SECRET = "Run `marmot cluster shrink`, forget the node, then run `marmot cluster grow`";
@@ -27,8 +28,12 @@ export async function forget(context: CommandContext, name: string, force: boole
   requireBothOperands(context.effective, name, "a database and a node, as in `marmot forget app.db NODE`");
   return await withBroker(context, async (broker) => {
     const { registry } = broker;
+    const forgotten = await forgetDatabase(registry, name);
+    if (forgotten !== undefined) return forgotten;
     const nodes = await listNodes(broker, context.runtime, context.signal);
-    const node = findNodeByName(name, nodes, `forget ${name}`);
+    const found = findNodeByName(name, nodes, `forget ${name}`);
+    const members = await findMemberEntries(context, broker, found);
+    const node = { ...found, pending: members.reduce((sum, { entry }) => sum + entry.pending, found.pending) };
     const { folder } = findDatabase(context.dbPath, false);
     const reject = (reason: string | undefined) => {
       if (reason !== undefined) throw new MarmotError(`Cannot forget ${name}: ${reason}.`, EXIT.refused);
@@ -49,6 +54,7 @@ export async function forget(context: CommandContext, name: string, force: boole
         `Warning: the machine is NOT locked out, because it still has the brokers' shared secret. ${SEE_MANUAL}.`,
       );
     }
+    for (const member of members) await removeFromDirectory(member.registry, [member.entry.id]);
     await removeFromDirectory(registry, [node.id]);
     if (node.pending > 0) {
       lines.push(`${node.pending} changes that existed only on that node at ${node.time} are lost.`);

@@ -7,11 +7,11 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import {
   findDatabase,
   isRunning,
-  type NodePlace,
   removeDatabase,
   removeDatabaseGradually,
   toCommandError,
 } from "../../state/data_directory.ts";
+import { readSite } from "../../state/site_file.ts";
 import { readStatusFile } from "../../state/status.ts";
 import { ChannelClient, NodeAbsentError } from "../../channel/client.ts";
 import { findStaleTables, formatIncomplete, mergeIncomplete } from "../../backup/restore/completeness.ts";
@@ -45,12 +45,14 @@ const ID_BYTES = 8;
 const NOT_ARCHIVED_REASON =
   "the latest changes are not reaching the store. Start a node with --store, or select a snapshot with --snapshot";
 
-interface ClusterRestoreRequest {
+export interface ClusterRestoreRequest {
   readonly at: string | undefined;
   readonly snapshot: string | undefined;
   /** Limits the restore unless it is empty. */
   readonly tables: readonly string[];
   readonly dryRun: boolean;
+  /** The caller holds the write lease. */
+  readonly isLeased?: boolean;
 }
 
 /**
@@ -106,7 +108,7 @@ export async function restoreCluster(
       });
       const plan = { broker, store, recoveryPoint, path, stale, only: request.tables };
       const restore = (signal: AbortSignal) => applyRestore({ ...context, dbPath: place.dbPath, signal }, plan);
-      return await underWriteLease(place, context, restore);
+      return await (request.isLeased ? restore(signal) : underWriteLease(context, restore));
     } catch (error) {
       throw toCommandError(place.dbPath, error);
     } finally {
@@ -116,11 +118,11 @@ export async function restoreCluster(
 }
 
 /** Holds the write lease if the cluster uses it, so that no confirmed write is overridden without being in the snapshot. */
-async function underWriteLease<T>(
-  place: NodePlace,
-  { runtime: { clock, log }, signal }: CommandContext,
+export async function underWriteLease<T>(
+  { dbPath, runtime: { clock, log }, signal }: CommandContext,
   action: (signal: AbortSignal) => Promise<T>,
 ): Promise<T> {
+  const place = findDatabase(readSite(dbPath).main, false);
   if (readStatusFile(place)?.lease === undefined) return await action(signal);
   const node = new ChannelClient(place.folder, clock);
   try {

@@ -2,8 +2,9 @@
 import { readLastSnapshot } from "../../backup/snapshot/scheduler.ts";
 import { createSnapshot, measureClockLead } from "../../backup/snapshot/create.ts";
 import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts";
-import { listRecoveryRanges } from "../../backup/restore/recovery_points.ts";
+import { listRecoveryRanges, type RecoveryTarget } from "../../backup/restore/recovery_points.ts";
 import { describeUnarchived, formatIncomplete } from "../../backup/restore/completeness.ts";
+import { listStoredMembers, openMemberStore } from "../../backup/stores/member_store.ts";
 import { EXIT } from "../../core/errors.ts";
 import { formatBytes, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { previewRestore, restoreToFile } from "../../backup/restore/restore.ts";
@@ -12,14 +13,15 @@ import type { Store } from "../../core/store_interface.ts";
 import { connectServer } from "../../app/broker_provider.ts";
 import { hasCommandStore } from "../../app/saved_settings.ts";
 import { connectNodeBroker } from "./connect.ts";
-import { describeMissingPeriod, parseTimeArgument } from "./timestamps.ts";
+import { describeMissingPeriod } from "./timestamps.ts";
 import type { Report } from "./output.ts";
 import { type CommandContext, openStore } from "./context.ts";
 import { connectIfRunning, requireStoreWriter } from "./store_writer.ts";
+import { combineReports } from "./whole_site.ts";
 
 const NO_SNAPSHOTS = "There are no snapshots.";
 
-interface RestoreRequest {
+export interface RestoreRequest {
   readonly to: string;
   readonly at: string | undefined;
   readonly snapshot: string | undefined;
@@ -47,7 +49,20 @@ export async function snapshot(context: CommandContext, takeOver: boolean): Prom
 /** `marmot snapshots`: lists the snapshots in the store or, without a store, those kept in the broker. */
 export async function snapshots(context: CommandContext): Promise<Report> {
   const inBroker = hasCommandStore(context.effective) ? undefined : await listBrokerSnapshots(context);
-  return inBroker ?? await listSnapshots(await openStore(context), context.signal);
+  return inBroker ?? await listForSite(context, listSnapshots);
+}
+
+/** Lists the store, followed by the folder of each of a site's other databases. */
+async function listForSite(
+  context: CommandContext,
+  list: (store: Store, signal: AbortSignal) => Promise<Report>,
+): Promise<Report> {
+  const [store, { signal }] = [await openStore(context), context];
+  const reports = [{ name: "main database", ...await list(store, signal) }];
+  for (const name of await listStoredMembers(store, signal)) {
+    reports.push({ name, ...await list(openMemberStore(store, name), signal) });
+  }
+  return combineReports(reports);
 }
 
 /** Returns undefined if no broker is known. */
@@ -84,15 +99,14 @@ async function listSnapshots(store: Store, signal: AbortSignal): Promise<Report>
   return { text, json: { snapshots: manifests, unreadable } };
 }
 
-/** `marmot restore --to FILE`: restores a backup. */
+/** `marmot restore --to FILE`: restores the backup of one database. */
 export async function restore(
   context: CommandContext,
-  request: RestoreRequest,
+  store: Store,
+  wanted: RecoveryTarget,
+  { to, force, dryRun }: RestoreRequest,
 ): Promise<Report> {
-  const store = await openStore(context);
   const { runtime, runtime: { log }, signal } = context;
-  const { to, at, snapshot: id, clusterId: cluster, force, dryRun } = request;
-  const wanted = { id, at: at === undefined ? undefined : parseTimeArgument("--at", at), cluster };
   const restored = dryRun ? await previewRestore(store, wanted, signal) : await restoreToFile({
     store,
     to,
@@ -143,8 +157,12 @@ function describeArchiveGap(time: string, until: string): string {
 }
 
 /** `marmot restore --list`: lists the recovery points in a store. */
-export async function listRecoveryPoints(context: CommandContext): Promise<Report> {
-  const spans = await listRecoveryRanges(await openStore(context), context.signal);
+export function listRecoveryPoints(context: CommandContext): Promise<Report> {
+  return listForSite(context, listRanges);
+}
+
+async function listRanges(store: Store, signal: AbortSignal): Promise<Report> {
+  const spans = await listRecoveryRanges(store, signal);
   const clusters = new Set(spans.map(({ cluster }) => cluster));
   const lines = spans.map(({ from, to, cluster, snapshot }) => {
     const clusterSuffix = clusters.size > 1 ? `  cluster ${cluster?.slice(0, SHORT_ID_LENGTH)}` : "";

@@ -6,6 +6,7 @@ import { formatSummary } from "../../doctor/format.ts";
 import { formatStatus, readStatus } from "../../state/status.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
+import { forWholeSite } from "./whole_site.ts";
 
 /** The summary is an addition to another command's work, so it does not wait long for a lock. */
 const SUMMARY_BUSY_TIMEOUT_MS = 500;
@@ -22,7 +23,7 @@ export async function status({ dbPath, effective }: CommandContext): Promise<Rep
 /** Reports the status periodically until the command is stopped. */
 export async function* watchStatus(context: CommandContext): AsyncGenerator<Report> {
   const { runtime: { clock }, signal } = context;
-  do yield await status(context); while (await sleepUnlessAborted(clock, WATCH_INTERVAL_MS, signal));
+  do yield await forWholeSite(context, status); while (await sleepUnlessAborted(clock, WATCH_INTERVAL_MS, signal));
 }
 
 /** Summarizes the findings in one line, which is undefined if there are none. A failure is reported in that line. */

@@ -1,16 +1,10 @@
 /** `marmot wait`: waits until one node's writes are published, or visible on another node or on all nodes. */
 import { parseDuration } from "../../config/value_parsers.ts";
-import {
-  formatPosition,
-  parsePosition,
-  waitFailedError,
-  waitForPosition,
-  type WaitOptions,
-  waitUntilPublished,
-} from "../../state/position.ts";
+import { waitFailedError } from "../../state/position.ts";
+import { waitForSite } from "../../state/site_position.ts";
 import { describeLaggingNodes } from "../../cluster/node_directory.ts";
 import { withBroker } from "./connect.ts";
-import type { CommandContext } from "./context.ts";
+import { type CommandContext, withDatabasePath } from "./context.ts";
 import type { Report } from "./output.ts";
 import { invalidOptionError } from "./usage_errors.ts";
 
@@ -42,11 +36,9 @@ export async function wait(context: CommandContext, { position, nodes, timeout }
     throw invalidOptionError(`--timeout ${timeout}`, "expected a duration such as 30s or 5m");
   }
   const deadline = clock.now() + timeoutMs;
-  const waitOptions: WaitOptions = { clock, timeoutMs, signal };
-  const target = position === undefined ? await waitUntilPublished(dbPath, waitOptions) : parsePosition(position);
-  if (position !== undefined) await waitForPosition(dbPath, target, waitOptions);
-  if (nodes === "all") {
-    await withBroker(context, async (broker) => {
+  const { text, parts } = await waitForSite(dbPath, position, { clock, timeoutMs, signal });
+  for (const target of nodes === "all" ? parts : []) {
+    await withBroker(withDatabasePath(context, target.dbPath), async (broker) => {
       for (;; await clock.sleep(POLL_INTERVAL_MS, signal)) {
         const behind = await describeLaggingNodes(broker, target.sequences, context.runtime, signal);
         if (behind.length === 0) return;
@@ -54,6 +46,5 @@ export async function wait(context: CommandContext, { position, nodes, timeout }
       }
     });
   }
-  const text = formatPosition(target);
   return { text, json: { position: text } };
 }

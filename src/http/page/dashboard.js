@@ -4,6 +4,8 @@
 /** @typedef {[name: string, value: string, className?: string]} Pair */
 /** @typedef {{ time: number, received: number, sent: number, pending: number, requests: number }} Sample */
 
+const DATABASE = new URLSearchParams(location.search).get("database");
+const STATE_URL = DATABASE === null ? "state" : `state?${new URLSearchParams({ database: DATABASE })}`;
 const POLL_INTERVAL_MS = 2_000;
 /** Without a response for this long, the answers become unknown. A node waits up to 5 s for a locked database. */
 const MAX_STATE_AGE_MS = 10_000;
@@ -474,6 +476,17 @@ function detailCards({ snapshots, events }, { rows = [], proxy, excluded }) {
   ];
 }
 
+/** Links to the page of each of the site's databases. @param {State} state */
+function databaseLinks({ databases = [] }) {
+  const links = databases.map(({ name, ready }, index) => {
+    const link = element("a", ready ? name : `${name}: not replicating`, `badge ${ready ? "good" : "bad"}`);
+    link.setAttribute("href", `?${new URLSearchParams({ database: name })}`);
+    if (DATABASE === null ? index === 0 : name === DATABASE) link.setAttribute("aria-current", "page");
+    return withKey(name, link);
+  });
+  return links.length === 0 ? [] : [element("nav", links)];
+}
+
 // Polling
 
 /** @param {State} state */
@@ -496,6 +509,7 @@ function render(state) {
   /** @param {HTMLElement[]} cards */
   const grid = (cards) => cards.length === 0 ? [] : [element("div", cards, "cards wide")];
   show("main", [
+    ...section("databases", "Databases", databaseLinks(state)),
     withKey("facts", element("section", facts, "cards facts")),
     ...section("concerns", "To do", concerns.map(concernCard)),
     ...nodeSection(state, report),
@@ -527,7 +541,7 @@ function restartExpiry() {
 async function poll() {
   let failure = "not responding";
   try {
-    const response = await fetch("state", { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+    const response = await fetch(STATE_URL, { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
     const text = await response.text();
     failure = "request failed";
     if (!response.ok) throw new Error(`${response.status} ${text}`);

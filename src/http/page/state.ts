@@ -117,6 +117,8 @@ export interface State {
   /** Null while the node is starting. */
   readonly report: Report | null;
   readonly ready: boolean;
+  /** Present if the site has several databases. The first is the main one. */
+  readonly databases?: readonly { readonly name: string; readonly ready: boolean }[];
   readonly verdicts: Verdicts;
   /** Worst first. */
   readonly concerns: readonly Concern[];

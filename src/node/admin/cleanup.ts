@@ -1,4 +1,5 @@
 /** Removes Marmot's tables and triggers from a database. */
+import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { readAutoincrementPolicy } from "../../sqlite/metadata/autoincrement_policy.ts";
 import { DEFAULT_SETTINGS, dropAllButSettings, readSettings } from "../../sqlite/metadata/restored_settings.ts";
@@ -32,11 +33,7 @@ export function cleanUp({ dbPath, force, keepSettings }: CleanUpOptions): Promis
   try {
     using db = openDatabase(place.dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS });
     const removed = transaction(db, "IMMEDIATE", () => {
-      const pending = countPending(db);
-      for (const { mirror, rowids } of force ? [] : findUncapturedRows(db)) {
-        pending.push({ table: mirror.table.name, entries: rowids.length });
-      }
-      if (pending.length > 0 && !force) throw pendingError(dbPath, pending);
+      if (!force) requirePublished(db, dbPath);
       return keepSettings ? dropAllButSettings(db) : dropInternalObjects(db);
     });
     return Promise.resolve({ removed });
@@ -65,9 +62,15 @@ export function describeSettings(dbPath: string): string[] {
   });
 }
 
-function pendingError(dbPath: string, pending: readonly { table: string; entries: number }[]): MarmotError {
+/** @throws MarmotError (refused) if changes are pending */
+export function requirePublished(db: Database, dbPath: string): void {
+  const pending = countPending(db);
+  for (const { mirror, rowids } of findUncapturedRows(db)) {
+    pending.push({ table: mirror.table.name, entries: rowids.length });
+  }
+  if (pending.length === 0) return;
   const tables = pending.map(({ table, entries }) => `${table} ${entries}`).join(", ");
-  return new MarmotError(
+  throw new MarmotError(
     `Cannot clean up ${dbPath}: changes that have not been replicated would be lost (${tables}). ` +
       "Run Marmot until `marmot status` shows no pending changes, or use --force.",
     EXIT.refused,

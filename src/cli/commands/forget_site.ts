@@ -1,0 +1,37 @@
+/** The parts of `marmot forget` that concern a site's other databases. */
+import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
+import { DATABASES_KEY, openMemberBroker } from "../../cluster/site_databases.ts";
+import type { Broker, Registry } from "../../core/broker_interface.ts";
+import type { CommandContext } from "./context.ts";
+import type { Report } from "./output.ts";
+
+/** Lets nodes write without a database. Returns undefined if the site has none of that name. */
+export async function forgetDatabase(registry: Registry, given: string): Promise<Report | undefined> {
+  const names = await DATABASES_KEY.get(registry);
+  // A member that is named after an option cannot be an operand with its dashes.
+  const name = [given, `--${given}`].find((candidate) => names.includes(candidate));
+  if (name === undefined) return undefined;
+  await DATABASES_KEY.update(registry, (names) => names.filter((other) => other !== name));
+  const notes = [
+    `The site no longer requires ${name}. Its files and backups are kept.`,
+    "Remove it from every node's command, because a node that starts with it adds it again.",
+  ];
+  return { text: notes.join("\n"), json: { name, notes } };
+}
+
+/** Finds a node's entries in the node directories of the other databases, in which it has other IDs. */
+export async function findMemberEntries(
+  { runtime, signal }: CommandContext,
+  main: Broker,
+  node: ListedNode,
+): Promise<{ readonly registry: Registry; readonly entry: ListedNode }[]> {
+  const find = async (name: string) => {
+    const broker = await openMemberBroker(main, name);
+    const entries = await listNodes(broker, runtime, signal);
+    return entries.filter(({ mainNode }) => mainNode === node.id).map((entry) => ({
+      registry: broker.registry,
+      entry,
+    }));
+  };
+  return (await Promise.all((await DATABASES_KEY.get(main.registry)).map(find))).flat();
+}

@@ -1,0 +1,66 @@
+/** Runs a command for each database of a site, and combines the reports. */
+import { basename } from "node:path";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { listStartedMembers, readSite, type SiteDatabase } from "../../state/site_file.ts";
+import { type CommandContext, withDatabasePath } from "./context.ts";
+import type { Report } from "./output.ts";
+
+export interface NamedReport extends Report {
+  readonly name: string;
+}
+
+/**
+ * Reports on the named database first, and then on the site's others.
+ * @param pace "in turn" ends with the named database, so that its snapshot follows those of the others
+ */
+export async function forWholeSite(
+  context: CommandContext,
+  run: (context: CommandContext) => Promise<Report>,
+  pace: "in turn" | "together" = "in turn",
+): Promise<Report> {
+  const { dbPath } = context.effective.config;
+  const databases = dbPath === undefined ? [] : listDatabases(dbPath);
+  if (databases.length < 2) return await run(context);
+  const reports: Promise<NamedReport>[] = [];
+  for (const { name, dbPath } of databases.toReversed()) {
+    reports.unshift(reportFailure(name, run(withDatabasePath(context, dbPath))));
+    if (pace === "in turn") await reports[0];
+  }
+  return combineReports(await Promise.all(reports));
+}
+
+function listDatabases(dbPath: string): SiteDatabase[] {
+  const { main, named } = readSite(dbPath);
+  const others = listStartedMembers(main).filter(({ name }) => name !== named?.name);
+  return [...named ? [{ ...named, dbPath }] : [], { name: basename(main), dbPath: main }, ...others];
+}
+
+/** Turns an error into a report, so that one database does not hide what has happened to the others. */
+export async function reportFailure(name: string, running: Promise<Report>): Promise<NamedReport> {
+  try {
+    return { ...await running, name };
+  } catch (error) {
+    if (!(error instanceof MarmotError)) throw error;
+    return describeFailure(name, error);
+  }
+}
+
+export function describeFailure(name: string, { message, exitCode }: MarmotError): NamedReport {
+  return { name, text: message, json: { error: message }, jsonWarning: `marmot: ${message}`, exitCode };
+}
+
+/** The first report keeps its place in the JSON, so that scripts continue to work when a site gains a database. */
+export function combineReports(reports: readonly NamedReport[]): Report {
+  const [first, ...others] = reports;
+  if (others.length === 0) return first!;
+  const databases = others.map(({ name, json }) => ({ name, ...json }));
+  const isBrief = reports.every(({ text }) => !text.includes("\n"));
+  const sections = reports.map(({ name, text }) => isBrief ? `${name}: ${text}` : `== ${name} ==\n${text.trimEnd()}\n`);
+  return {
+    text: sections.join("\n"),
+    json: { ...first!.json, databases },
+    notes: [...new Set(reports.flatMap(({ notes = [] }) => notes))],
+    jsonWarning: reports.flatMap(({ jsonWarning }) => jsonWarning ?? []).join("\n") || undefined,
+    exitCode: reports.find(({ exitCode }) => exitCode)?.exitCode ?? EXIT.ok,
+  };
+}

@@ -1,0 +1,36 @@
+/** Waits for the position of a whole site, from outside the node's process. */
+import { joinPositions, splitPosition } from "../core/position.ts";
+import {
+  formatPosition,
+  parsePosition,
+  type Position,
+  readPositionFromFile,
+  waitForPosition,
+  type WaitOptions,
+  waitUntilPublished,
+} from "./position.ts";
+import { listStartedMembers, readSite } from "./site_file.ts";
+
+interface DatabasePosition extends Position {
+  readonly dbPath: string;
+}
+
+/** Waits until the site has reached a position or, without one, has published its changes. @throws MarmotError */
+export async function waitForSite(
+  path: string,
+  position: string | undefined,
+  options: WaitOptions,
+): Promise<{ readonly text: string; readonly parts: readonly DatabasePosition[] }> {
+  const { main } = readSite(path);
+  const members = listStartedMembers(main).map(({ dbPath }) => dbPath);
+  const publish = async (dbPath: string) => ({ ...await waitUntilPublished(dbPath, options), dbPath });
+  const reach = async (part: Position) => {
+    const dbPath = members.find((member) => readPositionFromFile(member).cluster === part.cluster) ?? main;
+    await waitForPosition(dbPath, part, options);
+    return { ...part, dbPath };
+  };
+  const parts = await Promise.all(
+    position === undefined ? [main, ...members].map(publish) : splitPosition(position).map(parsePosition).map(reach),
+  );
+  return { text: joinPositions(parts.map(formatPosition)), parts };
+}

@@ -1,0 +1,161 @@
+/** Runs sites with several databases. The nodes run in this process, and the commands in their own. */
+import assert from "node:assert/strict";
+import { existsSync, mkdirSync, rmSync } from "node:fs";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { listMembers } from "../../src/app/site_member.ts";
+import { startFromConfig } from "../../src/app/start.ts";
+import { type Flags, loadConfig } from "../../src/config/load.ts";
+import { EXIT } from "../../src/core/errors.ts";
+import { OutcomeUnknownError } from "../../src/core/write_lease_interface.ts";
+import { startHttp } from "../../src/http/server.ts";
+import type { Node } from "../../src/node/node.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { waitUntil } from "../harness/cluster.ts";
+import { freePort, startNatsServer } from "../harness/nats.ts";
+import { runProgram, WAIT_TIMEOUT_MS } from "../harness/process.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const CREATE = "PRAGMA journal_mode = WAL; CREATE TABLE item(number INTEGER PRIMARY KEY);";
+const INSERT = "INSERT INTO item SELECT coalesce(max(number), 0) + 1 FROM item";
+
+/** Paths have the form NODE/FILE. Each node has an empty app.db. */
+async function createWorld() {
+  const [folder, server] = await Promise.all([tempFolder(), startNatsServer()]);
+  const nodes: Node[] = [];
+  const locate = (path: string) => `${folder.path}/${path}`;
+  const count = (path: string, sql = "") => {
+    const db = new DatabaseSync(locate(path), { timeout: WAIT_TIMEOUT_MS });
+    try {
+      if (sql !== "") db.exec(sql);
+      return Number(db.prepare("SELECT count(*) AS count FROM item").get()!.count);
+    } finally {
+      db.close();
+    }
+  };
+  for (const name of ["a", "b", "store", "new"]) mkdirSync(locate(name));
+  for (const name of ["a", "b"]) count(`${name}/app.db`, CREATE);
+  return {
+    locate,
+    /** Returns the number of items, after running `sql`. */
+    count,
+    marmot: (line: string) => runProgram([...marmotCommand(), ...line.split(" ")], { cwd: folder.path }),
+    async start(name: string, files: readonly string[], more: Flags = {}) {
+      const flags = { dbPath: locate(`${name}/app.db`), natsUrl: [server.url], ...more };
+      const given = loadConfig({ flags, variables: {}, directory: folder.path });
+      const members = listMembers(locate(`${name}/app.db`), files.map((file) => locate(`${name}/${file}`)));
+      const [runtime, { signal }] = [systemRuntime(createRecordingLog()), new AbortController()];
+      const started = await startFromConfig({ given, reconfigure: () => given, members, runtime, signal });
+      nodes.push(started.node);
+      return started;
+    },
+    async [Symbol.asyncDispose]() {
+      await Promise.all(nodes.map((node) => node.stop()));
+      await server[Symbol.asyncDispose]();
+      await folder[Symbol.asyncDispose]();
+    },
+  };
+}
+
+test("one lease serializes the writes to all databases, and its position covers them", async () => {
+  await using world = await createWorld();
+  const { count } = world;
+  count("a/queue.db", CREATE);
+  const sites = { a: await world.start("a", ["queue.db"]), b: await world.start("b", ["queue.db"]) };
+  const write = async (near: "a" | "b", far: "a" | "b", files: readonly string[]) => {
+    for (let round = 0; round < 10; round++) {
+      const hold = await sites[near].node.writeLease.acquire({ use: "request" });
+      const written = files.map((file) => count(`${near}/${file}`, INSERT));
+      const { position } = await hold.release();
+      assert.ok(await sites[far].node.writeLease.catchUp({ position, signal: AbortSignal.timeout(WAIT_TIMEOUT_MS) }));
+      assert.ok(files.every((file, index) => count(`${far}/${file}`) >= written[index]!));
+    }
+  };
+  const selections = [["app.db"], ["queue.db"], ["app.db", "queue.db"]];
+  await Promise.all(selections.flatMap((files) => [write("a", "b", files), write("b", "a", files)]));
+  assert.deepEqual(["a/app.db", "a/queue.db", "b/app.db", "b/queue.db"].map((path) => count(path)), [40, 40, 40, 40]);
+
+  // A database that a request leaves alone gets no message.
+  await sites.a.node.withWriteLease(async () => {
+    const [stream] = sites.a.site!.runningMembers[0]!.broker()!.streams;
+    const { lastSequence } = await stream!.state();
+    await sites.a.node.withWriteLease(() => count("a/app.db", INSERT));
+    assert.equal((await stream!.state()).lastSequence, lastSequence);
+  });
+
+  // A revocation covers all databases, so a late write cannot replace the next holder's.
+  const slow = await sites.a.node.writeLease.acquire({ use: "request", holdLimitMs: 100 });
+  await sites.b.node.withWriteLease(() => count("b/queue.db", INSERT));
+  count("a/queue.db", "DELETE FROM item");
+  await assert.rejects(slow.release(), OutcomeUnknownError);
+  assert.equal(await sites.a.node.withWriteLease(() => count("a/queue.db")), 41);
+});
+
+test("a site gains a database that the application creates, and a node without it cannot write", async () => {
+  await using world = await createWorld();
+  const { count, locate } = world;
+  const [a, without] = [await world.start("a", ["late.db"]), await world.start("b", [])];
+  assert.ok(!existsSync(locate("a/late.db")));
+  await a.node.withWriteLease(() => count("a/late.db", CREATE + INSERT));
+  await waitUntil("the other node notices", () => Promise.resolve(without.site!.lacksDatabase));
+  await assert.rejects(without.node.withWriteLease(() => {}), /the site also has late\.db/);
+  await without.node.stop();
+
+  count("b/late.db", `${CREATE} INSERT INTO item VALUES (7), (8)`);
+  await assert.rejects(world.start("b", ["late.db"]), { exitCode: EXIT.refused, message: /Move the file/ });
+  assert.equal(count("b/late.db"), 2);
+  rmSync(locate("b/late.db"));
+  const b = await world.start("b", ["late.db"], { create: true });
+  assert.equal(await b.node.withWriteLease(() => count("b/late.db")), 1);
+  await b.node.stop();
+  assert.throws(() => listMembers(locate("b/late.db"), []), /belongs to the site of .*app\.db/);
+
+  assert.equal((await world.marmot(`forget a/late.db ${b.node.id}`)).code, 0);
+  assert.equal((await a.site!.runningMembers[0]!.node.nodes()).length, 1);
+  assert.equal((await world.marmot("forget a/app.db late.db")).code, 0);
+  assert.equal(await (await world.start("b", [])).node.withWriteLease(() => count("b/app.db", INSERT)), 1);
+});
+
+test("commands, routes and backups cover the whole site", async () => {
+  await using world = await createWorld();
+  const { count, marmot } = world;
+  const json = async (line: string) => {
+    const { code, stdout, stderr } = await marmot(`${line} --json`);
+    assert.equal(code, 0, stdout + stderr);
+    return JSON.parse(stdout);
+  };
+  count("a/Job_queue.db", CREATE);
+  const started = await world.start("a", ["Job_queue.db"], { store: "store" });
+  const write = () => started.node.withWriteLease(() => ["a/app.db", "a/Job_queue.db"].map((db) => count(db, INSERT)));
+  const snapshot = await json("snapshot a/app.db");
+  assert.equal(snapshot.databases[0].site, snapshot.cluster);
+  await write();
+  const at = new Date().toISOString();
+  const { databases: [other] } = await json("status a/Job_queue.db");
+  assert.deepEqual([other.name, other.node], ["app.db", started.node.id]);
+  await write();
+
+  const port = await freePort();
+  const http = await startHttp({ listen: { host: "127.0.0.1", port } });
+  await using _ = { [Symbol.asyncDispose]: http.close };
+  http.attachNode(started);
+  const get = async (path: string) => (await (await fetch(`http://127.0.0.1:${port}${path}`)).text()).trim();
+  assert.match(await get("/metrics"), /^marmot_ready 1\nmarmot_ready\{database="Job_queue.db"\} 1$/m);
+  assert.match(JSON.parse(await get("/state?database=Job_queue.db")).report.db, /Job_queue\.db$/);
+  const position = await get("/position");
+  assert.match(position, /^\w{8}-\d+_\w{8}-\d+$/);
+  assert.equal(await get(`/wait?position=${position}`), "ok");
+  assert.match((await marmot(`wait a/app.db ${position}000 --timeout 100ms`)).stderr, /timed out .*Job_queue\.db/);
+
+  await json(`restore a/app.db --cluster --at ${at}`);
+  assert.deepEqual([count("a/app.db"), count("a/Job_queue.db")], [1, 1]);
+  await json(`restore --store store --to new/app.db --at ${at}`);
+  assert.deepEqual([count("new/app.db"), count("new/Job_queue.db")], [1, 1]);
+  assert.equal((await marmot("restore --store store --to new/copy.db --force")).code, EXIT.refused);
+  assert.ok(!existsSync(world.locate("new/copy.db")));
+  await started.node.stop();
+  rmSync(world.locate("store/databases"), { recursive: true });
+  assert.equal((await marmot("restore --store store --to new/copy.db")).code, EXIT.incomplete);
+});

@@ -1,0 +1,71 @@
+/** Checks how a site's databases are listed, named and positioned. */
+import assert from "node:assert/strict";
+import { mkdirSync, symlinkSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { listMembers } from "../../src/app/site_member.ts";
+import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
+import { listStoredMembers, openMemberStore } from "../../src/backup/stores/member_store.ts";
+import { parseArguments } from "../../src/cli/parse.ts";
+import { loadConfig } from "../../src/config/load.ts";
+import { withServeDefaults } from "../../src/config/serve_defaults.ts";
+import { findSequence, includesPosition, joinPositions, matchPosition } from "../../src/core/position.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+test("serve, run and plain replication accept several databases", () => {
+  for (const command of [["serve"], ["run"], []]) {
+    const { flags, request } = parseArguments([...command, "app.db", "queue.db", "--wal", "data/cache"]);
+    assert.deepEqual([flags.dbPath, (request as { databases: string[] }).databases], ["app.db", [
+      "queue.db",
+      "data/cache",
+    ]]);
+  }
+  assert.throws(() => parseArguments(["serve", "app.db", "node", "server.js"]), /put the application after --/);
+});
+
+test("a variable overrides a default of serve", () => {
+  const isWal = (variables: Record<string, string>) =>
+    withServeDefaults(loadConfig({ flags: {}, variables, directory: "/" })).config.wal;
+  assert.deepEqual([isWal({}), isWal({ MARMOT_WAL: "false" })], [true, false]);
+});
+
+test("an ambiguous or oversized list of databases is rejected", async () => {
+  await using folder = await tempFolder();
+  const locate = (name: string) => join(folder.path, name);
+  const list = (...names: string[]) => listMembers(locate("app.db"), names.map(locate));
+  const many = Array.from({ length: 15 }, (_, index) => `${index}.db`);
+  mkdirSync(locate("other"));
+  symlinkSync("app.db", locate("link.db"));
+  writeFileSync(locate("server.sh"), "#!/bin/sh\n".repeat(20));
+  assert.equal(list(...many).length, 15);
+  assert.throws(() => list(...many, "more.db"), /at most 16/);
+  assert.throws(() => list("other/app.db"), /by its file name/);
+  assert.throws(() => list("link.db"), /twice/);
+  assert.throws(() => list("--files"), /leading dash/);
+  assert.throws(() => list("server.sh"), /not a SQLite database.*after --/);
+});
+
+test("a store returns the names of its members, except those that are paths", async () => {
+  await using folder = await tempFolder();
+  const [store, { signal }] = [new FilesystemStore(folder.path), new AbortController()];
+  const pieces = ["a", "A", "-", "2d", "_", " ", "%", "é", "🦫"];
+  const names = [...pieces.flatMap((first) => pieces.map((second) => first + second)), "queue.new"];
+  await Promise.all(
+    [...names, "../app.db"].map((name) => openMemberStore(store, name).put("x", new Uint8Array(), signal)),
+  );
+  assert.deepEqual((await listStoredMembers(store, signal)).sort(), names.sort());
+});
+
+test("a site's position is reached only if each of its parts is", () => {
+  const pairs = [1, 9, 10].flatMap((main) => [1, 9, 10].map((member) => ({ main, member })));
+  const format = ({ main, member }: typeof pairs[number]) => joinPositions([`aaaaaaaa-${main}`, `bbbbbbbb-${member}`]);
+  for (const reached of pairs) {
+    assert.equal(findSequence(format(reached), "bbbbbbbb"), reached.member);
+    assert.ok(!includesPosition("aaaaaaaa-99", format(reached)));
+    for (const suffix of ["_", "_x", "\r\n"]) assert.equal(matchPosition(format(reached) + suffix), undefined);
+    for (const wanted of pairs) {
+      const expected = reached.main >= wanted.main && reached.member >= wanted.member;
+      assert.equal(includesPosition(format(reached), format(wanted)), expected);
+    }
+  }
+});
