@@ -357,7 +357,7 @@ export class Membership {
       id: this.newId(),
       rows,
       inStreams: backfill || isEmpty(rows),
-      virtualTables: this.options.virtualTables || undefined,
+      virtualTables: this.options.virtualTables || this.initialSettings.virtualTables,
       schema,
       merge,
       mergeTables: tables.length > 0 ? tables : undefined,

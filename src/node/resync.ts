@@ -40,6 +40,7 @@ import { writeSettledTicket } from "../sqlite/metadata/rewind_state.ts";
 import { DiscardedRows } from "../replication/lease/discarded_rows.ts";
 import { undoPendingEntries } from "../replication/lease/local_undo.ts";
 import { setResyncing } from "../state/resync_marker.ts";
+import { areMirrorsEnabled } from "../sqlite/mirror/virtual_tables.ts";
 
 /** The delay after a failed attempt if the tables have already been partly resynced. */
 const PARTIAL_RETRY_DELAY_MS = 5_000;
@@ -73,6 +74,13 @@ class OutdatedError extends Error {}
 
 /** "begin" reinitializes the streams from this node's state. "follow" resyncs this node from a peer. */
 type RecoveryMode = "begin" | "follow";
+
+/** Creates the mirror tables if the cluster began to replicate virtual tables while this node was away. */
+function adoptMirrors(db: Database, copy: Database, replication: Replication): void {
+  if (!areMirrorsEnabled(copy) || areMirrorsEnabled(db)) return;
+  replication.engine.configure({ virtualTables: "adopt" });
+  replication.inCommitWindow(() => replication.install());
+}
 
 export class Resync {
   /** The recovery that has been requested and not yet started. */
@@ -228,6 +236,7 @@ export class Resync {
       await fetchPeerCopy(broker, path, minSequences);
       const copy = openDatabase(path);
       try {
+        await this.options.retryDatabase(() => adoptMirrors(db, copy, replication));
         const rows = new TableDiff(db, copy, replication.engine.mapping);
         const reason = findInconsistency(copy) ?? await findCopyObjection(copy, db, minSequences, broker) ??
           rows.schemaMismatch;

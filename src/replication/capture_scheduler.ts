@@ -12,7 +12,7 @@ import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { MigrationHold } from "./capture/migration_hold.ts";
 import type { TablePlacements } from "./capture/table_placement.ts";
 import { DDL_BATCH_STATEMENTS, type Engine, type InstallSettings } from "./engine.ts";
-import { MirrorCapture } from "./capture/mirror_capture.ts";
+import { MirrorCapture, type MirrorCaptureOptions } from "./capture/mirror_capture.ts";
 import { UndoMaintenance } from "./lease/undo_maintenance.ts";
 
 /** Polling interval for a publisher that is not ready. */
@@ -24,7 +24,7 @@ const MAX_BLOCK_MS = 50;
 
 export const OLDER_COPY_REASON = "the database was replaced by an older copy";
 
-export interface CaptureSchedulerOptions {
+export interface CaptureSchedulerOptions extends Pick<MirrorCaptureOptions, "isUrgent"> {
   readonly db: Database;
   readonly runtime: Pick<Runtime, "clock" | "log">;
   readonly problems: Problems;

@@ -156,7 +156,8 @@ export class Replication {
       this.parkedRetry.requestRetry();
       this.autoincrement.requestCheck();
     };
-    const capture = this.captureScheduler = new CaptureScheduler({ ...shared, placements, onInstalled });
+    const isUrgent = (): boolean => this.lease.isPublishUrgent;
+    const capture = this.captureScheduler = new CaptureScheduler({ ...shared, placements, onInstalled, isUrgent });
     const lease = this.lease = new LeaseProtocol({ ...options, ...shared, capture, isReadOnly: readOnly });
     this.applyScheduler = new ApplyScheduler({ ...shared, windows, wal, metadataBackup, capture, lease });
     this.reporter = new StatusReporter({ ...shared, file, windows, lease, locks: this.stepErrors.locks });

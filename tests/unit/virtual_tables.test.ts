@@ -1,11 +1,15 @@
 /** Tests the replication of virtual tables through mirrors, between nodes in this process. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { MirrorCapture } from "../../src/replication/capture/mirror_capture.ts";
 import { checkSchema } from "../../src/doctor/schema_check.ts";
 import { cleanUp } from "../../src/node/admin/cleanup.ts";
 import type { NodeOptions } from "../../src/node/node.ts";
-import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { BusyError, openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { waitUntil } from "../harness/cluster.ts";
+import { corePair } from "../harness/core_pair.ts";
 import { type MemoryCluster, memoryCluster, type MemoryMember } from "../harness/memory_cluster.ts";
 import { Random } from "../harness/random.ts";
 import { FIRST_SEED } from "../harness/seeds.ts";
@@ -95,6 +99,24 @@ test("writes without tokens, bulk writes and writes while Marmot is stopped repl
   await cleanUp({ dbPath: b.path, force: false });
   assert.equal(b.value("SELECT count(*) FROM sqlite_schema WHERE name GLOB '*marmot*'"), 0);
   assert.equal(b.value("SELECT count(*) FROM search"), 3003);
+});
+
+test("a confirmation does not wait for a gap between the application's readers", async () => {
+  await using pair = await corePair(SEARCH);
+  const { db, engine } = pair.a.node;
+  engine.configure({ virtualTables: "publish" });
+  engine.install();
+  const inCommitWindow = () => {
+    throw new BusyError("the application is inside a transaction");
+  };
+  let isUrgent = false;
+  const runtime = systemRuntime(createRecordingLog());
+  const capture = new MirrorCapture({ db, engine, runtime, inCommitWindow, isUrgent: () => isUrgent });
+  pair.a.run("INSERT INTO search VALUES ('new')");
+  assert.notEqual(capture.catchUp(runtime.clock.now()), undefined);
+  isUrgent = true;
+  await waitUntil("the row is captured", () => Promise.resolve(capture.catchUp(runtime.clock.now()) === undefined));
+  assert.deepEqual(pair.a.rows(`SELECT count(*) FROM ${engine.mapping.mirrors[0]!.rows.table.mirror}`), [[3]]);
 });
 
 const recreate = (definition: string) =>

@@ -31,6 +31,8 @@ export interface MirrorCaptureOptions {
     readonly isReadOnly: boolean;
   };
   readonly inCommitWindow: <T>(action: () => T) => T;
+  /** Returns true if a confirmation is waiting and no leased work runs, so that open transactions only read. */
+  readonly isUrgent: () => boolean;
 }
 
 export class MirrorCapture {
@@ -85,12 +87,13 @@ export class MirrorCapture {
 
   /** Runs one write transaction. Returns the pause before the next, or undefined if the schema has changed. */
   private copyRows({ found, rows }: MirrorTracker): number | undefined {
-    const { engine, inCommitWindow, runtime: { clock } } = this.options;
+    const { engine, inCommitWindow, isUrgent, runtime: { clock } } = this.options;
     const rowids = found.slice(0, ROWS_PER_TRANSACTION);
     // No trigger can reject a write to a virtual table, so a read-only replica undoes it.
     const copy = () => engine.isReadOnly ? rows.revert(rowids) : engine.mapping.captureVirtualRows(rows, rowids);
+    const commit = () => this.run("IMMEDIATE", copy);
     try {
-      if (!inCommitWindow(() => this.run("IMMEDIATE", copy))) return undefined;
+      if (!(isUrgent() ? commit() : inCommitWindow(commit))) return undefined;
     } catch (error) {
       if (sqliteProblem(error) !== "busy") throw error;
       return LOCK_RETRY_MS;

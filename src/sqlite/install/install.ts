@@ -61,7 +61,7 @@ import { buildKeylessTriggers } from "../changelog/keyless_triggers.ts";
 import { migrateRowIdentity } from "./identity_change.ts";
 import { installRowidIndexes } from "./rowid_indexes.ts";
 import { type MergePolicy, mergesColumns, readMergePolicy, writeMergePolicy } from "../metadata/merge_policy.ts";
-import { storeRestoredSettings } from "../metadata/restored_settings.ts";
+import { MIRRORS_METADATA_KEY, storeRestoredSettings } from "../metadata/restored_settings.ts";
 import {
   chooseMergeRules,
   chooseUpdateCapture,
@@ -71,7 +71,7 @@ import {
 } from "./table_merge.ts";
 import { installReadOnlyTriggers } from "../changelog/read_only_triggers.ts";
 import { installMirrors, migrateWithMirrors } from "../mirror/install_mirrors.ts";
-import { areMirrorsEnabled, explainVirtualTables, MIRRORS_METADATA_KEY } from "../mirror/virtual_tables.ts";
+import { areMirrorsEnabled, explainVirtualTables } from "../mirror/virtual_tables.ts";
 import { dropUndoTriggers, hasUndoObjects, installUndoTriggers, invalidateUndo, prepareUndo } from "./undo_install.ts";
 
 /** Lengths of node IDs and capture gap IDs, in hexadecimal digits. */

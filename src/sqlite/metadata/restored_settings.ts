@@ -19,6 +19,8 @@ const RESTORED = new StagedValue<ClusterSettings>("restored settings", `${PREFIX
 /** The metadata keys of the settings that nothing else needs in the database. Version 0.3 does not write them. */
 export const SCHEMA_MODE_METADATA_KEY = "schema mode";
 export const ID_BLOCK_METADATA_KEY = "id block";
+/** The metadata key that exists once the database's cluster replicates virtual tables. */
+export const MIRRORS_METADATA_KEY = "virtual tables";
 
 /** Stored as JSON. */
 export interface ClusterSettings {
@@ -29,6 +31,8 @@ export interface ClusterSettings {
   readonly schema?: "replicated" | undefined;
   /** Absent if it is the default. */
   readonly idBlock?: number | undefined;
+  /** Absent if virtual tables are not replicated. */
+  readonly virtualTables?: true | undefined;
 }
 
 export const DEFAULT_SETTINGS: ClusterSettings = { merge: { mode: "column", tables: [] }, keyless: true };
@@ -44,6 +48,7 @@ function readClusterSettings(db: Database): ClusterSettings {
     keyless: readKeylessMode(db) !== undefined,
     schema: schema === "replicated" ? schema : undefined,
     idBlock: idBlock === DEFAULT_ID_BLOCK ? undefined : idBlock,
+    ...(readMetadata(db, MIRRORS_METADATA_KEY) ?? initial.virtualTables) && { virtualTables: true },
   };
 }
 

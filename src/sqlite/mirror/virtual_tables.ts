@@ -7,9 +7,8 @@ import { PREFIX, type SkippedTable } from "../catalog/introspect.ts";
 import { tokenize } from "../catalog/sql_scanner.ts";
 import { isStatementRejected, openDatabase } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
+import { MIRRORS_METADATA_KEY } from "../metadata/restored_settings.ts";
 
-/** The metadata key that exists once the database's cluster replicates virtual tables. */
-export const MIRRORS_METADATA_KEY = "virtual tables";
 export const NO_ROWS_REASON = "it is a virtual table that stores no rows";
 const DISABLED_REASON = "it is a virtual table; --virtual-tables replicates it once every node runs 0.5 or later";
 
