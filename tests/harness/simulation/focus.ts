@@ -7,7 +7,6 @@ export const FOCUSES = {
   restore: ({ weights }) => weights.restore! > 0,
   truncation: ({ weights }) => weights.loseTail! > 0,
   rollback: ({ weights }) => weights.travel! > 0,
-  "interleaved writes": ({ interleaved }) => interleaved >= 0.01,
   "two UNIQUE columns": ({ sql }) => sql.some((statement) => statement.includes("v UNIQUE, w UNIQUE")),
 } satisfies Record<string, (scenario: Scenario) => boolean>;
 

@@ -53,14 +53,15 @@ const RESTORES: readonly Mutant[] = [
 /** The mutants of the mixed groups that only one class of histories can detect. */
 const FOCUS_BY_NAME: Readonly<Record<string, Focus>> = {
   "cursor not verified": "truncation",
-  "acknowledgement ignores the stamp": "rollback",
   "replaced file not detected": "rollback",
-  "pending index out of date": "interleaved writes",
   "only one conflicting row displaced": "two UNIQUE columns",
 };
 
 /** The mutants that need conditions which random histories rarely produce. */
 const TEST_BY_NAME: Readonly<Record<string, string>> = {
+  "failed publish treated as sent": "unit/publish",
+  "acknowledgement ignores the stamp": "unit/rollback_conflicts",
+  "pending index out of date": "unit/pending_race",
   "lost message ignored": "unit/publish",
   "leased read confirmed without a message": "unit/lease_confirmation",
   "lease used after its release": "unit/lease_confirmation",

@@ -8,10 +8,12 @@ export const APPLY: readonly Mutant[] = [
     "replication/apply/applier",
     `      this.writeCursors(tx);
       tx.finish();
+      this.updateUndoLogs(tx);
     });
     const abortReason = transaction(db, "IMMEDIATE", write, lockAttempts);
 `,
     `      tx.finish();
+      this.updateUndoLogs(tx);
     });
     const abortReason = transaction(db, "IMMEDIATE", write, lockAttempts);
     if (abortReason === undefined) this.writeCursors(tx);
