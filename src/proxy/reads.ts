@@ -11,6 +11,7 @@ import { HttpError } from "./http.ts";
 import { BRIEF_WAIT_MS, OptionalCalls } from "./optional_calls.ts";
 import { ReadCommits } from "./read_commits.ts";
 import type { WritingRoutes } from "./writing_routes.ts";
+import { ResyncGate } from "./resync_gate.ts";
 
 /** The longest wait for a client's position. */
 const POSITION_TIMEOUT_MS = 5_000;
@@ -18,14 +19,17 @@ const POSITION_TIMEOUT_MS = 5_000;
 const RECEIVING_MS = 100;
 
 export class Reads {
+  readonly resyncs: ResyncGate;
   private readonly commits: ReadCommits;
   /** A position that the node is known to have applied. */
   private applied: string | undefined;
+  private resyncStamp: string | undefined;
   private catchingUp: Promise<unknown> | undefined;
   private readonly catchUps = new OptionalCalls(() => this.context.clock.now());
   private receivedAt = -Infinity;
 
   constructor(private readonly context: ProxyContext) {
+    this.resyncs = new ResyncGate(context);
     this.commits = new ReadCommits(context);
   }
 
@@ -36,6 +40,9 @@ export class Reads {
   /** @throws HttpError */
   async serve(exchange: Exchange): Promise<void> {
     const { context } = this;
+    const stamp = this.resyncs.readStamp() ?? await this.resyncs.wait();
+    // A snapshot may be older than the rows that it replaces.
+    if (stamp !== this.resyncStamp) [this.resyncStamp, this.applied] = [stamp, undefined];
     const position = context.findPosition(exchange);
     if (context.settings.areReadsFresh || !includesPosition(this.applied, position)) await this.reach(position);
     else if (context.node.mayBeBehind || this.catchingUp !== undefined) await this.catchUpBriefly();
@@ -48,6 +55,7 @@ export class Reads {
     const isReceiving = () => context.node.mayBeBehind || context.clock.now() - this.receivedAt < RECEIVING_MS;
     const { response, position: written } = await this.commits.observe(exchange.request, fetch, isReceiving);
     exchange.outcome = "read";
+    this.resyncs.requireUnchanged(stamp, response);
     await context.upstream.relay(exchange, response, formatPositionFields(exchange, written));
   }
 

@@ -21,6 +21,7 @@ import { HttpError, readRequestHead } from "./http.ts";
 import { Reads } from "./reads.ts";
 import type { ProxySettings } from "./settings.ts";
 import { acquire, runWrite } from "./writes.ts";
+import { RESYNC_PROBLEM } from "./resync_gate.ts";
 
 const HEALTH_TIMEOUT_MS = 1_000;
 /** The health check tolerates a node that is busy or being replaced for this long. */
@@ -268,6 +269,7 @@ export class ProxyServer {
   private async findHealthProblem(): Promise<string | undefined> {
     const { context, clock } = this;
     if (this.isStandby) return APPLICATION_PROBLEMS.standby;
+    if (this.reads.resyncs.readStamp() === undefined) return RESYNC_PROBLEM;
     const { application } = context;
     const [listening, , node] = await context.limit(HEALTH_TIMEOUT_MS, (signal) =>
       Promise.allSettled([

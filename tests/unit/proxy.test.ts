@@ -7,6 +7,7 @@ import { ChannelClient } from "../../src/channel/client.ts";
 import { systemClock } from "../../src/runtime/system_runtime.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { GET, NEVER, OK, POST, startSite } from "../harness/scripted_site.ts";
+import { setResyncing } from "../../src/state/resync_marker.ts";
 
 test("a read passes through byte for byte, except for hop-by-hop and forwarding headers", async () => {
   await using site = await startSite();
@@ -216,6 +217,27 @@ test("a read waits for its cookie's position, and ignores one that is malformed 
   assert.equal(site.application.peers.length, 2);
   site.lease.advanceTo(9);
   assert.match(await (await site.application.accept()).receiveHead(), /0123abcd-9;/);
+});
+
+test("a resync fails the reads that it overlaps and the health check, and new reads wait for its end", async () => {
+  await using site = await startSite();
+  const overlapping = [await site.forward(GET), await site.forward(GET)];
+  const assertFails = async ({ client, server }: typeof overlapping[number]) => {
+    await server.send(OK);
+    assert.match(await client.receiveHead(), /^HTTP\/1.1 503 /);
+  };
+  setResyncing(site.settings.folder, true);
+  const waiting = await site.send(GET);
+  await assertFails(overlapping[0]!);
+  const health = await site.send("GET /.marmot/health HTTP/1.1\r\nHost: a\r\n\r\n");
+  assert.match(await health.receiveHead(), /^HTTP\/1.1 503 /);
+  assert.equal(site.application.peers.length, 2);
+  setResyncing(site.settings.folder, false);
+  await assertFails(overlapping[1]!);
+  const server = await site.application.accept();
+  await server.receiveHead();
+  await server.send(OK);
+  assert.match(await waiting.receiveHead(), /^HTTP\/1.1 200 /);
 });
 
 test("a fresh read fails if the node cannot catch up", async () => {
