@@ -5,6 +5,7 @@ import { OLD_SQLITE_VERSIONS } from "../../scripts/applications.ts";
 import { readGaps } from "../../src/sqlite/metadata/capture_gaps.ts";
 import { haveSqlite, type Installed, runInstalled } from "../harness/applications.ts";
 import { type CoreMember, corePair } from "../harness/core_pair.ts";
+import { toDisplayValue } from "../../src/wire/change.ts";
 
 const SCHEMA = `CREATE TABLE note(id TEXT PRIMARY KEY, slug UNIQUE, body);
   CREATE TABLE link(a, b COLLATE NOCASE, PRIMARY KEY (a, b)) WITHOUT ROWID;
@@ -48,6 +49,23 @@ for (const version of OLD_SQLITE_VERSIONS) {
     await pair.converged("memo");
     assert.deepEqual(b.rows("SELECT * FROM memo ORDER BY id"), [["aa", 1, "a1", 1], ["d", 3, null, 3]]);
     assert.equal((await runShell(shell, a, "PRAGMA integrity_check")).trim(), "ok");
+  });
+
+  test(`SQLite ${version} saves the rows that a rewind needs`, async (context) => {
+    const shell = await haveSqlite(context, version);
+    if (shell === undefined) return;
+    await using pair = await corePair(SCHEMA, { rowidTables: true });
+    const { a, a: { node } } = pair;
+    node.engine.configure({ undo: true });
+    node.install();
+    for (const sql of WRITES) await runShell(shell, a, sql);
+    await pair.converged("note", "link", "keyless", "tree", "coded");
+    await runShell(shell, a, "REPLACE INTO note VALUES ('e', 1, NULL)");
+    const rows = node.mapping.undoLogs.get("note")!.readOldRows()!;
+    assert.deepEqual([...rows.values()].map(({ values }) => values?.map(toDisplayValue).join()), [
+      "aa,1,a1",
+      undefined,
+    ]);
   });
 
   test(`replicates tables without a primary key by content with SQLite ${version}`, async (context) => {
