@@ -121,7 +121,6 @@ export class Site implements LateMembers {
     }
     await retryBroker(() => this.startIfPossible(member), clock, signal);
     if (this.running.has(name)) this.hasFetched ||= !hadFile;
-    else if (!hadFile) log.warn("database does not exist yet; replicating it once it is created", { db: dbPath });
   }
 
   private async startEventually(member: SiteMember): Promise<void> {
@@ -227,6 +226,10 @@ export class Site implements LateMembers {
       poll: { clock, intervalMs: RETRY_INTERVAL_MS },
       handle: async () => {
         this.known = await retryBroker(() => DATABASES_KEY.getWatched(registry), clock, this.signal);
+        // A registry that was recreated gets the list back. One that an operator has emptied still has the key.
+        if (this.known.length === 0 && this.registered.size > 0) {
+          this.known = await DATABASES_KEY.setIfAbsent(registry, [...this.registered]);
+        }
         this.report();
       },
       onError: (error) => log.debug("failed to read the site's databases; will retry", { error: String(error) }),
@@ -258,6 +261,11 @@ export class Site implements LateMembers {
     const problem = this.findProblem();
     if (problem === undefined) condition.clear();
     else condition.raise(problem);
+    const message = "waiting for the application to create a database";
+    const waiting = problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
+    const absent = this.members.filter(({ name, dbPath }) => !this.running.has(name) && !hasFile(dbPath));
+    if (absent.length === 0 || !this.hasStarted) waiting.clear();
+    else waiting.raise(`not created yet: ${absent.map(({ dbPath }) => dbPath).join(", ")}`);
     if (writeLease.waiters.size > 0) writeLease.session.wake();
   }
 
