@@ -8,15 +8,18 @@ import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { journalMode } from "../sqlite/driver/pragmas.ts";
 import { type Inclusion, readInclusions } from "../sqlite/metadata/included_tables.ts";
+import { SCHEMA_MODE_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
 import { SchemaHistory } from "../sqlite/metadata/schema_history.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { findDatabase, toCommandError, withDatabase } from "../state/data_directory.ts";
+import { readProxyReport } from "../state/proxy_report_file.ts";
+import { readSite } from "../state/site_file.ts";
 import { readStatus, type StatusReport } from "../state/status.ts";
 import { readVerifyFile } from "../state/verify_report.ts";
 import { checkBackup } from "./backup_check.ts";
 import { buildFindings, describeOrphans, type Findings, type Observations } from "./findings.ts";
 import { findOrphans, isCaughtUp } from "./orphan_check.ts";
-import { checkProxy } from "./proxy_check.ts";
+import { checkProxy, checkProxySettings } from "./proxy_check.ts";
 import { checkSchema, type TableSettings } from "./schema_check.ts";
 import { checkTimestampConflicts } from "./timestamp_conflicts.ts";
 import { checkVerification } from "./verification_check.ts";
@@ -44,6 +47,7 @@ interface SummaryOptions {
 interface SchemaResult {
   readonly observations: Observations;
   readonly inclusions: readonly Inclusion[];
+  readonly hasLocalSchema: boolean;
 }
 
 export const DEFAULT_SETTINGS: DoctorSettings = { include: [], exclude: [], rowidTables: false };
@@ -95,7 +99,17 @@ export function addFindings(
 /** Returns a value that changes whenever the schema check could have a different result. */
 export function readSchemaKey(db: Database): string {
   const installedVersion = hasInternalTables(db) ? readMetadata(db, "schema") : undefined;
-  return [db.inode, schemaVersion(db), installedVersion, journalMode(db)].join();
+  return [db.inode, schemaVersion(db), installedVersion, journalMode(db), hasLocalSchema(db)].join();
+}
+
+function hasLocalSchema(db: Database): boolean {
+  return hasInternalTables(db) && readMetadata(db, SCHEMA_MODE_METADATA_KEY) !== "replicated";
+}
+
+/** A site's proxy reports only to the main database. */
+function isBehindMainProxy({ db, running }: StatusReport): boolean {
+  const { main, named } = readSite(db);
+  return running && named !== undefined && readProxyReport(findDatabase(main, false)) !== undefined;
 }
 
 function observe(
@@ -114,7 +128,8 @@ function observe(
   const lost = report.conflicts?.lost ?? [];
   return {
     ...result.observations,
-    ...checkProxy(report, settings.proxy !== undefined),
+    ...checkProxy(report, settings.proxy !== undefined || isBehindMainProxy(report)),
+    ...checkProxySettings(report, result.hasLocalSchema),
     ...checkVerification(readVerifyFile(place), result.inclusions),
     ...checkBackup(report, readBackupFile(place), settings.store !== undefined),
     apply_delay: report.problems?.some(({ code }) => code === "apply_delay") ? [{}] : [],
@@ -127,7 +142,11 @@ function observeDatabase(report: StatusReport, settings: DoctorSettings, busyTim
     using db = openDatabase(report.db, { busyTimeoutMs });
     const isWal = journalMode(db) === "wal" || (settings.wal === true && !report.running);
     const observations = { ...checkSchema(db, settings, report.excluded), rollback_journal: isWal ? [] : [{}] };
-    return { observations, inclusions: hasInternalTables(db) ? readInclusions(db, SchemaHistory.read(db)) : [] };
+    return {
+      observations,
+      hasLocalSchema: hasLocalSchema(db),
+      inclusions: hasInternalTables(db) ? readInclusions(db, SchemaHistory.read(db)) : [],
+    };
   } catch (error) {
     throw toCommandError(report.db, error);
   }

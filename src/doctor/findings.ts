@@ -146,6 +146,12 @@ const ADVICE = {
       "Run workers and schedulers on one node at a time with `marmot lock --name NAME`, or give each node its own " +
       "queue with --exclude TABLE.",
   },
+  proxy_settings: {
+    severity: "warning",
+    title: (count) => `The proxy runs without ${formatCount(count, "recommended setting")}`,
+    consequence: "The site can be slower or less available than on one machine.",
+    remedy: () => "Switch on the settings above. They are the defaults of `marmot serve` for a new cluster.",
+  },
   writing_reads: {
     severity: "warning",
     title: (count) => `The application writes during read requests to ${formatCount(count, "route")}`,

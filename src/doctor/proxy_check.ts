@@ -1,5 +1,5 @@
 /** Adjusts the findings to a node whose application writes under the write lease. */
-import { formatCount } from "../core/format.ts";
+import { formatCommand, formatCount } from "../core/format.ts";
 import type { StatusReport } from "../state/status.ts";
 import type { Observations } from "./findings.ts";
 
@@ -22,4 +22,18 @@ export function checkProxy({ proxy, lease }: StatusReport, isConfigured: boolean
     ...isExclusive ? { application_ids: [], queue_tables: [] } : { writing_reads: routes },
     unleased_writes: outside === 0 ? [] : [{ detail: `${formatCount(outside, "commit")} since the node started` }],
   };
+}
+
+/** Lists the defaults of `marmot serve` that a running proxy lacks. WAL mode and virtual tables have their own findings. */
+export function checkProxySettings(
+  { db, proxy, lease, readOnly }: StatusReport,
+  hasLocalSchema: boolean,
+): Observations {
+  if (proxy === undefined || readOnly) return {};
+  const details = [
+    hasLocalSchema && `a migration on one node stops the others: ${formatCommand("schema", db)} replicated`,
+    proxy.forwarded === undefined && lease?.use !== "exclusive" &&
+    "one slow request delays the writes on all nodes: --proxy-forward",
+  ];
+  return { proxy_settings: details.flatMap((detail) => detail ? { detail } : []) };
 }

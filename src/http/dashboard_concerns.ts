@@ -11,7 +11,12 @@ export const MAX_NORMAL_LAG_SECONDS = 10;
 const MAX_ITEMS = 12;
 const MAX_STATEMENTS = 3;
 /** The findings that concern speed or failing statements. All others mean that data can be lost or differ. */
-const HARMLESS_TO_DATA: readonly FindingKind[] = ["apply_delay", "rollback_journal", "restricted_ids"];
+const HARMLESS_TO_DATA: readonly FindingKind[] = [
+  "apply_delay",
+  "rollback_journal",
+  "restricted_ids",
+  "proxy_settings",
+];
 const FINDING_ACTIONS: { readonly [Kind in FindingKind]?: string } = {
   lost_records: "Review the lost records",
   differing_rows: "Repair the differing rows",

@@ -9,7 +9,7 @@ import { DEFAULT_SETTINGS, type DoctorSettings, examine } from "../../src/doctor
 import type { FindingKind, Findings } from "../../src/doctor/findings.ts";
 import { formatFindings } from "../../src/doctor/format.ts";
 import { findOrphans } from "../../src/doctor/orphan_check.ts";
-import { checkProxy } from "../../src/doctor/proxy_check.ts";
+import { checkProxy, checkProxySettings } from "../../src/doctor/proxy_check.ts";
 import { readExaminedReport } from "../../src/http/dashboard_state.ts";
 import { renderMetrics } from "../../src/http/metrics.ts";
 import { type BackupState, readBackupFile } from "../../src/state/backup_file.ts";
@@ -105,6 +105,13 @@ test("writes without the lease are reported, and bring back the risk of collidin
   const observed = checkProxy({ lease: { use: "exclusive", writesOutside: 2 } } as StatusReport, false);
   assert.deepEqual(observed.unleased_writes, [{ detail: "2 commits since the node started" }]);
   assert.deepEqual([observed.colliding_ids, observed.queue_tables], [undefined, []]);
+});
+
+test("a proxy without the defaults of serve is told what to switch on", () => {
+  const advise = (proxy: object | undefined, hasLocalSchema: boolean) =>
+    checkProxySettings({ db: "app.db", proxy } as StatusReport, hasLocalSchema).proxy_settings ?? [];
+  assert.match(JSON.stringify(advise({}, true)), /marmot schema app\.db replicated.*--proxy-forward/);
+  assert.deepEqual([advise({ forwarded: { sent: 0, received: 0 } }, false), advise(undefined, true)], [[], []]);
 });
 
 test("suggests --max for a last-modified column once it has caused a conflict", async () => {
