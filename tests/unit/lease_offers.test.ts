@@ -25,13 +25,15 @@ function createHolder(roundTripMs: number, work: AcquireOptions, isExposed = fal
     offers.step(now, { queue, isBlocked, isReleasing: false });
     return offers;
   };
-  return { step, log };
+  return { step, log, lease };
 }
 
 test("a near holder offers at once, a distant one only during slow work, and an exclusive one never", () => {
   assert.equal(createHolder(2, { use: "request" }).step(0).isOffering, true);
-  const { step } = createHolder(200, { use: "request" });
-  assert.deepEqual([step(199).isOffering, step(200).isOffering], [false, true]);
+  const { step, lease } = createHolder(200, { use: "request" });
+  assert.deepEqual([step(399).isOffering, step(400).isOffering], [false, true]);
+  lease.running.clear();
+  assert.equal(step(401).isOffering, false);
   assert.equal(createHolder(2, { use: "exclusive" }).step(1_000).isOffering, false);
 });
 

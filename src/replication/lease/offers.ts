@@ -114,7 +114,7 @@ export class Offers {
     const address = forwarding.acceptingAddress;
     const untilOfferMs = address === undefined || !canAdmit ? Infinity : this.computeOfferDelayMs(now, ticket, tripMs);
     this.isOffering = untilOfferMs <= 0;
-    if (this.isOffering) this.offeredTicket = ticket;
+    this.offeredTicket = this.isOffering ? ticket : 0;
     if (this.expectsWithdrawal && overdueMs >= WITHDRAWAL_MS.turn) this.turnsUntil = now + TURNS_MS;
     this.expectsWithdrawal = this.isOffering && next?.use === "request" && overdueMs < WITHDRAWAL_MS.turn &&
       now >= this.turnsUntil;
@@ -141,9 +141,10 @@ export class Offers {
 
   /** Where turns are faster or unavoidable, the offer waits until some work runs long enough to delay other nodes. */
   private computeOfferDelayMs(now: number, ticket: number, tripMs: number): number {
-    if (this.offeredTicket === ticket || (tripMs <= MAX_NEAR_ROUND_TRIP_MS && now >= this.turnsUntil)) return 0;
     const { running, waiters } = this.options.lease;
-    const slowMs = Math.max(tripMs, MAX_NEAR_ROUND_TRIP_MS);
+    const isNear = tripMs <= MAX_NEAR_ROUND_TRIP_MS;
+    if (this.offeredTicket === ticket ? isNear || running.size > 0 : isNear && now >= this.turnsUntil) return 0;
+    const slowMs = Math.max(2 * tripMs, MAX_NEAR_ROUND_TRIP_MS);
     const [oldest] = running;
     return oldest !== undefined ? oldest.since + slowMs - now : waiters.size > 0 ? slowMs : Infinity;
   }
