@@ -2,6 +2,14 @@
 groups:
   - name: marmot
     rules:
+      - alert: MarmotSiteFailing
+        expr: marmot_site_failing == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "The proxy is rejecting requests on {{ $labels.instance }}"
+          description: "The application is down or hung, or most reads or writes fail. `marmot status` shows the cause."
+
       - alert: MarmotDown
         expr: up{job="marmot"} == 0
         for: 5m
@@ -86,7 +94,7 @@ groups:
 
       # All nodes report the same lost records, differing rows and orphans, so the alert fires once for each kind.
       - alert: MarmotDataAtRisk
-        expr: max by (kind) (marmot_doctor_errors) > 0
+        expr: max by (kind) (marmot_doctor_errors{kind!="site_failing"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:

@@ -45,6 +45,7 @@ export interface ChannelServices {
   /** Returns the reason why a load balancer should avoid this node, if there is one. */
   findHealthProblem(): string | undefined;
   onProxyReport(report: ProxyReport): void;
+  onClose?(): void;
 }
 
 /** Differs from every value of the commit counter. */
@@ -58,7 +59,11 @@ export class ChannelServer {
   private readonly server: Server;
   private readonly unsubscribe: () => void;
 
-  private constructor(private readonly address: Address, services: ChannelServices, private readonly log: Log) {
+  private constructor(
+    private readonly address: Address,
+    private readonly services: ChannelServices,
+    private readonly log: Log,
+  ) {
     this.server = createServer((socket) => {
       const client = new Client(new Connection(socket), services, this.holds, log);
       this.clients.add(client);
@@ -95,6 +100,7 @@ export class ChannelServer {
     this.stopAdmitting();
     await this.holds.waitForRequests(signal);
     this.unsubscribe();
+    this.services.onClose?.();
     this.server.close();
     try {
       this.removeSocket();

@@ -294,9 +294,9 @@ Examples:
     },
     notes: `
 With --check, the exit code is ${EXIT.ok} if the node is replicating. It is ${EXIT.failure}, with a one-line reason, if Marmot is not running
-or not responding, the broker is unreachable, or a shard, a table or the node has stalled. Problems that clear within
-5 seconds, such as a restart, are ignored, so the check can take 5 seconds. With --json as well, the report is printed
-and the reason goes to stderr.
+or not responding, the broker is unreachable, a shard, a table or the node has stalled, or the proxy is rejecting its
+visitors. Problems that clear within 5 seconds, such as a restart, are ignored, so the check can take 5 seconds. With
+--json as well, the report is printed and the reason goes to stderr.
 
 --probe uses the same exit codes, but ignores a broker outage and changes that wait for a migration. The startup probe
 passes once changes are captured, readiness while the node and its shards are not blocked, and liveness while it responds.

@@ -1,4 +1,5 @@
 /** Builds the report in which a node describes its version and status to the cluster. */
+import { findSiteFailure } from "../core/proxy_report.ts";
 import { VERSION } from "../core/version.ts";
 import { reportSchema, type SchemaReport } from "../schema/admin.ts";
 import { SchemaDigestCache } from "../sqlite/copy/content_digest.ts";
@@ -52,6 +53,8 @@ export interface NodeReport {
   readonly dropped?: readonly string[] | undefined;
   /** The reasons why the node, or one of its shards or tables, is not replicating. */
   readonly stops: readonly string[];
+  /** The reason why the node's proxy is rejecting its visitors, if it is. */
+  readonly siteFailure?: string | undefined;
   /** Present if the node has a store. `failure` is the reason why it cannot write to it. Older versions omit it. */
   readonly backup?: { readonly failure: string | null } | undefined;
 }
@@ -76,7 +79,7 @@ export function buildReport(
   const current = status();
   const digest = digests.get(place) ?? new SchemaDigestCache();
   digests.set(place, digest);
-  const [{ pending, shards, parked, stops, problems }, details] = readStatusInProcess(
+  const [{ pending, shards, parked, stops, problems, proxy }, details] = readStatusInProcess(
     place.dbPath,
     current,
     (db, shards) => ({
@@ -114,6 +117,7 @@ export function buildReport(
       ...shards.flatMap(({ stream, stopped }) => stopped === null ? [] : [`${stream}: ${stopped}`]),
       ...parked.map(({ table, reason }) => `${table}: ${reason}`),
     ],
+    siteFailure: findSiteFailure({ running: pollId !== null, proxy }),
     ...readBackupFile(place)?.hasStore && { backup: { failure } },
   };
 }

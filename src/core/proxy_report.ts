@@ -32,10 +32,29 @@ export interface BlockingRoute {
 export interface ProxyReport {
   /** Missing from the reports of version 0.4. */
   readonly application?: ApplicationState;
+  /** Present while the proxy answers most reads or most writes with an error of its own. It gives the cause. */
+  readonly failing?: string | undefined;
   /** The number of requests since the proxy started. */
   readonly requests: Readonly<Record<ProxyOutcome, number>>;
   readonly writingRoutes: readonly WritingRoute[];
   readonly blockingRoutes?: readonly BlockingRoute[] | undefined;
   /** Present with --proxy-forward. `requests` counts each request on the node that its client has connected to. */
   readonly forwarded?: { readonly sent: number; readonly received: number } | undefined;
+}
+
+/** A proxy's report, with what its node knows from the other nodes. */
+export interface ProxyStatus extends ProxyReport {
+  /** The rules of the other nodes' writing routes. */
+  readonly peerWritingRoutes?: readonly string[];
+  /** The names of the nodes whose application has not restarted since a request elsewhere changed the schema. */
+  readonly staleSchemaNodes?: readonly string[];
+}
+
+/** Returns the reason why a running node does not serve its visitors, if there is one. A standby is not meant to. */
+export function findSiteFailure(
+  { running, proxy }: { readonly running: boolean; readonly proxy?: ProxyReport | undefined },
+): string | undefined {
+  if (!running || proxy === undefined || proxy.application === "standby") return undefined;
+  if (proxy.application === "down") return "the application is not accepting connections";
+  return proxy.application === "hung" ? "the application is not answering" : proxy.failing;
 }

@@ -31,6 +31,14 @@ const tables = (count: number) => formatCount(count, "table");
 
 /** The keys appear in JSON output and metrics, and must not change. */
 const ADVICE = {
+  site_failing: {
+    severity: "error",
+    title: () => "The proxy is rejecting requests",
+    consequence: "The visitors of this node get errors.",
+    remedy: (command) =>
+      "Make sure that the application runs and answers at --proxy-target. For other causes, read Marmot's log and " +
+      `run: ${command("status")}`,
+  },
   lost_records: {
     severity: "error",
     title: (count) => `${formatCount(count, "record")} lost in conflicts`,
@@ -84,6 +92,14 @@ const ADVICE = {
     consequence: "Rows have changed, but no node has stored a snapshot. Recent changes may not be restorable.",
     remedy: (command) =>
       `Start a node that has --store, or run \`marmot status\` on it. To list the nodes: ${command("nodes")}`,
+  },
+  schema_cache: {
+    severity: "warning",
+    title: (count) => `The application may be using an old schema on ${formatCount(count, "node")}`,
+    consequence: "A request on another node has changed the schema. An application that caches it, such as " +
+      "PocketBase or Directus, can drop new fields from writes and keep old access rules.",
+    remedy: () =>
+      "Restart the application on these nodes. If it changes its schema while it runs, use `marmot run --exclusive`.",
   },
   unreplicated_tables: {
     severity: "warning",

@@ -1,5 +1,6 @@
 /** Adjusts the findings to a node whose application writes under the write lease. */
 import { formatCommand, formatCount } from "../core/format.ts";
+import { findSiteFailure } from "../core/proxy_report.ts";
 import type { StatusReport } from "../state/status.ts";
 import type { Observations } from "./findings.ts";
 
@@ -10,13 +11,17 @@ const COVERED: Observations = { colliding_keys: [], contended_unique: [], counte
  * Returns observations that replace those of the schema check.
  * @param isConfigured whether the settings have --proxy, for a node that has not used it yet
  */
-export function checkProxy({ proxy, lease }: StatusReport, isConfigured: boolean): Observations {
+export function checkProxy({ running, proxy, lease }: StatusReport, isConfigured: boolean): Observations {
   const isExclusive = lease?.use === "exclusive";
   if (!isExclusive && proxy === undefined && !isConfigured) return {};
   const outside = lease?.writesOutside ?? 0;
-  const routes = (proxy?.writingRoutes ?? []).map(({ rule }) => ({ detail: `--proxy-write "${rule}"` }));
+  const rules = new Set([...proxy?.writingRoutes.map(({ rule }) => rule) ?? [], ...proxy?.peerWritingRoutes ?? []]);
+  const routes = [...rules].map((rule) => ({ detail: `--proxy-write "${rule}"` }));
+  const failure = findSiteFailure({ running, proxy });
   return {
     ...COVERED,
+    site_failing: failure === undefined ? [] : [{ detail: failure }],
+    schema_cache: running ? proxy?.staleSchemaNodes?.map((detail) => ({ detail })) ?? [] : [],
     // Any insert can collide, so a single writer without the lease brings this risk back.
     ...outside === 0 && { colliding_ids: [] },
     ...isExclusive ? { application_ids: [], queue_tables: [] } : { writing_reads: routes },

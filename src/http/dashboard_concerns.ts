@@ -1,5 +1,6 @@
 /** Lists what endangers a cluster's data or availability, including what is not known, with the remedy for each. */
 import { formatCommand, formatCount } from "../core/format.ts";
+import { findSiteFailure } from "../core/proxy_report.ts";
 import type { ExaminedStatus } from "../doctor/examine.ts";
 import type { Finding, FindingKind } from "../doctor/findings.ts";
 import { describeSilence, formatProblem } from "../state/health_check.ts";
@@ -42,10 +43,11 @@ export interface Facts {
   readonly backup: Backup | null;
 }
 
-/** Within a level, causes come before their consequences. */
+/** Within a level, a failing site comes first, and other causes come before their consequences. */
 export function listConcerns(facts: Facts): Concern[] {
   const outage = checkConnection(facts);
   return [
+    ...checkSite(facts),
     ...outage,
     ...checkThisNode(facts, outage.length > 0),
     // Without a broker, nothing current is known about the other machines.
@@ -73,6 +75,24 @@ function countPending({ pending }: ExaminedStatus): number {
 function unknown(id: string, affects: Concern["affects"], title: string, command: string): Concern {
   const advice = "This is normal for a few seconds after the page opens or a machine fails. If it lasts, run:";
   return { id, level: "unknown", affects, title, action: "Wait a moment", advice, command };
+}
+
+function checkSite({ report, nodes }: Facts): Concern[] {
+  const peers = nodes.filter(({ id, health }) => id !== report.node && health !== "silent" && health !== "stopped");
+  const failing = [{ label: "this node", siteFailure: findSiteFailure(report) }, ...peers]
+    .filter(({ siteFailure }) => siteFailure !== undefined);
+  if (failing.length === 0) return [];
+  return [{
+    id: "site_failing",
+    level: "bad",
+    affects: ["machine"],
+    title: `The proxy is rejecting requests on ${failing.length === 1 ? failing[0]!.label : `${failing.length} nodes`}`,
+    action: "Bring the site back",
+    items: failing.map(({ label, siteFailure }) => `${label}: ${siteFailure}`),
+    advice: "Make sure that the application runs and answers at --proxy-target. For other causes, read Marmot's log " +
+      "there and run:",
+    command: formatCommand("status", report.db),
+  }];
 }
 
 function checkConnection({ report }: Facts): Concern[] {
@@ -245,7 +265,9 @@ function checkTopology({ report, nodes, quorum }: Facts): Concern[] {
 }
 
 function checkFindings({ report }: Facts): Concern[] {
-  if (report.doctor !== undefined) return report.doctor.findings.map(describeFinding);
+  // `checkSite` reports this finding for all nodes.
+  const findings = report.doctor?.findings.filter(({ kind }) => kind !== "site_failing");
+  if (findings !== undefined) return findings.map(describeFinding);
   return [{
     ...unknown("doctor", ["data"], "The checks of marmot doctor failed", formatCommand("doctor", report.db)),
     action: "Run the doctor",

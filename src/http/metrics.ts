@@ -2,6 +2,7 @@
 import { Counter, Gauge, Registry } from "prom-client";
 import { SHORT_ID_LENGTH } from "../core/format.ts";
 import { msSince, type Problem } from "../core/problems.ts";
+import { findSiteFailure } from "../core/proxy_report.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import type { Manifest } from "../backup/snapshot/manifest.ts";
 import type { ShardStatus, StatusReport } from "../state/status.ts";
@@ -91,7 +92,9 @@ function addLeaseMetrics(metrics: Metrics, { lease, node }: StatusReport): void 
   metrics.counter("writes_outside_lease", "Commits while no leased work ran on this node.", lease.writesOutside);
 }
 
-function addProxyMetrics(metrics: Metrics, { proxy }: StatusReport): void {
+function addProxyMetrics(metrics: Metrics, { running, proxy }: StatusReport): void {
+  const isFailing = findSiteFailure({ running, proxy }) !== undefined;
+  metrics.gauge("site_failing", "1 if the application is down or the proxy fails most reads or writes.", +isFailing);
   if (proxy === undefined) return;
   metrics.counter("proxy_requests", "Requests to the proxy, by outcome.", Object.entries(proxy.requests), "outcome");
 }

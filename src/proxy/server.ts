@@ -19,6 +19,7 @@ import { Sender } from "./forward_sender.ts";
 import type { Tunnel } from "./forward_tunnel.ts";
 import { HttpError, readRequestHead } from "./http.ts";
 import { Reads } from "./reads.ts";
+import { RecentFailures } from "./recent_failures.ts";
 import type { ProxySettings } from "./settings.ts";
 import { acquire, runWrite } from "./writes.ts";
 import { RESYNC_PROBLEM } from "./resync_gate.ts";
@@ -61,6 +62,8 @@ export class ProxyServer {
   private receivedRequests = 0;
   private server: Server | undefined;
   private isDraining = false;
+  private readonly readFailures = new RecentFailures("read", () => this.clock.now());
+  private readonly writeFailures = new RecentFailures("write", () => this.clock.now());
   private reported = "";
   private silentSince: number | undefined;
 
@@ -235,6 +238,7 @@ export class ProxyServer {
       await this.fail(exchange, error);
     }
     this.requests[exchange.outcome]++;
+    if (exchange.outcome !== "rejected" && exchange.outcome !== "unknown") this.getFailures(exchange).record();
     if (exchange.body !== undefined) await exchange.body.discard();
   }
 
@@ -262,8 +266,14 @@ export class ProxyServer {
       const reason = error.cause === undefined ? error.message : `${error.message}: ${errorMessage(error.cause)}`;
       const message = exchange.outcome === "rejected" ? "rejected a request" : "a request's outcome is unknown";
       this.context.warn(message, reason, exchange.route);
+      // Other statuses, such as 501, are the client's doing.
+      if (error.status >= 502 && error.status <= 504) this.getFailures(exchange).record(error.message);
     }
     await exchange.fail(error);
+  }
+
+  private getFailures({ request: { method, target } }: Exchange): RecentFailures {
+    return this.rules.isWrite(method, target) ? this.writeFailures : this.readFailures;
   }
 
   private async findHealthProblem(): Promise<string | undefined> {
@@ -308,6 +318,7 @@ export class ProxyServer {
     const { host, port } = this.settings.target;
     if (state === "down" || state === "hung") this.log.warn(APPLICATION_PROBLEMS[state], { target: `${host}:${port}` });
     else if (state === "up" && previous !== "starting") this.log.info("the application is answering again");
+    if (state === "up") [this.readFailures, this.writeFailures].forEach((failures) => failures.clear());
     this.updateOffer();
     this.sendReport();
   }
@@ -318,6 +329,7 @@ export class ProxyServer {
     const { application, node } = this.context;
     const report = {
       application: application.state,
+      failing: this.readFailures.describe() ?? this.writeFailures.describe(),
       requests: this.requests,
       writingRoutes: this.reads.routes.list(),
       blockingRoutes: this.context.blockingRoutes.list,

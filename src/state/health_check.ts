@@ -1,5 +1,6 @@
-/** Implements `marmot status --check`, which reports through its exit code whether the node is replicating. */
+/** Implements `marmot status --check`, whose exit code says whether the node replicates and serves its site. */
 import { msSince, type Problem } from "../core/problems.ts";
+import { findSiteFailure } from "../core/proxy_report.ts";
 import type { Clock } from "../core/runtime_interface.ts";
 import { readStatus, type StatusReport } from "./status.ts";
 
@@ -13,7 +14,7 @@ const MAX_STATUS_AGE_MS = 60_000;
 
 export interface Health {
   readonly report: StatusReport;
-  /** A one-line description of the oldest fault, or undefined if the node is healthy. */
+  /** A one-line description of the main fault, or undefined if the node is healthy. */
   readonly failure: string | undefined;
 }
 
@@ -31,7 +32,10 @@ interface Fault {
 export async function checkHealth(dbPath: string, { now, sleep }: Clock, signal: AbortSignal): Promise<Health> {
   for (const start = now();; await sleep(POLL_INTERVAL_MS, signal)) {
     const report = await readStatus(dbPath);
-    const [first, ...others] = findFaults(report).toSorted((a, b) => b.ageMs - a.ageMs);
+    const faults = findFaults(report).toSorted((a, b) => b.ageMs - a.ageMs);
+    const site = findSiteFailure(report);
+    if (site !== undefined) faults.unshift({ reason: `site: ${site}`, ageMs: 0 });
+    const [first, ...others] = faults;
     if (first === undefined) return { report, failure: undefined };
     const more = others.length === 0 ? "" : ` (and ${others.length} more; see marmot status)`;
     const limit = first.ageMs >= GRACE_MS ? STATUS_LAG_MS : GRACE_MS;

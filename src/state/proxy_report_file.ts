@@ -1,6 +1,7 @@
-/** Locates and reads the proxy's latest report, which the node stores for `marmot status` and `marmot doctor`. */
+/** Stores the proxy's latest report for `marmot status` and `marmot doctor`. */
 import { join } from "node:path";
-import type { ProxyReport } from "../core/proxy_report.ts";
+import type { ProxyStatus } from "../core/proxy_report.ts";
+import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { readIfExists } from "../runtime/files.ts";
 import type { NodePlace } from "./data_directory.ts";
 
@@ -9,7 +10,7 @@ export function proxyReportPath({ folder }: NodePlace): string {
 }
 
 /** Returns undefined if no proxy has used the node since its last start. */
-export function readProxyReport(place: NodePlace): ProxyReport | undefined {
+export function readProxyReport(place: NodePlace): ProxyStatus | undefined {
   const text = readIfExists(proxyReportPath(place));
   try {
     return text === undefined ? undefined : JSON.parse(text);
@@ -17,4 +18,8 @@ export function readProxyReport(place: NodePlace): ProxyReport | undefined {
     // The file is not synced, so a power failure can leave it empty.
     return undefined;
   }
+}
+
+export function writeProxyReport(place: NodePlace, status: ProxyStatus): void {
+  writeFileAtomic(proxyReportPath(place), JSON.stringify(status), { sync: false });
 }

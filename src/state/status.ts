@@ -27,7 +27,7 @@ import type { LeaseUse } from "../core/write_lease_interface.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { formatPosition, readPosition } from "./position.ts";
-import { PROXY_OUTCOMES, type ProxyReport } from "../core/proxy_report.ts";
+import { findSiteFailure, PROXY_OUTCOMES, type ProxyReport, type ProxyStatus } from "../core/proxy_report.ts";
 import { readProxyReport } from "./proxy_report_file.ts";
 import { type LastVerified, readVerifyFile } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
@@ -142,7 +142,7 @@ export interface StatusReport {
   /** The time since the running node last wrote its status file, which it does at least every 20 seconds. */
   readonly silentMs?: number;
   /** Present if a proxy has used the node since its last start. */
-  readonly proxy?: ProxyReport | undefined;
+  readonly proxy?: ProxyStatus | undefined;
   /** Describes the problem while the disk is full. The node cannot update the rest of its status in that state. */
   readonly diskFull?: string | undefined;
 }
@@ -431,6 +431,8 @@ export function formatStatus(report: StatusReport): string {
   if (report.position) lines.push(`position   ${report.position}`);
   if (report.lease !== undefined) lines.push(`lease      ${describeLease(report.lease, report.node)}`);
   if (report.running && report.proxy !== undefined) lines.push(`proxy      ${describeRequests(report.proxy)}`);
+  const siteFailure = findSiteFailure(report);
+  if (siteFailure !== undefined) lines.push(`problem    site: ${siteFailure}`);
   for (const { table, changes, reason } of report.parked) {
     lines.push(`parked     ${table}: ${changes} changes${since("table", table, reason)}: ${reason}`);
   }

@@ -140,8 +140,24 @@ test("conflicts, blocked nodes and unsent writes put data in doubt", () => {
   assertAnswers({ nodes: listNodes({}, {}, {}, { state: "stopped", pending: 0 }) }, "Not entirely | Yes | Start web4");
 });
 
-test("every error of the doctor puts data at risk, and a remedy's command can be copied whole", () => {
-  for (const kind of [...listFindingKinds("error"), ...listFindingKinds("warning")]) {
+test("a failing site comes first, on whichever node, but a standby is no concern", () => {
+  const withProxy = (fields: object) => ({ proxy: fields as ExaminedStatus["proxy"] });
+  const doctor = buildFindings({ site_failing: [{}] }, DB);
+  for (const fields of [{ application: "down" }, { application: "hung" }, { application: "up", failing: "why" }]) {
+    assertAnswers({ report: { ...withProxy(fields), doctor } }, "Yes | No | Bring the site back");
+    assertAnswers({ report: { ...withProxy(fields), connected: false } }, "At risk | No | Bring the site back");
+  }
+  assertAnswers({ nodes: listNodes({}, { siteFailure: "why" }, {}) }, "Yes | No | Bring the site back");
+  assertAnswers({ report: withProxy({ application: "standby", failing: "why" }) }, "Yes | Yes | Nothing");
+});
+
+test("every other error of the doctor puts data at risk, and a remedy's command can be copied whole", () => {
+  for (
+    const kind of [
+      ...listFindingKinds("error").filter((kind) => kind !== "site_failing"),
+      ...listFindingKinds("warning"),
+    ]
+  ) {
     const doctor = buildFindings({ [kind]: [{ table: "t" }] }, DB);
     const { verdicts, concerns: [concern] } = decide({ report: { doctor } });
     assert.equal(verdicts.data.level === "bad", doctor.errors > 0, kind);

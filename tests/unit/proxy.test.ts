@@ -185,6 +185,21 @@ test("without a broker, a write is rejected as safe to repeat, unless offline wr
   assert.match(await (await lenient.send(POST)).receiveHead(), /^HTTP\/1.1 503 /);
 });
 
+test("failing writes are reported although reads succeed, but invalid requests are not", async () => {
+  await using site = await startSite();
+  const report = async (request: string, rejected: number) => {
+    for (let count = 0; count < 5; count++) await (await site.send(request)).receiveHead();
+    await waitUntil("the node has a report", () => Promise.resolve(site.node.report?.requests.rejected === rejected));
+    return site.node.report!.failing;
+  };
+  const { client, server } = await site.forward(GET);
+  await server.send(OK);
+  await client.receive("ok");
+  assert.equal(await report(GET.replace("GET", "CONNECT"), 5), undefined);
+  site.lease.unavailable = "unreachable";
+  assert.match(await report(POST, 10) ?? "", /^write requests are failing/);
+});
+
 test("the health route fails for a standby, a node with a problem and an application that is down", async () => {
   await using site = await startSite();
   const check = async () => (await site.send("GET /.marmot/health?from=balancer HTTP/1.0\r\n\r\n")).receive();

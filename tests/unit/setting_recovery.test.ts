@@ -41,6 +41,7 @@ const STATE_KEYS = [
   "newest-snapshots",
   "nodes",
   "poll.result",
+  "proxies",
   "roll-call",
   "schema",
   "snapshots",

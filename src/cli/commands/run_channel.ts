@@ -2,14 +2,13 @@
 import { rmSync } from "node:fs";
 import type { StartedNode } from "../../app/start.ts";
 import { ChannelServer, type Hold } from "../../channel/server.ts";
+import { ProxyObserver } from "../../cluster/proxy_observer.ts";
 import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
 import { BrokerUnreachableError, errorMessage } from "../../core/errors.ts";
 import { formatPosition } from "../../core/position.ts";
-import type { ProxyReport } from "../../core/proxy_report.ts";
 import { pollUntil, retryBroker } from "../../core/retry.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import type { Node } from "../../node/node.ts";
-import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { proxyReportPath } from "../../state/proxy_report_file.ts";
 import { CommandLease, LEASE_TIMEOUT_MS, waitUntilCaughtUp } from "./run_once.ts";
@@ -26,15 +25,22 @@ export async function openChannel(started: StartedNode, runtime: Runtime): Promi
   const { node } = started;
   const { clock, log } = runtime;
   const place = findDatabase(node.dbPath, false);
-  const onProxyReport = (report: ProxyReport) =>
-    writeFileAtomic(proxyReportPath(place), JSON.stringify(report), { sync: false });
+  const closed = new AbortController();
+  const observer = new ProxyObserver({
+    place,
+    runtime,
+    signal: closed.signal,
+    registry: () => started.broker()?.registry,
+    status: () => node.status(),
+  });
   try {
     rmSync(proxyReportPath(place), { force: true });
     return await ChannelServer.open(place.folder, {
       lease: node.writeLease,
       acquireNamedLock: (name, signal) => acquireNamedLock(started, name, runtime, signal),
       findHealthProblem: createSiteHealthCheck(started, clock),
-      onProxyReport,
+      onProxyReport: (report) => observer.record(report),
+      onClose: () => closed.abort(),
     }, log);
   } catch (error) {
     log.warn("cannot create a socket in the data directory, so --proxy, --exclusive and `marmot lock` will not work", {

@@ -367,7 +367,7 @@ function recordSample({ rows = [], pending, proxy }) {
     received: sum(rows.map((row) => row.in)),
     sent: sum(rows.map((row) => row.out)),
     pending: sum(pending.map(({ entries }) => entries)),
-    requests: sum(Object.values(proxy?.requests ?? {})),
+    requests: sum(["read", "confirmed", "unleased"].map((outcome) => proxy?.requests[outcome] ?? 0)),
   });
   while (time - samples[0].time > HISTORY_MS) samples.shift();
 }
@@ -501,7 +501,7 @@ function render(state) {
     chartCard("Rows received/s", "received"),
     chartCard("Rows sent/s", "sent"),
     chartCard("Pending changes", "pending"),
-    ...report.proxy === undefined ? [] : [chartCard("Proxy requests/s", "requests")],
+    ...report.proxy === undefined ? [] : [chartCard("Requests served/s", "requests")],
   ];
   const facts = [quorumCard(state), backupCard(state, report), leaseCard(state, report), checksCard(report)];
   const unresolved = report.conflicts?.unresolved ?? 0;

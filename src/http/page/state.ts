@@ -51,6 +51,7 @@ export interface ShownNode {
   readonly behind: { readonly messages: number; readonly seconds: number };
   readonly pending: number;
   readonly stops: readonly string[];
+  readonly siteFailure?: string | undefined;
   readonly backup?: { readonly failure: string | null } | undefined;
 }
 
