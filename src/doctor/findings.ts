@@ -174,11 +174,18 @@ const ADVICE = {
     consequence: "These writes do not take turns with those of other nodes, so they can conflict.",
     remedy: () => "Start Marmot with the options above on every node.",
   },
+  blocking_routes: {
+    severity: "warning",
+    title: (count) => `Requests to ${formatCount(count, "route")} delay the writes of other nodes`,
+    consequence: "While nodes take turns, every write on another node waits for the slowest request on this one.",
+    remedy: () => "Start every node with --proxy-forward. Exempt routes that do not write with --proxy-read.",
+  },
   unleased_writes: {
     severity: "warning",
     title: () => "The database is also written without the write lease",
     consequence: "Background threads, jobs and read requests that write can still conflict with other nodes.",
-    remedy: () => "Run cron jobs and migrations with `marmot lock`, and background work on only one node.",
+    remedy: () =>
+      "Run cron jobs and migrations with `marmot lock`, and workers with `marmot lock --name NAME --with-lease`.",
   },
   application_functions: {
     severity: "warning",

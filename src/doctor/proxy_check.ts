@@ -25,6 +25,9 @@ export function checkProxy({ running, proxy, lease }: StatusReport, isConfigured
     // Any insert can collide, so a single writer without the lease brings this risk back.
     ...outside === 0 && { colliding_ids: [] },
     ...isExclusive ? { application_ids: [], queue_tables: [] } : { writing_reads: routes },
+    blocking_routes: (proxy?.blockingRoutes ?? []).map(({ rule, requests, waitSeconds }) => ({
+      detail: `${rule}: ${formatCount(requests, "request")} kept other nodes waiting for ${waitSeconds.toFixed(1)} s`,
+    })),
     unleased_writes: outside === 0 ? [] : [{ detail: `${formatCount(outside, "commit")} since the node started` }],
   };
 }

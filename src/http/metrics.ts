@@ -97,6 +97,10 @@ function addProxyMetrics(metrics: Metrics, { running, proxy }: StatusReport): vo
   metrics.gauge("site_failing", "1 if the application is down or the proxy fails most reads or writes.", +isFailing);
   if (proxy === undefined) return;
   metrics.counter("proxy_requests", "Requests to the proxy, by outcome.", Object.entries(proxy.requests), "outcome");
+  if (proxy.forwarded !== undefined) {
+    const help = "Write requests sent to the holder of the write lease, or received as the holder.";
+    metrics.counter("proxy_forwarded_requests", help, Object.entries(proxy.forwarded), "direction");
+  }
 }
 
 function addVerificationMetrics(metrics: Metrics, { verified }: StatusReport): void {

@@ -433,6 +433,10 @@ export function formatStatus(report: StatusReport): string {
   if (report.running && report.proxy !== undefined) lines.push(`proxy      ${describeRequests(report.proxy)}`);
   const siteFailure = findSiteFailure(report);
   if (siteFailure !== undefined) lines.push(`problem    site: ${siteFailure}`);
+  if (report.running && report.proxy?.forwarded !== undefined) {
+    const { sent, received } = report.proxy.forwarded;
+    lines.push(`forwarded  requests: ${sent} to other nodes, ${received} from other nodes`);
+  }
   for (const { table, changes, reason } of report.parked) {
     lines.push(`parked     ${table}: ${changes} changes${since("table", table, reason)}: ${reason}`);
   }

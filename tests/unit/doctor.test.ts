@@ -107,6 +107,12 @@ test("writes without the lease are reported, and bring back the risk of collidin
   assert.deepEqual([observed.colliding_ids, observed.queue_tables], [undefined, []]);
 });
 
+test("routes that delay other nodes are reported", () => {
+  const proxy: object = { blockingRoutes: [{ rule: "POST /login", requests: 2, waitSeconds: 0.61 }] };
+  const detail = "POST /login: 2 requests kept other nodes waiting for 0.6 s";
+  assert.deepEqual(checkProxy({ proxy } as StatusReport, true).blocking_routes, [{ detail }]);
+});
+
 test("a proxy without the defaults of serve is told what to switch on", () => {
   const advise = (proxy: object | undefined, hasLocalSchema: boolean) =>
     checkProxySettings({ db: "app.db", proxy } as StatusReport, hasLocalSchema).proxy_settings ?? [];

@@ -457,6 +457,12 @@ function figureCard([first, ...others], rows) {
 function detailCards({ snapshots, events }, { rows = [], proxy, excluded }) {
   const busiest = rows.toSorted((a, b) => b.in + b.out - a.in - a.out).slice(0, MAX_TABLES);
   const requests = Object.entries(proxy?.requests ?? {});
+  if (proxy?.forwarded !== undefined) {
+    requests.push(["forwarded to other nodes", proxy.forwarded.sent], [
+      "run for other nodes",
+      proxy.forwarded.received,
+    ]);
+  }
   const unreplicated = [heading("Not replicated", ""), list(excluded.map(({ name, reason }) => [name, reason]))];
   return [
     ...figureCard(

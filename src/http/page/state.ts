@@ -96,7 +96,10 @@ export interface Report {
   readonly verified?: { readonly finished: string; readonly differences: number } | undefined;
   readonly doctor?: { readonly errors: number; readonly warnings: number };
   readonly lease?: Lease;
-  readonly proxy?: { readonly requests: Readonly<Record<string, number>> } | undefined;
+  readonly proxy?: {
+    readonly forwarded?: { readonly sent: number; readonly received: number } | undefined;
+    readonly requests: Readonly<Record<string, number>>;
+  } | undefined;
 }
 
 export type Row = Readonly<Record<string, unknown>> | null;

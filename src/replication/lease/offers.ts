@@ -17,6 +17,8 @@ const MAX_ROUND_TRIP_MS = 1_000;
 const WITHDRAWAL_MS = { turn: 100, workers: 2_000 };
 /** After a node has ignored an offer, the holder expects the same for this long. */
 const TURNS_MS = 2_000;
+/** An offer during a shorter turn would only cost the nodes that accept it their place in the queue. */
+const SLOW_TURN_MS = 500;
 const MISSING_WORKER_MS = 30_000;
 
 export interface OfferOptions {
@@ -144,7 +146,7 @@ export class Offers {
     const { running, waiters } = this.options.lease;
     const isNear = tripMs <= MAX_NEAR_ROUND_TRIP_MS;
     if (this.offeredTicket === ticket ? isNear || running.size > 0 : isNear && now >= this.turnsUntil) return 0;
-    const slowMs = Math.max(2 * tripMs, MAX_NEAR_ROUND_TRIP_MS);
+    const slowMs = Math.max(2 * tripMs, now < this.turnsUntil ? SLOW_TURN_MS : 0);
     const [oldest] = running;
     return oldest !== undefined ? oldest.since + slowMs - now : waiters.size > 0 ? slowMs : Infinity;
   }
