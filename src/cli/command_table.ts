@@ -90,7 +90,7 @@ Examples:
     usage: "--db-path FILE [options] -- COMMAND",
     options: {
       name: value("NAME", "hold the lock with this name instead of the write lease; does not block writers"),
-      "with-lease": flag("with --name, run on the node that holds the write lease, and keep the lease there"),
+      withLease: flag("with --name, run on the node that holds the write lease, and keep the lease there"),
     },
     notes: `
 Marmot must be running on the database, as the same user. The command sees all confirmed writes. The exit code is the
@@ -106,7 +106,7 @@ Examples:
 `,
     acceptsTrailing: true,
     withoutJson: true,
-    parse({ options: { name, "with-lease": withLease = false }, trailing: program }) {
+    parse({ options: { name, withLease = false }, trailing: program }) {
       if (name?.trim() === "") throw usageError("Cannot use an empty --name. Name the lock, as in `--name queue`.");
       if (withLease && name === undefined) {
         throw usageError("Cannot use --with-lease without --name. Name the worker, as in `--name queue --with-lease`.");
