@@ -108,7 +108,10 @@ test("writes without the lease are reported, and bring back the risk of collidin
 });
 
 test("routes that delay other nodes are reported", () => {
-  const proxy: object = { blockingRoutes: [{ rule: "POST /login", requests: 2, waitSeconds: 0.61 }] };
+  const proxy: object = {
+    writingRoutes: [],
+    blockingRoutes: [{ rule: "POST /login", requests: 2, waitSeconds: 0.61 }],
+  };
   const detail = "POST /login: 2 requests kept other nodes waiting for 0.6 s";
   assert.deepEqual(checkProxy({ proxy } as StatusReport, true).blocking_routes, [{ detail }]);
 });
