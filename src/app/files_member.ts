@@ -53,7 +53,7 @@ export function createFilesMember(
       const mirror = new FileMirror({ directories, node, folder, events, isReadOnly: config.readOnly, clock, log });
       await mirror.start().catch((error) => mirror.close().then(() => Promise.reject(error)));
       return {
-        beforeConfirm: () => mirror.captureChanges(),
+        beforeConfirm: (lost) => mirror.captureChanges(lost),
         afterCatchUp: () => mirror.applyChanges(),
         isCaughtUp: () => mirror.isApplied,
         async stop() {

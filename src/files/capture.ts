@@ -18,7 +18,8 @@ const BUSY_RETRY_MS = 5;
 export interface CaptureOptions {
   /** The file was written. Its timestamps are too coarse to show every write. */
   readonly wasWritten: boolean;
-  readonly isLeased: boolean;
+  /** Present under the lease. Once it is aborted, no row is written, because a rewind might not cover it. */
+  readonly lost: AbortSignal | undefined;
 }
 
 export class FileCapture {
@@ -38,7 +39,7 @@ export class FileCapture {
   }
 
   /** @throws ChangedError if the file or its row changes meanwhile, or if the row has not been applied */
-  async capture(path: string, { wasWritten, isLeased }: CaptureOptions): Promise<void> {
+  async capture(path: string, { wasWritten, lost }: CaptureOptions): Promise<void> {
     const { directories, tables, placed, signal } = this.context;
     const location = directories.locateFile(path);
     const { file, stats, parent, volume } = location;
@@ -49,7 +50,7 @@ export class FileCapture {
       if (known === undefined && path.includes("\uFFFD")) throw new SkippedError("its name is not UTF-8; rename it");
       if (known === undefined) return;
       syncDirectory(parent);
-      await this.replace(path, previous, () => tables.delete(path));
+      await this.replace(path, previous, lost, () => tables.delete(path));
       return placed.forget(path);
     }
     const fingerprint = fingerprintOf(stats);
@@ -60,11 +61,15 @@ export class FileCapture {
     // Reading a large file twice is cheaper than publishing parts of one that is still being written.
     const digest = mayBeEqual || stats.size > PIECE_BYTES ? await readContent(file, stats, signal) : undefined;
     if (mayBeEqual && digest === previous.digest) return placed.put(path, { ...known!, fingerprint });
-    const stored = await this.publish(path, file, stats, previous);
+    const stored = await this.publish(path, file, stats, previous, lost);
     // If the record outlived the row, the file would count as deleted by another node.
     tables.sync();
-    placed.put(path, { ...stored, fingerprint, volume, isProvisional: !isLeased });
-    if (!isLeased) this.provisional.push(stored);
+    placed.put(path, { ...stored, fingerprint, volume, isProvisional: lost === undefined });
+    if (lost === undefined) this.provisional.push(stored);
+  }
+
+  get hasProvisional(): boolean {
+    return this.provisional.length > 0;
   }
 
   /** Waits until the broker has stored everything that was captured. */
@@ -91,7 +96,13 @@ export class FileCapture {
   }
 
   /** The row is committed with the last piece, so a small file needs one transaction. */
-  private async publish(path: string, file: string, stats: Stats, previous?: StoredFile): Promise<StoredFile> {
+  private async publish(
+    path: string,
+    file: string,
+    stats: Stats,
+    previous?: StoredFile,
+    lost?: AbortSignal,
+  ): Promise<StoredFile> {
     const { tables, signal } = this.context;
     const { size } = stats;
     const version = this.versionPrefix + randomBytes(10).toString("hex");
@@ -106,7 +117,7 @@ export class FileCapture {
       });
       const mode = stats.mode & PERMISSION_BITS;
       const stored = { path, version, size, digest, mode, modifiedMs: Math.max(0, Math.floor(stats.mtimeMs)) };
-      await this.replace(path, previous, () => {
+      await this.replace(path, previous, lost, () => {
         tables.addChunks(version, size - last.length, last);
         // A rewind may have undone the earlier pieces.
         if (!tables.hasAllChunks(stored)) throw new ChangedError();
@@ -122,9 +133,15 @@ export class FileCapture {
   }
 
   /** Changes the row unless another node has done so first, and deletes the content that it had. */
-  private async replace(path: string, previous: StoredFile | undefined, change: () => void): Promise<void> {
+  private async replace(
+    path: string,
+    previous: StoredFile | undefined,
+    lost: AbortSignal | undefined,
+    change: () => void,
+  ): Promise<void> {
     const { tables } = this.context;
     const hasChunksLeft = await this.write(() => {
+      lost?.throwIfAborted();
       if (tables.find(path)?.version !== previous?.version) throw new ChangedError();
       change();
       return previous !== undefined && tables.deleteChunks(previous.version);

@@ -110,7 +110,7 @@ export function fingerprintOf(stats: Stats): string {
   return `${stats.ino} ${stats.size} ${stats.mode} ${Math.floor(stats.mtimeMs)} ${Math.floor(stats.ctimeMs)}`;
 }
 
-function isPlainName(name: string): boolean {
+export function isPlainName(name: string): boolean {
   // Windows has a second separator, names streams with a colon, and drops trailing dots and spaces.
   return !/^\.{0,2}$/.test(name) && !name.includes("\0") && (sep === "/" || !/[\\:]|[. ]$/.test(name));
 }

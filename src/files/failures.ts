@@ -1,5 +1,6 @@
 /** Reports any number of paths with an error as one problem of the node. */
 import { errorMessage } from "../core/errors.ts";
+import { escapeLine } from "../core/format.ts";
 import type { Condition } from "../core/problems.ts";
 
 export class Failures {
@@ -36,7 +37,7 @@ export class Failures {
     if (first === undefined) return this.condition.clear();
     const others = this.reasons.size > 1 ? ` (and ${this.reasons.size - 1} more)` : "";
     // Visitors choose the names of uploads, which system errors repeat.
-    this.condition.raise(`${first[0]}${others} ${this.outcome}: ${first[1]}`.replace(/\p{Cc}/gu, "?"));
+    this.condition.raise(escapeLine(`${first[0]}${others} ${this.outcome}: ${first[1]}`));
   }
 }
 

@@ -54,6 +54,7 @@ export class FileMirror {
   private readonly operations = new Map<string, Promise<void>>();
   /** The last change of the database whose file is in place. */
   private appliedChange: number | undefined;
+  private mustCompareAll = false;
   private applying: Promise<void> = Promise.resolve();
   private tasks: Promise<void>[] = [];
 
@@ -92,6 +93,7 @@ export class FileMirror {
     const run = async () => {
       const { tables, signal } = this.context;
       signal.throwIfAborted();
+      if (this.mustCompareAll) [this.appliedChange, this.mustCompareAll] = [undefined, false];
       const [applied, last] = [this.appliedChange, tables.readLastChange()];
       if (applied === last) return;
       const paths = applied === undefined ? undefined : tables.listChanges(applied, last);
@@ -101,10 +103,27 @@ export class FileMirror {
     return this.applying = this.applying.then(run, run);
   }
 
-  /** Commits the changes that leased work has made so far. The caller confirms them. */
-  async captureChanges(): Promise<void> {
+  /**
+   * Commits the changes so far, which the caller then confirms.
+   * @param lost the signal of leased work. A rewind waits for that work, so this call must then not wait for the broker.
+   */
+  async captureChanges(lost?: AbortSignal): Promise<void> {
+    const { recent } = this.changes;
     await this.changes.update(true);
-    for (const path of this.putDeletionsLast(this.changes.recent.keys())) await this.captureFile(path, true);
+    try {
+      for (const path of this.putDeletionsLast(recent.keys())) {
+        lost?.throwIfAborted();
+        await untilAborted(this.captureFile(path, lost), lost ?? this.context.signal);
+      }
+    } catch (error) {
+      if (lost?.aborted) {
+        // Without their records, the files that have not been captured return to their stored versions.
+        for (const path of recent.keys()) this.context.placed.forget(path);
+        this.mustCompareAll = true;
+      }
+      throw error;
+    }
+    if (lost === undefined && this.capture.hasProvisional) await this.capture.confirm();
   }
 
   /** Publishes all local changes, before the node stops. */
@@ -160,7 +179,7 @@ export class FileMirror {
     }
   }
 
-  private captureFile(path: string, isLeased: boolean): Promise<void> {
+  private captureFile(path: string, lost?: AbortSignal): Promise<void> {
     const { recent, backlog } = this.changes;
     return this.lock(path, async () => {
       for (let attempt = 1; recent.has(path) || backlog.has(path); attempt++) {
@@ -169,7 +188,7 @@ export class FileMirror {
         const change = recent.get(path);
         try {
           if (await this.apply(path) && !this.options.isReadOnly) {
-            await this.capture.capture(path, { wasWritten: change?.wasWritten ?? false, isLeased });
+            await this.capture.capture(path, { wasWritten: change?.wasWritten ?? false, lost });
           }
           this.uncaptured.delete(path);
         } catch (error) {
@@ -181,7 +200,7 @@ export class FileMirror {
           }
           this.uncaptured.add(path, error);
           // The request must not be confirmed without its file, but later requests have nothing to do with it.
-          if (isLeased && !(error instanceof SkippedError)) {
+          if (lost !== undefined && !(error instanceof SkippedError)) {
             recent.delete(path);
             throw new OutcomeUnknownError("aborted", "a new file cannot be read; `marmot status` names it");
           }
@@ -207,7 +226,7 @@ export class FileMirror {
       if (!isReadOnly && !await node.writeLease.catchUp({ isFresh: true, signal })) {
         throw new Error("this node cannot catch up with its cluster");
       }
-      for (const path of paths.splice(0, CAPTURE_BATCH_FILES)) await this.captureFile(path, false);
+      for (const path of paths.splice(0, CAPTURE_BATCH_FILES)) await this.captureFile(path);
       if (!isReadOnly) await this.capture.confirm();
     }
   }

@@ -17,8 +17,8 @@ import {
 
 /** Keeps something outside a database, such as a directory, in step with it. */
 export interface MemberHooks {
-  /** Commits all earlier outside changes to the database. */
-  beforeConfirm(): Promise<void>;
+  /** Commits all earlier outside changes to the database. If the lease is lost, it undoes the remaining ones. */
+  beforeConfirm(lost?: AbortSignal): Promise<void>;
   /** Makes the outside reflect the database. */
   afterCatchUp(): Promise<void>;
   /** True if `afterCatchUp` has nothing to do. */
@@ -74,7 +74,7 @@ export class SiteLease implements WriteLease {
   async acquire(options: AcquireOptions): Promise<LeaseHold> {
     for (;;) {
       const hold: SiteHold = new SiteHold(await this.main.acquire(options), options, {
-        prepare: () => this.prepareConfirmation(),
+        prepare: () => this.prepareConfirmation(hold.lost),
         onEnd: () => this.holds.delete(hold),
       });
       this.holds.add(hold);
@@ -96,9 +96,9 @@ export class SiteLease implements WriteLease {
   }
 
   /** Brings everything that the application has written into a replicated database. */
-  async prepareConfirmation(): Promise<void> {
+  async prepareConfirmation(lost?: AbortSignal): Promise<void> {
     if (!this.late.isComplete) await this.late.startCreated();
-    await Promise.all(this.members.map(({ hooks }) => hooks?.beforeConfirm()));
+    await Promise.all(this.members.map(({ hooks }) => hooks?.beforeConfirm(lost)));
   }
 
   async confirmUnleased(signal: AbortSignal): Promise<Confirmation> {

@@ -1,6 +1,6 @@
 /** Runs sites with several databases. The nodes run in this process, and the commands in their own. */
 import assert from "node:assert/strict";
-import { existsSync, mkdirSync, rmSync } from "node:fs";
+import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { listMembers } from "../../src/app/site_member.ts";
@@ -158,4 +158,38 @@ test("commands, routes and backups cover the whole site", async () => {
   await started.node.stop();
   rmSync(world.locate("store/databases"), { recursive: true });
   assert.equal((await marmot("restore --store store --to new/copy.db")).code, EXIT.incomplete);
+});
+
+test("uploads follow joins, rewinds and restores", async () => {
+  await using world = await createWorld();
+  const { locate } = world;
+  const write = (path: string, text: string) => writeFileSync(locate(path), text);
+  const list = (home: string) =>
+    readdirSync(locate(`${home}/up`)).sort().map((name) => `${name}=${readFileSync(locate(`${home}/up/${name}`))}`);
+  const run = async (line: string) => {
+    const { code, stdout, stderr } = await world.marmot(line);
+    assert.equal(code, 0, stdout + stderr);
+    return stdout;
+  };
+  const { node: a } = await world.start("a", [], { files: ["a/up"], store: "store" });
+  await a.withWriteLease(() => write("a/up/x", "1"));
+  await run("snapshot a/app.db");
+  await a.withWriteLease(() => write("a/up/y", "1"));
+  const { node: b } = await world.start("b", [], { files: ["b/up"] });
+  assert.deepEqual(await b.withWriteLease(() => list("b")), ["x=1", "y=1"]);
+  const at = new Date().toISOString();
+
+  const slow = await a.writeLease.acquire({ use: "request", holdLimitMs: 100 });
+  await b.withWriteLease(() => (write("b/up/x", "2"), write("b/up/z", "2")));
+  write("a/up/x", "late".repeat(2_000_000));
+  rmSync(locate("a/up/y"));
+  await assert.rejects(slow.release(), OutcomeUnknownError);
+  assert.equal(await a.withWriteLease(() => list("a").join().slice(0, 100)), "x=2,y=1,z=2");
+
+  await run(`restore a/app.db --cluster --at ${at}`);
+  assert.deepEqual(await b.withWriteLease(() => list("b")), ["x=1", "y=1"]);
+  assert.deepEqual(await a.withWriteLease(() => list("a")), ["x=1", "y=1"]);
+  assert.match(await run(`restore --store store --to new/app.db --at ${at}`), /Wrote 2 files/);
+  assert.deepEqual(list("new"), ["x=1", "y=1"]);
+  assert.match(await run("restore --store store --to new/copy.db"), /Left .*up alone/);
 });

@@ -54,10 +54,10 @@ async function addSite(cluster: MemoryCluster, isWatched: boolean) {
     },
     /** Runs `action` as a write request would, and returns the files that it leaves. */
     request: (action?: () => unknown) =>
-      node.withWriteLease(async () => {
+      node.withWriteLease(async (lost) => {
         await site.mirror.applyChanges();
         action?.();
-        await site.mirror.captureChanges();
+        await site.mirror.captureChanges(lost);
         return readTree(at());
       }),
     reports: (pattern: RegExp) => until(() => node.problems.active.some(({ reason }) => pattern.test(reason))),
@@ -151,7 +151,7 @@ testPair("links, databases and oversized files stay local", async (a, b) => {
   fs.rmSync(a.at("link"));
   a.write("video\x1b", "");
   fs.truncateSync(a.at("video\x1b"), MAX_FILE_BYTES + 1);
-  await a.reports(/^uploads\/video\? is not replicated: it is larger than 2 GiB/);
+  await a.reports(/^uploads\/video\\u001b is not replicated: it is larger than 2 GiB/);
   assert.deepEqual(await b.request(), { "x/a.db": "" });
   fs.rmSync(a.at("video\x1b"));
   await until(() => a.node.problems.active.length === 0);

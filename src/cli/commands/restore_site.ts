@@ -1,13 +1,16 @@
 /** `marmot restore`: restores all databases of a site to one time. Nothing changes unless each has a recovery point. */
 import { existsSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
+import { FILES_MEMBER } from "../../app/files_member.ts";
 import { resolveDatabasePaths } from "../../app/join_by_invitation.ts";
 import { findRecoveryPoint, type RecoveryTarget } from "../../backup/restore/recovery_points.ts";
 import { checkDestination } from "../../backup/restore/restore.ts";
 import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts";
 import { listStoredMembers, openMemberStore } from "../../backup/stores/member_store.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { formatCount, joinLines } from "../../core/format.ts";
 import type { Store } from "../../core/store_interface.ts";
+import { extractFiles } from "../../files/extract.ts";
 import { createDataDirectory } from "../../state/data_directory.ts";
 import { listStartedMembers, readSite } from "../../state/site_file.ts";
 import { type CommandContext, openStore, withDatabasePath } from "./context.ts";
@@ -38,10 +41,32 @@ export async function restoreSite(context: CommandContext, request: RestoreReque
   for (const { name, target, ...destination } of members) {
     if (isOwnedByMarmot(name) && !dryRun) createDataDirectory({ ...resolveDatabasePaths(to), created: false });
     const restoring = restore(context, openMemberStore(store, name), target, { ...request, ...destination });
-    reports.push(await reportFailure(name, restoring));
+    const paths = [to, ...members.map((member) => member.to)];
+    const finish = (report: Report) =>
+      name === FILES_MEMBER && !dryRun ? writeFiles(report, destination.to, paths, context.signal) : report;
+    reports.push(await reportFailure(name, restoring.then(finish)));
   }
   const missing = stored.filter(({ target }) => target === undefined).map(({ name }) => describeMissingBackup(name));
   return combineReports([...reports, ...missing]);
+}
+
+/** Writes the files that the restored database of --files contains, and adds them to its report. */
+async function writeFiles(
+  report: Report,
+  path: string,
+  databases: readonly string[],
+  signal: AbortSignal,
+): Promise<Report> {
+  const directories = await extractFiles(path, databases.map((one) => resolveDatabasePaths(one).dbPath), signal);
+  const lines = directories.flatMap(({ path, files, failures }) => [
+    files === null
+      ? `Left ${path} alone, because it is not empty. Starting the site with --files writes the restored files.`
+      : `Wrote ${formatCount(files, "file")} to ${path}.`,
+    ...failures.map((failure) => `NOT restored: ${failure}`),
+  ]);
+  const isIncomplete = directories.some(({ failures }) => failures.length > 0);
+  const text = `${report.text}\n${joinLines(lines)}`.trimEnd();
+  return { ...report, text, json: { ...report.json, directories }, ...isIncomplete && { exitCode: EXIT.incomplete } };
 }
 
 /** Finds the members of the site to which `main` belongs. A store can hold several sites, and their predecessors. */

@@ -1,0 +1,52 @@
+/** Writes the files of a restored site next to its main database. */
+import { readdirSync, statSync } from "node:fs";
+import { basename, dirname, join } from "node:path";
+import { errorMessage } from "../core/errors.ts";
+import { FileTables } from "../sqlite/files/file_tables.ts";
+import { placeFile } from "./apply.ts";
+import { Directories, isPlainName } from "./directories.ts";
+import { isFileError } from "./local_changes.ts";
+
+export interface ExtractedDirectory {
+  readonly path: string;
+  /** The number of files written, or null if the directory was left alone because it is not empty. */
+  readonly files: number | null;
+  /** The files that could not be written, each with its reason. */
+  readonly failures: readonly string[];
+}
+
+/** @param databases the real paths of the site's restored databases, starting with the main one */
+export async function extractFiles(
+  filesPath: string,
+  databases: readonly string[],
+  signal: AbortSignal,
+): Promise<ExtractedDirectory[]> {
+  using tables = new FileTables(filesPath);
+  const home = dirname(databases[0]!);
+  const results: ExtractedDirectory[] = [];
+  for (const [name, paths] of Map.groupBy(tables.listVersions().keys(), (path) => path.split("/")[0]!)) {
+    if (!isPlainName(name)) {
+      results.push({ path: home, files: 0, failures: paths.map((path) => `${path}: its path is not allowed`) });
+      continue;
+    }
+    // Rails keeps its databases in the directory of its uploads.
+    const root = basename(home) === name ? home : join(home, name);
+    const isFile = statSync(root, { throwIfNoEntry: false })?.isDirectory() === false;
+    const directories = new Directories(isFile ? [] : [root], databases);
+    if (isFile || readdirSync(root).some((entry) => !directories.isIgnored(root, entry))) {
+      results.push({ path: root, files: null, failures: [] });
+      continue;
+    }
+    const failures: string[] = [];
+    for (const path of paths) {
+      try {
+        await placeFile(tables, tables.find(path)!, directories.locateFile(path), signal);
+      } catch (error) {
+        if (!isFileError(error)) throw error;
+        failures.push(`${path}: ${errorMessage(error)}`);
+      }
+    }
+    results.push({ path: root, files: paths.length - failures.length, failures });
+  }
+  return results;
+}
