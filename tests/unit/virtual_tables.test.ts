@@ -150,6 +150,14 @@ test("with local schemas, a late migration keeps the edits of the node that migr
   assert.equal(a.value("SELECT count(*) FROM search"), 3);
 });
 
+test("a migration can move an index to another module and rename a table", async () => {
+  await using cluster = await memoryCluster();
+  const members = await startPair(cluster, `${SEARCH.replace("fts5", "fts4")} CREATE TABLE t(id TEXT PRIMARY KEY)`);
+  for (const { app } of members) app.exec(`${recreate("title")}; ALTER TABLE t RENAME TO u`);
+  members[0].app.exec("INSERT INTO search VALUES ('moved')");
+  await waitForValue(members, TITLES, "1 printers, 2 scanners, 3 moved");
+});
+
 test("a trigger that only deletes from the index does not run again on other nodes", async () => {
   await using cluster = await memoryCluster();
   const [a, b] = await startPair(
@@ -182,6 +190,7 @@ test("doctor names the virtual tables that stay unreplicated, with the reason", 
   const a = cluster.add(`${SEARCH} CREATE TABLE page(id TEXT PRIMARY KEY, body);
     CREATE VIRTUAL TABLE bare USING fts5(body, content=''); CREATE VIRTUAL TABLE custom USING fts5(body, tokenize=ascii);
     CREATE VIRTUAL TABLE filled USING fts5(body); CREATE VIRTUAL TABLE terms USING fts5vocab(search, row);
+    CREATE VIRTUAL TABLE short USING fts5(body, cont='');
     CREATE TRIGGER fill AFTER INSERT ON page BEGIN INSERT INTO filled VALUES (NEW.body); END`);
   {
     using db = openDatabase(a.path);
@@ -196,6 +205,6 @@ test("doctor names the virtual tables that stay unreplicated, with the reason", 
   };
   assert.match(examine(), /^search: .*--virtual-tables/m);
   await a.start({ virtualTables: true });
-  assert.match(examine(), /^bare: .*without its own content.*\ncustom: .*jieba.*\nvectors: .*vec0.*$/);
+  assert.match(examine(), /^bare: .*without its own content.*\ncustom: .*jieba.*\nshort: .*\nvectors: .*vec0.*$/);
   assert.equal(a.value(MIRRORS), 1);
 });

@@ -45,7 +45,7 @@ export function cleanUp({ dbPath, force, keepSettings }: CleanUpOptions): Promis
 /** Describes each setting that differs from those of a new cluster. */
 export function describeSettings(dbPath: string): string[] {
   return withDatabase(dbPath, { readOnly: true }, (db) => {
-    const { schema, merge, keyless, idBlock } = readSettings(db);
+    const { schema, merge, keyless, idBlock, virtualTables } = readSettings(db);
     const { all, reverted = [] } = readAutoincrementPolicy(db);
     const tables = merge.tables.map(({ table, mode, max }) =>
       `merge ${table} by ${mode}${max.length > 0 ? `, max ${max.join(", ")}` : ""}`
@@ -55,6 +55,7 @@ export function describeSettings(dbPath: string): string[] {
       merge.mode !== DEFAULT_SETTINGS.merge.mode && `merge by ${merge.mode}`,
       ...tables,
       !keyless && "tables without a primary key not replicated",
+      virtualTables && "virtual tables replicated",
       idBlock !== undefined && `ID block size ${idBlock}`,
       all && "automatic AUTOINCREMENT",
       reverted.length > 0 && `no AUTOINCREMENT in ${reverted.join(", ")}`,

@@ -10,8 +10,8 @@ export function installMirrors(db: Database, patterns: TablePatterns): void {
   const tables = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table'").all().map(String);
   const unused = new Set(tables.filter(isMirror));
   for (const table of readVirtualTables(db).supported) {
-    const exists = unused.delete(table.mirror);
-    if (!exists && getExclusionReason(table.name, patterns) === undefined) new MirrorTable(db, table).create();
+    if (unused.delete(table.mirror)) new MirrorTable(db, table).dropTriggers();
+    else if (getExclusionReason(table.name, patterns) === undefined) new MirrorTable(db, table).create();
   }
   for (const name of unused) db.exec(`DROP TABLE main.${id(name)}`);
 }

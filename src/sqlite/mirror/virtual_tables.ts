@@ -89,6 +89,7 @@ function describeTable(name: string, sql: string, triggerSteps: readonly string[
   if (options.has("compress") || options.get("locale") === "1") return skip("that compresses rows or stores locales");
   try {
     const layout = readLayout(name, sql, family, options.get("languageid"));
+    if (layout.source.columns.length !== layout.columns.length) return skip("that does not store all its columns");
     if (layout.columns.some((column) => fold(column) === "rowid")) return skip("with a column named rowid");
     const digest = createHash("sha256").update(JSON.stringify(layout.columns.map(fold))).digest("hex");
     return { name, sql, family, options, ...layout, mirror: formatMirrorName(fold(name), digest) };
