@@ -56,7 +56,7 @@ test("messages quoted in the troubleshooting guide exist in the source", () => {
   const sources = readdirSync(join(PROJECT, "src"), { recursive: true, encoding: "utf8" })
     .filter((name) => name.endsWith(".ts")).map((name) => readFileSync(join(PROJECT, "src", name), "utf8")).join("\n");
   const [, ...chapters] = readDocument("docs/guides/troubleshooting.md").split(/^## /m);
-  const ours = chapters.filter((chapter) => /^Table problems|^Node problems/.test(chapter)).join("\n");
+  const ours = chapters.filter((chapter) => /^Proxy problems|^Table problems|^Node problems/.test(chapter)).join("\n");
   const messages = [...ours.matchAll(/^\| `([^`]+)`/gm)].map(([, message]) => message!);
   assert.ok(messages.length > 10);
   assert.deepEqual(messages.filter((message) => !sources.includes(message)), []);
