@@ -43,7 +43,7 @@ export class ProxyContext {
     readonly log: Log,
   ) {
     this.application = new ApplicationMonitor(settings.target, clock);
-    this.upstream = new Upstream(this.application);
+    this.upstream = new Upstream(this.application, clock);
     this.space = new SpoolSpace(settings.folder, Math.max(MIN_SPOOL_BYTES, SPOOL_BODIES * settings.maxBodyBytes));
   }
 

@@ -1,6 +1,7 @@
 /** The application's side of a request: connects, forwards the request and reads the head of the response. */
 import type { Connection } from "../channel/connection.ts";
 import { isSafeMethod } from "../config/route_rules.ts";
+import type { Clock } from "../core/runtime_interface.ts";
 import type { ApplicationMonitor } from "./application.ts";
 import type { Exchange } from "./exchange.ts";
 import {
@@ -16,6 +17,8 @@ import {
 } from "./http.ts";
 
 const MAX_IDLE_CONNECTIONS = 256;
+/** Writes need new connections. Reusing old ones forever could occupy every worker, or hide that new ones hang. */
+const MAX_REUSE_MS = 5_000;
 /** Many servers drop a request when its client half-closes, so they get this long to answer first. */
 const DISCONNECT_DELAY_MS = 500;
 
@@ -34,8 +37,9 @@ export class Upstream {
   private readonly idle: Connection[] = [];
   /** The number of idle connections that have not been used since the last `closeUnused`. */
   private unused = 0;
+  private readonly openedAt = new WeakMap<Connection, number>();
 
-  constructor(private readonly application: ApplicationMonitor) {}
+  constructor(private readonly application: ApplicationMonitor, private readonly clock: Clock) {}
 
   /**
    * Sends a request on a new connection. A reused one may turn out to be closed, and then nobody knows whether the
@@ -51,6 +55,7 @@ export class Upstream {
     const isRepeatable = exchange.body === undefined && isSafeMethod(exchange.request.method);
     for (let reused = isRepeatable ? this.takeIdle() : undefined;; reused = undefined) {
       const connection = reused ?? await this.application.connect();
+      if (reused === undefined) this.openedAt.set(connection, this.clock.now());
       const stopWatching = passOnDisconnection(exchange, connection);
       const head = await this.transmit(exchange, connection, isRepeatable).finally(stopWatching);
       if (head !== undefined || reused === undefined || exchange.isAbandoned) return requireResponse(head, connection);
@@ -87,7 +92,8 @@ export class Upstream {
   private takeIdle(): Connection | undefined {
     for (let connection; (connection = this.idle.pop()) !== undefined; connection.destroy()) {
       this.unused = Math.min(this.unused, this.idle.length);
-      if (!connection.isClosed && !connection.hasUnreadData) return connection;
+      const isRecent = this.clock.now() - (this.openedAt.get(connection) ?? -Infinity) < MAX_REUSE_MS;
+      if (isRecent && !connection.isClosed && !connection.hasUnreadData) return connection;
     }
     return undefined;
   }

@@ -102,6 +102,15 @@ test("the health check fails while the application answers nothing, but not beca
   assert.match(await check(), /^HTTP\/1.1 200 /);
 });
 
+test("steady reads do not occupy one connection to the application forever", async () => {
+  await using site = await startSite();
+  const { server } = await site.forward(GET + GET);
+  site.skip(5_000);
+  await server.send(OK);
+  assert.equal(await server.receiveHead(), "");
+  assert.match(await (await site.application.accept()).receiveHead(), /^GET /);
+});
+
 test("a request outlasts the wait of a shutdown, but an event stream does not", async () => {
   await using site = await startSite();
   const events = await site.forward(GET);
