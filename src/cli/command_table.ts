@@ -319,7 +319,7 @@ Example:
       const context = await loadContext(flags);
       if (check || probe) {
         const { checkStatus } = await import("./commands/status_check.ts");
-        return forWholeSite(context, (one) => checkStatus(one, probe), "together");
+        return forWholeSite(context, (one) => checkStatus(one, probe), { isConcurrent: true });
       }
       const { status, watchStatus } = await import("./commands/status.ts");
       return watch ? watchStatus(context) : forWholeSite(context, status);
@@ -463,7 +463,7 @@ Examples:
     async run(request, flags) {
       const [{ schema }, context] = [await import("./commands/schema.ts"), await loadContext(flags)];
       if (request.decide || request.drop !== undefined) return schema(context, request);
-      return forWholeSite(context, (one) => schema(one, request));
+      return forWholeSite(context, (one) => schema(one, request), { skipsOwnDatabases: true });
     },
   }),
 

@@ -44,6 +44,11 @@ export function listStartedMembers(dbPath: string): SiteDatabase[] {
   return (readSiteFile(dbPath).members ?? []).filter((member) => existsSync(siteFilePath(member.dbPath)));
 }
 
+/** Such a member is named after its option, and lives in the main database's data directory. */
+export function isOwnedByMarmot(name: string): boolean {
+  return name.startsWith("--");
+}
+
 export function saveMembers(main: string, members: readonly SiteDatabase[]): void {
   if (members.length === 0) return rmSync(siteFilePath(main), { force: true });
   save(main, { members: members.map(({ name, dbPath }) => ({ name, dbPath: relative(dirname(main), dbPath) })) });

@@ -36,6 +36,7 @@ const SETTINGS: Record<string, string | object> = {
 const STATE_KEYS = [
   "access",
   "beginnings",
+  "databases",
   "handover",
   "messages",
   "newest-snapshots",

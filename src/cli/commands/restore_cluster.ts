@@ -34,7 +34,6 @@ import { bytesToHex } from "../../wire/bytes.ts";
 import { withBroker } from "./connect.ts";
 import { type CommandContext, openStore } from "./context.ts";
 import { requireStoreWriter } from "./store_writer.ts";
-import { parseTimeArgument } from "./timestamps.ts";
 import type { Report } from "./output.ts";
 
 /** How long to wait for the running nodes to apply the restore. */
@@ -46,7 +45,8 @@ const NOT_ARCHIVED_REASON =
   "the latest changes are not reaching the store. Start a node with --store, or select a snapshot with --snapshot";
 
 export interface ClusterRestoreRequest {
-  readonly at: string | undefined;
+  /** In milliseconds since 1970. */
+  readonly at: number | undefined;
   readonly snapshot: string | undefined;
   /** Limits the restore unless it is empty. */
   readonly tables: readonly string[];
@@ -71,7 +71,7 @@ export async function restoreCluster(
   const { at, snapshot: id, dryRun } = request;
   const wanted = {
     id,
-    at: at === undefined ? undefined : parseTimeArgument("--at", at),
+    at,
     cluster: readDatabaseClusterId(place.dbPath),
   };
   let recoveryPoint = await findRecoveryPoint(store, wanted, signal);

@@ -12,7 +12,7 @@ import { formatCount, joinLines } from "../../core/format.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { extractFiles } from "../../files/extract.ts";
 import { createDataDirectory } from "../../state/data_directory.ts";
-import { listStartedMembers, readSite } from "../../state/site_file.ts";
+import { isOwnedByMarmot, listStartedMembers, readSite } from "../../state/site_file.ts";
 import { type CommandContext, openStore, withDatabasePath } from "./context.ts";
 import type { Report } from "./output.ts";
 import { type ClusterRestoreRequest, restoreCluster, underWriteLease } from "./restore_cluster.ts";
@@ -96,11 +96,6 @@ async function findStoredMembers(
   return [...members, ...absent.map((name) => ({ name, target: undefined }))];
 }
 
-/** Such a member is named after its option, and lives in the main database's data directory. */
-function isOwnedByMarmot(name: string): boolean {
-  return name.startsWith("--");
-}
-
 function chooseDestination(name: string, { to, force, dryRun }: RestoreRequest, main: Manifest): string {
   if (isOwnedByMarmot(name)) return join(resolveDatabasePaths(to).folder, `${name.slice(2)}.db`);
   const previous = readSite(to).members.find((member) => member.name === name)?.dbPath;
@@ -116,17 +111,19 @@ function chooseDestination(name: string, { to, force, dryRun }: RestoreRequest, 
 }
 
 /** Rolls back the running site. A table, a snapshot or a member's path selects a single database. */
-export async function restoreRunningSite(context: CommandContext, given: ClusterRestoreRequest): Promise<Report> {
+export async function restoreRunningSite(
+  context: CommandContext,
+  given: Omit<ClusterRestoreRequest, "at"> & Pick<RestoreRequest, "at">,
+): Promise<Report> {
   const { dbPath } = context;
+  const at = given.at === undefined ? undefined : parseTimeArgument("--at", given.at);
   const members = given.tables.length > 0 || given.snapshot !== undefined ? [] : listStartedMembers(dbPath);
-  if (members.length === 0) return await restoreCluster(context, given);
-  // An age must mean the same time for all databases.
-  const at = given.at === undefined ? undefined : new Date(parseTimeArgument("--at", given.at)).toISOString();
+  if (members.length === 0) return await restoreCluster(context, { ...given, at });
   const store = await openStore(context);
   const [databases, skipped] = [[{ name: basename(dbPath), dbPath }], [] as NamedReport[]];
   for (const member of members) {
     const { manifests } = await readManifests(openMemberStore(store, member.name), context.signal);
-    if (manifests.some(({ time }) => at === undefined || time <= at)) databases.push(member);
+    if (manifests.some(({ time }) => Date.parse(time) <= (at ?? Infinity))) databases.push(member);
     else skipped.push(describeMissingBackup(member.name));
   }
   const restoreAll = async (dryRun: boolean, signal: AbortSignal) => {

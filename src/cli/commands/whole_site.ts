@@ -1,7 +1,7 @@
 /** Runs a command for each database of a site, and combines the reports. */
 import { basename } from "node:path";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { listStartedMembers, readSite, type SiteDatabase } from "../../state/site_file.ts";
+import { isOwnedByMarmot, listStartedMembers, readSite, type SiteDatabase } from "../../state/site_file.ts";
 import { type CommandContext, withDatabasePath } from "./context.ts";
 import type { Report } from "./output.ts";
 
@@ -11,27 +11,29 @@ export interface NamedReport extends Report {
 
 /**
  * Reports on the named database first, and then on the site's others.
- * @param pace "in turn" ends with the named database, so that its snapshot follows those of the others
+ * The named one is processed last, so that its snapshot follows those of the others.
  */
 export async function forWholeSite(
   context: CommandContext,
   run: (context: CommandContext) => Promise<Report>,
-  pace: "in turn" | "together" = "in turn",
+  { isConcurrent = false, skipsOwnDatabases = false } = {},
 ): Promise<Report> {
   const { dbPath } = context.effective.config;
-  const databases = dbPath === undefined ? [] : listDatabases(dbPath);
+  const databases = dbPath === undefined ? [] : listDatabases(dbPath, skipsOwnDatabases);
   if (databases.length < 2) return await run(context);
   const reports: Promise<NamedReport>[] = [];
   for (const { name, dbPath } of databases.toReversed()) {
     reports.unshift(reportFailure(name, run(withDatabasePath(context, dbPath))));
-    if (pace === "in turn") await reports[0];
+    if (!isConcurrent) await reports[0];
   }
   return combineReports(await Promise.all(reports));
 }
 
-function listDatabases(dbPath: string): SiteDatabase[] {
+function listDatabases(dbPath: string, skipsOwnDatabases: boolean): SiteDatabase[] {
   const { main, named } = readSite(dbPath);
-  const others = listStartedMembers(main).filter(({ name }) => name !== named?.name);
+  const others = listStartedMembers(main).filter(({ name }) =>
+    name !== named?.name && !(skipsOwnDatabases && isOwnedByMarmot(name))
+  );
   return [...named ? [{ ...named, dbPath }] : [], { name: basename(main), dbPath: main }, ...others];
 }
 
