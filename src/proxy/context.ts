@@ -30,6 +30,8 @@ export class ProxyContext {
   readonly blockingRoutes = new BlockingRoutes();
   /** The node's commit counter, as of its last reply. */
   commits: number | undefined;
+  /** The position of the latest write that another node ran for this one, until a read has waited for it. */
+  forwardedPosition: string | undefined;
   runningWrites = 0;
   finishedWrites = 0;
   /** Counted separately, so that reads with an unreachable position cannot keep writes out. */

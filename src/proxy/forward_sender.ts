@@ -3,6 +3,7 @@ import { Connection } from "../channel/connection.ts";
 import { isSafeMethod } from "../config/route_rules.ts";
 import { errorMessage } from "../core/errors.ts";
 import type { Offer } from "../core/forwarding_interface.ts";
+import { includesPosition } from "../core/position.ts";
 import type { ProxyOutcome } from "../core/proxy_report.ts";
 import type { ProxyContext } from "./context.ts";
 import type { Exchange } from "./exchange.ts";
@@ -100,6 +101,8 @@ export class Sender {
       }
       this.sent++;
       if (head === undefined) throw new Error("the connection to it was lost");
+      const position = getField(head, "marmot-position");
+      if (!includesPosition(this.context.forwardedPosition, position)) this.context.forwardedPosition = position;
       await relayResponse(exchange, head, connection);
       return true;
     } catch (cause) {

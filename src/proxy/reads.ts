@@ -15,6 +15,8 @@ import { ResyncGate } from "./resync_gate.ts";
 
 /** The longest wait for a client's position. */
 const POSITION_TIMEOUT_MS = 5_000;
+/** The longest wait for a forwarded write, which a read without a position may not even need. */
+const FORWARDED_WAIT_MS = 1_000;
 /** The node counts as receiving changes for this long after it was asked to apply some. */
 const RECEIVING_MS = 100;
 
@@ -26,6 +28,7 @@ export class Reads {
   private resyncStamp: string | undefined;
   private catchingUp: Promise<unknown> | undefined;
   private readonly catchUps = new OptionalCalls(() => this.context.clock.now());
+  private readonly forwardedCatchUps = new OptionalCalls(() => this.context.clock.now());
   private receivedAt = -Infinity;
 
   constructor(private readonly context: ProxyContext) {
@@ -45,6 +48,7 @@ export class Reads {
     if (stamp !== this.resyncStamp) [this.resyncStamp, this.applied] = [stamp, undefined];
     const position = context.findPosition(exchange);
     if (context.settings.areReadsFresh || !includesPosition(this.applied, position)) await this.reach(position);
+    else if (position === undefined && context.forwardedPosition !== undefined) await this.catchUpWithForwarded();
     else if (context.node.mayBeBehind || this.catchingUp !== undefined) await this.catchUpBriefly();
     const fetch = () =>
       context.upstream.fetch(exchange).catch((error) => {
@@ -65,6 +69,15 @@ export class Reads {
     this.receivedAt = this.context.clock.now();
     return this.catchingUp ??= this.catchUps.attempt(BRIEF_WAIT_MS, call)
       .finally(() => this.catchingUp = undefined);
+  }
+
+  /** A client without cookies that stays on one node sees its writes, as it would if they had run here. */
+  private async catchUpWithForwarded(): Promise<void> {
+    const { context, context: { forwardedPosition } } = this;
+    const call = () => context.limit(POSITION_TIMEOUT_MS, (signal) => this.catchUp(forwardedPosition, signal));
+    this.receivedAt = context.clock.now();
+    await this.forwardedCatchUps.attempt(FORWARDED_WAIT_MS, call);
+    if (context.forwardedPosition === forwardedPosition) context.forwardedPosition = undefined;
   }
 
   private async reach(position: string | undefined): Promise<void> {

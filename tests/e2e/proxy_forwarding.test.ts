@@ -52,7 +52,13 @@ async function startSite(stack: AsyncDisposableStack, server: NatsServer, isForw
   const settings = {
     listen: { host: "127.0.0.1", port },
     target: { host: "127.0.0.1", port: await application.listen() },
-    ...{ writeRules: ["GET /socket"], readRules: [], trusted: [], areReadsFresh: false, acceptsOffline: false },
+    ...{
+      writeRules: ["GET /socket"],
+      readRules: ["POST /search"],
+      trusted: [],
+      areReadsFresh: false,
+      acceptsOffline: false,
+    },
     ...{ maxHoldMs: 30_000, maxBodyBytes: 2 ** 26, dbPath, folder, isForwarding },
   };
   const proxy = stack.adopt(new ProxyServer(settings, systemClock, log), (proxy) => proxy.close(AbortSignal.abort()));
@@ -90,8 +96,12 @@ test("a write runs on the holder beside other work, and looks like one of its ow
   const client = await other.send(POST.replace("\r\n\r\n", "\r\nX-Forwarded-For: 1.2.3.4\r\n\r\n") + POST);
   holder.db.exec("INSERT INTO issue VALUES (1)");
   assert.deepEqual([await holder.answer(), await holder.answer()], [own, own]);
-  const [, position] = /^HTTP\/1.1 200 .*Marmot-Position: (\S+)/s.exec(await client.receive("done"))!;
   assert.match(await client.receive("done"), /^HTTP\/1.1 200 /);
+  const [, position] = /^HTTP\/1.1 200 .*Marmot-Position: (\S+)/s.exec(await client.receive("done"))!;
+  const [catchUp, awaited] = [other.lease.catchUp.bind(other.lease), [] as unknown[]];
+  other.lease.catchUp = (options) => (awaited.push(options.position), catchUp(options));
+  await Promise.all([request(other.port, "POST /search"), other.answer("\r\n\r\n")]);
+  assert.deepEqual(awaited, [position], "a read without a cookie waits for the forwarded write");
   assert.ok(await other.lease.catchUp({ position, signal: NEVER }));
   assert.equal(other.db.prepare("SELECT * FROM issue").all().length, 1);
 
@@ -114,7 +124,7 @@ test("a write runs on the holder beside other work, and looks like one of its ow
   await until("both nodes count the requests", () => {
     return other.latest.report?.requests.unleased === 1 && holder.latest.report?.forwarded?.received === 5;
   });
-  assert.deepEqual(other.latest.report!.requests, { read: 1, confirmed: 3, unleased: 1, rejected: 0, unknown: 1 });
+  assert.deepEqual(other.latest.report!.requests, { read: 2, confirmed: 3, unleased: 1, rejected: 0, unknown: 1 });
   assert.deepEqual(other.latest.report!.forwarded, { sent: 5, received: 0 });
 
   const socket = await other.send(
