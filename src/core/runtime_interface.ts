@@ -55,6 +55,8 @@ export interface ProgressReport extends Progress {
 export interface Watcher {
   /** Resolves with true at the next event, or with false on timeout. Rejects with the signal's reason if aborted. */
   wait(timeoutMs: number, signal: AbortSignal): Promise<boolean>;
+  /** Saves the cost of events until the next `wait`. The events in between may be lost. */
+  pause?(): void;
   close(): void;
 }
 

@@ -9,7 +9,7 @@
  * On Deno, therefore, only the -wal file is watched, because SQLite holds no locks on it. Bun and Node do not open
  * reported files, so they watch the directory, which also detects a recreated -wal file.
  */
-import { existsSync, type FSWatcher, watch } from "node:fs";
+import { existsSync, watch } from "node:fs";
 import { basename, dirname } from "node:path";
 import process from "node:process";
 import type { Watcher } from "../core/runtime_interface.ts";
@@ -18,6 +18,8 @@ import type { Watcher } from "../core/runtime_interface.ts";
 const FALLBACK_POLL_INTERVAL_MS = 15;
 /** Delay before retrying after a watch could not be created. */
 const WATCH_RETRY_MS = 10_000;
+/** Deno 2.6 never frees a closed watch, and each one makes all later events slower. Deno 2.9 does. */
+const LEAKS_WATCHES = /^2\.[0-8]\./.test(process.versions.deno ?? "");
 
 /** Watches for writes to a database. */
 export function watchDatabase(dbPath: string): Watcher {
@@ -27,7 +29,8 @@ export function watchDatabase(dbPath: string): Watcher {
 }
 
 class FileWatcher implements Watcher {
-  private watcher: FSWatcher | undefined;
+  private watcher: { close(): void } | undefined;
+  private resumed: PromiseWithResolvers<void> | undefined;
   private hasEvent = false;
   private wake: (() => void) | undefined;
   private nextWatchAttemptAt = -Infinity;
@@ -40,6 +43,8 @@ class FileWatcher implements Watcher {
   wait(timeoutMs: number, signal: AbortSignal): Promise<boolean> {
     if (signal.aborted) return Promise.reject(signal.reason);
     if (this.watcher === undefined) this.startWatch();
+    this.resumed?.resolve();
+    this.resumed = undefined;
     if (this.hasEvent) {
       this.hasEvent = false;
       return Promise.resolve(true);
@@ -66,28 +71,46 @@ class FileWatcher implements Watcher {
     return promise;
   }
 
+  pause(): void {
+    if (LEAKS_WATCHES) this.resumed ??= Promise.withResolvers();
+    else this.stopWatch();
+  }
+
   close(): void {
-    this.watcher?.close();
+    this.stopWatch();
   }
 
   /** Starts the watch if the path exists. The -wal file may not have been created yet, or may have been deleted. */
   private startWatch(): void {
     if (performance.now() < this.nextWatchAttemptAt || !existsSync(this.path)) return;
-    try {
-      this.watcher = watch(this.path, (kind, name) => {
-        const isDeleted = kind === "rename" && !existsSync(this.path);
-        if (isDeleted) this.stopWatch();
-        if (isDeleted || name === null || name.startsWith(this.namePrefix)) this.notify();
-      });
-    } catch {
-      this.handleWatchFailure();
-      return;
-    }
-    // Deno reports a failure to create the watch only through this event.
-    this.watcher.on("error", () => {
+    const fail = () => {
       this.handleWatchFailure();
       this.notify();
-    });
+    };
+    if (LEAKS_WATCHES) return void this.pullEvents().catch(fail);
+    try {
+      // Deno reports a failure to create the watch only through the error event.
+      this.watcher = watch(this.path, (kind, name) => this.handleEvent(kind === "rename", name)).on("error", fail);
+    } catch {
+      this.handleWatchFailure();
+    }
+  }
+
+  /** Takes no events during a pause, so that the watch can stay open. Deno queues a few and drops the rest. */
+  private async pullEvents(): Promise<void> {
+    const events = this.watcher = Deno.watchFs(this.path);
+    for await (const { kind } of events) {
+      if (kind === "access") continue;
+      this.handleEvent(kind !== "modify", null);
+      await this.resumed?.promise;
+      if (this.watcher !== events) return;
+    }
+  }
+
+  private handleEvent(mayBeDeleted: boolean, name: string | null): void {
+    const isDeleted = mayBeDeleted && !existsSync(this.path);
+    if (isDeleted) this.stopWatch();
+    if (isDeleted || name === null || name.startsWith(this.namePrefix)) this.notify();
   }
 
   /** Falls back to polling in `wait` because the file was just deleted or the system has no watches left. */

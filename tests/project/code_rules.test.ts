@@ -177,7 +177,12 @@ test("code uses no any type, default export, enum or namespace", () => {
 });
 
 /** The only files that may use the Deno and Bun globals, for what the `node:` modules do not offer. */
-const RUNTIME_SPECIFIC_FILES = ["src/runtime/libc.ts", "src/runtime/deno_tls.ts", "src/runtime/extra_authorities.ts"];
+const RUNTIME_SPECIFIC_FILES = [
+  "src/runtime/libc.ts",
+  "src/runtime/deno_tls.ts",
+  "src/runtime/file_watcher.ts",
+  "src/runtime/extra_authorities.ts",
+];
 
 test("only the listed adapters use runtime-specific APIs, and no code tests for a runtime with typeof", () => {
   assertNoViolations(

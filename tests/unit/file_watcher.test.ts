@@ -43,6 +43,21 @@ test("detects commits, and keeps the WAL of a watched database when an applicati
   db.close();
 });
 
+test("detects commits again after a pause", async () => {
+  await using folder = await tempFolder();
+  using db = openDatabase(folder.file("app.db"));
+  db.exec("PRAGMA journal_mode = WAL; CREATE TABLE t (x)");
+  const watcher = watchDatabase(db.path);
+  for (let round = 0; round < 2; round++) {
+    watcher.pause!();
+    execFileSync("python3", ["-c", WRITER_SCRIPT, db.path]);
+    while (await watcher.wait(QUIET_MS, AbortSignal.timeout(10_000)));
+    db.exec("INSERT INTO t VALUES (0)");
+    assert.equal(await watcher.wait(5_000, AbortSignal.timeout(10_000)), true);
+  }
+  watcher.close();
+});
+
 test("ignores other files in the directory", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
