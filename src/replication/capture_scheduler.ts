@@ -79,7 +79,8 @@ export class CaptureScheduler {
   /** Schedules an installation with other settings. Like a schema change, it waits for a migration to end. */
   reinstallWith(settings: InstallSettings): void {
     this.options.engine.configure(settings);
-    this.hasNewSettings = this.isScanRequested = true;
+    this.hasNewSettings = true;
+    this.requestImmediateScan();
     this.options.wake();
   }
 

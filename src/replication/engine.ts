@@ -17,7 +17,7 @@ import { RestoreBarrier } from "./repair/restore_barrier.ts";
 import { ForeignKeyRepair } from "./repair/foreign_key_repair.ts";
 import { type CommitWindowRunner, RepairContext, SchemaChangedError } from "./repair/context.ts";
 import type { Verification, VerificationPlan } from "./repair/verification.ts";
-import type { Database } from "../core/database_interface.ts";
+import type { Database, Statement } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Clock, Log, Random } from "../core/runtime_interface.ts";
 import { SentLog } from "../state/sent_log.ts";
@@ -120,6 +120,7 @@ export class Engine {
   /** Set when the cluster starts to replicate virtual tables, until their installation is scheduled. */
   areMirrorsRequested = false;
   private settings: InstallSettings = {};
+  private selectDataVersion: Statement | undefined;
   private hasLoggedSinceScan = false;
   /** Set by the first installation, which creates the tables that the applier reads. */
   private loaded: LoadedSchema | undefined;
@@ -214,7 +215,7 @@ export class Engine {
 
   /** SQLite's `data_version`, which changes whenever another connection commits. */
   get dataVersion(): number {
-    return Number(prepareDataVersion(this.options.db).get()![0]);
+    return Number((this.selectDataVersion ??= prepareDataVersion(this.options.db)).get()![0]);
   }
 
   /** The last applied sequence of each shard. Empty until `connect` is called. */

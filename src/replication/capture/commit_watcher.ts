@@ -55,8 +55,9 @@ const SAME_COMMIT_MS = 2;
 const POLL_INTERVAL_MS = 250;
 const IDLE_POLL_INTERVAL_MS = 1_000;
 const IDLE_AFTER_MS = 5_000;
-/** The minimum time between checks for a replaced file. */
+/** The minimum time between checks for a replaced file, besides those before each commit and checkpoint. */
 const FILE_CHECK_INTERVAL_MS = 10;
+const BUSY_FILE_CHECK_INTERVAL_MS = 50;
 /** The polling interval after the main database file was modified, until the file has been validated. */
 const VALIDATION_POLL_INTERVAL_MS = 50;
 /** The application counts as writing for this long after a commit. */
@@ -65,7 +66,7 @@ const WRITING_MS = 200;
 const QUIET_AFTER_MS = 3;
 /** The cluster counts as serving write requests for this long after each one. */
 const SERVING_MS = 1_000;
-/** During that time, maintenance, file checks and polls for other commits all run at this interval. */
+/** During that time, maintenance and polls for other commits run at this interval. */
 export const SERVING_INTERVAL_MS = 50;
 /** Dropped internal tables are recreated once the schema has been stable for this long, or after the maximum wait. */
 const SCHEMA_QUIET_MS = 100;
@@ -107,7 +108,7 @@ export class CommitWatcher {
   private hasMissedEvent = false;
   private sameCommitUntil = -Infinity;
   private schema: { version: number; quietSince: number; first: number } | undefined;
-  private nextFileCheckAt = -Infinity;
+  private fileCheckedAt = -Infinity;
   /** The last data version read before the file was confirmed to be still at its path. */
   private versionAtFileCheck: number | undefined;
   /** True after a write to the main database file, which may be a checkpoint or a copy over the file. */
@@ -131,8 +132,10 @@ export class CommitWatcher {
    * other writers. Anything written to the old file is lost, together with its cursor.
    */
   isReplaced(now: number): boolean {
-    if (now < this.nextFileCheckAt) return false;
-    this.nextFileCheckAt = now + (this.isServingRequests(now) ? SERVING_INTERVAL_MS : FILE_CHECK_INTERVAL_MS);
+    if (now < this.fileCheckedAt + (this.isBusy(now) ? BUSY_FILE_CHECK_INTERVAL_MS : FILE_CHECK_INTERVAL_MS)) {
+      return false;
+    }
+    this.fileCheckedAt = now;
     if (isReplaced(this.db)) return true;
     this.versionAtFileCheck = this.lastDataVersion;
     if (this.file.isRewritten()) this.needsValidation = true;
@@ -183,22 +186,19 @@ export class CommitWatcher {
    */
   async watchFile({ clock, watch, openTransactions }: Runtime, wake: () => void, signal: AbortSignal): Promise<void> {
     this.transactions = openTransactions?.(this.db.path);
+    const watcher = watch(this.db.path);
     try {
       while (!signal.aborted) {
-        const watcher = watch(this.db.path);
-        try {
-          // Commits made before the watch started caused no event.
-          this.notifiedAt = clock.now();
+        // Commits made before the watch started caused no event.
+        this.notifiedAt = clock.now();
+        wake();
+        while (!this.isBusy(clock.now())) {
+          if (await watcher.wait(WATCH_TIMEOUT_MS, signal)) this.recordFileEvent(clock.now());
           wake();
-          while (!this.isUnderSustainedLoad(clock.now()) && !this.isServingRequests(clock.now())) {
-            if (await watcher.wait(WATCH_TIMEOUT_MS, signal)) this.recordFileEvent(clock.now());
-            wake();
-            if (clock.now() < this.nextScanAt) await clock.sleep(this.nextScanAt - clock.now(), signal);
-          }
-        } finally {
-          watcher.close();
+          if (clock.now() < this.nextScanAt) await clock.sleep(this.nextScanAt - clock.now(), signal);
         }
-        while (this.isUnderSustainedLoad(clock.now()) || this.isServingRequests(clock.now())) {
+        watcher.pause?.();
+        while (this.isBusy(clock.now())) {
           const dueAt = Math.max(this.nextScanAt, this.servingUntil);
           await clock.sleep(Math.max(MIN_SCAN_INTERVAL_MS, dueAt - clock.now()), signal);
           this.notifiedAt = clock.now();
@@ -207,6 +207,8 @@ export class CommitWatcher {
       }
     } catch (error) {
       if (!signal.aborted) throw error;
+    } finally {
+      watcher.close();
     }
   }
 
@@ -223,6 +225,8 @@ export class CommitWatcher {
     this.scanCredits = Math.max(0, Math.min(MAX_SCAN_CREDITS, this.scanCredits + earnedCredits) - 1);
     this.scannedAt = start;
     this.nextScanAt = !busy && this.scanCredits > 0 ? start : start + Math.max(MIN_SCAN_INTERVAL_MS, intervalMs);
+    // Requests ask for an immediate scan when waiting would not let them share a message.
+    if (this.isServingRequests(start)) this.nextScanAt = start + MAX_SCAN_INTERVAL_MS;
   }
 
   private getBusyIntervalMs(start: number, changes: number): number {
@@ -232,8 +236,8 @@ export class CommitWatcher {
     return Math.max(BUSY_SCAN_INTERVAL_MS, Math.min(MAX_SCAN_INTERVAL_MS, fillMs));
   }
 
-  private isUnderSustainedLoad(now: number): boolean {
-    return this.applicationLoad.isSustained(now) || this.ownLoad.isSustained(now);
+  private isBusy(now: number): boolean {
+    return this.isServingRequests(now) || this.applicationLoad.isSustained(now) || this.ownLoad.isSustained(now);
   }
 
   /** Records that a request on any node is using the write lease. */

@@ -66,6 +66,13 @@ export class Confirmations {
     return this.pending.some(({ request }) => request.kind === "leased");
   }
 
+  /** True if a confirmation is waiting for the next scan. */
+  get needsScan(): boolean {
+    return this.pending.some(({ request, scans }) =>
+      request.kind !== "barrier" && scans === this.options.capture.scans
+    );
+  }
+
   /** True if a release sent now would follow all leased writes. Call `advance` first. */
   get areLeasedWritesSent(): boolean {
     const isSent = ({ stage }: Progress) => stage === "published" || stage === "sent";
@@ -98,7 +105,7 @@ export class Confirmations {
     const sentBefore = engine.publishers[0]?.lastSent;
     const start = { since: clock.now(), scans: capture.scans, sentBefore };
     this.pending.push({ request, outcome, ...start, progress: { stage: "scanning" } });
-    if (request.kind !== "barrier") capture.requestImmediateScan();
+    if (request.kind !== "barrier") capture.requestScan();
     if (request.kind === "leased") schema.requestCheck();
     return outcome.promise;
   }

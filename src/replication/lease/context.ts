@@ -24,5 +24,6 @@ export interface LeaseCapture {
   readonly scans: number;
   readonly scansWithChanges: number;
   readonly isHoldingForMigration: boolean;
+  requestScan(): void;
   requestImmediateScan(): void;
 }

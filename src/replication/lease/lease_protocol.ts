@@ -188,7 +188,8 @@ export class LeaseProtocol implements LeaseSession {
     const { lease, engine } = this.options;
     if (lease.session !== this || lease.running.size > 0) return false;
     if (!this.reads.isEmpty || lease.isStopping && this.isInUse) return true;
-    return lease.waiters.size > 0 && listOpenTickets(this.received)[0]?.origin === engine.nodeId;
+    const isGranted = lease.waiters.size > 0 && listOpenTickets(this.received)[0]?.origin === engine.nodeId;
+    return isGranted && !this.hasOnlyAcknowledgements;
   }
 
   /**
@@ -196,8 +197,14 @@ export class LeaseProtocol implements LeaseSession {
    * failing one of the work's transactions.
    */
   get mayPostponeApply(): boolean {
-    const { intent, options: { lease, engine, link, nonce } } = this;
-    if (lease.running.size === 0 || lease.isStopping || intent === undefined) return false;
+    const { lease } = this.options;
+    return lease.running.size > 0 && !lease.isStopping && this.hasOnlyAcknowledgements;
+  }
+
+  /** True if this node's turn is open, and its work needs none of the queued messages. */
+  private get hasOnlyAcknowledgements(): boolean {
+    const { intent, options: { engine, link, nonce } } = this;
+    if (intent === undefined) return false;
     if (intent.epoch !== engine.publishers[0]?.epoch || this.findOpenTurn(intent) === undefined) return false;
     const { queue, isQueueFull } = link.subscribers[0]!;
     return !isQueueFull &&
@@ -207,9 +214,9 @@ export class LeaseProtocol implements LeaseSession {
       );
   }
 
-  /** True if all leased work has ended, so that waiting for a fuller batch would only delay the handover. */
+  /** True if leased work awaits its confirmation, which must not wait for a fuller batch. */
   get isPublishUrgent(): boolean {
-    return this.options.lease.running.size === 0 && this.confirmations.hasLeased;
+    return this.confirmations.hasLeased;
   }
 
   findLocalObstacle(now: number): Obstacle | undefined {
@@ -273,6 +280,14 @@ export class LeaseProtocol implements LeaseSession {
       for (const listener of behindListeners) listener();
     }
     this.lateCommits.step();
+    if (this.confirmations.needsScan && !this.mayShareMessage) this.options.capture.requestImmediateScan();
+  }
+
+  /** Work that ends while a message is in flight waits for it or for the regular scan, unless it ends the turn. */
+  private get mayShareMessage(): boolean {
+    const { lease, engine: { nodeId, publishers: [publisher] } } = this.options;
+    if (lease.running.size === 0 && this.turn?.contendedSince !== undefined) return false;
+    return this.received.get(nodeId)?.number !== publisher?.lastSent?.number;
   }
 
   /** Records what the previous step has sent, and what has been read back since. Only exclusive use needs that. */

@@ -110,8 +110,8 @@ interface SentFrame {
 }
 
 interface OutgoingMessage {
-  readonly header: MessageHeader;
-  readonly data: Uint8Array;
+  header: MessageHeader;
+  data: Uint8Array;
 }
 
 export class Publisher {
@@ -134,6 +134,8 @@ export class Publisher {
   private unsent: OutgoingMessage[] = [];
   /** The messages of this epoch that the broker has not acknowledged, in order. Includes `unsent`. */
   private readonly unacknowledged = new Set<OutgoingMessage>();
+  /** A lease holder's one-message batch. It waits until the current step has ended, in case the release follows. */
+  private held: { readonly message: OutgoingMessage; readonly frame: Uint8Array } | undefined;
   private notBefore = 0;
   /** Incremented on restart, so that failures from earlier attempts are ignored. */
   private attempt = 0;
@@ -203,6 +205,7 @@ export class Publisher {
     this.options.log.debug("restarting publisher", { stream: this.options.stream.name, why: reason });
     this.attempt++;
     this.unsent = [];
+    this.held = undefined;
     // The messages in flight may have overloaded the link. Fast acknowledgements will grow the window again.
     if (this.inFlight > 0) this.windowBytes = Math.max(MIN_WINDOW_BYTES, this.windowBytes / 4);
     this.notBefore = this.options.clock.now() + RETRY_MS;
@@ -248,9 +251,11 @@ export class Publisher {
     return Math.min(this.options.stream.maxPayload, MAX_MESSAGE_BYTES, this.windowBytes / 2, this.leasedMessageBytes);
   }
 
-  /** Sends a part, splitting it into several messages if necessary. */
+  /** Sends a part, splitting it into several messages if necessary. A release may join the previous message. */
   send(part: PublishPart): void {
     if (this.state.kind !== "ready") throw new Error("Cannot publish: the publisher has not started");
+    if (this.held !== undefined && part.lease?.kind === "release") return this.sendHeld(part.lease);
+    this.sendHeld();
     const maxFragmentBytes = Math.max(1, Math.floor(this.maxMessageBytes - MAX_HEADER_BYTES));
     const version = part.kind === undefined ? describeVersion(part.frame) : {};
     for (let offset = 0; offset === 0 || offset < part.frame.length; offset += maxFragmentBytes) {
@@ -271,7 +276,24 @@ export class Publisher {
     if (part.kind === undefined) {
       this.retainFrame({ epoch, number, frame: part.frame });
       this.options.beforeSend?.({ nonce: this.options.nonce, epoch, number, last: part.last }, part.frame);
+      const isWhole = part.last && this.unsent.at(-1)!.header.part === 1;
+      if (isWhole && this.leasedMessageBytes < Infinity) {
+        this.held = { message: this.unsent.pop()!, frame: part.frame };
+        queueMicrotask(() => this.sendHeld());
+      }
     }
+    this.transmitUnsent();
+  }
+
+  private sendHeld(lease?: LeaseRecord): void {
+    if (this.held === undefined) return;
+    const { message, frame } = this.held;
+    this.held = undefined;
+    if (lease !== undefined) {
+      message.header = { ...message.header, lease };
+      message.data = encodeMessage({ ...message.header, frame });
+    }
+    this.unsent.push(message);
     this.transmitUnsent();
   }
 

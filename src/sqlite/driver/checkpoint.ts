@@ -163,6 +163,7 @@ export class WalCheckpointer {
   }
 
   private tryTruncate(start: number, commit: number, isCopied: boolean): number {
+    this.requireSameFile();
     if (!isCopied) {
       // Do the slow copying first, without a lock that blocks writers.
       this.copyPages();
@@ -195,8 +196,10 @@ export class WalCheckpointer {
   /** Before SQLite 3.51, NOOP runs a real checkpoint and waits for the disk, so it is the last resort there. */
   private countPages(): readonly [pages: number, copied: number] {
     if (!this.needsGuard) return this.run(this.noopCheckpoint);
+    const counts = this.transactions?.countWalPages?.();
+    if (counts !== undefined) return counts;
     this.requireSameFile();
-    return this.transactions?.countWalPages?.() ?? this.run(this.noopCheckpoint);
+    return this.run(this.noopCheckpoint);
   }
 
   /** Copies the WAL's pages into the database file after checking that the file was not replaced. */
