@@ -4,11 +4,12 @@ import { join } from "node:path";
 import type { Config } from "../config/options.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
 import { Directories } from "../files/directories.ts";
 import { FileMirror } from "../files/mirror.ts";
 import type { MemberHooks } from "../node/site_lease.ts";
 import { openDirectoryEvents } from "../runtime/directory_events.ts";
-import { CHANGED_PATHS_TABLE, createFileTables } from "../sqlite/files/file_tables.ts";
+import { createFileTables } from "../sqlite/files/file_tables.ts";
 import { resolveDatabasePaths } from "./join_by_invitation.ts";
 import type { SiteMember } from "./site_member.ts";
 

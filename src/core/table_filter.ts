@@ -85,6 +85,12 @@ const TEMPORARY_COPY_PATTERNS = [
   "temporary_*",
 ];
 
+/**
+ * Marmot's own table in the database of --files, which reports omit. It is excluded instead of internal, because apply
+ * lets triggers write only to the application's unreplicated tables.
+ */
+export const CHANGED_PATHS_TABLE = "_marmot_changed_paths";
+
 /** Matches the internal table through which a virtual table replicates. The name appears in messages. */
 const MIRROR_NAME = /^__marmot__(.*)_mirror_[0-9a-f]{8}$/s;
 

@@ -5,12 +5,13 @@ import fs from "node:fs";
 import { dirname, join } from "node:path";
 import { test } from "node:test";
 import { pollUntil } from "../../src/core/retry.ts";
+import { CHANGED_PATHS_TABLE } from "../../src/core/table_filter.ts";
 import { MAX_FILE_BYTES } from "../../src/files/capture.ts";
 import { Directories } from "../../src/files/directories.ts";
 import { FileMirror } from "../../src/files/mirror.ts";
 import { openDirectoryEvents } from "../../src/runtime/directory_events.ts";
 import { systemClock as clock } from "../../src/runtime/system_runtime.ts";
-import { CHANGED_PATHS_TABLE, createFileTables } from "../../src/sqlite/files/file_tables.ts";
+import { createFileTables } from "../../src/sqlite/files/file_tables.ts";
 import { type MemoryCluster, memoryCluster } from "../harness/memory_cluster.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 

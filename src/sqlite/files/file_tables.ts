@@ -1,10 +1,9 @@
 /** Reads and writes the replicated database of `--files`: a row per file, and its content in chunks. */
 import type { Database, DriverValue, Row, Statement } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { CHANGED_PATHS_TABLE } from "../../core/table_filter.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, transaction } from "../driver/connection.ts";
 
-/** Lists the paths whose rows changed most recently. It must be excluded from replication, so that apply fills it. */
-export const CHANGED_PATHS_TABLE = "changed_paths";
 export const CHUNK_BYTES = 65_536;
 const FILES_FORMAT_VERSION = 1;
 const CHANGES_KEPT = 10_000;

@@ -4,7 +4,13 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { getExclusionReason, hasFixedColumns, isMirror, type TablePatterns } from "../../core/table_filter.ts";
+import {
+  CHANGED_PATHS_TABLE,
+  getExclusionReason,
+  hasFixedColumns,
+  isMirror,
+  type TablePatterns,
+} from "../../core/table_filter.ts";
 import { transaction, tryInSavepoint } from "../driver/connection.ts";
 import { findDroppableColumns } from "../catalog/droppable_columns.ts";
 import {
@@ -238,7 +244,7 @@ class Installation {
     for (const [folded, table] of this.remainingTables) {
       const reason = getExclusionReason(table.name, this.request.patterns, hasDerivedKey(table));
       if (reason !== undefined) {
-        if (!isMirror(table.name)) excluded.push({ name: table.name, reason });
+        if (!isMirror(table.name) && table.name !== CHANGED_PATHS_TABLE) excluded.push({ name: table.name, reason });
         this.excludeTable(table.name);
       } else {
         if (this.canSplit && this.statements >= maxStatements) return this.endBatch(isFirstInstall);
