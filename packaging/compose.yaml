@@ -29,7 +29,7 @@ x-node: &node
   security_opt:
     - no-new-privileges:true
   # Allows time to finish requests and publish the application's last changes before shutdown.
-  stop_grace_period: 15s
+  stop_grace_period: 45s
 
 services:
   first:
@@ -45,7 +45,7 @@ services:
     command:
       - sh
       - -c
-      - test -s /cluster/invitation || export MARMOT_CREATE=true; exec marmot run /data/app.db -- python3 /app/tracker.py /data/app.db 3000
+      - test -s /cluster/invitation || export MARMOT_CREATE=true; exec marmot serve /data/app.db --files /data/uploads -- python3 /app/tracker.py /data/app.db 3000
     volumes:
       - first:/data
       - cluster:/cluster:ro

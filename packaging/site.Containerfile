@@ -10,4 +10,4 @@ WORKDIR /data
 VOLUME /data
 # Unlike `status --check`, the probe passes without a broker, so containers that run the other brokers can depend on it.
 HEALTHCHECK --interval=10s --timeout=20s --start-period=2m CMD ["marmot", "status", "/data/app.db", "--probe", "readiness"]
-CMD ["marmot", "run", "/data/app.db", "--", "python3", "/app/tracker.py", "/data/app.db", "3000"]
+CMD ["marmot", "serve", "/data/app.db", "--files", "/data/uploads", "--", "python3", "/app/tracker.py", "/data/app.db", "3000"]

@@ -1,12 +1,14 @@
 /**
  * Demonstrates Marmot in one terminal. The sample site in examples/ runs on three nodes while visitors open issues on
- * all of them. The first node is killed and restarted, and every node ends up with every confirmed issue.
+ * all of them. The first node is killed and restarted, and every node ends up with every confirmed issue. An upload
+ * and its search result survive too.
  *
  *     deno task demo
  *
  * It needs Python 3. The nodes listen only on the loopback interface. Their files are in a temporary directory that is
  * removed on exit, including after Ctrl-C.
  */
+import { mkdir } from "node:fs/promises";
 import { join } from "node:path";
 import process, { env } from "node:process";
 import { errorMessage } from "../src/core/errors.ts";
@@ -19,6 +21,7 @@ import { ensureNatsServer } from "./nats_server.ts";
 
 /** The timeout is generous to allow for slow machines. */
 const PATIENCE = { timeoutMs: 300_000 };
+const ATTACHMENT = "The hinge is loose.\n";
 const EXIT_INTERRUPTED = 130;
 
 interface Site {
@@ -43,9 +46,20 @@ async function start(command: readonly string[]): Promise<Program> {
 }
 
 async function describeSite(number: number, flags: readonly string[]): Promise<Site> {
-  const [database, address, port] = [folder.file(`node${number}.db`), await freeAddress(), String(await freePort())];
+  const home = folder.file(`node${number}`);
+  await mkdir(home);
+  const [database, address, port] = [join(home, "app.db"), await freeAddress(), String(await freePort())];
   const command = [
-    ...[...marmotCommand(), "run", database, ...flags, "--broker-addr", await freeAddress()],
+    ...[
+      ...marmotCommand(),
+      "serve",
+      database,
+      "--files",
+      join(home, "uploads"),
+      ...flags,
+      "--broker-addr",
+      await freeAddress(),
+    ],
     ...["--proxy", address, "--proxy-target", `http://127.0.0.1:${port}`],
     ...["--", ...python("tracker.py"), database, port],
   ];
@@ -78,6 +92,25 @@ async function startCluster(): Promise<{ readonly sites: readonly Site[]; readon
   return { sites, firstNode };
 }
 
+/** Opens an issue with an attachment, and returns its line in the list of issues. */
+async function uploadFile({ address }: Site): Promise<string> {
+  const body = new FormData();
+  body.set("title", "Broken door");
+  body.set("file", new Blob([ATTACHMENT]), "note.txt");
+  const response = await fetch(`http://${address}`, { method: "POST", body, redirect: "manual" });
+  const issue = await response.text();
+  if (response.status >= 400) throw new Error(`The upload failed: ${issue}`);
+  log(`Uploaded a file to node 1, with the issue ${issue.trim()}`);
+  return issue;
+}
+
+async function findAndDownload({ address }: Site, issue: string): Promise<void> {
+  const get = async (path: string) => await (await fetch(`http://${address}${path}`)).text();
+  const [found, file] = [await get("/?q=door"), await get(`/files/${parseInt(issue.slice(1))}`)];
+  if (found !== issue || file !== ATTACHMENT) throw new Error(`Node 3 lacks the issue or its file: ${found}${file}`);
+  log(`A search for "door" on node 3 finds ${issue.trim()}, and its file is there.`);
+}
+
 /** @throws Error unless all three nodes have every confirmed issue. */
 async function runDemo(): Promise<void> {
   await runProgram(["python3", "--version"]).catch((cause: unknown) => {
@@ -91,9 +124,11 @@ async function runDemo(): Promise<void> {
   };
   log("Visitors are opening issues on all three nodes.");
   await showProgress(1, 2, 3);
+  const issue = await uploadFile(sites[0]!);
   await firstNode.kill();
   log("KILLED node 1 with SIGKILL. Writes pause until the others have taken over.");
   await showProgress(2, 3);
+  await findAndDownload(sites[2]!, issue);
   await showProgress(2, 3);
   log("Nodes 2 and 3 confirm writes without node 1. Restarting it.");
   await startNode(sites[0]!);

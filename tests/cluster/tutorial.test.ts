@@ -89,7 +89,7 @@ test("the tutorial's site loses no confirmed write when a node is killed, and is
   await first.waitFor(page.output());
   // Unlike a reader, the test could read before the write has arrived.
   const [write, read] = page.next() as [string, string];
-  const replicated = await machine.run(write, "marmot wait node2/app.db --nodes all > /dev/null", read);
+  const replicated = await machine.run(write, "marmot wait node1/app.db --nodes all > /dev/null", read);
   assert.equal(replicated, page.output());
 
   await using visitors = await machine.spawn(...page.next());
@@ -101,15 +101,17 @@ test("the tutorial's site loses no confirmed write when a node is killed, and is
   assert.equal((await visitors.exited).code, 0, visitors.output);
   const verdictOf = (output: string) => mask(output.split("\n\n").at(-1)!.trimEnd());
   assert.equal(verdictOf(visitors.stdout), verdictOf(page.output()));
+  assert.equal(await machine.run(...page.next()), page.output());
 
   await using restarted = await startSite(machine, page.next());
-  await restarted.waitFor("snapshot stored");
+  await restarted.waitFor(/snapshot stored.*snapshot stored/s);
   assert.equal(mask(await machine.run(...page.next())), mask(page.output()));
   assert.equal(mask(await machine.run(...page.next())), mask(page.output()));
-  const restored = new DatabaseSync(join(machine.folder, "restored.db"));
+  const restored = new DatabaseSync(join(machine.folder, "restored/app.db"));
   const issues = restored.prepare("SELECT '#' || number || ' ' || title AS line FROM issue ORDER BY number DESC").all();
   restored.close();
   assert.equal(issues.map(({ line }) => line).join("\n"), await machine.run(read));
+  assert.equal(await machine.run("cat restored/uploads/2"), "The hinge is loose.");
 
   await Promise.all([restarted, second, third].map((node) => node.stop()));
   await machine.run(...page.next());

@@ -42,10 +42,14 @@ async function assertStopsOnCtrlC(marmot: Program): Promise<void> {
   assert.equal((await marmot.exited).code, 0, marmot.output);
 }
 
-test("the README's first commands start a node on a new database and name the test task", async () => {
+test("the README's first commands run the demo and the tests", () => {
+  const commands = ["demo", "test"].map((task) => [START.replace("start ", task)]);
+  assert.deepEqual(blocksOf(readDocument("README.md")).slice(0, 2), commands);
+});
+
+test("the contributor's command starts a node on a new database", async () => {
   await using folder = await tempFolder();
-  const [[start], tests] = blocksOf(readDocument("README.md")) as [[string], string[]];
-  assert.deepEqual(tests, [START.replace("start ", "test")]);
+  const [[start]] = blocksOf(readDocument("CONTRIBUTING.md")) as [[string]];
   assert.ok(start.startsWith(START), start);
   await using marmot = await startMarmot(wordsOf(start.slice(START.length)), folder);
   await marmot.waitFor(/ connected broker=/);

@@ -47,6 +47,23 @@ test("the tracker numbers its issues, escapes their titles and rejects an empty 
   assert.match(await (await fetch(url, { headers: { accept: "text/html" } })).text(), /#2 &lt;b&gt; &#x27;\n#1 first/);
 });
 
+test("the tracker finds an issue by its words and returns its attachment unchanged", async (context) => {
+  if (!await haveProgram(context, PYTHON)) return;
+  await using folder = await tempFolder();
+  const port = await freePort();
+  await using _tracker = await startTracker(folder.file("app.db"), port);
+  const get = (path: string) => fetch(`http://127.0.0.1:${port}${path}`);
+  const content = Uint8Array.from([13, 10, ...Array(256).keys(), 13, 10, 13]);
+  const body = new FormData();
+  body.set("title", "Broken café door");
+  body.set("file", new Blob([content]), "../photo.jpg");
+  await (await fetch(`http://127.0.0.1:${port}`, { method: "POST", body })).text();
+  assert.equal(await (await get('/?q=door+"cafe')).text(), "#1 Broken café door\n");
+  assert.equal(await (await get("/?q=window")).text(), "");
+  assert.deepEqual(await (await get("/files/1")).bytes(), content);
+  assert.equal(await (await get("/files/2")).text(), "There is no such file.\n");
+});
+
 test("the visitors report a copy that lacks confirmed issues, and one that is down", async (context) => {
   if (!await haveProgram(context, PYTHON)) return;
   await using folder = await tempFolder();
