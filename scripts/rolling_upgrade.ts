@@ -1,18 +1,16 @@
 /**
- * Creates a three-node cluster with a backup store on a release, and upgrades one node at a time to the current source
- * while all nodes accept writes. It checks that every node has exactly the committed rows, that the release's snapshot
- * and the continued archive restore, and that the proxy can then be enabled.
+ * Creates a three-node cluster with the proxy and a backup store on a release, and upgrades one node at a time to the
+ * current source while all nodes accept writes. It checks that every node has exactly the committed rows and every
+ * confirmed request, that the release's snapshot and the continued archive restore, and that the cluster can then switch
+ * to `serve` and gain a database and an upload directory. A release before 0.4 gets the proxy with that switch.
  *
  *     deno task test:upgrade RELEASE
  *
  * RELEASE is a checkout or an executable. Set MARMOT_PROGRAM to upgrade to an executable instead of the source.
  */
 import assert from "node:assert/strict";
-import { once } from "node:events";
-import { mkdirSync } from "node:fs";
-import { createServer, type Server } from "node:http";
-import type { AddressInfo } from "node:net";
-import { basename } from "node:path";
+import { mkdirSync, readdirSync, writeFileSync } from "node:fs";
+import { basename, dirname, join } from "node:path";
 import process from "node:process";
 import {
   checkoutCommand,
@@ -20,7 +18,7 @@ import {
   untilBrokersCurrent,
   VersionedNode,
 } from "../tests/harness/compatibility/node.ts";
-import { freePort } from "../tests/harness/nats.ts";
+import { IssueSites } from "../tests/harness/compatibility/issue_sites.ts";
 import { runProgram } from "../tests/harness/process.ts";
 import { marmotCommand } from "../tests/harness/runtime.ts";
 import { type TempFolder, tempFolder } from "../tests/harness/tmp.ts";
@@ -30,7 +28,6 @@ const WRITE_INTERVAL_MS = 100;
 const SCHEMA = `PRAGMA journal_mode = WAL; CREATE TABLE note(id INTEGER PRIMARY KEY AUTOINCREMENT, body TEXT);
   CREATE TABLE issue(id TEXT PRIMARY KEY, number INTEGER UNIQUE)`;
 const ALL_NOTES = "SELECT * FROM note ORDER BY id";
-const REQUESTS_PER_NODE = 30;
 
 class Workload {
   readonly committed: string[] = [];
@@ -58,15 +55,22 @@ function bodies(node: VersionedNode): string[] {
   return node.query("SELECT body FROM note").map(({ body }) => String(body));
 }
 
-async function upgradeUnderWrites(nodes: readonly VersionedNode[], workload: Workload): Promise<void> {
-  const timer = setInterval(() => workload.writeToEachNode(), WRITE_INTERVAL_MS);
+async function upgradeUnderWrites(
+  nodes: readonly VersionedNode[],
+  workload: Workload,
+  sites: IssueSites | undefined,
+): Promise<void> {
+  // A holder that is killed also undoes the pending writes that had no lease.
+  const timer = setInterval(() => sites ?? workload.writeToEachNode(), WRITE_INTERVAL_MS);
   try {
     for (const node of nodes) {
       // The new version must also resume from what a crashed release has left.
       await (node === nodes[1] ? node.kill() : node.stop());
       node.command = marmotCommand();
-      await node.start();
+      await node.start(...sites?.flagsOf(node) ?? []);
       await untilBrokersCurrent(nodes);
+      await sites?.untilConfirmed(nodes);
+      workload.writeToEachNode();
       await workload.untilReplicated();
       // Verification exchanges its own messages, which must also work between versions.
       await node.run(["verify"]);
@@ -106,44 +110,34 @@ async function checkBackups(node: VersionedNode, store: string, snapshot: string
   console.log(`The release's snapshot has ${early.length} rows, and the latest backup has all ${rows.length}.`);
 }
 
-/** Serves an application that numbers its issues, which loses rows on several nodes without the write lease. */
-async function serveIssues(node: VersionedNode): Promise<Server> {
-  const server = createServer((request, response) => {
-    if (request.method === "POST") {
-      node.exec("INSERT INTO issue SELECT hex(randomblob(8)), ifnull(max(number), 0) + 1 FROM issue");
-    }
-    response.end();
-  });
-  await once(server.listen(0, "127.0.0.1"), "listening");
-  return server;
-}
-
-/** Restarts each node with the proxy, and writes through all of them at once. */
-async function checkProxy(nodes: readonly VersionedNode[]): Promise<void> {
-  await using stack = new AsyncDisposableStack();
-  const urls: string[] = [];
+/** Restarts each node with `serve`, a second database and an upload directory, which only the first node has. */
+async function switchToSite(nodes: readonly VersionedNode[], sites: IssueSites): Promise<void> {
+  const at = ({ path }: VersionedNode, ...names: string[]) => join(dirname(path), ...names);
+  const [first, , last] = nodes as [VersionedNode, VersionedNode, VersionedNode];
+  queryDatabase(at(first, "queue.db"), "CREATE TABLE job(name TEXT NOT NULL PRIMARY KEY)");
+  const write = (node: VersionedNode, name: string) => {
+    queryDatabase(at(node, "queue.db"), `INSERT INTO job VALUES ('${name}')`);
+    writeFileSync(at(node, "uploads", name), name);
+  };
+  mkdirSync(at(first, "uploads"));
+  write(first, "earlier");
   for (const node of nodes) {
-    const server = stack.adopt(await serveIssues(node), (server) => server.close().closeAllConnections());
-    const address = `127.0.0.1:${await freePort()}`;
     await node.stop();
-    await node.start(
-      "--proxy",
-      address,
-      "--proxy-target",
-      `http://127.0.0.1:${(server.address() as AddressInfo).port}`,
-    );
+    node.command = [...marmotCommand(), "serve"];
+    await node.start(at(node, "queue.db"), "--files", at(node, "uploads"), ...sites.flagsOf(node));
+    node.command = marmotCommand();
     await untilBrokersCurrent(nodes);
-    urls.push(`http://${address}/`);
+    await sites.untilConfirmed([node]);
   }
-  await Promise.all(urls.map(async (url) => {
-    for (let request = 0; request < REQUESTS_PER_NODE; request++) {
-      const response = await fetch(url, { method: "POST" });
-      assert.equal(response.status, 200, await response.text());
-    }
-  }));
-  const total = nodes.length * REQUESTS_PER_NODE;
-  for (const node of nodes) await node.untilRow(`SELECT 1 WHERE (SELECT count(*) FROM issue) = ${total}`);
-  console.log(`All ${total} issues that were created through the proxy are on every node.`);
+  await first.run(["schema", "replicated"]);
+  write(last, "later");
+  for (const node of nodes) {
+    await node.until("both files exist", () => readdirSync(at(node, "uploads")).sort().join() === "earlier,later");
+    await node.until("both jobs exist", () => queryDatabase(at(node, "queue.db"), "SELECT * FROM job").length === 2);
+  }
+  await sites.untilConfirmed(nodes);
+  await first.run(["verify"]);
+  console.log("Every node serves the site with its second database and its uploads.");
 }
 
 async function main([checkout, ...extra]: readonly string[]): Promise<number> {
@@ -154,14 +148,17 @@ async function main([checkout, ...extra]: readonly string[]): Promise<number> {
   const release = checkoutCommand(checkout);
   await using folder = await tempFolder();
   const store = folder.file("store");
-  mkdirSync(store);
-  await using a = await VersionedNode.createSeed(release, folder.file("a.db"), "--store", store);
-  await using b = await VersionedNode.create(release, folder.file("b.db"), "--store", store);
-  await using c = await VersionedNode.create(release, folder.file("c.db"), "--store", store);
+  for (const name of ["store", "a", "b", "c"]) mkdirSync(folder.file(name));
+  await using a = await VersionedNode.createSeed(release, folder.file("a", "a.db"), "--store", store);
+  await using b = await VersionedNode.create(release, folder.file("b", "b.db"), "--store", store);
+  await using c = await VersionedNode.create(release, folder.file("c", "c.db"), "--store", store);
   const nodes = [a, b, c];
   a.exec(SCHEMA);
-  await a.start();
-  for (const node of [b, c]) await node.start("--join", await a.invite());
+  await using sites = await IssueSites.start(nodes);
+  const hasProxy = (await runProgram([...release, "--help", "--all"])).stdout.includes("--proxy");
+  const released = hasProxy ? sites : undefined;
+  await a.start(...released?.flagsOf(a) ?? []);
+  for (const node of [b, c]) await node.start("--join", await a.invite(), ...released?.flagsOf(node) ?? []);
   for (const node of nodes) await node.untilRow("SELECT 1 FROM __marmot__node WHERE name = 'lane'");
 
   const workload = new Workload(nodes);
@@ -170,13 +167,14 @@ async function main([checkout, ...extra]: readonly string[]): Promise<number> {
   await untilBrokersCurrent(nodes);
   await a.run(["snapshot"]);
   const { snapshots } = await a.json<{ snapshots: { id: string }[] }>(["snapshots"]);
-  await upgradeUnderWrites(nodes, workload);
+  await upgradeUnderWrites(nodes, workload, released);
   await workload.untilReplicated();
   assert.deepEqual(bodies(a).sort(), workload.committed.toSorted());
   for (const node of [b, c]) assert.deepEqual(node.query(ALL_NOTES), a.query(ALL_NOTES));
   console.log(`All ${workload.committed.length} committed rows are on every node.`);
   await checkBackups(a, store, snapshots.map(({ id }) => id).sort().at(-1)!, folder);
-  await checkProxy(nodes);
+  await switchToSite(nodes, sites);
+  console.log(`All ${await sites.finish()} requests that the proxies confirmed are on every node.`);
   return 0;
 }
 

@@ -38,6 +38,7 @@ const SOAK_ONLY: Names = [
   "cluster/address_change",
   "cluster/demo",
   "cluster/distant_brokers",
+  "cluster/production",
   "cluster/seed_rollback_early",
   "e2e/lock_library",
   "project/package_from_git",

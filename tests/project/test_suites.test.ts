@@ -31,6 +31,7 @@ test("the fast and integration suites together run every file once, except for s
     "tests/cluster/distant_brokers.test.ts",
     "tests/cluster/five_brokers.test.ts",
     "tests/cluster/manifest_full_stop.test.ts",
+    "tests/cluster/production.test.ts",
     "tests/cluster/seed_rollback_early.test.ts",
     "tests/e2e/deferred.test.ts",
     "tests/e2e/lock_library.test.ts",

@@ -1,0 +1,96 @@
+/** Follows docs/guides/production.md in network namespaces. It runs the unit's command, but not systemd itself. */
+import assert from "node:assert/strict";
+import { appendFileSync, copyFileSync, mkdirSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { waitUntil } from "../harness/cluster.ts";
+import { blocksOf, readDocument } from "../harness/documents.ts";
+import { type Machine, Machines } from "../harness/machines.ts";
+import type { Program } from "../harness/process.ts";
+import { PROJECT } from "../harness/runtime.ts";
+import { haveProgram, skipTest } from "../harness/skip.ts";
+
+const GUIDE = readDocument("docs/guides/production.md").replaceAll("10.0.0.9", "10.0.0.5").replaceAll(
+  "10.0.0.",
+  "10.77.0.",
+);
+const [INVITE, TEST_BACKUP, MIGRATE, CRON, WORKER, FORGET] = blocksOf(GUIDE).flat() as [string, ...string[]];
+const [CONFIG, JOIN] = blocksOf(GUIDE, "toml").map((lines) => `${lines.join("\n")}\n`);
+const SERVICE = /^ExecStart=\/usr\/local\/bin\/(.*)/m.exec(GUIDE)![1]!.replace("/etc/marmot/", "");
+const PATIENCE_MS = 180_000;
+
+function install({ folder }: Machine, inviter?: Machine): void {
+  const store = join(folder, "..", "store");
+  mkdirSync(store, { recursive: true });
+  const config = CONFIG + (inviter === undefined ? "" : JOIN!);
+  writeFileSync(join(folder, "shop.toml"), config.replaceAll("/srv/shop", folder).replace("/mnt/backup/shop", store));
+  appendFileSync(join(folder, "shop.toml"), 'replace_after = "30s"\n');
+  copyFileSync(join(PROJECT, "examples", "tracker.py"), join(folder, "tracker.py"));
+  if (inviter !== undefined) copyFileSync(join(inviter.folder, "invitation"), join(folder, "invitation"));
+  for (const [name, rest] of [["cleanup", ""], ["worker", "echo working; exec sleep 600"]] as const) {
+    const update = `sqlite3 -cmd '.timeout 20000' app.db "UPDATE issue SET status = '${name}'"`;
+    writeFileSync(join(folder, name), `#!/bin/sh -e\n${update}\n${rest}\n`, { mode: 0o755 });
+  }
+}
+
+async function waitForBrokers(machine: Machine): Promise<void> {
+  await waitUntil("exactly three brokers are complete", async () => {
+    const brokers = (await machine.run("marmot nodes app.db || true")).match(/^marmot-.*/gm) ?? [];
+    return brokers.length === 3 && brokers.every((line) => / running .* complete$/.test(line));
+  }, { timeoutMs: PATIENCE_MS });
+}
+
+test("the production recipe serves, backs up, migrates, runs jobs and replaces a machine", async (context) => {
+  for (const program of [["python3", "-V"], ["curl", "-V"], ["haproxy", "-v"], ["sqlite3", "--version"]]) {
+    if (!await haveProgram(context, program)) return;
+  }
+  if (!await Machines.isSupported()) return skipTest(context, "network namespaces are not available");
+  await using machines = await Machines.start(5);
+  await using programs = new AsyncDisposableStack();
+  const [a, b, c, spare, balancer] = machines.all as [Machine, Machine, Machine, Machine, Machine];
+  const services = new Map<Machine, Program>();
+  const start = async (machine: Machine, command = SERVICE) => {
+    await services.get(machine)?.stop();
+    services.set(machine, programs.use(await machine.spawn(command)));
+    await services.get(machine)!.waitFor("The tracker is listening", { timeoutMs: PATIENCE_MS });
+  };
+  install(a);
+  await start(a, SERVICE.split(" -- ")[1]);
+  await start(a);
+  await a.run(INVITE);
+  for (const machine of [b, c]) {
+    install(machine, a);
+    await start(machine);
+  }
+  await waitForBrokers(a);
+  await a.run(TEST_BACKUP!);
+
+  writeFileSync(join(balancer.folder, "haproxy.cfg"), `${blocksOf(GUIDE, "haproxy")[0]!.join("\n")}\n`);
+  programs.use(await balancer.spawn("haproxy -n 100 -f haproxy.cfg"));
+  await balancer.run("curl -f --retry 30 --retry-connrefused 127.0.0.1");
+  const post = (title: string) => balancer.run(`echo ${title} | curl -F title=${title} -F file=@- 127.0.0.1`);
+  assert.equal(await post("before"), "#1 before");
+
+  await b.run(MIGRATE!);
+  await start(a);
+  await waitForBrokers(a);
+  await c.run(CRON!);
+  assert.deepEqual(c.query("SELECT status FROM issue"), ["cleanup"]);
+  {
+    await using worker = await b.spawn(WORKER!);
+    await worker.waitFor("working");
+    assert.equal(await post("during"), "#2 during");
+  }
+
+  await b.run(INVITE);
+  install(spare, b);
+  await start(spare);
+  const [, node] = await services.get(c)!.waitFor(/ capturing node=(\w{8})/);
+  await services.get(c)!.stop();
+  await waitForBrokers(a);
+  await a.run(FORGET!.replace("NODE", node!));
+  assert.equal(await post("after"), "#3 after");
+  assert.equal(await spare.run("curl '127.0.0.1:8080/?q=during' 127.0.0.1:8080/files/1"), "#2 during\nbefore");
+  assert.deepEqual(spare.query("SELECT status FROM issue WHERE number = 1"), ["worker"]);
+  await a.run("marmot verify app.db");
+});
