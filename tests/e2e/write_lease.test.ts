@@ -20,6 +20,7 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { createRunningClock } from "../harness/running_clock.ts";
 import { SlowLink } from "../harness/slow_link.ts";
 import { tempFolder } from "../harness/tmp.ts";
+import { readResyncStamp } from "../../src/state/resync_marker.ts";
 
 const SCHEMA = `PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF;
   CREATE TABLE issue(number INT PRIMARY KEY, title TEXT UNIQUE);
@@ -91,6 +92,25 @@ function until(description: string, check: () => boolean): Promise<void> {
 function waitForIssues(members: readonly Member[], expected: string): Promise<void> {
   return until(`the issues are ${expected}`, () => members.every(({ issues }) => issues === expected));
 }
+
+test("a rewind after a resync keeps a confirmed write that equals the unconfirmed one", async () => {
+  await using cluster = await startMembers(2);
+  const [isolated, other] = cluster.members;
+  const hold = await isolated.node.writeLease.acquire({ use: "request" });
+  isolated.setOffline(true);
+  isolated.app.exec("UPDATE project SET issues = 1");
+  const failure = assert.rejects(hold.release(), { name: "OutcomeUnknownError" });
+  await other.node.withWriteLease(() => other.createIssue("confirmed"));
+  await other.node.settled();
+  const broker = cluster.adopt(await other.connect(), (broker) => broker.close());
+  await broker.streams[0]!.beginAt!(other.node.cursors()[0]!);
+  isolated.setOffline(false);
+  await failure;
+  await until("the node has rewound", () => isolated.node.status().lease?.rewinds === 1);
+  assert(readResyncStamp(`${isolated.path}-marmot`)! > 0, "the proxy was told of the resync and of its end");
+  await waitForIssues(cluster.members, "1 confirmed");
+  assert.deepEqual(isolated.column("SELECT issues FROM project"), [1]);
+});
 
 test("work on three nodes is serialized, and the lease is free afterwards", async () => {
   await using cluster = await startMembers(3);

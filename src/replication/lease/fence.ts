@@ -83,7 +83,9 @@ export class Fence {
       // A resync is restoring the rows, or an installation may still find rows that were written without triggers.
       const isBusy = engine.publishers.length === 0 || schemaVersion(db) !== engine.installed.version;
       if (isBusy || this.hasLocalChanges()) {
-        this.rewinding.raise((isBusy ? undefined : rewind()) ?? "restoring the rows of unconfirmed writes");
+        const reason = isBusy ? undefined : rewind();
+        // A local undo is already complete.
+        if (this.isRewinding) this.rewinding.raise(reason ?? "restoring the rows of unconfirmed writes");
         return RECHECK_MS;
       }
     }

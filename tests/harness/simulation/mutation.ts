@@ -9,7 +9,7 @@ import { SIMULATION_ERROR } from "./history.ts";
 import type { Mutant } from "./mutant.ts";
 
 const PROJECT = fileURLToPath(new URL("../../../", import.meta.url));
-const COPIED = ["package.json", "src", "tests/harness", "scripts/simulate.ts"];
+const COPIED = ["package.json", "src", "tests/harness", "scripts"];
 /** The seed that last detected each mutant. It is tried first, and usually still does. */
 const KNOWN_SEEDS_FILE = new URL("mutant_seeds.json", import.meta.url);
 const TEST_TIMEOUT_MS = 60_000;
