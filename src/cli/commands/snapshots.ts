@@ -10,6 +10,7 @@ import { formatBytes, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { previewRestore, restoreToFile } from "../../backup/restore/restore.ts";
 import { replayArchive } from "../../backup/restore/replay.ts";
 import type { Store } from "../../core/store_interface.ts";
+import { CHANGED_PATHS_TABLE } from "../../core/table_filter.ts";
 import { connectServer } from "../../app/broker_provider.ts";
 import { hasCommandStore } from "../../app/saved_settings.ts";
 import { connectNodeBroker } from "./connect.ts";
@@ -179,7 +180,7 @@ function formatSnapshotSizes({ bytes, stored }: Manifest): string {
 
 export function describeOmissions({ emptied, behind }: Manifest): string[] {
   const notes: string[] = [];
-  if (emptied.length > 0) {
+  if (emptied.some((table) => table !== CHANGED_PATHS_TABLE)) {
     notes.push(`These tables are not replicated and are empty in the snapshot: ${emptied.join(", ")}`);
   }
   if (behind.length > 0) {

@@ -13,7 +13,7 @@ const SCHEMA = `
   CREATE TABLE files(path TEXT NOT NULL PRIMARY KEY, version TEXT NOT NULL, size INTEGER NOT NULL,
     digest TEXT NOT NULL, mode INTEGER NOT NULL, modified INTEGER NOT NULL) WITHOUT ROWID;
   CREATE INDEX files_version ON files(version);
-  CREATE TABLE chunks(version TEXT NOT NULL, number INTEGER NOT NULL, data BLOB NOT NULL, PRIMARY KEY (version, number));
+  CREATE TABLE chunks(version TEXT NOT NULL, part INTEGER NOT NULL, data BLOB NOT NULL, PRIMARY KEY (version, part));
   CREATE TABLE ${CHANGED_PATHS_TABLE}(id INTEGER PRIMARY KEY, path TEXT NOT NULL);
   ${defineTrigger("insert", "NEW")} ${defineTrigger("update", "NEW")} ${defineTrigger("delete", "OLD")}
   PRAGMA user_version = ${FILES_FORMAT_VERSION};`;
@@ -79,7 +79,7 @@ export class FileTables implements Disposable {
   }
 
   readChunk(version: string, number: number): Uint8Array | undefined {
-    const row = this.get("SELECT data FROM chunks WHERE version = ? AND number = ?", version, BigInt(number));
+    const row = this.get("SELECT data FROM chunks WHERE version = ? AND part = ?", version, BigInt(number));
     return row?.[0] as Uint8Array | undefined;
   }
 
