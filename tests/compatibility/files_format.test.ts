@@ -1,0 +1,21 @@
+/** Reads files format 1 as version 0.5.0 wrote it. Never regenerate the fixture. */
+import assert from "node:assert/strict";
+import { readFileSync, statSync, writeFileSync } from "node:fs";
+import { test } from "node:test";
+import { gunzipSync } from "node:zlib";
+import { extractFiles } from "../../src/files/extract.ts";
+import { queryDatabase } from "../harness/compatibility/node.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+test("files format 1 yields its files, and a newer format is rejected", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("files.db");
+  writeFileSync(path, gunzipSync(readFileSync(new URL("formats/files_1.db.gz", import.meta.url))));
+  const extract = () => extractFiles(path, [folder.file("app.db")], new AbortController().signal);
+  assert.deepEqual(await extract(), [{ path: folder.file("uploads"), files: 2, failures: [] }]);
+  assert.equal(readFileSync(folder.file("uploads", "2026", "café.txt"), "utf8"), "0123456789".repeat(15_000));
+  const { size, mode, mtimeMs } = statSync(folder.file("uploads", "empty"));
+  assert.deepEqual([size, mode & 0o777, mtimeMs], [0, 0o640, 1_700_000_000_000]);
+  queryDatabase(path, "PRAGMA user_version = 2");
+  await assert.rejects(extract(), /a newer version wrote it/);
+});
