@@ -14,6 +14,7 @@ import type { TablePlacements } from "./capture/table_placement.ts";
 import { DDL_BATCH_STATEMENTS, type Engine, type InstallSettings } from "./engine.ts";
 import { MirrorCapture, type MirrorCaptureOptions } from "./capture/mirror_capture.ts";
 import { UndoMaintenance } from "./lease/undo_maintenance.ts";
+import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 
 /** Polling interval for a publisher that is not ready. */
 const PUBLISHER_POLL_MS = 250;
@@ -127,7 +128,7 @@ export class CaptureScheduler {
       this.reinstallWith({ virtualTables: "publish" });
     }
     if (this.mirrors.sweep(now)) this.isScanRequested = true;
-    if (this.undo.step(now, this.isHoldingForMigration)) this.reinstallWith({ undo: true });
+    if (this.undo.step(now, this.isHoldingForMigration)) this.installUndo(now);
     this.isScanRequested ||= engine.hasUnscannedEntries;
     if (!this.isScanRequested) return commits.getRecheckDelayMs(now);
     if (now < commits.nextScanAt) return commits.nextScanAt - now;
@@ -195,6 +196,19 @@ export class CaptureScheduler {
       if (engine.publishers[shard]!.kind !== "ready") pause = Math.min(pause, PUBLISHER_POLL_MS);
     }
     return pause;
+  }
+
+  /** Does not wait for a quiet period, because the first leased request waits for this. */
+  private installUndo(now: number): void {
+    const { db, engine, inCommitWindow } = this.options;
+    engine.configure({ undo: true });
+    this.isScanRequested = true;
+    // The installation that follows a migration includes the undo triggers.
+    if (this.hold !== undefined || schemaVersion(db) !== engine.installed.version) return;
+    if (!engine.capture.areLogsIntact()) throw new ReplacedError(OLDER_COPY_REASON);
+    if (!inCommitWindow(() => this.install(undefined, DDL_BATCH_STATEMENTS))) {
+      this.hold = new MigrationHold(db, engine.installed, now);
+    }
   }
 
   /** Installs a changed schema once the application's migration has ended. Returns the time to wait in milliseconds. */

@@ -17,21 +17,20 @@ export interface UndoMaintenanceOptions {
 }
 
 export class UndoMaintenance {
-  private isRequested = false;
   private nextPruneAt = 0;
 
   constructor(private readonly options: UndoMaintenanceOptions) {}
 
-  /** Returns true, once, if the cluster uses the write lease and the undo triggers must be installed. */
+  /** Returns true if the cluster uses the write lease and the undo triggers must be installed. */
   step(now: number, isMigrating: boolean): boolean {
     const { engine, link } = this.options;
     if (engine.installed.hasUndo) {
       if (now >= this.nextPruneAt && !isMigrating) this.nextPruneAt = now + this.pruneUnchangedTables();
       return false;
     }
-    if (this.isRequested || engine.isReadOnly) return false;
+    if (engine.isReadOnly) return false;
     const origins = link.subscribers[0]?.origins ?? engine.applier.getAcceptanceState(0);
-    return this.isRequested = origins.values().some(({ lease }) => lease !== undefined);
+    return origins.values().some(({ lease }) => lease !== undefined);
   }
 
   /** A statement such as INSERT OR IGNORE can save a row without adding an entry. Returns the delay until the next call. */
