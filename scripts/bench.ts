@@ -4,11 +4,11 @@ import { join } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { EXIT } from "../src/core/errors.ts";
-import { type Baseline, createBaseline, findRegressions } from "./bench/check.ts";
+import { type Baseline, createBaseline, findRegressions, MAX_WRITE_FACTOR } from "./bench/check.ts";
 import { findLitestream } from "./bench/litestream.ts";
 import { CHECK_ROUNDS, parseOptions, QUICK_ROUNDS, renderHelp, ROUNDS, UsageError } from "./bench/options.ts";
-import { type Report, saveReport, writeDocument } from "./bench/report.ts";
-import type { Measurement } from "./bench/results.ts";
+import { saveReport, writeDocument } from "./bench/report.ts";
+import type { Measurement, Report } from "./bench/results.ts";
 import type { Run, Scenario } from "./bench/run.ts";
 import { APPLICATION } from "./bench/scenarios/application.ts";
 import { BACKLOG, CATCH_UP } from "./bench/scenarios/catch_up.ts";
@@ -22,6 +22,8 @@ import { ROUND_TRIPS, TRAFFIC } from "./bench/scenarios/network.ts";
 import { COUNTING_READER, OVERLAPPING_READERS, READERS_RESTART } from "./bench/scenarios/readers.ts";
 import { PROXY_READS, PROXY_WRITES } from "./bench/scenarios/proxy.ts";
 import { RECOVERY } from "./bench/scenarios/recovery.ts";
+import { measureWriteFactor, SITE } from "./bench/scenarios/site.ts";
+import { MODES } from "./bench/site/deployments.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
 import { SUSTAINED } from "./bench/scenarios/sustained.ts";
 import { PENDING_CHANGES, TABLE_SIZE } from "./bench/scenarios/tables.ts";
@@ -49,6 +51,7 @@ const SCENARIOS: readonly Scenario[] = [
   LATENCY,
   PROXY_READS,
   PROXY_WRITES,
+  SITE,
   OVERLAPPING_READERS,
   READERS_RESTART,
   COUNTING_READER,
@@ -83,13 +86,18 @@ async function main(): Promise<void> {
   const scenarios = selectScenarios(values.scenario ?? []);
   const binary = await ensureNatsServer(process.env.MARMOT_NATS_SERVER, log);
   process.env.MARMOT_NATS_SERVER = binary.path;
-  if (values.check) return await compareWithStoredBaseline(values.record);
+  if (values.check) {
+    await compareWithStoredBaseline(values.record);
+    for (const system of values.record ? [] : await selectSystems(values)) await checkProxiedWrites(system);
+    return;
+  }
   const run: Run = {
     systems: await selectSystems(values),
     rounds: Number(values.rounds ?? (values.quick ? QUICK_ROUNDS : ROUNDS)),
     quick: values.quick,
     large: values.large,
     litestream: await findLitestream(values.litestream),
+    leaseDeno: values["lease-deno"],
     log,
   };
   const out = values.out ?? fileURLToPath(new URL("../dist/bench/", import.meta.url));
@@ -131,6 +139,20 @@ async function compareWithStoredBaseline(record: boolean): Promise<void> {
   if (regressions.length === 0) log("no regression: every ratio to bare SQLite is at least half of its baseline");
   const failed = results.some(({ failures }) => failures.length > 0);
   process.exitCode = regressions.length === 0 && !failed ? 0 : 1;
+}
+
+/** Compares a write on the default cluster with the minimal lease. Repeats a round only if it was too slow. */
+async function checkProxiedWrites(system: System): Promise<void> {
+  for (const mode of MODES) {
+    let factor = Infinity;
+    for (let round = 0; round < CHECK_ROUNDS && factor > MAX_WRITE_FACTOR; round++) {
+      factor = await measureWriteFactor(system, mode);
+      log(`site, ${mode}: ${system.name}: a write takes ${factor.toFixed(1)} times as long as with the minimal lease`);
+    }
+    if (factor <= MAX_WRITE_FACTOR) continue;
+    log(`performance regression: site, ${mode}: the limit is ${MAX_WRITE_FACTOR} times`);
+    process.exitCode = 1;
+  }
 }
 
 interface SystemOptions {

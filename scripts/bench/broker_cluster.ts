@@ -1,6 +1,6 @@
 /** Measures three clustered brokers without Marmot, which is the lower bound for a cluster's latency and CPU time. */
 import { setTimeout as sleep } from "node:timers/promises";
-import { AckPolicy, DeliverPolicy, jetstreamManager } from "@nats-io/jetstream";
+import { AckPolicy, DeliverPolicy, type JetStreamManager, jetstreamManager } from "@nats-io/jetstream";
 import { connect, createInbox, type NatsConnection } from "@nats-io/transport-node";
 import { waitUntil } from "../../tests/harness/cluster.ts";
 import { freePort, type NatsServer, startNatsServer } from "../../tests/harness/nats.ts";
@@ -8,7 +8,7 @@ import { tempFolder } from "../../tests/harness/tmp.ts";
 import { measureCoreShare, startCpuMeter } from "./processes.ts";
 
 const BROKERS = 3;
-const STREAM = "alone";
+export const STREAM = "alone";
 const MESSAGE_BYTES = 200;
 const FORMATION_TIMEOUT_MS = 60_000;
 const DELIVERY_TIMEOUT_MS = 10_000;
@@ -33,21 +33,7 @@ export async function measureBrokerCluster(
   idleMs: number,
 ): Promise<BrokerClusterResult> {
   await using resources = new AsyncDisposableStack();
-  const folder = resources.use(await tempFolder());
-  const ports = await Promise.all(Array.from({ length: BROKERS }, freePort));
-  const servers: NatsServer[] = [];
-  const clients: NatsConnection[] = [];
-  for (const port of ports) {
-    const config = renderConfig(port, ports, folder.file(String(port)));
-    const server = resources.use(await startNatsServer({ jetstream: false, config }));
-    servers.push(server);
-    clients.push(resources.adopt(await connect({ servers: server.url }), (client) => client.close()));
-  }
-  const manager = await jetstreamManager(clients[0]!, { checkAPI: false, timeout: 1_000 });
-  const addStream = () => manager.streams.add({ name: STREAM, subjects: [STREAM], num_replicas: BROKERS });
-  await waitUntil("the brokers have formed a cluster", () => addStream().then(() => true, () => false), {
-    timeoutMs: FORMATION_TIMEOUT_MS,
-  });
+  const { servers, clients, manager } = await startBrokerCluster(resources);
   let delivered = Promise.withResolvers<number>();
   for (const client of clients) {
     await consume(client, () => client === clients[1] && delivered.resolve(performance.now()));
@@ -67,6 +53,28 @@ export async function measureBrokerCluster(
   }
   const cpuSeconds = await stopMeter();
   return { delays, cpuSeconds, idleCpu: await measureCoreShare(pids, idleMs) / BROKERS };
+}
+
+/** Starts the brokers, each with a client, and creates the stream. */
+export async function startBrokerCluster(
+  resources: AsyncDisposableStack,
+): Promise<{ servers: NatsServer[]; clients: NatsConnection[]; manager: JetStreamManager }> {
+  const folder = resources.use(await tempFolder());
+  const ports = await Promise.all(Array.from({ length: BROKERS }, freePort));
+  const servers: NatsServer[] = [];
+  const clients: NatsConnection[] = [];
+  for (const port of ports) {
+    const config = renderConfig(port, ports, folder.file(String(port)));
+    const server = resources.use(await startNatsServer({ jetstream: false, config }));
+    servers.push(server);
+    clients.push(resources.adopt(await connect({ servers: server.url }), (client) => client.close()));
+  }
+  const manager = await jetstreamManager(clients[0]!, { checkAPI: false, timeout: 1_000 });
+  const addStream = () => manager.streams.add({ name: STREAM, subjects: [STREAM], num_replicas: BROKERS });
+  await waitUntil("the brokers have formed a cluster", () => addStream().then(() => true, () => false), {
+    timeoutMs: FORMATION_TIMEOUT_MS,
+  });
+  return { servers, clients, manager };
 }
 
 function renderConfig(port: number, ports: readonly number[], store: string): string {

@@ -5,6 +5,8 @@ import { type FigureName, median, type Result } from "./results.ts";
 const RATIOS = ["capturedRatio", "replicatedRatio", "endToEndRatio", "catchUpRatio"] as const satisfies FigureName[];
 /** A result below this fraction of the baseline is a regression. Smaller drops can be due to hardware or load. */
 const REGRESSION_THRESHOLD = 0.5;
+/** The limit for a proxied write's latency, as a multiple of the minimal lease's. It is about twice the usual figure. */
+export const MAX_WRITE_FACTOR = 6;
 
 /** The baseline ratios, keyed by "scenario, variant" and then by figure name. */
 export type Baseline = Readonly<Record<string, Readonly<Partial<Record<FigureName, number>>>>>;

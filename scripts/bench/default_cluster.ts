@@ -11,7 +11,11 @@ const NODE_NAMES = ["a", "b", "c"];
 const WAIT = { timeoutMs: 180_000 };
 
 /** Starts the nodes, and waits until their brokers have formed a cluster and the nodes replicate to each other. */
-export async function startDefaultCluster(system: System): Promise<NodeGroup> {
+export async function startDefaultCluster(
+  system: System,
+  schema?: string,
+  getFlags: (index: number) => readonly string[] = () => [],
+): Promise<NodeGroup> {
   const { program } = system;
   if (program === undefined) throw new Error(`Cannot measure ${system.name}: it has no embedded broker.`);
   const folder = await tempFolder();
@@ -26,8 +30,9 @@ export async function startDefaultCluster(system: System): Promise<NodeGroup> {
       const flags = seed === undefined
         ? ["--broker-addr", seedAddress]
         : ["--broker-addr", `127.0.0.1:${await freePort()}`, "--join", await invite(program, seed, seedAddress)];
-      const database = await Database.create(path);
+      const database = await Database.create(path, schema);
       const node = new Node(database, await Application.start(path), name, [...program, "--db-path", path, ...flags]);
+      node.flags = getFlags(nodes.length);
       nodes.push(node);
       await node.start();
       await node.process!.waitFor(" connected broker=", WAIT);

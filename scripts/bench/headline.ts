@@ -1,7 +1,6 @@
 /** Generates the performance summary in README.md. */
 import { CLUSTER_VARIANTS } from "./cluster_variants.ts";
-import type { Report } from "./report.ts";
-import type { FigureName } from "./results.ts";
+import type { FigureName, Report } from "./results.ts";
 import { roundedFigure } from "./tables.ts";
 
 const MISSING = "NaN";

@@ -1,6 +1,7 @@
 /** Parses and describes the options of `deno task bench`. */
 import { parseArgs } from "node:util";
 import { errorMessage } from "../../src/core/errors.ts";
+import { MAX_WRITE_FACTOR } from "./check.ts";
 import type { Scenario } from "./run.ts";
 
 export const ROUNDS = 5;
@@ -22,15 +23,17 @@ Options (those marked with ... can be repeated):
   --checkout NAME=FOLDER...  also measure another checkout in each round
   --peer NAME=PATH...        also measure a Go predecessor in each round
   --litestream PATH          use this Litestream instead of the one on PATH
+  --lease-deno PATH          run the minimal lease of the site scenario on this Deno, to match --program
   --out FOLDER               write the results here (default: dist/bench)
   --save                     also replace the results in docs/benchmarks/ and regenerate the documentation
   --document                 only regenerate the benchmark page and the README's summary
-  --check                    run the regression check of CI, which takes about a minute
+  --check                    run the regression check of CI, which takes about two minutes
   --record                   with --check: store a new baseline
   -h, --help                 show this help
 
 The regression check compares ratios to bare SQLite, because absolute times depend on the machine. It fails if the best
-of ${CHECK_ROUNDS} rounds is below half of the baseline.
+of ${CHECK_ROUNDS} rounds is below half of the baseline, or if a write through the proxy of three nodes takes more than
+${MAX_WRITE_FACTOR} times as long as with a minimal lease. That part measures --program, if given.
 
 Databases are created in the temporary directory. TMPDIR=/dev/shm removes the disk from the measurement, along with the
 broker's durability.
@@ -53,6 +56,7 @@ export function parseOptions() {
         checkout: { type: "string", multiple: true },
         peer: { type: "string", multiple: true },
         litestream: { type: "string" },
+        "lease-deno": { type: "string" },
         out: { type: "string" },
         save: { type: "boolean", default: false },
         document: { type: "boolean", default: false },

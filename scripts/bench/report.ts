@@ -7,8 +7,7 @@ import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { renderHeadline } from "./headline.ts";
 import { CLUSTER_VARIANTS } from "./cluster_variants.ts";
-import type { FigureName, Result } from "./results.ts";
-import type { BenchmarkEnvironment } from "./environment.ts";
+import type { FigureName, Report } from "./results.ts";
 import { type Column, cpuColumn, figureColumn, markdownTable, nodeMemoryColumn, rateColumn } from "./tables.ts";
 
 const PROJECT = fileURLToPath(new URL("../../", import.meta.url));
@@ -18,15 +17,6 @@ export const DOCUMENTS = ["docs/reference/benchmarks.md", "README.md"];
 /** Matches a generated block, including its start and end markers. */
 const BLOCK = /<!-- (headline|runs|table [\w-]+) -->\n.*?<!-- end -->/gs;
 const NOT_MEASURED = "Not measured yet.\n";
-
-/** The results of one scenario and the environment that they were measured in. Stored as JSON. */
-export interface Report extends BenchmarkEnvironment {
-  readonly scenario: string;
-  readonly about: string;
-  readonly rounds: number;
-  readonly quick: boolean;
-  readonly results: readonly Result[];
-}
 
 /** A table on the benchmark page. It has one row for each result of its scenarios. */
 interface Table {
@@ -106,6 +96,19 @@ const TABLES: Readonly<Record<string, Table>> = {
       visibleP99: "p99",
       answerP50: "Broker alone, median",
       syncP50: "One fsync, median",
+    }),
+  },
+  site: {
+    scenarios: ["site"],
+    heading: "Deployment",
+    columns: figures({
+      consecutiveP50: "One client",
+      occasionalP50: "Every 400 ms",
+      siteRate: "48 clients",
+      slowRate: "Slow handlers",
+      besideLoginsP50: "Beside logins",
+      readP50: "Read",
+      resumed: "Failure",
     }),
   },
   "proxy-reads": {

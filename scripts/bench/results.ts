@@ -1,4 +1,5 @@
 /** Defines benchmark results: the figures measured in each round and the resources used. */
+import type { BenchmarkEnvironment } from "./environment.ts";
 
 interface FigureDefinition {
   /** The column heading. Abbreviated headings, such as "p99", continue the previous column's heading. */
@@ -94,6 +95,12 @@ export const FIGURES = {
   handoverTrips: { title: "on each node in turn", unit: "round trips" },
   takeoverTrips: { title: "right after a series on another node", unit: "round trips" },
   idleMessages: { title: "added to the stream when idle", unit: "messages" },
+  consecutiveP50: { title: "one client's writes, p50", unit: "ms" },
+  occasionalP50: { title: "one every 400 ms", unit: "ms" },
+  besideLoginsP50: { title: "beside two logins", unit: "ms" },
+  siteRate: { title: "48 clients", unit: "requests/s" },
+  slowRate: { title: "12 clients, 100 ms handlers", unit: "requests/s" },
+  readP50: { title: "one client's reads, p50", unit: "ms" },
 } as const satisfies Record<string, FigureDefinition>;
 
 export type FigureName = keyof typeof FIGURES;
@@ -123,6 +130,15 @@ export interface Result {
   readonly costs: readonly Cost[];
   /** The error message of each failed round. */
   readonly failures: readonly string[];
+}
+
+/** The results of one scenario and the environment that they were measured in. Stored as JSON. */
+export interface Report extends BenchmarkEnvironment {
+  readonly scenario: string;
+  readonly about: string;
+  readonly rounds: number;
+  readonly quick: boolean;
+  readonly results: readonly Result[];
 }
 
 /** Accumulates a result while its rounds run. */

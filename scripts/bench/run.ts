@@ -44,6 +44,8 @@ export interface Run {
   readonly large: boolean;
   /** Undefined if Litestream is not installed. */
   readonly litestream?: Litestream | undefined;
+  /** The Deno executable that runs the minimal lease. Defaults to this process's. */
+  readonly leaseDeno?: string | undefined;
   log(line: string): void;
 }
 
@@ -63,17 +65,27 @@ export async function measureSystems(
   const all = run.systems.map((system) => ({ system, result: createResult(system) }));
   for (let round = 1; round <= run.rounds; round++) {
     for (const { system, result } of all) {
-      const prefix = `${result.scenario}, ${result.variant}, round ${round} of ${run.rounds}: ${system.name}`;
-      try {
-        run.log(`${prefix}: ${await measure(result, system)}`);
-      } catch (error) {
-        const message = error instanceof Error ? error.message : String(error);
-        result.failures.push(message.split("\n")[0] ?? "");
-        run.log(`${prefix} FAILED: ${message}`);
-      }
+      await measureRound(run, round, result, () => measure(result, system));
     }
   }
   return all.map(({ result }) => result);
+}
+
+/** Runs one round and logs the summary that it returns, or records its failure. */
+export async function measureRound(
+  run: Run,
+  round: number,
+  result: Measurement,
+  measure: () => Promise<string>,
+): Promise<void> {
+  const prefix = `${result.scenario}, ${result.variant}, round ${round} of ${run.rounds}: ${result.system}`;
+  try {
+    run.log(`${prefix}: ${await measure()}`);
+  } catch (error) {
+    const message = error instanceof Error ? error.message : String(error);
+    result.failures.push(message.split("\n")[0] ?? "");
+    run.log(`${prefix} FAILED: ${message}`);
+  }
 }
 
 export function elapsedSeconds({ started, ended }: WriteResult): number {

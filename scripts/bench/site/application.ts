@@ -1,0 +1,25 @@
+/**
+ * A web application that does almost nothing, so that a measurement shows the cost of replication. GET returns a page.
+ * POST waits for `?pause=MS` and then inserts the next issue, except on /login. Arguments: DATABASE PORT.
+ */
+import { createServer } from "node:http";
+import process from "node:process";
+import { DatabaseSync } from "node:sqlite";
+import { setTimeout as sleep } from "node:timers/promises";
+
+const PAGE = "x".repeat(8_192);
+const [path = "", port] = process.argv.slice(2);
+const db = new DatabaseSync(path);
+db.exec("PRAGMA busy_timeout = 20000; PRAGMA synchronous = NORMAL");
+const insert = db.prepare("INSERT INTO issue(number, title) SELECT coalesce(max(number), 0) + 1, 'a title' FROM issue");
+const selectLast = db.prepare("SELECT max(number) AS number FROM issue");
+
+createServer((request, response) => {
+  if (request.method === "GET") return void response.end(`${selectLast.get()!.number}${PAGE}`);
+  request.resume().on("end", async () => {
+    const { pathname, searchParams } = new URL(request.url!, "http://localhost");
+    if (searchParams.has("pause")) await sleep(Number(searchParams.get("pause")));
+    if (pathname !== "/login") insert.run();
+    response.end("done");
+  });
+}).listen(Number(port), "127.0.0.1", () => process.stdout.write("listening\n"));

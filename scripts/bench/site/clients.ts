@@ -1,0 +1,77 @@
+/** Sends requests to a site: one at a time from this process, or concurrently with wrk. */
+import { writeFile } from "node:fs/promises";
+import { setTimeout as sleep } from "node:timers/promises";
+import { waitUntil } from "../../../tests/harness/cluster.ts";
+import { runProgram } from "../../../tests/harness/process.ts";
+import { tempFolder } from "../../../tests/harness/tmp.ts";
+import { median } from "../results.ts";
+
+const TIMEOUT_MS = 40_000;
+const MS_PER_SECOND = 1_000;
+/** dqlite's server reports a failure with status 200 and a body that starts like this. */
+const ERROR_PREFIX = "Error";
+
+/** The loopback ports of a site's nodes, and the method of the requests. */
+export interface Site {
+  readonly ports: readonly number[];
+  readonly method: "GET" | "POST" | "PUT";
+}
+
+/** Sends a request to the node whose turn it is. Returns its duration in milliseconds. */
+export async function timeRequest({ ports, method }: Site, turn: number, path = "/issue"): Promise<number> {
+  const options = { method, body: method === "GET" ? null : "x", signal: AbortSignal.timeout(TIMEOUT_MS) };
+  const start = performance.now();
+  const response = await fetch(`http://127.0.0.1:${ports[turn % ports.length]}${path}`, options);
+  const body = await response.text();
+  if (!response.ok || body.startsWith(ERROR_PREFIX)) throw new Error(`${method} failed (${response.status}): ${body}`);
+  return performance.now() - start;
+}
+
+export async function waitUntilWritable(site: Site): Promise<void> {
+  for (const [turn, port] of site.ports.entries()) {
+    await waitUntil(`port ${port} accepts a write`, () => timeRequest(site, turn).then(() => true, () => false));
+  }
+}
+
+/** Returns the median duration of one client's requests, which go to the nodes in turn. */
+export async function measureLatency(site: Site, count: number, pauseMs = 0): Promise<number> {
+  const durations: number[] = [];
+  while (durations.length < count) {
+    if (pauseMs > 0) await sleep(pauseMs);
+    durations.push(await timeRequest(site, durations.length));
+  }
+  return median(durations);
+}
+
+/** Returns the requests per second on a slow path. Unlike wrk, it counts the requests that are running at the end. */
+export async function repeatRequests(site: Site, clients: number, path: string, stop: AbortSignal): Promise<number> {
+  const rates = await Promise.all(Array.from({ length: clients }, async (_, client) => {
+    const start = performance.now();
+    let count = 0;
+    for (; !stop.aborted; count++) await timeRequest(site, client, path);
+    return count * MS_PER_SECOND / (performance.now() - start);
+  }));
+  return rates.reduce((sum, rate) => sum + rate);
+}
+
+/** Returns the successful writes per second of clients that are divided among the nodes. */
+export async function measureWriteRate({ ports, method }: Site, clients: number, seconds: number): Promise<number> {
+  await using folder = await tempFolder();
+  await writeFile(
+    folder.file("write.lua"),
+    `wrk.method, wrk.body, successes = "${method}", "x", 0
+    function setup(thread) worker = thread end
+    function response(status, _, body)
+      if status == 200 and not body:find("^${ERROR_PREFIX}") then successes = successes + 1 end
+    end
+    function done(summary) print("rate " .. worker:get("successes") * 1e6 / summary.duration) end`,
+  );
+  const wrk = ["wrk", "-t1", `-c${clients / ports.length}`, `-d${seconds}s`, "-s", folder.file("write.lua")];
+  const rates = await Promise.all(ports.map(async (port) => {
+    const { stdout, stderr } = await runProgram([...wrk, `http://127.0.0.1:${port}/issue`]);
+    const rate = Number(/^rate (.+)/m.exec(stdout)?.[1]);
+    if (Number.isNaN(rate) || stdout.includes("Non-2xx")) throw new Error(`Requests failed:\n${stdout}${stderr}`);
+    return rate;
+  }));
+  return rates.reduce((sum, rate) => sum + rate);
+}
