@@ -113,6 +113,8 @@ for (const kind of ["REQUEST", "RESPONSE"] as const) {
         const at = isAtLineEnd ? Math.max(0, text.indexOf("\r\n", offset % text.length)) : offset % text.length;
         return text.slice(0, at) + inserted + text.slice(at + removed);
       }, texts.join(""));
+      // HTTP allows a tab after a value, but llhttp then sees an unknown coding. The proxy never passes this field on.
+      fc.pre(!/chunked *\t/i.test(text));
       const { messages, isRejected } = parseWithLlhttp(kind, text);
       const ours = await parseWithProxy(kind, text, size);
       const count = isRejected ? Math.min(ours.length, messages.length) : ours.length;
