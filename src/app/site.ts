@@ -3,7 +3,12 @@
  * A node with a single database is a site too, because the cluster may have more. See docs/internals/site.md.
  */
 import { existsSync } from "node:fs";
-import { DATABASES_KEY, openMemberBroker } from "../cluster/site_databases.ts";
+import {
+  DATABASES_KEY,
+  openMemberBroker,
+  OPTIONAL_DATABASES_KEY,
+  registerDatabase,
+} from "../cluster/site_databases.ts";
 import { sleepUnlessAborted, untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
@@ -16,6 +21,8 @@ import type { Obstacle } from "../replication/lease/obstacle.ts";
 import { lasting, temporary } from "../replication/lease/obstacles.ts";
 import { withWriteLease } from "../replication/lease/write_lease.ts";
 import { SCHEMA_MODE_KEY } from "../schema/cluster_schema.ts";
+import { findDatabase } from "../state/data_directory.ts";
+import { readProxyReport } from "../state/proxy_report_file.ts";
 import { saveMain, saveMembers } from "../state/site_file.ts";
 import {
   buildMemberOptions,
@@ -49,7 +56,7 @@ export class Site implements LateMembers {
   private lease: SiteLease | undefined;
   /** Set once the main node has joined its cluster. The connection then lasts until the node stops. */
   private broker: Broker | undefined;
-  /** The cluster's list of databases, once it has been read. */
+  /** The cluster's databases that this node lists or must have, once they have been read. */
   private known: readonly string[] | undefined;
   private readonly running = new Map<string, RunningMember>();
   private readonly starting = new Map<string, Promise<void>>();
@@ -62,7 +69,11 @@ export class Site implements LateMembers {
   private hasStarted = false;
   private stopping: { readonly disconnected: Promise<unknown>; readonly stopped: Promise<unknown> } | undefined;
 
-  constructor(private readonly options: MemberOptions, private readonly members: readonly SiteMember[]) {
+  constructor(
+    private readonly options: MemberOptions,
+    private readonly members: readonly SiteMember[],
+    private readonly hasProxy: boolean,
+  ) {
     this.signal = AbortSignal.any([options.signal, this.shutdown.signal]);
   }
 
@@ -125,12 +136,16 @@ export class Site implements LateMembers {
 
   private async startEventually(member: SiteMember): Promise<void> {
     const { signal, options: { runtime: { clock } } } = this;
-    while (!this.registered.has(member.name) && !signal.aborted) {
+    const isUp = () => readProxyReport(findDatabase(this.main.dbPath, false))?.application === "up";
+    // At first, the proxy's report is still that of the previous process.
+    for (let isFirst = true; !this.registered.has(member.name) && !signal.aborted; isFirst = false) {
       try {
-        await this.startAndRegister(member);
+        await this.startAndRegister(member, !this.hasProxy || (!isFirst && isUp()));
         this.failures.delete(member.name);
       } catch (error) {
-        if (!signal.aborted) this.failures.set(member.name, errorMessage(error));
+        if (!signal.aborted && !(error instanceof BrokerUnreachableError)) {
+          this.failures.set(member.name, errorMessage(error));
+        }
       }
       this.report();
       await sleepUnlessAborted(
@@ -143,20 +158,27 @@ export class Site implements LateMembers {
 
   async startCreated(): Promise<void> {
     const created = this.members.filter(({ dbPath }) => hasFile(dbPath));
-    await Promise.all(created.map((member) => this.startAndRegister(member)));
+    await Promise.all(created.map((member) => this.startAndRegister(member, true)));
   }
 
   async mustFetch(): Promise<boolean> {
-    this.known = await DATABASES_KEY.get(this.broker!.registry);
+    await this.adoptList(await DATABASES_KEY.get(this.broker!.registry));
     return this.lacksDatabase;
   }
 
-  private async startAndRegister(member: SiteMember): Promise<void> {
+  private async adoptList(names: readonly string[]): Promise<void> {
+    const isListed = (name: string) => this.members.some((member) => member.name === name);
+    const optional = names.every(isListed) ? [] : await OPTIONAL_DATABASES_KEY.get(this.broker!.registry);
+    this.known = names.filter((name) => isListed(name) || !optional.includes(name));
+  }
+
+  private async startAndRegister(member: SiteMember, isRequired: boolean): Promise<void> {
     const { name } = member;
     await this.startIfPossible(member);
     if (!this.running.has(name) || this.registered.has(name) || this.broker === undefined) return;
-    await DATABASES_KEY.update(this.broker.registry, (names) => names.includes(name) ? undefined : [...names, name]);
+    if (!await registerDatabase(this.broker.registry, name, isRequired)) return;
     this.registered.add(name);
+    if (this.failures.delete(name)) this.report();
   }
 
   private async startIfPossible(member: SiteMember): Promise<void> {
@@ -221,15 +243,14 @@ export class Site implements LateMembers {
   private followCluster({ registry }: Broker): Promise<void> {
     const { clock, log } = this.options.runtime;
     return runWatchLoop(registry, {
-      keys: [DATABASES_KEY],
+      keys: [DATABASES_KEY, OPTIONAL_DATABASES_KEY],
       signal: this.signal,
       poll: { clock, intervalMs: RETRY_INTERVAL_MS },
       handle: async () => {
-        this.known = await retryBroker(() => DATABASES_KEY.getWatched(registry), clock, this.signal);
+        const names = await retryBroker(() => DATABASES_KEY.getWatched(registry), clock, this.signal);
         // A registry that was recreated gets the list back. One that an operator has emptied still has the key.
-        if (this.known.length === 0 && this.registered.size > 0) {
-          this.known = await DATABASES_KEY.setIfAbsent(registry, [...this.registered]);
-        }
+        const mayBeLost = names.length === 0 && this.registered.size > 0;
+        await this.adoptList(mayBeLost ? await DATABASES_KEY.setIfAbsent(registry, [...this.registered]) : names);
         this.report();
       },
       onError: (error) => log.debug("failed to read the site's databases; will retry", { error: String(error) }),

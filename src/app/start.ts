@@ -91,7 +91,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       runtime,
       signal,
     };
-    site = new Site(options, members);
+    site = new Site(options, members, config.proxy !== undefined);
     const started = await startFromOptions(options, close, (options) => site!.start(options, close));
     saveSettings(started.node.dbPath, effective, runtime.log);
     return { ...started, site, wasRestored: started.wasRestored || site.hasFetched };

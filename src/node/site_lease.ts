@@ -200,8 +200,7 @@ class SiteHold implements LeaseHold {
   private async end(): Promise<Confirmation> {
     this.site.onEnd();
     await Promise.allSettled(this.acquisitions);
-    const members = this.held.map((hold) => hold.release());
-    return await untilAborted(combine([this.main.release(), ...members]), this.lost);
+    return await untilAborted(combine([this.main, ...this.held].map((hold) => hold.release())), this.lost);
   }
 }
 

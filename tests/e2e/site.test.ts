@@ -5,6 +5,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { listMembers } from "../../src/app/site_member.ts";
 import { startFromConfig } from "../../src/app/start.ts";
+import { DATABASES_KEY } from "../../src/cluster/site_databases.ts";
 import { type Flags, loadConfig } from "../../src/config/load.ts";
 import { EXIT } from "../../src/core/errors.ts";
 import { OutcomeUnknownError } from "../../src/core/write_lease_interface.ts";
@@ -116,6 +117,18 @@ test("a site gains a database that the application creates, and a node without i
   assert.equal((await a.site!.runningMembers[0]!.node.nodes()).length, 1);
   assert.equal((await world.marmot("forget a/app.db late.db")).code, 0);
   assert.equal(await (await world.start("b", [])).node.withWriteLease(() => count("b/app.db", INSERT)), 1);
+});
+
+test("a new database is required only once a node that has it can serve", async () => {
+  await using world = await createWorld();
+  world.count("a/new.db", CREATE);
+  // Nothing starts this proxy, so its application is never up.
+  const a = await world.start("a", ["new.db"], { proxy: "127.0.0.1:1", proxyTarget: "http://127.0.0.1:2" });
+  await waitUntil("the database is listed", async () => (await DATABASES_KEY.get(a.broker()!.registry)).length > 0);
+  const without = await world.start("b", []);
+  assert.equal(await without.node.withWriteLease(() => world.count("b/app.db", INSERT)), 1);
+  await a.node.withWriteLease(() => world.count("a/new.db", INSERT));
+  await waitUntil("the other node notices", () => Promise.resolve(without.site!.lacksDatabase));
 });
 
 test("commands, routes and backups cover the whole site", async () => {

@@ -41,6 +41,7 @@ const STATE_KEYS = [
   "messages",
   "newest-snapshots",
   "nodes",
+  "optional-databases",
   "poll.result",
   "proxies",
   "roll-call",
