@@ -41,6 +41,30 @@ const SUBLAYERS: Record<string, string[][]> = {
   cli: [["commands"], ["."]],
 };
 
+/** The most lines of TypeScript in each folder of src/. Before raising one, look for code that can go. */
+const LINE_BUDGETS: Record<string, number> = {
+  app: 3_000,
+  backup: 6_900,
+  broker: 7_700,
+  channel: 1_100,
+  cli: 6_300,
+  cluster: 2_000,
+  config: 1_700,
+  core: 2_200,
+  doctor: 1_100,
+  files: 1_200,
+  http: 2_000,
+  nats: 4_100,
+  node: 3_500,
+  proxy: 3_100,
+  replication: 14_700,
+  runtime: 1_800,
+  schema: 1_100,
+  sqlite: 15_400,
+  state: 1_900,
+  wire: 2_200,
+};
+
 /** All other code uses the broker interface, which lets the simulation replace NATS. */
 const MAY_USE_NATS = /^src\/(nats|broker|app|cli)\//;
 const MAY_USE_PACKAGES = /^src\/((nats|broker|backup\/stores|config|http|app|cli)\/|runtime\/logger\.ts)/;
@@ -87,6 +111,17 @@ test("functions have at most 70 lines", () => {
         `${path}:${line}: ${lines} lines`
       )
     ),
+  );
+});
+
+test("every folder of src/ stays within its line budget", () => {
+  assertNoViolations(
+    LAYERS.flat().flatMap((folder) => {
+      const lines = PRODUCT_FILES.filter(({ path }) => path.startsWith(`src/${folder}/`))
+        .reduce((sum, { path }) => sum + readFileSync(join(PROJECT, path), "utf8").split("\n").length - 1, 0);
+      const budget = LINE_BUDGETS[folder] ?? 0;
+      return lines > budget ? `src/${folder} has ${lines} lines, and a budget of ${budget}` : [];
+    }),
   );
 });
 
