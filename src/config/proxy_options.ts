@@ -24,7 +24,7 @@ const rules = () =>
 export const proxyOptions = {
   proxy: option(hostPort(), {
     group,
-    help: "serve the application on this address; write requests on all nodes take turns, so that none is lost",
+    help: "serve the application on this address; only one node at a time runs write requests, so that none is lost",
     unset: "off",
     example: "0.0.0.0:8080",
   }),
