@@ -16,13 +16,15 @@ export async function applyFile(context: MirrorContext, path: string): Promise<v
   const stored = tables.find(path);
   if (stored === undefined && placed.find(path) === undefined) return;
   const location = directories.locateFile(path);
-  const known = findKnown(context, path, location);
+  // A deletion also applies to a copy of the file on another volume.
+  const known = stored === undefined ? placed.find(path) : findKnown(context, path, location);
   if (stored?.version === known?.version) return;
   const { file, stats } = location;
   if (stats !== undefined) {
     const digest = fingerprintOf(stats) === known?.fingerprint ? known.digest : await readContent(file, stats, signal);
     if (digest === stored?.digest && known === undefined) return recordPlaced(context, stored, stats);
-    const isOnlyCopy = digest !== stored?.digest && (digest !== known?.digest || known.isProvisional);
+    const isOnlyCopy = digest !== stored?.digest &&
+      (digest !== known?.digest || known.isProvisional || context.hasRewound());
     if (isOnlyCopy) await keepCopy(context, path, file, digest);
   }
   if (stored !== undefined) return recordPlaced(context, stored, await placeFile(tables, stored, location, signal));

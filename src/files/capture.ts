@@ -1,6 +1,7 @@
 /** Writes local changes of files into the replicated database, as an application would. */
 import { randomBytes } from "node:crypto";
-import type { Stats } from "node:fs";
+import { statfsSync, type Stats } from "node:fs";
+import { dirname } from "node:path";
 import { retry } from "../core/retry.ts";
 import { syncDirectory } from "../runtime/atomic_file.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
@@ -13,6 +14,7 @@ import { fingerprintOf, SkippedError } from "./directories.ts";
 export const MAX_FILE_BYTES = 2 * 2 ** 30;
 /** Bounds the change log and the batches that other nodes apply. */
 const MAX_UNCONFIRMED_BYTES = 4 * PIECE_BYTES;
+const RESERVED_BYTES = 32 * PIECE_BYTES;
 const BUSY_RETRY_MS = 5;
 
 export interface CaptureOptions {
@@ -61,11 +63,27 @@ export class FileCapture {
     // Reading a large file twice is cheaper than publishing parts of one that is still being written.
     const digest = mayBeEqual || stats.size > PIECE_BYTES ? await readContent(file, stats, signal) : undefined;
     if (mayBeEqual && digest === previous.digest) return placed.put(path, { ...known!, fingerprint });
+    // The database and this node's broker each need a copy, and a full disk would stop the whole site.
+    const space = stats.size > PIECE_BYTES ? statfsSync(dirname(tables.path)) : undefined;
+    if (space !== undefined && space.bavail * space.bsize < 2 * stats.size + RESERVED_BYTES) {
+      throw Object.assign(new Error("the data directory has too little free space for it"), { code: "ENOSPC" });
+    }
     const stored = await this.publish(path, file, stats, previous, lost);
     // If the record outlived the row, the file would count as deleted by another node.
     tables.sync();
     placed.put(path, { ...stored, fingerprint, volume, isProvisional: lost === undefined });
     if (lost === undefined) this.provisional.push(stored);
+  }
+
+  /** Lets a request's change of a file replace a stored version that this node has failed to write. */
+  supersede(path: string): void {
+    const { directories, tables, placed } = this.context;
+    const location = directories.locateFile(path);
+    const { stats, volume } = location;
+    if ((stats && fingerprintOf(stats)) === findKnown(this.context, path, location)?.fingerprint) return;
+    const stored = tables.find(path);
+    if (stored === undefined) placed.forget(path);
+    else placed.put(path, { ...stored, fingerprint: "", volume, isProvisional: false });
   }
 
   get hasProvisional(): boolean {
@@ -125,7 +143,7 @@ export class FileCapture {
       });
       return stored;
     } catch (error) {
-      if (error instanceof ChangedError) await this.deleteChunks(version);
+      if (!signal.aborted) await this.deleteChunks(version);
       throw error;
     } finally {
       this.versionsInProgress.delete(version);

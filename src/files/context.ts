@@ -10,6 +10,8 @@ export interface MirrorContext {
   readonly placed: PlacedFiles;
   /** Receives the local files that lose to another node's version. */
   readonly displacedFolder: string;
+  /** True from a rewind until its rows have been applied to the disk. */
+  hasRewound(): boolean;
   readonly clock: Clock;
   readonly log: Log;
   /** Aborted when the mirror closes. */

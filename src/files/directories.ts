@@ -110,6 +110,11 @@ export function fingerprintOf(stats: Stats): string {
   return `${stats.ino} ${stats.size} ${stats.mode} ${Math.floor(stats.mtimeMs)} ${Math.floor(stats.ctimeMs)}`;
 }
 
+/** Returns true if the file or directory last changed before the fingerprint was taken. */
+export function isOlderThan(stats: Stats, fingerprint: string): boolean {
+  return stats.ctimeMs < Number(fingerprint.split(" ").at(-1));
+}
+
 export function isPlainName(name: string): boolean {
   // Windows has a second separator, names streams with a colon, and drops trailing dots and spaces.
   return !/^\.{0,2}$/.test(name) && !name.includes("\0") && (sep === "/" || !/[\\:]|[. ]$/.test(name));

@@ -1,10 +1,10 @@
 /** Reports any number of paths with an error as one problem of the node. */
-import { errorMessage } from "../core/errors.ts";
+import { errorCode, errorMessage } from "../core/errors.ts";
 import { escapeLine } from "../core/format.ts";
 import type { Condition } from "../core/problems.ts";
 
 export class Failures {
-  private readonly reasons = new Map<string, string>();
+  private readonly reasons = new Map<string, unknown>();
 
   /** @param outcome completes the sentence that starts with the path, as in "is not replicated" */
   constructor(private readonly condition: Condition, private readonly outcome: string) {}
@@ -20,8 +20,13 @@ export class Failures {
     return this.paths.filter((path) => above.has(path) || listPrefixes(path).some((prefix) => given.has(prefix)));
   }
 
+  /** Returns the paths whose error has one of these codes. */
+  listWithCode(codes: readonly string[]): string[] {
+    return this.paths.filter((path) => codes.includes(errorCode(this.reasons.get(path)) ?? ""));
+  }
+
   add(path: string, error: unknown): void {
-    this.reasons.set(path, errorMessage(error));
+    this.reasons.set(path, error);
   }
 
   has(path: string): boolean {
@@ -37,7 +42,7 @@ export class Failures {
     if (first === undefined) return this.condition.clear();
     const others = this.reasons.size > 1 ? ` (and ${this.reasons.size - 1} more)` : "";
     // Visitors choose the names of uploads, which system errors repeat.
-    this.condition.raise(escapeLine(`${first[0]}${others} ${this.outcome}: ${first[1]}`));
+    this.condition.raise(escapeLine(`${first[0]}${others} ${this.outcome}: ${errorMessage(first[1])}`));
   }
 }
 

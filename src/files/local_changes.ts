@@ -6,7 +6,7 @@ import { createDirectoryDurably } from "../runtime/atomic_file.ts";
 import type { DirectoryEvents } from "../runtime/directory_events.ts";
 import { OWN_TEMPORARY_PREFIX } from "./content.ts";
 import type { MirrorContext } from "./context.ts";
-import { DIRECTORY_MODE, fingerprintOf, SkippedError, TEMPORARY_PREFIX } from "./directories.ts";
+import { DIRECTORY_MODE, fingerprintOf, isOlderThan, SkippedError, TEMPORARY_PREFIX } from "./directories.ts";
 
 /** A scan lets the node work after this many entries. */
 const SCAN_BATCH_ENTRIES = 200;
@@ -19,7 +19,8 @@ export interface LocalChange {
 }
 
 interface Scan {
-  readonly changed: string[];
+  /** The fingerprints of the files that differ from their records. */
+  readonly changed: Map<string, string | undefined>;
   /** The recorded files that the scan has not found. */
   readonly missing: Map<string, unknown>;
   entries: number;
@@ -29,8 +30,8 @@ interface Scan {
 export class LocalChanges {
   /** The changes that a running request may have made. A path stays here until it has been captured. */
   readonly recent = new Map<string, LocalChange>();
-  /** Older changes, such as the files from before the first start. No request waits for them. */
-  readonly backlog = new Set<string>();
+  /** Older changes, such as the files from before the first start, with their fingerprints. No request waits for them. */
+  readonly backlog = new Map<string, string | undefined>();
   /** The directories without a watch, which must be scanned for every confirmation. */
   readonly unwatched = new Set<string>();
   private readonly changedDirectories = new Set<string>();
@@ -50,12 +51,12 @@ export class LocalChanges {
       if (isStarting) this.volumes.set(name, directories.locate(name).volume);
       const { changed, missing, unchanged } = await this.scan(name);
       const emptiness = new Map<string, boolean>();
-      for (const path of missing.keys()) {
-        // A volume that is not mounted looks like this. Without their records, its files are written again.
-        if (isStarting && (unchanged === 0 || this.isParentEmpty(path, emptiness))) placed.forget(path);
-        else changed.push(path);
+      for (const path of [...changed.keys(), ...missing.keys()]) {
+        const isLost = () => (unchanged === 0 && missing.has(path)) || this.isVolumeSuspect(path, emptiness);
+        // Without its record, a file is written again.
+        if (isStarting && isLost()) placed.forget(path);
+        this.backlog.set(path, changed.get(path));
       }
-      for (const path of changed) this.backlog.add(path);
     }
     placed.sync();
   }
@@ -69,8 +70,8 @@ export class LocalChanges {
         this.changedDirectories.delete(directory);
         if (paths.has(posix.dirname(directory))) continue;
         const { changed, missing } = await this.scan(directory);
-        for (const path of [...changed, ...missing.keys()]) {
-          this.mark(path, false);
+        for (const path of [...changed.keys(), ...missing.keys()]) {
+          if (!this.backlog.has(path) || this.backlog.get(path) !== changed.get(path)) this.mark(path, false);
         }
       }
     };
@@ -112,7 +113,12 @@ export class LocalChanges {
   }
 
   private async scan(directory: string): Promise<Scan> {
-    const scan: Scan = { changed: [], missing: this.context.placed.listVersions(directory), entries: 0, unchanged: 0 };
+    const scan: Scan = {
+      changed: new Map(),
+      missing: this.context.placed.listVersions(directory),
+      entries: 0,
+      unchanged: 0,
+    };
     await this.visit(directory, scan);
     return scan;
   }
@@ -139,7 +145,7 @@ export class LocalChanges {
         scan.missing.delete(path);
         const known = placed.find(path);
         if (entry && known?.volume === volume && known.fingerprint === fingerprintOf(entry)) scan.unchanged++;
-        else scan.changed.push(path);
+        else scan.changed.set(path, entry && fingerprintOf(entry));
       }
     } catch (error) {
       if (!isFileError(error)) throw error;
@@ -147,9 +153,13 @@ export class LocalChanges {
     }
   }
 
-  private isParentEmpty(path: string, cache: Map<string, boolean>): boolean {
+  /** Returns true if a changed or missing file suggests a volume that was rolled back or is not mounted. */
+  private isVolumeSuspect(path: string, cache: Map<string, boolean>): boolean {
+    const known = this.context.placed.find(path);
+    if (known === undefined) return false;
     try {
-      const { parent } = this.context.directories.locate(path);
+      const { stats, parent } = this.context.directories.locate(path);
+      if (isOlderThan(stats ?? lstatSync(parent), known.fingerprint)) return true;
       if (!cache.has(parent)) cache.set(parent, readdirSync(parent).length === 0);
       return cache.get(parent)!;
     } catch (error) {

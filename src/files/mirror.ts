@@ -3,7 +3,7 @@ import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { sleepUnlessAborted, untilAborted } from "../core/async.ts";
 import { errorMessage } from "../core/errors.ts";
-import type { Problems } from "../core/problems.ts";
+import type { Condition, Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { OutcomeUnknownError, type WriteLease } from "../core/write_lease_interface.ts";
 import type { DirectoryEvents } from "../runtime/directory_events.ts";
@@ -26,6 +26,8 @@ const RETRY_INTERVAL_MS = 5_000;
 const SCAN_INTERVAL_MS = 600_000;
 const CAPTURE_BATCH_FILES = 200;
 const CAPTURE_ATTEMPTS = 3;
+const VOLUME_ERRORS = ["ENOSPC", "EDQUOT", "EROFS", "EIO", "EACCES"];
+const TRANSIENT_ERRORS = ["EMFILE", "ENFILE", "ENOMEM", "EIO"];
 
 export interface MirrorOptions extends Pick<Runtime, "clock" | "log"> {
   readonly directories: Directories;
@@ -34,7 +36,7 @@ export interface MirrorOptions extends Pick<Runtime, "clock" | "log"> {
     readonly id: string;
     readonly dbPath: string;
     readonly problems: Problems;
-    readonly writeLease: Pick<WriteLease, "catchUp" | "confirmUnleased">;
+    readonly writeLease: Pick<WriteLease, "catchUp" | "confirmUnleased"> & { readonly counters: { rewinds: number } };
   };
   /** Holds this node's record of its files, and the displaced ones. */
   readonly folder: string;
@@ -54,6 +56,7 @@ export class FileMirror {
   private readonly operations = new Map<string, Promise<void>>();
   /** The last change of the database whose file is in place. */
   private appliedChange: number | undefined;
+  private appliedRewinds = 0;
   private mustCompareAll = false;
   private applying: Promise<void> = Promise.resolve();
   private tasks: Promise<void>[] = [];
@@ -62,11 +65,10 @@ export class FileMirror {
     const { node, folder, events } = options;
     const { signal } = this.closing;
     const [tables, placed] = [new FileTables(node.dbPath), new PlacedFiles(join(folder, "placed-files.db"), node.id)];
-    this.context = { ...options, tables, placed, displacedFolder: join(folder, "displaced-files"), signal };
-    const condition = (message: string, warnsOnly = false) =>
-      node.problems.condition({ subject: "node", message, warnsOnly });
-    this.unapplied = new Failures(condition("cannot write a replicated file"), "cannot be written");
-    this.uncaptured = new Failures(condition("skipping a file", true), "is not replicated");
+    const hasRewound = () => node.writeLease.counters.rewinds !== this.appliedRewinds;
+    this.context = { ...options, tables, placed, displacedFolder: join(folder, "displaced-files"), hasRewound, signal };
+    this.unapplied = new Failures(this.warning("cannot write a replicated file"), "cannot be written");
+    this.uncaptured = new Failures(this.warning("skipping a file"), "is not replicated");
     this.changes = new LocalChanges(this.context, events, (path, error) => this.uncaptured.add(path, error));
     this.capture = new FileCapture(this.context, node.id, () => node.writeLease.confirmUnleased(signal));
   }
@@ -75,7 +77,7 @@ export class FileMirror {
   async start(): Promise<void> {
     await this.changes.scanAll(true);
     await this.applyChanges();
-    await this.applyAll([...this.changes.backlog]);
+    await this.applyAll([...this.changes.backlog.keys()]);
     this.tasks = [
       this.repeat("write files", POLL_INTERVAL_MS, () => this.poll()),
       this.repeat("capture files", POLL_INTERVAL_MS, () => this.captureUnleased(QUIET_MS)),
@@ -95,10 +97,11 @@ export class FileMirror {
       signal.throwIfAborted();
       if (this.mustCompareAll) [this.appliedChange, this.mustCompareAll] = [undefined, false];
       const [applied, last] = [this.appliedChange, tables.readLastChange()];
-      if (applied === last) return;
+      const { rewinds } = this.options.node.writeLease.counters;
+      if (applied === last) return void (this.appliedRewinds = rewinds);
       const paths = applied === undefined ? undefined : tables.listChanges(applied, last);
       await this.applyAll(paths ?? this.listDifferences());
-      this.appliedChange = last;
+      [this.appliedChange, this.appliedRewinds] = [last, rewinds];
     };
     return this.applying = this.applying.then(run, run);
   }
@@ -187,6 +190,7 @@ export class FileMirror {
         this.changes.readEvents();
         const change = recent.get(path);
         try {
+          if (lost?.aborted === false && this.unapplied.has(path)) this.capture.supersede(path);
           if (await this.apply(path) && !this.options.isReadOnly) {
             await this.capture.capture(path, { wasWritten: change?.wasWritten ?? false, lost });
           }
@@ -220,7 +224,7 @@ export class FileMirror {
     const { recent, backlog } = this.changes;
     for (const [path, { wasWritten }] of recent) if (!wasWritten && this.isUnchanged(path)) recent.delete(path);
     const quiet = recent.entries().filter(([, { at }]) => clock.now() - at >= quietMs).map(([path]) => path);
-    const paths = this.putDeletionsLast([...quiet, ...backlog]);
+    const paths = this.putDeletionsLast([...quiet, ...backlog.keys()]);
     while (paths.length > 0) {
       const { isReadOnly, node } = this.options;
       if (!isReadOnly && !await node.writeLease.catchUp({ isFresh: true, signal })) {
@@ -250,6 +254,9 @@ export class FileMirror {
     this.context.placed.sync();
     this.unapplied.report();
     this.uncaptured.report();
+    const broken = this.options.node.problems.condition({ subject: "node", message: "cannot write to --files" });
+    if (this.unapplied.listWithCode(VOLUME_ERRORS).length === 0) broken.clear();
+    else broken.raise("a directory of --files is full, read-only or failing; check its volume and permissions");
   }
 
   private async retry(): Promise<void> {
@@ -257,15 +264,10 @@ export class FileMirror {
     await this.changes.update(true);
     await this.applyAll(this.unapplied.paths);
     for (const [path, { since }] of this.changes.recent) {
-      if (clock.now() - since > MAX_DELAY_MS) this.changes.backlog.add(path);
+      if (clock.now() - since > MAX_DELAY_MS) this.changes.backlog.set(path, undefined);
     }
-    const message = "cannot watch every directory, so writes are slower";
-    const unwatched = this.options.node.problems.condition({
-      subject: "node",
-      message,
-      level: "warn",
-      warnsOnly: true,
-    });
+    for (const path of this.uncaptured.listWithCode(TRANSIENT_ERRORS)) this.changes.backlog.set(path, undefined);
+    const unwatched = this.warning("cannot watch every directory, so writes are slower");
     if (this.changes.unwatched.size === 0) unwatched.clear();
     else unwatched.raise("each write scans directories of --files; on Linux, raise the limits in /proc/sys/fs/inotify");
   }
@@ -276,6 +278,11 @@ export class FileMirror {
     await this.changes.scanAll(false);
     await this.applyAll(this.listDifferences());
     if (!this.options.isReadOnly) await this.capture.deleteUnusedChunks();
+  }
+
+  /** Unlike a blocking problem, a warning keeps the node in its load balancer. One odd file can affect every node. */
+  private warning(message: string): Condition {
+    return this.options.node.problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
   }
 
   private async lock(path: string, operation: () => Promise<void>): Promise<void> {
@@ -291,7 +298,7 @@ export class FileMirror {
 
   private async repeat(task: string, intervalMs: number, step: () => Promise<void>): Promise<void> {
     const { clock, signal } = this.context;
-    const failing = this.options.node.problems.condition({ subject: "node", message: `cannot ${task}; will retry` });
+    const failing = this.warning(`cannot ${task}; will retry`);
     while (await sleepUnlessAborted(clock, intervalMs, signal)) {
       try {
         await step();

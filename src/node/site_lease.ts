@@ -162,7 +162,7 @@ class SiteHold implements LeaseHold {
     const acquired = lease.acquire({ use, holdLimitMs, signal: this.lost }).then((hold) => {
       this.held.push(hold);
       this.follow(hold);
-      return hooks?.afterCatchUp();
+      return hooks && untilAborted(hooks.afterCatchUp(), this.lost);
     });
     acquired.catch((error) => this.loss.abort(toUnknownOutcome(error)));
     this.acquisitions.push(acquired);

@@ -9,9 +9,11 @@ import { CHANGED_PATHS_TABLE } from "../../src/core/table_filter.ts";
 import { MAX_FILE_BYTES } from "../../src/files/capture.ts";
 import { Directories } from "../../src/files/directories.ts";
 import { FileMirror } from "../../src/files/mirror.ts";
+import type { RunningNode } from "../../src/node/node.ts";
 import { openDirectoryEvents } from "../../src/runtime/directory_events.ts";
 import { systemClock as clock } from "../../src/runtime/system_runtime.ts";
 import { createFileTables } from "../../src/sqlite/files/file_tables.ts";
+import { queryDatabase } from "../harness/compatibility/node.ts";
 import { type MemoryCluster, memoryCluster } from "../harness/memory_cluster.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 
@@ -37,7 +39,7 @@ async function addSite(cluster: MemoryCluster, isWatched: boolean) {
     at,
     mirror: undefined as unknown as FileMirror,
     async start(id = node.id) {
-      const { dbPath, problems, writeLease } = node;
+      const { dbPath, problems, writeLease } = node as RunningNode;
       site.mirror = new FileMirror({
         directories: new Directories([at()], [at("main")]),
         node: { id, dbPath, problems, writeLease },
@@ -136,6 +138,29 @@ testPair("a missing, empty or replaced directory is refilled and deletes nothing
   }
 });
 
+testPair("a volume that is rolled back or copied neither deletes nor revives files", async (a, b) => {
+  const files = await b.request(() => ["old", "new", "edited"].forEach((path) => b.write(path, "today")));
+  await b.mirror.close();
+  fs.rmSync(b.at("new"));
+  b.write("edited", "yesterday");
+  // A ctime cannot be set back, so move the recorded ones ahead.
+  queryDatabase(
+    join(b.folder, "placed-files.db"),
+    "UPDATE placed SET fingerprint = fingerprint || 0 WHERE path <> 'uploads/old'",
+  );
+  await b.start();
+  await b.mirror.flush(signal);
+  assert.deepEqual([await b.request(), await a.request()], [files, files]);
+
+  await b.mirror.close();
+  fs.renameSync(b.at(), `${b.at()}.old`);
+  fs.cpSync(`${b.at()}.old`, b.at(), { recursive: true });
+  const remaining = await a.request(() => fs.rmSync(a.at("old")));
+  await b.node.withWriteLease(() => b.start());
+  await b.mirror.flush(signal);
+  assert.deepEqual([await b.request(), await a.request()], [remaining, remaining]);
+});
+
 testPair("a new, empty database imports the files instead of deleting them", async (a, b) => {
   await a.request(() => a.write("one", "1"));
   await a.mirror.close();
@@ -169,6 +194,9 @@ testPair("no received path leaves the directory, and no incomplete file appears"
   insert.run("uploads/incomplete", 1, createHash("sha256").update("x").digest("hex"));
   await b.reports(/\(and 6 more\) cannot be written/);
   assert.deepEqual([readTree(outside), await b.request()], [{}, { valid: "" }]);
+  assert.deepEqual(b.node.status().stops, []);
+  await b.request(() => b.write("incomplete", "again"));
+  assert.equal(b.member.value("SELECT size FROM files WHERE path = 'uploads/incomplete'"), 5);
 });
 
 testPair("concurrent versions of a file never mix", async (a, b) => {
