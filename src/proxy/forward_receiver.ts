@@ -4,6 +4,9 @@ import { type Client, Exchange, formatError } from "./exchange.ts";
 import { HttpError, readRequestHead } from "./http.ts";
 import { acquire, runWrite } from "./writes.ts";
 
+/** A body that takes longer must not delay other nodes. Its request takes a turn once it is complete. */
+const MAX_TRANSFER_HOLD_MS = 2_000;
+
 /**
  * Returns false if the request was not started and has no response, so that its sender may try elsewhere.
  * @param fail reports an error to the client
@@ -19,17 +22,24 @@ export async function serveForwarded(
     const request = await readRequestHead(client.connection);
     if (request === undefined) return false;
     exchange = new Exchange(client, request);
-    // The lease comes first, because it would otherwise move on during the transfer of a large body.
-    const hold = await acquire(context, { ticket });
-    if (hold === undefined) return false;
+    // The lease comes first, because it would otherwise move on during the transfer of the body.
+    const first = await acquire(context, { ticket }, true);
+    if (first === undefined) return false;
+    let released: Promise<unknown> | undefined;
+    // Nothing was written, so the confirmation does not matter.
+    const release = () => released ??= Promise.allSettled([first.release(AbortSignal.abort())]);
+    const timer = setTimeout(release, Math.min(MAX_TRANSFER_HOLD_MS, context.settings.maxHoldMs / 4));
     try {
       if (request.framing !== 0) await exchange.receiveBody(context.space, context.settings.maxBodyBytes);
     } catch (error) {
-      // Nothing was written, so the confirmation does not matter.
-      await Promise.allSettled([hold.release(AbortSignal.abort())]);
+      await release();
       await fail(exchange, error);
       return true;
+    } finally {
+      clearTimeout(timer);
     }
+    const hold = released === undefined ? first : await acquire(context, {}, true);
+    if (hold === undefined) return false;
     await runWrite(context, exchange, hold, (error) => fail(exchange!, error));
   } catch (error) {
     if (!(error instanceof HttpError)) throw error;

@@ -65,15 +65,26 @@ function getTimeoutMs({ settings }: ProxyContext): number {
   return Math.max(MIN_TIMEOUT_MS, settings.maxHoldMs + HANDOVER_MS);
 }
 
-/** Returns undefined if the request may run without the lease. @throws HttpError (503) */
+/**
+ * Returns undefined if the request may run without the lease.
+ * @param isForwarded A stopping node waits for such a request, which therefore must not wait for the node's successor.
+ * @throws HttpError (503)
+ */
 export async function acquire(
   context: ProxyContext,
   follow: Omit<FollowOptions, "worker">,
+  isForwarded = false,
 ): Promise<RemoteHold | undefined> {
   const { node, settings } = context;
   const claim = { use: "request", holdLimitMs: settings.maxHoldMs, ...follow } as const;
+  const attempt = (signal: AbortSignal) =>
+    node.acquire(claim, signal).catch((error) => {
+      throw isForwarded && error instanceof NodeAbsentError
+        ? new LeaseMovedError(503, UNAVAILABLE_MESSAGES.moved)
+        : error;
+    });
   try {
-    return await context.queue("write", getTimeoutMs(context), (signal) => node.acquire(claim, signal));
+    return await context.queue("write", getTimeoutMs(context), attempt);
   } catch (cause) {
     if (cause instanceof NodeAbsentError) throw new HttpError(503, "this node is not replicating", { cause });
     if (!(cause instanceof LeaseUnavailableError)) throw cause;

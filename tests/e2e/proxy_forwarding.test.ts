@@ -196,3 +196,32 @@ test("a node without forwarding gets its turn from a worker, and the route that 
   await until("the route is reported", () => holder.latest.report?.blockingRoutes?.[0]?.rule === "POST /login");
   assert.ok(holder.log.entries.some(({ level, fields }) => level === "warn" && fields.route === "POST /login"));
 });
+
+test("a stopping holder refuses a forwarded request that still waits for the lease", async () => {
+  await using stack = new AsyncDisposableStack();
+  const { holder, other } = await startSites(stack);
+  const command = await holder.lease.acquire({ use: "command" });
+  const acquire = holder.lease.acquire.bind(holder.lease);
+  const closed = Promise.withResolvers<void>();
+  holder.lease.acquire = (options) => (closed.resolve(holder.closeChannel()), acquire(options));
+  const response = request(other.port, "POST /late", "hi");
+  await closed.promise;
+  await command.release();
+  assert.match(await other.answer(), /^POST \/late/);
+  assert.match((await response).head, /^HTTP\/1.1 200 /);
+});
+
+test("the slow transfer of a forwarded body does not keep the lease", async () => {
+  await using stack = new AsyncDisposableStack();
+  const { holder, other } = await startSites(stack);
+  const command = await holder.lease.acquire({ use: "command" });
+  other.link.bytesPerSecond = 30_000;
+  const body = `${"x".repeat(4_000_000)}the end`;
+  const response = request(other.port, "POST /upload", body);
+  await other.link.waitForBytes(60_000, response);
+  await command.release();
+  await until("the lease is free", () => holder.lease.holder === undefined);
+  other.link.bytesPerSecond = Infinity;
+  assert.ok((await holder.answer("the end")).endsWith(`\r\n\r\n${body}`));
+  assert.match((await response).head, /^HTTP\/1.1 200 /);
+});
