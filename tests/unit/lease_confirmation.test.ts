@@ -35,7 +35,8 @@ test("no work is admitted while the release of the previous turn is in flight", 
   await using folder = await tempFolder();
   const stream = new MemoryStream("changes-1");
   const broker = memoryBroker(stream);
-  const runtime = systemRuntime(createRecordingLog());
+  const log = createRecordingLog();
+  const runtime = systemRuntime(log);
   const connect = () => Promise.resolve(broker);
   const node = await startNode({ dbPath: folder.file("a.db"), create: true, runtime, connect });
   const waitUntilSent = async (kind: "request" | "release") => {
@@ -53,6 +54,8 @@ test("no work is admitted while the release of the previous turn is in flight", 
     const third = node.writeLease.acquire({ use: "request" });
     await sleep(50);
     assert.equal(node.status().lease!.waiting, 2);
+    // An assertion in the protocol would keep them waiting too.
+    assert.deepEqual(log.entries.filter(({ level }) => level === "error"), []);
     stream.autoDeliver = true;
     stream.flush();
     await released;
