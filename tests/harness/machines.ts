@@ -16,7 +16,7 @@ const NAMESPACE_CONFIGURATION = "/etc/netns";
 /** One network namespace and its working directory. */
 export class Machine {
   constructor(
-    private readonly namespace: string,
+    readonly namespace: string,
     private readonly bridgePort: string,
     private readonly bridgeNamespace: string,
     public address: string,
@@ -161,7 +161,7 @@ export class Machines implements AsyncDisposable {
   }
 }
 
-function namespaceCommand(namespace: string): string[] {
+export function namespaceCommand(namespace: string): string[] {
   return ["ip", "netns", "exec", namespace];
 }
 

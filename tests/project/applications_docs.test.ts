@@ -1,4 +1,4 @@
-/** Tests the compatibility table in docs/guides/applications.md, and how `deno task test:applications` counts losses. */
+/** Tests the compatibility table in docs/internals/applications.md, and how `deno task test:applications` counts losses. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
@@ -35,7 +35,7 @@ test("the compatibility table matches the saved run", () => {
 test("the saved run supports the README's claim about each application", () => {
   const results = readSavedResults();
   const supported = results.filter((result) => result.supported).map(({ application }) => application);
-  assert.deepEqual(supported, ["Gitea", "Redmine", "WordPress", "Ghost", "huey", "Optuna"]);
+  assert.deepEqual([...new Set(supported)], ["Gitea", "Redmine", "WordPress", "MediaWiki", "Ghost", "huey", "Optuna"]);
   const few = results.filter(({ supported, confirmed }) => supported && confirmed < 500);
   assert.deepEqual(few.map(({ name }) => name), ["optuna"]);
   for (const result of results) assert.deepEqual(listFailures(result), [], result.name);

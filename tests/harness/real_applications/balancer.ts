@@ -2,7 +2,7 @@
 import { writeFile } from "node:fs/promises";
 import { blocksOf, readDocument } from "../documents.ts";
 import { type Program, startProgram } from "../process.ts";
-import type { NodeName } from "./deployment.ts";
+import { type NodeName, NODES } from "./deployment.ts";
 import { ensureHaproxy } from "./install.ts";
 import type { ScenarioContext } from "./scenario.ts";
 
@@ -17,16 +17,29 @@ export interface BalancerOptions {
 }
 
 export async function startBalancer({ deployment, log }: ScenarioContext, options: BalancerOptions): Promise<Program> {
-  const { port, targets: { a, b, c }, hasHealthRoute } = options;
+  const { port, targets, hasHealthRoute } = options;
   const { program, env } = await ensureHaproxy(log);
-  const [example = []] = blocksOf(readDocument("docs/guides/applications.md"), "haproxy");
+  const [example = []] = blocksOf(readDocument("docs/guides/production.md"), "haproxy");
   const lines = example.filter((line) => hasHealthRoute || !line.includes("httpchk"));
-  const ports: Record<string, number> = { "": port, "10.0.0.1": a, "10.0.0.2": b, "10.0.0.3": c };
+  const locate = (node: NodeName) => {
+    const machine = deployment.machine(node);
+    return `${targets[node]}${machine ? ` namespace ${machine.namespace}` : ""}`;
+  };
+  const ports: Record<string, string> = {
+    "": `${port}`,
+    "10.0.0.1": locate("a"),
+    "10.0.0.2": locate("b"),
+    "10.0.0.3": locate("c"),
+  };
+  // The checks also need each node by itself, and cannot enter its network namespace.
+  const relays = NODES.filter((node) => deployment.machine(node)).map((node) =>
+    `listen ${node}\n  bind 127.0.0.1:${targets[node]}\n  server ${node} 127.0.0.1:${locate(node)}\n`
+  );
   const config = lines.join("\n").replace(/(\S*):\d+/g, (address, host: string) => {
     if (ports[host] === undefined) throw new Error(`Cannot map ${address} in the HAProxy example to a test server.`);
     return `127.0.0.1:${ports[host]}`;
   });
   const file = deployment.folder.file("haproxy.cfg");
-  await writeFile(file, `${config}\n  http-response set-header ${NODE_HEADER} %s\n`);
+  await writeFile(file, `${config}\n  http-response set-header ${NODE_HEADER} %s\n${relays.join("")}`);
   return deployment.own(await startProgram([program, "-db", "-f", file], { env }));
 }

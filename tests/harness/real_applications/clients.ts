@@ -12,6 +12,7 @@ const PROGRESS_TIMEOUT_MS = 180_000;
 export interface Write<T> {
   /** The method and the path, such as "POST /issues". */
   readonly request: string;
+  readonly headers?: Readonly<Record<string, string>>;
   /** The label must appear in the facts that the write causes. */
   body(label: string): unknown;
   /** Describes what the application must show from now on. */
@@ -40,10 +41,10 @@ export class Client {
   constructor(private readonly api: HttpApi, private readonly ledger: Ledger, private readonly workload: Workload) {}
 
   /** Sends a write once, and returns its response if it is confirmed. */
-  async write<T>({ request, body, fact }: Write<T>): Promise<T> {
+  async write<T>({ request, headers: sent, body, fact }: Write<T>): Promise<T> {
     const [method = "", path = ""] = request.split(" ");
     const label = this.ledger.createLabel();
-    const { headers, text } = await this.api.send(method, path, body(label)).catch((error) => {
+    const { headers, text } = await this.api.send(method, path, body(label), sent).catch((error) => {
       this.ledger.recordFailure(label, this.#classify(error));
       throw new NotConfirmedError(request);
     });
@@ -55,9 +56,11 @@ export class Client {
   }
 
   /** Reads something that this client has created, usually from another node. */
-  async readBack(path: string): Promise<void> {
+  async readBack(path: string, expected = ""): Promise<void> {
     const headers: Record<string, string> = this.#position === null ? {} : { "marmot-position": this.#position };
-    await this.api.send("GET", path, undefined, headers).catch((error) => {
+    await this.api.send("GET", path, undefined, headers).then(({ text }) => {
+      if (!text.includes(expected)) this.staleReads++;
+    }, (error) => {
       if (error instanceof HttpError && error.response.status === 404) this.staleReads++;
       else this.#classify(error);
     });

@@ -1,11 +1,13 @@
 /** Runs the three Marmot nodes under a real application, set up as a user would, and disconnects them on request. */
 import assert from "node:assert/strict";
+import { EXIT } from "../../../src/core/errors.ts";
 import type { Findings } from "../../../src/doctor/findings.ts";
 import { findDatabase } from "../../../src/state/data_directory.ts";
 import { type NodeStatus, readStatusFile } from "../../../src/state/status.ts";
 import { App } from "../app.ts";
 import { Cluster, TestNode } from "../cluster.ts";
-import { type NatsServer, startNatsServer } from "../nats.ts";
+import { type Machine, Machines, namespaceCommand } from "../machines.ts";
+import { type NatsServer, natsServerFlags, startNatsServer } from "../nats.ts";
 import { type Program, type ProgramOptions, runProgram, startProgram } from "../process.ts";
 import { marmotCommand } from "../runtime.ts";
 import { type TempFolder, tempFolder } from "../tmp.ts";
@@ -29,21 +31,46 @@ export async function onEveryNode<T>(action: (node: NodeName) => Promise<T>): Pr
 }
 
 export class Deployment implements AsyncDisposable {
-  /** Each node's connection to the broker. */
-  readonly links = { a: new Link("a to broker"), b: new Link("b to broker"), c: new Link("c to broker") };
+  /** Each node's connection to an external broker. */
+  private readonly links = { a: new Link("a to broker"), b: new Link("b to broker"), c: new Link("c to broker") };
+  /** Returns the path of a node's main database. An application may replace it before any node starts. */
+  database = (node: NodeName): string => this.folder.file(`${node}.db`);
   readonly #cluster: Cluster;
   readonly #owned: AsyncDisposable[] = [];
 
-  private constructor(readonly folder: TempFolder, private readonly broker: NatsServer) {
+  private constructor(
+    readonly folder: TempFolder,
+    private readonly broker?: NatsServer,
+    private readonly machines?: Machines,
+  ) {
     this.#cluster = new Cluster([], broker, folder);
   }
 
-  static async create(): Promise<Deployment> {
-    return new Deployment(await tempFolder(), await startNatsServer());
+  /** @param isServed see `Scenario` */
+  static async create(isServed = false): Promise<Deployment> {
+    if (!isServed) return new Deployment(await tempFolder(), await startNatsServer());
+    assert.ok(await Machines.isSupported(), "Cannot create network namespaces. Run this scenario as root.");
+    return new Deployment(await tempFolder(), undefined, await Machines.start(NODES.length));
   }
 
-  database(node: NodeName): string {
-    return this.folder.file(`${node}.db`);
+  get isServed(): boolean {
+    return this.machines !== undefined;
+  }
+
+  machine(node: NodeName): Machine | undefined {
+    return this.machines?.all[NODES.indexOf(node)];
+  }
+
+  /** Keeps the node's messages from the other nodes. A machine simply loses its packets, in both directions. */
+  async disconnect(node: NodeName, how: "stall" | "refuse" | "cut"): Promise<void> {
+    if (this.isServed) await this.machine(node)!.disconnect();
+    else if (how === "stall") this.links[node].stall("forward");
+    else this.links[node][how]();
+  }
+
+  async reconnect(node: NodeName): Promise<void> {
+    if (this.isServed) await this.machine(node)!.reconnect();
+    else this.links[node].clearFaults();
   }
 
   node(name: NodeName): TestNode {
@@ -79,7 +106,7 @@ export class Deployment implements AsyncDisposable {
     for (const name of NODES) {
       const path = this.database(name);
       if (name !== "a") await this.marmot("a", "clone", "--to", path);
-      const url = `nats://127.0.0.1:${await this.links[name].open(this.broker.port)}`;
+      const url = `nats://127.0.0.1:${await this.links[name].open(this.broker!.port)}`;
       this.#cluster.nodes.push(new TestNode(name, path, await App.start(path), ["--nats-url", url, "--wal"], false));
       if (name === "a") await this.startNode(name);
     }
@@ -91,22 +118,43 @@ export class Deployment implements AsyncDisposable {
     await this.node(name).marmot?.waitFor(/ connected broker=/);
   }
 
-  /** Starts a node with `marmot run`, and does not wait for it. */
+  /** Starts a node with `marmot run` or `serve`. New nodes must start in order, and only they are waited for. */
   async runApplication(name: NodeName, flags: readonly string[], { command, ...options }: Launch): Promise<Program> {
-    const node = this.node(name);
-    const args = ["run", node.path, ...node.args, ...flags, "--", ...command];
-    return node.marmot = await startProgram([...marmotCommand(), ...args], options);
+    const path = this.database(name);
+    const known = this.#cluster.nodes[NODES.indexOf(name)];
+    const own = known?.args ?? [...await natsServerFlags(), ...name === "a" ? [] : ["--join", await this.#invite()]];
+    const args = [this.isServed ? "serve" : "run", path, ...flags, ...own, "--", ...command];
+    const marmot = await startProgram(this.#command(name, args), options);
+    if (known === undefined) {
+      await marmot.waitFor(/ connected .*broker=/);
+      this.#cluster.nodes.push(new TestNode(name, path, await App.start(path), own, false));
+    }
+    return this.node(name).marmot = marmot;
+  }
+
+  async #invite(): Promise<string> {
+    const { code, stdout, stderr } = await this.#run("a", ["invite"]);
+    assert.equal(code, 0, stderr);
+    return stdout.trim();
+  }
+
+  #command(node: NodeName, args: readonly string[]): string[] {
+    const machine = this.machine(node);
+    return [...machine ? namespaceCommand(machine.namespace) : [], ...marmotCommand(), ...args];
   }
 
   /** Starts `marmot lock`, and does not wait for it. */
   async lock(node: NodeName, flags: readonly string[], { command, ...options }: Launch): Promise<Program> {
     const args = ["lock", this.database(node), ...flags, "--", ...command];
-    return this.own(await startProgram([...marmotCommand(), ...args], options));
+    return this.own(await startProgram(this.#command(node, args), options));
   }
 
   /** Runs a Marmot command, and rejects if it fails. */
   async marmot(node: NodeName, ...args: string[]): Promise<void> {
-    const { code, stdout, stderr } = await this.#run(node, args);
+    let result = await this.#run(node, args);
+    // The brokers move their leaders after one has started, and a command then asks to be repeated.
+    if (this.isServed && result.code === EXIT.broker) result = await this.#run(node, args);
+    const { code, stdout, stderr } = result;
     assert.equal(code, 0, `marmot ${args.join(" ")} failed on node ${node}:\n${stdout}${stderr}`);
   }
 
@@ -117,7 +165,7 @@ export class Deployment implements AsyncDisposable {
   }
 
   #run(node: NodeName, args: readonly string[]) {
-    const command = [...marmotCommand(), ...args, "--db-path", this.database(node)];
+    const command = this.#command(node, [...args, "--db-path", this.database(node)]);
     return runProgram(command, { timeoutMs: COMMAND_TIMEOUT_MS });
   }
 
@@ -132,13 +180,13 @@ export class Deployment implements AsyncDisposable {
    * so they would win any conflict, however stale they are.
    */
   async outage(offline: NodeName, body: () => Promise<unknown>): Promise<void> {
-    this.links[offline].refuse();
+    await this.disconnect(offline, "refuse");
     await body();
     assert.ok(
       await this.hasPending(offline),
       `Node ${offline} has no unpublished writes, so the outage tested nothing.`,
     );
-    this.links[offline].clearFaults();
+    await this.reconnect(offline);
   }
 
   async hasPending(node: NodeName): Promise<boolean> {
@@ -151,5 +199,6 @@ export class Deployment implements AsyncDisposable {
     await Promise.all(this.#cluster.nodes.map((node) => node.stop()));
     await this.#cluster[Symbol.asyncDispose]();
     for (const link of Object.values(this.links)) await link[Symbol.asyncDispose]();
+    await this.machines?.[Symbol.asyncDispose]();
   }
 }

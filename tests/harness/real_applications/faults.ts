@@ -23,9 +23,9 @@ export async function runWithProxy(context: ScenarioContext, install: InstallSit
 
   const survive = async (fallback: NodeName, fault: Fault) => {
     await clients.write(WRITES_PER_PHASE, serving);
-    const victim = await servers.findActive() ?? fallback;
+    const choose = async () => await servers.findActive() ?? findForwardingHolder(deployment) ?? fallback;
+    const victim = await clients.during(() => stallWhileHolding(deployment, choose));
     const rewinds = fault.restarts ? 0 : countRewinds(deployment, victim);
-    await clients.during(() => stallWhileHolding(deployment, victim));
     log(`${fault.description} node ${victim}, which holds the lease and has unconfirmed writes`);
     await fault.begin(victim);
     await clients.write(WRITES_PER_PHASE, serving.filter((node) => node !== victim));
@@ -40,16 +40,18 @@ export async function runWithProxy(context: ScenarioContext, install: InstallSit
     restarts: true,
     begin: async (node) => {
       await servers.killNode(node);
-      deployment.links[node].cut();
-      deployment.links[node].clearFaults();
+      await deployment.disconnect(node, "cut");
     },
-    end: (node) => servers.startNode(node),
+    end: async (node) => {
+      await deployment.reconnect(node);
+      await servers.startNode(node);
+    },
   });
   await survive("b", {
     description: "cutting off",
     restarts: false,
-    begin: (node) => Promise.resolve(deployment.links[node].refuse()),
-    end: (node) => Promise.resolve(deployment.links[node].clearFaults()),
+    begin: (node) => deployment.disconnect(node, "refuse"),
+    end: (node) => deployment.reconnect(node),
   });
   if (site.cronJob) {
     const job = await deployment.lock("c", [], site.cronJob("c"));
@@ -89,16 +91,27 @@ async function startClients({ deployment, ledger, log }: ScenarioContext, server
  * Stops the node's messages to the broker at a moment at which it holds the lease or waits for it. It then commits writes
  * that it can neither publish nor confirm, which is the worst moment for a fault.
  */
-function stallWhileHolding(deployment: Deployment, victim: NodeName): Promise<void> {
-  const witness = victim === "c" ? "a" : "c";
-  return waitUntil(`node ${victim} holds the lease and has unpublished writes`, async () => {
-    deployment.links[victim].stall("forward");
+async function stallWhileHolding(deployment: Deployment, choose: () => Promise<NodeName>): Promise<NodeName> {
+  let victim!: NodeName;
+  await waitUntil("the chosen node holds the lease and has unpublished writes", async () => {
+    // The clients need a moment to reach the holder again.
+    if (deployment.isServed) await sleep(STALL_MS);
+    victim = await choose();
+    const witness = victim === "c" ? "a" : "c";
+    await deployment.disconnect(victim, "stall");
     await sleep(STALL_MS);
     const isHolder = deployment.status(witness)?.lease?.holder === deployment.status(victim)?.id;
     if (isHolder && await deployment.hasPending(victim)) return true;
-    deployment.links[victim].clearFaults();
+    await deployment.reconnect(victim);
     return false;
   });
+  return victim;
+}
+
+/** With forwarding, the lease stays where it is, so the fault must go there. */
+function findForwardingHolder(deployment: Deployment): NodeName | undefined {
+  const holder = deployment.status("a")?.lease?.holder;
+  return deployment.isServed ? NODES.find((node) => deployment.status(node)?.id === holder) : undefined;
 }
 
 function countRewinds(deployment: Deployment, node: NodeName): number {

@@ -22,6 +22,14 @@ const DROP_PRIVILEGES = IS_ROOT ? ["setpriv", "--reuid=nobody", "--regid=nogroup
 
 export const GITEA_SCENARIOS: readonly Scenario[] = [
   {
+    name: "gitea-serve",
+    application: "Gitea",
+    setup: "`serve`",
+    supported: true,
+    isServed: true,
+    run: (context) => runWithProxy(context, installGitea),
+  },
+  {
     name: "gitea",
     application: "Gitea",
     setup: "Proxy",
@@ -55,7 +63,6 @@ async function installGitea({ deployment, log }: ScenarioContext, publicPort: nu
     readyPath: "/version",
     server,
     connect,
-    afterClone: () => transferOwnership(deployment),
     act: discussIssue,
     // Gitea's connections share one cache, and a write occasionally fails despite the busy timeout.
     isRefusal: ({ status, text }) => status === 500 && text.includes("database is locked"),
@@ -125,15 +132,17 @@ async function configure(deployment: Deployment, node: NodeName, publicPort: num
   await writeFile(deployment.folder.file(`gitea-${node}`, "app.ini"), config);
 }
 
-/** Leaves Marmot's data directories with their owner. */
 async function transferOwnership({ folder }: Deployment): Promise<void> {
   if (!IS_ROOT) return;
-  const files = [folder.path, "-name", "*-marmot", "-prune", "-o"];
-  await runInstalled({ program: "find", env: {} }, [...files, "-exec", "chown", "nobody:nogroup", "{}", "+"]);
+  await runInstalled({ program: "chown", env: {} }, ["-R", "nobody:nogroup", folder.path]);
 }
 
-function launch({ folder }: Deployment, node: NodeName, ...args: string[]): Launch & { readonly cwd: string } {
+function launch(deployment: Deployment, node: NodeName, ...args: string[]): Launch & { readonly cwd: string } {
+  const { folder } = deployment;
   const home = folder.file(`gitea-${node}`);
   const gitea = [folder.file("gitea"), "--work-path", home, "--config", join(home, "app.ini")];
-  return { command: [...DROP_PRIVILEGES, "env", `HOME=${home}`, ...gitea, ...args], cwd: home };
+  // Marmot creates the database of a new node.
+  const script = 'chown -f nobody:nogroup "$0" "$0-wal" "$0-shm"; exec "$@"';
+  const takeDatabase = IS_ROOT ? ["sh", "-c", script, deployment.database(node)] : [];
+  return { command: [...takeDatabase, ...DROP_PRIVILEGES, "env", `HOME=${home}`, ...gitea, ...args], cwd: home };
 }

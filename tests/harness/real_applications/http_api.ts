@@ -1,4 +1,4 @@
-/** Sends JSON requests to an application on a loopback port. */
+/** Sends JSON and files to an application on a loopback port. */
 import { waitUntil } from "../cluster.ts";
 import type { Program } from "../process.ts";
 
@@ -44,8 +44,8 @@ export class HttpApi {
     const response = await fetch(url, {
       method,
       // Without keep-alive, no request fails on a connection to a server that has since been restarted.
-      headers: { ...this.headers, ...headers, "content-type": "application/json", "connection": "close" },
-      body: body === undefined ? null : JSON.stringify(body),
+      headers: { "content-type": "application/json", ...this.headers, ...headers, "connection": "close" },
+      body: body === undefined ? null : body instanceof Blob ? body : JSON.stringify(body),
       redirect: "manual",
       signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
     }).then(async (received) => ({ status: received.status, headers: received.headers, text: await received.text() }))

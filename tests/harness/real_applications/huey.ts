@@ -18,6 +18,13 @@ export const HUEY_SCENARIO: Scenario = {
   run: (context) => runWithProxy(context, installHuey),
 };
 
+export const SERVED_HUEY_SCENARIO: Scenario = {
+  ...HUEY_SCENARIO,
+  name: "huey-serve",
+  setup: "`serve`; consumer under `--with-lease`",
+  isServed: true,
+};
+
 /** A line of the file in which the jobs record their runs. */
 interface Run {
   /** The consumer's process ID. */

@@ -90,16 +90,16 @@ function describeRedmine(root: string): RedmineInstallation {
   return { home, template: join(root, "template.db"), createInstance };
 }
 
-export interface WordPressInstallation {
-  /** The command that runs PHP with the extensions that WordPress needs, and without the machine's configuration. */
+export interface PhpInstallation {
+  /** The command that runs PHP with the extensions that the application needs, and without the machine's configuration. */
   readonly php: readonly string[];
   readonly env: Installed["env"];
-  /** WordPress with its SQLite plugin, and without a configuration. */
+  /** The application, without a configuration. */
   readonly home: string;
 }
 
 /** Installs the WordPress project's Playground build, which is minified, and its plugin SQLite Database Integration. */
-export async function ensureWordPress(log: Log): Promise<WordPressInstallation> {
+export async function ensureWordPress(log: Log): Promise<PhpInstallation> {
   const [phpPins, pins] = [applicationFile("wordpress/php.txt"), applicationFile("wordpress/packages.txt")];
   const root = await installOnce("wordpress", [phpPins, pins], log, async (target) => {
     await unpackDebianPackages(phpPins, target);
@@ -113,15 +113,25 @@ export async function ensureWordPress(log: Log): Promise<WordPressInstallation> 
     await rename(join(plugins, "plugin-sqlite-database-integration"), join(plugins, "sqlite-database-integration"));
     await copyFile(join(plugins, "sqlite-database-integration/db.copy"), join(home, "wp-content/db.php"));
   });
+  return describePhp(root, "wordpress", []);
+}
+
+export async function ensureMediaWiki(log: Log): Promise<PhpInstallation> {
+  const pins = applicationFile("mediawiki/packages.txt");
+  const root = await installOnce("mediawiki", [pins], log, (target) => unpackDebianPackages(pins, target));
+  return describePhp(root, "usr/share/mediawiki", ["calendar", "dom", "fileinfo", "iconv", "intl", "xml", "xmlreader"]);
+}
+
+function describePhp(root: string, home: string, extensions: readonly string[]): PhpInstallation {
   const settings = [
     `extension_dir=${root}/usr/lib/php/20220829`,
     "zend_extension=opcache",
-    ...["ctype", "mbstring", "pdo", "pdo_sqlite"].map((name) => `extension=${name}`),
+    ...["ctype", "mbstring", "pdo", "pdo_sqlite", ...extensions].map((name) => `extension=${name}`),
   ];
   return {
     php: [`${root}/usr/bin/php8.2`, "-n", ...settings.flatMap((setting) => ["-d", setting])],
     env: { LD_LIBRARY_PATH: `${root}/usr/lib/${MULTIARCH}` },
-    home: join(root, "wordpress"),
+    home: join(root, home),
   };
 }
 

@@ -3,13 +3,14 @@ import { copyFile, mkdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { blocksOf, readDocument } from "../documents.ts";
 import type { Client } from "./clients.ts";
-import { onEveryNode } from "./deployment.ts";
+import { type NodeName, onEveryNode } from "./deployment.ts";
 import { runWithProxy } from "./faults.ts";
 import { HttpApi } from "./http_api.ts";
 import { applicationFile, ensureRedmine } from "./install.ts";
 import type { Fact } from "./ledger.ts";
 import type { Scenario, ScenarioContext } from "./scenario.ts";
 import type { Site } from "./site.ts";
+import { createUpload, describeUpload, readUploads } from "./uploads.ts";
 
 /** These IDs come from setup.rb and Redmine's default data. */
 const [CUSTOM_FIELD_ID, ACTIVITY_ID] = [1, 9];
@@ -18,9 +19,10 @@ const PAGE_SIZE = 100;
 const TREE_INTERVAL = 15;
 
 export const REDMINE_SCENARIO: Scenario = {
-  name: "redmine",
+  name: "redmine-serve",
   application: "Redmine",
-  setup: "Proxy",
+  setup: "`serve`, with uploads",
+  isServed: true,
   supported: true,
   run: (context) => runWithProxy(context, installRedmine),
 };
@@ -42,6 +44,8 @@ interface Issue {
 interface Shared {
   readonly project: Project;
   readonly issue: Issue;
+  /** The download paths of the confirmed uploads. */
+  readonly uploads: string[];
 }
 
 async function installRedmine({ deployment, log }: ScenarioContext): Promise<Site> {
@@ -54,19 +58,22 @@ async function installRedmine({ deployment, log }: ScenarioContext): Promise<Sit
   const rubies = await onEveryNode((node) =>
     createInstance(deployment.folder.file(`redmine-${node}`), deployment.database(node))
   );
+  const files = (node: NodeName) => deployment.folder.file(`redmine-${node}`, "files");
+  await onEveryNode((node) => mkdir(files(node)));
   let shared: Shared;
   let actions = 0;
   return {
     readyPath: "/trackers.json",
     server: (node, port) => ({
-      command: [rubies[node].program, applicationFile("redmine/server.rb"), String(port), initializers],
+      command: [rubies[node].program, applicationFile("redmine/server.rb"), String(port), initializers, files(node)],
       cwd: home,
       env: rubies[node].env,
     }),
+    serveArguments: (node) => ["--files", files(node)],
     connect: (port) => HttpApi.withPassword(port, "", "admin", "marmot-test-password"),
     async prepare(client) {
       const project = await createProject(client);
-      shared = { project, issue: await createIssue(client, project) };
+      shared = { project, issue: await createIssue(client, project), uploads: [] };
     },
     act: (client) => ++actions % TREE_INTERVAL === 0 ? extendTrees(client) : workOnIssue(client, shared),
     observe: async (apis) => ({
@@ -85,6 +92,15 @@ async function workOnIssue(client: Client, shared: Shared): Promise<void> {
     body: (notes) => ({ issue: { notes } }),
     fact: (notes) => `the shared issue has the note ${notes}`,
   });
+  const locate = ({ upload }: { upload: { id: number } }) => `/attachments/download/${upload.id}/notes.txt`;
+  const uploaded = await client.write<{ upload: { id: number } }>({
+    request: "POST /uploads.json?filename=notes.txt",
+    headers: { "content-type": "application/octet-stream" },
+    body: createUpload,
+    fact: (label, response) => describeUpload(locate(response), label),
+  });
+  shared.uploads.push(locate(uploaded));
+  await client.readBack(locate(uploaded));
   await client.write({
     request: "POST /time_entries.json",
     body: (comments) => ({ time_entry: { issue_id: id, hours: 1, activity_id: ACTIVITY_ID, comments } }),
@@ -143,6 +159,7 @@ async function readFacts(api: HttpApi, shared: Shared): Promise<Fact[]> {
   return [
     ...(await list<Project>(api, "projects")).map(describeProject),
     ...(await list<Issue>(api, "issues")).map(describeIssue),
+    ...await readUploads(api, shared.uploads),
     ...journals.map(({ notes }) => `the shared issue has the note ${notes}`),
     ...entries.map(({ issue, comments }) => `issue ${issue.id} has the time entry ${comments}`),
   ];

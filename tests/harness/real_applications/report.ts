@@ -5,7 +5,7 @@ import { PROJECT } from "../runtime.ts";
 import { describeAnomalies, type ScenarioResult } from "./scenario.ts";
 
 export const RESULTS_FILE = join(PROJECT, "docs", "test-results", "applications.json");
-export const APPLICATIONS_PAGE = join(PROJECT, "docs", "guides", "applications.md");
+export const APPLICATIONS_PAGE = join(PROJECT, "docs", "internals", "applications.md");
 const BLOCK = /<!-- results -->\n.*?<!-- end -->/s;
 
 export function readSavedResults(): ScenarioResult[] {
@@ -20,7 +20,7 @@ export function renderCompatibility(page: string, results: readonly ScenarioResu
   if (!BLOCK.test(page)) throw new Error("Cannot generate the table: the page has no <!-- results --> block.");
   const commits = [...new Set(results.map(({ commit }) => commit))];
   const parts = [
-    `With the setups on this page (one run each, on commit ${commits.join(", ")}):`,
+    `With supported setups (one run each, on commit ${commits.join(", ")}):`,
     renderTable(results.filter(({ supported }) => supported)),
     "Without them, the same checks find damage:",
     renderTable(results.filter(({ supported }) => !supported)),
@@ -31,7 +31,7 @@ export function renderCompatibility(page: string, results: readonly ScenarioResu
 function renderTable(results: readonly ScenarioResult[]): string {
   const header = ["Application", "Setup", "Confirmed writes", "Lost", "Other effects"];
   const rows = results.map(({ application, version, setup, confirmed, lost, anomalies, sideEffects }) => [
-    `[${application}](#${application.toLowerCase()}) ${version}`,
+    `[${application}](../guides/applications.md#${application.toLowerCase()}) ${version}`,
     setup,
     String(confirmed),
     String(lost.length),

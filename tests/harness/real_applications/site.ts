@@ -15,13 +15,13 @@ export interface Site extends Workload {
   /** A path that returns 200 once the application has started. */
   readonly readyPath: string;
   server(node: NodeName, port: number): Launch;
-  /** A process that every node starts under a named lock. */
+  /** Further databases and options for `marmot serve`. */
+  serveArguments?(node: NodeName): readonly string[];
+  /** A process that every node starts under a named lock, with `--with-lease` if the site is served. */
   worker?(node: NodeName): Launch;
   /** A job that runs once under `marmot lock`, while the clients write. */
   cronJob?(node: NodeName): Launch;
   connect(port: number): HttpApi;
-  /** Runs once all nodes have a database, before the application starts. */
-  afterClone?(): Promise<void>;
   /** Creates what the clients share. */
   prepare?(client: Client): Promise<void>;
   /** Waits until the application's background work is done. */
@@ -60,17 +60,22 @@ export class SiteServers {
     const { deployment } = context;
     const port = await freePort();
     const site = await install(context, port);
-    await deployment.createNodes();
-    await deployment.node("a").stop();
-    await site.afterClone?.();
+    if (deployment.isServed) await deployment.marmot("a", "doctor", "--fix", "--wal");
+    else {
+      await deployment.createNodes();
+      await deployment.node("a").stop();
+    }
     const ports = await onEveryNode(async () => {
       const application = await freePort();
       return { application, front: proxy ? await freePort() : application };
     });
     const servers = new SiteServers(context, site, ports, site.connect(port));
-    await onEveryNode((node) => servers.startNode(node));
     const targets = { a: ports.a.front, b: ports.b.front, c: ports.c.front };
     const balancer = await startBalancer(context, { port, targets, hasHealthRoute: proxy });
+    if (deployment.isServed) {
+      for (const node of NODES) await servers.startNode(node);
+      await deployment.node("a").marmot!.waitFor("cluster formed");
+    } else await onEveryNode((node) => servers.startNode(node));
     await waitUntilServing(balancer, servers.balanced, site.readyPath);
     return servers;
   }
@@ -88,10 +93,12 @@ export class SiteServers {
     const proxy = ["--proxy", `127.0.0.1:${front}`, "--proxy-target", `http://127.0.0.1:${application}`];
     const flags = front === application ? [] : [...proxy, "--proxy-trust", "127.0.0.1"];
     if (site.isExclusive) flags.push("--exclusive");
+    if (deployment.isServed) flags.unshift(...site.serveArguments?.(node) ?? []);
     const marmot = await deployment.runApplication(node, flags, site.server(node, application));
     if (site.isExclusive) await marmot.waitFor("standing by");
     else await waitUntilServing(marmot, this.apis[node], site.readyPath);
-    if (site.worker) this.#workers.set(node, await deployment.lock(node, ["--name", "queue"], site.worker(node)));
+    const lock = ["--name", "queue", ...deployment.isServed ? ["--with-lease"] : []];
+    if (site.worker) this.#workers.set(node, await deployment.lock(node, lock, site.worker(node)));
   }
 
   /** Sends SIGKILL to the node's Marmot processes, which takes their applications with them. */

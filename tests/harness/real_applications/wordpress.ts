@@ -11,14 +11,16 @@ import { applicationFile, ensureWordPress } from "./install.ts";
 import type { Fact } from "./ledger.ts";
 import type { Scenario, ScenarioContext } from "./scenario.ts";
 import { type Site, startAlone } from "./site.ts";
+import { createUpload, describeUpload, readUploads } from "./uploads.ts";
 
 const PAGE_SIZE = 100;
 const POSTS_PER_TITLE = 6;
 
 export const WORDPRESS_SCENARIO: Scenario = {
-  name: "wordpress",
+  name: "wordpress-serve",
   application: "WordPress",
-  setup: "Proxy",
+  setup: "`serve`, with uploads",
+  isServed: true,
   supported: true,
   run: (context) => runWithProxy(context, installWordPress),
 };
@@ -30,15 +32,21 @@ interface Post {
   readonly excerpt: { readonly raw: string };
 }
 
+interface Media {
+  readonly source_url: string;
+}
+
 async function installWordPress({ deployment, log }: ScenarioContext, publicPort: number): Promise<Site> {
   const installed = await ensureWordPress(log);
   const [program = "", ...settings] = installed.php;
-  // The nodes share the code, and nothing is uploaded.
-  const cwd = deployment.folder.file("wordpress");
+  const home = (node: NodeName) => deployment.folder.file(`wordpress-${node}`);
+  const cwd = home("a");
   await cp(installed.home, cwd, { recursive: true });
   await copyFile(applicationFile("wordpress/wp-config.php"), join(cwd, "wp-config.php"));
   await mkdir(join(cwd, "wp-content/mu-plugins"));
   await copyFile(applicationFile("wordpress/offline.php"), join(cwd, "wp-content/mu-plugins/offline.php"));
+  await mkdir(join(cwd, "wp-content/uploads"), { recursive: true });
+  for (const node of ["b", "c"] as const) await cp(cwd, home(node), { recursive: true });
   const env = (node: NodeName) => ({
     ...installed.env,
     WORDPRESS_DATABASE: deployment.database(node),
@@ -50,7 +58,7 @@ async function installWordPress({ deployment, log }: ScenarioContext, publicPort
   // This server handles one request at a time, so that no duplicate permalink comes from a race within one node.
   const server = (node: NodeName, port: number) => ({
     command: [...installed.php, "-q", "-S", `127.0.0.1:${port}`],
-    cwd,
+    cwd: home(node),
     env: env(node),
   });
 
@@ -60,7 +68,8 @@ async function installWordPress({ deployment, log }: ScenarioContext, publicPort
   return {
     readyPath: "/types/post",
     server,
-    cronJob: (node) => ({ command: [...installed.php, "wp-cron.php"], cwd, env: env(node) }),
+    serveArguments: (node) => ["--files", join(home(node), "wp-content/uploads")],
+    cronJob: (node) => ({ command: [...installed.php, "wp-cron.php"], cwd: home(node), env: env(node) }),
     connect,
     act: (client) => publishPost(client, `News ${Math.floor(posts++ / POSTS_PER_TITLE)}`),
     async observe(apis) {
@@ -88,6 +97,19 @@ async function publishPost(client: Client, title: string): Promise<void> {
     body: (excerpt) => ({ excerpt }),
     fact: (excerpt) => `post ${id} has the excerpt ${excerpt}`,
   });
+  // WordPress numbers equal file names by looking at the directory.
+  const media = await client.write<Media>({
+    request: "POST /media",
+    headers: { "content-type": "text/plain", "content-disposition": 'attachment; filename="notes.txt"' },
+    body: createUpload,
+    fact: (label, media) => describeUpload(locateMedia(media), label),
+  });
+  await client.readBack(locateMedia(media));
+}
+
+/** Returns a path relative to the API's. */
+function locateMedia({ source_url }: Media): string {
+  return `/../../..${new URL(source_url).pathname}`;
 }
 
 function list<T>(api: HttpApi, kind: string, fields: string): Promise<T[]> {
@@ -102,6 +124,7 @@ async function readFacts(api: HttpApi): Promise<Fact[]> {
   return [
     ...posts.map(({ id, slug, content }) => `post ${id} at /${slug} has the text ${content.raw}`),
     ...posts.map(({ id, excerpt }) => `post ${id} has the excerpt ${excerpt.raw}`),
+    ...await readUploads(api, (await list<Media>(api, "media", "source_url")).map(locateMedia)),
     ...comments.map(({ post, content }) => `post ${post} has the comment ${content.raw}`),
   ];
 }
