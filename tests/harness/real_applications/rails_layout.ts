@@ -21,10 +21,10 @@ export const RAILS_LAYOUT_SCENARIO: Scenario = {
 };
 
 async function installSite({ deployment }: ScenarioContext): Promise<Site> {
-  const storage = (node: NodeName) => deployment.folder.file(`storage-${node}`);
+  const storage = (node: NodeName) => deployment.folder.file(node, "storage");
   const args = (node: NodeName) => [applicationFile("rails_layout/site_app.py"), storage(node)];
   deployment.database = (node) => join(storage(node), "production.sqlite3");
-  await onEveryNode((node) => mkdir(storage(node)));
+  await onEveryNode((node) => mkdir(storage(node), { recursive: true }));
   await runInstalled({ program: "python3", env: {} }, [...args("a"), "prepare"]);
   const readFacts = async (api: HttpApi) =>
     readUploads(api, (await api.get<string[]>("/analyzed")).map((key) => `/${key}`));
