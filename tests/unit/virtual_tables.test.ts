@@ -4,6 +4,7 @@ import { test } from "node:test";
 import { MirrorCapture } from "../../src/replication/capture/mirror_capture.ts";
 import { checkSchema } from "../../src/doctor/schema_check.ts";
 import { cleanUp } from "../../src/node/admin/cleanup.ts";
+import { readIdReport } from "../../src/node/admin/id_report.ts";
 import type { NodeOptions } from "../../src/node/node.ts";
 import { BusyError, openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
@@ -207,4 +208,5 @@ test("doctor names the virtual tables that stay unreplicated, with the reason", 
   await a.start({ virtualTables: true });
   assert.match(examine(), /^bare: .*without its own content.*\ncustom: .*jieba.*\nshort: .*\nvectors: .*vec0.*$/);
   assert.equal(a.value(MIRRORS), 1);
+  assert.equal(readIdReport(a.path).find(({ table }) => table === "search")?.kind, "given");
 });

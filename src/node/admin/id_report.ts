@@ -1,6 +1,6 @@
 /** Implements `marmot ids`, which reports how each table gets its IDs and adds AUTOINCREMENT where they can collide. */
 import { setTimeout as sleep } from "node:timers/promises";
-import { isMirror, type TablePatterns } from "../../core/table_filter.ts";
+import { isMirror, type TablePatterns, toApplicationName } from "../../core/table_filter.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { hasSingleId } from "../../sqlite/catalog/id_restrictions.ts";
 import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
@@ -67,7 +67,11 @@ export function readIdReport(dbPath: string): TableIdReport[] {
       const kind = classify(table);
       return { table: table.name, kind, next: kind === "apart" ? next.get(table.name) : undefined };
     });
-    const unsupported = skipped.map(({ name }): TableIdReport => ({ table: name, kind: "local" }));
+    const mirrored = new Set(captured?.values().filter(isMirror).map(toApplicationName));
+    const unsupported = skipped.map(({ name }): TableIdReport => ({
+      table: name,
+      kind: mirrored.has(fold(name)) ? "given" : "local",
+    }));
     return [...reports, ...unsupported].sort((a, b) => a.table < b.table ? -1 : 1);
   });
 }
