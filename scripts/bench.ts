@@ -24,6 +24,7 @@ import { PROXY_READS, PROXY_WRITES } from "./bench/scenarios/proxy.ts";
 import { RECOVERY } from "./bench/scenarios/recovery.ts";
 import { measureWriteFactor, SITE } from "./bench/scenarios/site.ts";
 import { MODES } from "./bench/site/deployments.ts";
+import { SERVE } from "./bench/scenarios/serve.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
 import { SUSTAINED } from "./bench/scenarios/sustained.ts";
 import { PENDING_CHANGES, TABLE_SIZE } from "./bench/scenarios/tables.ts";
@@ -52,6 +53,7 @@ const SCENARIOS: readonly Scenario[] = [
   PROXY_READS,
   PROXY_WRITES,
   SITE,
+  SERVE,
   OVERLAPPING_READERS,
   READERS_RESTART,
   COUNTING_READER,

@@ -111,6 +111,20 @@ const TABLES: Readonly<Record<string, Table>> = {
       resumed: "Failure",
     }),
   },
+  serve: {
+    scenarios: ["serve"],
+    heading: "Site",
+    columns: figures({
+      fourDatabases: "Four databases",
+      databaseCpu: "Idle CPU",
+      databaseMemory: "Idle memory",
+      indexAppend: "Append",
+      indexUntouched: "Other writes",
+      manyFilesUpload: "Upload",
+      manyFilesStart: "Start",
+      largeFileMemory: "1 GB file",
+    }),
+  },
   "proxy-reads": {
     scenarios: ["proxy-reads"],
     heading: "Reads",

@@ -101,6 +101,14 @@ export const FIGURES = {
   siteRate: { title: "48 clients", unit: "requests/s" },
   slowRate: { title: "12 clients, 100 ms handlers", unit: "requests/s" },
   readP50: { title: "one client's reads, p50", unit: "ms" },
+  fourDatabases: { title: "a write to one of four databases", unit: "times" },
+  databaseCpu: { title: "each additional idle database", unit: "share of a core" },
+  databaseMemory: { title: "its memory", unit: "MB" },
+  indexAppend: { title: "added by an append to the index", unit: "ms" },
+  indexUntouched: { title: "to other writes", unit: "ms" },
+  manyFilesUpload: { title: "an upload next to many files", unit: "times" },
+  manyFilesStart: { title: "added to the start", unit: "ms" },
+  largeFileMemory: { title: "added by a large file", unit: "MB" },
 } as const satisfies Record<string, FigureDefinition>;
 
 export type FigureName = keyof typeof FIGURES;
