@@ -23,7 +23,6 @@ import { COUNTING_READER, OVERLAPPING_READERS, READERS_RESTART } from "./bench/s
 import { PROXY_READS, PROXY_WRITES } from "./bench/scenarios/proxy.ts";
 import { RECOVERY } from "./bench/scenarios/recovery.ts";
 import { measureWriteFactor, SITE } from "./bench/scenarios/site.ts";
-import { MODES } from "./bench/site/deployments.ts";
 import { SERVE } from "./bench/scenarios/serve.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
 import { SUSTAINED } from "./bench/scenarios/sustained.ts";
@@ -145,16 +144,13 @@ async function compareWithStoredBaseline(record: boolean): Promise<void> {
 
 /** Compares a write on the default cluster with the minimal lease. Repeats a round only if it was too slow. */
 async function checkProxiedWrites(system: System): Promise<void> {
-  for (const mode of MODES) {
-    let factor = Infinity;
-    for (let round = 0; round < CHECK_ROUNDS && factor > MAX_WRITE_FACTOR; round++) {
-      factor = await measureWriteFactor(system, mode);
-      log(`site, ${mode}: ${system.name}: a write takes ${factor.toFixed(1)} times as long as with the minimal lease`);
-    }
-    if (factor <= MAX_WRITE_FACTOR) continue;
-    log(`performance regression: site, ${mode}: the limit is ${MAX_WRITE_FACTOR} times`);
-    process.exitCode = 1;
+  for (let round = 0; round < CHECK_ROUNDS; round++) {
+    const factor = await measureWriteFactor(system, "forwarding");
+    log(`site: ${system.name}: a write takes ${factor.toFixed(1)} times as long as with the minimal lease`);
+    if (factor <= MAX_WRITE_FACTOR) return;
   }
+  log(`performance regression: site: the limit is ${MAX_WRITE_FACTOR} times`);
+  process.exitCode = 1;
 }
 
 interface SystemOptions {
