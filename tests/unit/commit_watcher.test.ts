@@ -29,8 +29,11 @@ for (const writer of ["an application", "the node itself"]) {
     const sleep = (ms: number) => Promise.resolve().then(() => void (now += Math.max(MIN_SLEEP_MS, ms)));
     const watch = () => {
       watching = true;
-      const wait = (_: number, signal: AbortSignal) => sleep(MIN_SLEEP_MS).then(() => (signal.throwIfAborted(), true));
-      return { wait, close: () => watching = false };
+      const wait = (_: number, signal: AbortSignal) => {
+        watching = true;
+        return sleep(MIN_SLEEP_MS).then(() => (signal.throwIfAborted(), true));
+      };
+      return { wait, pause: () => watching = false, close() {} };
     };
     const onWake = () => {
       watched.push(watching);
@@ -59,10 +62,7 @@ test("polls less often once the database is idle after a period of continuous wr
   let watched = 0;
   const sleep = (ms: number) => Promise.resolve().then(() => void (now += Math.max(MIN_SLEEP_MS, ms)));
   const clock = { now: () => now, sleep };
-  const watch = () => {
-    watched++;
-    return { wait: () => sleep(MIN_SLEEP_MS).then(() => true), close() {} };
-  };
+  const watch = () => ({ wait: () => sleep(MIN_SLEEP_MS).then(() => true), pause: () => watched++, close() {} });
   let commits = 0;
   const onWake = () => {
     if (commits === COMMITS) return end.abort();
