@@ -35,7 +35,16 @@ test("the compatibility table matches the saved run", () => {
 test("the saved run supports the README's claim about each application", () => {
   const results = readSavedResults();
   const supported = results.filter((result) => result.supported).map(({ application }) => application);
-  assert.deepEqual([...new Set(supported)], ["Gitea", "Redmine", "WordPress", "MediaWiki", "Ghost", "huey", "Optuna"]);
+  assert.deepEqual([...new Set(supported)], [
+    "Gitea",
+    "Redmine",
+    "WordPress",
+    "MediaWiki",
+    "Rails",
+    "Ghost",
+    "huey",
+    "Optuna",
+  ]);
   const few = results.filter(({ supported, confirmed }) => supported && confirmed < 500);
   assert.deepEqual(few.map(({ name }) => name), ["optuna"]);
   for (const result of results) assert.deepEqual(listFailures(result), [], result.name);
