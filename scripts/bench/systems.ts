@@ -1,5 +1,5 @@
 /** Defines the systems to benchmark: this checkout on each runtime, an executable, another checkout or a Go version. */
-import { execFile } from "node:child_process";
+import { execFile, execFileSync } from "node:child_process";
 import { readFile, writeFile } from "node:fs/promises";
 import { resolve } from "node:path";
 import { execPath, versions } from "node:process";
@@ -64,7 +64,10 @@ export async function createBunSystem(): Promise<System> {
 
 /** Describes a compiled Marmot executable. */
 export function createCompiledSystem(path: string): System {
-  return createMarmotSystem(`Marmot, ${path}`, [resolve(path)]);
+  const [, runtime = ""] = execFileSync(resolve(path), ["--version"], { encoding: "utf8" }).split("\n");
+  return createMarmotSystem(`Marmot, ${path} on ${runtime.replace(/^./, (letter) => letter.toUpperCase())}`, [
+    resolve(path),
+  ]);
 }
 
 /**

@@ -1,6 +1,7 @@
 /** Starts the deployments that the `site` scenario compares. Each adds its processes and files to `resources`. */
 import process from "node:process";
 import { fileURLToPath } from "node:url";
+import { errorCode } from "../../../src/core/errors.ts";
 import { waitUntil } from "../../../tests/harness/cluster.ts";
 import { freePort } from "../../../tests/harness/nats.ts";
 import { type Program, startProgram } from "../../../tests/harness/process.ts";
@@ -45,7 +46,14 @@ export async function startMarmot(resources: AsyncDisposableStack, system: Syste
     await startScript(resources, "application.ts", [path, targets[index]!]);
   }
   const killFirstNode = async () => {
-    for (const pid of (await listProcessTree(nodes[0]!.pid)).reverse()) process.kill(pid, "SIGKILL");
+    for (const pid of (await listProcessTree(nodes[0]!.pid))) {
+      try {
+        process.kill(pid, "SIGKILL");
+      } catch (error) {
+        // The broker exits with its node.
+        if (errorCode(error) !== "ESRCH") throw error;
+      }
+    }
   };
   return { ports, method: "POST", verify: () => verifyIssues(databases), killFirstNode };
 }
