@@ -1,30 +1,38 @@
 /** Generates the performance summary in README.md. */
 import { CLUSTER_VARIANTS } from "./cluster_variants.ts";
-import type { FigureName, Report } from "./results.ts";
-import { roundedFigure } from "./tables.ts";
+import type { FigureName, Report, Result } from "./results.ts";
+import { markdownTable, roundedFigure } from "./tables.ts";
 
-const MISSING = "NaN";
+const SITE_ROWS: readonly (readonly [heading: string, figure: FigureName])[] = [
+  ["Read, median", "readP50"],
+  ["Write, median", "consecutiveP50"],
+  ["Writes from 48 clients", "siteRate"],
+  ["Writes from 12 clients, 100 ms handlers", "slowRate"],
+  ["Pause in writes when the leading node is killed", "resumed"],
+];
 
-/** Returns the summary, or undefined if the `cluster` and `readers` scenarios have not been measured completely. */
+/** Returns the summary, or undefined if the `site` and `cluster` scenarios have not been measured. */
 export function renderHeadline(reports: readonly Report[]): string | undefined {
-  const findReport = (name: string) => reports.find(({ scenario }) => scenario === name);
-  const figure = (variant: string, name: FigureName, scenario = "cluster"): string => {
-    const result = findReport(scenario)?.results.find((result) => result.variant === variant);
-    return (result && roundedFigure(result, name)) ?? MISSING;
-  };
-  const withWrites = (variant: string) => figure(variant, "visibleP50", "readers");
-  const { pacedWithReaders, single, bulk, idle } = CLUSTER_VARIANTS;
-  const text = `Plain replication between three nodes that share ${findReport("cluster")?.machine.cores} cores with ` +
-    `the applications ([method and full results](docs/reference/benchmarks.md)):\n\n` +
-    `- **Latency.** A commit is visible after a median of ${figure(pacedWithReaders, "visibleP50")} on a node that ` +
-    `reads constantly and never writes. If that node also writes, the median (between two nodes) is ` +
-    `${withWrites("Immediate writes")} to ${withWrites("Deferred writes")}, or ` +
-    `${withWrites("Immediate writes, delay 0ms")} if the application allows ` +
-    `[\`--max-apply-delay 0ms\`](docs/guides/frameworks.md#choose-the-apply-delay).\n` +
-    `- **Throughput.** Marmot replicates ${figure(single, "endToEnd")} inserts per second in single-row transactions ` +
-    `and ${figure(bulk, "endToEnd")} in 100-row transactions, while the application writes at ` +
-    `${figure(single, "replicatedRatio")} and ${figure(bulk, "replicatedRatio")} of bare SQLite's speed.\n` +
-    `- **An idle node**, including its broker, uses ${figure(idle, "idleCpu")} of a core and ` +
-    `${figure(idle, "resident")} of memory.\n`;
-  return text.includes(MISSING) ? undefined : text;
+  const [site, cluster] = ["site", "cluster"].map((name) => reports.find(({ scenario }) => scenario === name));
+  if (site === undefined || cluster === undefined) return undefined;
+  const marmot = findResult(site, "forwarding");
+  const columns = [findResult(site, "one machine"), marmot, findResult(site, "three nodes")];
+  const rows = SITE_ROWS.map((
+    [heading, name],
+  ) => [heading, ...columns.map((result) => roundedFigure(result, name) ?? "")]);
+  const runtime = /(Deno|Bun) [\d.]+/.exec(marmot.system)?.[0] ?? marmot.system;
+  const figure = (variant: string, name: FigureName) => roundedFigure(findResult(cluster, variant), name);
+  const { paced, bulk } = CLUSTER_VARIANTS;
+  return `A minimal web application, with Marmot on ${runtime} and \`--proxy-forward\`. All nodes and clients share ` +
+    `${site.machine.cores} cores ([method and full results](docs/reference/benchmarks.md)).\n\n` +
+    markdownTable(["", "One machine", "Marmot, three nodes", "dqlite, three nodes"], rows) +
+    `\nWithout the proxy, three nodes replicate a commit in a median of ${figure(paced, "visibleP50")}, and ` +
+    `${figure(bulk, "endToEnd")} inserts per second in 100-row transactions.\n`;
+}
+
+/** Returns the variant's result for the first system that was measured. */
+function findResult({ scenario, results }: Report, variant: string): Result {
+  const result = results.find((result) => result.variant === variant);
+  if (result === undefined) throw new Error(`Cannot summarize ${scenario}: "${variant}" is missing. Measure it again.`);
+  return result;
 }
