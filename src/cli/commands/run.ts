@@ -5,7 +5,7 @@ import type { EffectiveConfig } from "../../config/effective.ts";
 import type { HttpServer } from "../../http/server.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
-import { pollUntil } from "../../core/retry.ts";
+import { pollUntil, retryBroker } from "../../core/retry.ts";
 import { createServiceManager } from "../../runtime/systemd.ts";
 import { runMemoryTrimmer } from "../../runtime/memory_trimmer.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
@@ -219,7 +219,8 @@ async function waitForInitialSync(
   const signal = AbortSignal.any([stop, AbortSignal.timeout(CATCH_UP_TIMEOUT_MS)]);
   try {
     await pollUntil(() => broker() !== undefined, POLL_INTERVAL_MS, clock, signal);
-    await waitUntilCaughtUp(node, broker()!, { clock, signal });
+    // The third node's join makes the brokers form a cluster, which interrupts the connection.
+    await retryBroker(() => waitUntilCaughtUp(node, broker()!, { clock, signal }), clock, signal);
   } catch (error) {
     if (!stop.aborted) {
       log.warn(
