@@ -7,15 +7,21 @@ import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { decodeMessage } from "../../src/wire/message_codec.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
-import { tempFolder } from "../harness/tmp.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
+
+async function startOnMemoryStream(folder: TempFolder) {
+  const stream = new MemoryStream("changes-1");
+  const broker = memoryBroker(stream);
+  const log = createRecordingLog();
+  const runtime = systemRuntime(log);
+  const connect = () => Promise.resolve(broker);
+  const node = await startNode({ dbPath: folder.file("a.db"), create: true, runtime, connect });
+  return { node, stream, log };
+}
 
 test("work that wrote nothing is confirmed only by a message that follows it", async () => {
   await using folder = await tempFolder();
-  const stream = new MemoryStream("changes-1");
-  const broker = memoryBroker(stream);
-  const runtime = systemRuntime(createRecordingLog());
-  const connect = () => Promise.resolve(broker);
-  const node = await startNode({ dbPath: folder.file("a.db"), create: true, runtime, connect });
+  const { node, stream } = await startOnMemoryStream(folder);
   try {
     const hold = await node.writeLease.acquire({ use: "request" });
     stream.autoDeliver = false;
@@ -33,12 +39,7 @@ test("work that wrote nothing is confirmed only by a message that follows it", a
 
 test("no work is admitted while the release of the previous turn is in flight", async () => {
   await using folder = await tempFolder();
-  const stream = new MemoryStream("changes-1");
-  const broker = memoryBroker(stream);
-  const log = createRecordingLog();
-  const runtime = systemRuntime(log);
-  const connect = () => Promise.resolve(broker);
-  const node = await startNode({ dbPath: folder.file("a.db"), create: true, runtime, connect });
+  const { node, stream, log } = await startOnMemoryStream(folder);
   const waitUntilSent = async (kind: "request" | "release") => {
     const listKinds = () => stream.inFlight.map(({ data }) => decodeMessage(data).lease?.kind);
     for (; !listKinds().includes(kind); await sleep(1)) if (!listKinds().includes("release")) stream.flush();
