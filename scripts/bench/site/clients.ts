@@ -7,6 +7,7 @@ import { tempFolder } from "../../../tests/harness/tmp.ts";
 import { median } from "../results.ts";
 
 const TIMEOUT_MS = 40_000;
+const SETTLE_MS = 500;
 const MS_PER_SECOND = 1_000;
 /** dqlite's server reports a failure with status 200 and a body that starts like this. */
 const ERROR_PREFIX = "Error";
@@ -73,5 +74,8 @@ export async function measureWriteRate({ ports, method }: Site, clients: number,
     if (Number.isNaN(rate) || stdout.includes("Non-2xx")) throw new Error(`Requests failed:\n${stdout}${stderr}`);
     return rate;
   }));
+  // wrk leaves requests running, and dqlite rejects a write beside another one.
+  await sleep(SETTLE_MS);
+  await waitUntilWritable({ ports, method });
   return rates.reduce((sum, rate) => sum + rate);
 }
