@@ -1,9 +1,10 @@
 /** Writes local changes of files into the replicated database, as an application would. */
 import { randomBytes } from "node:crypto";
-import { statfsSync, type Stats } from "node:fs";
+import type { Stats } from "node:fs";
 import { dirname } from "node:path";
 import { retry } from "../core/retry.ts";
 import { syncDirectory } from "../runtime/atomic_file.ts";
+import { readFreeBytes } from "../runtime/free_space.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import type { StoredFile } from "../sqlite/files/file_tables.ts";
 import { findKnown } from "./apply.ts";
@@ -64,8 +65,7 @@ export class FileCapture {
     const digest = mayBeEqual || stats.size > PIECE_BYTES ? await readContent(file, stats, signal) : undefined;
     if (mayBeEqual && digest === previous.digest) return placed.put(path, { ...known!, fingerprint });
     // The database and this node's broker each need a copy, and a full disk would stop the whole site.
-    const space = stats.size > PIECE_BYTES ? statfsSync(dirname(tables.path)) : undefined;
-    if (space !== undefined && space.bavail * space.bsize < 2 * stats.size + RESERVED_BYTES) {
+    if (stats.size > PIECE_BYTES && readFreeBytes(dirname(tables.path)) < 2 * stats.size + RESERVED_BYTES) {
       throw Object.assign(new Error("the data directory has too little free space for it"), { code: "ENOSPC" });
     }
     const stored = await this.publish(path, file, stats, previous, lost);

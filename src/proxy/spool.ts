@@ -1,11 +1,11 @@
 /** Buffers a body between a fast side and a slow one, so that a slow client never holds the write lease. */
 import { Buffer } from "node:buffer";
 import { randomUUID } from "node:crypto";
-import { statfsSync } from "node:fs";
 import { type FileHandle, open, unlink } from "node:fs/promises";
 import { join } from "node:path";
 import { Alarm } from "../core/async.ts";
 import { PRIVATE_FILE_MODE } from "../runtime/files.ts";
+import { readFreeBytes } from "../runtime/free_space.ts";
 import { HttpError } from "./http.ts";
 
 /** A body continues in a file after this many bytes. */
@@ -161,16 +161,6 @@ export class Spool {
     const result = this.lastOperation.then(() => this.file ??= createUnlinkedFile(this.space.folder)).then(operation);
     this.lastOperation = Promise.allSettled([result]);
     return result;
-  }
-}
-
-/** File systems without a fixed capacity report no blocks, and some have no statistics. A failed write then tells. */
-function readFreeBytes(folder: string): number {
-  try {
-    const { blocks, bavail, bsize } = statfsSync(folder);
-    return blocks > 0 && bavail >= 0 ? bavail * bsize : Infinity;
-  } catch {
-    return Infinity;
   }
 }
 
