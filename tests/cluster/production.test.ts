@@ -15,15 +15,15 @@ const GUIDE = readDocument("docs/guides/production.md").replaceAll("10.0.0.9", "
   "10.77.0.",
 );
 const [INVITE, TEST_BACKUP, MIGRATE, CRON, WORKER, FORGET] = blocksOf(GUIDE).flat() as [string, ...string[]];
-const [CONFIG, JOIN] = blocksOf(GUIDE, "toml").map((lines) => `${lines.join("\n")}\n`);
+const CONFIG = `${blocksOf(GUIDE, "toml")[0]!.join("\n")}\n`;
+const JOIN = /^Environment=(.*)/m.exec(GUIDE)![1]!.replace("/srv/shop/", "");
 const SERVICE = /^ExecStart=\/usr\/local\/bin\/(.*)/m.exec(GUIDE)![1]!.replace("/etc/marmot/", "");
 const PATIENCE_MS = 180_000;
 
 function install({ folder }: Machine, inviter?: Machine): void {
   const store = join(folder, "..", "store");
   mkdirSync(store, { recursive: true });
-  const config = CONFIG + (inviter === undefined ? "" : JOIN!);
-  writeFileSync(join(folder, "shop.toml"), config.replaceAll("/srv/shop", folder).replace("/mnt/backup/shop", store));
+  writeFileSync(join(folder, "shop.toml"), CONFIG.replaceAll("/srv/shop", folder).replace("/mnt/backup/shop", store));
   appendFileSync(join(folder, "shop.toml"), 'replace_after = "30s"\n');
   copyFileSync(join(PROJECT, "examples", "tracker.py"), join(folder, "tracker.py"));
   if (inviter !== undefined) copyFileSync(join(inviter.folder, "invitation"), join(folder, "invitation"));
@@ -51,7 +51,7 @@ test("the production recipe serves, backs up, migrates, runs jobs and replaces a
   const services = new Map<Machine, Program>();
   const start = async (machine: Machine, command = SERVICE) => {
     await services.get(machine)?.stop();
-    services.set(machine, programs.use(await machine.spawn(command)));
+    services.set(machine, programs.use(await machine.spawn(...machine === a ? [] : [`export ${JOIN}`], command)));
     await services.get(machine)!.waitFor("The tracker is listening", { timeoutMs: PATIENCE_MS });
   };
   install(a);
