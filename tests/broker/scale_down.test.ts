@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import process from "node:process";
 import { test } from "node:test";
 import { BrokerReplacer } from "../../src/broker/autocluster/replace_server.ts";
-import { enforceReplicaCounts } from "../../src/broker/autocluster/replica_count.ts";
+import { enforceReplicaCounts, removeReplica } from "../../src/broker/autocluster/replica_count.ts";
 import { DEFAULT_MONITOR_TIMINGS } from "../../src/broker/server/cluster_monitor.ts";
 import {
   type ClusterPlan,
@@ -122,6 +122,24 @@ test("removes a broker from the streams if the leader died while removing it", N
     await Promise.all([inspector.close(), removal]);
   }
   await assertRemovalFinishes([...followers, leader!], name);
+});
+
+test("restores a replica for which nats-server found no broker", async () => {
+  await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
+  const servers = await createStream(brokers);
+  await using client = await brokers.all[0]!.client();
+  await eventually(() => client.jetstream.publish("s", "one", { msgID: "one" }));
+  const { cluster } = await client.manager.streams.info("s");
+  const { name } = cluster!.replicas![0]!;
+  await removeReplica(servers[0]!, "s", name);
+  await eventually(async () => assert.equal((await client.manager.streams.info("s")).cluster?.replicas?.length, 1));
+  const inspector = new ClusterInspector(servers[0]!);
+  await using _ = { [Symbol.asyncDispose]: () => inspector.close() };
+  await eventually(async () => assert.equal((await inspector.fetchSettledView()).streams[0]!.replicas[name], "behind"));
+  await assertRemovalFinishes(servers, "removed");
+  await eventually(async () => {
+    assert.deepEqual((await inspector.fetchPositions()).map(({ sequence }) => sequence), [1, 1, 1]);
+  });
 });
 
 test("a node that connected to five brokers creates a bucket after a reduction to three", async () => {

@@ -110,14 +110,16 @@ export class BrokerReplacer {
     await resumeAllStreams(this.options.server);
   }
 
-  /** Restores the streams' replica counts, because nodes of older versions may still create unreplicated streams. */
+  /** Restores the streams' replicas. A removal can lose one, and nodes of older versions create unreplicated streams. */
   async #checkReplicaCounts(now: number, replicas: number): Promise<void> {
     if (now < this.#nextReplicaCheck) return;
     this.#nextReplicaCheck = now + REPLICA_CHECK_INTERVAL_MS;
-    const isSettled = await this.#removeOrphanedReplicas();
+    const view = await this.#inspector.fetchView(true);
+    const isSettled = await this.#removeOrphanedReplicas(view);
+    const isAssigned = view.streams.every((stream) => Object.keys(stream.replicas).length >= replicas);
     // Enforcing needs a new connection, and signing its login costs more than all other idle work.
     const configs = await this.#inspector.fetchStreamConfigs();
-    if (configs.every((config) => config.num_replicas === replicas && !isPaused(config))) {
+    if (isAssigned && configs.every((config) => config.num_replicas === replicas && !isPaused(config))) {
       if (isSettled) this.#nextReplicaCheck = now + IDLE_REPLICA_CHECK_INTERVAL_MS;
       return;
     }
@@ -132,8 +134,7 @@ export class BrokerReplacer {
    * nats-server leaves them behind if the metadata leader changes during the removal.
    * @returns true if there are known to be none
    */
-  async #removeOrphanedReplicas(): Promise<boolean> {
-    const { leader, self, peers, running, streams } = await this.#inspector.fetchView(true);
+  async #removeOrphanedReplicas({ leader, self, peers, running, streams }: ClusterView): Promise<boolean> {
     // An offline broker may be listed under a placeholder name, and a new leader does not list its peers at first.
     if (leader !== self || peers.length < CLUSTER_SIZE || peers.some((name) => !running.includes(name))) return false;
     const orphans = streams.flatMap(({ name: stream, replicas }) =>

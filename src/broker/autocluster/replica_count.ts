@@ -95,6 +95,13 @@ async function enforceStreamReplicas(
     await manager.streams.update(name, { num_replicas: replicas });
     return `it had ${REPLICA_COUNT_LABELS[configured] ?? `${configured} replicas`} instead of ${replicas}`;
   }
+  // nats-server leaves a place empty if it removes a broker before it has the statistics of the replacement. It assigns
+  // replicas only when their count changes. Only a leader reports all of them.
+  if (assigned < replicas && info.cluster?.leader !== undefined) {
+    await manager.streams.update(name, { num_replicas: replicas - 1 });
+    await manager.streams.update(name, { num_replicas: replicas });
+    return `it was on ${assigned} of ${replicas} brokers`;
+  }
   const quorum = Math.floor(Math.max(replicas, assigned) / 2) + 1;
   const online = listOnlineReplicas(info).filter((replica) => replica.name !== excludedBroker);
   const lagging = online.filter((replica) => !replica.current)

@@ -184,9 +184,13 @@ export class ClusterInspector {
     return buildView(responses, (await this.#connect()).info?.server_name ?? "");
   }
 
-  /** Like `fetchView(true)`, but a replica that only lacks the messages in transit counts as current. */
+  /**
+   * Like `fetchView(true)`, but a replica that only lacks the messages in transit counts as current. If a stream has too
+   * few replicas, the brokers without one are behind.
+   */
   async fetchSettledView(): Promise<ClusterView> {
-    const responses = await this.#requestAll("JSZ", jszResponseSchema, STREAMS_REQUEST);
+    const responses = await this.#requestAll("JSZ", jszResponseSchema, { ...STREAMS_REQUEST, config: true });
+    const details = responses.flatMap(({ data }) => data.account_details).flatMap((account) => account.stream_detail);
     const view = buildView(responses, (await this.#connect()).info?.server_name ?? "");
     const positions = listPositions(responses);
     const reached = await this.findReachedPositions(view.streams.flatMap(({ name, replicas }) => {
@@ -197,7 +201,10 @@ export class ClusterInspector {
     const streams = view.streams.map((stream) => {
       const current = reached.filter((position) => position.stream === stream.name)
         .map(({ broker }) => [broker, "current"] as const);
-      return { ...stream, replicas: { ...stream.replicas, ...Object.fromEntries(current) } };
+      const assigned = Object.entries(stream.replicas);
+      const wanted = details.find(({ name }) => name === stream.name)?.config?.num_replicas ?? 0;
+      const missing = assigned.length < wanted ? view.running.map((broker) => [broker, "behind"] as const) : [];
+      return { ...stream, replicas: Object.fromEntries([...missing, ...assigned, ...current]) };
     });
     return { ...view, streams };
   }
