@@ -74,6 +74,7 @@ export class Endpoint {
 
   /** Call it every second. */
   sweep(): void {
+    for (const peer of this.peers.values()) peer.forgetOutcomes(SENDER_TIMEOUT_MS);
     for (const tunnel of this.listTunnels()) {
       if (tunnel.id < 0 && tunnel.silenceMs > SENDER_TIMEOUT_MS) tunnel.destroy();
       else tunnel.keepAlive();
@@ -117,13 +118,12 @@ export class Endpoint {
       peer.roundTripMs = Math.min(peer.roundTripMs, peer.heardAt - id);
       return this.ponged.ring();
     }
-    if (visitor !== undefined && id > 0 && !peer.tunnels.has(-id)) {
-      if (!this.isOpen || !this.isAccepting) return peer.send({ kind: "refuse", id: -id });
+    if (visitor !== undefined && !peer.tunnels.has(-id) && peer.isNew(-id) && this.isOpen && this.isAccepting) {
       this.accept(new Tunnel(peer, -id), visitor);
     }
     const tunnel = peer.tunnels.get(-id);
     if (tunnel !== undefined) tunnel.handlePacket(packet);
-    else if (kind === "data" || kind === "end") peer.send({ kind: "reset", id: -id });
+    else if (kind !== "reset" && kind !== "refuse") peer.sendOutcome(-id);
   }
 
   /** A stopping node waits for this, so that a rolling deploy loses no response. */

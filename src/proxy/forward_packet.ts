@@ -14,9 +14,9 @@ export interface Visitor {
 
 /**
  * "data" and "end" carry a piece, which may be empty. "reset" breaks a tunnel, and "refuse" also promises that the request
- * never reaches the application. "ping" and "pong" belong to no tunnel.
+ * never reaches the application. "resend" asks for lost pieces. "ping" and "pong" belong to no tunnel.
  */
-const KINDS = ["data", "end", "reset", "refuse", "ping", "pong"] as const;
+const KINDS = ["data", "end", "reset", "refuse", "resend", "ping", "pong"] as const;
 
 export interface Header {
   readonly kind: typeof KINDS[number];

@@ -1,6 +1,6 @@
 /**
- * Carries one request and its response between two proxies, and looks like a socket to both. Nothing is sent twice: a
- * lost packet breaks the tunnel.
+ * Carries one request and its response between two proxies, and looks like a socket to both. Every reconnection to the
+ * broker can lose packets, so pieces are kept until they have arrived. Only the opening is never sent twice.
  */
 import { Buffer } from "node:buffer";
 import { EventEmitter } from "node:events";
@@ -14,7 +14,16 @@ const MAX_WINDOW_BYTES = 1024 * 1024;
 const MAX_QUEUING_MS = 100;
 const MAX_DELIVERY_MS = 1_000;
 const KEEP_ALIVE_MS = 500;
+/** Bounds the memory for the outcomes of closed tunnels, each of which has at most one piece. */
+const MAX_OUTCOMES = 2_048;
 const EMPTY = Buffer.alloc(0);
+
+/** The last packet of a tunnel that the other proxy opened. */
+interface Outcome {
+  readonly header: Header;
+  readonly piece: Buffer | undefined;
+  readonly at: number;
+}
 
 /** Another proxy, and the link to it that its tunnels share. */
 export class Peer {
@@ -26,11 +35,39 @@ export class Peer {
   roundTripMs = Infinity;
   bytesInTransit = 0;
   private windowBytes = MAX_PIECE_BYTES;
+  private readonly outcomes = new Map<number, Outcome>();
+  /** The newest tunnel whose outcome has been dropped. The IDs of the other proxy's tunnels count down. */
+  private forgottenId = 0;
 
   constructor(readonly clock: Clock, readonly send: (header: Header, piece?: Buffer) => void) {}
 
   get hasRoom(): boolean {
     return this.bytesInTransit < this.windowBytes;
+  }
+
+  /** Returns true if a tunnel that is not open has certainly been neither accepted nor refused. */
+  isNew(id: number): boolean {
+    return id < this.forgottenId && !this.outcomes.has(id);
+  }
+
+  recordOutcome(header: Header, piece?: Buffer): void {
+    this.outcomes.set(header.id, { header, piece, at: this.clock.now() });
+    if (this.outcomes.size > MAX_OUTCOMES) this.forgetOutcomes(Infinity);
+  }
+
+  /** Answers a packet of a tunnel that is not open. A new one is refused for good, in case its opening is only late. */
+  sendOutcome(id: number): void {
+    if (this.isNew(id)) this.recordOutcome({ kind: "refuse", id });
+    const outcome = this.outcomes.get(id);
+    this.send(outcome?.header ?? { kind: "reset", id }, outcome?.piece);
+  }
+
+  forgetOutcomes(maxAgeMs: number): void {
+    for (const [id, { at }] of this.outcomes) {
+      if (this.outcomes.size <= MAX_OUTCOMES && this.clock.now() - at < maxAgeMs) return;
+      this.outcomes.delete(id);
+      this.forgottenId = Math.min(this.forgottenId, id);
+    }
   }
 
   recordDelivery(bytes: number, sentAt: number): void {
@@ -56,8 +93,9 @@ export class Tunnel extends EventEmitter {
   private readonly openedAt: number;
   private sentAt: number;
   private unsent: Buffer = EMPTY;
-  /** The first piece needs no acknowledgement, so that a small request and its response are one packet each. */
-  private readonly inTransit: { readonly end: number; readonly bytes: number; readonly sentAt: number }[] = [];
+  /** Nothing waits for the first piece's acknowledgement, so that a small request and its response are one packet each. */
+  private readonly inTransit: { readonly offset: number; readonly piece: Buffer; readonly sentAt: number }[] = [];
+  private askedToResendAt = -Infinity;
   private sendLimit = MAX_WINDOW_BYTES;
   private readonly pieces: Buffer[] = [];
   private received = 0;
@@ -114,7 +152,7 @@ export class Tunnel extends EventEmitter {
 
   abort(kind: "reset" | "refuse"): void {
     if (this.closure === undefined) this.peer.send({ kind, id: this.id });
-    this.close("broken");
+    this.close(kind === "reset" ? "broken" : "refused");
   }
 
   /** Shows that this side is alive, and makes the other side notice a lost packet. */
@@ -124,13 +162,20 @@ export class Tunnel extends EventEmitter {
 
   handlePacket({ kind, offset = 0, received = 0, consumed = 0, piece }: Packet): void {
     if (kind === "reset" || kind === "refuse") return this.close(kind === "reset" ? "broken" : "refused");
-    if (offset !== this.received || offset - this.consumed > MAX_WINDOW_BYTES) return this.destroy();
-    while (this.inTransit.length > 0 && this.inTransit[0]!.end <= received) {
-      const { bytes, sentAt } = this.inTransit.shift()!;
-      this.peer.recordDelivery(bytes, sentAt);
+    if (piece.length > 0 && offset - this.consumed > MAX_WINDOW_BYTES) return this.destroy();
+    while (this.inTransit.length > 0 && this.inTransit[0]!.offset < received) {
+      const { offset, piece, sentAt } = this.inTransit.shift()!;
+      if (offset > 0) this.peer.recordDelivery(piece.length, sentAt);
     }
-    this.sendLimit = consumed + MAX_WINDOW_BYTES;
+    this.sendLimit = Math.max(this.sendLimit, consumed + MAX_WINDOW_BYTES);
     if (this.unsent.length > 0 || this.ending !== "no") this.scheduleFlush();
+    if (kind === "resend") return this.resend();
+    if (offset > this.received) return this.askToResend();
+    // A piece can arrive twice, and only its second packet may carry the end.
+    if (offset < this.received) {
+      if (offset + piece.length < this.received) return;
+      piece = EMPTY;
+    }
     if (piece.length > 0) {
       this.received += piece.length;
       this.pieces.push(piece);
@@ -149,7 +194,8 @@ export class Tunnel extends EventEmitter {
     this.closure = closure;
     this.peer.tunnels.delete(this.id);
     this.peer.stalled.delete(this);
-    for (const { bytes } of this.inTransit.splice(0)) this.peer.freeWindow(bytes);
+    if (this.id < 0) this.recordOutcome();
+    for (const { offset, piece } of this.inTransit.splice(0)) if (offset > 0) this.peer.freeWindow(piece.length);
     if (closure !== "ended") this.emit("error");
     this.emit("close");
   }
@@ -159,6 +205,24 @@ export class Tunnel extends EventEmitter {
     if (this.isFlushScheduled) return;
     this.isFlushScheduled = true;
     process.nextTick(() => this.flush());
+  }
+
+  private recordOutcome(): void {
+    const { peer, id, closure, inTransit: [first] } = this;
+    if (closure === "ended") peer.recordOutcome({ kind: "end", id, offset: first ? 0 : this.sentBytes }, first?.piece);
+    else peer.recordOutcome({ kind: closure === "refused" ? "refuse" : "reset", id });
+  }
+
+  private askToResend(): void {
+    const { peer, id, received } = this;
+    if (peer.clock.now() - this.askedToResendAt < KEEP_ALIVE_MS) return;
+    this.askedToResendAt = peer.clock.now();
+    peer.send({ kind: "resend", id, received });
+  }
+
+  private resend(): void {
+    for (const { offset, piece } of this.inTransit) this.peer.send({ kind: "data", id: this.id, offset }, piece);
+    this.acknowledge();
   }
 
   private acknowledge(): void {
@@ -179,12 +243,12 @@ export class Tunnel extends EventEmitter {
     }
     if (hasData()) peer.stalled.add(this);
     if (this.unsent.length === 0 && this.ending === "requested") this.sendPacket("end", EMPTY);
-    if (this.owesPacket) this.sendPacket("data", EMPTY);
+    if (this.owesPacket) this.sendPacket(this.ending === "sent" ? "end" : "data", EMPTY);
     if (this.unsent.length <= MAX_PIECE_BYTES && this.onWritten !== undefined) {
       queueMicrotask(this.onWritten);
       this.onWritten = undefined;
     }
-    if (this.id > 0 || this.ending !== "sent" || this.inTransit.length > 0) return;
+    if (this.id > 0 || this.ending !== "sent" || this.inTransit.some(({ offset }) => offset > 0)) return;
     this.close("ended");
     this.onEnded?.();
   }
@@ -197,10 +261,8 @@ export class Tunnel extends EventEmitter {
     this.sentAt = peer.clock.now();
     this.sentBytes += piece.length;
     if (kind === "end") this.ending = "sent";
-    if (offset > 0 && piece.length > 0) {
-      this.inTransit.push({ end: this.sentBytes, bytes: piece.length, sentAt: this.sentAt });
-      peer.bytesInTransit += piece.length;
-    }
+    if (piece.length > 0) this.inTransit.push({ offset, piece, sentAt: this.sentAt });
+    if (offset > 0) peer.bytesInTransit += piece.length;
     peer.send({ kind, id, offset, received, consumed, visitor }, piece);
   }
 }

@@ -6,6 +6,8 @@ import { test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import fc from "fast-check";
 import { Connection } from "../../src/channel/connection.ts";
+import type { IncomingMail, OutgoingMail } from "../../src/channel/protocol.ts";
+import { Endpoint } from "../../src/proxy/forward_endpoint.ts";
 import { decodePacket, encodePacket, MAX_PIECE_BYTES, type Packet } from "../../src/proxy/forward_packet.ts";
 import { Peer, Tunnel } from "../../src/proxy/forward_tunnel.ts";
 import { systemClock } from "../../src/runtime/system_runtime.ts";
@@ -16,7 +18,7 @@ const RUNS = { seed: FIRST_SEED, numRuns: 30 * SCALE };
 const FROM = "0123456789abcdef";
 const VISITOR = { ticket: 1, address: "::1", isTrusted: false };
 
-function createLink({ lostPacket = -1, delayMs = 0 } = {}) {
+function createLink({ delayMs = 0 } = {}) {
   let now = 0;
   const clock = { ...systemClock, now: () => now };
   const packets: Packet[] = [];
@@ -33,13 +35,13 @@ function createLink({ lostPacket = -1, delayMs = 0 } = {}) {
       now += delayMs;
       most = Math.max(most, far.bytesInTransit);
       for (const packet of packets.slice(delivered)) {
-        if (delivered++ !== lostPacket) (packet.id > 0 ? far : near).tunnels.get(-packet.id)?.handlePacket(packet);
+        delivered++;
+        (packet.id > 0 ? far : near).tunnels.get(-packet.id)?.handlePacket(packet);
       }
     }
     return most;
   };
-  const keepAlive = () => (now += 1_000, tunnels.forEach((tunnel) => tunnel.keepAlive()));
-  return { sender, holder, packets, run, keepAlive, far };
+  return { sender, holder, packets, run };
 }
 
 test("a small request and its response are one packet each", async () => {
@@ -55,23 +57,70 @@ test("a small request and its response are one packet each", async () => {
   assert.deepEqual(packets.map(({ kind }) => kind), ["data", "end"]);
 });
 
-test("whichever packet is lost, a response is either complete or a broken prefix", async () => {
-  const property = fc.asyncProperty(fc.integer({ min: 1, max: 150_000 }), fc.nat(20), async (size, lostPacket) => {
-    const { sender, holder, run, keepAlive, far, packets } = createLink({ lostPacket });
-    const body = randomBytes(size);
-    void holder.write(body).then(() => holder.end());
+/** Connects two endpoints. The second echoes `size` bytes on each tunnel. `isLost` receives a packet's number. */
+async function createEndpoints(size: number, isLost: (index: number) => boolean) {
+  let [now, delivered] = [0, 0];
+  const [mails, addresses, accepted] = [[] as OutgoingMail[], [] as string[], [] as Tunnel[]];
+  const echo = async (tunnel: Tunnel) => {
+    const connection = new Connection(tunnel, true);
+    accepted.push(tunnel);
+    let body = Buffer.alloc(0);
+    while (body.length < size) body = Buffer.concat([body, (await connection.read())!]);
+    await connection.write(body);
+    connection.end();
+  };
+  const nodes = [0, 1].map(() => ({
+    call: (_: string, { address }: { address: string }) => addresses.push(address),
+    sendMail: (mail: OutgoingMail) => mails.push(mail),
+    onMail: (_: IncomingMail) => {},
+  }));
+  const endpoints = nodes.map((node) => new Endpoint({ node, clock: { now: () => now } } as never, echo));
+  for (const endpoint of endpoints) await endpoint.register(true);
+  const deliver = ({ to, base64 }: OutgoingMail) => nodes[addresses.indexOf(to)]!.onMail({ mail: "packet", base64 });
+  const run = async (seconds: number) => {
+    for (const end = now + 1_000 * seconds; now < end; now += 1_000) {
+      endpoints.forEach((endpoint) => endpoint.sweep());
+      for (await nextTurn(), await nextTurn(); delivered < mails.length; await nextTurn(), await nextTurn()) {
+        for (const mail of mails.slice(delivered)) if (!isLost(delivered++)) deliver(mail);
+      }
+    }
+  };
+  return { tunnel: endpoints[0]!.openTunnel(addresses[1]!, VISITOR), endpoints, accepted, mails, deliver, run };
+}
+
+test("whichever packets are lost after the opening, a request runs once and gets its whole response", async () => {
+  const sizes = fc.oneof(fc.integer({ min: 1, max: MAX_PIECE_BYTES }), fc.integer({ min: 1, max: 150_000 }));
+  const losses = fc.array(fc.oneof(fc.integer({ min: 1, max: 4 }), fc.integer({ min: 1, max: 40 })), { maxLength: 8 });
+  const property = fc.asyncProperty(sizes, losses, async (size, lost) => {
+    const { tunnel, endpoints, accepted, run } = await createEndpoints(size, (index) => lost.includes(index));
+    const [sender, body] = [new Connection(tunnel), randomBytes(size)];
+    void sender.write(body);
     const reading = new Reader(sender).receive();
-    await run();
-    keepAlive();
-    await run();
-    // The endpoint resets a tunnel that only the other side still has.
-    if (sender.isClosed) holder.destroy();
-    if (holder.isClosed) sender.destroy();
-    const [received, sent] = [await reading, body.toString("latin1")];
-    assert.ok(sender.isBroken ? lostPacket < packets.length && sent.startsWith(received) : sent === received);
-    assert.equal(far.bytesInTransit, 0);
+    await run(12);
+    assert.equal(tunnel.closure, "ended");
+    assert.ok(await reading === body.toString("latin1"));
+    assert.equal(accepted.length, 1);
+    assert.deepEqual(endpoints.flatMap((endpoint) => endpoint.listTunnels()), []);
+    assert.deepEqual([tunnel, accepted[0]!].map((one) => one["peer"].bytesInTransit), [0, 0]);
   });
-  await fc.assert(property, RUNS);
+  await fc.assert(property, { ...RUNS, numRuns: 100 * SCALE });
+});
+
+test("a request whose opening is missing is refused, and never runs however late the opening arrives", async () => {
+  const { tunnel, accepted, mails, deliver, run } = await createEndpoints(1, (index) => index === 0);
+  await new Connection(tunnel).write(Buffer.from("x"));
+  for (const seconds of [2, 60]) {
+    await run(seconds);
+    deliver(mails[0]!);
+    assert.deepEqual([tunnel.closure, accepted.length], ["refused", 0]);
+  }
+});
+
+test("a request that has run is not refused once the holder has forgotten its response", async () => {
+  const { tunnel, accepted, run } = await createEndpoints(1, (index) => index > 0 && index < 30);
+  await new Connection(tunnel).write(Buffer.from("x"));
+  await run(60);
+  assert.deepEqual([tunnel.closure, accepted.length], ["broken", 1]);
 });
 
 test("a reader that stalls stops the writer", async () => {
