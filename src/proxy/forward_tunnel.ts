@@ -204,7 +204,7 @@ export class Tunnel extends EventEmitter {
   scheduleFlush(): void {
     if (this.isFlushScheduled) return;
     this.isFlushScheduled = true;
-    process.nextTick(() => this.flush());
+    queueMicrotask(() => process.nextTick(() => this.flush()));
   }
 
   private recordOutcome(): void {

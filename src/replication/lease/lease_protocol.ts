@@ -563,9 +563,9 @@ export class LeaseProtocol implements LeaseSession {
     if (intent.use !== null && running.size === 0 && this.confirmations.areLeasedWritesSent) {
       const isLikelyNext = site.isMember ? site.isKept : turn?.isRepeated || this.offers.isOffering;
       const mayLinger = isLikelyNext && turn && turn.contendedSince === undefined && intent.use !== "exclusive";
-      // Forwarded requests do not count, so that the lease moves to the node whose clients write.
-      const usedAt = site.isMember ? now : this.offers.isOffering ? ownWorkAt : undefined;
-      const lingerMs = mayLinger && !isStopping ? (usedAt ?? turn.lastBusyAt) + LINGER_MS - now : 0;
+      // Forwarded requests keep the lease only a little longer, so that it moves to the node whose clients write.
+      const busyAt = Math.min(turn?.lastBusyAt ?? now, this.offers.isOffering ? ownWorkAt + LINGER_MS : Infinity);
+      const lingerMs = mayLinger && !isStopping ? (site.isMember ? now : busyAt) + LINGER_MS - now : 0;
       if (wanted === undefined && lingerMs > 0) return lingerMs;
       if (wanted === undefined || (turn !== undefined && this.isOver(turn, now))) intent = this.release();
     }
