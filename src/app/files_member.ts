@@ -55,7 +55,7 @@ export function createFilesMember(
       await mirror.start().catch((error) => mirror.close().then(() => Promise.reject(error)));
       return {
         beforeConfirm: (lost) => mirror.captureChanges(lost),
-        afterCatchUp: () => mirror.applyChanges(),
+        afterCatchUp: (lost) => lost === undefined ? mirror.applyChanges() : mirror.prepareWork(lost),
         isCaughtUp: () => mirror.isApplied,
         async stop() {
           await mirror.flush(AbortSignal.timeout(FLUSH_TIMEOUT_MS)).catch((error) => {

@@ -6,6 +6,7 @@ import { existsSync, lstatSync, realpathSync, type Stats } from "node:fs";
 import { basename, dirname, join, resolve, sep } from "node:path";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { createDirectoryDurably } from "../runtime/atomic_file.ts";
+import type { FileStatus } from "../runtime/file_status.ts";
 
 export const TEMPORARY_PREFIX = ".marmot-partial-";
 /** The umask restricts it, as for the directories that the application creates. */
@@ -106,7 +107,7 @@ export class Directories {
   }
 }
 
-export function fingerprintOf(stats: Stats): string {
+export function fingerprintOf(stats: FileStatus): string {
   return `${stats.ino} ${stats.size} ${stats.mode} ${Math.floor(stats.mtimeMs)} ${Math.floor(stats.ctimeMs)}`;
 }
 

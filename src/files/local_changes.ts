@@ -4,6 +4,7 @@ import { posix, sep } from "node:path";
 import { errorCode } from "../core/errors.ts";
 import { createDirectoryDurably } from "../runtime/atomic_file.ts";
 import type { DirectoryEvents } from "../runtime/directory_events.ts";
+import { readFileStatus } from "../runtime/file_status.ts";
 import { OWN_TEMPORARY_PREFIX } from "./content.ts";
 import type { MirrorContext } from "./context.ts";
 import { DIRECTORY_MODE, fingerprintOf, isOlderThan, SkippedError, TEMPORARY_PREFIX } from "./directories.ts";
@@ -137,7 +138,7 @@ export class LocalChanges {
         const [path, file] = [`${directory}/${name}`, folder + sep + name];
         if (name.startsWith(TEMPORARY_PREFIX) && !name.startsWith(OWN_TEMPORARY_PREFIX)) rmSync(file, { force: true });
         if (directories.isIgnored(folder, name)) continue;
-        const entry = lstatSync(file, { throwIfNoEntry: false });
+        const entry = readFileStatus(file);
         if (entry?.isDirectory()) {
           await this.visit(path, scan);
           continue;

@@ -25,6 +25,7 @@ const MAX_DELAY_MS = 30_000;
 const RETRY_INTERVAL_MS = 5_000;
 const SCAN_INTERVAL_MS = 600_000;
 const CAPTURE_BATCH_FILES = 200;
+const LARGE_FILE_BYTES = 4 * 2 ** 20;
 const CAPTURE_ATTEMPTS = 3;
 const VOLUME_ERRORS = ["ENOSPC", "EDQUOT", "EROFS", "EIO", "EACCES"];
 const TRANSIENT_ERRORS = ["EMFILE", "ENFILE", "ENOMEM", "EIO"];
@@ -54,6 +55,7 @@ export class FileMirror {
   private readonly uncaptured: Failures;
   /** The last operation on each busy path. Other paths do not wait for it, because it may wait for the broker. */
   private readonly operations = new Map<string, Promise<void>>();
+  private readonly workStarts = new WeakMap<AbortSignal, number>();
   /** The last change of the database whose file is in place. */
   private appliedChange: number | undefined;
   private appliedRewinds = 0;
@@ -106,6 +108,12 @@ export class FileMirror {
     return this.applying = this.applying.then(run, run);
   }
 
+  /** Call it before leased work begins. @param lost the signal that the work will pass to `captureChanges` */
+  prepareWork(lost: AbortSignal): Promise<void> {
+    this.workStarts.set(lost, this.context.clock.now());
+    return this.applyChanges();
+  }
+
   /**
    * Commits the changes so far, which the caller then confirms.
    * @param lost the signal of leased work. A rewind waits for that work, so this call must then not wait for the broker.
@@ -114,7 +122,7 @@ export class FileMirror {
     const { recent } = this.changes;
     await this.changes.update(true);
     try {
-      for (const path of this.putDeletionsLast(recent.keys())) {
+      for (const path of this.putDeletionsLast(this.listChangesOf(lost))) {
         lost?.throwIfAborted();
         await untilAborted(this.captureFile(path, lost), lost ?? this.context.signal);
       }
@@ -141,6 +149,28 @@ export class FileMirror {
     this.options.events?.close();
     this.context.placed[Symbol.dispose]();
     this.context.tables[Symbol.dispose]();
+  }
+
+  /**
+   * Returns the paths that a confirmation waits for. A large upload must not stall all later requests, so they skip it,
+   * together with the other earlier changes, one of which may delete its old name.
+   */
+  private listChangesOf(lost: AbortSignal | undefined): string[] {
+    const { recent } = this.changes;
+    const startedAt = (lost && this.workStarts.get(lost)) ?? -Infinity;
+    const isEarlier = (path: string) => recent.get(path)!.at < startedAt;
+    const paths = [...recent.keys()];
+    const isStalled = paths.some((path) => isEarlier(path) && this.isLarge(path));
+    return isStalled ? paths.filter((path) => !isEarlier(path)) : paths;
+  }
+
+  private isLarge(path: string): boolean {
+    try {
+      return (this.context.directories.locate(path).stats?.size ?? 0) > LARGE_FILE_BYTES;
+    } catch (error) {
+      if (!isFileError(error)) throw error;
+      return false;
+    }
   }
 
   /** A crash during the capture of a rename then leaves both names instead of neither. */

@@ -21,6 +21,8 @@ import { WriteWatch } from "./write_watch.ts";
 /** The longest wait for the lease or a confirmation, unless a request on another node may hold the lease longer. */
 const MIN_TIMEOUT_MS = 35_000;
 const HANDOVER_MS = 5_000;
+/** A confirmation also gets the time to replicate the request's body at this rate. */
+const MIN_UPLOAD_BYTES_PER_MS = 1_000;
 /** A response that takes longer to arrive is streamed, which needs a second confirmation. */
 const BUFFER_MS = 100;
 /** A response that does not fit on the disk may wait for its client for this part of the hold limit. */
@@ -213,9 +215,10 @@ class LeasedWrite {
   }
 
   private async confirm(call: (signal: AbortSignal) => Promise<Progress>): Promise<Progress> {
-    const { context } = this;
+    const { context, exchange } = this;
+    const timeoutMs = getTimeoutMs(context) + (exchange.body?.length ?? 0) / MIN_UPLOAD_BYTES_PER_MS;
     try {
-      return await context.limit(getTimeoutMs(context), (signal) => context.awaitReply(call(signal), signal));
+      return await context.limit(timeoutMs, (signal) => context.awaitReply(call(signal), signal));
     } catch (cause) {
       throw toTimeoutError(cause);
     }

@@ -215,6 +215,7 @@ test("code uses no any type, default export, enum or namespace", () => {
 const RUNTIME_SPECIFIC_FILES = [
   "src/runtime/libc.ts",
   "src/runtime/deno_tls.ts",
+  "src/runtime/file_status.ts",
   "src/runtime/file_watcher.ts",
   "src/runtime/extra_authorities.ts",
 ];

@@ -7,10 +7,11 @@ import { test } from "node:test";
 import { pollUntil } from "../../src/core/retry.ts";
 import { CHANGED_PATHS_TABLE } from "../../src/core/table_filter.ts";
 import { MAX_FILE_BYTES } from "../../src/files/capture.ts";
-import { Directories } from "../../src/files/directories.ts";
+import { Directories, fingerprintOf } from "../../src/files/directories.ts";
 import { FileMirror } from "../../src/files/mirror.ts";
 import type { RunningNode } from "../../src/node/node.ts";
 import { openDirectoryEvents } from "../../src/runtime/directory_events.ts";
+import { readFileStatus } from "../../src/runtime/file_status.ts";
 import { systemClock as clock } from "../../src/runtime/system_runtime.ts";
 import { createFileTables } from "../../src/sqlite/files/file_tables.ts";
 import { queryDatabase } from "../harness/compatibility/node.ts";
@@ -58,7 +59,7 @@ async function addSite(cluster: MemoryCluster, isWatched: boolean) {
     /** Runs `action` as a write request would, and returns the files that it leaves. */
     request: (action?: () => unknown) =>
       node.withWriteLease(async (lost) => {
-        await site.mirror.applyChanges();
+        await site.mirror.prepareWork(lost);
         action?.();
         await site.mirror.captureChanges(lost);
         return readTree(at());
@@ -95,6 +96,26 @@ for (const isWatched of [true, false]) {
     assert.equal(b.member.value("SELECT count(*) FROM chunks"), 0);
   }, isWatched);
 }
+
+testPair("a request waits for its own files, but not for an earlier request's large one", async (a, b) => {
+  const [stalled, resumed] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
+  const { writeLease } = a.node as RunningNode;
+  const confirm = writeLease.confirmUnleased.bind(writeLease);
+  writeLease.confirmUnleased = (signal) => (stalled.resolve(), resumed.promise.then(() => confirm(signal)));
+  const uploading = a.request(() => a.write("large", "x".repeat(6 * 2 ** 20)));
+  await stalled.promise;
+  await a.request(() => a.write("empty", ""));
+  assert.equal(a.member.value("SELECT group_concat(path) FROM files"), "uploads/empty");
+  resumed.resolve();
+  await uploading;
+  assert.equal((await b.request()).large?.length, 6 * 2 ** 20);
+});
+
+testPair("a scan computes the same fingerprint as a capture", async (a) => {
+  await a.request(() => a.write("file", "text"));
+  assert.equal(fingerprintOf(readFileStatus(a.at("file"))!), fingerprintOf(fs.lstatSync(a.at("file"))));
+  assert.equal(readFileStatus(a.at("missing")), undefined);
+});
 
 testPair("a file that is written outside a request arrives, and is not published again", async (a, b) => {
   a.write("thumbnail", "small");

@@ -25,6 +25,8 @@ const FEW_FILES = 100;
 const FILES_PER_DIRECTORY = 1_000;
 const BYTES_PER_MB = 1_000_000;
 const SETTLE_MS = 2_000;
+/** The members reconnect to their own brokers within this time, which can delay a request. */
+const SWITCH_MS = 6_000;
 const IDLE_MS = 4_000;
 const WAIT = { timeoutMs: 600_000 };
 
@@ -97,7 +99,7 @@ async function startSite({ name, program }: System, options: SiteOptions) {
     }
     nodes.push(node);
   }
-  if (nodes.length === 3) await nodes[0]!.process.waitFor("cluster formed", WAIT);
+  if (nodes.length === 3) await nodes[0]!.process.waitFor("cluster formed", WAIT).then(() => sleep(SWITCH_MS));
   const site = { nodes, ports: nodes.map(({ port }) => port), method: "POST" as const };
   await waitUntilWritable(site);
   return Object.assign(resources.move(), site);
