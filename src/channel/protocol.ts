@@ -12,6 +12,7 @@ import type { ProxyReport } from "../core/proxy_report.ts";
 import type {
   FollowOptions,
   LeaseUse,
+  ReadOptions,
   UnavailableReason,
   UnknownOutcomeReason,
 } from "../core/write_lease_interface.ts";
@@ -44,9 +45,7 @@ export interface Calls {
   confirm(argument: { readonly hold: number }): Progress;
   release(argument: { readonly hold: number }): Progress;
   validity(argument: { readonly hold: number }): { readonly remainingMs?: number | undefined };
-  catchUp(argument: { readonly position?: string | undefined; readonly isFresh?: boolean }): Progress & {
-    readonly isCaughtUp: boolean;
-  };
+  catchUp(argument: Omit<ReadOptions, "signal">): Progress & { readonly isCaughtUp: boolean };
   progress(argument: null): Progress;
   confirmUnleased(argument: null): Progress;
   health(argument: null): { readonly problem?: string | undefined };

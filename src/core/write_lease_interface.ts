@@ -58,6 +58,8 @@ export interface ReadOptions {
   readonly position?: string | undefined;
   /** Also waits for every write that any node has confirmed, with a broker round trip that concurrent calls share. */
   readonly isFresh?: boolean | undefined;
+  /** Waits only for the databases, not for the files that are written from them. */
+  readonly skipsFiles?: boolean | undefined;
   readonly signal: AbortSignal;
 }
 

@@ -83,13 +83,14 @@ export async function writeTemporary(
   const handle = await open(temporary, "wx", PRIVATE_FILE_MODE);
   try {
     const hash = createHash("sha256");
-    for (let number = 0; number * CHUNK_BYTES < stored.size; number++) {
+    const buffer = Buffer.alloc(Math.max(0, Math.min(PIECE_BYTES, stored.size)));
+    for (let offset = 0; offset < stored.size; offset += PIECE_BYTES) {
       signal.throwIfAborted();
-      const chunk = tables.readChunk(stored.version, number);
-      if (chunk === undefined) break;
-      hash.update(chunk);
-      for (let done = 0; done < chunk.length;) {
-        done += (await handle.write(chunk, done, chunk.length - done)).bytesWritten;
+      const piece = buffer.subarray(0, stored.size - offset);
+      if (!tables.readChunks(stored.version, offset, piece)) break;
+      hash.update(piece);
+      for (let done = 0; done < piece.length;) {
+        done += (await handle.write(piece, done, piece.length - done)).bytesWritten;
       }
     }
     if (hash.digest("hex") !== stored.digest) {

@@ -112,7 +112,7 @@ export class SiteLease implements WriteLease {
     const { signal } = options;
     const reach = async ({ lease, hooks }: LeasedMember) => {
       if (!await lease.catchUp(options)) return false;
-      if (hooks === undefined) return true;
+      if (hooks === undefined || options.skipsFiles) return true;
       return await untilAborted(hooks.afterCatchUp(), signal)
         .then(() => true, (error) => signal.aborted ? false : Promise.reject(error));
     };

@@ -4,7 +4,7 @@
  *
  * On a quiet node, a read does not involve the node's thread, which a long transaction can block.
  */
-import { includesPosition } from "../core/position.ts";
+import { includesPosition, splitPosition } from "../core/position.ts";
 import { formatPositionFields, type ProxyContext } from "./context.ts";
 import type { Exchange } from "./exchange.ts";
 import { HttpError } from "./http.ts";
@@ -15,6 +15,9 @@ import { ResyncGate } from "./resync_gate.ts";
 
 /** The longest wait for a client's position. */
 const POSITION_TIMEOUT_MS = 5_000;
+/** A node that has the position's rows, and says so within a second, gets longer to write their files. */
+const FILES_CHECK_MS = 1_000;
+const FILES_TIMEOUT_MS = 60_000;
 /** The longest wait for a forwarded write, which a read without a position may not even need. */
 const FORWARDED_WAIT_MS = 1_000;
 /** The node counts as receiving changes for this long after it was asked to apply some. */
@@ -83,10 +86,20 @@ export class Reads {
   private async reach(position: string | undefined): Promise<void> {
     const isFresh = this.context.settings.areReadsFresh;
     const behind = (cause?: unknown) => new HttpError(503, "this node is not up to date", { cause });
-    const isReached = await this.context
-      .queue("read", POSITION_TIMEOUT_MS, (signal) => this.catchUp(position, signal, isFresh))
+    const wait = (ms: number) => this.context.queue("read", ms, (signal) => this.catchUp(position, signal, isFresh));
+    const isReached = await wait(POSITION_TIMEOUT_MS)
+      .catch(async (cause) => await this.lacksOnlyFiles(position) ? wait(FILES_TIMEOUT_MS) : Promise.reject(cause))
       .catch((cause) => Promise.reject(behind(cause)));
     if (!isReached) throw behind();
+  }
+
+  private async lacksOnlyFiles(position: string | undefined): Promise<boolean> {
+    const { context, context: { node, settings: { areReadsFresh: isFresh } } } = this;
+    // A site with files has at least two databases.
+    if (splitPosition(position ?? "").length < 2) return false;
+    const ask = (signal: AbortSignal) =>
+      context.awaitReply(node.call("catchUp", { position, isFresh, skipsFiles: true }, signal), signal);
+    return (await context.queue("read", FILES_CHECK_MS, ask)).isCaughtUp;
   }
 
   private async catchUp(position: string | undefined, signal: AbortSignal, isFresh = false): Promise<boolean> {

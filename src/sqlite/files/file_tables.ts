@@ -78,9 +78,15 @@ export class FileTables implements Disposable {
     return new Map(this.prepare("SELECT path, version FROM files").all() as [string, string][]);
   }
 
-  readChunk(version: string, number: number): Uint8Array | undefined {
-    const row = this.get("SELECT data FROM chunks WHERE version = ? AND part = ?", version, BigInt(number));
-    return row?.[0] as Uint8Array | undefined;
+  /** Fills `data` from `offset` on, which is a multiple of the chunk size. Returns false if a chunk is missing. */
+  readChunks(version: string, offset: number, data: Uint8Array): boolean {
+    for (let start = 0; start < data.length; start += CHUNK_BYTES) {
+      const part = BigInt((offset + start) / CHUNK_BYTES);
+      const chunk = this.get("SELECT data FROM chunks WHERE version = ? AND part = ?", version, part)?.[0];
+      if (!(chunk instanceof Uint8Array)) return false;
+      data.set(chunk.subarray(0, data.length - start), start);
+    }
+    return true;
   }
 
   readLastChange(): number {
