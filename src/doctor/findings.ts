@@ -25,7 +25,7 @@ interface Advice {
   readonly fixable?: true;
 }
 
-const USE_PROXY = "Serve a web application through --proxy, so that its writes on all nodes take turns.";
+const USE_PROXY = "Serve a web application through --proxy, so that only one node writes at a time.";
 
 const tables = (count: number) => formatCount(count, "table");
 
@@ -159,8 +159,8 @@ const ADVICE = {
     title: (count) => `Job queues or locks in ${tables(count)}`,
     consequence: "Two nodes can claim the same job or take the same lock, so work can run twice.",
     remedy: () =>
-      "Run workers and schedulers on one node at a time with `marmot lock --name NAME`, or give each node its own " +
-      "queue with --exclude TABLE.",
+      "Run workers and schedulers on one node at a time with `marmot lock --name NAME`, adding --with-lease for a " +
+      "site, or give each node its own queue with --exclude TABLE.",
   },
   proxy_settings: {
     severity: "warning",
@@ -171,7 +171,7 @@ const ADVICE = {
   writing_reads: {
     severity: "warning",
     title: (count) => `The application writes during read requests to ${formatCount(count, "route")}`,
-    consequence: "These writes do not take turns with those of other nodes, so they can conflict.",
+    consequence: "These writes do not hold the write lease, so they can conflict with those of other nodes.",
     remedy: () => "Start Marmot with the options above on every node.",
   },
   blocking_routes: {

@@ -24,6 +24,8 @@ export function checkProxy({ running, proxy, lease }: StatusReport, isConfigured
     schema_cache: running ? proxy?.staleSchemaNodes?.map((detail) => ({ detail })) ?? [] : [],
     // Any insert can collide, so a single writer without the lease brings this risk back.
     ...outside === 0 && { colliding_ids: [] },
+    // A worker under --with-lease holds the lease as a command.
+    ...outside === 0 && lease?.use === "command" && { queue_tables: [] },
     ...isExclusive ? { application_ids: [], queue_tables: [] } : { writing_reads: routes },
     blocking_routes: (proxy?.blockingRoutes ?? []).map(({ rule, requests, waitSeconds }) => ({
       detail: `${rule}: ${formatCount(requests, "request")} kept other nodes waiting for ${waitSeconds.toFixed(1)} s`,

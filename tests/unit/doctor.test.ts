@@ -107,6 +107,12 @@ test("writes without the lease are reported, and bring back the risk of collidin
   assert.deepEqual([observed.colliding_ids, observed.queue_tables], [undefined, []]);
 });
 
+test("queues are no risk while their worker holds the lease and nothing writes without it", () => {
+  const check = (writesOutside: number) =>
+    checkProxy({ lease: { use: "command", writesOutside } } as StatusReport, true);
+  assert.deepEqual([check(0).queue_tables, check(1).queue_tables], [[], undefined]);
+});
+
 test("routes that delay other nodes are reported", () => {
   const proxy: object = {
     writingRoutes: [],
