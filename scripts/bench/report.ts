@@ -123,6 +123,7 @@ const TABLES: Readonly<Record<string, Table>> = {
       manyFilesUpload: "Upload",
       manyFilesStart: "Start",
       largeFileMemory: "1 GB file",
+      largeFileTime: "Its transfer",
     }),
   },
   "proxy-reads": {

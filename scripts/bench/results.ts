@@ -109,6 +109,7 @@ export const FIGURES = {
   manyFilesUpload: { title: "an upload next to many files", unit: "times" },
   manyFilesStart: { title: "added to the start", unit: "ms" },
   largeFileMemory: { title: "added by a large file", unit: "MB" },
+  largeFileTime: { title: "until it arrives", unit: "s" },
 } as const satisfies Record<string, FigureDefinition>;
 
 export type FigureName = keyof typeof FIGURES;

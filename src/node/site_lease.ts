@@ -214,6 +214,7 @@ async function untilAbortedIfGiven<T>(promise: Promise<T>, signal: AbortSignal |
   return await (signal === undefined ? promise : untilAborted(promise, signal));
 }
 
+/** Unlike a lease, a hook can fail with any error, which must also count as an unknown outcome. */
 function untilConfirmed<T>(confirmed: Promise<T>, signal: AbortSignal | undefined): Promise<T> {
   return untilAbortedIfGiven(confirmed, signal).catch((error) => {
     throw toUnknownOutcome(error === signal?.reason ? "the broker had not stored them when the wait ended" : error);

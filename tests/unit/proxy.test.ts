@@ -234,6 +234,20 @@ test("a read waits for its cookie's position, and ignores one that is malformed 
   assert.match(await (await site.application.accept()).receiveHead(), /0123abcd-9;/);
 });
 
+test("a read outlasts the usual wait only if the node lacks nothing but files", async () => {
+  await using site = await startSite();
+  const [received, missing] = ["0123abcd-1_ffffffff-1", "0123abcd-1_ffffffff-2"];
+  const written = Promise.withResolvers<boolean>();
+  site.lease.catchUp = ({ position, skipsFiles }) =>
+    skipsFiles ? Promise.resolve(position === received) : written.promise;
+  const read = (position: string) => site.send(`GET / HTTP/1.1\r\nHost: a\r\nMarmot-Position: ${position}\r\n\r\n`);
+  const [waiting, failing] = [await read(received), await read(missing)];
+  assert.match(await failing.receiveHead(), /^HTTP\/1.1 503 /);
+  written.resolve(true);
+  await (await site.application.accept()).send(OK);
+  assert.match(await waiting.receiveHead(), /^HTTP\/1.1 200 /);
+});
+
 test("a resync fails the reads that it overlaps and the health check, and new reads wait for its end", async () => {
   await using site = await startSite();
   const overlapping = [await site.forward(GET), await site.forward(GET)];

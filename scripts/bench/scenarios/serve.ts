@@ -28,7 +28,7 @@ const SETTLE_MS = 2_000;
 /** The members reconnect to their own brokers within this time, which can delay a request. */
 const SWITCH_MS = 6_000;
 const IDLE_MS = 4_000;
-const WAIT = { timeoutMs: 600_000 };
+const WAIT = { timeoutMs: 1_200_000 };
 
 type Size = typeof FULL_SIZE;
 type Figures = Partial<Record<FigureName, number>>;
@@ -194,10 +194,11 @@ async function measureLargeFile(system: System, { fileMegabytes }: Size): Promis
   for (let count = 0; count < fileMegabytes; count++) appendFileSync(staged, randomBytes(BYTES_PER_MB));
   const before = await readResidentMegabytes(site);
   let growth = 0;
+  const start = performance.now();
   renameSync(staged, sent);
   await waitUntil("the file has arrived", async () => {
     growth = Math.max(growth, ...(await readResidentMegabytes(site)).map((now, index) => now - before[index]!));
     return statSync(received, { throwIfNoEntry: false })?.size === fileMegabytes * BYTES_PER_MB;
   }, WAIT);
-  return { largeFileMemory: growth };
+  return { largeFileMemory: growth, largeFileTime: (performance.now() - start) / 1_000 };
 }
