@@ -7,13 +7,12 @@ import { mkdirSync, writeFileSync } from "node:fs";
 import { createGatewayCertificates } from "../../src/broker/gateway/certificate_authority.ts";
 import { encodeInvitation, parseInvitation } from "../../src/broker/gateway/invitation.ts";
 import { App } from "../harness/app.ts";
-import { joinNode, SEED_NODE_OPTIONS } from "../harness/autocluster.ts";
-import { type Cluster, isolatedClusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
+import { joinNode, SEED_NODE_OPTIONS, waitUntilFormed } from "../harness/autocluster.ts";
+import { type Cluster, isolatedClusterTests } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const NOTES = "SELECT id FROM note ORDER BY id";
-const COMPLETE_BROKER = /^marmot-\S+ +\w{8} +running +\d +\d +complete\r?$/gm;
 
 const test = isolatedClusterTests(SEED_NODE_OPTIONS);
 
@@ -29,9 +28,7 @@ test("invites two nodes, forms three brokers, survives the loss of the first nod
   const b = await joinNode(cluster, "b");
   const c = await joinNode(cluster, "c");
   await assertTrustsOnlyInvitation(cluster);
-  await waitForLog(a, /broker cluster formed/);
-  const isReplicated = async () => (await marmot("nodes", c.path)).match(COMPLETE_BROKER)?.length === 3;
-  await waitUntil("three brokers have complete replicas", isReplicated, { nodes: [a, b, c] });
+  await waitUntilFormed(cluster);
 
   await a.kill();
   const survivors = { nodes: [b, c] };

@@ -3,11 +3,9 @@ import assert from "node:assert/strict";
 import { renameSync, rmSync } from "node:fs";
 import { EXIT } from "../../src/core/errors.ts";
 import { isolatedClusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
-import { joinNode, SEED_NODE_OPTIONS, startWriting } from "../harness/autocluster.ts";
+import { joinNode, SEED_NODE_OPTIONS, startWriting, waitUntilFormed } from "../harness/autocluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
-
-const GROW_TIMEOUT_MS = 90_000;
 
 const test = isolatedClusterTests(SEED_NODE_OPTIONS);
 
@@ -15,7 +13,7 @@ test("takes over a cluster that lost two brokers, and grows it again", async (cl
   const { a } = cluster;
   const b = await joinNode(cluster, "b");
   const c = await joinNode(cluster, "c");
-  await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROW_TIMEOUT_MS });
+  await waitUntilFormed(cluster);
   const d = await joinNode(cluster, "d", c);
   const takeOver = async (...args: string[]) =>
     await runProgram([...marmotCommand(), "cluster", "take-over", c.path, ...args]);

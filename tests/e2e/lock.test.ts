@@ -1,7 +1,6 @@
 /** Runs commands under `marmot lock`, with the write lease and with a named lock. */
 import assert from "node:assert/strict";
 import { clusterTests, type TestNode } from "../harness/cluster.ts";
-import { waitUntilListed } from "../harness/node_directory.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
@@ -22,8 +21,7 @@ function lock(node: TestNode, command: readonly string[], ...flags: string[]): s
   return [...marmotCommand(), "lock", node.path, ...flags, "--", ...command];
 }
 
-test("locked commands take turns, on one node and across nodes", async ({ a, b, server, converged }) => {
-  await waitUntilListed(server!, 2);
+test("locked commands take turns, on one node and across nodes", async ({ a, b, converged }) => {
   const results = await Promise.all(
     [a, b, a, b].map((node) => runProgram(lock(node, ["python3", "-c", APPEND, node.path]))),
   );

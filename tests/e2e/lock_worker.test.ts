@@ -1,7 +1,6 @@
 /** Runs workers under `marmot lock --name NAME --with-lease`. */
 import assert from "node:assert/strict";
 import { clusterTests, type TestNode } from "../harness/cluster.ts";
-import { waitUntilListed } from "../harness/node_directory.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -20,8 +19,7 @@ function lock(node: TestNode, ...args: string[]): string[] {
 }
 
 test("a worker finishes its job and follows the lease, to a command and from a node that stops", async (cluster) => {
-  const { a, b, server } = cluster;
-  await waitUntilListed(server!, 2);
+  const { a, b } = cluster;
   await using stack = new AsyncDisposableStack();
   const start = async (node: TestNode) => {
     const command = lock(node, "--name", "queue", "--with-lease", "--", "python3", "-c", WORKER, node.path);

@@ -7,7 +7,6 @@ import { ChannelClient } from "../../src/channel/client.ts";
 import { systemClock } from "../../src/runtime/system_runtime.ts";
 import { type Cluster, startCluster, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
-import { waitUntilListed } from "../harness/node_directory.ts";
 import { type Program, runProgram, startProgram, WAIT_TIMEOUT_MS, withTimeout } from "../harness/process.ts";
 import { Peer, request } from "../harness/raw_http.ts";
 import { marmotCommand, scriptCommand } from "../harness/runtime.ts";
@@ -32,7 +31,6 @@ async function startSite(node: TestNode, flags: readonly string[] = [], samePort
 
 async function startStopped(nodes: number): Promise<Cluster> {
   const cluster = await startCluster({ nodes, prepare });
-  await waitUntilListed(cluster.server!, nodes);
   await Promise.all(cluster.nodes.map((node) => node.stop()));
   return cluster;
 }

@@ -17,7 +17,6 @@ import {
 } from "../../src/proxy/http.ts";
 import { startCluster, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
-import { waitUntilListed } from "../harness/node_directory.ts";
 import { Peer, request } from "../harness/raw_http.ts";
 
 /** More than the socket buffers hold, so that a reader that pauses blocks the writer. */
@@ -97,7 +96,6 @@ async function expectEcho(port: number, line: string, fields: string, node: stri
 
 test("bodies arrive intact under backpressure in reads, writes, forwarded writes, streams and tunnels", async () => {
   await using cluster = await startCluster({ nodes: 2, prepare: "CREATE TABLE t(id INTEGER PRIMARY KEY)" });
-  await waitUntilListed(cluster.server!, 2);
   using holder = await startSite(cluster.a, "holder");
   using other = await startSite(cluster.b, "other");
   using holding = await Peer.connect(holder.port);

@@ -76,7 +76,7 @@ async function startMembers(count: number, options: Partial<NodeOptions> = {}) {
     stack.defer(() => member.node.stop());
     members.push(member);
   }
-  await waitUntilListed(server, count, options.shards);
+  await waitUntilListed(server, count);
   // A node whose database is locked before this point cannot request the lease.
   await until(
     "all nodes can publish",

@@ -3,13 +3,14 @@ import assert from "node:assert/strict";
 import { cpSync, existsSync, mkdirSync, rmSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { App } from "./app.ts";
-import { type Cluster, type ClusterOptions, TestNode, waitUntil } from "./cluster.ts";
+import { type Cluster, type ClusterOptions, TestNode, waitForLog, waitUntil } from "./cluster.ts";
 import { freePort, natsServerFlags } from "./nats.ts";
 import { runProgram, startProgram } from "./process.ts";
 import { marmotCommand } from "./runtime.ts";
 import { isCopyable } from "./tmp.ts";
 
 const WRITE_INTERVAL_MS = 50;
+const COMPLETE_BROKER = /^marmot-\S+ +\w{8} +running +\d +\d +complete\r?$/gm;
 
 /** Options for a cluster that consists of a seed node with an embedded broker. */
 export const SEED_NODE_OPTIONS: ClusterOptions = {
@@ -46,6 +47,14 @@ export async function joinNodeBeforeApp(cluster: Cluster, name: string, timeoutM
   node.marmot = marmot;
   cluster.nodes.push(node);
   return node;
+}
+
+/** Waits until the seed has formed a cluster of three brokers, each of which has every stream. */
+export async function waitUntilFormed({ a, nodes }: Cluster): Promise<void> {
+  await waitForLog(a, /broker cluster formed/);
+  const listNodes = async () => (await runProgram([...marmotCommand(), "nodes", nodes.at(-1)!.path])).stdout;
+  const isReplicated = async () => (await listNodes()).match(COMPLETE_BROKER)?.length === 3;
+  await waitUntil("three brokers have complete replicas", isReplicated, { nodes });
 }
 
 /** Creates a directory for a new node, and returns its database path, flags and invitation. */

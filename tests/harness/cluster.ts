@@ -6,6 +6,7 @@ import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { App, type ReplicationState } from "./app.ts";
 import { freePort, type NatsServer, natsServerFlags, startNatsServer } from "./nats.ts";
+import { waitUntilListed } from "./node_directory.ts";
 import { type Program, startProgram, WAIT_TIMEOUT_MS } from "./process.ts";
 import { marmotCommand } from "./runtime.ts";
 import { haveProgram, type SkippableTest } from "./skip.ts";
@@ -278,7 +279,7 @@ export class Cluster implements AsyncDisposable {
   }
 }
 
-/** Creates the databases and starts the broker, the applications and Marmot. */
+/** Creates the databases and starts the broker, the applications and Marmot. Waits until all nodes are listed. */
 export async function startCluster(options: ClusterOptions = {}): Promise<Cluster> {
   const { nodes: count = 2, args = [] } = options;
   const folder = await tempFolder();
@@ -299,6 +300,9 @@ export async function startCluster(options: ClusterOptions = {}): Promise<Cluste
   try {
     // Start the nodes in order, because the first one may run the broker.
     for (const node of nodes) await node.start();
+    for (const node of nodes) await waitForLog(node, /\bconnected\b/);
+    const embedded = { url: `nats://127.0.0.1:${port}`, credentialsFile: folder.file("a.db-marmot", "credentials") };
+    await waitUntilListed(server ?? embedded, count);
   } catch (error) {
     await cluster[Symbol.asyncDispose]();
     throw error;

@@ -1,19 +1,37 @@
 /** Waits for nodes to appear in their cluster's directory. */
-import { readNodeReports } from "../../src/cluster/node_directory.ts";
-import { connectBroker } from "../../src/nats/jetstream_broker.ts";
-import { waitUntil } from "./cluster.ts";
-import type { NatsServer } from "./nats.ts";
-import { createRecordingLog } from "./recording_log.ts";
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect, nkeyAuthenticator } from "@nats-io/transport-node";
+import { WAIT_TIMEOUT_MS } from "./process.ts";
+
+const POLL_INTERVAL_MS = 50;
 
 /**
  * A node writes its entry in the background after it has connected. Until then it counts as an old version, which makes
- * the first use of the write lease fail after two seconds.
+ * the first use of the write lease fail after two seconds. This only reads, so it works with any cluster settings.
  */
-export async function waitUntilListed({ url }: NatsServer, nodes: number, shards = 1): Promise<void> {
-  const broker = await connectBroker({ urls: [url], shards }, createRecordingLog());
+export async function waitUntilListed(
+  { url, credentialsFile }: { readonly url: string; readonly credentialsFile?: string },
+  nodes: number,
+): Promise<void> {
+  const seed = credentialsFile && new TextEncoder().encode(readFileSync(credentialsFile, "utf8").trim());
+  const connection = await connect({ servers: url, ...seed && { authenticator: nkeyAuthenticator(seed) } });
+  const call = async <T>(name: string, body: object) =>
+    (await connection.request(`$JS.API.STREAM.${name}`, JSON.stringify(body), { timeout: WAIT_TIMEOUT_MS })).json<T>();
+  const count = async () => {
+    const { streams } = await call<{ streams?: string[] }>("NAMES", {});
+    const stream = streams?.find((name) => name.endsWith("-registry"));
+    if (stream === undefined) return 0;
+    const request = { last_by_subj: `$KV.${stream.slice("KV_".length)}.nodes` };
+    const { message } = await call<{ message?: { data: string } }>(`MSG.GET.${stream}`, request);
+    return message === undefined ? 0 : JSON.parse(atob(message.data)).length;
+  };
   try {
-    await waitUntil(`${nodes} nodes are listed`, async () => (await readNodeReports(broker.registry)).length === nodes);
+    for (const deadline = Date.now() + WAIT_TIMEOUT_MS; await count() !== nodes; await sleep(POLL_INTERVAL_MS)) {
+      assert.ok(Date.now() < deadline, `Timed out waiting until ${nodes} nodes are listed`);
+    }
   } finally {
-    await broker.close();
+    await connection.close();
   }
 }

@@ -53,13 +53,16 @@ test("no work is admitted while the release of the previous turn is in flight", 
     await waitUntilSent("request");
     // Each new waiter makes the node consider all of them again.
     const third = node.writeLease.acquire({ use: "request" });
-    await sleep(50);
+    // The lease protocol sends a barrier's message only after it has considered the waiters.
+    const sent = stream.inFlight.length;
+    const barrier = node.writeLease.catchUp({ isFresh: true, signal: new AbortController().signal });
+    while (stream.inFlight.length === sent && !log.entries.some(({ level }) => level === "error")) await sleep(1);
     assert.equal(node.status().lease!.waiting, 2);
     // An assertion in the protocol would keep them waiting too.
     assert.deepEqual(log.entries.filter(({ level }) => level === "error"), []);
     stream.autoDeliver = true;
     stream.flush();
-    await released;
+    await Promise.all([released, barrier]);
     for (const hold of await Promise.all([second, third])) await hold.release();
   } finally {
     await node.stop();

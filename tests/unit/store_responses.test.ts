@@ -2,12 +2,11 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { createServer, type ServerResponse } from "node:http";
-import { type AddressInfo, createServer as createTcpServer, type Socket } from "node:net";
-import { platform } from "node:process";
+import type { AddressInfo } from "node:net";
 import { test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { S3Store } from "../../src/backup/stores/s3.ts";
-import { fetchUnlessStalled } from "../../src/backup/stores/stall_timeout.ts";
+import { fetchUnlessStalled, type HttpRequest } from "../../src/backup/stores/stall_timeout.ts";
 import { WebDavStore } from "../../src/backup/stores/webdav.ts";
 
 const SIGNAL = new AbortController().signal;
@@ -102,70 +101,60 @@ test("times out if the server does not respond or stops in the middle of a respo
   }
 });
 
-test("lets a steady download and a large upload take longer than the timeout", async () => {
-  const [timeoutMs, parts] = [2_000, 50];
-  const durationMs = 1.25 * timeoutMs;
-  using slowSender = await serve(async (response) => {
-    for (let count = 0; count < parts; count++) response.write(await sleep(durationMs / parts, "a"));
-    response.end();
+/** Fetches with a clock on which a sleep ends only when `respond` calls `tick`, optionally `lateMs` too late. */
+async function fetchWithTicks(
+  request: HttpRequest,
+  respond: (tick: (lateMs?: number) => Promise<void>) => Promise<Response>,
+) {
+  let now = 0;
+  const sleeps = new Set<() => void>();
+  const sleep = (ms: number, signal: AbortSignal) =>
+    new Promise<void>((resolve) => {
+      const end = () => (sleeps.delete(end), now += ms, resolve());
+      sleeps.add(end);
+      signal.addEventListener("abort", end);
+    });
+  const original = fetch;
+  globalThis.fetch = (_, init) =>
+    respond(async (lateMs = 0) => {
+      const { signal } = init as RequestInit;
+      while (sleeps.size === 0 && !signal!.aborted) await nextTurn();
+      now += lateMs;
+      for (const end of [...sleeps]) end();
+      await nextTurn();
+      signal!.throwIfAborted();
+    });
+  return await fetchUnlessStalled("http://store.invalid:1", request, SIGNAL, 2_000, undefined, {
+    now: () => now,
+    sleep,
+  })
+    .finally(() => globalThis.fetch = original);
+}
+
+/** Downloads `parts` letters, each after `ticks` tenths of the timeout. */
+async function download(parts: number, ticks: number, lateMs = 0): Promise<string> {
+  const { body } = await fetchWithTicks({}, (tick) => {
+    const pull = async (controller: ReadableStreamDefaultController) => {
+      for (let count = 0; count < ticks; count++) await tick(lateMs);
+      controller.enqueue(new TextEncoder().encode("a"));
+      if (--parts === 0) controller.close();
+    };
+    return Promise.resolve(new Response(new ReadableStream({ pull }, { highWaterMark: 0 })));
   });
-  using slowReceiver = await serve((response) => setTimeout(() => response.end(), durationMs));
-  const [download, upload] = await Promise.all([
-    fetchUnlessStalled(slowSender.endpoint, {}, SIGNAL, timeoutMs),
-    fetchUnlessStalled(slowReceiver.endpoint, { method: "PUT", body: new Uint8Array(1_000_000) }, SIGNAL, timeoutMs),
-  ]);
-  assert.deepEqual([new TextDecoder().decode(download.body), upload.response.status], ["a".repeat(parts), 200]);
+  return new TextDecoder().decode(body);
+}
+
+test("lets a steady download and a large upload take longer than the timeout", async () => {
+  const upload = (size: number) =>
+    fetchWithTicks({ method: "PUT", body: new Uint8Array(size) }, async (tick) => {
+      for (let count = 0; count < 13; count++) await tick();
+      return new Response();
+    });
+  assert.deepEqual([await download(50, 8), (await upload(1_000_000)).response.status], ["a".repeat(50), 200]);
+  await assert.rejects(download(1, 13), /it sent nothing for/);
+  await assert.rejects(upload(1), /it sent nothing for/);
 });
 
 test("does not time out because the process was paused", async () => {
-  const timeoutMs = 1_000;
-  using server = await serve(async (response) => {
-    for (const part of ["a", "b"]) {
-      await sleep(50);
-      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, timeoutMs);
-      response.write(await sleep(50, part));
-    }
-    response.end();
-  });
-  const { body } = await fetchUnlessStalled(server.endpoint, {}, SIGNAL, timeoutMs);
-  assert.equal(new TextDecoder().decode(body), "ab");
-});
-
-/** Sends an upload that no socket buffer can hold. Time that is granted for unobserved progress is set by `rate`. */
-async function uploadTo(receive: (socket: Socket, size: number) => void, timeoutMs: number, rate?: number) {
-  const body = new Uint8Array(32_000_000);
-  const sockets: Socket[] = [];
-  const server = createTcpServer((socket) => {
-    sockets.push(socket.on("error", () => socket.destroy()));
-    receive(socket, body.length);
-  });
-  await once(server.listen(0, "127.0.0.1"), "listening");
-  try {
-    const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-    return await fetchUnlessStalled(url, { method: "PUT", body }, SIGNAL, timeoutMs, rate);
-  } finally {
-    for (const socket of sockets) socket.destroy();
-    server.close();
-  }
-}
-
-test("an upload continues at any rate, and times out as soon as it stops", { skip: platform !== "linux" }, async () => {
-  const timeoutMs = 2_000;
-  const readSlowly = async (socket: Socket, size: number) => {
-    const start = performance.now();
-    let received = 0;
-    for await (const part of socket) {
-      received += part.length;
-      if (received >= size && !socket.writableEnded) socket.end("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n");
-      if (performance.now() - start < 1.5 * timeoutMs) await sleep(part.length / 2_000);
-    }
-  };
-  const { response } = await uploadTo(
-    (socket, size) => void readSlowly(socket, size).catch(() => {}),
-    timeoutMs,
-    Infinity,
-  );
-  assert.equal(response.status, 200);
-  // The allowance for an unobserved upload of this size would be over two hours.
-  await assert.rejects(uploadTo((socket) => socket.pause(), 300), /it sent nothing for/);
+  assert.equal(await download(2, 2, 60_000), "aa");
 });

@@ -1,6 +1,7 @@
 /** Times out store requests that make no progress, regardless of how long they take in total. */
 import { env } from "node:process";
 import { sleepUnlessAborted } from "../../core/async.ts";
+import type { Clock } from "../../core/runtime_interface.ts";
 import { getTrustOptions } from "../../runtime/extra_authorities.ts";
 import { readSendQueues } from "../../runtime/send_queues.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
@@ -22,14 +23,18 @@ let bytesInFlight = 0;
 /** Aborts its signal unless `restart` is called regularly. */
 export class StallTimer implements Disposable {
   private readonly stalled = new AbortController();
-  private readonly timer: ReturnType<typeof setInterval>;
+  private readonly disposed = new AbortController();
   private silentSamples = 0;
   readonly signal: AbortSignal = this.stalled.signal;
 
-  constructor(timeoutMs: number = STALL_TIMEOUT_MS) {
-    this.timer = setInterval(() => {
-      if (++this.silentSamples > SAMPLES_PER_TIMEOUT) this.stalled.abort(stallError(timeoutMs));
-    }, timeoutMs / SAMPLES_PER_TIMEOUT);
+  constructor(timeoutMs: number = STALL_TIMEOUT_MS, clock: Clock = systemClock) {
+    void this.sample(timeoutMs, clock);
+  }
+
+  private async sample(timeoutMs: number, clock: Clock): Promise<void> {
+    while (await sleepUnlessAborted(clock, timeoutMs / SAMPLES_PER_TIMEOUT, this.disposed.signal)) {
+      if (++this.silentSamples > SAMPLES_PER_TIMEOUT) return this.stalled.abort(stallError(timeoutMs));
+    }
   }
 
   /** Records progress. */
@@ -38,7 +43,7 @@ export class StallTimer implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    clearInterval(this.timer);
+    this.disposed.abort();
   }
 }
 
@@ -53,6 +58,7 @@ export async function fetchUnlessStalled(
   signal: AbortSignal,
   timeoutMs: number = STALL_TIMEOUT_MS,
   unobservedBytesPerMs: number = UNOBSERVED_BYTES_PER_MS,
+  clock: Clock = systemClock,
 ): Promise<{ readonly response: Response; readonly body: Uint8Array }> {
   const stalled = new AbortController();
   const answered = new AbortController();
@@ -65,12 +71,12 @@ export async function fetchUnlessStalled(
     signal: AbortSignal.any([signal, stalled.signal]),
   };
   bytesInFlight += size;
-  watchRequest(url, timeoutMs, unobservedBytesPerMs, answered.signal).catch((error) => stalled.abort(error));
+  watchRequest(url, timeoutMs, unobservedBytesPerMs, clock, answered.signal).catch((error) => stalled.abort(error));
   const response = await fetch(url, init as RequestInit).finally(() => {
     bytesInFlight -= size;
     answered.abort();
   });
-  using timer = new StallTimer(timeoutMs);
+  using timer = new StallTimer(timeoutMs, clock);
   timer.signal.addEventListener("abort", () => stalled.abort(timer.signal.reason));
   const parts: Uint8Array[] = [];
   for await (const part of response.body ?? []) {
@@ -88,12 +94,13 @@ async function watchRequest(
   url: string | URL,
   timeoutMs: number,
   unobservedBytesPerMs: number,
+  clock: Clock,
   answered: AbortSignal,
 ): Promise<void> {
   let previous = new Map<string, number>();
   let silentSamples = 0;
   let unobservedBytes = bytesInFlight;
-  while (await sleepUnlessAborted(systemClock, timeoutMs / SAMPLES_PER_TIMEOUT, answered)) {
+  while (await sleepUnlessAborted(clock, timeoutMs / SAMPLES_PER_TIMEOUT, answered)) {
     const queues = await readSendQueues(listPorts(url));
     // A socket that appears in only one sample may belong to an unrelated short request.
     const busy = [...queues.keys()].filter((socket) => previous.has(socket));
