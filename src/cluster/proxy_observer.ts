@@ -81,16 +81,25 @@ export class ProxyObserver {
   }
 
   private async share(): Promise<void> {
-    const { runtime: { clock, log }, signal } = this.context;
-    while (this.context.registry() === undefined) if (!await sleepUnlessAborted(clock, RETRY_MS, signal)) return;
-    const registry = this.context.registry()!;
+    const { runtime: { clock }, signal } = this.context;
+    do {
+      // A node that fails to join replaces its connection.
+      const registry = this.context.registry();
+      if (registry !== undefined) await this.shareUntilError(registry);
+    } while (await sleepUnlessAborted(clock, RETRY_MS, signal));
+  }
+
+  private async shareUntilError(registry: KeyValueRegistry): Promise<void> {
+    const { log } = this.context.runtime;
+    const failed = new AbortController();
+    const signal = AbortSignal.any([this.context.signal, failed.signal]);
     const watch = (_: unknown, wake: () => void) => {
       this.wake = wake;
       return NOTES_KEY.watch(registry, wake);
     };
     const onError = (error: unknown) => {
       log.debug("failed to share the proxy's findings; will retry", { error: String(error) });
-      void sleepUnlessAborted(clock, RETRY_MS, signal).then(this.wake);
+      failed.abort();
     };
     await runWatchLoop(registry, {
       keys: [{ watch }, NODES_KEY],

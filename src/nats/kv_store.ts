@@ -48,6 +48,8 @@ export class KvStore {
   }
 
   #listen(subject: string, listener: (message: Msg) => void): () => void {
+    // A failed join closes its connection. The caller learns of that from its next read.
+    if (this.link.connection.isClosed()) return () => {};
     const subscription = this.link.connection.subscribe(subject, {
       // The link reports a denied subscription.
       callback: (error, message) => error === null ? listener(message) : undefined,

@@ -5,6 +5,7 @@ import { jetstreamManager } from "@nats-io/jetstream";
 import { Kvm } from "@nats-io/kv";
 import type { Registry, TablePlacement } from "../../src/core/broker_interface.ts";
 import { EXIT, IdentityConflictError } from "../../src/core/errors.ts";
+import { runWatchLoop, textKey } from "../../src/core/registry_client.ts";
 import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
 import { openRegistry } from "../../src/nats/registry.ts";
 import { createRecordingLog, type RecordingLog } from "../harness/recording_log.ts";
@@ -263,4 +264,14 @@ test("finds a change whose notification was lost, also in a recreated bucket", a
   await three.registry.change!("key", () => "recreated");
   await one.registry.put!("own.key", "");
   await waitUntil("the value in the new bucket has arrived", () => Promise.resolve(seen === "recreated"));
+});
+
+test("a watch on a closed connection reports the error to its loop instead of ending the process", async () => {
+  await using server = await startNatsServer();
+  const { registry, close } = await open(server);
+  await close();
+  const [key, failed] = [textKey("notes"), new AbortController()];
+  const handle = async () => void await key.get(registry);
+  await runWatchLoop(registry, { keys: [key], signal: failed.signal, handle, onError: (error) => failed.abort(error) });
+  assert.match(String(failed.signal.reason), /the connection is closed/);
 });
