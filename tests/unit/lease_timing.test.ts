@@ -167,7 +167,7 @@ test("a named lock is valid from when its claim was sent, however late the reply
     return Promise.resolve(stored);
   };
   const runtime = createRuntime(time);
-  const lease = new CommandLease({ change } as Registry, "lock", "queue", runtime);
+  const lease = new CommandLease(() => ({ change } as Registry), "lock", "queue", runtime);
   assert.equal(await lease.acquire(NEVER), true);
   const [lost, stop] = [new AbortController(), new AbortController()];
   const renewing = renewNamedLock(lease, lost, stop.signal, runtime);

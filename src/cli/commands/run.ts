@@ -284,7 +284,7 @@ async function runOnce({ application, node, broker, runtime }: RunOnceContext): 
   const { clock, log } = runtime;
   try {
     await pollUntil(() => broker() !== undefined, POLL_INTERVAL_MS, clock, stop);
-    const lease = new CommandLease(broker()!.registry, "once", application.commandLine, runtime);
+    const lease = new CommandLease(() => broker()!.registry, "once", application.commandLine, runtime);
     if (!await lease.acquire(stop)) {
       log.info("another node ran the command", { command: application.commandLine });
       await waitUntilCaughtUp(node, broker()!, { clock, signal: stop });

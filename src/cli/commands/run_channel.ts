@@ -92,7 +92,7 @@ async function acquireNamedLock(
 ): Promise<Hold> {
   const { clock } = runtime;
   await pollUntil(() => broker() !== undefined, POLL_INTERVAL_MS, clock, signal);
-  const lease = new CommandLease(broker()!.registry, "lock", name, runtime);
+  const lease = new CommandLease(() => broker()!.registry, "lock", name, runtime);
   await retryBroker(() => lease.acquire(signal), clock, signal);
   const [lost, released] = [new AbortController(), new AbortController()];
   const renewing = renewNamedLock(lease, lost, released.signal, runtime);

@@ -47,7 +47,8 @@ export class CommandLease {
   private readonly holder: string;
 
   constructor(
-    private readonly registry: Registry,
+    /** A node that fails to join replaces its connection, so the registry can change. */
+    private readonly getRegistry: () => Registry,
     kind: "once" | "lock",
     name: string,
     private readonly runtime: Runtime,
@@ -118,7 +119,7 @@ export class CommandLease {
   }
 
   private async update(update: (record: LeaseRecord | undefined) => LeaseRecord | undefined): Promise<LeaseRecord> {
-    const record = await this.key.update(this.registry, update);
+    const record = await this.key.update(this.getRegistry(), update);
     if (record !== undefined) return record;
     throw new MarmotError("Cannot choose a node for the command: the broker has no cluster registry.", EXIT.refused);
   }
