@@ -142,6 +142,21 @@ test("restores a replica for which nats-server found no broker", async () => {
   });
 });
 
+test("a replacement is behind until it has taken over the replicas of the lost broker", async () => {
+  await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS, 1);
+  await using client = await brokers.all[0]!.client();
+  await eventually(() => client.manager.streams.add({ name: "s", subjects: ["s"], num_replicas: 3 }));
+  const { cluster } = await client.manager.streams.info("s");
+  const assigned = [cluster!.leader!, ...cluster!.replicas!.map(({ name }) => name)];
+  const { server: spare } = brokers.all.find(({ server }) => !assigned.includes(server.name))!;
+  const inspector = new ClusterInspector(spare);
+  await using _ = { [Symbol.asyncDispose]: () => inspector.close() };
+  const readState = async () => (await inspector.fetchSettledView()).streams[0]!.replicas[spare.name];
+  await eventually(async () => assert.equal(await readState(), undefined));
+  await brokers.byName(assigned.findLast((name) => name !== brokers.all[0]!.server.name)!).stop();
+  await eventually(async () => assert.equal(await readState(), "behind"));
+});
+
 test("a node that connected to five brokers creates a bucket after a reduction to three", async () => {
   await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
   const { url, credentialsFile: file } = brokers.all[0]!.server;

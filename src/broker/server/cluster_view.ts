@@ -186,7 +186,7 @@ export class ClusterInspector {
 
   /**
    * Like `fetchView(true)`, but a replica that only lacks the messages in transit counts as current. If a stream has too
-   * few replicas, the brokers without one are behind.
+   * few online replicas, the brokers without one are behind.
    */
   async fetchSettledView(): Promise<ClusterView> {
     const responses = await this.#requestAll("JSZ", jszResponseSchema, { ...STREAMS_REQUEST, config: true });
@@ -203,7 +203,8 @@ export class ClusterInspector {
         .map(({ broker }) => [broker, "current"] as const);
       const assigned = Object.entries(stream.replicas);
       const wanted = details.find(({ name }) => name === stream.name)?.config?.num_replicas ?? 0;
-      const missing = assigned.length < wanted ? view.running.map((broker) => [broker, "behind"] as const) : [];
+      const online = assigned.filter(([, state]) => state !== "away").length;
+      const missing = online < wanted ? view.running.map((broker) => [broker, "behind"] as const) : [];
       return { ...stream, replicas: Object.fromEntries([...missing, ...assigned, ...current]) };
     });
     return { ...view, streams };

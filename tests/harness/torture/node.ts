@@ -183,7 +183,8 @@ export class TortureNode {
 
   /** Checks whether the cluster has exactly `count` brokers and all of them are up to date. */
   async hasBrokers(count: number): Promise<boolean> {
-    const brokers = (await this.nodes()).match(/^marmot-.*$/gm) ?? [];
+    // An offline broker has a placeholder name once the others have restarted.
+    const brokers = (await this.nodes()).match(/^(marmot-|Server name unknown).*$/gm) ?? [];
     return brokers.length === count && brokers.every((line) => line.endsWith(" complete"));
   }
 
