@@ -29,19 +29,37 @@ const NEEDS_TOOLS: Names = [
   "unit/wal_guard",
 ];
 
-/** These take a minute or more and cover rare situations, or they measure failure rates on an idle machine. */
+/** These take about a minute or more, or they measure failure rates on an idle machine. */
 const SOAK_ONLY: Names = [
+  "applications/django",
   "applications/django_deferred",
-  "cluster/five_brokers",
-  "e2e/deferred",
-  "cluster/manifest_full_stop",
+  "applications/replicated_schema",
+  "broker/shrink",
   "cluster/address_change",
+  "cluster/autocluster",
   "cluster/demo",
   "cluster/distant_brokers",
+  "cluster/five_brokers",
+  "cluster/invite",
+  "cluster/manifest_full_stop",
+  "cluster/manifests",
   "cluster/production",
+  "cluster/revocation",
+  "cluster/seed_rollback",
   "cluster/seed_rollback_early",
+  "cluster/take_over",
+  "cluster/tutorial",
+  "e2e/cluster_clone",
+  "e2e/deferred",
   "e2e/lock_library",
+  "e2e/machines",
+  "e2e/slow_link",
+  "e2e/stream_recovery",
+  "project/package",
   "project/package_from_git",
+  "property/regression_seeds",
+  "property/simulation_tool",
+  "property/torture",
 ];
 
 /** Tests that the soak suite repeats with fresh seeds and larger sizes. */
@@ -107,6 +125,7 @@ const BUN: Names = [
   "broker/verify_scheduler",
   "cluster/autocluster",
   "cluster/gateways",
+  "cluster/invite",
   "cluster/manifest_full_stop",
   "cluster/manifests",
   "cluster/route_proxy",
@@ -148,6 +167,7 @@ const BUN: Names = [
   "property/regression_seeds",
   "property/schema_histories",
   "property/simulation",
+  "property/simulation_tool",
   "property/torture_invariants",
 ];
 
@@ -159,7 +179,6 @@ const EXECUTABLE_ONLY: Names = ["e2e/runtime_conformance", "e2e/smoke"];
 export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
   "dist/marmot": [
     "cluster/executable",
-    "cluster/forwarding",
     "e2e/change_feed",
     "e2e/cli_run",
     "e2e/crash",
@@ -171,15 +190,12 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "e2e/run_child",
     "e2e/runtime_conformance",
     "e2e/smoke",
-    "e2e/snapshot",
     "e2e/snapshot_time",
     "e2e/store_network",
     "e2e/values",
   ],
   "dist/marmot-bun": [
     "cluster/forwarding",
-    "cluster/invite",
-    "e2e/proxy",
     "e2e/proxy_bodies",
     "e2e/runtime_conformance",
     "e2e/smoke",
@@ -250,7 +266,7 @@ export function canTestExecutable(file: string): boolean {
 /** Returns the number of cores that the runner reserves while the file runs. */
 export function coresFor(file: string): number {
   if (isListed(file, RUNS_ALONE)) return availableParallelism();
-  if (isListed(file, CPU_BOUND)) return 1;
-  // All other tests spend about half of their time waiting.
-  return isListed(file, MANY_PROCESSES) ? 0.625 : 0.5;
+  if (isListed(file, CPU_BOUND)) return 0.75;
+  // All other tests spend more than half of their time waiting.
+  return isListed(file, MANY_PROCESSES) ? 0.5 : 0.375;
 }

@@ -25,17 +25,35 @@ test("every name in the suite lists matches a test file", () => {
 test("the fast and integration suites together run every file once, except for soak tests", () => {
   const others = FILES.filter((file) => isInSuite(file, "fast") === isInSuite(file, "integration"));
   assert.deepEqual(others.toSorted(), [
+    "tests/applications/django.test.ts",
     "tests/applications/django_deferred.test.ts",
+    "tests/applications/replicated_schema.test.ts",
+    "tests/broker/shrink.test.ts",
     "tests/cluster/address_change.test.ts",
+    "tests/cluster/autocluster.test.ts",
     "tests/cluster/demo.test.ts",
     "tests/cluster/distant_brokers.test.ts",
     "tests/cluster/five_brokers.test.ts",
+    "tests/cluster/invite.test.ts",
     "tests/cluster/manifest_full_stop.test.ts",
+    "tests/cluster/manifests.test.ts",
     "tests/cluster/production.test.ts",
+    "tests/cluster/revocation.test.ts",
+    "tests/cluster/seed_rollback.test.ts",
     "tests/cluster/seed_rollback_early.test.ts",
+    "tests/cluster/take_over.test.ts",
+    "tests/cluster/tutorial.test.ts",
+    "tests/e2e/cluster_clone.test.ts",
     "tests/e2e/deferred.test.ts",
     "tests/e2e/lock_library.test.ts",
+    "tests/e2e/machines.test.ts",
+    "tests/e2e/slow_link.test.ts",
+    "tests/e2e/stream_recovery.test.ts",
+    "tests/project/package.test.ts",
     "tests/project/package_from_git.test.ts",
+    "tests/property/regression_seeds.test.ts",
+    "tests/property/simulation_tool.test.ts",
+    "tests/property/torture.test.ts",
   ]);
   assert.ok(others.every((file) => isInSuite(file, "soak")));
 });
