@@ -7,7 +7,7 @@ import type { Log } from "../../core/runtime_interface.ts";
 import { getBrokerFiles } from "../server/files.ts";
 import { ClusterInspector, type ClusterView } from "../server/cluster_view.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
-import { enforceReplicaCounts, removeReplica, resumeAllStreams } from "./replica_count.ts";
+import { enforceReplicaCounts, reassignReplicas, removeReplica, resumeAllStreams } from "./replica_count.ts";
 import { deliverClusterSecret, isCandidateReachable } from "./candidates.ts";
 import {
   type BrokerCandidate,
@@ -116,11 +116,12 @@ export class BrokerReplacer {
     this.#nextReplicaCheck = now + REPLICA_CHECK_INTERVAL_MS;
     const view = await this.#inspector.fetchView(true);
     const isSettled = await this.#removeOrphanedReplicas(view);
-    const isAssigned = view.streams.every((stream) => Object.keys(stream.replicas).length >= replicas);
     // Enforcing needs a new connection, and signing its login costs more than all other idle work.
     const configs = await this.#inspector.fetchStreamConfigs();
-    if (isAssigned && configs.every((config) => config.num_replicas === replicas && !isPaused(config))) {
-      if (isSettled) this.#nextReplicaCheck = now + IDLE_REPLICA_CHECK_INTERVAL_MS;
+    if (configs.every((config) => config.num_replicas === replicas && !isPaused(config))) {
+      if (isSettled && await this.#fillVacancies(view, replicas)) {
+        this.#nextReplicaCheck = now + IDLE_REPLICA_CHECK_INTERVAL_MS;
+      }
       return;
     }
     const underReplicated = await enforceReplicaCounts(this.options.server, replicas);
@@ -142,6 +143,22 @@ export class BrokerReplacer {
     );
     for (const { stream, broker } of orphans) await removeReplica(this.options.server, stream, broker);
     return orphans.length === 0;
+  }
+
+  /**
+   * nats-server leaves a replica unassigned if it removes a broker before it has the statistics of the replacement.
+   * @returns true if no stream lacks a replica
+   */
+  async #fillVacancies({ streams }: ClusterView, replicas: number): Promise<boolean> {
+    const short = streams.filter((stream) => Object.keys(stream.replicas).length < replicas);
+    for (const { name } of short) {
+      // A leader does not list a new replica at once, and reassigning that one would make it start over.
+      const copies = (await this.#inspector.fetchPositions()).filter(({ stream }) => stream === name);
+      if (copies.length >= replicas) continue;
+      this.log.info("restoring a missing replica", { stream: name });
+      await reassignReplicas(this.options.server, name, replicas);
+    }
+    return short.length === 0;
   }
 
   /** Returns true if the other brokers hold this broker's data. */

@@ -57,6 +57,16 @@ export async function removeReplica(server: EmbeddedServer, stream: string, brok
   }
 }
 
+/** Gives a stream that is on too few brokers another one. nats-server assigns replicas only when their count changes. */
+export async function reassignReplicas(server: EmbeddedServer, stream: string, replicas: number): Promise<void> {
+  const { manager, connection } = await openJetStreamSession(server);
+  try {
+    for (const count of [replicas - 1, replicas]) await manager.streams.update(stream, { num_replicas: count });
+  } finally {
+    await connection.close();
+  }
+}
+
 /** Resumes all paused streams. Call this if the broker that paused them has died. */
 export async function resumeAllStreams(server: EmbeddedServer): Promise<void> {
   const session = await openJetStreamSession(server);
@@ -94,13 +104,6 @@ async function enforceStreamReplicas(
   if (configured < replicas || (configured > replicas && assigned <= replicas)) {
     await manager.streams.update(name, { num_replicas: replicas });
     return `it had ${REPLICA_COUNT_LABELS[configured] ?? `${configured} replicas`} instead of ${replicas}`;
-  }
-  // nats-server leaves a place empty if it removes a broker before it has the statistics of the replacement. It assigns
-  // replicas only when their count changes. Only a leader reports all of them.
-  if (assigned < replicas && info.cluster?.leader !== undefined) {
-    await manager.streams.update(name, { num_replicas: replicas - 1 });
-    await manager.streams.update(name, { num_replicas: replicas });
-    return `it was on ${assigned} of ${replicas} brokers`;
   }
   const quorum = Math.floor(Math.max(replicas, assigned) / 2) + 1;
   const online = listOnlineReplicas(info).filter((replica) => replica.name !== excludedBroker);
