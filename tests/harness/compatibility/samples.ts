@@ -13,6 +13,7 @@ const UNSTABLE = [
   /\.problems\[\]\.subject = (node|broker|shard)$/,
   /^file\/status\.json .*\.event = /,
   /^file\/backup\.json \$\.behindSince/,
+  /^registry\/handover \$\.progress/,
   /^store\/tables .*\.changed\[\]/,
   /^cli\/diagnose .*\.mode = /,
   // These serve only the dashboard, and change while a node learns about its cluster.
