@@ -29,6 +29,23 @@ const NEEDS_TOOLS: Names = [
   "unit/wal_guard",
 ];
 
+/** The integration suite takes over the slowest unit tests, so that the fast suite ends within three minutes. */
+const SLOW_UNITS: Names = [
+  "unit/conflicts",
+  "unit/file_mirror",
+  "unit/gap_responses",
+  "unit/initial_values",
+  "unit/keyless_tables",
+  "unit/lease_handover",
+  "unit/local_undo",
+  "unit/recovery_points",
+  "unit/restored_settings",
+  "unit/schema_replication",
+  "unit/setting_recovery",
+  "unit/unusual_schemas",
+  "unit/virtual_tables",
+];
+
 /** These take about a minute or more, or they measure failure rates on an idle machine. */
 const SOAK_ONLY: Names = [
   "applications/django",
@@ -219,6 +236,7 @@ const RUNS_ALONE: Names = ["e2e/deferred", "applications/django_deferred"];
 export const LISTED_NAMES: Names = [
   FAST,
   NEEDS_TOOLS,
+  SLOW_UNITS,
   SOAK_ONLY,
   RANDOMIZED,
   LARGER_IN_SOAK,
@@ -248,15 +266,16 @@ export function runtimesOf(file: string): RuntimeName[] {
 export function isInSuite(file: string, suite: Suite): boolean {
   if (isListed(file, SOAK_ONLY)) return suite === "soak";
   if (suite === "soak") return isListed(file, [...RANDOMIZED, ...LARGER_IN_SOAK]);
-  const isFast = isListed(file, FAST) && !isListed(file, NEEDS_TOOLS);
+  const isFast = isListed(file, FAST) && !isListed(file, [...NEEDS_TOOLS, ...SLOW_UNITS]);
   return isFast === (suite === "fast");
 }
 
 /** Returns the runtimes on which a suite runs a file against the source code. */
 export function runtimesInSuite(file: string, suite: Suite): RuntimeName[] {
-  const isSplit = isInSuite(file, "fast") && isListed(file, BUN_IN_SOAK);
-  if (isInSuite(file, suite)) return isSplit && suite === "fast" ? ["deno"] : runtimesOf(file);
-  return isSplit && suite === (isListed(file, BUN_IN_INTEGRATION) ? "integration" : "soak") ? ["bun"] : [];
+  const isSplit = isListed(file, BUN_IN_SOAK) && !isListed(file, NEEDS_TOOLS);
+  const isBunSuite = suite === (isListed(file, BUN_IN_INTEGRATION) ? "integration" : "soak");
+  if (isInSuite(file, suite)) return isSplit && !isBunSuite ? ["deno"] : runtimesOf(file);
+  return isSplit && isBunSuite ? ["bun"] : [];
 }
 
 export function canTestExecutable(file: string): boolean {

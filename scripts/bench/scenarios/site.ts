@@ -16,7 +16,7 @@ import type { System } from "../systems.ts";
 
 const CLIENTS = 48;
 const SLOW_CLIENTS = 12;
-const SLOW_DURATION_MS = 2_000;
+const SLOW_DURATION_MS = 5_000;
 const CONSECUTIVE_REQUESTS = 300;
 const CHECK_REQUESTS = 150;
 const OCCASIONAL_WRITES = 12;
