@@ -26,6 +26,7 @@ export function renderHeadline(reports: readonly Report[]): string | undefined {
   return `A minimal web application, with Marmot on ${runtime} and \`--proxy-forward\`. All nodes and clients share ` +
     `${site.machine.cores} cores ([method and full results](docs/reference/benchmarks.md)).\n\n` +
     markdownTable(["", "One machine", "Marmot, three nodes", "dqlite, three nodes"], rows) +
+    "\ndqlite's demo server rejects most concurrent writes, and only successful ones count.\n" +
     `\nWithout the proxy, three nodes replicate a commit in a median of ${figure(paced, "visibleP50")}, and ` +
     `${figure(bulk, "endToEnd")} inserts per second in 100-row transactions.\n`;
 }
