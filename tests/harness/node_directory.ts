@@ -1,8 +1,9 @@
 /** Waits for nodes to appear in their cluster's directory. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
-import { setTimeout as sleep } from "node:timers/promises";
 import { connect, nkeyAuthenticator } from "@nats-io/transport-node";
+import { pollUntil } from "../../src/core/retry.ts";
+import { systemClock } from "../../src/runtime/system_runtime.ts";
 import { WAIT_TIMEOUT_MS } from "./process.ts";
 
 const POLL_INTERVAL_MS = 50;
@@ -28,9 +29,12 @@ export async function waitUntilListed(
     return message === undefined ? 0 : JSON.parse(atob(message.data)).length;
   };
   try {
-    for (const deadline = Date.now() + WAIT_TIMEOUT_MS; await count() !== nodes; await sleep(POLL_INTERVAL_MS)) {
-      assert.ok(Date.now() < deadline, `Timed out waiting until ${nodes} nodes are listed`);
-    }
+    const { signal } = new AbortController();
+    const areListed = async () => await count() === nodes;
+    assert.ok(
+      await pollUntil(areListed, POLL_INTERVAL_MS, systemClock, signal, WAIT_TIMEOUT_MS),
+      `Timed out waiting until ${nodes} nodes are listed`,
+    );
   } finally {
     await connection.close();
   }

@@ -151,14 +151,15 @@ export class BrokerReplacer {
    */
   async #fillVacancies({ streams }: ClusterView, replicas: number): Promise<boolean> {
     const short = streams.filter((stream) => Object.keys(stream.replicas).length < replicas);
+    if (short.length === 0) return true;
+    const positions = await this.#inspector.fetchPositions();
     for (const { name } of short) {
       // A leader does not list a new replica at once, and reassigning that one would make it start over.
-      const copies = (await this.#inspector.fetchPositions()).filter(({ stream }) => stream === name);
-      if (copies.length >= replicas) continue;
+      if (positions.filter(({ stream }) => stream === name).length >= replicas) continue;
       this.log.info("restoring a missing replica", { stream: name });
       await reassignReplicas(this.options.server, name, replicas);
     }
-    return short.length === 0;
+    return false;
   }
 
   /** Returns true if the other brokers hold this broker's data. */

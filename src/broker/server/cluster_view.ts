@@ -190,7 +190,7 @@ export class ClusterInspector {
    */
   async fetchSettledView(): Promise<ClusterView> {
     const responses = await this.#requestAll("JSZ", jszResponseSchema, { ...STREAMS_REQUEST, config: true });
-    const details = responses.flatMap(({ data }) => data.account_details).flatMap((account) => account.stream_detail);
+    const details = responses.flatMap(({ data }) => listStreams(data));
     const view = buildView(responses, (await this.#connect()).info?.server_name ?? "");
     const positions = listPositions(responses);
     const reached = await this.findReachedPositions(view.streams.flatMap(({ name, replicas }) => {
@@ -254,7 +254,7 @@ export class ClusterInspector {
   /** Returns the configuration of every stream replica on the running brokers. */
   async fetchStreamConfigs(): Promise<v.InferOutput<typeof streamConfigSchema>[]> {
     const responses = await this.#requestAll("JSZ", jszResponseSchema, { ...STREAMS_REQUEST, config: true });
-    const streams = responses.flatMap(({ data }) => data.account_details).flatMap((account) => account.stream_detail);
+    const streams = responses.flatMap(({ data }) => listStreams(data));
     return streams.flatMap(({ config }) => config ?? []);
   }
 
@@ -282,9 +282,8 @@ export class ClusterInspector {
   async fetchRoles(): Promise<BrokerRoles> {
     const self = (await this.#connect()).info?.server_name ?? "";
     const request = { accounts: true, streams: true, consumer: true, config: true };
-    const { meta_cluster: metaGroup, account_details: accounts } =
-      (await this.#requestOne("JSZ", jszResponseSchema, request)).data;
-    const streams = accounts.flatMap((account) => account.stream_detail);
+    const { data } = await this.#requestOne("JSZ", jszResponseSchema, request);
+    const [metaGroup, streams] = [data.meta_cluster, listStreams(data)];
     return {
       streamTransfers: streams.flatMap(({ name, cluster }) => {
         const to = cluster?.leader === self ? chooseNextLeader(cluster) : undefined;
@@ -382,7 +381,7 @@ function buildView(responses: readonly JszResponse[], self: string, others: read
   const names = [...responses.map(({ server }) => server.name), ...others].sort();
   const streams = new Map<string, StreamView>();
   for (const { server, data } of responses) {
-    for (const { name, cluster } of data.account_details.flatMap((account) => account.stream_detail)) {
+    for (const { name, cluster } of listStreams(data)) {
       if (cluster === undefined) continue;
       // Only the leader knows the lag of the other replicas, so its report takes precedence.
       const isLeader = cluster.leader === server.name;
@@ -410,10 +409,14 @@ function buildView(responses: readonly JszResponse[], self: string, others: read
   };
 }
 
+function listStreams(data: JszResponse["data"]): v.InferOutput<typeof streamSchema>[] {
+  return data.account_details.flatMap((account) => account.stream_detail);
+}
+
 /** Returns the last sequence of every replica on the brokers that responded. */
 function listPositions(responses: readonly JszResponse[]): ReplicaContents[] {
   return responses.flatMap(({ server, data }) =>
-    data.account_details.flatMap((account) => account.stream_detail)
+    listStreams(data)
       .map(({ name, state }) => ({ stream: name, broker: server.name, sequence: state.last_seq, bytes: state.bytes }))
   );
 }
