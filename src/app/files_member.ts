@@ -55,7 +55,8 @@ export function createFilesMember(
       await mirror.start().catch((error) => mirror.close().then(() => Promise.reject(error)));
       return {
         beforeConfirm: (lost) => mirror.captureChanges(lost),
-        afterCatchUp: (lost) => lost === undefined ? mirror.applyChanges() : mirror.prepareWork(lost),
+        afterCatchUp: (lost, bodyBytes) =>
+          lost === undefined ? mirror.applyChanges() : mirror.prepareWork(lost, bodyBytes),
         isCaughtUp: () => mirror.isApplied,
         async stop() {
           await mirror.flush(AbortSignal.timeout(FLUSH_TIMEOUT_MS)).catch((error) => {

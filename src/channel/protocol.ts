@@ -10,7 +10,7 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Offer, Opening } from "../core/forwarding_interface.ts";
 import type { ProxyReport } from "../core/proxy_report.ts";
 import type {
-  FollowOptions,
+  AcquireOptions,
   LeaseUse,
   ReadOptions,
   UnavailableReason,
@@ -25,7 +25,7 @@ const MAX_SOCKET_PATH_BYTES = 103;
 
 /** What to acquire: the write lease, or a named lock, which does not block writers. */
 export type Claim =
-  | { readonly use: LeaseUse; readonly holdLimitMs?: number | undefined } & Omit<FollowOptions, "worker">
+  | Omit<AcquireOptions, "signal" | "worker">
   /** The write lease, for a command that follows it. */
   | { readonly use: "worker"; readonly name: string }
   | { readonly use: "named"; readonly name: string };

@@ -26,6 +26,8 @@ export interface AcquireOptions extends FollowOptions {
   readonly signal?: AbortSignal | undefined;
   /** If the work runs for longer while another node waits, this node revokes its own lease. Unlimited by default. */
   readonly holdLimitMs?: number | undefined;
+  /** The size of a request's body, which may be a copy of a file that an earlier request is still replicating. */
+  readonly bodyBytes?: number | undefined;
 }
 
 /** Proof that the broker has stored the writes. */

@@ -55,7 +55,7 @@ export class FileMirror {
   private readonly uncaptured: Failures;
   /** The last operation on each busy path. Other paths do not wait for it, because it may wait for the broker. */
   private readonly operations = new Map<string, Promise<void>>();
-  private readonly workStarts = new WeakMap<AbortSignal, number>();
+  private readonly work = new WeakMap<AbortSignal, { readonly startedAt: number; readonly bodyBytes: number }>();
   /** The last change of the database whose file is in place. */
   private appliedChange: number | undefined;
   private appliedRewinds = 0;
@@ -109,8 +109,8 @@ export class FileMirror {
   }
 
   /** Call it before leased work begins. @param lost the signal that the work will pass to `captureChanges` */
-  prepareWork(lost: AbortSignal): Promise<void> {
-    this.workStarts.set(lost, this.context.clock.now());
+  prepareWork(lost: AbortSignal, bodyBytes = 0): Promise<void> {
+    this.work.set(lost, { startedAt: this.context.clock.now(), bodyBytes });
     return this.applyChanges();
   }
 
@@ -153,23 +153,23 @@ export class FileMirror {
 
   /**
    * Returns the paths that a confirmation waits for. A large upload must not stall all later requests, so they skip it,
-   * together with the other earlier changes, one of which may delete its old name.
+   * unless their body may be a copy of it. An application that deduplicates uploads does not write that copy.
    */
   private listChangesOf(lost: AbortSignal | undefined): string[] {
-    const { recent } = this.changes;
-    const startedAt = (lost && this.workStarts.get(lost)) ?? -Infinity;
-    const isEarlier = (path: string) => recent.get(path)!.at < startedAt;
-    const paths = [...recent.keys()];
-    const isStalled = paths.some((path) => isEarlier(path) && this.isLarge(path));
-    return isStalled ? paths.filter((path) => !isEarlier(path)) : paths;
+    const work = lost && this.work.get(lost);
+    const isSkipped = (path: string, at: number) =>
+      work !== undefined && at < work.startedAt && this.measure(path) > Math.max(LARGE_FILE_BYTES, work.bodyBytes);
+    return [...this.changes.recent].filter(([path, { at }]) => !isSkipped(path, at)).map(([path]) => path);
   }
 
-  private isLarge(path: string): boolean {
+  /** A deleted file has its stored size, so that the old name of a renamed file is skipped along with the new one. */
+  private measure(path: string): number {
+    const { directories, tables } = this.context;
     try {
-      return (this.context.directories.locate(path).stats?.size ?? 0) > LARGE_FILE_BYTES;
+      return (directories.locate(path).stats ?? tables.find(path))?.size ?? 0;
     } catch (error) {
       if (!isFileError(error)) throw error;
-      return false;
+      return 0;
     }
   }
 

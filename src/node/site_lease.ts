@@ -20,7 +20,7 @@ export interface MemberHooks {
   /** Commits all earlier outside changes to the database. If the lease is lost, it undoes the remaining ones. */
   beforeConfirm(lost?: AbortSignal): Promise<void>;
   /** Makes the outside reflect the database. @param lost given before leased work, and then again to `beforeConfirm` */
-  afterCatchUp(lost?: AbortSignal): Promise<void>;
+  afterCatchUp(lost?: AbortSignal, bodyBytes?: number): Promise<void>;
   /** True if `afterCatchUp` has nothing to do. */
   isCaughtUp(): boolean;
   /** Called before the database's node stops. */
@@ -158,11 +158,11 @@ class SiteHold implements LeaseHold {
   }
 
   extend({ lease, hooks }: LeasedMember): void {
-    const { use, holdLimitMs } = this.options;
+    const { use, holdLimitMs, bodyBytes } = this.options;
     const acquired = lease.acquire({ use, holdLimitMs, signal: this.lost }).then((hold) => {
       this.held.push(hold);
       this.follow(hold);
-      return hooks && untilAborted(hooks.afterCatchUp(this.lost), this.lost);
+      return hooks && untilAborted(hooks.afterCatchUp(this.lost, bodyBytes), this.lost);
     });
     acquired.catch((error) => this.loss.abort(toUnknownOutcome(error)));
     this.acquisitions.push(acquired);

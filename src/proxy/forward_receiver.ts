@@ -22,8 +22,9 @@ export async function serveForwarded(
     const request = await readRequestHead(client.connection);
     if (request === undefined) return false;
     exchange = new Exchange(client, request);
+    const bodyBytes = typeof request.framing === "number" ? request.framing : context.settings.maxBodyBytes;
     // The lease comes first, because it would otherwise move on during the transfer of the body.
-    const first = await acquire(context, { ticket }, true);
+    const first = await acquire(context, { ticket, bodyBytes }, true);
     if (first === undefined) return false;
     let released: Promise<unknown> | undefined;
     // Nothing was written, so the confirmation does not matter.
@@ -38,7 +39,7 @@ export async function serveForwarded(
     } finally {
       clearTimeout(timer);
     }
-    const hold = released === undefined ? first : await acquire(context, {}, true);
+    const hold = released === undefined ? first : await acquire(context, { bodyBytes }, true);
     if (hold === undefined) return false;
     await runWrite(context, exchange, hold, (error) => fail(exchange!, error));
   } catch (error) {

@@ -245,9 +245,10 @@ export class ProxyServer {
   private serveWrite(exchange: Exchange): Promise<void> {
     const { context, sender } = this;
     const serveLocally = (mayForward: boolean) =>
-      context.application.whenAccepting(async () =>
-        await runWrite(context, exchange, await acquire(context, { mayForward }), (error) => this.fail(exchange, error))
-      );
+      context.application.whenAccepting(async () => {
+        const hold = await acquire(context, { mayForward, bodyBytes: exchange.body?.length });
+        await runWrite(context, exchange, hold, (error) => this.fail(exchange, error));
+      });
     return sender === undefined ? serveLocally(false) : sender.serve(exchange, serveLocally);
   }
 

@@ -6,7 +6,7 @@ import type { Progress } from "../channel/protocol.ts";
 import { isSafeMethod } from "../config/route_rules.ts";
 import { sleepUntilWoken, untilAborted } from "../core/async.ts";
 import {
-  type FollowOptions,
+  type AcquireOptions,
   LeaseUnavailableError,
   OutcomeUnknownError,
   type UnavailableReason,
@@ -74,11 +74,11 @@ function getTimeoutMs({ settings }: ProxyContext): number {
  */
 export async function acquire(
   context: ProxyContext,
-  follow: Omit<FollowOptions, "worker">,
+  options: Pick<AcquireOptions, "mayForward" | "ticket" | "bodyBytes">,
   isForwarded = false,
 ): Promise<RemoteHold | undefined> {
   const { node, settings } = context;
-  const claim = { use: "request", holdLimitMs: settings.maxHoldMs, ...follow } as const;
+  const claim = { use: "request", holdLimitMs: settings.maxHoldMs, ...options } as const;
   const attempt = (signal: AbortSignal) =>
     node.acquire(claim, signal).catch((error) => {
       throw isForwarded && error instanceof NodeAbsentError

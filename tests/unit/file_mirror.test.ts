@@ -57,9 +57,9 @@ async function addSite(cluster: MemoryCluster, isWatched: boolean) {
       fs.writeFileSync(at(path), content, "latin1");
     },
     /** Runs `action` as a write request would, and returns the files that it leaves. */
-    request: (action?: () => unknown) =>
+    request: (action?: () => unknown, bodyBytes?: number) =>
       node.withWriteLease(async (lost) => {
-        await site.mirror.prepareWork(lost);
+        await site.mirror.prepareWork(lost, bodyBytes);
         action?.();
         await site.mirror.captureChanges(lost);
         return readTree(at());
@@ -97,17 +97,40 @@ for (const isWatched of [true, false]) {
   }, isWatched);
 }
 
-testPair("a request waits for its own files, but not for an earlier request's large one", async (a, b) => {
+/** Starts a request whose capture of a large file does not end before `resume` is called. */
+async function startStalledRequest(site: Site, action: () => unknown) {
   const [stalled, resumed] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
-  const { writeLease } = a.node as RunningNode;
+  const { writeLease } = site.node as RunningNode;
   const confirm = writeLease.confirmUnleased.bind(writeLease);
   writeLease.confirmUnleased = (signal) => (stalled.resolve(), resumed.promise.then(() => confirm(signal)));
-  const uploading = a.request(() => a.write("large", "x".repeat(6 * 2 ** 20)));
+  const running = site.request(action);
   await stalled.promise;
+  return { resume: () => (resumed.resolve(), running) };
+}
+
+testPair("a request waits for the earlier files that its body may duplicate", async (a) => {
+  const listStored = () => a.member.value("SELECT group_concat(path ORDER BY path) FROM files");
+  const upload = await startStalledRequest(a, () => (a.write("large", "x".repeat(6 * 2 ** 20)), a.write("small", "")));
+  const afterCopy = a.request(undefined, 6 * 2 ** 20).then(listStored);
+  const afterSmall = await a.request().then(listStored);
+  await upload.resume();
+  assert.deepEqual([afterSmall, await afterCopy], ["uploads/small", "uploads/large,uploads/small"]);
+});
+
+testPair("a renamed large file keeps its old name until the new one is stored", async (a) => {
+  await a.request(() => a.write("old", "x".repeat(6 * 2 ** 20)));
+  const rename = await startStalledRequest(a, () => fs.renameSync(a.at("old"), a.at("new")));
+  await a.request();
+  const stored = a.member.value("SELECT group_concat(path) FROM files");
+  await rename.resume();
+  assert.equal(stored, "uploads/old");
+});
+
+testPair("a request waits for its own files, but not for an earlier request's large one", async (a, b) => {
+  const upload = await startStalledRequest(a, () => a.write("large", "x".repeat(6 * 2 ** 20)));
   await a.request(() => a.write("empty", ""));
   assert.equal(a.member.value("SELECT group_concat(path) FROM files"), "uploads/empty");
-  resumed.resolve();
-  await uploading;
+  await upload.resume();
   assert.equal((await b.request()).large?.length, 6 * 2 ** 20);
 });
 
