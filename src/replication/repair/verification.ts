@@ -20,6 +20,8 @@ const STEADY_CHUNKS_AFTER_CUT = 20;
  * a round trip per chunk. Reading a chunk takes half as long at most, which leaves time for replication.
  */
 const CHUNK_INTERVAL_MS = 50;
+/** Limits the pause after a slow chunk, which has usually waited for a node or the broker instead of reading. */
+const MAX_REST_MS = 10_000;
 /** Limits concurrent chunks. Every node receives every response, and on a slow link they delay replication. */
 const MAX_AWAITED_RESPONSES = 32;
 /** The maximum number of keys in one row check or publish command. */
@@ -182,7 +184,7 @@ export class Verification {
     const [start, latest] = [node.now(), steps.at(-1)!];
     const window = rest > 0 ? 1 : Math.min(MAX_QUEUED_MESSAGES, Math.max(2, MAX_AWAITED_RESPONSES / members.length));
     while (steps.length >= window) await steps.shift();
-    if (rest > 0) return await clock.sleep(rest * (node.now() - start), signal);
+    if (rest > 0) return await clock.sleep(Math.min(MAX_REST_MS, rest * (node.now() - start)), signal);
     const pause = (stop: AbortSignal) => clock.sleep(CHUNK_INTERVAL_MS, AbortSignal.any([stop, signal]));
     await sleepUntilWoken(latest.then(() => {}), pause);
   }
