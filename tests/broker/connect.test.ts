@@ -58,14 +58,9 @@ test("accepts a user and password from the options or the URL, and omits them fr
 test("reports a wrong password as a permanent error that names the flags but not the password", async () => {
   await using server = await startNatsServer({ config: "authorization { user: ann, password: right }" });
   const pattern = /rejected the credentials\. Check --nats-user/;
-  for (let attempt = 0; attempt < 20; attempt++) {
-    const message = await assertPermanentError(
-      { urls: [`nats://ann:hush@127.0.0.1:${server.port}`] },
-      EXIT.broker,
-      pattern,
-    );
-    assert.doesNotMatch(message, /hush|ann:/);
-  }
+  const urls = [`nats://ann:hush@127.0.0.1:${server.port}`];
+  const attempts = Array.from({ length: 20 }, () => assertPermanentError({ urls }, EXIT.broker, pattern));
+  for (const message of await Promise.all(attempts)) assert.doesNotMatch(message, /hush|ann:/);
   await assertPermanentError({ urls: [server.url] }, EXIT.broker, pattern);
 });
 

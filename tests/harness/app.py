@@ -8,6 +8,7 @@ and a response is {"ok": …} or {"error": "…"}. Values that JSON cannot repre
 import base64
 import hashlib
 import json
+import marshal
 import math
 import sqlite3
 import sys
@@ -143,21 +144,21 @@ class App:
         db.execute("BEGIN")
         try:
             for name in request["tables"] or list_tables(db):
-                rows = [repr(row) for row in self.read_rows(db, name)]
-                digests[name] = f"{len(rows)} rows {hashlib.sha256(chr(10).join(rows).encode()).hexdigest()[:16]}"
+                # Version 2 is the last whose output depends only on the values, and not on which objects are shared.
+                rows = sorted(marshal.dumps(row, 2) for row in self.read_rows(db, name))
+                digests[name] = f"{len(rows)} rows {hashlib.sha256(b''.join(rows)).hexdigest()[:16]}"
         finally:
             db.execute("ROLLBACK")
         return digests
 
     def rows(self, request):
-        return [repr(row) for row in self.read_rows(self.raw_connection(), request["table"])]
+        return sorted(repr(row) for row in self.read_rows(self.raw_connection(), request["table"]))
 
     def read_rows(self, db, name):
         columns = db.execute("SELECT name FROM pragma_table_xinfo(?) WHERE hidden <> 1", (name,)).fetchall()
         select = ", ".join(quote(bytes(column).decode()) for (column,) in columns)
         rows = db.execute(f"SELECT {select} FROM {quote(name)}").fetchall()
-        plain = [tuple(("text", bytes(value)) if isinstance(value, Text) else value for value in row) for row in rows]
-        return sorted(plain, key=repr)
+        return [tuple(("text", bytes(value)) if isinstance(value, Text) else value for value in row) for row in rows]
 
 
 def main():
