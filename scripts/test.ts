@@ -120,9 +120,10 @@ async function main(): Promise<number> {
   for (const reports of runtimes.keys()) await rm(reports, { recursive: true, force: true });
   await resolvePython();
   await mkdir(RESULTS, { recursive: true });
+  const isIntegrationSuite = suite === "integration" && program === undefined && positionals.length === 0;
+  if (isIntegrationSuite) env.TEST_OMIT_SOAK = "1";
   // Bundling takes a few seconds, which only a long run recovers.
-  const isLongRun = suite === "integration" && program === undefined && positionals.length === 0;
-  await using _bundle = isLongRun ? await bundleMarmot(RESULTS) : undefined;
+  await using _bundle = isIntegrationSuite ? await bundleMarmot(RESULTS) : undefined;
   print(
     [`nats-server ${binary.version}`, ...runtimes.values().map(({ name, version }) => `${name} ${version}`)].join(", "),
   );

@@ -1,4 +1,5 @@
 /** Assigns every test file to its suites and runtimes, and estimates how much CPU it uses. */
+import { readFileSync } from "node:fs";
 import { availableParallelism } from "node:os";
 
 export const SUITES = ["fast", "integration", "soak"] as const;
@@ -46,12 +47,15 @@ const SLOW_UNITS: Names = [
   "unit/virtual_tables",
 ];
 
-/** These take about a minute or more, or they measure failure rates on an idle machine. */
+/** The slowest files, and those that measure failure rates on an idle machine. `soakOnly` moves a single test. */
 const SOAK_ONLY: Names = [
   "applications/django",
   "applications/django_deferred",
+  "applications/drizzle",
   "applications/replicated_schema",
+  "applications/sequelize",
   "broker/shrink",
+  "broker/store_integrity",
   "cluster/address_change",
   "cluster/autocluster",
   "cluster/demo",
@@ -66,8 +70,10 @@ const SOAK_ONLY: Names = [
   "cluster/seed_rollback_early",
   "cluster/take_over",
   "cluster/tutorial",
+  "e2e/backup_docs",
   "e2e/cluster_clone",
   "e2e/deferred",
+  "e2e/guide_examples",
   "e2e/lifecycle",
   "e2e/lock_library",
   "e2e/machines",
@@ -75,9 +81,11 @@ const SOAK_ONLY: Names = [
   "e2e/slow_link",
   "e2e/snapshot",
   "e2e/stream_recovery",
+  "e2e/wal",
   "project/package",
   "project/package_from_git",
   "property/regression_seeds",
+  "property/restore_histories",
   "property/simulation_tool",
   "property/torture",
 ];
@@ -109,7 +117,6 @@ const BUN_IN_INTEGRATION: Names = [
   "unit/content_digest",
   "unit/entry_reader",
   "unit/file_identity",
-  "unit/file_mirror",
   "unit/file_replaced",
   "unit/log",
   "unit/log_heads",
@@ -266,9 +273,13 @@ export function runtimesOf(file: string): RuntimeName[] {
   return isListed(file, BUN) ? ["bun"] : ["deno"];
 }
 
+function hasSoakOnlyTest(file: string): boolean {
+  return /^import \{ soakOnly \}/m.test(readFileSync(new URL(`../${file}`, import.meta.url), "utf8"));
+}
+
 export function isInSuite(file: string, suite: Suite): boolean {
   if (isListed(file, SOAK_ONLY)) return suite === "soak";
-  if (suite === "soak") return isListed(file, [...RANDOMIZED, ...LARGER_IN_SOAK]);
+  if (suite === "soak") return isListed(file, [...RANDOMIZED, ...LARGER_IN_SOAK]) || hasSoakOnlyTest(file);
   const isFast = isListed(file, FAST) && !isListed(file, [...NEEDS_TOOLS, ...SLOW_UNITS]);
   return isFast === (suite === "fast");
 }

@@ -9,6 +9,7 @@ import { hedgedRequest } from "../../src/nats/hedged_request.ts";
 import { JetStreamChangeStream } from "../../src/nats/change_stream.ts";
 import { PushSubscription } from "../../src/nats/subscription.ts";
 import { eventually } from "../harness/embedded.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { type TestBroker, ThreeBrokers } from "../harness/three_brokers.ts";
 
 /** Disables leader balancing, and gives a stopping broker ample time to transfer leadership. */
@@ -70,32 +71,35 @@ test("a stopping broker transfers its leadership and notifies its subscribers", 
   await Promise.all(subscriptions.map((subscription) => subscription.close()));
 });
 
-test("publishes and reads through the other brokers while the stream leader hangs, and lists it as away", async () => {
-  await using brokers = await ThreeBrokers.start(MONITOR_TIMINGS);
-  await using client = await brokers.all[0]!.client();
-  const config = { name: STREAM, subjects: [STREAM], num_replicas: 3 };
-  const { cluster } = await eventually(() => client.manager.streams.add(config));
-  const leader = brokers.byName(cluster?.leader);
-  await using other = await openStream(brokers.all.find((broker) => broker !== leader)!);
-  const listAway = async () => {
-    const replicas = await other.stream.replicas();
-    assert.deepEqual(replicas.map(({ isLeader }) => isLeader), [true, false, false]);
-    return replicas.filter(({ state }) => state !== "current").map(({ server, state }) => `${server} ${state}`);
-  };
-  await eventually(async () => assert.deepEqual(await listAway(), []));
-  const { pid } = leader.server;
-  process.kill(pid!, "SIGSTOP");
-  try {
-    const sequence = await eventually(() => other.stream.publish(new TextEncoder().encode("meanwhile"), "1"));
-    assert.equal(sequence, 1);
-    const subscription = await eventually(() => other.stream.subscribe(1));
-    assert.equal(await readOutcome(subscription), "meanwhile");
-    await subscription.close();
-    await eventually(async () => assert.deepEqual(await listAway(), [`${leader.server.name} away`]));
-  } finally {
-    process.kill(pid!, "SIGCONT");
-  }
-});
+soakOnly(test)(
+  "publishes and reads through the other brokers while the stream leader hangs, and lists it as away",
+  async () => {
+    await using brokers = await ThreeBrokers.start(MONITOR_TIMINGS);
+    await using client = await brokers.all[0]!.client();
+    const config = { name: STREAM, subjects: [STREAM], num_replicas: 3 };
+    const { cluster } = await eventually(() => client.manager.streams.add(config));
+    const leader = brokers.byName(cluster?.leader);
+    await using other = await openStream(brokers.all.find((broker) => broker !== leader)!);
+    const listAway = async () => {
+      const replicas = await other.stream.replicas();
+      assert.deepEqual(replicas.map(({ isLeader }) => isLeader), [true, false, false]);
+      return replicas.filter(({ state }) => state !== "current").map(({ server, state }) => `${server} ${state}`);
+    };
+    await eventually(async () => assert.deepEqual(await listAway(), []));
+    const { pid } = leader.server;
+    process.kill(pid!, "SIGSTOP");
+    try {
+      const sequence = await eventually(() => other.stream.publish(new TextEncoder().encode("meanwhile"), "1"));
+      assert.equal(sequence, 1);
+      const subscription = await eventually(() => other.stream.subscribe(1));
+      assert.equal(await readOutcome(subscription), "meanwhile");
+      await subscription.close();
+      await eventually(async () => assert.deepEqual(await listAway(), [`${leader.server.name} away`]));
+    } finally {
+      process.kill(pid!, "SIGCONT");
+    }
+  },
+);
 
 test("moves consumers to the connected broker without losing or repeating a message", async () => {
   await using brokers = await ThreeBrokers.start(MONITOR_TIMINGS);

@@ -15,6 +15,7 @@ import { ensureStreams } from "../../src/nats/stream_setup.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, startNatsServer } from "../harness/nats.ts";
 import { scriptCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const NAME = "changes-1";
 const SUBJECT = "changes.1";
@@ -348,32 +349,35 @@ test("reports a gap instead of waiting if the stream is too short, deleted or re
   await (await stream.subscribe(1)).close();
 });
 
-test("bounds memory while 300 MB are published to an idle subscriber, then delivers them in order", async () => {
-  await using server = await startNatsServer();
-  await using opened = await open(server);
-  const count = 3_000;
-  const body = new Uint8Array(100_000);
-  const subscription = await opened.stream.subscribe(1);
-  await publishAll(opened.stream, 1, 100, () => body);
-  // Delivery starts with the first take. After that, the server keeps sending even if the subscriber is idle.
-  const [first] = await take(subscription, 1);
-  assert.equal(first?.sequence, 1);
-  const before = process.memoryUsage().rss;
-  const [runtime, ...args] = scriptCommand("tests/harness/publisher_program.ts");
-  await promisify(execFile)(runtime!, [...args, server.url, SUBJECT, String(count - 100), String(body.length)]);
-  await opened.stream.state();
-  const received = opened.link.connection.stats().inBytes / MB;
-  assert.ok(received < 40, `${received} MB received`);
-  const growthMb = (process.memoryUsage().rss - before) / MB;
-  assert.ok(growthMb < 100, `${growthMb} MB`);
-  let next = 2;
-  while (next <= count) {
-    for (const message of await take(subscription)) {
-      assert.equal(message.sequence, next++);
-      assert.equal(message.data.length, body.length);
+soakOnly(test)(
+  "bounds memory while 300 MB are published to an idle subscriber, then delivers them in order",
+  async () => {
+    await using server = await startNatsServer();
+    await using opened = await open(server);
+    const count = 3_000;
+    const body = new Uint8Array(100_000);
+    const subscription = await opened.stream.subscribe(1);
+    await publishAll(opened.stream, 1, 100, () => body);
+    // Delivery starts with the first take. After that, the server keeps sending even if the subscriber is idle.
+    const [first] = await take(subscription, 1);
+    assert.equal(first?.sequence, 1);
+    const before = process.memoryUsage().rss;
+    const [runtime, ...args] = scriptCommand("tests/harness/publisher_program.ts");
+    await promisify(execFile)(runtime!, [...args, server.url, SUBJECT, String(count - 100), String(body.length)]);
+    await opened.stream.state();
+    const received = opened.link.connection.stats().inBytes / MB;
+    assert.ok(received < 40, `${received} MB received`);
+    const growthMb = (process.memoryUsage().rss - before) / MB;
+    assert.ok(growthMb < 100, `${growthMb} MB`);
+    let next = 2;
+    while (next <= count) {
+      for (const message of await take(subscription)) {
+        assert.equal(message.sequence, next++);
+        assert.equal(message.data.length, body.length);
+      }
     }
-  }
-});
+  },
+);
 
 test("does not claim that JetStream is disabled when no server responds for the stream", async () => {
   await using server = await startNatsServer();

@@ -12,6 +12,7 @@ import { LimitedDisk } from "../harness/disk.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { skipTest } from "../harness/skip.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const MIB = 2 ** 20;
@@ -77,7 +78,7 @@ test("derives the limit from the smallest disk among the brokers that store a st
   assert.equal(await fit(small, 100_000), 4096);
 });
 
-test("the history of a small database does not fill a small volume", async (context) => {
+soakOnly(test)("the history of a small database does not fill a small volume", async (context) => {
   await using folder = await tempFolder();
   await using disk = await LimitedDisk.mount(folder.file("disk"), 64 * MIB) ?? null;
   if (disk === null) return skipTest(context, "cannot mount a size-limited file system");

@@ -9,6 +9,7 @@ import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { eventually } from "../harness/embedded.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, startNatsServer } from "../harness/nats.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 /** More than the server sends before it waits for a flow control response. */
@@ -63,7 +64,7 @@ async function start(folder: TempFolder, server: NatsServer): Promise<Node> {
   });
 }
 
-test("status reports a permission revoked at run time until it is granted again", async () => {
+soakOnly(test)("status reports a permission revoked at run time until it is granted again", async () => {
   const all = [STREAM, "$JS.API.>", "$JS.FC.>", "$KV.>", "_INBOX.>"];
   await using folder = await tempFolder();
   await using server = await startNatsServer({ config: allowOnly(all) });

@@ -19,6 +19,7 @@ import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { connectAs, eventually, reserveAddress, startEmbedded } from "../harness/embedded.ts";
 import { createMemoryRegistry, MemoryKeyValueStore } from "../harness/memory_registry.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { ThreeBrokers } from "../harness/three_brokers.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -78,7 +79,7 @@ async function assertRemovalFinishes(members: readonly EmbeddedServer[], dropped
   assert.deepEqual((await readTopology(registry)).cluster, cluster);
 }
 
-test("a lagging replica prevents a removal only if it does not catch up", NEEDS_SIGNALS, async () => {
+soakOnly(test)("a lagging replica prevents a removal only if it does not catch up", NEEDS_SIGNALS, async () => {
   await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
   const [server, ...others] = await createStream(brokers);
   await using client = await brokers.byName(server!.name).client();
@@ -107,7 +108,7 @@ test("finishes an interrupted removal instead of dropping another broker", async
   await assertRemovalFinishes(servers.slice(0, 3), servers[3]!.name);
 });
 
-test("removes a broker from the streams if the leader died while removing it", NEEDS_SIGNALS, async () => {
+soakOnly(test)("removes a broker from the streams if the leader died while removing it", NEEDS_SIGNALS, async () => {
   await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS, 1);
   const servers = await createStream(brokers);
   const [[leader, ...followers], { name }] = [servers.slice(0, 3), servers[3]!];

@@ -13,6 +13,7 @@ import type { Store } from "../../src/core/store_interface.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { createRecordingLog, type RecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, purgeStream, startNatsServer } from "../harness/nats.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const SNAPSHOT_INTERVAL_MS = 300;
@@ -156,7 +157,7 @@ test("clones from the cache with no node running, and resyncs from it after a st
   }
 });
 
-test("completes a clone although the broker restarts during the snapshot download", async () => {
+soakOnly(test)("completes a clone although the broker restarts during the snapshot download", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const a = await start(folder, server, "a.db");

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { MAX_SUBSCRIBERS } from "../../src/http/change_feed.ts";
 import { type Cluster, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const TABLES = "PRAGMA journal_mode = WAL; CREATE TABLE notes(id INTEGER PRIMARY KEY, body, slug UNIQUE); " +
   "CREATE TABLE tags(note INTEGER, tag TEXT, PRIMARY KEY (note, tag)) WITHOUT ROWID; CREATE TABLE other(id TEXT PRIMARY KEY)";
@@ -138,32 +139,35 @@ test("streams one table as server-sent events, resumes from Last-Event-ID and re
   assert.match((await fetchError(`since=${id.replace(/-.*/, "-1")}`)).join(), /^410,.*no longer contains/);
 });
 
-test("sends a transaction of large rows as one line or event, and limits the number of subscribers", async (cluster) => {
-  const { a, b } = cluster;
-  const port = await freePort();
-  await restartWithHttp(cluster, port);
-  await using lines = await Feed.open(port);
-  await using events = await Feed.open(port, "?table=notes", { accept: "text/event-stream" });
-  // The odd start makes a slice end inside a surrogate pair.
-  const text = `"${"😀".repeat(300_000)}`;
-  await b.app.script(
-    `BEGIN; INSERT INTO notes(id, body) VALUES (1, randomblob(1100000)), (2, '${text}'), (3, 9007199254740993), (4, randomblob(1100000));
+soakOnly(test)(
+  "sends a transaction of large rows as one line or event, and limits the number of subscribers",
+  async (cluster) => {
+    const { a, b } = cluster;
+    const port = await freePort();
+    await restartWithHttp(cluster, port);
+    await using lines = await Feed.open(port);
+    await using events = await Feed.open(port, "?table=notes", { accept: "text/event-stream" });
+    // The odd start makes a slice end inside a surrogate pair.
+    const text = `"${"😀".repeat(300_000)}`;
+    await b.app.script(
+      `BEGIN; INSERT INTO notes(id, body) VALUES (1, randomblob(1100000)), (2, '${text}'), (3, 9007199254740993), (4, randomblob(1100000));
     INSERT INTO other VALUES ('x'); COMMIT`,
-  );
-  const readHex = async (id: number) => ({
-    hex: await b.app.value(`SELECT lower(hex(body)) FROM notes WHERE id = ${id}`),
-  });
-  const notes = [await readHex(1), text, "9007199254740993", await readHex(4)]
-    .map((body, index) => ({ table: "notes", key: { id: index + 1 }, row: { id: index + 1, body, slug: null } }));
-  const { id, changes } = await lines.next();
-  assert.deepEqual(changes.filter(({ table }) => table === "notes"), notes);
-  assert.equal(changes.length, notes.length + 1);
-  await events.readUntil(`id: ${id}\ndata: `);
-  assert.deepEqual(JSON.parse(await events.readUntil("\n\n")), notes);
+    );
+    const readHex = async (id: number) => ({
+      hex: await b.app.value(`SELECT lower(hex(body)) FROM notes WHERE id = ${id}`),
+    });
+    const notes = [await readHex(1), text, "9007199254740993", await readHex(4)]
+      .map((body, index) => ({ table: "notes", key: { id: index + 1 }, row: { id: index + 1, body, slug: null } }));
+    const { id, changes } = await lines.next();
+    assert.deepEqual(changes.filter(({ table }) => table === "notes"), notes);
+    assert.equal(changes.length, notes.length + 1);
+    await events.readUntil(`id: ${id}\ndata: `);
+    assert.deepEqual(JSON.parse(await events.readUntil("\n\n")), notes);
 
-  const others = await Promise.all(Array.from({ length: MAX_SUBSCRIBERS - 2 }, () => Feed.open(port)));
-  const getStatus = async () => (await fetch(`http://127.0.0.1:${port}/changes`, { method: "HEAD" })).status;
-  assert.equal(await getStatus(), 503);
-  for (const feed of others) await feed[Symbol.asyncDispose]();
-  await waitUntil("a subscriber is accepted again", async () => await getStatus() === 200, { nodes: [a] });
-});
+    const others = await Promise.all(Array.from({ length: MAX_SUBSCRIBERS - 2 }, () => Feed.open(port)));
+    const getStatus = async () => (await fetch(`http://127.0.0.1:${port}/changes`, { method: "HEAD" })).status;
+    assert.equal(await getStatus(), 503);
+    for (const feed of others) await feed[Symbol.asyncDispose]();
+    await waitUntil("a subscriber is accepted again", async () => await getStatus() === 200, { nodes: [a] });
+  },
+);

@@ -14,6 +14,7 @@ import { App } from "../harness/app.ts";
 import { freePort } from "../harness/nats.ts";
 import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 /** Runs Marmot without any `MARMOT_*` variables except those in `options.env`. */
@@ -211,7 +212,7 @@ test("status reads a database whose application was killed in the middle of a tr
   assert.match(stdout, /my\.db/);
 });
 
-test("a command reports a locked database and suggests retrying", async () => {
+soakOnly(test)("a command reports a locked database and suggests retrying", async () => {
   await using folder = await tempFolder();
   const path = folder.file("my.db");
   await using app = await App.start(path);

@@ -1,6 +1,7 @@
 /** Tests that nodes converge when they write the same rows concurrently. */
 import assert from "node:assert/strict";
 import { type Cluster, clusterTests } from "../harness/cluster.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const NODES = 3;
 const ROUNDS = 250;
@@ -54,7 +55,7 @@ for (const seed of SEEDS) {
   );
 }
 for (const seed of SEEDS) {
-  shardedTest(
+  soakOnly(shardedTest)(
     `three nodes with 4 shards converge after concurrent writes to the same rows (seed ${seed})`,
     (cluster) => runConflictingWrites(cluster, seed),
   );

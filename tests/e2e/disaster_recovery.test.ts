@@ -9,6 +9,7 @@ import { startCluster, waitUntil } from "../harness/cluster.ts";
 import { dumpDatabase } from "../harness/database_dump.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
 import { HIDDEN_ROWID } from "../harness/unreplicated_table.ts";
 
@@ -49,7 +50,7 @@ test("restores a two-node cluster that was migrated under writes and lost both m
   assert.deepEqual(dumpDatabase(target.file("a.db")), expected);
 });
 
-test("reports stale tables in verify --restore, restore and restore --cluster", async () => {
+soakOnly(test)("reports stale tables in verify --restore, restore and restore --cluster", async () => {
   await using backup = await tempFolder();
   await using cluster = await startCluster({ nodes: 1, prepare: SCHEMA, args: ["--store", backup.path] });
   const { a, folder } = cluster;

@@ -13,6 +13,7 @@ import { freePort } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand, PROJECT } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const GUIDE = readFileSync(join(PROJECT, "docs", "guides", "monitoring.md"), "utf8");
 const NOTES = "PRAGMA journal_mode = WAL; CREATE TABLE notes(id INTEGER PRIMARY KEY, body TEXT)";
@@ -143,7 +144,7 @@ interface Rule {
   readonly state: string;
 }
 
-plainTest("Prometheus accepts the rules and dashboard, and alerts if the broker is down", async (context) => {
+soakOnly(plainTest)("Prometheus accepts the rules and dashboard, and alerts if the broker is down", async (context) => {
   if (!await haveProgram(context, ["prometheus", "--version"])) return;
   await using cluster = await startCluster({ prepare: NOTES });
   const { a, b, server, folder, converged } = cluster;

@@ -6,6 +6,7 @@ import { isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { purgeStream } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const REFUSED = 6;
 const SCHEMA = `PRAGMA journal_mode = WAL;
@@ -85,7 +86,7 @@ test("restores all nodes to a point in time and continues replicating", async (c
   await assertRejected(/the columns or constraints of table visit have changed since the recovery point/, "--at", time);
 });
 
-test("the restore also overrides the earlier writes of a node that must resync", async (cluster) => {
+soakOnly(test)("the restore also overrides the earlier writes of a node that must resync", async (cluster) => {
   const { a, b, folder } = cluster;
   const store = folder.file("store");
   mkdirSync(store);

@@ -6,6 +6,7 @@ import { isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { purgeStream } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const DATABASE_EXIT_CODE = 3;
 const ROWS = 3_000;
@@ -57,7 +58,7 @@ test("resyncs automatically into the same file and keeps local writes", async (c
   }
 });
 
-test("completes a resync during writes, even if the node is killed repeatedly", async (cluster) => {
+soakOnly(test)("completes a resync during writes, even if the node is killed repeatedly", async (cluster) => {
   const { a, b, converged } = cluster;
   await converged();
   await b.stop();

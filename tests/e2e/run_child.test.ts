@@ -5,6 +5,7 @@ import { type Cluster, isolatedClusterTests, waitUntil } from "../harness/cluste
 import { freePort } from "../harness/nats.ts";
 import { type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const NOT_FOUND = 127;
 /** Publishing this many rows takes longer than a normal shutdown waits. */
@@ -43,7 +44,7 @@ for (const [signal, number] of [["SIGTERM", 15], ["SIGHUP", 1]] as const) {
   });
 }
 
-test("publishes a large final transaction before exiting", async (cluster) => {
+soakOnly(test)("publishes a large final transaction before exiting", async (cluster) => {
   const { a, b } = cluster;
   const write = `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${LARGE_ROW_COUNT})
     INSERT INTO page SELECT 'row ' || i FROM n`;

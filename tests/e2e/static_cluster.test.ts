@@ -8,6 +8,7 @@ import { freePort, natsServerFlags } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const SECRET = "the-same-on-all-of-them";
@@ -58,47 +59,50 @@ test("nodes started one at a time report their missing peers and replicate write
   assert.equal(await c.app.value("SELECT count(*) FROM note"), 2);
 });
 
-test("queues writes and reports the missing brokers after losing quorum, then recovers by restart or takeover", async (context) => {
-  if (!await haveProgram(context, ["python3", "--version"])) return;
-  const { cluster, addresses: [, second = "", third = ""] } = await createThreeNodes();
-  await using _ = cluster;
-  const { a, b, c } = cluster;
-  await Promise.all(cluster.nodes.map((node) => node.start()));
-  await b.app.run("INSERT INTO note VALUES ('b', 'while all are there')");
-  await cluster.converged();
-  const listed = await marmot("nodes", a.path);
-  assert.match(listed, /^broker +node +state +leads +streams +replicas$/m);
-  assert.equal(listed.match(/^marmot-\S+ +\w{8} +running +\d +\d +complete$/gm)?.length, 3, listed);
+soakOnly(test)(
+  "queues writes and reports the missing brokers after losing quorum, then recovers by restart or takeover",
+  async (context) => {
+    if (!await haveProgram(context, ["python3", "--version"])) return;
+    const { cluster, addresses: [, second = "", third = ""] } = await createThreeNodes();
+    await using _ = cluster;
+    const { a, b, c } = cluster;
+    await Promise.all(cluster.nodes.map((node) => node.start()));
+    await b.app.run("INSERT INTO note VALUES ('b', 'while all are there')");
+    await cluster.converged();
+    const listed = await marmot("nodes", a.path);
+    assert.match(listed, /^broker +node +state +leads +streams +replicas$/m);
+    assert.equal(listed.match(/^marmot-\S+ +\w{8} +running +\d +\d +complete$/gm)?.length, 3, listed);
 
-  // Replication continues with two of three brokers.
-  await c.stop();
-  await a.app.run("INSERT INTO note VALUES ('a', 'while one is away')");
-  await cluster.settled({ nodes: [a, b] });
-  assert.match(await marmot("nodes", a.path), /^marmot-\S+ +\w{8} +away /m);
+    // Replication continues with two of three brokers.
+    await c.stop();
+    await a.app.run("INSERT INTO note VALUES ('a', 'while one is away')");
+    await cluster.settled({ nodes: [a, b] });
+    assert.match(await marmot("nodes", a.path), /^marmot-\S+ +\w{8} +away /m);
 
-  await b.kill();
-  await a.app.run("INSERT INTO note VALUES ('alone', 'while two are away')");
-  const missing = `Waiting for the brokers at ${second} (connection refused), ${third} (connection refused)`;
-  await a.marmot!.waitFor(missing, ELECTION_WAIT);
-  // The status can lag behind the log by up to half a second.
-  const statusListsMissing = async () => (await marmot("status", a.path)).includes(missing);
-  await waitUntil("the status lists the missing brokers", statusListsMissing, { nodes: [a] });
-  await Promise.all([b.start(), c.start()]);
-  await cluster.converged();
-  assert.equal(await c.app.value("SELECT count(*) FROM note"), 3);
+    await b.kill();
+    await a.app.run("INSERT INTO note VALUES ('alone', 'while two are away')");
+    const missing = `Waiting for the brokers at ${second} (connection refused), ${third} (connection refused)`;
+    await a.marmot!.waitFor(missing, ELECTION_WAIT);
+    // The status can lag behind the log by up to half a second.
+    const statusListsMissing = async () => (await marmot("status", a.path)).includes(missing);
+    await waitUntil("the status lists the missing brokers", statusListsMissing, { nodes: [a] });
+    await Promise.all([b.start(), c.start()]);
+    await cluster.converged();
+    assert.equal(await c.app.value("SELECT count(*) FROM note"), 3);
 
-  const shrinkResult = await runProgram([...marmotCommand(), "cluster", "shrink", a.path]);
-  assert.match(shrinkResult.stderr, /its brokers are configured statically with --cluster-peers/);
-  const takeOverResult = await runProgram([...marmotCommand(), "cluster", "take-over", a.path, "--force"]);
-  assert.match(takeOverResult.stderr, new RegExp(`${second} and ${third} can still be reached`));
-  for (const node of [b, c, a]) await node.kill();
-  await a.app.run("INSERT INTO note VALUES ('last', 'two are gone for good')");
-  await marmot("cluster", "take-over", a.path, "--force");
-  const brokerNode = new TestNode("a", a.path, a.app, [...a.args.slice(0, 2), ...await natsServerFlags()], false);
-  await brokerNode.start();
-  const clientFlags = ["--nats-url", `nats://${a.args[1]}`, "--nats-credentials", `${a.folder}/credentials`];
-  const other = new TestNode("b", b.path, b.app, clientFlags, false);
-  cluster.nodes.push(brokerNode, other);
-  await other.start();
-  await cluster.converged({ nodes: [brokerNode, other] });
-});
+    const shrinkResult = await runProgram([...marmotCommand(), "cluster", "shrink", a.path]);
+    assert.match(shrinkResult.stderr, /its brokers are configured statically with --cluster-peers/);
+    const takeOverResult = await runProgram([...marmotCommand(), "cluster", "take-over", a.path, "--force"]);
+    assert.match(takeOverResult.stderr, new RegExp(`${second} and ${third} can still be reached`));
+    for (const node of [b, c, a]) await node.kill();
+    await a.app.run("INSERT INTO note VALUES ('last', 'two are gone for good')");
+    await marmot("cluster", "take-over", a.path, "--force");
+    const brokerNode = new TestNode("a", a.path, a.app, [...a.args.slice(0, 2), ...await natsServerFlags()], false);
+    await brokerNode.start();
+    const clientFlags = ["--nats-url", `nats://${a.args[1]}`, "--nats-credentials", `${a.folder}/credentials`];
+    const other = new TestNode("b", b.path, b.app, clientFlags, false);
+    cluster.nodes.push(brokerNode, other);
+    await other.start();
+    await cluster.converged({ nodes: [brokerNode, other] });
+  },
+);

@@ -9,6 +9,7 @@ import { freePort, natsServerFlags, natsServerProgram, startNatsServer } from ".
 import { runProgram, startProgram } from "../harness/process.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const SELECT_NOTES_SQL = "SELECT id FROM notes ORDER BY id";
@@ -102,7 +103,7 @@ test("does not create a database while the store is unreachable", async () => {
   assert.equal(existsSync(dbPath), false);
 });
 
-test("a cloned server cannot write to the backup until the operator makes it the writer", async () => {
+soakOnly(test)("a cloned server cannot write to the backup until the operator makes it the writer", async () => {
   await using folder = await tempFolder();
   const { dbPath, store } = prepare(folder);
   await using imaged = await startCli(dbPath, store);

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { clusterTests, waitUntil } from "../harness/cluster.ts";
 import { sized } from "../harness/seeds.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { HIDDEN_ROWID } from "../harness/unreplicated_table.ts";
 
 const WIDE_TABLE_COLUMNS = 200;
@@ -129,7 +130,7 @@ test("replicates a table with 200 columns", async ({ a, b, schema, converged }) 
   await converged();
 });
 
-test("replicates a transaction that spans hundreds of tables", async ({ a, b, schema, converged }) => {
+soakOnly(test)("replicates a transaction that spans hundreds of tables", async ({ a, b, schema, converged }) => {
   const tables = generateNames(TABLE_COUNT, "many_");
   await schema(
     `BEGIN; ${tables.map((table) => `CREATE TABLE ${table}(id INTEGER PRIMARY KEY, v);`).join("\n")} COMMIT`,

@@ -9,6 +9,7 @@ import { waitUntil } from "../harness/cluster.ts";
 import { blocksOf, readDocument, runLines, startLine } from "../harness/documents.ts";
 import { freePort, natsServerProgram } from "../harness/nats.ts";
 import { startProgram } from "../harness/process.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const GUIDE = readDocument("docs/guides/topologies.md");
@@ -49,51 +50,56 @@ const waitForNotes = (expected: string, ...paths: readonly string[]) =>
     () => Promise.resolve(paths.every((path) => readNotes(path) === expected)),
   );
 
-test("the one-machine, two-machine and edge procedures recover from the loss of the first machine", async () => {
-  await using folder = await tempFolder();
-  const [first, second, third, fourth] = createMachines(folder, 4) as [string, string, string, string];
-  const withLocalStore = (line: string) => line.replace("/mnt/backup", folder.path);
-  const [start, restore] = readSectionBlocks("One machine and a backup").map((lines) => lines.map(withLocalStore)) as [
-    string[],
-    string[],
-  ];
-  const [[invite], [joinCommand], newClusterCommands] = readSectionBlocks("Two machines") as [
-    [string],
-    [string],
-    string[],
-  ];
-  const [[inviteMany], [joinAtEdge]] = readSectionBlocks("Many machines at the edge") as [[string], [string]];
-  const createGatewayFlags = async () => ["--broker-addr", `127.0.0.1:${await freePort()}`] as const;
-  const sendInvitation = async (line: string, from: string, to: string) => {
-    const [flag, address] = await createGatewayFlags();
-    await runLines([line.replace(" >", ` --address ${address} ${flag} ${address} >`)], from);
-    copyFileSync(join(from, "invitation"), join(to, "invitation"));
-  };
+soakOnly(test)(
+  "the one-machine, two-machine and edge procedures recover from the loss of the first machine",
+  async () => {
+    await using folder = await tempFolder();
+    const [first, second, third, fourth] = createMachines(folder, 4) as [string, string, string, string];
+    const withLocalStore = (line: string) => line.replace("/mnt/backup", folder.path);
+    const [start, restore] = readSectionBlocks("One machine and a backup").map((lines) =>
+      lines.map(withLocalStore)
+    ) as [
+      string[],
+      string[],
+    ];
+    const [[invite], [joinCommand], newClusterCommands] = readSectionBlocks("Two machines") as [
+      [string],
+      [string],
+      string[],
+    ];
+    const [[inviteMany], [joinAtEdge]] = readSectionBlocks("Many machines at the edge") as [[string], [string]];
+    const createGatewayFlags = async () => ["--broker-addr", `127.0.0.1:${await freePort()}`] as const;
+    const sendInvitation = async (line: string, from: string, to: string) => {
+      const [flag, address] = await createGatewayFlags();
+      await runLines([line.replace(" >", ` --address ${address} ${flag} ${address} >`)], from);
+      copyFileSync(join(from, "invitation"), join(to, "invitation"));
+    };
 
-  await runLines(start.slice(0, -1), first);
-  await using firstNode = await startLine(start.at(-1)!, first);
-  await firstNode.waitFor(/snapshot stored/, { timeoutMs: 60_000 });
-  await sendInvitation(invite, first, second);
-  await using secondNode = await startLine(joinCommand, second, ...await createGatewayFlags());
-  write(first, "INSERT INTO notes VALUES ('b')");
-  await waitForNotes("a b", first, second);
+    await runLines(start.slice(0, -1), first);
+    await using firstNode = await startLine(start.at(-1)!, first);
+    await firstNode.waitFor(/snapshot stored/, { timeoutMs: 60_000 });
+    await sendInvitation(invite, first, second);
+    await using secondNode = await startLine(joinCommand, second, ...await createGatewayFlags());
+    write(first, "INSERT INTO notes VALUES ('b')");
+    await waitForNotes("a b", first, second);
 
-  await firstNode.kill();
-  // The broker exits shortly after Marmot and also deletes files, so the removal may need retries.
-  await rm(first, { recursive: true, force: true, maxRetries: 5, retryDelay: 50 });
-  write(second, "INSERT INTO notes VALUES ('c')");
-  await secondNode.stop();
-  await runLines(newClusterCommands.slice(0, -1), second);
-  await using _restarted = await startLine(newClusterCommands.at(-1)!, second);
-  await sendInvitation(inviteMany, second, third);
-  await using _third = await startLine(joinAtEdge, third);
-  write(third, "INSERT INTO notes VALUES ('d')");
-  await waitForNotes("a b c d", second, third);
+    await firstNode.kill();
+    // The broker exits shortly after Marmot and also deletes files, so the removal may need retries.
+    await rm(first, { recursive: true, force: true, maxRetries: 5, retryDelay: 50 });
+    write(second, "INSERT INTO notes VALUES ('c')");
+    await secondNode.stop();
+    await runLines(newClusterCommands.slice(0, -1), second);
+    await using _restarted = await startLine(newClusterCommands.at(-1)!, second);
+    await sendInvitation(inviteMany, second, third);
+    await using _third = await startLine(joinAtEdge, third);
+    write(third, "INSERT INTO notes VALUES ('d')");
+    await waitForNotes("a b c d", second, third);
 
-  await runLines(restore.slice(0, -1), fourth);
-  assert.match(readNotes(fourth), /^a/);
-  await using _fourth = await startLine(restore.at(-1)!, fourth);
-});
+    await runLines(restore.slice(0, -1), fourth);
+    assert.match(readNotes(fourth), /^a/);
+    await using _fourth = await startLine(restore.at(-1)!, fourth);
+  },
+);
 
 test("the three-machine example uses valid flags and configures both peers", async () => {
   await using folder = await tempFolder();

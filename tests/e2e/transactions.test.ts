@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { clusterTests, type TestNode } from "../harness/cluster.ts";
 import { sized } from "../harness/seeds.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const TRANSACTIONS = sized(500, 2_000);
 const ROWS_PER_TRANSACTION = 100;
@@ -97,7 +98,7 @@ test("never exposes a partial transfer when both nodes write concurrently", asyn
   await converged();
 });
 
-test("applies a transaction of 30,000 rows in two tables atomically", async ({ a, b, schema, converged }) => {
+soakOnly(test)("applies a transaction of 30,000 rows in two tables atomically", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE one(id INTEGER PRIMARY KEY, v); CREATE TABLE two(id INTEGER PRIMARY KEY, v UNIQUE)");
   // Random bytes do not compress, so the batch spans many messages.
   const write = () =>

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { type AppParam, Real } from "../harness/app.ts";
 import { clusterTests } from "../harness/cluster.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const LARGE_BLOB_BYTES = 5_000_000;
 const SMALL_MAX_PAYLOAD = "max_payload: 65536";
@@ -90,16 +91,19 @@ test("replicates 5 MB blobs and text with a 64 KB message limit", async ({ a, b,
   ]);
 });
 
-test("replicates a transaction that mixes large and small rows before the changes that follow it", async (cluster) => {
-  const { a, b } = cluster;
-  await cluster.schema("CREATE TABLE mixed(id INTEGER PRIMARY KEY, value)");
-  await a.app.script(`BEGIN;
+soakOnly(test)(
+  "replicates a transaction that mixes large and small rows before the changes that follow it",
+  async (cluster) => {
+    const { a, b } = cluster;
+    await cluster.schema("CREATE TABLE mixed(id INTEGER PRIMARY KEY, value)");
+    await a.app.script(`BEGIN;
     INSERT INTO mixed VALUES (1, 'small'), (2, randomblob(300000)), (3, 'small'), (4, randomblob(65536)), (5, randomblob(65000));
     COMMIT;
     UPDATE mixed SET value = 'changed' WHERE id = 2;`);
-  await cluster.converged();
-  assert.equal(await b.app.value("SELECT value FROM mixed WHERE id = 2"), "changed");
-});
+    await cluster.converged();
+    assert.equal(await b.app.value("SELECT value FROM mixed WHERE id = 2"), "changed");
+  },
+);
 
 for (const encoding of ["UTF-16le", "UTF-16be"]) {
   clusterTests({

@@ -4,6 +4,7 @@ import { sqliteShell } from "../harness/app.ts";
 import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { HIDDEN_ROWID } from "../harness/unreplicated_table.ts";
 
 const EXIT_DIFFERENT = 1;
@@ -45,7 +46,7 @@ writer.start()`;
   }
 }
 
-testWithTwoNodes(
+soakOnly(testWithTwoNodes)(
   "finds uncaptured changes during concurrent writes and repairs them from the chosen node",
   async (cluster) => {
     const { a, b } = cluster;

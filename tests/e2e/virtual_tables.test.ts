@@ -10,6 +10,7 @@ import { type Cluster, clusterTests, type TestNode, waitForLog, waitUntil } from
 import { purgeStream } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const TITLES = "SELECT group_concat(rowid || ' ' || title, ', ') FROM search";
 
@@ -43,34 +44,37 @@ async function reset(cluster: Cluster): Promise<void> {
   await waitForTitles(cluster.nodes, "1 one, 2 two");
 }
 
-test("a resync gives a node the mirrors that it missed, and a later one keeps its offline writes", async (cluster) => {
-  const { a, b } = cluster;
-  const resyncAfter = async (sql: string) => {
-    await a.app.script(sql);
-    await marmot("wait", a.path);
-    await purgeStream(cluster.server!);
-    await b.start();
-  };
-  await cluster.settled();
-  await b.stop();
-  await enable(cluster);
-  await resyncAfter("UPDATE search SET title = 'edited' WHERE rowid = 1");
-  await waitForTitles([a, b], "1 edited, 2 two");
-  await b.stop();
-  await b.app.script("INSERT INTO search VALUES ('offline')");
-  const clone = await runProgram([
-    ...marmotCommand(),
-    "clone",
-    "--db-path",
-    b.path,
-    "--to",
-    cluster.folder.file("c.db"),
-  ]);
-  assert.match(clone.stderr, /changes to search have not been published/);
-  assert.match((await runProgram([...marmotCommand(), "wait", b.path])).stderr, /search are not published yet/);
-  await resyncAfter("DELETE FROM search WHERE rowid = 2");
-  await waitForTitles([a, b], "1 edited, 3 offline");
-});
+soakOnly(test)(
+  "a resync gives a node the mirrors that it missed, and a later one keeps its offline writes",
+  async (cluster) => {
+    const { a, b } = cluster;
+    const resyncAfter = async (sql: string) => {
+      await a.app.script(sql);
+      await marmot("wait", a.path);
+      await purgeStream(cluster.server!);
+      await b.start();
+    };
+    await cluster.settled();
+    await b.stop();
+    await enable(cluster);
+    await resyncAfter("UPDATE search SET title = 'edited' WHERE rowid = 1");
+    await waitForTitles([a, b], "1 edited, 2 two");
+    await b.stop();
+    await b.app.script("INSERT INTO search VALUES ('offline')");
+    const clone = await runProgram([
+      ...marmotCommand(),
+      "clone",
+      "--db-path",
+      b.path,
+      "--to",
+      cluster.folder.file("c.db"),
+    ]);
+    assert.match(clone.stderr, /changes to search have not been published/);
+    assert.match((await runProgram([...marmotCommand(), "wait", b.path])).stderr, /search are not published yet/);
+    await resyncAfter("DELETE FROM search WHERE rowid = 2");
+    await waitForTitles([a, b], "1 edited, 3 offline");
+  },
+);
 
 test("restores the rows of a point in time, to a file and to the running cluster", async (cluster) => {
   const { a, b, folder } = cluster;

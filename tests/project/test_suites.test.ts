@@ -1,6 +1,6 @@
 /** Checks that every test file is assigned to a suite and a runtime. */
 import assert from "node:assert/strict";
-import { readdirSync } from "node:fs";
+import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import {
@@ -27,8 +27,11 @@ test("the fast and integration suites together run every file once, except for s
   assert.deepEqual(others.toSorted(), [
     "tests/applications/django.test.ts",
     "tests/applications/django_deferred.test.ts",
+    "tests/applications/drizzle.test.ts",
     "tests/applications/replicated_schema.test.ts",
+    "tests/applications/sequelize.test.ts",
     "tests/broker/shrink.test.ts",
+    "tests/broker/store_integrity.test.ts",
     "tests/cluster/address_change.test.ts",
     "tests/cluster/autocluster.test.ts",
     "tests/cluster/demo.test.ts",
@@ -43,8 +46,10 @@ test("the fast and integration suites together run every file once, except for s
     "tests/cluster/seed_rollback_early.test.ts",
     "tests/cluster/take_over.test.ts",
     "tests/cluster/tutorial.test.ts",
+    "tests/e2e/backup_docs.test.ts",
     "tests/e2e/cluster_clone.test.ts",
     "tests/e2e/deferred.test.ts",
+    "tests/e2e/guide_examples.test.ts",
     "tests/e2e/lifecycle.test.ts",
     "tests/e2e/lock_library.test.ts",
     "tests/e2e/machines.test.ts",
@@ -52,9 +57,11 @@ test("the fast and integration suites together run every file once, except for s
     "tests/e2e/slow_link.test.ts",
     "tests/e2e/snapshot.test.ts",
     "tests/e2e/stream_recovery.test.ts",
+    "tests/e2e/wal.test.ts",
     "tests/project/package.test.ts",
     "tests/project/package_from_git.test.ts",
     "tests/property/regression_seeds.test.ts",
+    "tests/property/restore_histories.test.ts",
     "tests/property/simulation_tool.test.ts",
     "tests/property/torture.test.ts",
   ]);
@@ -67,6 +74,12 @@ test("every file runs on each of its runtimes, and at most once on each in CI", 
     const onlyInSoak = runtimesInSuite(file, "soak").filter((runtime) => !inCi.includes(runtime));
     assert.deepEqual([...inCi, ...onlyInSoak], runtimesOf(file), file);
   }
+});
+
+test("the soak suite runs every file from which the integration suite omits a test", () => {
+  const files = FILES.filter((file) => /\bsoakOnly\(/.test(readFileSync(join(PROJECT, file), "utf8")));
+  assert.ok(files.length > 0);
+  assert.deepEqual(files.filter((file) => runtimesInSuite(file, "soak").length === 0), []);
 });
 
 test("every test file has a runtime or tests the executable", () => {
