@@ -41,28 +41,28 @@ const SUBLAYERS: Record<string, string[][]> = {
   cli: [["commands"], ["."]],
 };
 
-/** The most lines of TypeScript in each folder of src/. Before raising one, look for code that can go. */
-const LINE_BUDGETS: Record<string, number> = {
-  app: 3_000,
-  backup: 6_900,
-  broker: 7_700,
-  channel: 1_100,
-  cli: 6_300,
-  cluster: 2_000,
-  config: 1_700,
-  core: 2_200,
-  doctor: 1_100,
-  files: 1_200,
-  http: 2_000,
-  nats: 4_100,
-  node: 3_500,
-  proxy: 3_100,
-  replication: 14_700,
-  runtime: 1_800,
-  schema: 1_100,
-  sqlite: 15_400,
-  state: 1_900,
-  wire: 2_200,
+/** The most statements in each folder of src/. Before raising one, look for code that can go. */
+const STATEMENT_BUDGETS: Record<string, number> = {
+  app: 1_350,
+  backup: 3_250,
+  broker: 3_500,
+  channel: 650,
+  cli: 2_500,
+  cluster: 950,
+  config: 700,
+  core: 750,
+  doctor: 500,
+  files: 800,
+  http: 1_000,
+  nats: 2_000,
+  node: 1_600,
+  proxy: 1_850,
+  replication: 6_900,
+  runtime: 1_000,
+  schema: 650,
+  sqlite: 6_850,
+  state: 850,
+  wire: 1_200,
 };
 
 /** All other code uses the broker interface, which lets the simulation replace NATS. */
@@ -114,13 +114,19 @@ test("functions have at most 70 lines", () => {
   );
 });
 
-test("every folder of src/ stays within its line budget", () => {
+test("the count of statements ignores imports, comments and line breaks", () => {
+  const dense = "function f(a) { const b = a + 1; return b; }";
+  const spacious = 'import "x";\n// Adds one.\nfunction f(\n  a,\n) {\n  const b = a +\n 1;\n\n  return b;\n}';
+  assert.deepEqual([dense, spacious].map((text) => parseSource("f.ts", text).statements), [3, 3]);
+});
+
+test("every folder of src/ stays within its budget of statements", () => {
   assertNoViolations(
     LAYERS.flat().flatMap((folder) => {
-      const lines = PRODUCT_FILES.filter(({ path }) => path.startsWith(`src/${folder}/`))
-        .reduce((sum, { path }) => sum + readFileSync(join(PROJECT, path), "utf8").split("\n").length - 1, 0);
-      const budget = LINE_BUDGETS[folder] ?? 0;
-      return lines > budget ? `src/${folder} has ${lines} lines, and a budget of ${budget}` : [];
+      const count = PRODUCT_FILES.filter(({ path }) => path.startsWith(`src/${folder}/`))
+        .reduce((sum, { statements }) => sum + statements, 0);
+      const budget = STATEMENT_BUDGETS[folder] ?? 0;
+      return count > budget ? `src/${folder} has ${count} statements, and a budget of ${budget}` : [];
     }),
   );
 });
