@@ -2,12 +2,13 @@
  * Runs test files on Deno and Bun, each in its own process.
  *
  *     deno task test [--suite fast|integration|soak] [--deno] [--bun] [--program FILE] [--executables] [--jobs N]
- *                    [WORD…]
+ *                    [--rotate TURN] [WORD…]
  *
  * A WORD selects the files of any suite whose path contains it. --deno and --bun override the runtimes that
  * test_suites.ts assigns. --program runs the tests against a compiled executable. --executables runs the files that
  * test_suites.ts assigns to the executables in dist/ against those, and all others against the source. --jobs sets the
  * number of concurrent files, which otherwise depends on the number of cores. Reports are written to .test-results/.
+ * --rotate adds a tenth of the tests that only the soak suite runs, at their normal sizes and with their fixed seeds.
  * The last line is `N passed, N failed`, and the exit code is 0 only if tests ran and none failed.
  */
 import { spawn } from "node:child_process";
@@ -40,6 +41,8 @@ import {
   type RuntimeName,
   runtimesInSuite,
   runtimesOf,
+  runtimesOnlyInSoak,
+  selectRotation,
   type Suite,
   SUITES,
 } from "./test_suites.ts";
@@ -61,6 +64,8 @@ interface Job {
   readonly program?: string;
   /** The directory for this job's reports, shared by all jobs of one suite and runtime. */
   readonly reports: string;
+  /** True if the tests marked `soakOnly` are left out. */
+  readonly omitsSoak?: boolean;
 }
 
 interface FileResult extends Job {
@@ -75,8 +80,8 @@ const print = (line = "") => void process.stdout.write(`${line}\n`);
 /** The process groups of the running test files, which are killed if this script is interrupted. */
 const groups = new Set<number>();
 
-async function main(): Promise<number> {
-  const { values, positionals } = parseArgs({
+function parseOptions() {
+  return parseArgs({
     allowPositionals: true,
     options: {
       suite: { type: "string", default: "fast" },
@@ -85,8 +90,13 @@ async function main(): Promise<number> {
       program: { type: "string" },
       executables: { type: "boolean" },
       jobs: { type: "string" },
+      rotate: { type: "string" },
     },
   });
+}
+
+async function main(): Promise<number> {
+  const { values, positionals } = parseOptions();
   const program = values.program === undefined ? undefined : resolve(values.program);
   process.chdir(fileURLToPath(new URL("..", import.meta.url)));
   const suite = SUITES.find((name) => name === values.suite);
@@ -95,12 +105,19 @@ async function main(): Promise<number> {
     print(`--suite must be one of ${SUITES.join(", ")}, and --jobs must be at least 1.`);
     return 1;
   }
+  if (values.rotate !== undefined && !/^\d+$/.test(values.rotate)) {
+    print("--rotate must be a whole number.");
+    return 1;
+  }
   const forced = (["deno", "bun"] as const).filter((name) => values[name]);
   const files = await testFiles(positionals);
+  const rotated = values.rotate === undefined ? [] : selectRotation(files, Number(values.rotate));
+  const isIntegrationSuite = suite === "integration" && program === undefined && positionals.length === 0;
   const selected = program === undefined
-    ? await sourceJobs(files, positionals.length > 0 ? undefined : suite, forced)
+    ? await sourceJobs(files, positionals.length > 0 ? undefined : suite, forced, rotated)
     : await executableJobs(program, files.filter(canTestExecutable));
-  const jobs = values.executables ? await preferExecutables(selected, files) : selected;
+  const jobs = (values.executables ? await preferExecutables(selected, files) : selected)
+    .map((job): Job => ({ ...job, omitsSoak: isIntegrationSuite && !rotated.includes(job.file) }));
   if (jobs.length === 0) {
     print(
       `No test file that runs ${program === undefined ? "without" : "with"} --program matches: ${
@@ -120,8 +137,6 @@ async function main(): Promise<number> {
   for (const reports of runtimes.keys()) await rm(reports, { recursive: true, force: true });
   await resolvePython();
   await mkdir(RESULTS, { recursive: true });
-  const isIntegrationSuite = suite === "integration" && program === undefined && positionals.length === 0;
-  if (isIntegrationSuite) env.TEST_OMIT_SOAK = "1";
   // Bundling takes a few seconds, which only a long run recovers.
   await using _bundle = isIntegrationSuite ? await bundleMarmot(RESULTS) : undefined;
   print(
@@ -149,6 +164,7 @@ async function sourceJobs(
   files: readonly string[],
   suite: Suite | undefined,
   forced: readonly RuntimeName[],
+  rotated: readonly string[],
 ): Promise<Job[]> {
   const selectRuntimes = (file: string): readonly RuntimeName[] => {
     if (forced.length === 0) return suite === undefined ? runtimesOf(file) : runtimesInSuite(file, suite);
@@ -157,7 +173,8 @@ async function sourceJobs(
   const runtimes: Partial<Record<RuntimeName, TestRuntime>> = {};
   const jobs: Job[] = [];
   for (const file of files) {
-    for (const name of selectRuntimes(file)) {
+    const added = rotated.includes(file) ? runtimesOnlyInSoak(file) : [];
+    for (const name of new Set([...selectRuntimes(file), ...added])) {
       const runtime = runtimes[name] ??= name === "deno" ? denoRuntime() : await bunRuntime();
       jobs.push({ file, runtime, reports: join(RESULTS, `${suite ?? "selected"}-${name}`) });
     }
@@ -214,6 +231,7 @@ async function runFile(job: Job): Promise<FileResult> {
   const command = job.runtime.command(job.file, `${stem}.xml`);
   const { exitCode, output } = await runCommand(command, {
     [RECORDED_SKIPS]: `${stem}.skips`,
+    ...job.omitsSoak && { TEST_OMIT_SOAK: "1" },
     ...job.program === undefined ? {} : { MARMOT_PROGRAM: job.program },
   });
   const seconds = (performance.now() - started) / 1000;

@@ -61,15 +61,12 @@ const SOAK_ONLY: Names = [
   "cluster/demo",
   "cluster/distant_brokers",
   "cluster/five_brokers",
-  "cluster/invite",
   "cluster/manifest_full_stop",
   "cluster/manifests",
   "cluster/production",
-  "cluster/revocation",
   "cluster/seed_rollback",
   "cluster/seed_rollback_early",
   "cluster/take_over",
-  "cluster/tutorial",
   "e2e/backup_docs",
   "e2e/cluster_clone",
   "e2e/deferred",
@@ -79,12 +76,9 @@ const SOAK_ONLY: Names = [
   "e2e/machines",
   "e2e/outage",
   "e2e/slow_link",
-  "e2e/snapshot",
-  "e2e/stream_recovery",
   "e2e/wal",
   "project/package",
   "project/package_from_git",
-  "property/regression_seeds",
   "property/restore_histories",
   "property/simulation_tool",
   "property/torture",
@@ -206,6 +200,7 @@ const EXECUTABLE_ONLY: Names = ["e2e/runtime_conformance", "e2e/smoke"];
 export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
   "dist/marmot": [
     "cluster/executable",
+    "cluster/tutorial",
     "e2e/change_feed",
     "e2e/cli_run",
     "e2e/crash",
@@ -290,6 +285,21 @@ export function runtimesInSuite(file: string, suite: Suite): RuntimeName[] {
   const isBunSuite = suite === (isListed(file, BUN_IN_INTEGRATION) ? "integration" : "soak");
   if (isInSuite(file, suite)) return isSplit && !isBunSuite ? ["deno"] : runtimesOf(file);
   return isSplit && isBunSuite ? ["bun"] : [];
+}
+
+/** CI runs the tests that it otherwise leaves to the soak suite in this many parts, one for each commit. */
+export const ROTATION_PARTS = 10;
+
+/** Returns the runtimes on which only the soak suite runs a file. */
+export function runtimesOnlyInSoak(file: string): RuntimeName[] {
+  const inCi = [...runtimesInSuite(file, "fast"), ...runtimesInSuite(file, "integration")];
+  return runtimesInSuite(file, "soak").filter((runtime) => !inCi.includes(runtime));
+}
+
+/** Returns the files whose soak tests run in the given turn. Any `ROTATION_PARTS` consecutive turns cover all. */
+export function selectRotation(files: readonly string[], turn: number): string[] {
+  const omitted = files.filter((file) => runtimesOnlyInSoak(file).length > 0 || hasSoakOnlyTest(file));
+  return omitted.filter((_, index) => index % ROTATION_PARTS === turn % ROTATION_PARTS);
 }
 
 export function canTestExecutable(file: string): boolean {

@@ -9,8 +9,10 @@ import {
   isInSuite,
   isListed,
   LISTED_NAMES,
+  ROTATION_PARTS,
   runtimesInSuite,
   runtimesOf,
+  selectRotation,
 } from "../../scripts/test_suites.ts";
 import { PROJECT } from "../harness/runtime.ts";
 
@@ -37,15 +39,12 @@ test("the fast and integration suites together run every file once, except for s
     "tests/cluster/demo.test.ts",
     "tests/cluster/distant_brokers.test.ts",
     "tests/cluster/five_brokers.test.ts",
-    "tests/cluster/invite.test.ts",
     "tests/cluster/manifest_full_stop.test.ts",
     "tests/cluster/manifests.test.ts",
     "tests/cluster/production.test.ts",
-    "tests/cluster/revocation.test.ts",
     "tests/cluster/seed_rollback.test.ts",
     "tests/cluster/seed_rollback_early.test.ts",
     "tests/cluster/take_over.test.ts",
-    "tests/cluster/tutorial.test.ts",
     "tests/e2e/backup_docs.test.ts",
     "tests/e2e/cluster_clone.test.ts",
     "tests/e2e/deferred.test.ts",
@@ -55,12 +54,9 @@ test("the fast and integration suites together run every file once, except for s
     "tests/e2e/machines.test.ts",
     "tests/e2e/outage.test.ts",
     "tests/e2e/slow_link.test.ts",
-    "tests/e2e/snapshot.test.ts",
-    "tests/e2e/stream_recovery.test.ts",
     "tests/e2e/wal.test.ts",
     "tests/project/package.test.ts",
     "tests/project/package_from_git.test.ts",
-    "tests/property/regression_seeds.test.ts",
     "tests/property/restore_histories.test.ts",
     "tests/property/simulation_tool.test.ts",
     "tests/property/torture.test.ts",
@@ -80,6 +76,16 @@ test("the soak suite runs every file from which the integration suite omits a te
   const files = FILES.filter((file) => /\bsoakOnly\(/.test(readFileSync(join(PROJECT, file), "utf8")));
   assert.ok(files.length > 0);
   assert.deepEqual(files.filter((file) => runtimesInSuite(file, "soak").length === 0), []);
+});
+
+test("ten consecutive turns of the rotation run each file that CI omits exactly once", () => {
+  const rotated = Array.from({ length: ROTATION_PARTS }, (_, turn) => selectRotation(FILES, 1_234 + turn)).flat();
+  assert.equal(new Set(rotated).size, rotated.length);
+  const omitted = FILES.filter((file) =>
+    runtimesInSuite(file, "fast").length + runtimesInSuite(file, "integration").length < runtimesOf(file).length ||
+    /\bsoakOnly\(/.test(readFileSync(join(PROJECT, file), "utf8"))
+  );
+  assert.deepEqual(rotated.toSorted(), omitted.toSorted());
 });
 
 test("every test file has a runtime or tests the executable", () => {
