@@ -2,22 +2,16 @@
 import { randomBytes } from "node:crypto";
 import { appendFileSync, mkdirSync, renameSync, statSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { setTimeout as sleep } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
 import { waitUntil } from "../../../tests/harness/cluster.ts";
-import { freePort } from "../../../tests/harness/nats.ts";
-import { type Program, runProgram, startProgram } from "../../../tests/harness/process.ts";
-import { tempFolder } from "../../../tests/harness/tmp.ts";
 import { measureCoreShare, readMemoryUsage } from "../processes.ts";
 import { type FigureName, Measurement, median } from "../results.ts";
 import { measureSystems, type Scenario } from "../run.ts";
 import { timeRequest, waitUntilWritable } from "../site/clients.ts";
+import { type ServedNode, type ServedSite, startSite, WAIT } from "../site/served_site.ts";
 import type { System } from "../systems.ts";
 
-const APPLICATION = fileURLToPath(new URL("../site/storage_application.ts", import.meta.url));
-const SCHEMA = "PRAGMA journal_mode = WAL; CREATE TABLE item(id INTEGER PRIMARY KEY AUTOINCREMENT)";
 const DATABASES = ["app.db", "queue.db", "cache.db", "cable.db"];
 const FULL_SIZE = { documents: 100_000, files: 100_000, fileMegabytes: 1_000, requests: 150 };
 const QUICK_SIZE = { documents: 5_000, files: 2_000, fileMegabytes: 30, requests: 20 };
@@ -25,10 +19,7 @@ const FEW_FILES = 100;
 const FILES_PER_DIRECTORY = 1_000;
 const BYTES_PER_MB = 1_000_000;
 const SETTLE_MS = 2_000;
-/** The members reconnect to their own brokers within this time, which can delay a request. */
-const SWITCH_MS = 6_000;
 const IDLE_MS = 4_000;
-const WAIT = { timeoutMs: 1_200_000 };
 
 type Size = typeof FULL_SIZE;
 type Figures = Partial<Record<FigureName, number>>;
@@ -48,64 +39,6 @@ export const SERVE: Scenario = {
       return "done";
     }),
 };
-
-/** One `marmot serve` process, with its broker and its application. */
-class ServedNode {
-  process!: Program;
-
-  constructor(readonly folder: string, readonly port: number, private readonly command: readonly string[]) {}
-
-  async start(...flags: string[]): Promise<void> {
-    const command = this.command.toSpliced(this.command.indexOf("--"), 0, ...flags);
-    this.process = await startProgram(command, { cwd: this.folder });
-    await this.process.waitFor(" connected ", WAIT);
-  }
-}
-
-interface SiteOptions {
-  readonly nodes: number;
-  readonly databases?: readonly string[];
-  readonly flags?: readonly string[];
-  /** Fills the first node's directory before it starts. */
-  prepare?(folder: string): void;
-}
-
-/** Starts the first node and invites the others. Resolves once all of them accept writes. */
-async function startSite({ name, program }: System, options: SiteOptions) {
-  if (program === undefined) throw new Error(`Cannot measure ${name}: it has no serve command.`);
-  const { databases = ["app.db"], flags = [] } = options;
-  await using resources = new AsyncDisposableStack();
-  const nodes: ServedNode[] = [];
-  while (nodes.length < options.nodes) {
-    const folder = resources.use(await tempFolder()).path;
-    const [port, target, broker] = [await freePort(), await freePort(), await freePort()];
-    const node = new ServedNode(folder, port, [
-      ...[...program, "serve", ...databases, ...flags, `--broker-addr=127.0.0.1:${broker}`],
-      ...[`--proxy=127.0.0.1:${port}`, `--proxy-target=http://127.0.0.1:${target}`, "--"],
-      ...[process.execPath, "run", "--quiet", "--allow-all", "--no-config", APPLICATION, String(target)],
-    ]);
-    resources.defer(async () => void await node.process?.stop());
-    if (nodes.length === 0) {
-      for (const database of databases) {
-        using db = new DatabaseSync(join(folder, database));
-        db.exec(SCHEMA);
-      }
-      options.prepare?.(folder);
-      await node.start();
-    } else {
-      const { code, stdout, stderr } = await runProgram([...program, "invite", join(nodes[0]!.folder, "app.db")], WAIT);
-      if (code !== 0) throw new Error(`Cannot create an invitation: ${stderr}`);
-      await node.start("--join", stdout.trim());
-    }
-    nodes.push(node);
-  }
-  if (nodes.length === 3) await nodes[0]!.process.waitFor("cluster formed", WAIT).then(() => sleep(SWITCH_MS));
-  const site = { nodes, ports: nodes.map(({ port }) => port), method: "POST" as const };
-  await waitUntilWritable(site);
-  return Object.assign(resources.move(), site);
-}
-
-type ServedSite = Awaited<ReturnType<typeof startSite>>;
 
 /** Returns the durations of one client's requests to the nodes in turn, after as many to warm up. */
 async function timeRequests(site: ServedSite, path: string, count: number): Promise<number[]> {
