@@ -13,11 +13,13 @@ import type { Run, Scenario } from "./bench/run.ts";
 import { APPLICATION } from "./bench/scenarios/application.ts";
 import { BACKLOG, CATCH_UP } from "./bench/scenarios/catch_up.ts";
 import { DEFAULT_CLUSTER } from "./bench/scenarios/cluster.ts";
+import { CONNECT } from "./bench/scenarios/connect.ts";
+import { PAGES, SCALING } from "./bench/scenarios/pages.ts";
 import { FAILOVER } from "./bench/scenarios/failover.ts";
 import { IDLE } from "./bench/scenarios/idle.ts";
 import { KEYLESS } from "./bench/scenarios/keyless.ts";
 import { LATENCY } from "./bench/scenarios/latency.ts";
-import { CONNECT, ONE_ACTIVE_TABLE } from "./bench/scenarios/many_tables.ts";
+import { ONE_ACTIVE_TABLE } from "./bench/scenarios/many_tables.ts";
 import { ROUND_TRIPS, TRAFFIC } from "./bench/scenarios/network.ts";
 import { COUNTING_READER, OVERLAPPING_READERS, READERS_RESTART } from "./bench/scenarios/readers.ts";
 import { PROXY_READS, PROXY_WRITES } from "./bench/scenarios/proxy.ts";
@@ -51,6 +53,8 @@ const SCENARIOS: readonly Scenario[] = [
   LATENCY,
   PROXY_READS,
   PROXY_WRITES,
+  PAGES,
+  SCALING,
   SITE,
   SERVE,
   OVERLAPPING_READERS,

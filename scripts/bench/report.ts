@@ -98,6 +98,26 @@ const TABLES: Readonly<Record<string, Table>> = {
       syncP50: "One fsync, median",
     }),
   },
+  scaling: {
+    scenarios: ["scaling"],
+    heading: "Site",
+    columns: figures({
+      alonePageRate: "Alone",
+      oneNode: "One node",
+      threeNodes: "Three nodes",
+      fiveNodes: "Five nodes",
+    }),
+  },
+  pages: {
+    scenarios: ["pages"],
+    heading: "CPU per page",
+    columns: figures({
+      alonePageCpu: "Alone",
+      pageCpu: "On a node",
+      marmotPageCpu: "Of which Marmot",
+      pageFactor: "Ratio",
+    }),
+  },
   site: {
     scenarios: ["site"],
     heading: "Deployment",

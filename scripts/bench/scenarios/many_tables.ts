@@ -1,26 +1,10 @@
-/** Measures what many replicated tables cost: on each new connection, and while only one table is written. */
+/** Measures what many replicated tables cost while only one table is written. */
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Cluster, createCluster, Database, SCHEMA, TABLE, TABLE_COUNT } from "../cluster.ts";
+import { type Cluster, createCluster, SCHEMA, TABLE, TABLE_COUNT } from "../cluster.ts";
 import { diffCpuSeconds, readMemoryUsage, readThreadCpuSeconds } from "../processes.ts";
 import { Measurement, median } from "../results.ts";
 import { computeDelays, createWorkload, measureSystems, NS_PER_MS, NS_PER_SECOND, type Scenario } from "../run.ts";
 import type { System } from "../systems.ts";
-
-const CONNECT_TABLES = 100;
-const CONNECT_SERIES = 9;
-/** The number of connections in each series. */
-const CONNECTIONS = 25;
-const QUICK_CONNECTIONS = 7;
-const CONNECT_QUERY = "SELECT * FROM more_0 WHERE id = 1";
-const CONNECT_VARIANTS = [
-  { name: "AUTOINCREMENT keys", key: "INTEGER PRIMARY KEY AUTOINCREMENT", flags: [] },
-  {
-    name: "AUTOINCREMENT keys, --fixed-columns",
-    key: "INTEGER PRIMARY KEY AUTOINCREMENT",
-    flags: ["--fixed-columns", "*"],
-  },
-  { name: "Text keys", key: "TEXT PRIMARY KEY", flags: [] },
-] as const;
 
 const MANY_TABLES = 1_000;
 /** The quick mode measures only the first. Installing ID triggers doubles the time that a node needs to start. */
@@ -34,25 +18,6 @@ const PAUSE_S = 0.01;
 const POLL_INTERVAL_S = 0.0002;
 const READY_POLL_INTERVAL_S = 0.5;
 const TIMEOUT_S = 300;
-
-export const CONNECT: Scenario = {
-  name: "connect",
-  about: "Opens a connection, runs one query and closes it, in a database with 100 tables.",
-  async measure(run) {
-    const results: Measurement[] = [];
-    const connections = run.quick ? QUICK_CONNECTIONS : CONNECTIONS;
-    for (const variant of CONNECT_VARIANTS) {
-      results.push(
-        ...await measureSystems(
-          run,
-          ({ name }) => new Measurement("connect", name, variant.name, 0),
-          (result, system) => measureConnect(result, system, variant, connections),
-        ),
-      );
-    }
-    return results;
-  },
-};
 
 export const ONE_ACTIVE_TABLE: Scenario = {
   name: "many-tables",
@@ -96,27 +61,6 @@ async function startNodes({ nodes }: Cluster): Promise<void> {
       throw new Error(`Timed out waiting for ${name} to get an ID partition`);
     }
   }
-}
-
-async function measureConnect(
-  result: Measurement,
-  system: System,
-  { key, flags }: typeof CONNECT_VARIANTS[number],
-  connections: number,
-): Promise<string> {
-  const schema = buildSchema(CONNECT_TABLES, key);
-  await using cluster = await createCluster({ system, schema, flags, nodes: 1 });
-  const node = cluster.node(0);
-  await startNodes(cluster);
-  await using bare = await Database.create(`${node.database.path}.bare`, schema);
-  const measure = async (path: string) =>
-    (await node.app.measureConnect(path, CONNECT_QUERY, connections)).p50 / NS_PER_MS;
-  // Alternate in series. Within a series, the median excludes the cost of memory that the other database has freed.
-  const pairs: (readonly [bare: number, replicated: number])[] = [];
-  while (pairs.length < CONNECT_SERIES) pairs.push([await measure(bare.path), await measure(node.database.path)]);
-  const [bareConnect, connect] = [median(pairs.map(([ms]) => ms)), median(pairs.map(([, ms]) => ms))];
-  result.add({ bareConnect, connect, connectFactor: median(pairs.map(([bareMs, ms]) => ms / bareMs)) });
-  return `${connect.toFixed(2)} ms, ${bareConnect.toFixed(2)} ms without Marmot`;
 }
 
 async function compareSchemas(

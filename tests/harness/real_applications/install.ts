@@ -38,6 +38,20 @@ export async function ensureHaproxy(log: Log): Promise<Installed> {
   return { program: findUnpacked(root, "/usr/sbin/haproxy"), env: { LD_LIBRARY_PATH: `${root}/usr/lib/${MULTIARCH}` } };
 }
 
+/** Returns Python, configured for the Wagtail site in tests/applications/, and a database with that site's pages. */
+export async function ensureWagtail(log: Log): Promise<Installed & { readonly template: string }> {
+  const [pins, setup] = [applicationFile("wagtail/packages.txt"), applicationFile("wagtail/create_site.py")];
+  const describe = (root: string): Installed => ({
+    program: "python3",
+    env: { PYTHONPATH: `${dirname(setup)}:${root}`, PYTHONDONTWRITEBYTECODE: "1", DJANGO_SETTINGS_MODULE: "settings" },
+  });
+  const root = await installOnce("wagtail", [pins, setup], log, async (target) => {
+    await runInstaller(["python3", "-m", "pip", "install", "--quiet", "--no-deps", "--target", target, "-r", pins]);
+    await runInstalled(describe(target), [setup], { cwd: target });
+  });
+  return { ...describe(root), template: join(root, "app.db") };
+}
+
 export interface RedmineInstallation {
   /** The working directory for Ruby. */
   readonly home: string;

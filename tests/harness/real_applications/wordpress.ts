@@ -7,7 +7,7 @@ import type { Client } from "./clients.ts";
 import { type NodeName, onEveryNode } from "./deployment.ts";
 import { runWithProxy } from "./faults.ts";
 import { HttpApi } from "./http_api.ts";
-import { applicationFile, ensureWordPress } from "./install.ts";
+import { applicationFile, ensureWordPress, type PhpInstallation } from "./install.ts";
 import type { Fact } from "./ledger.ts";
 import type { Scenario, ScenarioContext } from "./scenario.ts";
 import { type Site, startAlone } from "./site.ts";
@@ -36,16 +36,21 @@ interface Media {
   readonly source_url: string;
 }
 
+/** Copies WordPress and configures it to send no requests. */
+export async function copyWordPress(installed: PhpInstallation, home: string): Promise<void> {
+  await cp(installed.home, home, { recursive: true });
+  await copyFile(applicationFile("wordpress/wp-config.php"), join(home, "wp-config.php"));
+  await mkdir(join(home, "wp-content/mu-plugins"));
+  await copyFile(applicationFile("wordpress/offline.php"), join(home, "wp-content/mu-plugins/offline.php"));
+  await mkdir(join(home, "wp-content/uploads"), { recursive: true });
+}
+
 async function installWordPress({ deployment, log }: ScenarioContext, publicPort: number): Promise<Site> {
   const installed = await ensureWordPress(log);
   const [program = "", ...settings] = installed.php;
   const home = (node: NodeName) => deployment.folder.file(`wordpress-${node}`);
   const cwd = home("a");
-  await cp(installed.home, cwd, { recursive: true });
-  await copyFile(applicationFile("wordpress/wp-config.php"), join(cwd, "wp-config.php"));
-  await mkdir(join(cwd, "wp-content/mu-plugins"));
-  await copyFile(applicationFile("wordpress/offline.php"), join(cwd, "wp-content/mu-plugins/offline.php"));
-  await mkdir(join(cwd, "wp-content/uploads"), { recursive: true });
+  await copyWordPress(installed, cwd);
   for (const node of ["b", "c"] as const) await cp(cwd, home(node), { recursive: true });
   const env = (node: NodeName) => ({
     ...installed.env,
