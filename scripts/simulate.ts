@@ -6,6 +6,7 @@
  *     deno task simulate --seed S --seed T…                          run several histories in one process
  *     … --heal                                                       also purge streams and resync nodes
  *     … --lease                                                      also run requests under the write lease
+ *     … --site                                                       the same with several databases on each machine
  *     deno task simulate --mutants [--only NAME]… [--json FILE]      check that each injected bug is detected
  *     … --save-seeds                                                 let later runs try the detecting seeds first
  *
@@ -37,10 +38,15 @@ const MUTANT_SEEDS = 2_000;
 const TESTED_PATHS = ["src", "tests/harness/simulation"];
 
 /** Applies to every history in this run, and is passed on to worker processes. */
-const MODE_FLAGS = ["--heal", "--lease"].filter((flag) => process.argv.includes(flag));
+const MODE_FLAGS = ["--heal", "--lease", "--site"].filter((flag) => process.argv.includes(flag));
 
 const simulate = (options: HistoryOptions): Promise<HistoryResult> =>
-  runHistory({ ...options, resyncs: MODE_FLAGS.length > 0, leases: MODE_FLAGS.includes("--lease") });
+  runHistory({
+    ...options,
+    resyncs: MODE_FLAGS.length > 0,
+    leases: MODE_FLAGS.includes("--lease"),
+    site: MODE_FLAGS.includes("--site"),
+  });
 const print = (line: string) => void process.stdout.write(`${line}\n`);
 
 async function main(): Promise<number> {
@@ -56,6 +62,7 @@ async function main(): Promise<number> {
       trace: { type: "boolean" },
       heal: { type: "boolean" },
       lease: { type: "boolean" },
+      site: { type: "boolean" },
       digests: { type: "boolean" },
       mutants: { type: "boolean" },
       only: { type: "string", multiple: true },

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { MUTANTS } from "../harness/simulation/mutants.ts";
+import { SITE } from "../harness/simulation/mutants_site.ts";
 import { mutate } from "../harness/simulation/mutation.ts";
 import { runProgram } from "../harness/process.ts";
 import { PROJECT, scriptCommand } from "../harness/runtime.ts";
@@ -12,6 +13,7 @@ const SEEDS = sized(30, 100) * SCALE;
 /** About one history in ten needs a resync. */
 const RESYNC_SEEDS = 50 * SCALE;
 const LEASE_SEEDS = 15 * SCALE;
+const SITE_SEEDS = 10 * SCALE;
 const TIMEOUT_MS = 400_000 * SCALE;
 const SIMULATE = [...scriptCommand("scripts/simulate.ts"), "--seed", String(FIRST_SEED), "--jobs", "1"];
 /** One quickly detected mutant each for acceptance, pending entries, acknowledgements, capture and triggers. */
@@ -21,6 +23,8 @@ const QUICK_MUTANTS = [
   "adjacent entries acknowledged",
   "transaction split across batches",
   "all triggers silenced",
+  // Every rule of a site's lease.
+  ...SITE.map(({ name }) => name),
 ];
 const MUTANT_SEEDS = 200;
 
@@ -42,6 +46,13 @@ test("random histories with leased requests are serializable and lose no confirm
   const { code, stdout, stderr } = await runProgram(command, { timeoutMs: TIMEOUT_MS });
   assert.equal(code, 0, `${stdout}${stderr}`);
   assert.match(stdout, /requests confirmed \d.*requests rewound \d/);
+});
+
+test("random histories of a site lose no confirmed write in any database, and no database delays the others", async () => {
+  const command = [...SIMULATE, "--site", "--seeds", String(SITE_SEEDS)];
+  const { code, stdout, stderr } = await runProgram(command, { timeoutMs: TIMEOUT_MS });
+  assert.equal(code, 0, `${stdout}${stderr}`);
+  assert.match(stdout, /requests confirmed \d.*requests rewound \d.*site drills \d/);
 });
 
 test("random histories detect injected bugs", async () => {

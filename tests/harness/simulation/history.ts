@@ -16,6 +16,7 @@ import { withLeases } from "./leasing.ts";
 import { NO_FAULTS } from "./link.ts";
 import { checkFinalRestore } from "./restoring.ts";
 import { drawScenario, type Scenario } from "./scenario.ts";
+import { runSiteDrills } from "./site_drills.ts";
 import { Violation } from "./violation.ts";
 import { settled } from "./virtual_time.ts";
 import { type Trace, World } from "./world.ts";
@@ -55,6 +56,8 @@ export interface HistoryOptions {
   readonly resyncs?: boolean;
   /** Runs requests under the write lease. A rewind needs `resyncs`. */
   readonly leases?: boolean;
+  /** Like `leases`, but each machine has several databases under one lease. */
+  readonly site?: boolean;
 }
 
 export interface HistoryResult {
@@ -102,36 +105,63 @@ function drawLeaseSetting(seed: number, random: Random): Scenario {
   return setting.kind === "schema" ? drawLeaseSetting(seed, random) : withLeases(setting, random);
 }
 
+/** Draws a setting for each database of a site. Its machines are fixed, and fast enough for the drills' time limits. */
+function drawSiteSettings(seed: number, random: Random): Scenario[] {
+  const nodes = random.pick([2, 3]);
+  return Array.from({ length: random.pick([2, 2, 2, 3]) }, () => {
+    const setting = drawLeaseSetting(seed, random);
+    return {
+      ...setting,
+      nodes,
+      speeds: setting.speeds.slice(0, 1),
+      weights: { ...setting.weights, clone: 0, twin: 0 },
+    };
+  });
+}
+
+function drawSettings({ seed, resyncs = false, leases, site }: HistoryOptions, random: Random): Scenario[] {
+  if (site) return drawSiteSettings(seed, random);
+  return [leases ? drawLeaseSetting(seed, random) : drawSetting(seed, random, resyncs)];
+}
+
 export async function runHistory(options: HistoryOptions): Promise<HistoryResult> {
-  const { seed, steps, trace, resyncs = false, leases = false } = options;
+  const { seed, steps, trace, resyncs = false, site = false } = options;
   const random = new Random(seed);
-  const setting = leases ? drawLeaseSetting(seed, random) : drawSetting(seed, random, resyncs);
+  const settings = drawSettings(options, random);
+  const setting = settings[0]!;
   const folder = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "marmot-sim-"));
   const world = current = new World(random, setting, folder, trace, resyncs);
+  if (site) world.addMembers(settings.slice(1));
   let step = 0;
   let failure: string | undefined;
   try {
-    trace?.(setting.sql.join(";\n"));
-    trace?.(JSON.stringify({ ...setting, sql: undefined, tables: undefined }));
-    await waitForStart(world);
-    world.hasStarted = true;
-    for (const { network } of world.nodes) Object.assign(network, setting.network);
+    for (const { sql, ...rest } of settings) {
+      trace?.(sql.join(";\n"));
+      trace?.(JSON.stringify({ ...rest, tables: undefined }));
+    }
+    for (const database of world.databases) await waitForStart(database);
+    for (const database of world.databases) {
+      database.hasStarted = true;
+      for (const { network } of database.nodes) Object.assign(network, database.scenario.network);
+    }
     for (; step < Math.min(steps ?? Infinity, setting.steps); step++) {
       trace?.(`--- step ${step + 1}`);
-      world.interleavedWritesLeft = MAX_INTERLEAVED_WRITES;
+      const database = site ? random.pick(world.databases) : world;
+      database.interleavedWritesLeft = MAX_INTERLEAVED_WRITES;
       await world.run(world.time.now + drawPause(world));
-      world.addToDigest(`${await performRandomAction(world)} ${world.time.events} ${random.next()}`);
+      world.addToDigest(`${await performRandomAction(database)} ${world.time.events} ${random.next()}`);
       await settled();
       world.afterEvent();
     }
     await settleCluster(world);
+    if (site && world.databases.every(isEveryNodeHealthy)) await runSiteDrills(world, () => settleCluster(world));
   } catch (error) {
     failure = error instanceof Violation ? error.message : `${SIMULATION_ERROR}: ${(error as Error).stack}`;
     trace?.(failure);
   } finally {
     world.counters.add("events", world.time.events);
     world.counters.add("virtual seconds", Math.round(world.time.now / 1000));
-    world.close();
+    for (const database of world.databases) database.close();
     await settled();
     rmSync(folder, { recursive: true, force: true });
   }
@@ -148,8 +178,15 @@ async function waitForStart(world: World): Promise<void> {
   }
 }
 
-/** Ends all faults and waits for the cluster to settle. Delayed messages may still arrive. */
-async function settleCluster(world: World): Promise<void> {
+/** A settled node may still lack purged messages, or a peer for its rewind. */
+function isEveryNodeHealthy({ nodes }: World): boolean {
+  return nodes.every(({ alive }) => {
+    const { stops, shards } = alive!.running.status();
+    return stops.length === 0 && shards.every(({ stopped }) => stopped === null);
+  });
+}
+
+function endFaults(world: World): void {
   world.isEnding = true;
   for (const twin of world.duplicates) twin.kill();
   resumeBroker(world);
@@ -160,6 +197,11 @@ async function settleCluster(world: World): Promise<void> {
     if (node.alive !== undefined) node.alive.killCountdown = undefined;
     else node.start();
   }
+}
+
+/** Ends all faults and waits for the cluster to settle. Delayed messages may still arrive. */
+async function settleCluster(world: World): Promise<void> {
+  world.databases.forEach(endFaults);
   const limit = world.time.now + SETTLE_TIMEOUT_MS;
   let restoreEmptiedAt = limit - SETTLE_TIMEOUT_MS / 2;
   for (;;) {
@@ -171,7 +213,7 @@ async function settleCluster(world: World): Promise<void> {
         : world.scenario.schemaChanges[node.changes];
       if (nextChange !== undefined) node.application.changeSchema(nextChange);
     }
-    const reason = checkSettled(world);
+    const reason = world.databases.values().map(checkSettled).find(Boolean);
     if (reason === undefined && await checkFinalRestore(world)) continue;
     if (reason === undefined && (world.hasInjectedDifference || !await checkRepair(world))) return;
     if (world.time.now >= restoreEmptiedAt) {

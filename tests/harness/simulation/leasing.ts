@@ -1,11 +1,18 @@
 /**
  * Runs requests under the write lease, and checks its guarantees. A request creates the next numbered issue and
  * increments a counter, or only reads that counter. Some commit after their response, hang in their transaction or
- * create an index. A request ends with its Marmot process, as under `marmot run`.
+ * create an index. A request ends with its Marmot process, as under `marmot run`. In a site, it first reads or
+ * writes each of the other databases.
  */
-import { type LeaseHold, LeaseUnavailableError, OutcomeUnknownError } from "../../../src/core/write_lease_interface.ts";
+import {
+  type LeaseHold,
+  LeaseUnavailableError,
+  OutcomeUnknownError,
+  type WriteLease,
+} from "../../../src/core/write_lease_interface.ts";
 import { decodeFrame } from "../../../src/wire/message_codec.ts";
 import type { Random } from "../random.ts";
+import type { Machine } from "./machine.ts";
 import type { SimulatedNode } from "./node.ts";
 import type { SimulatedProcess } from "./process.ts";
 import type { Scenario } from "./scenario.ts";
@@ -83,7 +90,7 @@ export function isFenced({ world, file }: SimulatedNode): boolean {
 }
 
 /** Makes the waiting nodes revoke the lease, because safety must not depend on the timers. */
-function revokeAtOnce(nodes: readonly SimulatedNode[]): void {
+export function revokeAtOnce(nodes: readonly SimulatedNode[]): void {
   for (const { alive } of nodes) {
     const protocol = alive?.started ? alive.running["active"]!.replication.lease : undefined;
     if (protocol?.["watch"] === undefined) continue;
@@ -92,7 +99,24 @@ function revokeAtOnce(nodes: readonly SimulatedNode[]): void {
   }
 }
 
+function findMachine(node: SimulatedNode): Machine | undefined {
+  return node.world.machines.find(({ nodes }) => nodes.includes(node));
+}
+
+/** Returns the nodes of all databases on a node's machine. */
+function listDatabases(node: SimulatedNode): readonly SimulatedNode[] {
+  return findMachine(node)?.nodes ?? [node];
+}
+
+export interface LeasedTransaction {
+  commit(): void;
+  /** Call this once the request is confirmed. @throws Violation */
+  confirm(): void;
+}
+
 export class LeaseChecker {
+  /** Cleared before requests that must be confirmed promptly. */
+  mayMigrate = true;
   /** The number of holders whose outage has not ended. */
   outages = 0;
   /** The number of requests that have not ended, by process. */
@@ -118,17 +142,19 @@ export class LeaseChecker {
 
   private startRequest(node: SimulatedNode): void {
     const process = node.alive;
-    if (!process?.started) return;
+    const machine = findMachine(node);
+    const lease = machine === undefined ? process?.running.writeLease : machine.lease;
+    if (!process?.started || lease === undefined) return;
     const count = (change: number) => this.running.set(process, (this.running.get(process) ?? 0) + change);
     count(1);
-    this.runRequest(node, process).catch((error) => {
+    this.runRequest(node, process, lease).catch((error) => {
       if (error instanceof LeaseUnavailableError) this.world.counters.add("requests refused");
       else if (error instanceof OutcomeUnknownError) this.world.counters.add("requests with unknown outcome");
       else if (!process.dead) this.world.reportViolation(error);
     }).finally(() => count(-1));
   }
 
-  private async runRequest(node: SimulatedNode, process: SimulatedProcess): Promise<void> {
+  private async runRequest(node: SimulatedNode, process: SimulatedProcess, lease: WriteLease): Promise<void> {
     const { world, world: { random, time } } = this;
     const [id, isWrite, holdLimitMs] = [world.next(), random.below(4) > 0, random.pick(HOLD_LIMITS_MS)];
     const [beforeMs, afterMs] = [random.pick(WORK_MS) * random.next(), random.pick(WORK_MS) * random.next()];
@@ -136,41 +162,66 @@ export class LeaseChecker {
       await new Promise<void>((resolve) => time.after(ms, resolve));
       if (process.dead || !process.started) await never();
     };
-    const hold = await process.running.writeLease.acquire({ use: id % 8 === 0 ? "command" : "request", holdLimitMs });
+    const hold = await lease.acquire({ use: id % 8 === 0 ? "command" : "request", holdLimitMs });
     if (random.below(FAULT_INTERVAL) === 0) {
       time.after((beforeMs + afterMs) * random.next(), () => this.disturb(node));
       // Let another node write first.
       if (random.below(2) === 0) await sleep(afterMs + 4 * HANDOVER_LATENCIES * world.scenario.network.latency);
     }
+    const transactions: LeasedTransaction[] = [];
+    for (const other of listDatabases(node).filter((other) => other !== node)) {
+      do await sleep(LOCK_POLL_MS * random.next()); while (other.application.isHoldingLock);
+      const transaction = other.world.leases.begin(other, id, random.below(2) === 0);
+      transaction.commit();
+      transactions.push(transaction);
+    }
     await sleep(beforeMs);
     while (node.application.isHoldingLock) await sleep(LOCK_POLL_MS);
-    const { replicatesSchema } = world.scenario;
-    if (replicatesSchema && holdLimitMs < Infinity && !this.hasHung) return await this.hang(node, process, hold);
-    const count = Number(node.file.rows("SELECT n FROM counter")[0]?.[0] ?? 0);
-    const isStale = count < this.highestConfirmed || !this.indexes.every((name) => node.file.has(name));
-    world.trace(node.name, () => `request ${id} reads ${count}`);
-    const index = replicatesSchema && random.below(MIGRATION_INTERVAL) === 0 ? `migration_${id}` : undefined;
-    const sql = `REPLACE INTO issue VALUES (${count + 1}, ${id}); REPLACE INTO counter VALUES (1, ${count + 1})` +
-      (index === undefined ? "" : `; CREATE INDEX ${index} ON issue(n)`);
-    const end = isWrite ? node.application.begin(sql) : undefined;
-    const commit = () => end?.(!process.dead && process.started) && this.committed.set(id, { number: count + 1, node });
+    const mayHang = world.scenario.replicatesSchema && world === world.databases[0] && !this.hasHung;
+    if (mayHang && holdLimitMs < Infinity) return await this.hang(node, process, hold);
+    const own = this.begin(node, id, isWrite);
     if (isWrite && random.below(LATE_COMMIT_INTERVAL) === 0) {
       world.counters.add("late commits");
-      time.after(MAX_LATE_MS * random.next(), commit);
+      time.after(MAX_LATE_MS * random.next(), own.commit);
     } else {
-      commit();
+      own.commit();
       await sleep(afterMs);
     }
     await hold.release();
     if (process.dead) return;
     world.trace(node.name, () => `request ${id} is confirmed`);
     world.counters.add("requests confirmed");
-    if (isStale) throw new Violation(`lease: the confirmed request ${id} on ${node.name} has read stale data`);
-    if (!isWrite || !process.started) return;
-    if (!this.committed.has(id)) throw new Violation(`lease: request ${id} is confirmed before its commit`);
-    if (index !== undefined) this.indexes.push(index);
-    this.confirmed.add(id);
-    this.highestConfirmed = Math.max(this.highestConfirmed, count + 1);
+    for (const { confirm } of [...transactions, own]) confirm();
+  }
+
+  /** Starts a request's transaction in this database. A write needs the lock to be free. */
+  begin(node: SimulatedNode, id: number, isWrite: boolean): LeasedTransaction {
+    const { world, world: { random, scenario } } = this;
+    const process = node.alive;
+    const isRunning = () => process?.started === true && !process.dead;
+    const count = Number(node.file.rows("SELECT n FROM counter")[0]?.[0] ?? 0);
+    const [lastWriter] = node.file.rows(`SELECT n FROM issue WHERE id = ${count}`).map(([n]) => Number(n));
+    const isStale = count < this.highestConfirmed || !this.indexes.every((name) => node.file.has(name));
+    world.trace(node.name, () => `request ${id} reads ${count}`);
+    const migrates = scenario.replicatesSchema && random.below(MIGRATION_INTERVAL) === 0 && this.mayMigrate;
+    const index = migrates ? `migration_${id}` : undefined;
+    const sql = `REPLACE INTO issue VALUES (${count + 1}, ${id}); REPLACE INTO counter VALUES (1, ${count + 1})` +
+      (index === undefined ? "" : `; CREATE INDEX ${index} ON issue(n)`);
+    const end = isWrite ? node.application.begin(sql) : undefined;
+    const commit = () => {
+      if (end?.(isRunning())) this.committed.set(id, { number: count + 1, node });
+    };
+    const confirm = () => {
+      if (isStale) throw new Violation(`lease: the confirmed request ${id} on ${node.name} has read stale data`);
+      // What a confirmed request has read must survive too.
+      if (lastWriter !== undefined) this.confirmed.add(lastWriter);
+      if (!isWrite || !isRunning()) return;
+      if (!this.committed.has(id)) throw new Violation(`lease: request ${id} is confirmed before its commit`);
+      if (index !== undefined) this.indexes.push(index);
+      this.confirmed.add(id);
+      this.highestConfirmed = Math.max(this.highestConfirmed, count + 1);
+    };
+    return { commit, confirm };
   }
 
   /** Keeps the database locked across a reconnection, for as long as that blocks another node. */
@@ -203,10 +254,12 @@ export class LeaseChecker {
     const fault = random.pick(["none", "none", "kill", "partition", "partition"]);
     world.trace(holder.name, () => `holds the lease; fault: ${fault}`);
     if (fault === "kill") holder.kill();
-    if (fault === "partition") holder.setOffline(true);
+    // In a site, a partition affects either one database's stream or the whole machine.
+    const affected = world.machines.length > 0 && random.below(2) === 0 ? listDatabases(holder) : [holder];
+    if (fault === "partition") affected.forEach((node) => node.setOffline(true));
     const others = nodes.filter((node) => node !== holder);
     for (const delay of [0, HANDOVER_LATENCIES * scenario.network.latency]) {
-      time.after(delay, () => revokeAtOnce(others));
+      time.after(delay, () => revokeAtOnce(others.flatMap(listDatabases)));
     }
     if (this.followUps-- > 0) this.startRequest(random.pick(others));
     if (fault === "none") return;
@@ -215,7 +268,7 @@ export class LeaseChecker {
       this.outages--;
       const [stream] = broker.streams;
       if (scenario.weights.purge! > 0 && random.below(2) === 0) stream!.purge(stream!.messages.length);
-      holder.setOffline(false);
+      for (const node of affected) node.setOffline(false);
       if (holder.alive === undefined) holder.start();
     });
   }

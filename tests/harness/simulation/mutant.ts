@@ -11,8 +11,8 @@ export interface Mutant {
   readonly to: string;
   /** Restricts the search to the histories that exercise the rule. */
   readonly focus?: Focus;
-  /** True if only histories with leased requests exercise the rule. */
-  readonly needsLeases?: boolean;
+  /** The flag of the only histories that exercise the rule. */
+  readonly mode?: "--lease" | "--site";
   /** The unit test, such as "unit/publish", that must detect the mutant because random histories rarely do. */
   readonly test?: string;
 }

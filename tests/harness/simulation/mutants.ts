@@ -6,6 +6,7 @@ import { LEASE } from "./mutants_lease.ts";
 import { MIGRATIONS } from "./mutants_migrations.ts";
 import { PUBLISH } from "./mutants_publish.ts";
 import { SCHEMA } from "./mutants_schema.ts";
+import { SITE } from "./mutants_site.ts";
 import { MERGE, MERGE_MIGRATIONS } from "./mutants_merge.ts";
 
 /** Reintroduces bugs that were found while writing or running the simulation. */
@@ -124,6 +125,7 @@ export const MUTANTS: readonly Mutant[] = [
     focus: FOCUS_BY_NAME[one.name],
   })),
   ...[...MIGRATIONS, ...MERGE_MIGRATIONS].map((one): Mutant => ({ ...one, focus: "schema" })),
-  ...LEASE.map((one): Mutant => ({ ...one, needsLeases: true })),
+  ...LEASE.map((one): Mutant => ({ ...one, mode: "--lease" })),
+  ...SITE.map((one): Mutant => ({ ...one, mode: "--site" })),
   ...RESTORES.map((one): Mutant => ({ ...one, focus: "restore" })),
 ].map((one) => ({ ...one, test: TEST_BY_NAME[one.name] }));

@@ -79,7 +79,7 @@ export async function testMutant(mutant: Mutant, firstSeed: number, maxSeeds: nu
 
 async function findFirstFailure(
   folder: string,
-  { name, focus, needsLeases }: Mutant,
+  { name, focus, mode }: Mutant,
   firstSeed: number,
   maxSeeds: number,
 ): Promise<{ seed: number; failure: string } | undefined> {
@@ -88,7 +88,7 @@ async function findFirstFailure(
   const args = [...options, script, "--seed", `${firstSeed}`, "--seeds", `${maxSeeds}`, "--first-failure"];
   const knownSeed = readKnownSeeds()[name];
   if (knownSeed !== undefined) args.push("--seed", `${knownSeed}`);
-  if (needsLeases) args.push("--lease");
+  if (mode !== undefined) args.push(mode);
   if (focus !== undefined) args.push("--focus", focus);
   const { code, output } = await runRuntime(args, folder);
   if (code === 0) return undefined;

@@ -1,6 +1,6 @@
 /** Holds the state of a simulated cluster, and checks the invariants after every event. */
 import { createHash } from "node:crypto";
-import { copyFileSync } from "node:fs";
+import { copyFileSync, mkdirSync } from "node:fs";
 import { join } from "node:path";
 import { decodeFrame, decodeMessage } from "../../../src/wire/message_codec.ts";
 import { bytesToHex } from "../../../src/wire/bytes.ts";
@@ -14,6 +14,7 @@ import { Entries } from "./entries.ts";
 import { isFenced, LeaseChecker } from "./leasing.ts";
 import { StreamModel } from "./oracle.ts";
 import { literal } from "./literals.ts";
+import { Machine } from "./machine.ts";
 import { SimulatedNode } from "./node.ts";
 import { createInitialFile } from "./file.ts";
 import type { Scenario } from "./scenario.ts";
@@ -50,8 +51,12 @@ const ZSTD_KINDS = [2, 4];
 export type Trace = (line: string) => void;
 
 export class World {
-  readonly time = new VirtualTime();
-  readonly counters = new Counters();
+  readonly time: VirtualTime;
+  readonly counters: Counters;
+  /** The clusters of all of the site's databases, starting with the main one. They share the clock. */
+  readonly databases: World[];
+  /** Empty unless there are several databases. */
+  readonly machines: Machine[];
   readonly entries = new Entries();
   readonly leases = new LeaseChecker(this);
   readonly model: StreamModel;
@@ -85,7 +90,13 @@ export class World {
     private readonly tracing: Trace | undefined,
     /** Whether nodes that lack messages resync from a peer. */
     readonly resyncs: boolean,
+    private readonly main?: World,
   ) {
+    this.time = main?.time ?? new VirtualTime();
+    this.counters = main?.counters ?? new Counters();
+    this.machines = main?.machines ?? [];
+    this.databases = main?.databases ?? [];
+    this.databases.push(this);
     const names = scenario.migrations && new OriginalNames(scenario.migrations);
     this.model = new StreamModel(
       this.entries,
@@ -105,6 +116,20 @@ export class World {
       const path = this.path(`n${i + 1}.db`);
       copyFileSync(first, path);
       this.makeNode(path).start();
+    }
+  }
+
+  /** Turns this cluster into the main database of a site. Each scenario must have the same number of nodes. */
+  addMembers(scenarios: readonly Scenario[]): void {
+    const { tracing } = this;
+    for (const [index, scenario] of scenarios.entries()) {
+      const name = `member${index + 1}`;
+      mkdirSync(this.path(name));
+      const trace = tracing && ((line: string) => tracing(`${line} (${name})`));
+      new World(this.random, scenario, this.path(name), trace, this.resyncs, this);
+    }
+    for (const index of this.nodes.keys()) {
+      this.machines.push(new Machine(this.databases.map(({ nodes }) => nodes[index]!)));
     }
   }
 
@@ -141,7 +166,7 @@ export class World {
   }
 
   next(): number {
-    return ++this.count;
+    return this.main?.next() ?? ++this.count;
   }
 
   stamp(): bigint {
@@ -159,7 +184,7 @@ export class World {
   }
 
   addToDigest(line: string): void {
-    this.hash.update(`${line}\n`);
+    (this.main ?? this).hash.update(`${line}\n`);
   }
 
   get digest(): string {
@@ -201,6 +226,11 @@ export class World {
   }
 
   afterEvent(): void {
+    for (const machine of this.machines) machine.synchronize();
+    for (const database of this.databases) database.checkChangedNodes();
+  }
+
+  private checkChangedNodes(): void {
     if (this.violation !== undefined) throw this.violation;
     for (const node of this.nodes) {
       if (!node.changed) continue;

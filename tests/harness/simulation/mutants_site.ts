@@ -1,0 +1,55 @@
+/** Mutants of the six rules of a site's lease. See docs/internals/site.md. */
+import { type Mutant, mutant } from "./mutant.ts";
+
+export const SITE: readonly Mutant[] = [
+  mutant(
+    "site rule 1: members requested early",
+    "the members' leases are requested only while the main one is held",
+    "node/site_lease",
+    "async acquire(options: AcquireOptions): Promise<LeaseHold> {",
+    `async acquire(options: AcquireOptions): Promise<LeaseHold> {
+      for (const { lease } of this.members) lease.acquire(options).then((hold) => hold.release()).catch(() => {});`,
+  ),
+  mutant(
+    "site rule 2: member's obstacle ignored",
+    "a member's obstacle keeps the node from taking the main lease",
+    "replication/lease/site_link",
+    "member.session().findLocalObstacle(now)",
+    "undefined",
+  ),
+  mutant(
+    "site rule 3: old ticket admits work",
+    "a member needs a request from the main lease's current turn",
+    "replication/lease/site_link",
+    "this.main.turn !== this.requestedIn",
+    "false",
+  ),
+  mutant(
+    "site rule 4: member confirmed early",
+    "a member is confirmed once its pending changes are accepted",
+    "replication/lease/confirmations",
+    "progress.number > accepted.number",
+    "(progress.number > accepted.number && !this.options.lease.site.isMember)",
+  ),
+  mutant(
+    "site rule 4: unchanged member sends a message",
+    "a member without pending changes sends nothing",
+    "replication/lease/confirmations",
+    "!this.options.lease.site.isMember",
+    "true",
+  ),
+  mutant(
+    "site rule 5: member released early",
+    "members keep their leases for as long as the main one is kept",
+    "replication/lease/site_link",
+    "this.main?.turn?.isReleased === false",
+    "false",
+  ),
+  mutant(
+    "site rule 6: takeover waits twice",
+    "after a revocation, the members' holders are revoked at once",
+    "replication/lease/site_link",
+    "this.main?.turn?.isTakeover === true",
+    "false",
+  ),
+];
