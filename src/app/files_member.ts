@@ -2,7 +2,7 @@
 import { existsSync, realpathSync } from "node:fs";
 import { join } from "node:path";
 import type { Config } from "../config/options.ts";
-import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
 import { Directories } from "../files/directories.ts";
@@ -58,12 +58,7 @@ export function createFilesMember(
         afterCatchUp: (lost, bodyBytes) =>
           lost === undefined ? mirror.applyChanges() : mirror.prepareWork(lost, bodyBytes),
         isCaughtUp: () => mirror.isApplied,
-        async stop() {
-          await mirror.flush(AbortSignal.timeout(FLUSH_TIMEOUT_MS)).catch((error) => {
-            log.warn("some files exist only on this node until its next start", { reason: errorMessage(error) });
-          });
-          await mirror.close();
-        },
+        stop: () => mirror.stop(AbortSignal.timeout(FLUSH_TIMEOUT_MS)),
       };
     },
   };

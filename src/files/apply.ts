@@ -5,13 +5,13 @@ import { copyFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { createDirectoryDurably, renameDurably, syncDirectory } from "../runtime/atomic_file.ts";
 import type { StoredFile } from "../sqlite/files/file_tables.ts";
-import type { PlacedFile } from "../sqlite/files/placed_files.ts";
-import { readContent, requireUnchanged, writeTemporary } from "./content.ts";
+import { INVALID_VERSION, type PlacedFile } from "../sqlite/files/placed_files.ts";
+import { PERMISSION_BITS, readContent, requireUnchanged, writeTemporary } from "./content.ts";
 import type { MirrorContext } from "./context.ts";
 import { fingerprintOf, type Location } from "./directories.ts";
 
 /** Writes or deletes the file if its row has changed. If the file has changed too, the row wins and a copy is kept. */
-export async function applyFile(context: MirrorContext, path: string): Promise<void> {
+export async function applyFile(context: MirrorContext, path: string, hasRewound: boolean): Promise<void> {
   const { directories, tables, placed, signal } = context;
   const stored = tables.find(path);
   if (stored === undefined && placed.find(path) === undefined) return;
@@ -22,9 +22,11 @@ export async function applyFile(context: MirrorContext, path: string): Promise<v
   const { file, stats } = location;
   if (stats !== undefined) {
     const digest = fingerprintOf(stats) === known?.fingerprint ? known.digest : await readContent(file, stats, signal);
-    if (digest === stored?.digest && known === undefined) return recordPlaced(context, stored, stats);
+    const mayStay = known === undefined ||
+      (known.version === INVALID_VERSION && (stats.mode & PERMISSION_BITS) === stored?.mode);
+    if (digest === stored?.digest && mayStay) return recordPlaced(context, stored, stats);
     const isOnlyCopy = digest !== stored?.digest &&
-      (digest !== known?.digest || known.isProvisional || context.hasRewound());
+      (digest !== known?.digest || known.state !== "confirmed" || hasRewound);
     if (isOnlyCopy) await keepCopy(context, path, file, digest);
   }
   if (stored !== undefined) return recordPlaced(context, stored, await placeFile(tables, stored, location, signal));
@@ -74,7 +76,7 @@ export function findKnown(
 
 function recordPlaced({ placed, directories }: MirrorContext, stored: StoredFile, stats: Stats): void {
   const { volume } = directories.locate(stored.path);
-  placed.put(stored.path, { ...stored, fingerprint: fingerprintOf(stats), volume, isProvisional: false });
+  placed.put(stored.path, { ...stored, fingerprint: fingerprintOf(stats), volume, state: "confirmed" });
 }
 
 async function keepCopy(context: MirrorContext, path: string, file: string, digest: string): Promise<void> {

@@ -23,6 +23,8 @@ export interface CaptureOptions {
   readonly wasWritten: boolean;
   /** Present under the lease. Once it is aborted, no row is written, because a rewind might not cover it. */
   readonly lost: AbortSignal | undefined;
+  /** The most that the capture may do to the cluster's files. */
+  readonly limit: "add" | "replace" | "delete";
 }
 
 export class FileCapture {
@@ -30,19 +32,17 @@ export class FileCapture {
   private readonly versionsInProgress = new Set<string>();
   private unusedVersions = new Set<string>();
   private unconfirmedBytes = 0;
-  private provisional: StoredFile[] = [];
+  private readonly provisional = new Set<{ path: string; version: string; rewinds: number }>();
 
-  /** @param confirmWrites resolves once the broker has stored all commits so far */
-  constructor(
-    private readonly context: MirrorContext,
-    nodeId: string,
-    private readonly confirmWrites: () => Promise<unknown>,
-  ) {
+  constructor(private readonly context: MirrorContext, nodeId: string) {
     this.versionPrefix = nodeId.slice(0, 12);
   }
 
-  /** @throws ChangedError if the file or its row changes meanwhile, or if the row has not been applied */
-  async capture(path: string, { wasWritten, lost }: CaptureOptions): Promise<void> {
+  /**
+   * Returns false, without effect, if the change exceeds the limit.
+   * @throws ChangedError if the file or its row changes meanwhile, or if the row has not been applied
+   */
+  async capture(path: string, { wasWritten, lost, limit }: CaptureOptions): Promise<boolean> {
     const { directories, tables, placed, signal } = this.context;
     const location = directories.locateFile(path);
     const { file, stats, parent, volume } = location;
@@ -51,28 +51,39 @@ export class FileCapture {
     if (previous?.version !== known?.version) throw new ChangedError();
     if (stats === undefined) {
       if (known === undefined && path.includes("\uFFFD")) throw new SkippedError("its name is not UTF-8; rename it");
-      if (known === undefined) return;
+      if (known === undefined) return true;
+      if (limit !== "delete") return false;
       syncDirectory(parent);
       await this.replace(path, previous, lost, () => tables.delete(path));
-      return placed.forget(path);
+      placed.forget(path);
+      return true;
     }
     const fingerprint = fingerprintOf(stats);
-    if (fingerprint === known?.fingerprint && !wasWritten) return;
-    if (stats.size > MAX_FILE_BYTES) throw new SkippedError("it is larger than 2 GiB; keep it in an object store");
+    if (fingerprint === known?.fingerprint && !wasWritten) return true;
+    if (previous !== undefined && limit === "add") return false;
+    if (stats.size > MAX_FILE_BYTES) {
+      throw Object.assign(new Error("it is larger than 2 GiB; keep it in an object store"), { code: "EFBIG" });
+    }
     syncDirectory(parent);
     const mayBeEqual = previous?.size === stats.size && previous.mode === (stats.mode & PERMISSION_BITS);
-    // Reading a large file twice is cheaper than publishing parts of one that is still being written.
-    const digest = mayBeEqual || stats.size > PIECE_BYTES ? await readContent(file, stats, signal) : undefined;
-    if (mayBeEqual && digest === previous.digest) return placed.put(path, { ...known!, fingerprint });
+    if (mayBeEqual && await readContent(file, stats, signal) === previous.digest) {
+      placed.put(path, { ...known!, fingerprint });
+      return true;
+    }
     // The database and this node's broker each need a copy, and a full disk would stop the whole site.
     if (stats.size > PIECE_BYTES && readFreeBytes(dirname(tables.path)) < 2 * stats.size + RESERVED_BYTES) {
       throw Object.assign(new Error("the data directory has too little free space for it"), { code: "ENOSPC" });
     }
+    // Reading a large file twice is cheaper than publishing parts of one that is still being written.
+    if (!mayBeEqual && stats.size > PIECE_BYTES) await readContent(file, stats, signal);
+    const { rewinds } = this.context.lease.counters;
     const stored = await this.publish(path, file, stats, previous, lost);
     // If the record outlived the row, the file would count as deleted by another node.
     tables.sync();
-    placed.put(path, { ...stored, fingerprint, volume, isProvisional: lost === undefined });
-    if (lost === undefined) this.provisional.push(stored);
+    const state = known === undefined || known.state === "added" ? "added" : "replaced";
+    placed.put(path, { ...stored, fingerprint, volume, state });
+    this.provisional.add({ path, version: stored.version, rewinds });
+    return true;
   }
 
   /** Lets a request's change of a file replace a stored version that this node has failed to write. */
@@ -83,22 +94,26 @@ export class FileCapture {
     if ((stats && fingerprintOf(stats)) === findKnown(this.context, path, location)?.fingerprint) return;
     const stored = tables.find(path);
     if (stored === undefined) placed.forget(path);
-    else placed.put(path, { ...stored, fingerprint: "", volume, isProvisional: false });
+    else placed.put(path, { ...stored, fingerprint: "", volume, state: "confirmed" });
   }
 
   get hasProvisional(): boolean {
-    return this.provisional.length > 0;
+    return this.provisional.size > 0;
   }
 
   /** Waits until the broker has stored everything that was captured. */
   async confirm(): Promise<void> {
-    const { placed } = this.context;
-    const files = this.provisional.splice(0);
-    await this.confirmWrites();
+    const { placed, tables, lease, signal } = this.context;
+    const files = [...this.provisional];
+    await lease.confirmUnleased(signal);
+    signal.throwIfAborted();
     this.unconfirmedBytes = 0;
-    for (const { path, version } of files) {
-      const known = placed.find(path);
-      if (known?.version === version) placed.put(path, { ...known, isProvisional: false });
+    for (const file of files) {
+      const { path, version } = file;
+      const known = this.provisional.delete(file) ? placed.find(path) : undefined;
+      // A rewind may have discarded the row instead.
+      const isStored = lease.counters.rewinds === file.rewinds || tables.find(path)?.version === version;
+      if (known?.version === version && isStored) placed.put(path, { ...known, state: "confirmed" });
     }
   }
 
@@ -157,10 +172,12 @@ export class FileCapture {
     lost: AbortSignal | undefined,
     change: () => void,
   ): Promise<void> {
-    const { tables } = this.context;
+    const { tables, placed } = this.context;
     const hasChunksLeft = await this.write(() => {
       lost?.throwIfAborted();
       if (tables.find(path)?.version !== previous?.version) throw new ChangedError();
+      // The change may have been reverted meanwhile.
+      if (placed.find(path)?.version !== previous?.version) throw new ChangedError();
       change();
       return previous !== undefined && tables.deleteChunks(previous.version);
     });

@@ -1,8 +1,10 @@
 /** Defines what the parts of the file mirror share. See docs/internals/files.md. */
 import type { Clock, Log } from "../core/runtime_interface.ts";
+import type { NodeWriteLease } from "../replication/lease/write_lease.ts";
 import type { FileTables } from "../sqlite/files/file_tables.ts";
 import type { PlacedFiles } from "../sqlite/files/placed_files.ts";
 import type { Directories } from "./directories.ts";
+import type { PathLocks } from "./path_locks.ts";
 
 export interface MirrorContext {
   readonly directories: Directories;
@@ -10,8 +12,10 @@ export interface MirrorContext {
   readonly placed: PlacedFiles;
   /** Receives the local files that lose to another node's version. */
   readonly displacedFolder: string;
-  /** True from a rewind until its rows have been applied to the disk. */
-  hasRewound(): boolean;
+  /** The write lease of the files' database. */
+  readonly lease: NodeWriteLease;
+  readonly locks: PathLocks;
+  readonly isReadOnly: boolean;
   readonly clock: Clock;
   readonly log: Log;
   /** Aborted when the mirror closes. */

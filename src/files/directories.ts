@@ -9,6 +9,8 @@ import { createDirectoryDurably } from "../runtime/atomic_file.ts";
 import type { FileStatus } from "../runtime/file_status.ts";
 
 export const TEMPORARY_PREFIX = ".marmot-partial-";
+/** Marks a file that is not stored and cannot be moved to the data directory, which is on another volume. */
+export const DISPLACED_PREFIX = ".marmot-displaced-";
 /** The umask restricts it, as for the directories that the application creates. */
 export const DIRECTORY_MODE = 0o777;
 const JOURNAL_SUFFIX = /-(wal|shm|journal|marmot)$/;
@@ -16,6 +18,9 @@ const DATABASE_SUFFIX = /\.(db|sqlite3?)$/;
 
 /** A path is not replicated, for the reason in the message. */
 export class SkippedError extends Error {}
+
+/** Any request may touch such a database, so it is reported without failing one. */
+export class OpenDatabaseError extends SkippedError {}
 
 export interface Location {
   /** The absolute path, which may not exist. */
@@ -61,7 +66,7 @@ export class Directories {
 
   /** Returns true for what is skipped silently: temporary files, and the databases next to those of the site. */
   isIgnored(directory: string, name: string): boolean {
-    if (name.startsWith(TEMPORARY_PREFIX) || name === "lost+found") return true;
+    if (name.startsWith(TEMPORARY_PREFIX) || name.startsWith(DISPLACED_PREFIX) || name === "lost+found") return true;
     if (!this.reservedParents.has(directory)) return false;
     const stem = name.replace(JOURNAL_SUFFIX, "");
     return DATABASE_SUFFIX.test(stem) || this.reserved.includes(join(directory, stem));
@@ -101,7 +106,7 @@ export class Directories {
     const { file, stats } = location;
     const stem = file.replace(JOURNAL_SUFFIX, "");
     if (existsSync(`${stem}-shm`) && existsSync(`${stem}-wal`)) {
-      throw new SkippedError("it belongs to an open SQLite database; list that as a database of the site");
+      throw new OpenDatabaseError("it belongs to an open SQLite database; list that as a database of the site");
     }
     return stats?.isDirectory() ? { ...location, stats: undefined } : location;
   }
@@ -111,9 +116,9 @@ export function fingerprintOf(stats: FileStatus): string {
   return `${stats.ino} ${stats.size} ${stats.mode} ${Math.floor(stats.mtimeMs)} ${Math.floor(stats.ctimeMs)}`;
 }
 
-/** Returns true if the file or directory last changed before the fingerprint was taken. */
-export function isOlderThan(stats: Stats, fingerprint: string): boolean {
-  return stats.ctimeMs < Number(fingerprint.split(" ").at(-1));
+export function parseFingerprint(fingerprint: string): Pick<FileStatus, "ino" | "mtimeMs" | "ctimeMs"> {
+  const [ino = NaN, , , mtimeMs = NaN, ctimeMs = NaN] = fingerprint.split(" ").map(Number);
+  return { ino, mtimeMs, ctimeMs };
 }
 
 export function isPlainName(name: string): boolean {

@@ -1,21 +1,26 @@
 /** Finds the paths that may have changed on this node's disk, by watching the directories and by scanning them. */
-import { lstatSync, readdirSync, rmSync } from "node:fs";
+import { lstatSync, readdirSync, rmSync, type Stats } from "node:fs";
 import { posix, sep } from "node:path";
 import { errorCode } from "../core/errors.ts";
 import { createDirectoryDurably } from "../runtime/atomic_file.ts";
-import type { DirectoryEvents } from "../runtime/directory_events.ts";
+import type { DirectoryEvent, DirectoryEvents } from "../runtime/directory_events.ts";
 import { readFileStatus } from "../runtime/file_status.ts";
 import { OWN_TEMPORARY_PREFIX } from "./content.ts";
 import type { MirrorContext } from "./context.ts";
-import { DIRECTORY_MODE, fingerprintOf, isOlderThan, SkippedError, TEMPORARY_PREFIX } from "./directories.ts";
+import { DIRECTORY_MODE, fingerprintOf, parseFingerprint, SkippedError, TEMPORARY_PREFIX } from "./directories.ts";
+import type { LastRun } from "./last_run.ts";
 
 /** A scan lets the node work after this many entries. */
 const SCAN_BATCH_ENTRIES = 200;
+/** Deno rounds a ctime down to a second. */
+const CTIME_STEP_MS = 1_000;
 
 export interface LocalChange {
   /** The times of the first and the last event. */
   readonly since: number;
   readonly at: number;
+  /** When a writer last closed the file, or moved it here. */
+  readonly finishedAt: number;
   readonly wasWritten: boolean;
 }
 
@@ -25,7 +30,6 @@ interface Scan {
   /** The recorded files that the scan has not found. */
   readonly missing: Map<string, unknown>;
   entries: number;
-  unchanged: number;
 }
 
 export class LocalChanges {
@@ -36,30 +40,95 @@ export class LocalChanges {
   /** The directories without a watch, which must be scanned for every confirmation. */
   readonly unwatched = new Set<string>();
   private readonly changedDirectories = new Set<string>();
+  private readonly unreadable = new Map<string, unknown>();
   private readonly volumes = new Map<string, string>();
   private updating: Promise<void> = Promise.resolve();
 
   constructor(
     private readonly context: MirrorContext,
     private readonly events: DirectoryEvents | undefined,
-    private readonly onUnreadable: (path: string, error: unknown) => void,
   ) {}
 
-  /** Scans all directories, for changes that were made while Marmot was stopped or that caused no event. */
-  async scanAll(isStarting: boolean): Promise<void> {
-    const { directories, placed } = this.context;
-    for (const name of directories.roots.keys()) {
-      if (isStarting) this.volumes.set(name, directories.locate(name).volume);
-      const { changed, missing, unchanged } = await this.scan(name);
-      const emptiness = new Map<string, boolean>();
+  /** Scans all directories for changes that caused no event. */
+  async scanAll(): Promise<void> {
+    const scans: Scan[] = [];
+    for (const name of this.context.directories.roots.keys()) scans.push(await this.scan(name));
+    for (const { changed, missing } of scans) {
       for (const path of [...changed.keys(), ...missing.keys()]) {
-        const isLost = () => (unchanged === 0 && missing.has(path)) || this.isVolumeSuspect(path, emptiness);
-        // Without its record, a file is written again.
-        if (isStarting && isLost()) placed.forget(path);
-        this.backlog.set(path, changed.get(path));
+        if (!this.recent.has(path)) this.backlog.set(path, changed.get(path));
       }
     }
-    placed.sync();
+  }
+
+  /** Finds the changes that were made while Marmot was stopped, and returns those that must not be published. */
+  async scanAtStartup({ wasClean, firstStartMs }: LastRun): Promise<string[]> {
+    const { directories, placed } = this.context;
+    for (const name of directories.roots.keys()) this.volumes.set(name, directories.locate(name).volume);
+    await this.scanAll();
+    const damaged: string[] = [];
+    for (const [path, fingerprint] of this.backlog) {
+      const [known, found] = [placed.find(path), parseFingerprint(fingerprint ?? "")];
+      if (known !== undefined) {
+        const isNewer = found.mtimeMs > parseFingerprint(known.fingerprint).mtimeMs;
+        if (!wasClean || !isNewer) damaged.push(path);
+      } else if (!wasClean && Math.max(found.ctimeMs, found.mtimeMs) > firstStartMs) {
+        // The repetition of an interrupted request may rely on this file.
+        this.mark(path);
+      }
+    }
+    return damaged;
+  }
+
+  listPending(): string[] {
+    return [...this.recent.keys(), ...this.backlog.keys()];
+  }
+
+  isPending(path: string): boolean {
+    return this.recent.has(path) || this.backlog.has(path);
+  }
+
+  /** Returns false if the path was not pending. */
+  remove(path: string): boolean {
+    return [this.recent.delete(path), this.backlog.delete(path)].includes(true);
+  }
+
+  /** Throws the error of a directory that could not be listed. */
+  requireReadable(path: string): void {
+    if (this.unreadable.has(path) && this.stat(path)?.isDirectory()) throw this.unreadable.get(path);
+  }
+
+  stat(path: string): Stats | undefined {
+    return unlessFileError(() => lstatSync(this.context.directories.toAbsolute(path), { throwIfNoEntry: false }));
+  }
+
+  isMissing(path: string): boolean {
+    return unlessFileError(() => this.context.directories.locate(path).stats?.isFile() !== true) ?? false;
+  }
+
+  /** Recognizes the events that applying a file causes, which are not worth a broker round trip. */
+  isUnchanged(path: string): boolean {
+    const { directories, placed, locks } = this.context;
+    if (this.recent.get(path)?.wasWritten || locks.operations.has(path) || path.includes("\uFFFD")) return false;
+    const location = unlessFileError(() => directories.locate(path));
+    return location !== undefined &&
+      (location.stats && fingerprintOf(location.stats)) === placed.find(path)?.fingerprint;
+  }
+
+  /** Maps each of the new names to the old name whose recorded file it now has, if any. */
+  findRenames(oldNames: readonly string[], newNames: Iterable<string>): Map<string, string> {
+    const recorded = new Map(oldNames.map((path) => {
+      const { ino, ctimeMs } = parseFingerprint(this.context.placed.find(path)?.fingerprint ?? "");
+      return [ino, { path, ctimeMs }];
+    }));
+    const renames = new Map<string, string>();
+    for (const path of newNames) {
+      const stats = this.stat(path);
+      if (!stats?.isFile()) continue;
+      const old = recorded.get(stats.ino);
+      // A new file often gets the inode of a deleted one.
+      if (old && old.path !== path && stats.birthtimeMs < old.ctimeMs + CTIME_STEP_MS) renames.set(path, old.path);
+    }
+    return renames;
   }
 
   /** Adds every change that was made before the call to `recent`. */
@@ -72,7 +141,7 @@ export class LocalChanges {
         if (paths.has(posix.dirname(directory))) continue;
         const { changed, missing } = await this.scan(directory);
         for (const path of [...changed.keys(), ...missing.keys()]) {
-          if (!this.backlog.has(path) || this.backlog.get(path) !== changed.get(path)) this.mark(path, false);
+          if (!this.backlog.has(path) || this.backlog.get(path) !== changed.get(path)) this.mark(path);
         }
       }
     };
@@ -93,7 +162,7 @@ export class LocalChanges {
         !directories.isIgnored(directories.toAbsolute(posix.dirname(event.path)), posix.basename(event.path))
       ) {
         if (event.kind === "directory changed") this.changedDirectories.add(event.path);
-        else this.mark(event.path, event.kind === "file written");
+        else this.mark(event.path, event.kind);
       }
     }
     for (const [name, root] of directories.roots) {
@@ -108,9 +177,14 @@ export class LocalChanges {
     }
   }
 
-  private mark(path: string, wasWritten: boolean): void {
+  mark(path: string, kind: DirectoryEvent["kind"] = "file changed"): void {
     const [earlier, at] = [this.recent.get(path), this.context.clock.now()];
-    this.recent.set(path, { since: earlier?.since ?? at, at, wasWritten: wasWritten || earlier?.wasWritten === true });
+    this.recent.set(path, {
+      since: earlier?.since ?? at,
+      at,
+      finishedAt: kind === "file finished" ? at : earlier?.finishedAt ?? -Infinity,
+      wasWritten: kind === "file written" || earlier?.wasWritten === true,
+    });
   }
 
   private async scan(directory: string): Promise<Scan> {
@@ -118,7 +192,6 @@ export class LocalChanges {
       changed: new Map(),
       missing: this.context.placed.listVersions(directory),
       entries: 0,
-      unchanged: 0,
     };
     await this.visit(directory, scan);
     return scan;
@@ -127,6 +200,7 @@ export class LocalChanges {
   private async visit(directory: string, scan: Scan): Promise<void> {
     const { directories, placed, clock, signal } = this.context;
     this.unwatched.delete(directory);
+    this.unreadable.delete(directory);
     try {
       const { file: folder, stats, volume } = directories.locate(directory);
       if (!stats?.isDirectory()) return;
@@ -145,28 +219,25 @@ export class LocalChanges {
         }
         scan.missing.delete(path);
         const known = placed.find(path);
-        if (entry && known?.volume === volume && known.fingerprint === fingerprintOf(entry)) scan.unchanged++;
-        else scan.changed.set(path, entry && fingerprintOf(entry));
+        if (entry && known?.volume === volume && known.fingerprint === fingerprintOf(entry)) continue;
+        scan.changed.set(path, entry && fingerprintOf(entry));
       }
     } catch (error) {
       if (!isFileError(error)) throw error;
-      if (errorCode(error) !== "ENOENT") this.onUnreadable(directory, error);
+      if (errorCode(error) === "ENOENT") return;
+      this.unreadable.set(directory, error);
+      scan.changed.set(directory, undefined);
     }
   }
+}
 
-  /** Returns true if a changed or missing file suggests a volume that was rolled back or is not mounted. */
-  private isVolumeSuspect(path: string, cache: Map<string, boolean>): boolean {
-    const known = this.context.placed.find(path);
-    if (known === undefined) return false;
-    try {
-      const { stats, parent } = this.context.directories.locate(path);
-      if (isOlderThan(stats ?? lstatSync(parent), known.fingerprint)) return true;
-      if (!cache.has(parent)) cache.set(parent, readdirSync(parent).length === 0);
-      return cache.get(parent)!;
-    } catch (error) {
-      if (!isFileError(error)) throw error;
-      return true;
-    }
+/** For a look at a path whose capture reports the error. */
+function unlessFileError<T>(inspect: () => T): T | undefined {
+  try {
+    return inspect();
+  } catch (error) {
+    if (!isFileError(error)) throw error;
+    return undefined;
   }
 }
 

@@ -72,6 +72,11 @@ export function appendDurably(path: string, text: string): void {
 /** Moves a complete file, which SQLite must not have open in this process, or a directory. */
 export function renameDurably(from: string, to: string): void {
   if (statSync(from).isFile()) syncFile(from);
+  moveEntry(from, to);
+}
+
+/** Like `renameDurably`, but does not sync the content, so it also moves a file that cannot be opened. */
+export function moveEntry(from: string, to: string): void {
   renameSync(from, to);
   for (const folder of new Set([dirname(to), dirname(from)])) syncDirectory(folder);
 }

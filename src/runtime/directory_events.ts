@@ -11,6 +11,7 @@ const IN_NONBLOCK_CLOEXEC = 0o2004000;
 const IN_MODIFY = 0x2;
 const IN_ATTRIB = 0x4;
 const IN_CLOSE_WRITE = 0x8;
+const IN_MOVED_TO = 0x80;
 const IN_MOVE_CREATE_DELETE = 0x3c0;
 const IN_Q_OVERFLOW = 0x4000;
 const IN_IGNORED = 0x8000;
@@ -24,6 +25,8 @@ const BUFFER_BYTES = 65_536;
 /** A path is the label of a watched directory, followed by a slash and a name if the event concerns an entry. */
 export type DirectoryEvent =
   | { readonly kind: "file changed" | "file written" | "directory changed" | "watch ended"; readonly path: string }
+  /** A writer has closed the file, or it has been moved here. */
+  | { readonly kind: "file finished"; readonly path: string }
   | { readonly kind: "events lost" };
 
 /** Returns undefined on Node, on systems other than Linux, and if the user has no inotify instance left. */
@@ -72,6 +75,7 @@ export class DirectoryEvents {
     if (name === "") return undefined;
     const path = `${label}/${name}`;
     if (mask & IN_ISDIR) return mask & IN_MOVE_CREATE_DELETE ? { kind: "directory changed", path } : undefined;
+    if (mask & (IN_CLOSE_WRITE | IN_MOVED_TO)) return { kind: "file finished", path };
     return { kind: mask & IN_MODIFY ? "file written" : "file changed", path };
   }
 

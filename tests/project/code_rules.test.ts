@@ -52,7 +52,7 @@ const STATEMENT_BUDGETS: Record<string, number> = {
   config: 700,
   core: 750,
   doctor: 500,
-  files: 800,
+  files: 1_000,
   http: 1_000,
   nats: 2_000,
   node: 1_600,
@@ -61,7 +61,7 @@ const STATEMENT_BUDGETS: Record<string, number> = {
   runtime: 1_000,
   schema: 650,
   sqlite: 6_850,
-  state: 850,
+  state: 900,
   wire: 1_200,
 };
 

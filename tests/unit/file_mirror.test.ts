@@ -1,5 +1,6 @@
 /** Tests the mirror of `--files` with real directories and nodes, on an in-memory stream. */
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { createHash, randomBytes } from "node:crypto";
 import fs from "node:fs";
 import { dirname, join } from "node:path";
@@ -14,7 +15,6 @@ import { openDirectoryEvents } from "../../src/runtime/directory_events.ts";
 import { readFileStatus } from "../../src/runtime/file_status.ts";
 import { systemClock as clock } from "../../src/runtime/system_runtime.ts";
 import { createFileTables } from "../../src/sqlite/files/file_tables.ts";
-import { queryDatabase } from "../harness/compatibility/node.ts";
 import { type MemoryCluster, memoryCluster } from "../harness/memory_cluster.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 
@@ -56,14 +56,21 @@ async function addSite(cluster: MemoryCluster, isWatched: boolean) {
       fs.mkdirSync(dirname(at(path)), { recursive: true });
       fs.writeFileSync(at(path), content, "latin1");
     },
-    /** Runs `action` as a write request would, and returns the files that it leaves. */
-    request: (action?: () => unknown, bodyBytes?: number) =>
-      node.withWriteLease(async (lost) => {
-        await site.mirror.prepareWork(lost, bodyBytes);
+    /** Runs `action` as a write request would. */
+    async run(action?: () => unknown, bodyBytes?: number) {
+      const hold = await node.writeLease.acquire({ use: "request" });
+      try {
+        await site.mirror.prepareWork(hold.lost, bodyBytes);
         action?.();
-        await site.mirror.captureChanges(lost);
-        return readTree(at());
-      }),
+        await site.mirror.captureChanges(hold.lost);
+      } finally {
+        await hold.release();
+      }
+    },
+    /** Also returns the files that the request leaves. */
+    request: (action?: () => unknown, bodyBytes?: number): Promise<Record<string, string>> =>
+      site.run(action, bodyBytes).then(() => readTree(at())),
+    listDisplaced: () => Object.values(readTree(join(folder, "displaced-files"))).sort(),
     reports: (pattern: RegExp) => until(() => node.problems.active.some(({ reason }) => pattern.test(reason))),
   };
   await site.start();
@@ -102,6 +109,7 @@ async function startStalledRequest(site: Site, action: () => unknown) {
   const [stalled, resumed] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
   const { writeLease } = site.node as RunningNode;
   const confirm = writeLease.confirmUnleased.bind(writeLease);
+  await site.mirror.flush(signal);
   writeLease.confirmUnleased = (signal) => (stalled.resolve(), resumed.promise.then(() => confirm(signal)));
   const running = site.request(action);
   await stalled.promise;
@@ -149,19 +157,131 @@ testPair("a file that is written outside a request arrives, and is not published
   assert.equal(b.member.value("SELECT substr(version, 1, 12) FROM files"), a.node.id.slice(0, 12));
 });
 
-testPair("changes from while Marmot was stopped are published, but replace no newer version", async (a, b) => {
-  await a.request(() => ["kept", "deleted", "edited", "both"].forEach((path) => a.write(path, "old")));
+for (const isClean of [true, false]) {
+  const rule = isClean ? "a clean stop, only new and newer files" : "a crash, only new paths";
+  testPair(`after ${rule} are published`, async (a, b) => {
+    const paths = ["kept", "deleted", "edited", "older", "both", "gone"];
+    await a.request(() => paths.forEach((path) => (a.write(path, "old"), fs.utimesSync(a.at(path), 20, 20))));
+    await (isClean ? a.mirror.stop(signal) : a.mirror.close());
+    fs.rmSync(a.at("deleted"));
+    for (const path of ["edited", "older", "both", "gone", "new", ".marmot-partial-1"]) a.write(path, path);
+    fs.utimesSync(a.at("older"), 10, 10);
+    await b.request(() => (b.write("both", "confirmed"), fs.rmSync(b.at("gone"))));
+    await a.start();
+    await a.mirror.flush(signal);
+    const edited = isClean ? "edited" : "old";
+    for (const site of [a, b]) {
+      const expected = { kept: "old", deleted: "old", edited, older: "old", both: "confirmed", new: "new" };
+      assert.deepEqual(await site.request(), expected);
+    }
+    assert.deepEqual(a.listDisplaced(), ["both", ...isClean ? [] : ["edited"], "gone", "older"]);
+  });
+}
+
+testPair("the first request after a crash waits for the file of an interrupted one", async (a, b) => {
   await a.mirror.close();
-  fs.rmSync(a.at("deleted"));
-  for (const path of ["edited", "both", "new", ".marmot-partial-1"]) a.write(path, "offline");
-  await b.request(() => b.write("both", "confirmed"));
+  fs.utimesSync(join(a.folder, "files-running"), 10, 10);
+  a.write("upload", "text");
   await a.start();
-  await a.mirror.flush(signal);
-  for (const site of [a, b]) {
-    assert.deepEqual(await site.request(), { kept: "old", edited: "offline", both: "confirmed", new: "offline" });
-  }
-  assert.deepEqual(Object.values(readTree(join(a.folder, "displaced-files"))), ["offline"]);
+  await a.request();
+  assert.deepEqual(await b.request(), { upload: "text" });
 });
+
+testPair("a request that loses the lease keeps only its new files", async (a, b) => {
+  await a.request(() => ["deleted", "edited"].forEach((path) => a.write(path, "old")));
+  const hold = await a.node.writeLease.acquire({ use: "request", holdLimitMs: 1 });
+  await a.mirror.prepareWork(hold.lost);
+  fs.rmSync(a.at("deleted"));
+  for (const path of ["edited", "new"]) a.write(path, path);
+  await a.mirror.flush(signal);
+  await b.request();
+  await assert.rejects(a.mirror.captureChanges(hold.lost), /too long/);
+  await assert.rejects(hold.release());
+  for (const site of [a, b]) assert.deepEqual(await site.request(), { deleted: "old", edited: "old", new: "new" });
+  assert.deepEqual(a.listDisplaced(), ["edited"]);
+});
+
+testPair("a rewind of another database undoes the deletions that followed its rows", async (a, b) => {
+  await using cluster = await memoryCluster();
+  const members = [0, 1].map(() => cluster.add("CREATE TABLE photo(path TEXT PRIMARY KEY)"));
+  const [here, there] = [await members[0]!.start() as RunningNode, await members[1]!.start()];
+  await a.request(() => a.write("old", "photo"));
+  const hold = await here.writeLease.acquire({ use: "request", holdLimitMs: 1 });
+  await there.withWriteLease(() => {});
+  await until(() => here.status().lease?.rewinding === true);
+  here.writeLease.site.follow((a.node as RunningNode).writeLease.site, "app.db");
+  a.write("new", "photo");
+  members[0]!.app.exec("INSERT INTO photo VALUES ('new')");
+  fs.rmSync(a.at("old"));
+  await assert.rejects(a.mirror.flush(signal), /revoked/);
+  await assert.rejects(hold.release());
+  await until(() => fs.existsSync(a.at("old")) && fs.existsSync(b.at("new")));
+  assert.deepEqual(await b.request(), { old: "photo", new: "photo" });
+});
+
+testPair("a new file whose row is rewound is published again", async (a, b) => {
+  const hold = await a.node.writeLease.acquire({ use: "request", holdLimitMs: 1 });
+  await b.request();
+  await until(() => a.node.status().lease?.rewinding === true);
+  a.write("new", "only copy");
+  await a.mirror.captureChanges();
+  await assert.rejects(hold.release());
+  await until(() => fs.existsSync(b.at("new")));
+  assert.equal(a.node.status().lease?.rewinds, 1);
+});
+
+for (const isWatched of [true, false]) {
+  testPair(
+    `a skipped file fails its request and the repetition, ${isWatched ? "with" : "without"} events`,
+    async (a, b) => {
+      const files = await a.request(() => a.write("old", "photo"));
+      const creators = [
+        () => (a.write("new", ""), fs.truncateSync(a.at("new"), MAX_FILE_BYTES + 1)),
+        () => fs.symlinkSync(a.member.path, a.at("new")),
+      ];
+      for (const create of [...creators, ...creators]) {
+        const replace = () => fs.existsSync(a.at("new")) || (create(), fs.rmSync(a.at("old")));
+        await assert.rejects(a.request(replace), /a file cannot be stored/);
+        assert.deepEqual([await a.request(), await b.request()], [files, files]);
+      }
+      assert.equal(fs.readdirSync(join(a.folder, "displaced-files")).length, 4);
+    },
+    isWatched,
+  );
+}
+
+testPair("a rename whose new name is skipped deletes nothing", async (a, b) => {
+  const files = await a.request(() => a.write("old", "photo"));
+  fs.mkdirSync(a.at("sub"));
+  execFileSync("sh", ["-c", String.raw`mv old "sub/$(printf '\377')"`], { cwd: a.at() });
+  await a.reports(/is not replicated/);
+  await until(() => fs.existsSync(a.at("old")));
+  assert.deepEqual(await b.request(), files);
+  execFileSync("rm", ["-r", a.at("sub")]);
+});
+
+testPair("a file that is skipped outside a request stays, and fails only the uploads that may repeat it", async (a) => {
+  a.write("video", "");
+  fs.truncateSync(a.at("video"), MAX_FILE_BYTES + 1);
+  await a.run();
+  await assert.rejects(a.run(undefined, MAX_FILE_BYTES + 1), /a file cannot be stored/);
+  fs.rmSync(a.at("video"));
+  await a.run(undefined, MAX_FILE_BYTES + 1);
+});
+
+testPair(
+  "a file that keeps changing fails its own request, and keeps its old name until it is stored",
+  async (a, b) => {
+    await a.request(() => a.write("old", "x".repeat(2 ** 21)));
+    let isWriting = true;
+    const append = () => isWriting && (fs.appendFileSync(a.at("new"), "x"), setImmediate(append));
+    const request = a.run(() => (fs.renameSync(a.at("old"), a.at("new")), append()));
+    await assert.rejects(request, /a file cannot be stored/).finally(() => isWriting = false);
+    assert.equal(a.member.value("SELECT group_concat(path) FROM files"), "uploads/old");
+    await a.run();
+    assert.deepEqual(Object.keys(await b.request()), ["new"]);
+  },
+);
 
 testPair("a missing, empty or replaced directory is refilled and deletes nothing", async (a, b) => {
   const files = await a.request(() => ["one", "sub/two"].forEach((path) => a.write(path, path)));
@@ -187,11 +307,6 @@ testPair("a volume that is rolled back or copied neither deletes nor revives fil
   await b.mirror.close();
   fs.rmSync(b.at("new"));
   b.write("edited", "yesterday");
-  // A ctime cannot be set back, so move the recorded ones ahead.
-  queryDatabase(
-    join(b.folder, "placed-files.db"),
-    "UPDATE placed SET fingerprint = fingerprint || 0 WHERE path <> 'uploads/old'",
-  );
   await b.start();
   await b.mirror.flush(signal);
   assert.deepEqual([await b.request(), await a.request()], [files, files]);
@@ -236,7 +351,7 @@ testPair("no received path leaves the directory, and no incomplete file appears"
   const paths = ["uploads/../outside/a", `${outside}/b`, "uploads/link/c", "uploads/main-wal", "uploads", "outside/d"];
   for (const path of [...paths, "uploads/valid"]) insert.run(path, 0, createHash("sha256").digest("hex"));
   insert.run("uploads/incomplete", 1, createHash("sha256").update("x").digest("hex"));
-  await b.reports(/\(and 6 more\) cannot be written/);
+  await b.reports(/\(and 4 more\) cannot be written/);
   assert.deepEqual([readTree(outside), await b.request()], [{}, { valid: "" }]);
   assert.deepEqual(b.node.status().stops, []);
   await b.request(() => b.write("incomplete", "again"));

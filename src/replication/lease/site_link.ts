@@ -14,6 +14,12 @@ export interface LinkedSession {
   wake(): void;
 }
 
+interface LinkedLease {
+  readonly session: LinkedSession;
+  readonly counters: { readonly rewinds: number };
+  confirmUnleased(signal: AbortSignal): Promise<unknown>;
+}
+
 interface MainTurn {
   readonly ticket: number;
   /** True if the previous holder was revoked. */
@@ -32,7 +38,7 @@ export class SiteLink {
   private requestedIn: MainTurn | undefined;
   private revokedTicket = 0;
 
-  constructor(private readonly session: () => LinkedSession) {}
+  constructor(private readonly lease: LinkedLease) {}
 
   follow(main: SiteLink, name: string): void {
     this.main = main;
@@ -41,6 +47,21 @@ export class SiteLink {
 
   leave(): void {
     this.main?.members.delete(this);
+  }
+
+  /** The number of rewinds in all databases of the site. */
+  get rewinds(): number {
+    return this.listAll().reduce((sum, { lease }) => sum + lease.counters.rewinds, 0);
+  }
+
+  /** Resolves once no rewind can undo what has been committed to the site's other databases. */
+  async confirmOthers(signal: AbortSignal): Promise<void> {
+    await Promise.all(this.listAll().filter((link) => link !== this).map(({ lease }) => lease.confirmUnleased(signal)));
+  }
+
+  private listAll(): SiteLink[] {
+    const main = this.main ?? this;
+    return [main, ...main.members.keys()];
   }
 
   get isMember(): boolean {
@@ -88,13 +109,13 @@ export class SiteLink {
   /** A node that held the main lease while it waits for one of its members would block all other nodes. */
   findObstacle(now: number): Obstacle | undefined {
     for (const [member, name] of this.members) {
-      const obstacle = member.session().findLocalObstacle(now);
+      const obstacle = member.lease.session.findLocalObstacle(now);
       if (obstacle !== undefined) return { ...obstacle, cause: `in ${name}, ${obstacle.cause}` };
     }
     return this.findOwnObstacle();
   }
 
   private wakeMembers(): void {
-    for (const member of this.members.keys()) member.session().wake();
+    for (const member of this.members.keys()) member.lease.session.wake();
   }
 }

@@ -71,7 +71,7 @@ export class NodeWriteLease implements WriteLease {
   /** Totals since the node started. */
   readonly counters = { acquired: 0, waitMs: 0, rewinds: 0, writesOutside: 0 };
   readonly behindListeners = new Set<() => void>();
-  readonly site: SiteLink = new SiteLink(() => this.session);
+  readonly site: SiteLink = new SiteLink(this);
   isStopping = false;
   /** The latest session, which may have been closed. It is set before the node has finished starting. */
   session!: LeaseSession;

@@ -13,6 +13,11 @@ const SCHEMA = `
 /** Selects the paths below a directory. "0" is the character after "/". */
 const IS_BELOW = "path > ? || '/' AND path < ? || '0'";
 
+/** The column `provisional` has the index. */
+const STATES = ["confirmed", "replaced", "added"] as const;
+/** Differs from every row and from the lack of one, so the cluster's state is applied whatever it is. */
+export const INVALID_VERSION = "";
+
 export interface PlacedFile {
   readonly version: string;
   readonly digest: string;
@@ -20,8 +25,8 @@ export interface PlacedFile {
   readonly fingerprint: string;
   /** Identifies the volume that held the file. */
   readonly volume: string;
-  /** The file was published outside the lease and is not confirmed yet, so it may be the only copy. */
-  readonly isProvisional: boolean;
+  /** Until this node's addition or replacement of the file is confirmed, it may have the only copy. */
+  readonly state: typeof STATES[number];
 }
 
 export class PlacedFiles implements Disposable {
@@ -49,7 +54,8 @@ export class PlacedFiles implements Disposable {
 
   find(path: string): PlacedFile | undefined {
     const row = this.statements.find.get(path) as [string, string, string, string, bigint] | undefined;
-    return row && { version: row[0], digest: row[1], fingerprint: row[2], volume: row[3], isProvisional: row[4] > 0n };
+    return row &&
+      { version: row[0], digest: row[1], fingerprint: row[2], volume: row[3], state: STATES[Number(row[4])]! };
   }
 
   /** Returns the version of every path below a directory. */
@@ -57,9 +63,15 @@ export class PlacedFiles implements Disposable {
     return new Map(this.statements.list.all(directory, directory) as [string, string][]);
   }
 
-  put(path: string, { version, digest, fingerprint, volume, isProvisional }: PlacedFile): void {
+  put(path: string, { version, digest, fingerprint, volume, state }: PlacedFile): void {
     this.isSynced = false;
-    this.statements.put.run(path, version, digest, fingerprint, volume, BigInt(isProvisional));
+    this.statements.put.run(path, version, digest, fingerprint, volume, BigInt(STATES.indexOf(state)));
+  }
+
+  /** Records that what the disk has at this path must yield to the cluster. */
+  invalidate(path: string): void {
+    const known = this.find(path);
+    if (known !== undefined) this.put(path, { ...known, version: INVALID_VERSION, fingerprint: "" });
   }
 
   forget(path: string): void {

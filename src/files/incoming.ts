@@ -1,0 +1,104 @@
+/** Decides which rows have yet to reach the disk, and applies them. */
+import { applyFile } from "./apply.ts";
+import type { MirrorContext } from "./context.ts";
+import type { Failures } from "./failures.ts";
+import { isFileError, type LocalChanges } from "./local_changes.ts";
+
+export class IncomingFiles {
+  /** The number of paths that wait to be applied. */
+  remaining = 0;
+  /** When the running pass over the changed rows began. */
+  busySince: number | undefined;
+  /** The last change of the database whose file is in place. */
+  private appliedChange: number | undefined;
+  private appliedRewinds = 0;
+  private readonly reverted = new Set<string>();
+  private applying: Promise<void> = Promise.resolve();
+
+  constructor(
+    private readonly context: MirrorContext,
+    private readonly changes: LocalChanges,
+    readonly failures: Failures,
+  ) {}
+
+  get isApplied(): boolean {
+    return this.reverted.size === 0 && this.appliedChange === this.context.tables.readLastChange();
+  }
+
+  /** Gives up the local change of a recorded path. The next `applyChanges` brings back the cluster's version. */
+  revert(path: string): void {
+    this.context.placed.invalidate(path);
+    this.changes.remove(path);
+    this.reverted.add(path);
+  }
+
+  /** Puts the files of all rows so far in place. One that cannot be written is reported, and does not block the site. */
+  applyChanges(): Promise<void> {
+    const run = async () => {
+      const { tables, lease, clock, signal } = this.context;
+      signal.throwIfAborted();
+      const [applied, last, { rewinds }] = [this.appliedChange, tables.readLastChange(), lease.counters];
+      if (applied === last && this.reverted.size === 0) return void (this.appliedRewinds = rewinds);
+      const changed = applied === undefined ? undefined : tables.listChanges(applied, last);
+      const reverted = [...this.reverted];
+      this.busySince ??= clock.now();
+      await this.applyAll(changed?.concat(reverted) ?? this.listDifferences());
+      for (const path of reverted) this.reverted.delete(path);
+      [this.appliedChange, this.appliedRewinds, this.busySince] = [last, rewinds, undefined];
+    };
+    return this.applying = this.applying.then(run, run);
+  }
+
+  listDifferences(): string[] {
+    const { tables, placed, directories } = this.context;
+    const stored = tables.listVersions();
+    const deleted: string[] = [];
+    for (const name of directories.roots.keys()) {
+      for (const [path, version] of placed.listVersions(name)) {
+        if (!stored.has(path)) deleted.push(path);
+        else if (stored.get(path) === version) stored.delete(path);
+      }
+    }
+    return [...deleted, ...stored.keys()];
+  }
+
+  async applyAll(paths: readonly string[]): Promise<void> {
+    const apply = (path: string) => this.context.locks.run(path, () => this.apply(path));
+    let left = paths.length;
+    this.remaining += left;
+    try {
+      for (const path of paths) {
+        await apply(path);
+        left--;
+        this.remaining--;
+      }
+    } finally {
+      this.remaining -= left;
+    }
+    // A file that replaces a directory, or the reverse, arrives before the deletion that makes room for it. A write also
+    // fails if a newer version replaces its chunks.
+    for (const path of this.failures.listOverlapping(paths)) await apply(path);
+  }
+
+  /** Returns false if the file cannot be written. The caller must hold the path's lock. */
+  async apply(path: string): Promise<boolean> {
+    const { directories, lease, placed, tables } = this.context;
+    // The site reports a directory that this node must have. The rows of a forgotten one remain.
+    if (!directories.roots.has(path.split("/")[0]!)) return true;
+    const hasRewound = lease.counters.rewinds !== this.appliedRewinds;
+    if (hasRewound && placed.find(path)?.state === "added" && tables.find(path) === undefined) {
+      // A row of another database may have survived the rewind, and this is the only copy of its file.
+      placed.forget(path);
+      this.changes.mark(path);
+    }
+    try {
+      await applyFile(this.context, path, hasRewound);
+      this.failures.delete(path);
+      return true;
+    } catch (error) {
+      if (!isFileError(error)) throw error;
+      this.failures.add(path, error);
+      return false;
+    }
+  }
+}

@@ -1,0 +1,198 @@
+/**
+ * Decides which local changes to publish, and in which order: new files, then the rows of the site's databases, then
+ * replacements, and deletions last. Wherever that is interrupted, no confirmed row has lost its file.
+ */
+import { untilAborted } from "../core/async.ts";
+import { OutcomeUnknownError } from "../core/write_lease_interface.ts";
+import { INVALID_VERSION } from "../sqlite/files/placed_files.ts";
+import type { CaptureOptions, FileCapture } from "./capture.ts";
+import { ChangedError } from "./content.ts";
+import type { MirrorContext } from "./context.ts";
+import type { Failures } from "./failures.ts";
+import type { IncomingFiles } from "./incoming.ts";
+import { isFileError, type LocalChanges } from "./local_changes.ts";
+import type { FileUndo } from "./undo.ts";
+
+const BATCH_FILES = 200;
+const LARGE_FILE_BYTES = 4 * 2 ** 20;
+const CAPTURE_ATTEMPTS = 3;
+/** A confirmation waits this often for a file that keeps changing. */
+const MAX_ROUNDS = 20;
+const ROUND_INTERVAL_MS = 50;
+/** The client of a request that is this old may have got status 504, and repeat it. */
+const OVERDUE_MS = 30_000;
+
+interface Work {
+  readonly startedAt: number;
+  readonly bodyBytes: number;
+  /** The value of `FileUndo.losses` at its start. */
+  readonly losses: number;
+}
+
+/** One pass over some paths, with those that it has not stored. */
+interface Pass {
+  readonly lost: AbortSignal | undefined;
+  readonly changing: string[];
+  readonly failures: Map<string, unknown>;
+}
+
+export class OutgoingFiles {
+  private readonly work = new WeakMap<AbortSignal, Work>();
+  private readonly confirming = new Set<Work>();
+
+  constructor(
+    private readonly context: MirrorContext,
+    private readonly changes: LocalChanges,
+    private readonly capture: FileCapture,
+    private readonly incoming: IncomingFiles,
+    private readonly undo: FileUndo,
+    private readonly uncaptured: Failures,
+  ) {}
+
+  recordWork(lost: AbortSignal, bodyBytes: number): void {
+    this.work.set(lost, { startedAt: this.context.clock.now(), bodyBytes, losses: this.undo.losses });
+  }
+
+  /** Commits the changes that a confirmation must include. @throws OutcomeUnknownError if one is not stored */
+  async captureForConfirmation(lost: AbortSignal | undefined): Promise<void> {
+    const { changes, undo, context: { clock, signal } } = this;
+    const work = (lost && this.work.get(lost)) ?? { startedAt: -Infinity, bodyBytes: 0, losses: undo.losses };
+    if (lost !== undefined) this.confirming.add(work);
+    try {
+      let unstored: Set<string> | undefined;
+      for (let round = 0; round < MAX_ROUNDS && unstored?.size !== 0; round++) {
+        if (round > 1) await clock.sleep(ROUND_INTERVAL_MS, signal);
+        await changes.update(true);
+        lost?.throwIfAborted();
+        const { changing, postponed } = await this.publish(this.listChangesOf(work), lost);
+        // Later rounds also meet the changes of later work.
+        const left = new Set([...postponed, ...changing.filter((path) => this.mayBelongTo(work, path))]);
+        unstored = unstored?.intersection(left) ?? left;
+      }
+      for (const path of unstored!) this.uncaptured.add(path, new ChangedError());
+      if (unstored!.size > 0 || undo.losses !== work.losses || undo.mayRepeatSkipped(work.bodyBytes)) {
+        throw new OutcomeUnknownError("aborted", "a file cannot be stored; the node's log names it");
+      }
+    } finally {
+      this.confirming.delete(work);
+    }
+  }
+
+  /**
+   * Publishes changes without the lease. The node catches up first, so that a file which an unconfirmed request left
+   * before a crash cannot replace a confirmed one. Without a broker, the files simply wait on disk.
+   */
+  async captureUnleased(quietMs: number): Promise<void> {
+    const { changes, context: { clock, lease, isReadOnly, signal } } = this;
+    const { recent, backlog } = changes;
+    const isDue = (path: string) => clock.now() - recent.get(path)!.at >= quietMs && !this.undo.mayBeRewound(path);
+    for (const path of recent.keys()) if (changes.isUnchanged(path) && !this.uncaptured.has(path)) recent.delete(path);
+    if (this.capture.hasProvisional) await this.capture.confirm();
+    if (backlog.size === 0 && !recent.keys().some(isDue)) return;
+    const groups = Map.groupBy(backlog.keys(), (path) => changes.isMissing(path));
+    const older = [...groups.get(false) ?? [], ...groups.get(true) ?? []];
+    do {
+      if (!isReadOnly && !await lease.catchUp({ isFresh: true, signal })) {
+        throw new Error("this node cannot catch up with its cluster");
+      }
+      await this.publish([...recent.keys().filter(isDue), ...older.splice(0, BATCH_FILES)], undefined);
+      if (!isReadOnly) await this.capture.confirm();
+    } while (older.length > 0);
+  }
+
+  /**
+   * Returns the paths that a confirmation waits for. A large upload must not stall all later requests, so they skip it,
+   * unless they may repeat its request. An application that deduplicates uploads does not write the file again.
+   */
+  private listChangesOf({ startedAt, bodyBytes }: Work): string[] {
+    const { changes, context: { placed } } = this;
+    const paths = [...changes.recent.keys()];
+    const isRepeated = (other: Work) => other.bodyBytes === bodyBytes && startedAt - other.startedAt > OVERDUE_MS;
+    if (this.confirming.values().some(isRepeated)) return paths;
+    const earlier = paths.filter((path) => changes.recent.get(path)!.at < startedAt);
+    const large = earlier.filter((path) => (changes.stat(path)?.size ?? 0) > Math.max(LARGE_FILE_BYTES, bodyBytes));
+    if (large.every((path) => changes.isUnchanged(path))) return paths;
+    // A large file may be the successor of a deleted one.
+    const deleted = earlier.filter((path) => changes.isMissing(path) && placed.find(path) !== undefined);
+    return [...new Set(paths).difference(new Set([...large, ...deleted]))];
+  }
+
+  /** A file that its writer has not closed is taken for the unfinished upload of other work, if there is any. */
+  private mayBelongTo({ startedAt }: Work, path: string): boolean {
+    const change = this.changes.recent.get(path);
+    if (change === undefined || startedAt === -Infinity) return false;
+    return change.finishedAt >= startedAt || (change.since >= startedAt && this.context.lease.running.size === 1);
+  }
+
+  /** Returns the paths that are still pending, because they keep changing or must follow another one. */
+  private async publish(
+    paths: readonly string[],
+    lost: AbortSignal | undefined,
+  ): Promise<{ changing: string[]; postponed: string[] }> {
+    const { changes, undo, context: { lease, signal } } = this;
+    const pass: Pass = { lost, changing: [], failures: new Map() };
+    const missing = new Set(paths.filter((path) => changes.isMissing(path)));
+    let left = await this.captureAll(paths, "add", pass);
+    if (left.length === 0) return { changing: pass.changing, postponed: [] };
+    await untilAborted(lease.site.confirmOthers(signal), lost ?? signal);
+    await undo.followRewinds();
+    const listOldNames = () => new Set(changes.findRenames(left, changes.recent.keys()).values());
+    const reused = listOldNames();
+    left = await this.captureAll([...new Set(left).difference(reused), ...reused], "replace", pass);
+    // A file may have been renamed again during this pass, or still be growing under its new name.
+    await changes.update(false);
+    const deletable = missing.difference(listOldNames());
+    await this.captureAll(left.filter((path) => deletable.has(path)), "delete", pass);
+    return { changing: pass.changing, postponed: left.filter((path) => !deletable.has(path)) };
+  }
+
+  /** Returns the paths whose changes exceed the limit. */
+  private async captureAll(paths: readonly string[], limit: CaptureOptions["limit"], pass: Pass): Promise<string[]> {
+    const { locks, signal } = this.context;
+    const left: string[] = [];
+    for (const path of paths) {
+      pass.lost?.throwIfAborted();
+      const capturing = locks.run(path, () => this.captureFile(path, limit, pass));
+      if (!await untilAborted(capturing, pass.lost ?? signal)) left.push(path);
+    }
+    this.undo.giveUp(pass.failures);
+    pass.failures.clear();
+    return left.filter((path) => this.changes.isPending(path));
+  }
+
+  /** Returns false if the change exceeds the limit. */
+  private async captureFile(path: string, limit: CaptureOptions["limit"], pass: Pass): Promise<boolean> {
+    const { changes, incoming, context: { placed, isReadOnly } } = this;
+    const { lost } = pass;
+    for (let attempt = 1; changes.isPending(path); attempt++) {
+      // If the whole directory has just been removed, its files must not count as deleted.
+      changes.readEvents();
+      const change = changes.recent.get(path);
+      const wasWritten = change?.wasWritten ?? false;
+      try {
+        changes.requireReadable(path);
+        if (lost?.aborted === false && incoming.failures.has(path)) {
+          const isReverted = placed.find(path)?.version === INVALID_VERSION;
+          if (!isReverted || Number.isFinite(change?.finishedAt)) this.capture.supersede(path);
+        }
+        const isApplied = await incoming.apply(path);
+        // This throws if a link has taken the file's place.
+        if (!isApplied) this.context.directories.locateFile(path);
+        if (isApplied && !isReadOnly && !await this.capture.capture(path, { wasWritten, lost, limit })) return false;
+        this.uncaptured.delete(path);
+        if (changes.recent.get(path) === change) changes.recent.delete(path);
+        changes.backlog.delete(path);
+      } catch (error) {
+        if (!isFileError(error)) throw error;
+        if (!(error instanceof ChangedError)) pass.failures.set(path, error);
+        else if (attempt < CAPTURE_ATTEMPTS) continue;
+        else {
+          if (changes.backlog.delete(path)) this.uncaptured.add(path, error);
+          pass.changing.push(path);
+        }
+      }
+      break;
+    }
+    return true;
+  }
+}
