@@ -29,8 +29,9 @@ import { openDatabase } from "../sqlite/driver/connection.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { connectServer } from "./broker_provider.ts";
 import { AUTHORITY_FILE, saveMembership } from "./known_gateways.ts";
+import { setDataDirectoryAside } from "./previous_cluster.ts";
 import { createDirectoryDurably, writeFileAtomic } from "../runtime/atomic_file.ts";
-import { retry, type RetryPolicy } from "../core/retry.ts";
+import { retry, retryBroker, type RetryPolicy } from "../core/retry.ts";
 
 /** The file in the data directory that contains the member's private key. */
 export const KEY_FILE = "member.nkey";
@@ -91,7 +92,8 @@ export async function resolveMembership(
   const { config, origins } = effective;
   if (config.dbPath === undefined || origins.has("natsUrl")) return undefined;
   const { folder, dbPath } = resolveDatabasePaths(config.dbPath);
-  if (new ClusterPlanStore(folder).isSoleMember) retireMemberFile(folder);
+  const plans = new ClusterPlanStore(folder);
+  if (plans.isSoleMember) retireMemberFile(folder);
   const before = readMemberFile(folder);
   const existing = before && { flags: buildMemberFlags(folder, before), undo: () => {} };
   if (config.join === undefined) {
@@ -108,15 +110,17 @@ export async function resolveMembership(
   requireNoBrokerOptions(effective);
   if (invitation === undefined || before?.invitation === invitationHash) return existing;
   requireNoBroker({ dbPath, folder });
-  requireNoOtherCluster({ dbPath, folder }, invitation);
+  const leavesCluster = runsOtherBroker(folder, invitation);
+  if (leavesCluster) requireAbandoned({ dbPath, folder });
   createDirectoryDurably(folder);
   try {
     const { key, addresses, flags } = await redeemInvitation(invitation, { dbPath, folder }, log, signal);
+    if (leavesCluster) setDataDirectoryAside(folder, { keep: KEY_FILE, last: basename(plans.path) }, log);
     const undo = saveMembership(folder, invitation, { key, invitation: invitationHash, addresses, flags });
     log.info("joined the cluster", { broker: addresses[0] });
     return { flags: buildMemberFlags(folder, readMemberFile(folder)!), undo };
   } catch (error) {
-    if (existing === undefined || !(error instanceof BrokerUnreachableError)) throw error;
+    if (existing === undefined || leavesCluster || !(error instanceof BrokerUnreachableError)) throw error;
     log.warn("cannot redeem the new invitation; continuing with the existing membership", {
       reason: error.message,
     });
@@ -193,13 +197,18 @@ function requireNoBroker({ dbPath, folder }: DatabasePaths): void {
   );
 }
 
-/** Rejects an invitation from another cluster if this node runs a broker on which its current cluster depends. */
-function requireNoOtherCluster({ dbPath, folder }: DatabasePaths, { authority }: Invitation): void {
+/** Returns true if this node runs a broker of a cluster other than the invitation's. */
+function runsOtherBroker(folder: string, { authority }: Invitation): boolean {
   const plan = new ClusterPlanStore(folder).read();
-  if (plan?.ready !== true || plan.members.some((member) => member.authority === authority)) return;
+  return plan?.ready === true && !plan.members.some((member) => member.authority === authority);
+}
+
+/** The other cluster may depend on this node's broker, unless the operator has given up the node's database. */
+function requireAbandoned({ dbPath, folder }: DatabasePaths): void {
+  if (!existsSync(dbPath) && !isRunning({ dbPath, folder, created: false })) return;
   throw new MarmotError(
     `Cannot join with ${dbPath}: this node runs one of another cluster's brokers. Join with a different file, or ` +
-      `stop this node and remove ${folder}, which leaves that cluster with one broker fewer.`,
+      "stop this node and move the database elsewhere, which leaves that cluster with one broker fewer.",
     EXIT.refused,
   );
 }
@@ -244,11 +253,15 @@ function loadOrCreatePublicKey(file: string): string {
   return pair.getPublicKey();
 }
 
-/** Downloads the database from the cluster if a member's file is missing or empty, as on its first start. */
+/**
+ * Downloads the database from the cluster if a member's file is missing or empty, as on its first start.
+ * @param admit can reject the node before the download, and before it offers to run a broker
+ */
 export async function downloadMemberDatabase(
   effective: EffectiveConfig,
   runtime: Runtime,
   signal: AbortSignal,
+  admit?: (broker: Broker) => Promise<void>,
 ): Promise<void> {
   const { dbPath } = resolveDatabasePaths(effective.config.dbPath!);
   if (existsSync(dbPath) && !isEmptyFile(dbPath)) return;
@@ -256,6 +269,7 @@ export async function downloadMemberDatabase(
   if (!existsSync(dbPath)) removeDatabase(dbPath);
   const broker = await connectNewMember(effective, runtime, signal);
   try {
+    if (admit !== undefined) await retryBroker(() => admit(broker), runtime.clock, signal);
     await cloneFromCluster(broker, dbPath, runtime, signal);
   } finally {
     await broker.close();

@@ -2,7 +2,7 @@
 import { existsSync } from "node:fs";
 import { basename } from "node:path";
 import { openMemberStore } from "../backup/stores/member_store.ts";
-import { cloneFromCluster, isEmptyFile } from "../backup/transfer/clone_from_cluster.ts";
+import { cloneMember, isEmptyFile } from "../backup/transfer/clone_from_cluster.ts";
 import { listPeerNames } from "../cluster/node_directory.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { formatCommand } from "../core/format.ts";
@@ -28,10 +28,12 @@ const MAX_NAME_BYTES = 80;
 
 export interface SiteMember extends SiteDatabase {
   readonly overrides?: Partial<NodeOptions>;
+  /** The names of the directories whose files it holds. */
+  readonly directories?: readonly string[];
   /** Creates the file if neither the cluster nor the backup has it. By default, the application creates it. */
   create?(): void;
   /** Called once the member's node has started. */
-  attach?(node: RunningNode): Promise<MemberHooks>;
+  attach?(node: RunningNode, signal: AbortSignal): Promise<MemberHooks>;
 }
 
 export type MemberOptions = NodeOptions & { readonly startOver?: boolean; readonly signal: AbortSignal };
@@ -134,7 +136,7 @@ export async function startKnownMember(options: MemberOptions): Promise<RunningN
   // SQLite would apply a leftover WAL or journal to the new file.
   if (!existsSync(dbPath)) removeDatabase(dbPath);
   const isRestored = await restoreOnStart({ ...options, create: isAlone || (options.create && !options.startOver) });
-  if (!isRestored) await cloneFromCluster(broker, dbPath, runtime, signal);
+  if (!isRestored) await cloneMember(broker, dbPath, runtime, signal);
   return await startNode(options);
 }
 

@@ -1,4 +1,6 @@
 /** The startup sequence of the CLI and the library: join, obtain the database, select a broker and start the node. */
+import { existsSync } from "node:fs";
+import { basename, resolve } from "node:path";
 import process from "node:process";
 import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
@@ -15,12 +17,13 @@ import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts"
 import { createFilesMember } from "./files_member.ts";
 import { withGatewayOptions } from "./gateway_options.ts";
 import { downloadMemberDatabase, resolveMembership } from "./join_by_invitation.ts";
+import { isNewNode, requireMainName, withMainNameCheck } from "./main_name.ts";
 import { recoverMissingDatabase } from "./recover_missing_database.ts";
 import { openConfiguredStore, requireDatabase } from "./resolve_config.ts";
 import { restoreOnStart } from "./restore_on_start.ts";
 import { saveSettings } from "./saved_settings.ts";
 import { Site } from "./site.ts";
-import type { SiteMember } from "./site_member.ts";
+import { hasFile, type SiteMember } from "./site_member.ts";
 
 export interface StartRequest {
   /** The configuration as the caller specified it, without the flags of a saved membership. */
@@ -31,6 +34,8 @@ export interface StartRequest {
   readonly overrides?: Partial<NodeOptions>;
   /** The site's databases besides the main one. */
   readonly members?: readonly SiteMember[];
+  /** True if the main database must have the same name as on the other nodes. */
+  readonly isSite?: boolean;
   /** True for a short-lived node (`marmot run --once`), which never runs one of the cluster's brokers. */
   readonly isTransient?: boolean;
   /** Fetch the database from the cluster if the file is missing but its data directory exists. */
@@ -61,9 +66,10 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     runtime.log.warn(warning);
   }
   const members = [...request.members ?? []];
-  if (given.config.files.length > 0) {
-    members.push(createFilesMember(requireDatabase(given), members, given.config, runtime));
-  }
+  if (given.config.files.length > 0) members.push(prepareDirectories(request));
+  const dbPath = requireDatabase(given);
+  const isMainNew = !hasFile(dbPath);
+  const checksName = request.isSite === true && isNewNode(dbPath);
   const joined = await resolveMembership(given, runtime.log, signal);
   let provider: BrokerProvider | undefined;
   let site: Site | undefined;
@@ -73,25 +79,28 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     const effective = joined === undefined ? given : await request.reconfigure(parseStoredFlags(joined.flags));
     const { config } = effective;
     for (const warning of describeOverriddenOptions(given, effective)) runtime.log.warn(warning);
-    if (joined !== undefined) await downloadMemberDatabase(effective, runtime, signal);
+    const admit = checksName ? ({ registry }: Broker) => requireMainName(registry, dbPath) : undefined;
+    if (joined !== undefined) await downloadMemberDatabase(effective, runtime, signal, admit);
     const broker = request.isTransient ? "never" : config.broker;
     provider = withGatewayOptions(
       createBrokerProvider({ ...effective, config: { ...config, broker } }, runtime.log),
       effective,
       runtime.log,
     );
+    if (checksName) provider = withMainNameCheck(provider, dbPath);
     if (request.recoverMissingDatabase) await recoverMissingDatabase(config, provider, runtime, signal);
     const options = {
-      dbPath: requireDatabase(effective),
+      dbPath,
       ...buildNodeSettings(config),
       startOver: config.startOver,
+      members,
       ...overrides,
       snapshots: await buildSnapshotPlan(effective) ?? overrides?.snapshots,
       connect: provider.connect,
       runtime,
       signal,
     };
-    site = new Site(options, members, config.proxy !== undefined);
+    site = new Site(options, members, { hasProxy: config.proxy !== undefined, isMainNew });
     const started = await startFromOptions(options, close, (options) => site!.start(options, close));
     saveSettings(started.node.dbPath, effective, runtime.log);
     return { ...started, site, wasRestored: started.wasRestored || site.hasFetched };
@@ -101,6 +110,17 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     await close();
     throw error;
   }
+}
+
+/** Returns the member for `--files`. Only a joining node is expected to lack a directory. */
+function prepareDirectories({ given, members = [], runtime }: StartRequest): SiteMember {
+  const { files, join } = given.config;
+  const missing = join === undefined ? files.filter((directory) => !existsSync(directory)) : [];
+  const member = createFilesMember(requireDatabase(given), members, given.config, runtime);
+  for (const directory of missing) {
+    runtime.log.warn("created a missing directory of --files; check that the application uses it", { directory });
+  }
+  return { ...member, directories: files.map((directory) => basename(resolve(directory))) };
 }
 
 /** Starts a node on a broker that the caller provides. @throws MarmotError */

@@ -1,4 +1,4 @@
-/** Defines the cluster's list of a site's databases, and opens the streams of one of them. */
+/** Defines the cluster's lists of a site's databases and directories, and opens the streams of a database. */
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { jsonKey } from "../core/registry_client.ts";
@@ -11,6 +11,13 @@ export const DATABASES_KEY = jsonKey<readonly string[]>("databases", []);
  * site would be down while the first such node starts its application.
  */
 export const OPTIONAL_DATABASES_KEY = jsonKey<readonly string[]>("optional-databases", []);
+
+/** The names of the directories of `--files`. Version 0.5 neither reads nor writes it. */
+export const DIRECTORIES_KEY = jsonKey<readonly string[]>("directories", []);
+
+export async function registerDirectories(registry: Registry, added: readonly string[]): Promise<void> {
+  await DIRECTORIES_KEY.update(registry, (names) => [...new Set([...names, ...added])]);
+}
 
 /** Adds a database to the site, and makes it mandatory if `isRequired`. Returns whether it is mandatory. */
 export async function registerDatabase(registry: Registry, name: string, isRequired: boolean): Promise<boolean> {

@@ -36,19 +36,19 @@ async function createWorld() {
       db.close();
     }
   };
-  for (const name of ["a", "b", "store", "new"]) mkdirSync(locate(name));
+  for (const name of ["a", "b", "c", "store", "new"]) mkdirSync(locate(name));
   for (const name of ["a", "b"]) count(`${name}/app.db`, CREATE);
   return {
     locate,
     /** Returns the number of items, after running `sql`. */
     count,
     marmot: (line: string) => runProgram([...marmotCommand(), ...line.split(" ")], { cwd: folder.path }),
-    async start(name: string, files: readonly string[], more: Flags = {}) {
+    async start(name: string, files: readonly string[], more: Flags = {}, isSite = true) {
       const flags = { dbPath: locate(`${name}/app.db`), natsUrl: [server.url], ...more };
       const given = loadConfig({ flags, variables: {}, directory: folder.path });
       const members = listMembers(locate(`${name}/app.db`), files.map((file) => locate(`${name}/${file}`)));
       const [runtime, { signal }] = [systemRuntime(createRecordingLog()), new AbortController()];
-      const started = await startFromConfig({ given, reconfigure: () => given, members, runtime, signal });
+      const started = await startFromConfig({ given, reconfigure: () => given, members, isSite, runtime, signal });
       nodes.push(started.node);
       return started;
     },
@@ -129,6 +129,84 @@ test("a new database is required only once a node that has it can serve", async 
   assert.equal(await without.node.withWriteLease(() => world.count("b/app.db", INSERT)), 1);
   await a.node.withWriteLease(() => world.count("a/new.db", INSERT));
   await waitUntil("the other node notices", () => Promise.resolve(without.site!.lacksDatabase));
+});
+
+test("new databases and uploads can be fetched without the only node that had them", async () => {
+  await using world = await createWorld();
+  const { count, locate } = world;
+  const before = await world.start("b", []);
+  await before.node.withWriteLease(() => count("b/app.db", INSERT));
+  await before.node.stop();
+  count("a/added.db", CREATE + INSERT);
+  const { node: a } = await world.start("a", ["added.db", "late.db"], { files: ["a/up"] });
+  await a.withWriteLease(() => {
+    count("a/added.db", INSERT);
+    count("a/late.db", CREATE + INSERT);
+    writeFileSync(locate("a/up/x"), "1");
+  });
+  await a.stop();
+  const { node: b } = await world.start("b", ["added.db", "late.db"], { files: ["b/up"] });
+  const read = () => [count("b/added.db"), count("b/late.db"), readFileSync(locate("b/up/x"), "utf8")];
+  assert.deepEqual(await b.withWriteLease(read), [2, 1, "1"]);
+});
+
+test("a node with a mistyped name confirms nothing and does not stop the others", async () => {
+  await using world = await createWorld();
+  const { count, locate } = world;
+  const a = await world.start("a", [], { files: ["a/uploads"] });
+  await a.node.withWriteLease(() => writeFileSync(locate("a/uploads/x"), "1"));
+  for (let attempt = 0; attempt < 2; attempt++) {
+    const starting = world.start("c", [], { dbPath: locate("c/ap.db"), create: true, files: ["c/uploads"] });
+    await assert.rejects(starting, { exitCode: EXIT.refused, message: /ap\.db: its main database is named app\.db/ });
+  }
+
+  const b = await world.start("b", [], { files: ["b/upload"] });
+  assert.ok(b.site!.lacksDatabase);
+  await assert.rejects(b.node.withWriteLease(() => {}), /the site also has --files uploads,.* uploads\/`/);
+  await assert.rejects(b.node.writeLease.confirmUnleased(AbortSignal.timeout(WAIT_TIMEOUT_MS)), OutcomeUnknownError);
+  assert.equal(await a.node.withWriteLease(() => count("a/app.db", INSERT)), 1);
+
+  // Once the old directory is retired, the other name is a new directory.
+  assert.equal((await world.marmot("forget a/app.db uploads/")).code, 0);
+  await waitUntil("the node notices", () => Promise.resolve(!b.site!.lacksDatabase));
+  assert.equal(await b.node.withWriteLease(() => count("b/app.db", INSERT)), 2);
+  await waitUntil("the other node notices", () => Promise.resolve(a.site!.lacksDatabase));
+  assert.equal(readFileSync(locate("a/uploads/x"), "utf8"), "1");
+});
+
+test("a cluster whose main files have different names can become a site and grow", async () => {
+  await using world = await createWorld();
+  const { count, locate } = world;
+  for (const path of ["b/second.db", "c/third.db"]) count(path, CREATE);
+  await world.start("a", []);
+  const nodes = [["b", "second.db", false], ["b", "second.db", true], ["c", "third.db", true]] as const;
+  for (const [index, [name, file, isSite]] of nodes.entries()) {
+    const { node } = await world.start(name, [], { dbPath: locate(`${name}/${file}`) }, isSite);
+    assert.equal(await node.withWriteLease(() => count(`${name}/${file}`, INSERT)), index + 1);
+    await node.stop();
+  }
+});
+
+test("a node that joins another cluster sets its other databases aside", async () => {
+  await using world = await createWorld();
+  const { count, locate } = world;
+  for (const name of ["a", "b"]) count(`${name}/queue.db`, CREATE + INSERT);
+  const old = await world.start("b", ["queue.db"], { files: ["b/up"], streamPrefix: "old", subjectPrefix: "old" });
+  await old.node.withWriteLease(() => (count("b/queue.db", INSERT), writeFileSync(locate("b/up/x"), "old")));
+  await old.node.stop();
+  const a = await world.start("a", ["queue.db"], { files: ["a/up"] });
+  await a.node.withWriteLease(() => writeFileSync(locate("a/up/x"), "new"));
+  rmSync(locate("b/app.db"));
+  assert.equal((await world.marmot("clone a/app.db --to b/app.db")).code, 0);
+
+  const application = new DatabaseSync(locate("b/queue.db"));
+  application.exec(INSERT);
+  await assert.rejects(world.start("b", ["queue.db"]), /queue\.db.*it is in use/);
+  application.close();
+  const b = await world.start("b", ["queue.db"], { files: ["b/up"] });
+  const read = () => [count("b/queue.db"), readFileSync(locate("b/up/x"), "utf8")];
+  assert.deepEqual(await b.node.withWriteLease(read), [1, "new"]);
+  assert.equal(count("b/queue.db-marmot/previous-cluster-1/queue.db"), 3);
 });
 
 test("commands, routes and backups cover the whole site", async () => {

@@ -10,7 +10,13 @@ import { withProgress } from "../../core/progress.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { supportsKeys } from "../../core/registry_client.ts";
 import { withBrokerRetries } from "./retrying_store.ts";
-import { BROKER_TIMEOUT_MS, requestTransfer, type TransferOptions } from "./snapshot_transfer.ts";
+import { findTransferredSnapshot } from "./first_snapshot.ts";
+import {
+  type AvailableSnapshot,
+  BROKER_TIMEOUT_MS,
+  requestTransfer,
+  type TransferOptions,
+} from "./snapshot_transfer.ts";
 import type { Manifest } from "../snapshot/manifest.ts";
 import { findRecoveryPoint } from "../restore/recovery_points.ts";
 import { findCachedSnapshot } from "../snapshot/broker_cache.ts";
@@ -28,12 +34,27 @@ export function isEmptyFile(path: string): boolean {
  * @param from The minimum sequence that the snapshot must include on each shard.
  * @throws MarmotError. On failure nothing is installed, and a later attempt resumes an interrupted download.
  */
-export async function cloneFromCluster(
+export function cloneFromCluster(
   broker: Broker,
   path: string,
   runtime: Pick<Runtime, "clock" | "random" | "log">,
   signal: AbortSignal,
   from: readonly number[] = [],
+): Promise<Manifest> {
+  return clone(broker, path, runtime, signal, { from, acceptsLastTransfer: false });
+}
+
+/** Like `cloneFromCluster`, for a further database of a site, whose only copy may be that of `storeFirstSnapshot`. */
+export function cloneMember(broker: Broker, path: string, runtime: Runtime, signal: AbortSignal): Promise<Manifest> {
+  return clone(broker, path, runtime, signal, { from: [], acceptsLastTransfer: true });
+}
+
+async function clone(
+  broker: Broker,
+  path: string,
+  runtime: Pick<Runtime, "clock" | "random" | "log">,
+  signal: AbortSignal,
+  { from, acceptsLastTransfer }: { readonly from: readonly number[]; readonly acceptsLastTransfer: boolean },
 ): Promise<Manifest> {
   const { registry, handover } = broker;
   const to = resolve(path);
@@ -44,9 +65,13 @@ export async function cloneFromCluster(
     );
   }
   runtime.log.info("requesting database from the cluster", { to });
-  const findCached = async () =>
-    findCachedSnapshot(broker, { from, cluster: await readRegistryClusterId(registry) }, signal);
-  const findFallback = () => retryBroker(findCached, runtime.clock, signal, BROKER_TIMEOUT_MS);
+  const findStored = async (): Promise<AvailableSnapshot | undefined> => {
+    const cached = await findCachedSnapshot(broker, { from, cluster: await readRegistryClusterId(registry) }, signal);
+    if (cached !== undefined) return { id: cached, isCached: true };
+    const transferred = acceptsLastTransfer ? await findTransferredSnapshot(broker, signal) : undefined;
+    return transferred === undefined ? undefined : { id: transferred, isCached: false };
+  };
+  const findFallback = () => retryBroker(findStored, runtime.clock, signal, BROKER_TIMEOUT_MS);
   const tryDownload = async (path: string, options: TransferOptions) => {
     const { id, isCached } = await requestTransfer(registry, options, runtime, signal);
     const store = withBrokerRetries(isCached ? broker.newest! : handover, runtime.clock);

@@ -233,8 +233,8 @@ export interface TransferOptions {
   readonly from: readonly number[] | undefined;
   /** See `TransferRequest.isResuming`. */
   readonly isResuming?: boolean;
-  /** Finds a cached snapshot to use if no node responds. */
-  readonly findFallback: () => Promise<string | undefined>;
+  /** Finds a snapshot in the broker to use if no node responds. */
+  readonly findFallback: () => Promise<AvailableSnapshot | undefined>;
 }
 
 /** A snapshot that is ready to download. */
@@ -284,10 +284,10 @@ export async function requestTransfer(
     hasDonor ||= request?.giver !== undefined;
     if (JSON.stringify(request) !== JSON.stringify(lastSeen)) [lastSeen, changedAt] = [request, clock.now()];
     if (clock.now() - changedAt < REQUEST_TIMEOUT_MS) continue;
-    const cachedId = await findFallback();
-    if (cachedId !== undefined) {
+    const fallback = await findFallback();
+    if (fallback !== undefined) {
       log.warn("no node responded; using the broker's cached snapshot, which lacks any later migrations", {});
-      return { id: cachedId, isCached: true };
+      return fallback;
     }
     log.warn("no node responded to the snapshot request; start a node that has the database", {});
     // A donor on a slow link, whose heartbeats wait behind its upload, may have responded just now.

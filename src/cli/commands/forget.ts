@@ -13,7 +13,7 @@ import { readMemberFile } from "../../state/membership_file.ts";
 import { awaitConfirmation } from "./invitations.ts";
 import { findNodeByName, withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
-import { findMemberEntries, forgetDatabase } from "./forget_site.ts";
+import { findMemberEntries, forgetSitePart } from "./forget_site.ts";
 import type { Report } from "./output.ts";
 
 const REPLACE_SECRET = "Run `marmot cluster shrink`, forget the node, then run `marmot cluster grow`";
@@ -28,7 +28,7 @@ export async function forget(context: CommandContext, name: string, force: boole
   requireBothOperands(context.effective, name, "a database and a node, as in `marmot forget app.db NODE`");
   return await withBroker(context, async (broker) => {
     const { registry } = broker;
-    const forgotten = await forgetDatabase(registry, name);
+    const forgotten = await forgetSitePart(registry, name);
     if (forgotten !== undefined) return forgotten;
     const nodes = await listNodes(broker, context.runtime, context.signal);
     const found = findNodeByName(name, nodes, `forget ${name}`);

@@ -39,7 +39,7 @@ const BRIEF_DRAIN_MS = 1_000;
 const REQUEST_GRACE_MS = 5_000;
 const POLL_INTERVAL_MS = 100;
 
-interface RunOptions extends Pick<StartRequest, "given" | "reconfigure" | "overrides" | "members"> {
+interface RunOptions extends Pick<StartRequest, "given" | "reconfigure" | "overrides" | "members" | "isSite"> {
   readonly dbPath: string;
   readonly log: Log;
   readonly stop: AbortSignal;
@@ -134,7 +134,7 @@ async function startConfiguredHttp(
 
 /** `stop` aborts only the startup. A running node is stopped gracefully so that it can publish its pending changes. */
 async function startNode(
-  { given, reconfigure, overrides, members, once }: RunOptions,
+  { given, reconfigure, overrides, members, isSite, once }: RunOptions,
   runtime: Runtime,
   stop: AbortSignal,
 ): Promise<StartedNode> {
@@ -148,6 +148,7 @@ async function startNode(
       reconfigure,
       overrides,
       members,
+      isSite,
       isTransient: once,
       recoverMissingDatabase: true,
       runtime,

@@ -50,6 +50,7 @@ export async function run(
     overrides: command === "serve" ? { defaultSchema: "replicated" } as const : {},
     dbPath,
     members,
+    isSite: command === "serve" || members.length > 0 || given.config.files.length > 0,
     log,
     stop,
     application,

@@ -1,0 +1,45 @@
+/**
+ * Checks the name of a site's main database when a node joins. After a typo, the application would create a database of
+ * its own, and the node would confirm writes that reach nobody.
+ */
+import { basename, win32 } from "node:path";
+import { readNodeReports } from "../cluster/node_directory.ts";
+import type { Broker, Registry } from "../core/broker_interface.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
+import { readStatusFile } from "../state/status.ts";
+import type { BrokerProvider } from "./broker_provider.ts";
+import { resolveDatabasePaths } from "./join_by_invitation.ts";
+import { hasFile, isReplicated } from "./site_member.ts";
+
+/** Returns false for a node that has run before and for a clone, which keep their names. */
+export function isNewNode(path: string): boolean {
+  const place = { ...resolveDatabasePaths(path), created: false };
+  return readStatusFile(place) === undefined && !(hasFile(path) && isReplicated(path));
+}
+
+/** Accepts any name in a cluster whose nodes use several. @throws MarmotError (refused) */
+export async function requireMainName(registry: Registry, path: string): Promise<void> {
+  // A node's name ends with the real path of its database, which may have either separator.
+  const [expected, ...others] = new Set((await readNodeReports(registry)).map(({ name }) => win32.basename(name)));
+  const own = [path, resolveDatabasePaths(path).dbPath].map((one) => win32.basename(one));
+  if (expected === undefined || others.length > 0 || own.includes(expected)) return;
+  throw new MarmotError(
+    `Cannot join the site with ${basename(path)}: its main database is named ${expected}. List that name first, and ` +
+      "use a new invitation if you used one. If the application needs another name here, make that a symbolic link.",
+    EXIT.refused,
+  );
+}
+
+/** Checks the name on each connection, which a new node opens before it writes anything. */
+export function withMainNameCheck(provider: BrokerProvider, path: string): BrokerProvider {
+  const check = async (broker: Broker) => {
+    try {
+      await requireMainName(broker.registry, path);
+      return broker;
+    } catch (error) {
+      await broker.close();
+      throw error;
+    }
+  };
+  return { ...provider, connect: (place, signal) => provider.connect(place, signal).then(check) };
+}

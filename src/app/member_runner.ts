@@ -1,0 +1,204 @@
+/** Takes one member of a site through its states: it obtains and starts the database, lists it, and stops it. */
+import { existsSync } from "node:fs";
+import { storeFirstSnapshot } from "../backup/transfer/first_snapshot.ts";
+import { readNodeReports } from "../cluster/node_directory.ts";
+import { DATABASES_KEY, openMemberBroker, registerDatabase, registerDirectories } from "../cluster/site_databases.ts";
+import { untilAborted } from "../core/async.ts";
+import type { Broker } from "../core/broker_interface.ts";
+import { BrokerUnreachableError } from "../core/errors.ts";
+import type { ServedNode } from "../http/served_site.ts";
+import { type NodeOptions, type RunningNode, startNode } from "../node/node.ts";
+import type { MemberHooks } from "../node/site_lease.ts";
+import { SCHEMA_MODE_KEY } from "../schema/cluster_schema.ts";
+import { saveMain } from "../state/site_file.ts";
+import { isFromOtherCluster, setDatabaseAside } from "./previous_cluster.ts";
+import {
+  buildMemberOptions,
+  hasFile,
+  isReplicated,
+  type MemberOptions,
+  type SiteMember,
+  startKnownMember,
+  startNewMember,
+  wasMember,
+} from "./site_member.ts";
+import type { SiteRequirements } from "./site_requirements.ts";
+
+export interface RunningMember extends ServedNode {
+  readonly name: string;
+  readonly node: RunningNode;
+  readonly hooks: MemberHooks | undefined;
+}
+
+export interface MemberContext {
+  readonly main: RunningNode;
+  /** Their signal is aborted when the site stops. */
+  readonly options: MemberOptions;
+  readonly requirements: SiteRequirements;
+  /** True if the main database was missing at startup, so that it may be from another cluster than the members. */
+  readonly isMainNew: boolean;
+  /** Returns undefined until the main node has joined its cluster. */
+  broker(): Broker | undefined;
+  /** Returns true once the application may be running. */
+  hasStarted(): boolean;
+  onRunning(member: RunningMember): void;
+}
+
+type MemberState =
+  | { readonly kind: "waiting" | "starting" }
+  /** "registered" means that all nodes must have it. A process registers it only once, so that it can be forgotten. */
+  | { readonly kind: "running" | "registered"; readonly running: RunningMember };
+
+export class MemberRunner {
+  /** The reason why the member has not reached its next state, if an operator must correct it. */
+  failure: string | undefined;
+  /** True if the database came from the cluster or the backup, so that it may still be catching up. */
+  wasFetched = false;
+  private state: MemberState = { kind: "waiting" };
+  private lastStep: Promise<void> = Promise.resolve();
+  private onDisconnect: (() => void) | undefined;
+
+  constructor(readonly member: SiteMember, private readonly site: MemberContext) {}
+
+  get running(): RunningMember | undefined {
+    return "running" in this.state ? this.state.running : undefined;
+  }
+
+  get isRegistered(): boolean {
+    return this.state.kind === "registered";
+  }
+
+  /** Starts the database if this node or the cluster has it, or if Marmot may create it. */
+  start(): Promise<void> {
+    return this.enqueue(async () => {
+      if (this.state.kind !== "waiting" || !this.canStart()) return;
+      this.state = { kind: "starting" };
+      try {
+        this.state = { kind: "running", running: await this.startAndAttach() };
+      } catch (error) {
+        this.state = { kind: "waiting" };
+        throw error;
+      }
+      this.site.onRunning(this.state.running);
+    });
+  }
+
+  /** Adds a running database to the cluster's list. Unless `isRequired`, nodes without it keep serving. */
+  register(isRequired: boolean): Promise<void> {
+    return this.enqueue(async () => {
+      const { state, member: { name, directories = [] }, site: { requirements } } = this;
+      const broker = this.site.broker();
+      if (state.kind !== "running" || broker === undefined) return;
+      await requirements.refresh(broker.registry);
+      if (!requirements.includes(this.member)) requirements.requireNoneUnlisted();
+      if (!requirements.databases!.includes(name)) await this.share(broker);
+      if (!await registerDatabase(broker.registry, name, isRequired)) return;
+      if (directories.length > 0 && !requirements.includes(this.member)) {
+        if (!isRequired) return;
+        await registerDirectories(broker.registry, directories);
+      }
+      this.state = { ...state, kind: "registered" };
+    });
+  }
+
+  /** Abort the site's signal first. @param onDisconnect called when the shared connection is no longer needed */
+  async stop(onDisconnect: () => void): Promise<void> {
+    this.onDisconnect = onDisconnect;
+    // The errors of the steps have gone to their callers.
+    const idle = Promise.allSettled([this.lastStep]);
+    if (this.running === undefined) {
+      // Closing the connection ends the requests of an aborted start.
+      onDisconnect();
+      await idle;
+    }
+    const { running } = this;
+    await Promise.resolve(running?.hooks?.stop()).finally(() => running?.node.stop());
+    onDisconnect();
+    await idle;
+  }
+
+  /** Requests and the site's timer both advance the member, so its steps take turns. */
+  private enqueue(step: () => Promise<void>): Promise<void> {
+    return this.lastStep = this.lastStep.then(step, step);
+  }
+
+  private canStart(): boolean {
+    const { member: { name, dbPath, create }, site: { options, requirements: { databases } } } = this;
+    if (hasFile(dbPath) && wasMember(dbPath)) return true;
+    if (databases === undefined) return false;
+    if (databases.includes(name)) return true;
+    return !options.readOnly && (hasFile(dbPath) || options.create === true || create !== undefined);
+  }
+
+  /** Lets the other nodes get the database without this one. Without any, the whole site exists only here. */
+  private async share(broker: Broker): Promise<void> {
+    const { member, site: { main, options } } = this;
+    if ((await readNodeReports(broker.registry)).every(({ id }) => id === main.id)) return;
+    await storeFirstSnapshot(await openMemberBroker(broker, member.name), buildMemberOptions(options, member));
+  }
+
+  private async startAndAttach(): Promise<RunningMember> {
+    const { member, site: { main, options } } = this;
+    const { signal } = options;
+    signal.throwIfAborted();
+    // Only a start is aborted. A running node is stopped, so that it publishes its pending changes.
+    const startup = new AbortController();
+    const abort = () => startup.abort(signal.reason);
+    signal.addEventListener("abort", abort, { once: true });
+    const node = await this.obtain(startup.signal).finally(() => signal.removeEventListener("abort", abort));
+    let hooks: MemberHooks | undefined;
+    try {
+      node.writeLease.site.follow(main.writeLease.site, member.name);
+      hooks = await member.attach?.(node, signal);
+    } catch (error) {
+      node.writeLease.site.leave();
+      await node.stop();
+      throw error;
+    }
+    let broker: Broker | undefined;
+    void node.joined.then((joined) => broker = joined);
+    const store = buildMemberOptions(options, member).snapshots?.store;
+    return { name: member.name, node, hooks, store, broker: () => broker };
+  }
+
+  private async obtain(signal: AbortSignal): Promise<RunningNode> {
+    const { member, site, connect } = this;
+    const { name, dbPath } = member;
+    const build = (more: Partial<NodeOptions> = {}) =>
+      buildMemberOptions({ ...site.options, ...more, connect, signal }, member);
+    const broker = site.broker();
+    if (broker === undefined) return await startNode(build());
+    const isOld = hasFile(dbPath) && wasMember(dbPath) && isReplicated(dbPath);
+    if (isOld) {
+      if (!await untilAborted(this.isSuperseded(broker), signal)) return await startNode(build());
+      setDatabaseAside(dbPath, build().runtime.log);
+    }
+    this.wasFetched ||= !hasFile(dbPath);
+    const { registry } = broker;
+    const [known, defaultSchema] = await Promise.all([DATABASES_KEY.get(registry), SCHEMA_MODE_KEY.get(registry)]);
+    if (isOld || known.includes(name)) return await startKnownMember(build());
+    // A request may have created the database, and its confirmation promises that the broker has the rows.
+    return await startNewMember(member, build({ defaultSchema, ...site.hasStarted() && { backfill: true } }));
+  }
+
+  /** Returns true if the site that the main database has joined has another database of this name. */
+  private async isSuperseded(broker: Broker): Promise<boolean> {
+    const { name, dbPath } = this.member;
+    try {
+      return await isFromOtherCluster(dbPath, (await openMemberBroker(broker, name)).registry);
+    } catch (error) {
+      // An ordinary restart must not wait for the broker. The node compares the clusters again when it connects.
+      if (error instanceof BrokerUnreachableError && !this.site.isMainNew) return false;
+      throw error;
+    }
+  }
+
+  private readonly connect: NodeOptions["connect"] = async (place, signal) => {
+    // The first report and the first snapshot already name the site.
+    if (existsSync(place.folder) && existsSync(place.dbPath)) saveMain(place.dbPath, this.site.main.dbPath);
+    const shared = this.site.broker();
+    if (shared === undefined) throw new BrokerUnreachableError("The site's main database is not connected yet.");
+    const broker = await untilAborted(openMemberBroker(shared, this.member.name), signal);
+    return { ...broker, close: () => Promise.resolve(this.onDisconnect?.()) };
+  };
+}

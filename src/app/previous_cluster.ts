@@ -1,0 +1,57 @@
+/** Sets aside what a node still has of its previous cluster, so that it can join a site that was restored from a backup. */
+import { existsSync, readdirSync } from "node:fs";
+import { basename, join } from "node:path";
+import { readRegistryClusterId } from "../cluster/membership.ts";
+import type { Registry } from "../core/broker_interface.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
+import type { Log } from "../core/runtime_interface.ts";
+import { createDirectoryDurably, renameDurably } from "../runtime/atomic_file.ts";
+import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
+import { journalMode } from "../sqlite/driver/pragmas.ts";
+import { findDatabase, isRunning, withDatabase } from "../state/data_directory.ts";
+
+const FOLDER_PREFIX = "previous-cluster-";
+
+/** Returns true if a replicated database and the registry name different clusters. */
+export async function isFromOtherCluster(dbPath: string, registry: Registry): Promise<boolean> {
+  const current = await readRegistryClusterId(registry);
+  const own = withDatabase(dbPath, { readOnly: true }, (db) => readMetadata(db, "cluster"));
+  return current !== undefined && own !== undefined && own !== current;
+}
+
+/** Moves a member into its data directory. @throws MarmotError if a process would go on writing to the moved file */
+export function setDatabaseAside(dbPath: string, log: Log): void {
+  const place = findDatabase(dbPath, false);
+  // The last connection to close moves the WAL's rows into the file, and removes the WAL.
+  withDatabase(dbPath, {}, journalMode);
+  if (isRunning(place) || existsSync(`${dbPath}-wal`)) {
+    throw new MarmotError(
+      `Cannot replace ${dbPath}, which belongs to a different cluster: it is in use. Stop the application first.`,
+      EXIT.conflict,
+    );
+  }
+  const kept = join(createFolder(place.folder), basename(dbPath));
+  renameDurably(dbPath, kept);
+  log.warn("set aside a database of a previous cluster; delete it once you need none of its rows", { kept });
+}
+
+/**
+ * Empties the data directory of a node that ran one of the previous cluster's brokers.
+ * @param keep the name of the file with which the node has joined the new cluster
+ * @param last the name of the entry that identifies the previous cluster, so that an interrupted move is repeated
+ */
+export function setDataDirectoryAside(folder: string, { keep, last }: { keep: string; last: string }, log: Log): void {
+  const names = readdirSync(folder).filter((name) => name !== keep && name !== last && !name.startsWith(FOLDER_PREFIX));
+  const kept = createFolder(folder);
+  for (const name of [...names, last]) renameDurably(join(folder, name), join(kept, name));
+  log.warn("set aside the broker and data of a previous cluster; delete them once that cluster is gone", { kept });
+}
+
+function createFolder(parent: string): string {
+  for (let number = 1;; number++) {
+    const path = join(parent, `${FOLDER_PREFIX}${number}`);
+    if (existsSync(path)) continue;
+    createDirectoryDurably(path);
+    return path;
+  }
+}
