@@ -17,6 +17,7 @@ import { readSite } from "../state/site_file.ts";
 import { readStatus, type StatusReport } from "../state/status.ts";
 import { readVerifyFile } from "../state/verify_report.ts";
 import { checkBackup } from "./backup_check.ts";
+import { checkConnections } from "./connection_check.ts";
 import { buildFindings, describeOrphans, type Findings, type Observations } from "./findings.ts";
 import { findOrphans, isCaughtUp } from "./orphan_check.ts";
 import { checkProxy, checkProxySettings } from "./proxy_check.ts";
@@ -62,7 +63,7 @@ const schemaResults = new Map<string, SchemaResult & { readonly key: string }>()
 export async function examine(
   dbPath: string,
   settings: DoctorSettings,
-  context: { readonly runtime: Pick<Runtime, "clock" | "log">; readonly signal: AbortSignal },
+  context: { readonly runtime: Pick<Runtime, "clock" | "log" | "openings">; readonly signal: AbortSignal },
 ): Promise<Findings> {
   const before = await readStatus(dbPath);
   const orphans = await findOrphans({ ...context, dbPath: before.db, rest: 0 }).catch((error) => {
@@ -73,7 +74,11 @@ export async function examine(
   const isCertain = report.node === undefined || (isCaughtUp(before) && isCaughtUp(report));
   const found = isCertain ? { orphaned_rows: items } : { possible_orphans: items.map(({ sql: _, ...item }) => item) };
   const timestamps = withDatabase(report.db, { readOnly: true }, checkTimestampConflicts);
-  return buildFindings({ ...observe(report, settings, BUSY_TIMEOUT_MS), ...found, ...timestamps }, dbPath);
+  const connections = report.running ? await checkConnections(report.db, context.runtime, context.signal) : {};
+  return buildFindings(
+    { ...observe(report, settings, BUSY_TIMEOUT_MS), ...found, ...timestamps, ...connections },
+    dbPath,
+  );
 }
 
 /**

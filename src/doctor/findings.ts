@@ -213,6 +213,14 @@ const ADVICE = {
       "If every transaction that writes starts with BEGIN IMMEDIATE, start Marmot with --max-apply-delay 0ms. " +
       "Otherwise, make them do so first, or keep transactions shorter.",
   },
+  frequent_connections: {
+    severity: "warning",
+    title: () => "The application keeps opening new connections",
+    consequence: "Each one parses the whole schema, including Marmot's triggers, so the node serves fewer pages.",
+    remedy: () =>
+      "Keep connections open: set CONN_MAX_AGE to None in Django, or PDO::ATTR_PERSISTENT to true in PHP and in " +
+      "Laravel's connection options. Elsewhere, use a connection pool.",
+  },
   rollback_journal: {
     severity: "warning",
     title: () => "The database uses a rollback journal",
