@@ -1,5 +1,7 @@
 /** Runs the three Marmot nodes under a real application, set up as a user would, and disconnects them on request. */
 import assert from "node:assert/strict";
+import { mkdirSync } from "node:fs";
+import { dirname } from "node:path";
 import { EXIT } from "../../../src/core/errors.ts";
 import type { Findings } from "../../../src/doctor/findings.ts";
 import { findDatabase } from "../../../src/state/data_directory.ts";
@@ -34,7 +36,7 @@ export class Deployment implements AsyncDisposable {
   /** Each node's connection to an external broker. */
   private readonly links = { a: new Link("a to broker"), b: new Link("b to broker"), c: new Link("c to broker") };
   /** Returns the path of a node's main database. An application may replace it before any node starts. */
-  database = (node: NodeName): string => this.folder.file(`${node}.db`);
+  database = (node: NodeName): string => this.folder.file(this.isServed ? `data-${node}/app.db` : `${node}.db`);
   readonly #cluster: Cluster;
   readonly #owned: AsyncDisposable[] = [];
 
@@ -44,6 +46,7 @@ export class Deployment implements AsyncDisposable {
     private readonly machines?: Machines,
   ) {
     this.#cluster = new Cluster([], broker, folder);
+    for (const node of NODES) mkdirSync(dirname(this.database(node)), { recursive: true });
   }
 
   /** @param isServed see `Scenario` */
