@@ -206,7 +206,7 @@ export class Site implements LateMembers {
     const condition = problems.condition({ subject: "node", message: "a part of the site is not replicated" });
     const problem = this.findProblem();
     if (problem === undefined) condition.clear();
-    else condition.raise(problem);
+    else condition.raise(problem, {}, "incomplete_site");
     const message = "waiting for the application to create a database";
     const waiting = problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
     const absent = this.runners.filter(({ running, member }) => running === undefined && !hasFile(member.dbPath));

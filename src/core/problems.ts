@@ -26,6 +26,12 @@ export type ProblemCode =
   | "missing_table"
   /** Changes are parked because the table's columns or constraints differ from those at their origin. */
   | "schema_mismatch"
+  /** The node's command lacks a database or directory of the site, or one of them cannot be replicated. */
+  | "incomplete_site"
+  /** A SQLite file that the command does not list has changed next to the site's data. */
+  | "unlisted_database"
+  /** Write requests have run on this node, but none has changed a replicated row. */
+  | "unused_database"
   /** Snapshots or archived changes cannot be written to the store. */
   | "backup_failing"
   /** The node is connected, but its attempts to publish or subscribe keep failing, as on a leaf node without its hub. */

@@ -1,7 +1,8 @@
 /** Checks how a site's databases are listed, named and positioned. */
 import assert from "node:assert/strict";
-import { mkdirSync, symlinkSync, writeFileSync } from "node:fs";
+import { mkdirSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
+import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { listMembers } from "../../src/app/site_member.ts";
 import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
@@ -10,6 +11,7 @@ import { parseArguments } from "../../src/cli/parse.ts";
 import { loadConfig } from "../../src/config/load.ts";
 import { withServeDefaults } from "../../src/config/serve_defaults.ts";
 import { findSequence, includesPosition, joinPositions, matchPosition } from "../../src/core/position.ts";
+import { UnlistedDatabases } from "../../src/state/unlisted_databases.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 test("serve, run and plain replication accept several databases", () => {
@@ -43,6 +45,32 @@ test("an ambiguous or oversized list of databases is rejected", async () => {
   assert.throws(() => list("link.db"), /twice/);
   assert.throws(() => list("--files"), /leading dash/);
   assert.throws(() => list("server.sh"), /not a SQLite database.*after --/);
+});
+
+test("only unlisted SQLite files that change are reported", async () => {
+  await using folder = await tempFolder();
+  const locate = (name: string) => join(folder.path, name);
+  const create = (name: string) => {
+    const db = new DatabaseSync(locate(name));
+    db.exec("PRAGMA journal_mode = WAL; CREATE TABLE item(number)");
+    db.close();
+  };
+  ["read.db", "written.db"].forEach(create);
+  const unlisted = new UnlistedDatabases([locate("app.db")], [folder.path, locate("missing")]);
+  assert.deepEqual(await unlisted.scan(), []);
+
+  ["app.db", "app.db.marmot-fetched", "tenant"].forEach(create);
+  symlinkSync("app.db", locate("link.db"));
+  symlinkSync("loop.db", locate("loop.db"));
+  writeFileSync(locate("text.db"), "no database");
+  const [reader, writer] = [new DatabaseSync(locate("read.db")), new DatabaseSync(locate("written.db"))];
+  reader.exec("SELECT * FROM item");
+  writer.exec("INSERT INTO item VALUES (1)");
+  assert.deepEqual(await unlisted.scan(), ["tenant", "written.db"].map(locate));
+  rmSync(locate("tenant"));
+  assert.deepEqual(await unlisted.scan(), [locate("written.db")]);
+  reader.close();
+  writer.close();
 });
 
 test("a store returns the names of its members, except those that are paths", async () => {

@@ -15,6 +15,7 @@ import { readStatus, readStatusFile } from "../../state/status.ts";
 import { summarizeFindings } from "./status.ts";
 import type { Application } from "./run_child.ts";
 import { type StartedNode, startFromConfig, type StartRequest } from "../../app/start.ts";
+import { watchForStrayWrites } from "../../app/stray_writes.ts";
 import { resolveHttpOptions } from "../../app/resolve_config.ts";
 import type { ChannelServer } from "../../channel/server.ts";
 import type { Proxy } from "../../proxy/thread.ts";
@@ -83,6 +84,9 @@ export async function runNode(options: RunOptions): Promise<number> {
     const started = await startNode(options, runtime, signal);
     http?.attachNode(started);
     services.channel = await openChannel(started, runtime);
+    if (options.isSite || given.config.proxy !== undefined) {
+      await watchForStrayWrites(started, given.config.files, runtime, stop);
+    }
     const drainMs = application === undefined ? BRIEF_DRAIN_MS : options.drainMs;
     return { ...started, node: closeChannelOnStop(started.node, services.channel, drainMs) };
   };

@@ -1,0 +1,76 @@
+/** Warns when the application seems to store its data where Marmot does not replicate it. */
+import { dirname, resolve } from "node:path";
+import { sleepUnlessAborted } from "../core/async.ts";
+import { errorMessage } from "../core/errors.ts";
+import type { ProblemCode } from "../core/problems.ts";
+import type { ProxyReport } from "../core/proxy_report.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
+import { findDatabase } from "../state/data_directory.ts";
+import { readProxyReport } from "../state/proxy_report_file.ts";
+import { isOwnedByMarmot, readSite } from "../state/site_file.ts";
+import { UnlistedDatabases } from "../state/unlisted_databases.ts";
+import type { StartedNode } from "./start.ts";
+
+const SCAN_INTERVAL_MS = 5_000;
+/** A large directory is scanned less often, so that the average cost does not grow. */
+const DELAY_PER_FILE_MS = 20;
+const MAX_NAMED_FILES = 5;
+/** A few write requests may well change nothing, such as failed logins. */
+const MIN_WRITE_REQUESTS = 20;
+
+/** Estimates the number of write requests that this node's application has run. */
+function countLocalWrites({ requests, forwarded }: ProxyReport): number {
+  return Math.max(0, requests.confirmed - (forwarded?.sent ?? 0)) + (forwarded?.received ?? 0);
+}
+
+/**
+ * Resolves after the first check, which must precede the application's start, and goes on until the signal is aborted.
+ * @param files the directories of `--files`
+ */
+export async function watchForStrayWrites(
+  { node, site }: StartedNode,
+  files: readonly string[],
+  { clock, log }: Runtime,
+  signal: AbortSignal,
+): Promise<void> {
+  const place = findDatabase(node.dbPath, false);
+  const members = readSite(node.dbPath).members.filter(({ name }) => !isOwnedByMarmot(name));
+  const listed = [node, ...members].map(({ dbPath }) => dbPath);
+  const unlisted = new UnlistedDatabases(listed, [...listed, ...files].map((path) => dirname(resolve(path))));
+  let hasPublished = false;
+  const report = (code: ProblemCode, message: string, reason: string | undefined) => {
+    const condition = node.problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
+    if (reason === undefined) condition.clear();
+    else condition.raise(reason, {}, code);
+  };
+  const check = async () => {
+    report(
+      "unlisted_database",
+      "a database next to the site's is not replicated",
+      describeFiles(await unlisted.scan()),
+    );
+    if (hasPublished) return;
+    const proxy = readProxyReport(place);
+    if (proxy === undefined || countLocalWrites(proxy) < MIN_WRITE_REQUESTS) return;
+    // Uploads do not count, because an application with a wrong database still stores them.
+    const others = site?.runningMembers.filter(({ name }) => !isOwnedByMarmot(name)).map(({ node }) => node) ?? [];
+    hasPublished = [node, ...others].some((one) => one.status().rows?.some(({ out }) => out > 0));
+    const reason = `${MIN_WRITE_REQUESTS} or more write requests have changed no row in ${listed.join(" or ")}`;
+    report("unused_database", "the application may be using another database", hasPublished ? undefined : reason);
+  };
+  const tryCheck = () =>
+    check().catch((error) => log.debug("cannot look for unlisted databases", { reason: errorMessage(error) }));
+  const repeat = async () => {
+    const getDelayMs = () => SCAN_INTERVAL_MS + DELAY_PER_FILE_MS * unlisted.scannedFiles;
+    while (await sleepUnlessAborted(clock, getDelayMs(), signal)) await tryCheck();
+  };
+  await tryCheck();
+  void repeat();
+}
+
+function describeFiles(paths: readonly string[]): string | undefined {
+  if (paths.length === 0) return undefined;
+  const named = paths.slice(0, MAX_NAMED_FILES).map((path) => JSON.stringify(path)).join(", ");
+  const more = paths.length > MAX_NAMED_FILES ? ` and ${paths.length - MAX_NAMED_FILES} more` : "";
+  return `SQLite files that the command does not list have changed: ${named}${more}`;
+}
