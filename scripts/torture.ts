@@ -2,8 +2,9 @@
  * Injects faults into a cluster of real processes, and checks that it converges without losing data.
  *
  *     deno task torture [--minutes M | --seconds S] [--seed N] [--nodes 3..5] [--embedded] [--json FILE] [--keep]
- *     … --lease      send write requests through the proxies instead, with embedded brokers and three nodes by default
- *     … --forward    the same with --proxy-forward
+ *     … --forward    run a site with `marmot serve` instead: two databases, a full-text index and uploads on three nodes
+ *     … --lease      the same, but the nodes take turns instead of forwarding write requests
+ *     … --program dist/marmot    test an executable instead of the source
  *
  * The cluster has three to five Marmot nodes on a mix of Deno and Bun, three NATS servers, and application processes.
  * Faults include kills, freezes, network partitions and rollbacks to older copies. With --embedded, the nodes run the
@@ -13,7 +14,7 @@
  * journals and logs. --keep always keeps them. --json saves the result and its commit, replacing the file.
  */
 import { mkdir, writeFile } from "node:fs/promises";
-import { dirname } from "node:path";
+import { dirname, resolve } from "node:path";
 import process, { env } from "node:process";
 import { parseArgs } from "node:util";
 import { describeRevision } from "../tests/harness/commit.ts";
@@ -36,12 +37,14 @@ async function main(): Promise<number> {
       embedded: { type: "boolean" },
       lease: { type: "boolean" },
       forward: { type: "boolean" },
+      program: { type: "string" },
       keep: { type: "boolean" },
     },
   });
   const print = (line: string) => void process.stdout.write(`${line}\n`);
   const seconds = Number(values.seconds ?? Number(values.minutes ?? DEFAULT_MINUTES) * 60);
   const seed = Number(values.seed ?? Math.floor(Math.random() * SEED_LIMIT));
+  if (values.program !== undefined) env.MARMOT_PROGRAM = resolve(values.program);
   env.MARMOT_NATS_SERVER = (await ensureNatsServer(env.MARMOT_NATS_SERVER, print)).path;
   print(`seed ${seed}, ${seconds} s`);
   const commit = describeRevision("src", "tests/harness/torture");

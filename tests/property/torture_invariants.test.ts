@@ -5,7 +5,14 @@ import { test } from "node:test";
 import { tempFolder } from "../harness/tmp.ts";
 import { Journal, type LossWindow } from "../harness/torture/journal.ts";
 import { checkFinalState } from "../harness/torture/invariants.ts";
-import { checkIssues, type Outcome } from "../harness/torture/leased_requests.ts";
+import {
+  type Action,
+  checkSite,
+  compareSites,
+  type Outcome,
+  type SiteRequest,
+  type SiteState,
+} from "../harness/torture/site_invariants.ts";
 
 type Writes = Record<string, string | null>;
 
@@ -137,13 +144,87 @@ test("distinguishes a kill during COMMIT from a kill before it or during a journ
   assert.deepEqual([counts.commits, counts.interrupted, counts.unanswered], [0, 2, 1]);
 });
 
-test("detects leased requests that are lost, share a number, run twice or run after a rejection", () => {
-  const check = (outcomes: Outcome[], requests: number[], count = requests.length) =>
-    checkIssues(outcomes, new Map(requests.map((id, index) => [index + 1, id])), count).problems.join();
-  assert.equal(check([{ number: 1 }, "unknown", "unknown", "rejected"], [0, 2]), "");
-  assert.match(check([{ number: 1 }], []), /issue 1 of request 0 is lost/);
-  assert.match(check([{ number: 1 }, { number: 1 }], [1]), /issue 1 of request 0 is lost/);
-  assert.match(check([{ number: 1 }], [0, 0]), /has run twice/);
-  assert.match(check(["rejected"], [0]), /although it was rejected/);
-  assert.match(check(["unknown"], [0], 2), /not numbered from 1 to 2/);
+const CREATED: SiteRequest = { id: 0, document: 0, action: "create", path: "a", digest: "old", outcome: { number: 1 } };
+const AFTER_CREATE: SiteState = { count: 1, issues: { 1: 0 }, jobs: { 1: 0 }, results: { 0: 0 }, files: { a: "old" } };
+/** The rows after a second request for the same document. */
+const BOTH_KEPT = { count: 2, issues: { 1: 0, 2: 1 }, jobs: { 1: 0, 2: 1 }, results: { 0: 1 } };
+
+function checkChange(action: Action, outcome: Outcome, state: Partial<SiteState>) {
+  const digest = action === "delete" ? undefined : action === "rename" ? "old" : "new";
+  const change = { id: 1, document: 0, action, path: action === "rename" ? "b" : "a", digest, outcome };
+  return checkSite([CREATED, change], { ...AFTER_CREATE, ...state });
+}
+
+test("detects a confirmed request that lacks its issue, job, search result or file", () => {
+  assert.deepEqual(checkSite([CREATED], AFTER_CREATE), { lost: 0, problems: [] });
+  const damages: [Partial<SiteState>, RegExp][] = [
+    [{ issues: {}, count: 0 }, /issue 1 of request 0 is lost/],
+    [{ jobs: { 1: null } }, /job of request 0 is lost/],
+    [{ results: {} }, /search result .* is lost/],
+    [{ files: {} }, /file a .* is lost/],
+    [{ files: { a: "other" } }, /file a .* has the wrong content/],
+  ];
+  for (const [damage, problem] of damages) {
+    const state = { ...AFTER_CREATE, ...damage };
+    const { lost, problems } = checkSite([CREATED], state);
+    assert.equal(lost, 1);
+    assert.match(problems.join(), problem);
+    assert.equal(compareSites(state, AFTER_CREATE).length, 1);
+  }
+});
+
+test("detects leased requests that share a number, run twice or run after a rejection", () => {
+  const check = (outcome: Outcome, state: Partial<SiteState>) => checkChange("replace", outcome, state).problems.join();
+  assert.equal(check("rejected", {}), "");
+  assert.match(check({ number: 1 }, { issues: { 1: 1 } }), /issue 1 of request 0 is lost/);
+  assert.match(check("unknown", { count: 2, issues: { 1: 0, 2: 0 } }), /^issue: request 0 has run twice$/);
+  assert.match(check("unknown", { jobs: { 1: 0, 2: 0 } }), /^job: request 0 has run twice$/);
+  assert.match(check("rejected", BOTH_KEPT), /issue: .* although it was rejected,job: .* although it was rejected/);
+  assert.match(check("rejected", { files: { a: "new" } }), /wrong content/);
+  assert.match(check("unknown", { count: 2 }), /not numbered from 1 to 2/);
+});
+
+test("detects a confirmed replacement, rename or deletion that was reverted", () => {
+  const check = (action: Action, state: Partial<SiteState>) =>
+    checkChange(action, { number: 2 }, { ...BOTH_KEPT, ...state }).problems.join();
+  for (const action of ["overwrite", "replace"] as const) {
+    assert.equal(check(action, { files: { a: "new" } }), "");
+    assert.match(check(action, {}), /wrong content/);
+    assert.match(check(action, { files: { a: "new" }, results: { 0: 0 } }), /search result .* is 0/);
+  }
+  assert.equal(check("rename", { files: { b: "old" } }), "");
+  assert.match(check("rename", {}), /file b .* is lost,the renamed file a has returned/);
+  assert.equal(check("delete", { files: {}, results: {} }), "");
+  assert.match(check("delete", { results: { 0: 0 } }), /search result .* is 0,the file a .* has returned/);
+});
+
+test("accepts the file from before or after an unconfirmed request that was kept, and nothing else", () => {
+  const cases: [Action, SiteState["files"], number][] = [
+    ["replace", { a: "old" }, 0],
+    ["replace", { a: "new" }, 0],
+    ["replace", { a: "part" }, 1],
+    ["overwrite", { a: "part" }, 0],
+    ["overwrite", {}, 1],
+    ["rename", { a: "old", b: "old" }, 0],
+    ["rename", { b: "old" }, 0],
+    ["rename", {}, 1],
+    ["delete", {}, 0],
+    ["delete", { a: "part" }, 1],
+  ];
+  for (const [action, files, lost] of cases) {
+    assert.equal(
+      checkChange(action, "unknown", { ...BOTH_KEPT, results: { 0: 0 }, files }).lost,
+      lost,
+      `${action} ${JSON.stringify(files)}`,
+    );
+  }
+});
+
+test("detects an undone request that has changed a confirmed file", () => {
+  const check = (action: Action, files: SiteState["files"]) =>
+    checkChange(action, "unknown", { files }).problems.join();
+  assert.equal(check("rename", { a: "old", b: "old" }), "");
+  assert.match(check("rename", { b: "old" }), /is lost after the undone request 1/);
+  assert.match(check("delete", {}), /is lost after the undone request 1/);
+  assert.match(check("overwrite", { a: "new" }), /wrong content after the undone request 1/);
 });

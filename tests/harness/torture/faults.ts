@@ -4,6 +4,7 @@ import type { Random } from "../random.ts";
 import { BROKER_COUNT, type BrokerControl } from "./brokers.ts";
 import type { Direction, Link } from "./link.ts";
 import type { RestoreMethod, TortureNode } from "./node.ts";
+import { restartAfterMishap } from "./site_faults.ts";
 
 /** The components that faults can target. `pause` returns early when the fault phase ends. */
 export interface FaultTargets {
@@ -370,6 +371,7 @@ const EMBEDDED_BROKER_FAULTS: readonly FaultFactory[] = ALL_FAULTS.filter((facto
 /** The web application ends with Marmot, and stalls when a request tells it to. */
 const SITE_FAULTS: readonly FaultFactory[] = [
   ...[killMarmot, killMarmot, killMarmot, killMarmot, freezeMarmot, freezeMarmot, freezeMarmot],
+  ...[restartAfterMishap, restartAfterMishap, restartAfterMishap, restartAfterMishap],
   ...[killBrokers(1), killBrokers(2), freezeBrokers(1), freezeBrokers(2)],
 ];
 

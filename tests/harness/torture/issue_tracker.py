@@ -1,8 +1,14 @@
-"""The web application of a torture run with leased requests. usage: issue_tracker.py DATABASE PORT
+"""The web application of a torture run with leased requests.
+
+    issue_tracker.py DIRECTORY PORT     serve
+    issue_tracker.py DIRECTORY create   create the databases and the upload directory
+    issue_tracker.py DIRECTORY state    print everything that the site stores, as JSON
 
 Each POST creates the next numbered issue and increments a counter, which is correct only if requests are serializable.
+It also queues a job in a second database, and changes one document: an upload and its entry in a full-text index.
 """
 
+import hashlib
 import json
 import os
 import signal
@@ -10,33 +16,89 @@ import sqlite3
 import sys
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+SITE = Path(sys.argv[1])
+UPLOADS = SITE / "uploads"
 
 # An exit between a response and its commit would lose the write on one machine too.
 committing = threading.Lock()
 
 
+def connect(name):
+    return closing(sqlite3.connect(SITE / name, timeout=60, isolation_level=None))
+
+
+def read_digest(path):
+    with suppress(FileNotFoundError):
+        return hashlib.sha256((UPLOADS / path).read_bytes()).hexdigest()
+
+
+def search(db, request):
+    return [rowid for (rowid,) in db.execute("SELECT rowid FROM search WHERE search MATCH ?", (str(request),))]
+
+
+def change_file(request, content):
+    action, path = request["action"], UPLOADS / request["path"]
+    path.parent.mkdir(parents=True, exist_ok=True)
+    # The response reports a missing file, which is a violation only if the request is confirmed.
+    with suppress(FileNotFoundError):
+        if action == "replace":
+            temporary = path.with_suffix(".part")
+            temporary.write_bytes(content)
+            temporary.rename(path)
+        elif action == "rename":
+            (UPLOADS / request["previousPath"]).rename(path)
+        elif action == "delete":
+            path.unlink()
+        else:
+            path.write_bytes(content)
+
+
 class Handler(BaseHTTPRequestHandler):
     def do_POST(self):
-        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        with closing(sqlite3.connect(sys.argv[1], timeout=60, isolation_level=None)) as db:
+        request = json.loads(self.headers["X-Request"])
+        length = int(self.headers.get("Content-Length", 0))
+        content = self.rfile.read(length)
+        if len(content) < length:
+            return
+        with connect("app.db") as db, connect("queue.db") as queue:
             db.execute("BEGIN IMMEDIATE")
             number = db.execute("SELECT n + 1 FROM issue_count").fetchone()[0]
             db.execute("INSERT INTO issue VALUES (?, ?, randomblob(?))", (number, request["id"], request["bytes"]))
             db.execute("UPDATE issue_count SET n = ?", (number,))
+            db.execute("DELETE FROM search WHERE rowid = ?", (request["document"],))
+            if request["action"] != "delete":
+                db.execute("INSERT INTO search(rowid, word) VALUES (?, ?)", (request["document"], str(request["id"])))
             time.sleep(request["pauseMs"] / 1000)
-            if request["lateMs"] == 0:
-                db.commit()
-                return self.reply(number)
+            response = {"number": number, "previousDigest": read_digest(request["previousPath"])}
+            queue.execute("INSERT INTO job(request) VALUES (?)", (request["id"],))
             with committing:
-                self.reply(number)
+                if request["lateMs"] == 0:
+                    db.commit()
+                change_file(request, content)
+                self.reply(201, response)
                 time.sleep(request["lateMs"] / 1000)
                 db.commit()
 
-    def reply(self, number):
-        body = str(number).encode()
-        self.send_response(201)
+    def do_GET(self):
+        """Shows what an earlier request has left on this node."""
+        if "X-Request" not in self.headers:
+            return self.reply(200, {})
+        request = json.loads(self.headers["X-Request"])
+        with connect("app.db") as db, connect("queue.db") as queue:
+            self.reply(200, {
+                "digest": read_digest(request["path"]),
+                "issues": db.execute("SELECT count(*) FROM issue WHERE request = ?", (request["id"],)).fetchone()[0],
+                "jobs": queue.execute("SELECT count(*) FROM job WHERE request = ?", (request["id"],)).fetchone()[0],
+                "results": search(db, request["id"]),
+            })
+
+    def reply(self, status, value):
+        body = json.dumps(value).encode()
+        self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -45,11 +107,44 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
 
+def create():
+    UPLOADS.mkdir()
+    (UPLOADS / ".keep").touch()
+    with connect("app.db") as db, connect("queue.db") as queue:
+        db.executescript("""
+            CREATE TABLE issue(number INT PRIMARY KEY, request INT NOT NULL, body BLOB);
+            CREATE INDEX issue_request ON issue(request);
+            CREATE TABLE issue_count(id INT PRIMARY KEY, n INT NOT NULL);
+            INSERT INTO issue_count VALUES (1, 0);
+            CREATE VIRTUAL TABLE search USING fts5(word);""")
+        queue.executescript("""
+            CREATE TABLE job(id INTEGER PRIMARY KEY, request INT);
+            CREATE INDEX job_request ON job(request);""")
+
+
+def print_state():
+    paths = (os.path.relpath(f"{folder}/{name}", UPLOADS) for folder, _, names in os.walk(UPLOADS) for name in names)
+    with connect("app.db") as db, connect("queue.db") as queue:
+        words = db.execute("SELECT rowid, word FROM search").fetchall()
+        json.dump({
+            "count": db.execute("SELECT n FROM issue_count").fetchone()[0],
+            "issues": dict(db.execute("SELECT number, request FROM issue")),
+            "jobs": dict(queue.execute("SELECT id, request FROM job")),
+            "results": {document: int(word) for document, word in words if search(db, word) == [document]},
+            "files": {path: read_digest(path) for path in paths},
+        }, sys.stdout)
+
+
 def stop(*_):
     with committing:
         os._exit(0)
 
 
-signal.signal(signal.SIGTERM, stop)
-ThreadingHTTPServer.request_queue_size = 128
-ThreadingHTTPServer(("127.0.0.1", int(sys.argv[2])), Handler).serve_forever()
+def serve():
+    signal.signal(signal.SIGTERM, stop)
+    ThreadingHTTPServer.request_queue_size = 128
+    print("issue tracker started", flush=True)
+    ThreadingHTTPServer(("127.0.0.1", int(sys.argv[2])), Handler).serve_forever()
+
+
+{"create": create, "state": print_state}.get(sys.argv[2], serve)()

@@ -1,32 +1,62 @@
-/** Sends write requests through every node's proxy during a torture run, and checks the write lease's guarantees. */
+/** Sends requests through every node's proxy during a torture run, and checks what the site promises its visitors. */
+import { createHash, randomBytes } from "node:crypto";
+import { writeFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
-import { App } from "../app.ts";
+import { inspect, isDeepStrictEqual } from "node:util";
+import { waitUntil } from "../cluster.ts";
 import { freePort } from "../nats.ts";
+import { runProgram } from "../process.ts";
 import { Random } from "../random.ts";
+import {
+  type Action,
+  checkSite,
+  compareSites,
+  type SiteRequest,
+  type SiteState,
+  type SiteVerdict,
+} from "./site_invariants.ts";
 
 const APPLICATION = fileURLToPath(new URL("./issue_tracker.py", import.meta.url));
 const CLIENTS_PER_NODE = 2;
+const INITIAL_DOCUMENTS = 20;
 const MAX_THINK_MS = 60;
 const RETRY_MS = 250;
 /** Longer than the proxy's own waits for the lease and for the confirmation together. */
 const RESPONSE_TIMEOUT_MS = 120_000;
 const RECOVERY_TIMEOUT_MS = 120_000;
+const EQUAL_TIMEOUT_MS = 30_000;
 const MAX_HOLD_MS = 3_000;
-/** One request in this many exceeds the hold limit, and one in LARGE_INTERVAL needs several messages. */
+/** One request in this many exceeds the hold limit, and one row or file in LARGE_INTERVAL needs several messages. */
 const SLOW_INTERVAL = 400;
 const LARGE_INTERVAL = 50;
-const LARGE_BYTES = 100_000;
+const LARGE_ROW_BYTES = 100_000;
+const LARGE_FILE_BYTES = 500_000;
+const MAX_SMALL_FILE_BYTES = 2_000;
+/** One confirmed request in this many is read back through a random node. */
+const READ_INTERVAL = 4;
+const ACTIONS: readonly Action[] = ["create", "create", "overwrite", "replace", "rename", "delete"];
+/** Half of the changes go to one of this many documents that were changed last. */
+const RECENT_DOCUMENTS = 3;
+/** Uploads move on to a new directory after this many requests. */
+const REQUESTS_PER_DIRECTORY = 200;
 const MAX_PROBLEMS = 10;
 
-/** A request that failed with 503 has not run. After any other failure, it may have. */
-export type Outcome = { readonly number: number } | "rejected" | "unknown";
+interface Reply {
+  readonly status: number;
+  readonly position: string;
+  readonly text: string;
+}
 
 export class LeasedRequests {
   readonly violations: string[] = [];
-  readonly counts = { confirmed: 0, rejected: 0, unknown: 0 };
-  readonly #outcomes: Outcome[] = [];
+  readonly counts = { confirmed: 0, rejected: 0, unknown: 0, "read back": 0 };
+  readonly #requests: SiteRequest[] = [];
+  /** The last request of each document whose state is known, and that no client is using. */
+  readonly #idle: SiteRequest[] = [];
+  readonly #journal: string[] = [];
   readonly #ports: number[] = [];
+  readonly #folders: string[] = [];
   readonly #random: Random;
   #clients: Promise<void>[] = [];
   #isStopped = false;
@@ -36,39 +66,44 @@ export class LeasedRequests {
     this.#random = new Random(seed);
   }
 
-  /** Returns the last arguments of `marmot run` for another node. */
-  async addNode(path: string): Promise<string[]> {
+  /** Returns the arguments of `marmot serve` that follow the main database and the cluster's options. */
+  async addNode(folder: string): Promise<string[]> {
     const [port, target] = [await freePort(), await freePort()];
     this.#ports.push(port);
+    this.#folders.push(folder);
     return [
+      ...[`${folder}/queue.db`, "--files", `${folder}/uploads`],
       ...["--proxy", `127.0.0.1:${port}`, "--proxy-target", `http://127.0.0.1:${target}`],
-      ...["--proxy-max-hold", `${MAX_HOLD_MS}ms`, ...this.forwards ? ["--proxy-forward"] : []],
-      ...["--", "python3", APPLICATION, path, String(target)],
+      ...["--proxy-max-hold", `${MAX_HOLD_MS}ms`, ...this.forwards ? [] : ["--no-proxy-forward"]],
+      ...["--", "python3", APPLICATION, folder, String(target)],
     ];
   }
 
-  async prepare(path: string): Promise<void> {
-    await using app = await App.start(path);
-    await app.script(`CREATE TABLE issue(number INT PRIMARY KEY, request INT NOT NULL, body BLOB);
-      CREATE TABLE issue_count(id INT PRIMARY KEY, n INT NOT NULL); INSERT INTO issue_count VALUES (1, 0);`);
+  /** Creates the site on the first node. */
+  async prepare(): Promise<void> {
+    await runApplication(this.#folders[0]!, "create");
   }
 
-  start(): void {
+  /** Starts the clients once every node confirms writes. */
+  async start(): Promise<void> {
+    await this.#writeOnEveryNode();
     const runClient = async (port: number) => {
       while (!this.#isStopped) await sleep(await this.#send(port) ? this.#random.below(MAX_THINK_MS) : RETRY_MS);
     };
     this.#clients = this.#ports.flatMap((port) => Array.from({ length: CLIENTS_PER_NODE }, () => runClient(port)));
+    await waitUntil("the site has data to lose", () => Promise.resolve(this.#idle.length >= INITIAL_DOCUMENTS));
   }
 
-  /** Stops the clients, and checks that every node confirms writes again. Call it once all faults have ended. */
+  /** Stops the clients, and checks that the nodes confirm writes and become equal. Call it once all faults have ended. */
   async finish(): Promise<void> {
     await this[Symbol.asyncDispose]();
-    const deadline = performance.now() + RECOVERY_TIMEOUT_MS;
-    for (const port of this.#ports) {
-      while (!await this.#send(port)) {
-        if (performance.now() > deadline) return void this.violations.push(`port ${port} no longer confirms writes`);
-        await sleep(RETRY_MS);
-      }
+    await this.#writeOnEveryNode();
+    for (const deadline = performance.now() + EQUAL_TIMEOUT_MS;; await sleep(RETRY_MS)) {
+      const states = await Promise.all(this.#folders.map(readState));
+      const differences = states.flatMap((state, index) =>
+        compareSites(states[0]!, state).map((text) => `nodes 1 and ${index + 1} differ in ${text}`)
+      );
+      if (differences.length === 0 || performance.now() > deadline) return void this.violations.push(...differences);
     }
   }
 
@@ -77,77 +112,123 @@ export class LeasedRequests {
     await Promise.all(this.#clients);
   }
 
-  async checkDatabase(path: string): Promise<IssueVerdict> {
-    await using app = await App.start(path);
-    const rows = await app.run("SELECT number, request FROM issue");
-    const issues = new Map(rows.map(([number, request]) => [Number(number), Number(request)]));
-    return checkIssues(this.#outcomes, issues, Number(await app.value("SELECT n FROM issue_count")));
+  async checkNode(folder: string): Promise<SiteVerdict> {
+    return checkSite(this.#requests, await readState(folder));
+  }
+
+  /** Writes each request with its times and its response, as JSON lines. */
+  saveJournal(path: string): Promise<void> {
+    return writeFile(path, `${this.#journal.join("\n")}\n`);
+  }
+
+  async #writeOnEveryNode(): Promise<void> {
+    const deadline = performance.now() + RECOVERY_TIMEOUT_MS;
+    for (const port of this.#ports) {
+      while (!await this.#send(port)) {
+        if (performance.now() > deadline) return void this.violations.push(`port ${port} confirms no writes`);
+        await sleep(RETRY_MS);
+      }
+    }
   }
 
   /** Returns true if the request was confirmed. */
   async #send(port: number): Promise<boolean> {
-    const [random, floor, id] = [this.#random, this.#highestConfirmed, this.#outcomes.push("unknown") - 1];
-    const outcome = this.#outcomes[id] = await this.#post(port, {
-      id,
-      bytes: random.below(LARGE_INTERVAL) === 0 ? LARGE_BYTES : 20,
+    const [random, floor, sentAt] = [this.#random, this.#highestConfirmed, new Date()];
+    const { request, previous, body } = this.#drawRequest();
+    const details = {
+      previousPath: (previous ?? request).path,
+      bytes: random.below(LARGE_INTERVAL) === 0 ? LARGE_ROW_BYTES : 20,
       pauseMs: random.below(SLOW_INTERVAL) === 0 ? 1.5 * MAX_HOLD_MS : random.pick([0, 0, 0, 10]),
-      lateMs: random.pick([0, 0, 0, 0, 5, 30]),
-    });
-    this.counts[typeof outcome === "string" ? outcome : "confirmed"]++;
-    if (typeof outcome === "string") return false;
-    if (outcome.number <= floor && this.violations.length < MAX_PROBLEMS) {
-      this.violations.push(`request ${id} got the number ${outcome.number} after ${floor} had been confirmed`);
+      // Like a careful application, this one changes an existing file only after its commit.
+      lateMs: previous === undefined ? random.pick([0, 5, 30]) : 0,
+    };
+    const reply = await this.#fetch(port, { ...request, ...details }, { method: "POST", body });
+    const node = this.#ports.indexOf(port) + 1;
+    this.#journal.push(JSON.stringify({ sentAt, endedAt: new Date(), node, ...request, ...details, outcome: reply }));
+    if (reply?.status !== 201) {
+      request.outcome = reply?.status === 503 ? "rejected" : "unknown";
+      this.counts[request.outcome]++;
+      if (request.outcome === "rejected" && previous !== undefined) this.#idle.push(previous);
+      return false;
     }
-    this.#highestConfirmed = Math.max(this.#highestConfirmed, outcome.number);
+    const { number, previousDigest } = JSON.parse(reply.text);
+    request.outcome = { number };
+    this.counts.confirmed++;
+    this.#highestConfirmed = Math.max(this.#highestConfirmed, number);
+    if (number <= floor) this.#report(request, `got the number ${number} after ${floor} had been confirmed`);
+    if (previous !== undefined && previousDigest !== previous.digest) {
+      this.#report(request, `found ${previousDigest ?? "no file"} at ${previous.path} after request ${previous.id}`);
+    }
+    if (random.below(READ_INTERVAL) === 0) await this.#readBack(request, reply.position);
+    if (request.action !== "delete") this.#idle.push(request);
     return true;
   }
 
-  async #post(port: number, request: Record<string, number>): Promise<Outcome> {
-    const [body, signal] = [JSON.stringify(request), AbortSignal.timeout(RESPONSE_TIMEOUT_MS)];
+  #drawRequest(): { request: SiteRequest; previous: SiteRequest | undefined; body: Uint8Array<ArrayBuffer> } {
+    const [random, idle, id] = [this.#random, this.#idle, this.#requests.length];
+    const action = idle.length === 0 ? "create" : random.pick(ACTIONS);
+    const age = random.below(random.pick([RECENT_DOCUMENTS, idle.length]));
+    const previous = action === "create" ? undefined : idle.splice(-1 - age, 1)[0];
+    const bytes = random.below(LARGE_INTERVAL) === 0 ? LARGE_FILE_BYTES : random.below(MAX_SMALL_FILE_BYTES);
+    const body = new Uint8Array(randomBytes(bytes));
+    const newPath = `${Math.floor(id / REQUESTS_PER_DIRECTORY)}/${id}.bin`;
+    const digest = action === "rename" ? previous!.digest : createHash("sha256").update(body).digest("hex");
+    const request: SiteRequest = {
+      id,
+      document: previous?.document ?? id,
+      action,
+      path: previous === undefined || action === "rename" ? newPath : previous.path,
+      digest: action === "delete" ? undefined : digest,
+      outcome: "unknown",
+    };
+    this.#requests.push(request);
+    return { request, previous, body };
+  }
+
+  /** With the position, any node must show the whole request or refuse to answer. */
+  async #readBack(request: SiteRequest, position: string): Promise<void> {
+    const index = this.#random.below(this.#ports.length);
+    const reply = await this.#fetch(this.#ports[index]!, request, { headers: { "marmot-position": position } });
+    if (reply?.status !== 200) return;
+    this.counts["read back"]++;
+    const { action, document, digest = null } = request;
+    const expected = { digest, issues: 1, jobs: 1, results: action === "delete" ? [] : [document] };
+    if (isDeepStrictEqual(JSON.parse(reply.text), expected)) return;
+    this.#report(request, `was read back from node ${index + 1} as ${reply.text}, not ${JSON.stringify(expected)}`);
+  }
+
+  /** Returns undefined if the connection fails, as it does whenever a node is killed. */
+  async #fetch(port: number, request: SiteRequest, init: RequestInit): Promise<Reply | undefined> {
+    const signal = AbortSignal.timeout(RESPONSE_TIMEOUT_MS);
+    // A client may repeat a request by itself if a reused connection fails.
+    const headers = { ...init.headers, connection: "close", "x-request": JSON.stringify(request) };
     try {
-      // A client may repeat a request by itself if a reused connection fails.
-      const headers = { connection: "close" };
-      const response = await fetch(`http://127.0.0.1:${port}/issues`, { method: "POST", headers, body, signal });
-      const text = await response.text();
-      return response.status === 201 ? { number: Number(text) } : response.status === 503 ? "rejected" : "unknown";
-    } catch {
-      // Connections fail whenever a node is killed.
-      if (signal.aborted) this.violations.push(`request ${request.id} to port ${port} got no response`);
-      return "unknown";
+      const response = await fetch(`http://127.0.0.1:${port}/issues`, { ...init, headers, signal });
+      const position = response.headers.get("marmot-position") ?? "";
+      return { status: response.status, position, text: await response.text() };
+    } catch (error) {
+      if (signal.aborted) this.#report(request, `got no response from port ${port}`);
+      // A load balancer would answer like this. It keeps the document's state known while a node is down.
+      return isRefused(error) ? { status: 503, position: "", text: "connection refused" } : undefined;
     }
   }
+
+  #report({ id, action }: SiteRequest, problem: string): void {
+    if (this.violations.length < MAX_PROBLEMS) this.violations.push(`request ${id} (${action}) ${problem}`);
+  }
 }
 
-export interface IssueVerdict {
-  /** The number of confirmed requests whose issue is missing, or belongs to another request. */
-  readonly lost: number;
-  readonly problems: readonly string[];
+/** Bun's error has a code for this, but Deno's has only a text. */
+function isRefused(error: unknown): boolean {
+  return /connection ?refused/i.test(inspect(error));
 }
 
-/**
- * Compares a node's final rows with what the clients were told.
- * @param outcomes indexed by request
- * @param issues the request that has created each issue, by number
- */
-export function checkIssues(
-  outcomes: readonly Outcome[],
-  issues: ReadonlyMap<number, number>,
-  count: number,
-): IssueVerdict {
-  const problems = outcomes.flatMap((outcome, id) =>
-    typeof outcome === "string" || issues.get(outcome.number) === id
-      ? []
-      : [`the confirmed issue ${outcome.number} of request ${id} is lost`]
-  );
-  const lost = problems.length;
-  if (issues.size !== count || issues.keys().some((number) => number > count)) {
-    problems.push(`the ${issues.size} issues are not numbered from 1 to ${count}`);
-  }
-  const seen = new Set<number>();
-  for (const id of issues.values()) {
-    if (seen.has(id)) problems.push(`request ${id} has run twice`);
-    if (outcomes[id] === "rejected") problems.push(`request ${id} has run although it was rejected`);
-    seen.add(id);
-  }
-  return { lost, problems: problems.slice(0, MAX_PROBLEMS) };
+async function runApplication(folder: string, command: "create" | "state"): Promise<string> {
+  const { code, stdout, stderr } = await runProgram(["python3", APPLICATION, folder, command]);
+  if (code !== 0) throw new Error(`issue_tracker.py ${command} failed in ${folder}: ${stderr}`);
+  return stdout;
+}
+
+async function readState(folder: string): Promise<SiteState> {
+  return JSON.parse(await runApplication(folder, "state"));
 }

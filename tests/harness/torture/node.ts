@@ -1,6 +1,6 @@
 /** Controls one node of the torture test: its database and its Marmot, writer and reader processes. */
 import assert from "node:assert/strict";
-import { copyFile, rename, rm } from "node:fs/promises";
+import { copyFile, readdir, rename, rm } from "node:fs/promises";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
@@ -30,7 +30,7 @@ const MAX_COPIES = 2;
 
 export interface NodeSetup {
   readonly name: string;
-  /** The directory for the database. */
+  /** The directory for the database. A site's node has its own. */
   readonly folder: string;
   /** The directory for journals and database copies. */
   readonly artifactFolder: string;
@@ -46,7 +46,7 @@ export interface NodeSetup {
   readonly gatewayAddress?: string | undefined;
   /** Additional flags for the seed node. Its replacement joins as an ordinary node and does not use them. */
   readonly seedArgs?: readonly string[] | undefined;
-  /** The last arguments of `marmot run`, if Marmot runs a web application instead of the writer and the reader. */
+  /** The last arguments of `marmot serve`, if Marmot runs a web application instead of the writer and the reader. */
   readonly siteArgs?: readonly string[] | undefined;
 }
 
@@ -90,7 +90,7 @@ export class TortureNode {
   }
 
   get path(): string {
-    return `${this.setup.folder}/${this.name}.db`;
+    return `${this.setup.folder}/${this.setup.siteArgs === undefined ? this.name : "app"}.db`;
   }
 
   /** The embedded broker's directory in an automatically formed cluster. */
@@ -133,8 +133,11 @@ export class TortureNode {
 
   #spawnMarmot(...more: string[]): Promise<Program> {
     const { command, siteArgs } = this.setup;
-    const args = ["--db-path", this.path, ...more, ...this.#args];
-    return startProgram([...command, ...siteArgs === undefined ? args : ["run", ...args, ...siteArgs]]);
+    const args = [this.path, ...more, ...this.#args];
+    return startProgram([
+      ...command,
+      ...siteArgs === undefined ? ["--db-path", ...args] : ["serve", ...args, ...siteArgs],
+    ]);
   }
 
   /** Starts Marmot for the first time. Retries because Marmot exits if the brokers cannot create streams yet. */
@@ -160,7 +163,12 @@ export class TortureNode {
     if (code !== EXIT.ok) throw new Error(`Cannot create an invitation for ${this.name} on ${host.name}: ${stderr}`);
     this.#watch(await this.#spawnMarmot("--join", invitation.trim()));
     await this.#marmot!.waitFor(/ connected /, { timeoutMs: JOIN_TIMEOUT_MS });
-    await this.#waitForCatchUp();
+    await (this.setup.siteArgs === undefined ? this.#waitForCatchUp() : this.waitForApplication());
+  }
+
+  /** Waits until `marmot serve` has started the web application. */
+  async waitForApplication(): Promise<void> {
+    await this.#marmot!.waitFor("issue tracker started", { timeoutMs: JOIN_TIMEOUT_MS });
   }
 
   /** Waits until all cursors reach the current stream ends. Until then, rows may briefly revert to older values. */
@@ -174,11 +182,15 @@ export class TortureNode {
     while ((await readShards()).some(({ cursor }, shard) => cursor < ends[shard]!.end)) await sleep(POLL_INTERVAL_MS);
   }
 
-  /** Simulates the loss of the machine by killing Marmot and deleting its database and data directory. */
+  /** Simulates the loss of the machine by killing Marmot and deleting all of its data. */
   async destroy(): Promise<void> {
     await this.terminateMarmot();
     this.#copies = [];
-    for (const suffix of ["", "-wal", "-shm", "-journal", "-marmot"]) await removeAll(this.path + suffix);
+    const { folder, siteArgs } = this.setup;
+    const paths = siteArgs === undefined
+      ? ["", "-wal", "-shm", "-journal", "-marmot"].map((suffix) => this.path + suffix)
+      : (await readdir(folder)).map((name) => `${folder}/${name}`);
+    for (const path of paths) await removeAll(path);
   }
 
   /** Checks whether the cluster has exactly `count` brokers and all of them are up to date. */

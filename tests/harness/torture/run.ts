@@ -1,5 +1,5 @@
 /** Runs one torture test: builds a cluster, injects faults under a workload, waits for recovery and checks the data. */
-import { copyFile, writeFile } from "node:fs/promises";
+import { copyFile, mkdir, writeFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import { App } from "../app.ts";
 import { freePort } from "../nats.ts";
@@ -43,7 +43,7 @@ export interface TortureOptions {
   readonly nodes?: number | undefined;
   /** Uses an automatically formed cluster of embedded brokers, whose nodes are also destroyed and replaced. */
   readonly embedded?: boolean | undefined;
-  /** Sends leased requests through the proxies, which take turns or forward them. Requires `embedded`. */
+  /** Runs a site with `marmot serve`, whose proxies take turns or forward the requests. Requires `embedded`. */
   readonly lease?: "turns" | "forward" | undefined;
   /** Preserves the databases, journals and logs even if the run passes. */
   readonly keep?: boolean | undefined;
@@ -125,10 +125,12 @@ class TortureRun {
         : await createEmbeddedNetwork(index);
       const last = index === count - 1;
       const { name: runtime, command } = runtimes[index % runtimes.length]!;
+      const nodeFolder = requests ? folder.file(name) : folder.path;
+      await mkdir(nodeFolder, { recursive: true });
       nodes.push(
         new TortureNode({
           name,
-          folder: last && disk !== undefined ? disk.path : folder.path,
+          folder: last && disk !== undefined ? disk.path : nodeFolder,
           artifactFolder: folder.path,
           seed: options.seed,
           runtime,
@@ -139,7 +141,7 @@ class TortureRun {
           ],
           gatewayAddress,
           seedArgs,
-          siteArgs: await requests?.addNode(folder.file(`${name}.db`)),
+          siteArgs: await requests?.addNode(nodeFolder),
           links,
           disk: last ? disk : undefined,
         }),
@@ -161,12 +163,12 @@ class TortureRun {
     const names = nodes.map(({ name }) => name);
     const prepared = embedded ? nodes.slice(0, 1) : nodes;
     await Promise.all(prepared.map((node) => node.prepare(names)));
-    await requests?.prepare(nodes[0]!.path);
+    await requests?.prepare();
     const initial = (await nodes[0]!.readState()).state;
     for (const node of prepared) await node.setUp();
     if (embedded) await this.#grow();
     await Promise.all(nodes.map((node) => node.startApplications()));
-    requests?.start();
+    await requests?.start();
     const faults = await this.#injectFaults();
     await Promise.all(nodes.map((node) => node.killApplications()));
     const faultsEndedAt = performance.now();
@@ -185,6 +187,7 @@ class TortureRun {
   /** Joins all other nodes to the seed node and waits until the cluster has three brokers. */
   async #grow(): Promise<void> {
     const [first, ...others] = this.nodes;
+    if (this.requests) await first!.waitForApplication();
     for (const node of others) await node.join(first!);
     while (!await first!.hasBrokers(BROKER_COUNT)) await sleep(POLL_INTERVAL_MS);
   }
@@ -262,7 +265,7 @@ class TortureRun {
     for (const node of this.#timedOut ? [] : this.nodes) {
       const { state, problems } = await node.readState();
       const keys = checkFinalState(state, initial, journals);
-      const issues = await this.requests?.checkDatabase(node.path) ?? { lost: 0, problems: [] };
+      const issues = await this.requests?.checkNode(node.setup.folder) ?? { lost: 0, problems: [] };
       const verdict = { ...keys, lost: keys.lost + issues.lost, problems: [...keys.problems, ...issues.problems] };
       verdicts.push(verdict);
       this.violations.push(...[...problems, ...verdict.problems].map((text) => `${node.name}: ${text}`));
@@ -338,6 +341,7 @@ class TortureRun {
   /** Preserves the databases and journals, and writes all logs to the same directory for debugging. */
   async #preserveArtifacts(): Promise<void> {
     this.#kept = true;
+    await this.requests?.saveJournal(`${this.folder}/requests.journal`);
     for (const node of this.nodes) {
       await node.terminateMarmot();
       await writeFile(`${this.folder}/${node.name}.log`, node.log);

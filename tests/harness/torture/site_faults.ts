@@ -1,0 +1,77 @@
+/** Defines what can happen to a site's data while its node is down. None of it may cost a confirmed write. */
+import { readdir, rm, writeFile } from "node:fs/promises";
+import { App } from "../app.ts";
+import { Random } from "../random.ts";
+import type { Fault, FaultTargets } from "./faults.ts";
+
+/** Long enough for the other nodes to take over and write. */
+const MAX_DOWNTIME_MS = 8_000;
+/** One upload in this many is damaged. */
+const DAMAGE_INTERVAL = 10;
+
+interface Mishap {
+  readonly name: string;
+  readonly after: readonly ("kill" | "stop")[];
+  happen(folder: string, random: Random): Promise<void>;
+}
+
+const MISHAPS: readonly Mishap[] = [
+  {
+    name: "uploads emptied",
+    after: ["kill", "stop"],
+    async happen(folder) {
+      for (const path of await listUploads(folder)) await rm(path, { force: true });
+    },
+  },
+  {
+    name: "some uploads deleted",
+    after: ["kill", "stop"],
+    async happen(folder, random) {
+      for (const path of await pickUploads(folder, random)) await rm(path, { force: true });
+    },
+  },
+  {
+    name: "some uploads truncated",
+    // After a clean stop, a newer file counts as the operator's edit.
+    after: ["kill"],
+    async happen(folder, random) {
+      for (const path of await pickUploads(folder, random)) await writeFile(path, "");
+    },
+  },
+  {
+    name: "job added without the lease",
+    after: ["stop", "stop", "kill"],
+    async happen(folder) {
+      await using app = await App.start(`${folder}/queue.db`);
+      await app.run("INSERT INTO job(request) VALUES (NULL)");
+    },
+  },
+];
+
+export function restartAfterMishap(targets: FaultTargets, random: Random): Fault {
+  const [node, mishap, ms] = [random.pick(targets.nodes), random.pick(MISHAPS), random.below(MAX_DOWNTIME_MS)];
+  const how = random.pick(mishap.after);
+  // The number of files must not affect which faults a seed draws.
+  const ownRandom = new Random(random.below(2 ** 31));
+  return {
+    kind: `Marmot ${how === "kill" ? "killed" : "stopped"}, ${mishap.name}`,
+    resources: [`marmot ${node.name}`],
+    async run() {
+      // A process that is killed early in its start leaves the previous clean stop on record.
+      await node.waitForApplication();
+      await node.terminateMarmot(how);
+      await targets.pause(ms);
+      await mishap.happen(node.setup.folder, ownRandom);
+      await node.startMarmot();
+    },
+  };
+}
+
+async function listUploads(folder: string): Promise<string[]> {
+  const names = await readdir(`${folder}/uploads`, { recursive: true });
+  return names.filter((name) => name.endsWith(".bin")).map((name) => `${folder}/uploads/${name}`);
+}
+
+async function pickUploads(folder: string, random: Random): Promise<string[]> {
+  return (await listUploads(folder)).filter(() => random.below(DAMAGE_INTERVAL) === 0);
+}
