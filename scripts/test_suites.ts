@@ -209,6 +209,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "e2e/lock",
     "e2e/proxy",
     "e2e/proxy_bodies",
+    "e2e/proxy_cost",
     "e2e/run_child",
     "e2e/runtime_conformance",
     "e2e/smoke",

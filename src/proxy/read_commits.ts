@@ -4,34 +4,40 @@
  * SQLite does not record which request made a commit. A read is therefore confirmed unless there is evidence against it:
  * its response is a static file, or its route usually writes nothing and something else is writing.
  */
-import { statSync } from "node:fs";
-import { setTimeout as sleep } from "node:timers/promises";
-import { readSite } from "../state/site_file.ts";
+import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import type { ProxyContext } from "./context.ts";
 import { getField, type RequestHead, type ResponseHead } from "./http.ts";
 import { BRIEF_WAIT_MS, OptionalCalls } from "./optional_calls.ts";
-import type { Response } from "./upstream.ts";
-import { WritingRoutes } from "./writing_routes.ts";
+import { type RouteHistory, WritingRoutes } from "./writing_routes.ts";
 
 /** The longest waits for a busy node, for a response that looks like a write's and for any other. */
 const LIKELY_WAIT_MS = 2_000;
 const POSSIBLE_WAIT_MS = 500;
-/** Two writes within this time can leave a file with the same modification time. */
-const TIMESTAMP_RESOLUTION_MS = 20;
 /** A commit between requests shows that a background job is active for this long. */
 const BACKGROUND_MS = 30_000;
 /** A job that commits during most of a route's requests also commits during a period that is this many times as long. */
 const CONTROL_FACTOR = 3;
 const CONTROL_RETRY_MS = 250;
 
+/** The state of the site when a read was sent to the application. */
+export interface ObservedRead {
+  readonly route: RouteHistory;
+  readonly stamp: number | undefined;
+  /** The node's counter of the application's commits. */
+  readonly commits: number | undefined;
+  /** The number of requests that had written. */
+  readonly writers: number;
+  readonly startedAt: number;
+}
+
 export class ReadCommits {
   readonly routes = new WritingRoutes();
   private readonly questions = new OptionalCalls(() => this.now());
   private readonly confirmations = new OptionalCalls(() => this.now());
-  private dbPaths: readonly string[] | undefined;
-  private stamp = { text: "", seenAt: -Infinity };
+  /** A question to the node that has not been sent yet. */
+  private nextCount: Promise<number> | undefined;
   /** The stamp for which the context's commit counter is known to be current. */
-  private countedStamp: string | undefined;
+  private countedStamp: number | undefined;
   private runningReads = 0;
   private finishedReads = 0;
   /** The number of reads that have probably written, which explains a commit during other reads. */
@@ -40,48 +46,80 @@ export class ReadCommits {
   private backgroundAt = -Infinity;
   private isChecking = false;
 
-  constructor(private readonly context: ProxyContext) {}
+  /** @param isReceiving whether the node is applying changes, which also modifies the database */
+  constructor(private readonly context: ProxyContext, private readonly isReceiving: () => boolean) {}
+
+  /** Call it before the request is sent, and `end` once the head of its response has arrived or it has failed. */
+  async begin(request: RequestHead, stamp: number | undefined): Promise<ObservedRead> {
+    const route = this.routes.find(request);
+    const writers = this.countWriters();
+    const isCounterCurrent = stamp !== undefined && stamp === this.countedStamp;
+    if (!isCounterCurrent) {
+      // An outdated counter would blame this read for an earlier commit, unless the read is above suspicion.
+      const isAboveSuspicion = route.isReadOnly && (this.hasOtherWriter(writers) || this.isReceiving());
+      if (!isAboveSuspicion && await this.countCommits(BRIEF_WAIT_MS) !== undefined) this.countedStamp = stamp;
+    }
+    this.runningReads++;
+    return { route, stamp, writers, commits: this.context.commits, startedAt: this.now() };
+  }
+
+  end(): void {
+    this.runningReads--;
+    this.finishedReads++;
+  }
 
   /**
-   * Runs `fetch`, and returns its response, with a position if it may have written and the changes are stored.
-   * @param isReceiving whether the node is applying changes, which also modifies the database
+   * Returns undefined if the response need not wait for the node. Otherwise it resolves with a position if the read may
+   * have written and the changes are stored.
    */
-  async observe(
-    request: RequestHead,
-    fetch: () => Promise<Response>,
-    isReceiving: () => boolean,
-  ): Promise<{ response: Response; position?: string | undefined }> {
-    const { context, routes } = this;
-    const route = routes.find(request);
-    const writes = context.finishedWrites + this.writingReads;
-    const isAlone = () => context.runningWrites === 0 && context.finishedWrites + this.writingReads === writes;
-    const hasOtherWriter = () => !isAlone() || this.now() - this.backgroundAt < BACKGROUND_MS;
-    const stamp = this.readStamp();
-    const isCounted = stamp !== undefined && stamp === this.countedStamp;
-    // An outdated counter would blame this read for an earlier commit.
-    if (!isCounted && !(route.isReadOnly && (hasOtherWriter() || isReceiving()))) {
-      if (await this.countCommits(BRIEF_WAIT_MS) !== undefined) this.countedStamp = stamp;
+  confirmIfWritten(
+    read: ObservedRead,
+    head: ResponseHead,
+    stamp: number | undefined,
+  ): Promise<string | undefined> | undefined {
+    const { route } = read;
+    const isUnchanged = stamp !== undefined && stamp === read.stamp;
+    if (isUnchanged || isStatic(head)) {
+      if (read.commits !== undefined && head.status < 400) route.recordRead();
+      return undefined;
     }
-    const [before, startedAt] = [context.commits, this.now()];
-    this.runningReads++;
-    const response = await fetch().finally(() => (this.runningReads--, this.finishedReads++));
-    const [{ head }, durationMs] = [response, this.now() - startedAt];
-    let after = before;
-    if ((stamp === undefined || stamp !== this.readStamp()) && !isStatic(head)) {
-      const isLikely = suggestsWrite(head) || route.isWriting;
-      if (!isLikely && route.isReadOnly && hasOtherWriter()) return { response };
-      const isUnlikely = route.isReadOnly && isReceiving();
-      after = await this.countCommits(isLikely ? LIKELY_WAIT_MS : isUnlikely ? BRIEF_WAIT_MS : POSSIBLE_WAIT_MS);
-    }
-    if (after === undefined) return { response };
-    if (after === before) {
+    if (suggestsWrite(head) || route.isWriting) return this.confirmCommits(read, head, LIKELY_WAIT_MS);
+    if (!route.isReadOnly) return this.confirmCommits(read, head, POSSIBLE_WAIT_MS);
+    if (this.hasOtherWriter(read.writers)) return undefined;
+    return this.confirmCommits(read, head, this.isReceiving() ? BRIEF_WAIT_MS : POSSIBLE_WAIT_MS);
+  }
+
+  /** The database has changed during the read. Only the node knows whether the application or Marmot changed it. */
+  private async confirmCommits(read: ObservedRead, head: ResponseHead, waitMs: number): Promise<string | undefined> {
+    const { route, writers } = read;
+    const durationMs = this.now() - read.startedAt;
+    const commits = await this.countCommits(waitMs);
+    if (commits === undefined) return undefined;
+    if (commits === read.commits) {
       if (head.status < 400) route.recordRead();
-      return { response };
+      return undefined;
     }
-    if (isAlone()) route.recordWrite(durationMs, hasOtherWriter());
+    if (!this.hasWritingRequest(writers)) route.recordWrite(durationMs, this.hasBackgroundJob());
     if (suggestsWrite(head)) this.writingReads++;
     if (!this.isChecking) void this.checkRoutes();
-    return { response, position: await this.confirm() };
+    return await this.confirm();
+  }
+
+  private countWriters(): number {
+    return this.context.finishedWrites + this.writingReads;
+  }
+
+  /** True if a request is writing, or has written since `countWriters` returned `writers`. */
+  private hasWritingRequest(writers: number): boolean {
+    return this.context.runningWrites > 0 || this.countWriters() !== writers;
+  }
+
+  private hasBackgroundJob(): boolean {
+    return this.now() - this.backgroundAt < BACKGROUND_MS;
+  }
+
+  private hasOtherWriter(writers: number): boolean {
+    return this.hasWritingRequest(writers) || this.hasBackgroundJob();
   }
 
   /** Tests whether the commits during each suspected route's requests also happen without it. */
@@ -110,30 +148,28 @@ export class ReadCommits {
     return this.runningReads + runningWrites === 0 ? this.finishedReads + finishedWrites : undefined;
   }
 
-  /** Returns a value that changes with every commit to the database, or undefined if it is too recent to be reliable. */
-  private readStamp(): string | undefined {
-    const { settings: { dbPath }, clock } = this.context;
-    const options = { throwIfNoEntry: false };
-    this.dbPaths ??= [dbPath, ...readSite(dbPath).members.map((member) => member.dbPath)];
-    const text = this.dbPaths.map((path) => statSync(`${path}-wal`, options) ?? statSync(path, options))
-      .map((stats) => `${stats?.size} ${stats?.mtimeMs}`).join();
-    if (text !== this.stamp.text) this.stamp = { text, seenAt: clock.now() };
-    return clock.now() - this.stamp.seenAt < TIMESTAMP_RESOLUTION_MS ? undefined : text;
-  }
-
   /** Asks for the counter of the application's commits, which ignores Marmot's own. */
   private countCommits(waitMs: number): Promise<number | undefined> {
-    return this.questions.attempt(waitMs, async () => {
-      const pause = this.identifyPause();
-      const { commits } = this.context.recordProgress(await this.context.node.call("progress", null));
-      const { sample } = this;
-      if (sample?.pause !== undefined && sample.pause === this.identifyPause() && sample.commits !== commits) {
-        this.backgroundAt = this.now();
-        this.routes.recordBackgroundCommit();
-      }
-      this.sample = { commits, pause };
-      return commits;
-    });
+    return this.questions.attempt(waitMs, () => this.nextCount ??= this.askForCount());
+  }
+
+  /**
+   * The reads of one turn of the event loop share a question. A read cannot share one that has been sent, even if the
+   * stamp is the same, because SQLite writes a transaction to the WAL before it becomes visible.
+   */
+  private async askForCount(): Promise<number> {
+    await nextTurn();
+    this.nextCount = undefined;
+    const pause = this.identifyPause();
+    const { commits } = this.context.recordProgress(await this.context.node.call("progress", null));
+    const { sample } = this;
+    const isSamePause = sample?.pause !== undefined && sample.pause === this.identifyPause();
+    if (isSamePause && sample.commits !== commits) {
+      this.backgroundAt = this.now();
+      this.routes.recordBackgroundCommit();
+    }
+    this.sample = { commits, pause };
+    return commits;
   }
 
   private async confirm(): Promise<string | undefined> {

@@ -1,18 +1,25 @@
 /**
  * Forwards a read request once the node has applied what the client must see. If the application commits during the
- * request, the response is held until the broker has stored the changes.
+ * request, the response is held until the broker has stored the changes. Reads are kept away from tables that a resync
+ * is rewriting, because they show partial transactions.
  *
  * On a quiet node, a read does not involve the node's thread, which a long transaction can block.
  */
 import { includesPosition, splitPosition } from "../core/position.ts";
+import { openInotify } from "../runtime/inotify.ts";
 import { formatPositionFields, type ProxyContext } from "./context.ts";
 import type { Exchange } from "./exchange.ts";
 import { HttpError } from "./http.ts";
 import { BRIEF_WAIT_MS, OptionalCalls } from "./optional_calls.ts";
 import { ReadCommits } from "./read_commits.ts";
+import { SiteStamps, type Stamps } from "./site_stamps.ts";
+import type { Response } from "./upstream.ts";
 import type { WritingRoutes } from "./writing_routes.ts";
-import { ResyncGate } from "./resync_gate.ts";
 
+export const RESYNC_PROBLEM = "this node is resyncing";
+/** A read outlasts a resync of this length. */
+const RESYNC_WAIT_MS = 5_000;
+const RESYNC_POLL_INTERVAL_MS = 50;
 /** The longest wait for a client's position. */
 const POSITION_TIMEOUT_MS = 5_000;
 /** A node that has the position's rows, and says so within a second, gets longer to write their files. */
@@ -24,7 +31,7 @@ const FORWARDED_WAIT_MS = 1_000;
 const RECEIVING_MS = 100;
 
 export class Reads {
-  readonly resyncs: ResyncGate;
+  readonly stamps: SiteStamps;
   private readonly commits: ReadCommits;
   /** A position that the node is known to have applied. */
   private applied: string | undefined;
@@ -35,8 +42,9 @@ export class Reads {
   private receivedAt = -Infinity;
 
   constructor(private readonly context: ProxyContext) {
-    this.resyncs = new ResyncGate(context);
-    this.commits = new ReadCommits(context);
+    this.stamps = new SiteStamps(context, openInotify());
+    const isReceiving = () => context.node.mayBeBehind || context.clock.now() - this.receivedAt < RECEIVING_MS;
+    this.commits = new ReadCommits(context, isReceiving);
   }
 
   get routes(): WritingRoutes {
@@ -45,25 +53,66 @@ export class Reads {
 
   /** @throws HttpError */
   async serve(exchange: Exchange): Promise<void> {
-    const { context } = this;
-    const stamp = this.resyncs.readStamp() ?? await this.resyncs.wait();
-    // A snapshot may be older than the rows that it replaces.
-    if (stamp !== this.resyncStamp) [this.resyncStamp, this.applied] = [stamp, undefined];
-    const position = context.findPosition(exchange);
-    if (context.settings.areReadsFresh || !includesPosition(this.applied, position)) await this.reach(position);
-    else if (position === undefined && context.forwardedPosition !== undefined) await this.catchUpWithForwarded();
-    else if (context.node.mayBeBehind || this.catchingUp !== undefined) await this.catchUpBriefly();
-    const fetch = () =>
-      context.upstream.fetch(exchange).catch((error) => {
-        // Browsers abandon reads all the time, which is no failure.
-        if (exchange.client.connection.hasEnded && exchange.outcome === "unknown") exchange.outcome = "read";
-        throw error;
-      });
-    const isReceiving = () => context.node.mayBeBehind || context.clock.now() - this.receivedAt < RECEIVING_MS;
-    const { response, position: written } = await this.commits.observe(exchange.request, fetch, isReceiving);
+    const { context, commits, stamps } = this;
+    let before = stamps.read();
+    if (before.resync === undefined) before = await this.waitForResync();
+    const { resync } = before;
+    if (resync !== this.resyncStamp) {
+      this.resyncStamp = resync;
+      // A snapshot may be older than the rows that it replaces.
+      this.applied = undefined;
+    }
+    const catchingUp = this.catchUpFor(exchange);
+    if (catchingUp !== undefined) {
+      await catchingUp;
+      before = stamps.read();
+    }
+
+    const read = await commits.begin(exchange.request, before.commit);
+    let response: Response;
+    try {
+      response = await context.upstream.fetch(exchange);
+    } catch (error) {
+      // Browsers abandon reads all the time, which is no failure.
+      if (exchange.client.connection.hasEnded && exchange.outcome === "unknown") exchange.outcome = "read";
+      throw error;
+    } finally {
+      commits.end();
+    }
     exchange.outcome = "read";
-    this.resyncs.requireUnchanged(stamp, response);
-    await context.upstream.relay(exchange, response, formatPositionFields(exchange, written));
+
+    let after = stamps.read();
+    let position: string | undefined;
+    const confirming = commits.confirmIfWritten(read, response.head, after.commit);
+    if (confirming !== undefined) {
+      position = await confirming;
+      after = stamps.read();
+    }
+    if (after.resync !== resync) {
+      response.connection.destroy();
+      throw new HttpError(503, RESYNC_PROBLEM);
+    }
+    await context.upstream.relay(exchange, response, formatPositionFields(exchange, position));
+  }
+
+  /** @throws HttpError */
+  private waitForResync(): Promise<Stamps> {
+    return this.context.queue("read", RESYNC_WAIT_MS, async (signal) => {
+      for (;; await this.context.clock.sleep(RESYNC_POLL_INTERVAL_MS, signal)) {
+        const stamps = this.stamps.read();
+        if (stamps.resync !== undefined) return stamps;
+      }
+    }).catch((cause) => Promise.reject(new HttpError(503, RESYNC_PROBLEM, { cause })));
+  }
+
+  /** Returns undefined if the node is known to have applied everything that the client should see. */
+  private catchUpFor(exchange: Exchange): Promise<unknown> | undefined {
+    const { context } = this;
+    const position = context.findPosition(exchange);
+    if (context.settings.areReadsFresh || !includesPosition(this.applied, position)) return this.reach(position);
+    if (position === undefined && context.forwardedPosition !== undefined) return this.catchUpWithForwarded();
+    if (context.node.mayBeBehind || this.catchingUp !== undefined) return this.catchUpBriefly();
+    return undefined;
   }
 
   /** Lets the node apply the changes that it has received. Concurrent reads share the wait. */

@@ -18,11 +18,10 @@ import { serveForwarded } from "./forward_receiver.ts";
 import { Sender } from "./forward_sender.ts";
 import type { Tunnel } from "./forward_tunnel.ts";
 import { HttpError, readRequestHead } from "./http.ts";
-import { Reads } from "./reads.ts";
+import { Reads, RESYNC_PROBLEM } from "./reads.ts";
 import { RecentFailures } from "./recent_failures.ts";
 import type { ProxySettings } from "./settings.ts";
 import { acquire, runWrite } from "./writes.ts";
-import { RESYNC_PROBLEM } from "./resync_gate.ts";
 
 const HEALTH_TIMEOUT_MS = 1_000;
 /** The health check tolerates a node that is busy or being replaced for this long. */
@@ -123,8 +122,7 @@ export class ProxyServer {
     while ([...this.clients].some(isBusy) && !signal.aborted) await this.clientLeft.nextUnlessAborted(signal);
     // An application that stops gracefully would wait for these connections.
     for (const client of this.clients) if (!isBusy(client)) client.connection.destroy();
-    this.context.upstream.closeUnused();
-    this.context.upstream.closeUnused();
+    this.context.upstream.closeIdle();
   }
 
   /** Drains until the signal is aborted, and then disconnects the remaining clients. */
@@ -132,6 +130,7 @@ export class ProxyServer {
     await this.drain(signal);
     for (const { connection } of this.clients) connection.destroy();
     clearInterval(this.sweeper);
+    this.reads.stamps.close();
     // Disconnecting would release the lease of a write that is still running.
     if (this.context.runningWrites === 0) this.context.node.close();
   }
@@ -280,7 +279,7 @@ export class ProxyServer {
   private async findHealthProblem(): Promise<string | undefined> {
     const { context, clock } = this;
     if (this.isStandby) return APPLICATION_PROBLEMS.standby;
-    if (this.reads.resyncs.readStamp() === undefined) return RESYNC_PROBLEM;
+    if (this.reads.stamps.read().resync === undefined) return RESYNC_PROBLEM;
     const { application } = context;
     const [listening, , node] = await context.limit(HEALTH_TIMEOUT_MS, (signal) =>
       Promise.allSettled([

@@ -89,6 +89,12 @@ export class Upstream {
     this.unused = this.idle.length;
   }
 
+  /** Closes every connection that has no request. */
+  closeIdle(): void {
+    this.unused = this.idle.length;
+    this.closeUnused();
+  }
+
   private takeIdle(): Connection | undefined {
     for (let connection; (connection = this.idle.pop()) !== undefined; connection.destroy()) {
       this.unused = Math.min(this.unused, this.idle.length);

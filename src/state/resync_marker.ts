@@ -6,16 +6,18 @@ import { statSync } from "node:fs";
 import { join } from "node:path";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
-/** It is empty or absent between resyncs. */
-const MARKER_FILE = "resync";
+/** The file is empty or absent between resyncs. It is only ever replaced, which is what the proxy watches for. */
+export function resyncMarkerPath(folder: string): string {
+  return join(folder, "resync");
+}
 
 /** Returns undefined during a resync, and otherwise a value that every resync changes. */
 export function readResyncStamp(folder: string): number | undefined {
-  const stats = statSync(join(folder, MARKER_FILE), { throwIfNoEntry: false });
+  const stats = statSync(resyncMarkerPath(folder), { throwIfNoEntry: false });
   return stats === undefined ? 0 : stats.size === 0 ? stats.mtimeMs : undefined;
 }
 
 export function setResyncing(folder: string, isResyncing: boolean): void {
   const wasResyncing = readResyncStamp(folder) === undefined;
-  if (isResyncing !== wasResyncing) writeFileAtomic(join(folder, MARKER_FILE), isResyncing ? "in progress\n" : "");
+  if (isResyncing !== wasResyncing) writeFileAtomic(resyncMarkerPath(folder), isResyncing ? "in progress\n" : "");
 }
