@@ -102,7 +102,7 @@ test("replaces triggers that SQLite 3.34 cannot compile without a capture gap", 
   const { a, b } = pair;
   a.crash();
   for (const [name, sql] of a.rows("SELECT name, sql FROM sqlite_schema WHERE type = 'trigger'")) {
-    a.run(`DROP TRIGGER ${name}; ${String(sql).replace('(SELECT NEW."id")', 'NEW."id"')}`);
+    a.run(`DROP TRIGGER ${name}; ${String(sql).replace('(VALUES(NEW."id"))', 'NEW."id"')}`);
   }
   a.run("INSERT INTO t VALUES ('a', 'before')");
   const insert = () => runShell(shell, a, "INSERT INTO t VALUES ('b', 'after')");

@@ -164,3 +164,48 @@ for (
     assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "a1", "b1", "last"]]);
   });
 }
+
+test("columns can be renamed to the name of another table's column and dropped, all while Marmot is stopped", async () => {
+  const dropAs = (column: string) => `ALTER TABLE t RENAME COLUMN ${column} TO x; ALTER TABLE t DROP COLUMN x`;
+  const migrations = [
+    [dropAs("b"), [2, "a2", "c2"]],
+    [`${dropAs("a")}; ALTER TABLE t RENAME COLUMN b TO x`, [2, "b2", "c2"]],
+    [`${dropAs("b")}; ALTER TABLE t RENAME COLUMN a TO x`, [2, "a2", "c2"]],
+  ] as const;
+  for (const [migration, row] of migrations) {
+    await using pair = await createPairWithRow(`${SCHEMA}; CREATE TABLE u(id INTEGER PRIMARY KEY, x)`);
+    const { a, b } = pair;
+    a.crash();
+    a.run(`INSERT INTO t VALUES (2, 'a2', 'b2', 'c2'); ${migration}; INSERT INTO t VALUES (3, 3, 3)`);
+    a.start();
+    b.run(migration);
+    await pair.converged("t");
+    assert.deepEqual(b.rows("SELECT * FROM t WHERE id > 1"), [row, [3, 3, 3]], migration);
+  }
+});
+
+test("each write is logged once after a tool has emptied, filled or dropped the fallback table", async () => {
+  await using pair = await createPairWithRow();
+  const { a } = pair;
+  const assertLoggedOnce = async () => {
+    a.run("INSERT INTO t(a) VALUES (1)");
+    assert.deepEqual(a.rows("SELECT count(*) FROM __marmot__t_change_log WHERE op > 0"), [[1]]);
+    await pair.converged("t");
+  };
+  for (const damage of ["DROP TABLE __marmot__fallback", "DROP TRIGGER __marmot__fallback_delete_guard"]) {
+    a.run(damage);
+    a.node.install();
+    a.run("DELETE FROM __marmot__fallback");
+    await assertLoggedOnce();
+    a.run("REPLACE INTO __marmot__fallback DEFAULT VALUES");
+    await assertLoggedOnce();
+  }
+});
+
+test("a column can be dropped from a table that does not fit into the shared fallback row", async () => {
+  const columns = Array.from({ length: 1_000 }, (_, index) => `c${index}`);
+  await using pair = await createPairWithRow(`CREATE TABLE t(id INTEGER PRIMARY KEY, a, b, c, ${columns})`);
+  pair.a.run("ALTER TABLE t DROP COLUMN b; UPDATE t SET c = 'after'");
+  await pair.converged();
+  assert.deepEqual(pair.b.rows("SELECT a, b, c FROM t"), [["a1", "b1", "after"]]);
+});

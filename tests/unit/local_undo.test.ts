@@ -191,3 +191,30 @@ test("no table is changed if another one cannot be undone", async () => {
   assert.match(undo(pair.a) ?? "", /table z/);
   assert.deepEqual(dump(pair.a), []);
 });
+
+test("key changes are undone, including those that replace a row or reuse a key", async () => {
+  for (const mode of ["row", "column"] as const) {
+    await using pair = await startPair(`${SIMPLE}; ${ROWS}`, { mergePolicy: { mode, tables: [] } });
+    const expected = dump(pair.a);
+    for (
+      const sql of [
+        "UPDATE t SET k = k + 10",
+        "UPDATE t SET rowid = k - 1",
+        "UPDATE OR REPLACE t SET k = 2, u = 'c' WHERE k = 1",
+        "DELETE FROM t WHERE k = 1; UPDATE t SET v = 1; UPDATE t SET k = 1 WHERE k = 3",
+      ]
+    ) {
+      pair.a.run(sql);
+      assert.equal(undo(pair.a), undefined, sql);
+      assert.deepEqual(dump(pair.a), expected, sql);
+    }
+  }
+});
+
+test("changes that precede the undo triggers are not undone locally", async () => {
+  await using pair = await corePair(`${SIMPLE}; ${ROWS}`);
+  pair.a.run("REPLACE INTO t VALUES (1, 'b', 1)");
+  pair.a.node.engine.configure({ undo: true });
+  pair.a.node.install();
+  assert.match(undo(pair.a) ?? "", /cannot be restored locally/);
+});

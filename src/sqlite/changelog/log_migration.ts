@@ -5,7 +5,8 @@ import { renameAll } from "../catalog/renames.ts";
 import { isStatementRejected } from "../driver/connection.ts";
 import { fold, id, knownCollate } from "../driver/quote.ts";
 import { constraintName, type Table } from "../catalog/introspect.ts";
-import { DROPPED_COLUMN_MARKER, IS_ENTRY, logName, valueColumn } from "./triggers.ts";
+import { DROPPED_COLUMN_MARKER } from "./column_fallback.ts";
+import { IS_ENTRY, logName, valueColumn } from "./triggers.ts";
 import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
 import { rowValueSql } from "../catalog/keyless_tables.ts";
 import { recaptureLoggedCopies } from "./recapture_copies.ts";
@@ -33,6 +34,8 @@ export function findRecreatedColumns(previous: readonly string[], columns: reado
   let last = -1;
   return columns.filter((column) => {
     const index = previousNames.lastIndexOf(fold(column));
+    // Two columns were renamed to this name in turn, and it is unknown which of them was dropped.
+    if (index !== previousNames.indexOf(fold(column))) return true;
     if (index > last) last = index;
     else if (index >= 0) return true;
     return false;

@@ -2,22 +2,19 @@
  * Generates the SQL for change logs and the capture triggers that fill them. The triggers run in the application's
  * transactions, so each statement is a single INSERT that depends on no pragma, function or SQLite build option.
  *
- * SQLite does not drop a column that a trigger needs. A droppable column is therefore read as `(SELECT NEW.b)` in a
- * statement that also selects from a fallback row aliased `new`. While the column exists, the subquery resolves to the
- * trigger's NEW row. After it is dropped, SQLite searches the enclosing scope and finds the fallback value.
- *
- * The application's SQLite library compiles these triggers, so they must work in SQLite 3.9.2.
+ * The application's SQLite library compiles these triggers, so they must work in SQLite 3.9.2. It also parses them for
+ * each new connection; see "Connection cost" in docs/internals/capture.md before adding to them.
  */
 import { OP_DELETE, OP_INSERT, OP_UPDATE } from "../../wire/change.ts";
+import { listStoredColumns } from "../catalog/keyless_tables.ts";
 import { findTopLevel } from "../catalog/sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
 import { PREFIX, type Table, type UniqueConstraint } from "../catalog/introspect.ts";
+import { type ColumnFallback, constantRowSql, fallbackRowSql } from "./column_fallback.ts";
 import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "./update_classifier.ts";
 
 const LOG_SUFFIX = "_change_log";
 const DISPLACEMENT_SUFFIX = "_displaced";
-/** The SQL literal that is logged for a dropped column. NULL or text could be mistaken for an application value. */
-export const DROPPED_COLUMN_MARKER = "x'afadb9e1064db269023f604c98e6278d'";
 /** An UPDATE can also set an INTEGER PRIMARY KEY through these aliases. */
 const ROWID_NAMES = ["rowid", "oid", "_rowid_"];
 
@@ -115,46 +112,50 @@ export function createTriggerBuilder(table: Table) {
 }
 
 /** Returns the head of an INSERT into a table's change log that sets `fields` and then the values of `columns`. */
-export function insertIntoLogSql(table: Table, columns: readonly string[], fields = "op"): string {
-  const names = columns.map((column) => `, ${id(valueColumn(column))}`).join("");
-  return `INSERT INTO ${id(logName(table.name))}(${fields}${names})`;
+function insertIntoLogSql(table: Table, columns: readonly string[], fields = "op"): string {
+  return `INSERT INTO ${id(logName(table.name))}(${[fields, ...columns.map(valueColumn).map(id)].join()})`;
 }
 
 /**
  * Returns SQL that reads a column of a trigger's row. Before SQLite 3.35, a fallback row hides all columns of that row,
- * so each column then needs its own subquery.
+ * so each column then needs its own subquery. VALUES parses faster than SELECT, which names its result.
  */
-export function triggerValueSql(row: TriggerRow, column: string, fallbackColumns: readonly string[]): string {
-  return fallbackColumns.length > 0 ? `(SELECT ${row}.${id(column)})` : `${row}.${id(column)}`;
+export function triggerValueSql(row: TriggerRow, column: string, hasFallback: boolean): string {
+  return hasFallback ? `(VALUES(${row}.${id(column)}))` : `${row}.${id(column)}`;
 }
 
-/** Returns SQL that logs all columns of a trigger's row. */
-function logRowSql(
+/**
+ * Returns SQL that logs all columns of each of a trigger's rows, in order.
+ * @param rows Each row with the SQL values of `fields`.
+ */
+export function logRowsSql(
   table: Table,
-  row: TriggerRow,
-  fields: { readonly op: number; readonly stamp?: number },
-  fallbackColumns: readonly string[],
+  fallback: ColumnFallback,
+  rows: readonly (readonly [row: TriggerRow, ...fields: (number | string)[]])[],
+  fields = "op",
 ): string {
-  const into = insertIntoLogSql(table, table.columns, Object.keys(fields).join(", "));
-  const columns = table.columns.map((column) => triggerValueSql(row, column, fallbackColumns));
-  const values = [...Object.values(fields), ...columns].join(", ");
-  return fallbackColumns.length === 0
-    ? `${into} VALUES (${values});`
-    : `${into} SELECT ${values} FROM ${fallbackRowSql(fallbackColumns, DROPPED_COLUMN_MARKER, fold(row))};`;
+  const columns = listStoredColumns(table);
+  const droppable = columns.filter((column) => fallback.droppable.has(column));
+  const into = insertIntoLogSql(table, columns, fields);
+  const values = rows.map(([row, ...head]) =>
+    [...head, ...columns.map((column) => triggerValueSql(row, column, droppable.length > 0))].join()
+  );
+  if (droppable.length === 0) return values.map((list) => `${into} VALUES (${list});`).join(" ");
+  const selects = rows.map(([row], i) =>
+    `SELECT ${values[i]} FROM ${fallbackRowSql(fallback, droppable)} ${fold(row)}`
+  );
+  return `${into} ${selects.join(" UNION ALL ")};`;
 }
 
 /**
  * Returns a table's capture triggers in creation order. SQLite fires the newest trigger first, so a key change logs its
  * delete before its upsert.
- * @param droppable The columns, including generated columns, that the triggers must not prevent from being dropped.
  */
 export function buildCaptureTriggers(
   table: Table,
-  droppable: ReadonlySet<string>,
+  fallback: ColumnFallback,
   updates: UpdateCapture = "upsert",
 ): TriggerDefinition[] {
-  const fallbackColumns = table.columns.filter((column) => droppable.has(column));
-  const upsert = (op: number) => logRowSql(table, "NEW", { op }, fallbackColumns);
   const trigger = createTriggerBuilder(table);
   const keyChanged = table.key.map((column, i) => `OLD.${id(column)}${table.keyCollates[i]!} IS NOT NEW.${id(column)}`)
     .join(" OR ");
@@ -163,23 +164,24 @@ export function buildCaptureTriggers(
   const cascadesWithKey = table.cascadesOnUpdate === "of the key";
   const updateOp = updates === "upsert" ? OP_UPDATE : OP_MERGED_UPDATE;
   // The before-image needs no stamp, because it is never published.
-  const beforeImage = () => logRowSql(table, "OLD", { op: OP_BEFORE_IMAGE, stamp: 0 }, fallbackColumns);
-  const update = (updates === "patch" ? `${beforeImage()} ` : "") + upsert(updateOp);
+  const update = updates === "patch"
+    ? logRowsSql(table, fallback, [["OLD", OP_BEFORE_IMAGE, 0], ["NEW", updateOp, "random()"]], "op,stamp")
+    : logRowsSql(table, fallback, [["NEW", updateOp]]);
   const texts = [
-    trigger("insert", "INSERT", upsert(OP_INSERT)),
+    trigger("insert", "INSERT", logRowsSql(table, fallback, [["NEW", OP_INSERT]])),
     table.cascadesOnUpdate === "any"
-      ? trigger("update", "UPDATE", logStoredRowSql(table, fallbackColumns, updateOp))
+      ? trigger("update", "UPDATE", logStoredRowSql(table, fallback, updateOp))
       : trigger("update", "UPDATE", update, cascadesWithKey ? ` WHEN NOT (${keyChanged})` : ""),
     trigger(
       "key",
       setsKey,
-      cascadesWithKey ? `${logDeleteSql(table)} ${logStoredRowSql(table, fallbackColumns)}` : logDeleteSql(table),
+      cascadesWithKey ? `${logDeleteSql(table)} ${logStoredRowSql(table, fallback)}` : logDeleteSql(table),
       ` WHEN ${keyChanged}`,
     ),
     trigger("delete", "DELETE", logDeleteSql(table)),
   ];
   if (!table.cascadesToItself) return texts;
-  const { conflicting, mark, marked, afterUpdate, afterDelete } = buildDisplacementSql(table, droppable);
+  const { conflicting, mark, marked, afterUpdate, afterDelete } = buildDisplacementSql(table, fallback.droppable);
   const setsUnique = displacingUpdateEvent(table, setsKey);
   return [
     ...texts,
@@ -187,11 +189,6 @@ export function buildCaptureTriggers(
     trigger("displaced", setsUnique, afterUpdate, ` WHEN ${marked}`),
     trigger("gone", "DELETE", afterDelete, ` WHEN ${marked}`),
   ];
-}
-
-/** Returns a one-row subquery that supplies `value` for each of the columns once it has been dropped. */
-export function fallbackRowSql(columns: readonly string[], value: string, name: string): string {
-  return `(SELECT ${columns.map((column) => `${value} AS ${id(column)}`).join(", ")}) AS ${name}`;
 }
 
 /** Returns the trigger event that matches every UPDATE that can change the key. */
@@ -243,7 +240,7 @@ function buildDisplacementSql(table: Table, droppable: ReadonlySet<string>): {
   const fallbackColumns = [...droppable].filter((column) =>
     [column, id(column).slice(1, -1)].some((name) => text.includes(fold(name)))
   );
-  const fallbackFrom = fallbackColumns.length === 0 ? "" : ` FROM ${fallbackRowSql(fallbackColumns, "NULL", "new")}`;
+  const fallbackFrom = fallbackColumns.length === 0 ? "" : ` FROM ${constantRowSql(fallbackColumns, "NULL")} new`;
   const conflictTests = conflicting.map((rows) => `EXISTS (SELECT 1 ${rows})`);
   const marking = conflicting.map((rows) => {
     const into = `INSERT INTO ${marks}(${list(valueColumn)}, ${list(displacerColumn)})`;
@@ -290,7 +287,8 @@ function logDeleteSql(table: Table): string {
  * Returns SQL that logs an update from the stored row. Foreign key actions run before AFTER triggers, so NEW may be
  * stale.
  */
-function logStoredRowSql(table: Table, fallbackColumns: readonly string[], op: number = OP_UPDATE): string {
+function logStoredRowSql(table: Table, fallback: ColumnFallback, op: number = OP_UPDATE): string {
+  const fallbackColumns = table.columns.filter((column) => fallback.droppable.has(column));
   const is = (row: string) =>
     table.key.map((column, i) => `${row}.${id(column)}${table.keyCollates[i]!} IS NEW.${id(column)}`).join(" AND ");
   const values = table.columns.map((column) =>
@@ -300,7 +298,7 @@ function logStoredRowSql(table: Table, fallbackColumns: readonly string[], op: n
   ).join("");
   const rows = [
     `${id(table.name)} AS t`,
-    ...fallbackColumns.length === 0 ? [] : [fallbackRowSql(fallbackColumns, DROPPED_COLUMN_MARKER, "now")],
+    ...fallbackColumns.length === 0 ? [] : [`${fallbackRowSql(fallback, fallbackColumns)} now`],
   ].join(", ");
   return `${insertIntoLogSql(table, table.columns)} SELECT ${op}${values} FROM ${rows} WHERE ${is("t")};`;
 }

@@ -118,17 +118,30 @@ export class UndoLog {
       if (kind === UNDO_KIND.row) yield { seq, key, state: values };
       else if (!key.includes(null)) yield { seq, key, state: "absent" };
     }
+    yield* this.readLoggedVersions();
+  }
+
+  /** A key change is logged as a delete, and then an update whose before-image is the deleted row. */
+  private *readLoggedVersions(): Generator<RowVersion> {
+    let deleted: RowVersion | undefined;
     for (const { seq, op, before, values } of this.log.readEntries(0, this.log.highest())) {
-      if (before !== undefined) yield { seq: seq - 1, key: this.extractKey(before), state: before };
-      yield { seq: seq - 1, key: this.extractKey(values), state: op === OP_INSERT ? "absent" : "unknown" };
+      const old = before && { seq: seq - 1, key: this.extractKey(before), state: before };
+      const isKeyChange = old && deleted && this.nameKey(old.key) === this.nameKey(deleted.key);
+      if (deleted !== undefined && !isKeyChange) yield deleted;
+      if (old !== undefined) yield old;
+      const state = op === OP_INSERT || isKeyChange ? "absent" : "unknown";
+      const version: RowVersion = { seq: seq - 1, key: this.extractKey(values), state };
+      deleted = op === OP_DELETE ? version : undefined;
+      if (deleted === undefined) yield version;
     }
+    if (deleted !== undefined) yield deleted;
   }
 
   private *readRecords(): Generator<{ seq: number; kind: number; values: Values }> {
     for (const row of this.selectRecords.iterate()) {
       yield {
         seq: Number(row[0]),
-        kind: Number(row[1]),
+        kind: Number(row[1] ?? UNDO_KIND.row),
         values: readExact(row, 2, this.table.columns.length, this.encoding),
       };
     }

@@ -3,15 +3,16 @@
  * before the write and read the table, because REPLACE fires no trigger for the rows that it deletes.
  *
  * Like the capture triggers, they must work in SQLite 3.9.2 and must not block DROP COLUMN. They therefore join the
- * table with a row of NULLs that never matches. A name resolves to that row once the table has lost the column.
+ * table with a fallback row that never matches. A name resolves to that row once the table has lost the column.
  */
 import { isCounted } from "../../wire/counted_rows.ts";
 import { PREFIX, type Table, type UniqueConstraint } from "../catalog/introspect.ts";
+import { hasDerivedKey } from "../catalog/keyless_tables.ts";
 import { fold, id, quoteString } from "../driver/quote.ts";
+import { type ColumnFallback, constantRowSql, fallbackRowSql, keyFallbackSql } from "./column_fallback.ts";
 import {
   createTriggerBuilder,
   displacingUpdateEvent,
-  fallbackRowSql,
   keyUpdateEvent,
   logName,
   type TriggerDefinition,
@@ -24,7 +25,7 @@ import { isMirror } from "../../core/table_filter.ts";
 export const UNDO_TABLE = `${PREFIX}undo`;
 /** The kinds of undo record. Each applies to the moment at which its `seq` was the end of the table's change log. */
 export const UNDO_KIND = {
-  /** The table had this row. */
+  /** The table had this row. The triggers leave `kind` NULL instead. */
   row: 0,
   /** No row had this key, unless an earlier record says otherwise. */
   absent: 1,
@@ -39,7 +40,7 @@ const CUSTOM_COLLATION = /\bcollate\b(?!\W*(binary|nocase|rtrim)\b)/i;
 const LITERAL = /^(-?[\d.]+|x?'[^']*'|true|false)$/i;
 
 export interface UndoTriggerOptions {
-  readonly droppable: ReadonlySet<string>;
+  readonly fallback: ColumnFallback;
   /** With "patch", the change log already has the old row of each update. */
   readonly updates: UpdateCapture;
   /** The table's UNIQUE indexes that can be dropped, with their rowids in sqlite_schema. */
@@ -60,72 +61,91 @@ export function undoColumn(index: number): string {
 
 export function buildUndoTriggers(
   table: Table,
-  { droppable, updates, indexes }: UndoTriggerOptions,
+  { fallback, updates, indexes }: UndoTriggerOptions,
 ): TriggerDefinition[] {
   if (isCounted(table) || isMirror(table.name)) return [];
-  const sql = new UndoSql(table, droppable);
+  const sql = new UndoSql(table, fallback);
   // Without its index, each lookup would scan the table until Marmot has noticed the migration.
   const guards = indexes.map(({ name, rowid }) =>
-    `EXISTS (SELECT 1 FROM sqlite_master WHERE rowid = ${rowid} AND name = ${quoteString(name)})`
+    `(SELECT name FROM sqlite_master WHERE rowid=${rowid})=${quoteString(name)}`
   );
-  const trigger = (suffix: string, event: string, statements: readonly string[], ...conditions: string[]) => {
-    const when = [...conditions, ...guards].join(" AND ");
-    return createTriggerBuilder(table)(
-      `undo${suffix}_displace`,
-      event,
-      statements.join(" "),
-      when && ` WHEN ${when}`,
-      "BEFORE",
-    );
+  const keyGuards = hasDerivedKey(table) ? guards : [];
+  const trigger = (suffix: string, event: string, body: string, conditions: readonly string[]) => {
+    const when = conditions.length === 0 ? "" : ` WHEN ${conditions.join(" AND ")}`;
+    return createTriggerBuilder(table)(`undo${suffix}_displace`, event, body, when, "BEFORE");
   };
-  const [saveOld, saveReplaced] = [sql.saveRows(sql.hasKey("OLD")), sql.saveRows(sql.hasKey("NEW"))];
-  const conflicts = table.uniques.map((unique) => sql.conflictsWithNew(unique));
-  const saveOthers = conflicts.map((conflict) => sql.saveRows(`${conflict} AND NOT (${sql.hasKey("OLD")})`));
+  const saveOld = sql.saveRows(sql.hasKey("OLD"));
   const setsKey = keyUpdateEvent(table);
+  // UndoLog recognizes a key change by its before-image, which a table with ON UPDATE actions does not log for it.
+  const logsKeyChanges = updates === "patch" && table.cascadesOnUpdate === "none";
+  const saveKeys = (updates === "patch" ? saveOld : "") + sql.saveNewKey();
+  const saveOthers = sql.saveConflictingRows(` AND NOT(${sql.hasKey("OLD")})`);
+  // SQLite fires the newest trigger first, so a displaced row is saved before its key is recorded as absent.
   return [
-    trigger("insert", "INSERT", [saveReplaced, ...conflicts.map((conflict) => sql.saveRows(conflict))]),
-    trigger("delete", "DELETE", [saveOld]),
-    trigger("key", setsKey, [saveOld, saveReplaced, sql.saveNewKey()], sql.isKeyChanged()),
-    ...updates === "patch" ? [] : [trigger("update", "UPDATE", [saveOld])],
-    ...saveOthers.length === 0 ? [] : [trigger("unique", displacingUpdateEvent(table, setsKey), saveOthers)],
+    trigger("insert", "INSERT", sql.saveConflictingRows(), guards),
+    trigger("delete", "DELETE", saveOld, keyGuards),
+    ...logsKeyChanges ? [] : [trigger("key", setsKey, saveKeys, [sql.isKeyChanged(), ...keyGuards])],
+    ...updates === "patch" ? [] : [trigger("update", "UPDATE", saveOld, keyGuards)],
+    trigger("unique", displacingUpdateEvent(table, setsKey), saveOthers, guards),
   ];
 }
 
 /** Returns a statement that saves the rows whose rowids are in a JSON array. */
 export function saveRowidsSql(table: Table): string {
-  return new UndoSql(table, new Set()).saveRows("rowid IN (SELECT value FROM json_each(?))");
+  const sql = new UndoSql(table, { droppable: new Set(), shared: new Set() });
+  return sql.saveRows("rowid IN (SELECT value FROM json_each(?))");
 }
 
 class UndoSql {
-  private readonly fallbackColumns: readonly string[];
-  /** A FROM clause that lets a statement read the key of OLD and NEW, if a column of the key can be dropped. */
+  /** Joins the table with the fallback row, if it has droppable columns. */
+  private readonly join: string;
+  /** True if a lookup needs a droppable column of NEW, so that the joined row must be its fallback too. */
+  private readonly hasNewFallback: boolean;
   private readonly keyFallback: string;
 
-  constructor(private readonly table: Table, droppable: ReadonlySet<string>) {
-    const generated = table.generated.filter((column) => table.uniques.some((unique) => mayUse(unique, column)));
-    this.fallbackColumns = [...table.columns, ...generated].filter((column) => droppable.has(column));
-    const key = table.key.filter((column) => droppable.has(column));
-    const rows = ["old", "new"].map((name) => fallbackRowSql(key, "NULL", name));
-    this.keyFallback = key.length === 0 ? "" : ` FROM ${rows.join(", ")}`;
+  constructor(private readonly table: Table, fallback: ColumnFallback) {
+    const isUnique = (column: string) => table.uniques.some((unique) => mayUse(unique, column));
+    const columns = [...table.columns, ...table.generated.filter(isUnique)];
+    const droppable = columns.filter((column) => fallback.droppable.has(column));
+    // The columns of other tables could change the meaning of an expression, such as a string in double quotes.
+    const isPlain = table.uniques.every(isPlainConstraint);
+    const row = isPlain ? fallbackRowSql(fallback, droppable) : constantRowSql(droppable, "NULL");
+    this.hasNewFallback = droppable.some(isUnique);
+    this.join = droppable.length === 0 ? "" : ` NATURAL LEFT JOIN ${row}${this.hasNewFallback ? " new" : ""}`;
+    this.keyFallback = keyFallbackSql(table, fallback);
   }
 
   saveRows(condition: string): string {
-    const { table: { name, columns }, fallbackColumns } = this;
-    const join = fallbackColumns.length === 0
-      ? ""
-      : ` NATURAL LEFT JOIN ${fallbackRowSql(fallbackColumns, "NULL", "new")}`;
-    const insert = this.insert(UNDO_KIND.row, [...columns.keys()], columns.map((column) => this.stored(column)));
-    return `${insert} FROM ${id(name)}${join} WHERE ${condition};`;
+    const { name, columns } = this.table;
+    const insert = this.insert([...columns.keys()].map(undoColumn), columns.map((column) => this.stored(column)));
+    return `${insert} FROM ${id(name)}${this.join} WHERE ${condition};`;
+  }
+
+  /**
+   * Saves the rows that have the key or a UNIQUE value of NEW. One constraint shares the statement of the key. With
+   * more, or without `unlikely`, SQLite would scan a table that had only a few rows when it was last analyzed.
+   */
+  saveConflictingRows(restriction = ""): string {
+    const { uniques, key } = this.table;
+    // Some versions of SQLite confuse the collations of alternatives that test the same column.
+    const paired = uniques.find((unique) => isPlainConstraint(unique) && unique.terms[0]!.sql !== id(key[0]!));
+    const hasKey = this.hasKey("NEW");
+    const conditions = [
+      paired === undefined ? hasKey : `(unlikely(${hasKey}) OR unlikely(${this.conflictsWithNew(paired)}))`,
+      ...uniques.filter((unique) => unique !== paired).map((unique) => this.conflictsWithNew(unique)),
+    ];
+    return conditions.map((condition) => this.saveRows(condition + restriction)).join(" ");
   }
 
   saveNewKey(): string {
     const { key, keyIndexes } = this.table;
-    return `${this.insert(UNDO_KIND.absent, keyIndexes, key.map((column) => this.keyValue("NEW", column)))};`;
+    const values = key.map((column) => this.keyValue("NEW", column));
+    return `${this.insert(["kind", ...keyIndexes.map(undoColumn)], [String(UNDO_KIND.absent), ...values])};`;
   }
 
   hasKey(row: TriggerRow): string {
     const { key, keyCollates } = this.table;
-    return key.map((column, i) => `${this.stored(column)}${keyCollates[i]!} = ${this.keyValue(row, column)}`).join(
+    return key.map((column, i) => `${this.stored(column)}${keyCollates[i]!}=${this.keyValue(row, column)}`).join(
       " AND ",
     );
   }
@@ -138,48 +158,56 @@ class UndoSql {
   }
 
   /** May also match a row that is not displaced, which is harmless. */
-  conflictsWithNew(unique: UniqueConstraint): string {
+  private conflictsWithNew(unique: UniqueConstraint): string {
     const { table } = this;
     const inputs = [...table.columns, ...table.generated].filter((column) => mayUse(unique, column));
     const row =
-      inputs.map((column) => `${triggerValueSql("NEW", column, this.fallbackColumns)} AS ${id(column)}`).join(", ") ||
+      inputs.map((column) => `${triggerValueSql("NEW", column, this.hasNewFallback)} AS ${id(column)}`).join(", ") ||
       "1";
     // An expression may fail for a row that a partial index does not cover.
     const from = `FROM (SELECT ${row}) AS ${id(table.name)} WHERE (${unique.where ?? 1})`;
     const terms = unique.terms.map(({ sql, collation }) => {
       const column = inputs.find((column) => id(column) === sql);
-      const value = column === undefined ? `(SELECT ${sql} ${from})` : this.value("NEW", column);
-      return `(${sql}) COLLATE ${id(collation)} = ${value}`;
+      if (column === undefined) return `${sql} COLLATE ${id(collation)}=(SELECT ${sql} ${from})`;
+      const isImplied = fold(collation) === "binary" && !fold(table.sql).includes("collate");
+      return `${sql}${isImplied ? "" : ` COLLATE ${id(collation)}`}=${this.value("NEW", column)}`;
     });
     return [...terms, ...unique.where === null ? [] : [`(${unique.where})`]].join(" AND ");
   }
 
-  private insert(kind: number, columns: readonly number[], values: readonly string[]): string {
+  private insert(fields: readonly string[], values: readonly string[]): string {
     const { name } = this.table;
-    return `INSERT INTO ${UNDO_TABLE}(table_name, seq, kind, ${columns.map(undoColumn).join(", ")}) ` +
-      `SELECT ${quoteString(fold(name))}, coalesce((SELECT max(seq) FROM ${id(logName(name))}), 0), ${kind}, ${
-        values.join(", ")
-      }`;
+    return `INSERT INTO ${UNDO_TABLE}(table_name,seq,${fields.join()}) ` +
+      `SELECT ${quoteString(fold(name))},ifnull((SELECT max(seq) FROM ${id(logName(name))}),0),${values.join()}`;
   }
 
+  /** Only the rowid is ambiguous in a natural join. */
   private stored(column: string): string {
-    return this.fallbackColumns.includes(column) ? id(column) : `${id(this.table.name)}.${id(column)}`;
+    return column === this.table.rowid ? `${id(this.table.name)}.${id(column)}` : id(column);
   }
 
   private keyValue(row: TriggerRow, column: string): string {
-    return this.keyFallback === "" ? this.value(row, column) : `(SELECT ${this.value(row, column)}${this.keyFallback})`;
+    if (this.keyFallback === "") return this.value(row, column);
+    return `(SELECT ${this.value(row, column, true)}${this.keyFallback})`;
   }
 
-  private value(row: TriggerRow, column: string): string {
+  private value(row: TriggerRow, column: string, hasFallback = row === "NEW" && this.hasNewFallback): string {
     const { columns, defaults } = this.table;
-    const value = triggerValueSql(row, column, this.fallbackColumns);
+    const value = triggerValueSql(row, column, hasFallback);
     const index = columns.indexOf(column);
     // REPLACE stores the default instead of a forbidden NULL, after the BEFORE triggers.
     return row === "NEW" && LITERAL.test(defaults[index] ?? "") ? `coalesce(${value}, ${defaults[index]})` : value;
   }
 }
 
-function mayUse({ terms, where }: UniqueConstraint, column: string): boolean {
-  const text = fold([...terms.map(({ sql }) => sql), where].join("\n"));
+/** Returns true if a constraint has neither expressions nor a condition. */
+function isPlainConstraint({ terms, where }: UniqueConstraint): boolean {
+  return where === null && terms.every(({ sql }) => sql.startsWith('"'));
+}
+
+function mayUse(unique: UniqueConstraint, column: string): boolean {
+  const terms = unique.terms.map(({ sql }) => sql);
+  if (isPlainConstraint(unique)) return terms.includes(id(column));
+  const text = fold([...terms, unique.where].join("\n"));
   return [column, id(column).slice(1, -1)].some((name) => text.includes(fold(name)));
 }

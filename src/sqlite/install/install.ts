@@ -22,6 +22,7 @@ import { advanceCaptureGeneration, readEffectiveFilter, writeTableFilter } from 
 import { deleteTableGaps, hasRows, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
 import type { IdSequences } from "../metadata/id_partitions.ts";
 import { readInclusions, recordInclusion } from "../metadata/included_tables.ts";
+import { type ColumnFallback, installFallbackRow } from "../changelog/column_fallback.ts";
 import { recordInitialEntries } from "../changelog/initial_entries.ts";
 import { FIRST_INSTALL_KEY, type InstalledState, type InstallNote, isPartlyInstalled } from "./installed_state.ts";
 import { ChangeLogMigrator, type ColumnRename, findRecreatedColumns } from "../changelog/log_migration.ts";
@@ -78,7 +79,14 @@ import {
 import { installReadOnlyTriggers } from "../changelog/read_only_triggers.ts";
 import { installMirrors, migrateWithMirrors } from "../mirror/install_mirrors.ts";
 import { areMirrorsEnabled, explainVirtualTables } from "../mirror/virtual_tables.ts";
-import { dropUndoTriggers, hasUndoObjects, installUndoTriggers, invalidateUndo, prepareUndo } from "./undo_install.ts";
+import {
+  describeCapturedShapes,
+  dropUndoTriggers,
+  hasUndoObjects,
+  installUndoTriggers,
+  invalidateUndo,
+  prepareUndo,
+} from "./undo_install.ts";
 
 /** Lengths of node IDs and capture gap IDs, in hexadecimal digits. */
 const NODE_ID_DIGITS = 32;
@@ -181,6 +189,9 @@ class Installation {
   private previousPatterns!: TablePatterns;
   private readonly logs: ChangeLogMigrator;
   private readonly hasUndo: boolean;
+  /** The captured tables as the undo records describe them. Undefined if there are no valid records. */
+  private undoShapes: string | undefined;
+  private fallbackColumns!: ReadonlySet<string>;
   /**
    * Staging copies that replaced a table, by the table's case-folded name. Each value holds the name under which the
    * copy was captured and the temporary name that now identifies its log.
@@ -230,7 +241,12 @@ class Installation {
     storeRestoredSettings(this.db, this.schema);
     this.hasSchemaChanged = readMetadata(this.db, "schema") !== String(schemaVersion(this.db));
     this.names = SchemaHistory.read(this.db);
-    if (this.hasUndo) prepareUndo(this.db, this.schema);
+    const hasUndoRecords = this.hasUndo && prepareUndo(this.db, this.schema);
+    if (hasUndoRecords && !this.hasSchemaChanged) this.undoShapes = describeCapturedShapes(this.names);
+    const included = this.schema.tables.values().filter((table) =>
+      getExclusionReason(table.name, this.request.patterns, hasDerivedKey(table)) === undefined
+    );
+    this.fallbackColumns = installFallbackRow(this.db, included);
     this.migrateRenamedTables();
     const skipped = this.schema.skipped.filter(({ isShadow }) => !isShadow);
     this.excluded = explainVirtualTables(this.db, skipped, this.request.patterns, areMirrorsEnabled(this.db));
@@ -274,7 +290,8 @@ class Installation {
     const version = schemaVersion(this.db);
     if (readMetadata(this.db, "schema") !== String(version)) {
       writeMetadata(this.db, "schema", String(version));
-      if (this.hasUndo) invalidateUndo(this.db, captured.values());
+      // The records stay valid if only Marmot's triggers were replaced, as in an upgrade.
+      if (this.hasUndo && this.undoShapes !== describeCapturedShapes(names)) invalidateUndo(this.db, captured.values());
     }
     const logs = new Set(
       this.listInternalTables().map((name) => parseLogName(fold(name))).filter((table) => table !== undefined),
@@ -474,8 +491,8 @@ class Installation {
       this.renameColumns(table.name, rebuilt?.columns ?? detectRenamedColumns(this.db, table, this.schema.encoding));
     }
     const recreated = hasLog ? this.migrateColumns(table, insertTrigger?.sql, since) : [];
-    const { droppable, updates } = this.chooseTriggerOptions(table);
-    const expected = (hasDerivedKey(table) ? buildKeylessTriggers : buildCaptureTriggers)(table, droppable, updates);
+    const { fallback, updates } = this.chooseTriggerOptions(table);
+    const expected = (hasDerivedKey(table) ? buildKeylessTriggers : buildCaptureTriggers)(table, fallback, updates);
     const isUpToDate = captureTriggers.length === expected.length &&
       captureTriggers.every((t, i) => t.name === expected[i]!.name && t.sql === expected[i]!.sql);
     const isMisordered = this.misorderedTables.has(fold(table.name)) ||
@@ -527,13 +544,13 @@ class Installation {
     if (!isFirstInstall) this.markInitialEntries(table.name, isNew && hadNoTriggers, added, since);
   }
 
-  private chooseTriggerOptions(table: Table): { droppable: ReadonlySet<string>; updates: UpdateCapture } {
+  private chooseTriggerOptions(table: Table): { fallback: ColumnFallback; updates: UpdateCapture } {
     const triggers = this.getTriggers(table.name);
     const droppable = hasFixedColumns(table.name, this.request.patterns)
       ? new Set<string>()
       : findDroppableColumns(table);
     const updates = chooseUpdateCapture(this.mergePolicy, table, this.names, triggers.applicationTriggers);
-    return { droppable, updates };
+    return { fallback: { droppable, shared: this.fallbackColumns }, updates };
   }
 
   /** Marks the entries of a new table or column, so that they can yield to the changes that were parked for it. */

@@ -10,6 +10,7 @@ import {
   type UndoTriggerOptions,
 } from "../changelog/undo_triggers.ts";
 import { fold, id } from "../driver/quote.ts";
+import type { SchemaHistory } from "../metadata/schema_history.ts";
 import { isUndoTrigger } from "../changelog/triggers.ts";
 
 /** Returns true even if a schema tool has dropped the table or the triggers. */
@@ -31,18 +32,21 @@ export function dropUndoObjects(db: Database): void {
 /**
  * Drops the triggers of renamed tables, whose change logs are about to move, and makes the undo table wide enough. It
  * never shrinks, because outdated triggers may still use it.
+ * @returns False if the table is new, so that it has no records of the pending entries.
  */
-export function prepareUndo(db: Database, { tables, triggers }: Schema): void {
+export function prepareUndo(db: Database, { tables, triggers }: Schema): boolean {
   dropUndoTriggers(
     db,
     triggers.filter(({ name, table }) => name.slice(0, name.lastIndexOf("_undo")) !== PREFIX + table),
   );
   const width = Math.max(1, ...tables.values().filter(supportsUndo).map(({ columns }) => columns.length));
   const columns = ["table_name", "seq", "kind", ...Array.from({ length: width }, (_, index) => undoColumn(index))];
-  if (db.prepare("SELECT 1 FROM pragma_table_info(?, 'main')").all(UNDO_TABLE).length < columns.length) {
+  const isKept = db.prepare("SELECT 1 FROM pragma_table_info(?, 'main')").all(UNDO_TABLE).length >= columns.length;
+  if (!isKept) {
     db.exec(`DROP TABLE IF EXISTS main.${UNDO_TABLE}; CREATE TABLE main.${UNDO_TABLE}(${columns.join(", ")})`);
   }
   db.exec(`CREATE INDEX IF NOT EXISTS main.${UNDO_TABLE}_order ON ${UNDO_TABLE}(table_name, seq)`);
+  return isKept;
 }
 
 /** Creates or updates a table's undo triggers, and returns the number of DDL statements that this took. */
@@ -58,6 +62,11 @@ export function installUndoTriggers(db: Database, table: Table, options: Omit<Un
   dropUndoTriggers(db, existing);
   for (const { sql } of wanted) db.exec(sql);
   return existing.length + wanted.length;
+}
+
+/** Returns a string that changes with the set of captured tables, and with their columns, keys and merge rules. */
+export function describeCapturedShapes({ tables }: SchemaHistory): string {
+  return JSON.stringify([...tables.values()].filter(({ state }) => state === "captured").map(({ shape }) => shape));
 }
 
 /** Call this after a schema change, when the records may have other columns and the triggers may have missed rows. */
