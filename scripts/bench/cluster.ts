@@ -74,7 +74,8 @@ export class Node implements AsyncDisposable {
   /** Starts the replication process and waits until it captures `tables` tables. The reader must be idle. */
   async start(tables = TABLE_COUNT): Promise<void> {
     const started = await this.spawn();
-    const captures = `SELECT count(DISTINCT tbl_name) >= ${tables} FROM sqlite_schema WHERE type = 'trigger'`;
+    const captures =
+      `SELECT count(DISTINCT tbl_name) >= ${tables} FROM sqlite_schema WHERE type = 'trigger' AND name GLOB '*_insert'`;
     const ended = started.exited.then(() => Promise.reject(new Error(`${this.name} exited:\n${started.output}`)));
     ended.catch(() => {/* The race below reports an early exit. */});
     const ready = this.reader.waitForRow(captures, [1], READY_POLL_INTERVAL_S, READY_TIMEOUT_S);
