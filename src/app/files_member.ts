@@ -2,6 +2,7 @@
 import { existsSync, realpathSync } from "node:fs";
 import { join } from "node:path";
 import type { Config } from "../config/options.ts";
+import { untilAborted } from "../core/async.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
@@ -35,7 +36,7 @@ export function createFilesMember(
   main: string,
   others: readonly SiteMember[],
   config: Config,
-  { clock, log }: Runtime,
+  runtime: Runtime,
 ): SiteMember {
   if (config.shards > 1) {
     throw new MarmotError("Cannot use --files with several shards. Create the cluster with one shard.", EXIT.usage);
@@ -49,10 +50,10 @@ export function createFilesMember(
     dbPath,
     overrides: OVERRIDES,
     create: () => createFileTables(dbPath),
-    async attach(node): Promise<MemberHooks> {
+    async attach(node, signal): Promise<MemberHooks> {
       const events = openDirectoryEvents();
-      const mirror = new FileMirror({ directories, node, folder, events, isReadOnly: config.readOnly, clock, log });
-      await mirror.start().catch((error) => mirror.close().then(() => Promise.reject(error)));
+      const mirror = new FileMirror({ ...runtime, directories, node, folder, events, isReadOnly: config.readOnly });
+      await untilAborted(mirror.start(), signal).catch((error) => mirror.close().then(() => Promise.reject(error)));
       return {
         beforeConfirm: (lost) => mirror.captureChanges(lost),
         afterCatchUp: (lost, bodyBytes) =>

@@ -417,7 +417,10 @@ Examples:
     },
     async run(request, flags) {
       const context = await loadContext(flags);
-      if (request.restore) return forWholeSite(context, (await import("./commands/verify_restore.ts")).verifyRestore);
+      if (request.restore) {
+        const { forSiteWithUploads } = await import("./commands/with_uploads.ts");
+        return forSiteWithUploads(context, (await import("./commands/verify_restore.ts")).verifyRestore);
+      }
       const { verify } = await import("./commands/verify.ts");
       if (request.repair || request.table !== undefined) return verify(context, request);
       return forWholeSite(context, (one) => verify(one, request));
@@ -551,7 +554,8 @@ Examples:
     parse: ({ force }) => ({ force }),
     async run({ force }, flags) {
       const { snapshot } = await import("./commands/snapshots.ts");
-      return forWholeSite(await loadContext(flags), (one) => snapshot(one, force));
+      const { forSiteWithUploads } = await import("./commands/with_uploads.ts");
+      return forSiteWithUploads(await loadContext(flags), (one) => snapshot(one, force));
     },
   }),
 

@@ -1,6 +1,7 @@
 /** Lists the nodes of a cluster with their state and replication lag. */
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream, MessageIdentity, StreamState } from "../core/change_stream_interface.ts";
+import { formatCount } from "../core/format.ts";
 import { msSince } from "../core/problems.ts";
 import { jsonKey } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -135,11 +136,12 @@ export async function describeLaggingNodes(
 ): Promise<string[]> {
   const call = newPollId(runtime);
   const nodes = await collectReports(registry, call, runtime.clock, signal);
-  return nodes.flatMap(({ name, call: respondedTo, cursors, stops, time }) => {
+  return nodes.flatMap(({ name, call: respondedTo, cursors, stops, time, unwrittenFiles }) => {
     if (respondedTo !== call) {
       return [`${name} ${respondedTo === null ? "has been stopped" : "has not responded"} since ${time}`];
     }
     if (stops.length > 0) return [`${name} is blocked: ${stops[0]}`];
+    if (unwrittenFiles) return [`${name} has ${formatCount(unwrittenFiles, "file")} left to write`];
     const hasReached = sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0));
     return hasReached ? [] : [`${name} is behind`];
   });

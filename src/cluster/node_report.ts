@@ -45,6 +45,8 @@ export interface NodeReport {
   readonly accepted?: Readonly<Record<string, VersionVector>> | undefined;
   /** The number of local changes that have not been replicated. */
   readonly pending: number;
+  /** For the database of `--files`, the number of rows whose files are not on the disk yet. */
+  readonly unwrittenFiles?: number | undefined;
   /** A digest that is equal on nodes whose replicated tables have the same schema. */
   readonly schema: string;
   /** How the node's schema relates to the cluster schema. Older versions omit it. */
@@ -79,7 +81,7 @@ export function buildReport(
   const current = status();
   const digest = digests.get(place) ?? new SchemaDigestCache();
   digests.set(place, digest);
-  const [{ pending, shards, parked, stops, problems, proxy }, details] = readStatusInProcess(
+  const [{ pending, shards, parked, stops, problems, proxy, files }, details] = readStatusInProcess(
     place.dbPath,
     current,
     (db, shards) => ({
@@ -111,6 +113,7 @@ export function buildReport(
     call: pollId,
     cursors: shards.map(({ cursor }) => cursor),
     pending: pending.reduce((sum, { entries }) => sum + entries, 0),
+    ...files && { unwrittenFiles: files.unwritten },
     ...details,
     stops: [
       ...stops,

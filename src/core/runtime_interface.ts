@@ -37,7 +37,7 @@ export interface Progress {
 
 /** Sent to other nodes during a snapshot transfer; the property names are part of that format. */
 export interface ProgressAmount {
-  readonly unit: "bytes" | "rows" | "messages";
+  readonly unit: "bytes" | "rows" | "messages" | "files";
   readonly done: number;
   readonly total?: number | undefined;
   /** Computed from `done`, unless the node that does the work has measured it. */

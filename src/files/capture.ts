@@ -32,7 +32,7 @@ export class FileCapture {
   private readonly versionsInProgress = new Set<string>();
   private unusedVersions = new Set<string>();
   private unconfirmedBytes = 0;
-  private readonly provisional = new Set<{ path: string; version: string; rewinds: number }>();
+  private readonly provisional = new Set<StoredFile>();
 
   constructor(private readonly context: MirrorContext, nodeId: string) {
     this.versionPrefix = nodeId.slice(0, 12);
@@ -76,13 +76,12 @@ export class FileCapture {
     }
     // Reading a large file twice is cheaper than publishing parts of one that is still being written.
     if (!mayBeEqual && stats.size > PIECE_BYTES) await readContent(file, stats, signal);
-    const { rewinds } = this.context.lease.counters;
     const stored = await this.publish(path, file, stats, previous, lost);
     // If the record outlived the row, the file would count as deleted by another node.
     tables.sync();
     const state = known === undefined || known.state === "added" ? "added" : "replaced";
     placed.put(path, { ...stored, fingerprint, volume, state });
-    this.provisional.add({ path, version: stored.version, rewinds });
+    this.provisional.add(stored);
     return true;
   }
 
@@ -111,8 +110,8 @@ export class FileCapture {
     for (const file of files) {
       const { path, version } = file;
       const known = this.provisional.delete(file) ? placed.find(path) : undefined;
-      // A rewind may have discarded the row instead.
-      const isStored = lease.counters.rewinds === file.rewinds || tables.find(path)?.version === version;
+      // A rewind or a conflict may have discarded the row instead.
+      const isStored = tables.find(path)?.version === version;
       if (known?.version === version && isStored) placed.put(path, { ...known, state: "confirmed" });
     }
   }

@@ -1,12 +1,12 @@
 /** Defines what the parts of the file mirror share. See docs/internals/files.md. */
-import type { Clock, Log } from "../core/runtime_interface.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
 import type { NodeWriteLease } from "../replication/lease/write_lease.ts";
 import type { FileTables } from "../sqlite/files/file_tables.ts";
 import type { PlacedFiles } from "../sqlite/files/placed_files.ts";
 import type { Directories } from "./directories.ts";
 import type { PathLocks } from "./path_locks.ts";
 
-export interface MirrorContext {
+export interface MirrorContext extends Pick<Runtime, "clock" | "log" | "random"> {
   readonly directories: Directories;
   readonly tables: FileTables;
   readonly placed: PlacedFiles;
@@ -16,8 +16,6 @@ export interface MirrorContext {
   readonly lease: NodeWriteLease;
   readonly locks: PathLocks;
   readonly isReadOnly: boolean;
-  readonly clock: Clock;
-  readonly log: Log;
   /** Aborted when the mirror closes. */
   readonly signal: AbortSignal;
 }

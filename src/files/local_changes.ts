@@ -42,6 +42,7 @@ export class LocalChanges {
   private readonly changedDirectories = new Set<string>();
   private readonly unreadable = new Map<string, unknown>();
   private readonly volumes = new Map<string, string>();
+  private isScanningChange = false;
   private updating: Promise<void> = Promise.resolve();
 
   constructor(
@@ -77,6 +78,11 @@ export class LocalChanges {
       }
     }
     return damaged;
+  }
+
+  /** True while a new or renamed directory may have files that are not pending yet. */
+  get isScanning(): boolean {
+    return this.changedDirectories.size > 0 || this.isScanningChange;
   }
 
   listPending(): string[] {
@@ -137,9 +143,10 @@ export class LocalChanges {
       this.readEvents();
       const paths = this.changedDirectories.union(includesUnwatched ? this.unwatched : new Set<string>());
       for (const directory of paths) {
-        this.changedDirectories.delete(directory);
+        const hasChanged = this.changedDirectories.delete(directory);
         if (paths.has(posix.dirname(directory))) continue;
-        const { changed, missing } = await this.scan(directory);
+        this.isScanningChange = hasChanged;
+        const { changed, missing } = await this.scan(directory).finally(() => this.isScanningChange = false);
         for (const path of [...changed.keys(), ...missing.keys()]) {
           if (!this.backlog.has(path) || this.backlog.get(path) !== changed.get(path)) this.mark(path);
         }
@@ -162,7 +169,7 @@ export class LocalChanges {
         !directories.isIgnored(directories.toAbsolute(posix.dirname(event.path)), posix.basename(event.path))
       ) {
         if (event.kind === "directory changed") this.changedDirectories.add(event.path);
-        else this.mark(event.path, event.kind);
+        else if (event.kind !== "file finished" || !this.isPlaced(event.path)) this.mark(event.path, event.kind);
       }
     }
     for (const [name, root] of directories.roots) {
@@ -175,6 +182,11 @@ export class LocalChanges {
       this.volumes.set(name, directories.locate(name).volume);
       this.changedDirectories.add(name);
     }
+  }
+
+  /** The files that the mirror itself moves into place are no backlog. */
+  private isPlaced(path: string): boolean {
+    return !this.recent.has(path) && this.context.placed.find(path) !== undefined && this.isUnchanged(path);
   }
 
   mark(path: string, kind: DirectoryEvent["kind"] = "file changed"): void {

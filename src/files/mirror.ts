@@ -1,13 +1,17 @@
 /** Keeps the directories of `--files` equal to their replicated database, by deciding when to capture and to apply. */
 import { join } from "node:path";
 import { sleepUnlessAborted, untilAborted } from "../core/async.ts";
+import type { Broker } from "../core/broker_interface.ts";
 import { errorMessage } from "../core/errors.ts";
 import type { Condition, Problems } from "../core/problems.ts";
+import { retryBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { OutcomeUnknownError } from "../core/write_lease_interface.ts";
 import type { DirectoryEvents } from "../runtime/directory_events.ts";
 import { FileTables } from "../sqlite/files/file_tables.ts";
 import { PlacedFiles } from "../sqlite/files/placed_files.ts";
+import { BACKLOG_INTERVAL_MS } from "../state/file_backlog.ts";
+import { Backlog } from "./backlog.ts";
 import { FileCapture } from "./capture.ts";
 import type { MirrorContext } from "./context.ts";
 import type { Directories } from "./directories.ts";
@@ -25,16 +29,18 @@ const QUIET_MS = 500;
 /** A file that is never quiet is captured after this time, or else reported. */
 const MAX_DELAY_MS = 30_000;
 const RETRY_INTERVAL_MS = 5_000;
+const ANNOUNCE_INTERVAL_MS = 500;
 const SCAN_INTERVAL_MS = 600_000;
 const VOLUME_ERRORS = ["ENOSPC", "EDQUOT", "EROFS", "EIO", "EACCES"];
 const TRANSIENT_ERRORS = ["EMFILE", "ENFILE", "ENOMEM", "EIO", "ENOSPC"];
 
-export interface MirrorOptions extends Pick<Runtime, "clock" | "log"> {
+export interface MirrorOptions extends Pick<Runtime, "clock" | "log" | "random"> {
   readonly directories: Directories;
   /** The node that replicates the files' database. */
   readonly node: {
     readonly id: string;
     readonly dbPath: string;
+    readonly joined: Promise<Broker>;
     readonly problems: Problems;
     readonly writeLease: MirrorContext["lease"];
   };
@@ -55,7 +61,9 @@ export class FileMirror {
   private readonly incoming: IncomingFiles;
   private readonly outgoing: OutgoingFiles;
   private readonly undo: FileUndo;
-  private tasks: Promise<void>[] = [];
+  private readonly backlog: Backlog;
+  private broker: Broker | undefined;
+  private readonly tasks: Promise<void>[] = [];
 
   constructor(private readonly options: MirrorOptions) {
     const { node, folder, events } = options;
@@ -75,12 +83,28 @@ export class FileMirror {
     this.capture = new FileCapture(context, node.id);
     this.incoming = new IncomingFiles(context, this.changes, this.unapplied);
     this.undo = new FileUndo(context, this.changes, this.incoming, this.uncaptured);
+    this.backlog = new Backlog(context, node.id, this.changes, this.incoming, this.uncaptured);
     this.outgoing = new OutgoingFiles(context, this.changes, this.capture, this.incoming, this.undo, this.uncaptured);
   }
 
-  /** Resolves once the files of the local database are in place. Those that only this node has follow later. */
+  /**
+   * Resolves once the files of the local database are in place, and on a new node also those of the cluster. Those that
+   * only this node has follow later.
+   */
   async start(): Promise<void> {
-    this.undo.revert(await this.changes.scanAtStartup(recordStart(this.options.folder)));
+    const { backlog, changes, context: { placed, clock, signal }, options: { node, folder } } = this;
+    const announce = () => this.announce(signal);
+    const joined = node.joined.then((broker) => this.broker = broker);
+    this.reportBacklog();
+    if (placed.isJoining) await untilAborted(joined, signal).then(() => retryBroker(announce, clock, signal));
+    this.undo.revert(await changes.scanAtStartup(recordStart(folder)));
+    backlog.isStarting = false;
+    // A node that stops right away must not leave later ones waiting for nothing.
+    if (placed.isJoining) await retryBroker(announce, clock, signal);
+    this.tasks.push(
+      this.repeat("watch files", BACKLOG_INTERVAL_MS, () => (changes.readEvents(), this.reportBacklog())),
+      this.repeat("announce files", ANNOUNCE_INTERVAL_MS, announce),
+    );
     await this.applyChanges();
     await this.incoming.applyAll([...this.changes.backlog.keys()]);
     this.tasks.push(
@@ -89,6 +113,10 @@ export class FileMirror {
       this.repeat("check files", RETRY_INTERVAL_MS, () => this.retry()),
       this.repeat("scan files", SCAN_INTERVAL_MS, () => this.scan()),
     );
+    if (!placed.isJoining) return;
+    await backlog.waitForCluster(await joined);
+    placed.recordJoined();
+    this.reportBacklog();
   }
 
   get isApplied(): boolean {
@@ -140,9 +168,10 @@ export class FileMirror {
   /** Publishes what it can until the signal is aborted, and closes the mirror. */
   async stop(signal: AbortSignal): Promise<void> {
     const { lease, log } = this.context;
-    await this.flush(signal).catch((error) => {
+    await this.flush(signal).then(() => this.announce(signal)).catch((error) => {
       log.warn("some files exist only on this node until its next start", { reason: errorMessage(error) });
     });
+    this.reportBacklog();
     const isClean = lease.running.size === lease.ending.size && !this.undo.hasRewound;
     await this.close();
     if (isClean) recordCleanStop(this.options.folder);
@@ -159,9 +188,25 @@ export class FileMirror {
       this.applyChanges(),
       this.changes.update(false),
     ]);
+    this.backlog[Symbol.dispose]();
     this.options.events?.close();
     placed[Symbol.dispose]();
     tables[Symbol.dispose]();
+  }
+
+  private async announce(signal: AbortSignal): Promise<void> {
+    if (this.broker !== undefined) await untilAborted(this.backlog.announce(this.broker), signal);
+  }
+
+  /** A full disk must not keep the node from starting or stopping. */
+  private reportBacklog(): void {
+    const failing = this.warning("cannot report the backlog of files; will retry");
+    try {
+      this.backlog.report();
+      failing.clear();
+    } catch (error) {
+      failing.raise(errorMessage(error));
+    }
   }
 
   private async poll(): Promise<void> {
@@ -189,6 +234,10 @@ export class FileMirror {
     const unwatched = this.warning("cannot watch every directory, so writes are slower");
     if (this.changes.unwatched.size === 0) unwatched.clear();
     else unwatched.raise("each write scans directories of --files; on Linux, raise the limits in /proc/sys/fs/inotify");
+    const incomplete = this.warning("serving without some of the site's uploads");
+    const absent = this.broker && await untilAborted(this.backlog.findAbsentUploads(this.broker), this.context.signal);
+    if (absent === undefined) incomplete.clear();
+    else incomplete.raise(absent);
   }
 
   private async scan(): Promise<void> {
@@ -203,7 +252,7 @@ export class FileMirror {
     return this.options.node.problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
   }
 
-  private async repeat(task: string, intervalMs: number, step: () => Promise<void>): Promise<void> {
+  private async repeat(task: string, intervalMs: number, step: () => void | Promise<void>): Promise<void> {
     const { clock, signal } = this.context;
     const failing = this.warning(`cannot ${task}; will retry`);
     while (await sleepUnlessAborted(clock, intervalMs, signal)) {

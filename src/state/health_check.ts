@@ -2,6 +2,7 @@
 import { msSince, type Problem } from "../core/problems.ts";
 import { findSiteFailure } from "../core/proxy_report.ts";
 import type { Clock } from "../core/runtime_interface.ts";
+import { describeBacklog } from "./file_backlog.ts";
 import { readStatus, type StatusReport } from "./status.ts";
 
 /** Shorter faults are not reported, so that restarting Marmot, its broker or the machine does not raise an alert. */
@@ -80,5 +81,6 @@ function findFaults(report: StatusReport): Fault[] {
     if (reason !== null && !reported.has(name.toLowerCase())) faults.push({ reason: `${name}: ${reason}`, ageMs: 0 });
   }
   if (faults.length === 0 && !report.connected) faults.push({ reason: "broker: no connection", ageMs: 0 });
+  if (report.files?.behind) faults.push({ reason: `uploads: ${describeBacklog(report.files)}`, ageMs: 0 });
   return faults;
 }

@@ -6,7 +6,7 @@ import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { formatPosition, matchPosition, type Position } from "../core/position.ts";
 import { findDatabase, isRunning, toCommandError } from "./data_directory.ts";
-import type { Clock } from "../core/runtime_interface.ts";
+import type { Clock, Log } from "../core/runtime_interface.ts";
 import { countTablesStillPending, type PendingMarks, readPendingMarks } from "../sqlite/changelog/change_log.ts";
 import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readPartiallyAppliedShards, readPositions } from "../sqlite/metadata/cursors.ts";
@@ -78,6 +78,10 @@ export interface WaitOptions {
   readonly clock: Clock;
   /** After this time, the wait fails with an error that describes the unmet condition. */
   readonly timeoutMs: number;
+  /** Counts the time only since the description of that condition last changed. */
+  readonly extendsOnProgress?: boolean;
+  /** Receives the progress of a long wait. */
+  readonly log?: Log;
   readonly signal: AbortSignal;
 }
 
@@ -118,17 +122,18 @@ export async function waitForPosition(dbPath: string, wanted: Position, options:
  * Polls the database until `check` succeeds.
  * @param check Returns the result, or a string that describes the unmet condition.
  */
-async function pollDatabase<T extends object>(
+export async function pollDatabase<T extends object>(
   dbPath: string,
-  { clock, timeoutMs, signal }: WaitOptions,
+  { clock, timeoutMs, extendsOnProgress, signal }: WaitOptions,
   check: (db: Database) => T | string,
 ): Promise<T> {
   const place = findDatabase(dbPath, false);
-  const start = clock.now();
+  let [start, previous] = [clock.now(), ""];
   for (let checkedRunningAt = -Infinity;; await clock.sleep(POLL_INTERVAL_MS, signal)) {
     const result = checkOnce(place.dbPath, check);
     if (typeof result !== "string") return result;
     const now = clock.now();
+    if (extendsOnProgress && result !== previous) [start, previous] = [now, result];
     if (now - checkedRunningAt >= RUNNING_CHECK_INTERVAL_MS) {
       checkedRunningAt = now;
       if (!isRunning(place)) {

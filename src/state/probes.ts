@@ -6,6 +6,7 @@
 import type { Problem } from "../core/problems.ts";
 import type { Clock } from "../core/runtime_interface.ts";
 import { findDatabase, isRunning } from "./data_directory.ts";
+import { describeBacklog, readBacklogReport } from "./file_backlog.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { describeSilence, formatProblem, POLL_INTERVAL_MS, STATUS_LAG_MS } from "./health_check.ts";
 import { type NodeStatus, readStatusAgeMs, readStatusFile } from "./status.ts";
@@ -31,6 +32,8 @@ export function runProbe(probe: Probe, dbPath: string): string | undefined {
   if (status === undefined) return diskFull ?? "Marmot is not capturing changes yet";
   if (!status.connected && !status.problems?.length) return "Marmot is connecting to its broker";
   if (probe === "startup") return undefined;
+  const files = readBacklogReport(place.dbPath)?.files;
+  if (files !== undefined && files.awaited !== null) return `uploads: ${describeBacklog(files)}`;
   const problem = findLocalProblem(status);
   return diskFull ?? silence ?? (problem && formatProblem(problem));
 }

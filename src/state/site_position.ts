@@ -10,6 +10,7 @@ import {
   waitUntilPublished,
 } from "./position.ts";
 import { listStartedMembers, readSite } from "./site_file.ts";
+import { waitForFiles } from "./wait_for_files.ts";
 
 interface DatabasePosition extends Position {
   readonly dbPath: string;
@@ -23,10 +24,14 @@ export async function waitForSite(
 ): Promise<{ readonly text: string; readonly parts: readonly DatabasePosition[] }> {
   const { main } = readSite(path);
   const members = listStartedMembers(main).map(({ dbPath }) => dbPath);
-  const publish = async (dbPath: string) => ({ ...await waitUntilPublished(dbPath, options), dbPath });
+  const publish = async (dbPath: string) => {
+    await waitForFiles(dbPath, options);
+    return { ...await waitUntilPublished(dbPath, options), dbPath };
+  };
   const reach = async (part: Position) => {
     const dbPath = members.find((member) => readPositionFromFile(member).cluster === part.cluster) ?? main;
     await waitForPosition(dbPath, part, options);
+    await waitForFiles(dbPath, options);
     return { ...part, dbPath };
   };
   const parts = await Promise.all(

@@ -25,6 +25,7 @@ import { isReadOnlyReplica } from "../sqlite/changelog/read_only_triggers.ts";
 import { PendingCounts } from "../sqlite/changelog/pending_counts.ts";
 import type { LeaseUse } from "../core/write_lease_interface.ts";
 import { fold } from "../sqlite/driver/quote.ts";
+import { describeBacklog, type FileBacklog, readBacklogReport } from "./file_backlog.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { formatPosition, readPosition } from "./position.ts";
 import { findSiteFailure, PROXY_OUTCOMES, type ProxyReport, type ProxyStatus } from "../core/proxy_report.ts";
@@ -143,6 +144,8 @@ export interface StatusReport {
   readonly silentMs?: number;
   /** Present if a proxy has used the node since its last start. */
   readonly proxy?: ProxyStatus | undefined;
+  /** Present for the database of `--files`. Its unstored files also count as pending. */
+  readonly files?: FileBacklog;
   /** Describes the problem while the disk is full. The node cannot update the rest of its status in that state. */
   readonly diskFull?: string | undefined;
 }
@@ -262,6 +265,7 @@ function buildReport<T>(
   const running = isRunning(place);
   const last = readStatusFile(place);
   const proxy = readProxyReport(place);
+  const files = readBacklogReport(place.dbPath)?.files;
   const [stored, extra] = readStoredStatus(place, busyTimeoutMs, count, (db) => readExtra(db, last?.shards ?? []));
   const isCurrent = running && last !== undefined && last.ended !== true;
   return [{
@@ -274,8 +278,9 @@ function buildReport<T>(
     shards: last === undefined
       ? stored.cursors.map(unknownShard)
       : last.shards.map((shard, i) => withCursor(shard, stored.cursors[i])),
-    pending: stored.pending,
-    position: stored.position,
+    pending: addUnstored(stored.pending, files?.unstored ?? 0),
+    position: files?.unstored ? null : stored.position,
+    ...files && { files },
     parked: stored.parked,
     stops: last?.stops ?? [],
     excluded: last?.excluded ?? [],
@@ -292,6 +297,13 @@ function buildReport<T>(
     ...isCurrent && last.lease !== undefined && { lease: last.lease },
     silentMs: isCurrent && last.problems !== undefined ? readStatusAgeMs(place) : 0,
   }, extra];
+}
+
+/** Each unstored file is going to be a change of the table `files`. */
+function addUnstored(pending: StatusReport["pending"], unstored: number): StatusReport["pending"] {
+  if (unstored === 0) return pending;
+  const logged = pending.find(({ table }) => table === "files");
+  return [...pending.filter((one) => one !== logged), { table: "files", entries: unstored + (logged?.entries ?? 0) }];
 }
 
 /** Returns the time since status.json was last written. The file must exist. */
@@ -428,6 +440,7 @@ export function formatStatus(report: StatusReport): string {
       total === 0 ? "" : ` (${report.pending.map(({ table, entries }) => `${table} ${entries}`).join(", ")})`
     }`,
   );
+  if (report.files !== undefined) lines.push(`uploads    ${describeBacklog(report.files)}`);
   if (report.position) lines.push(`position   ${report.position}`);
   if (report.lease !== undefined) lines.push(`lease      ${describeLease(report.lease, report.node)}`);
   if (report.running && report.proxy !== undefined) lines.push(`proxy      ${describeRequests(report.proxy)}`);

@@ -9,17 +9,24 @@ import { pollUntil } from "../../src/core/retry.ts";
 import { CHANGED_PATHS_TABLE } from "../../src/core/table_filter.ts";
 import { MAX_FILE_BYTES } from "../../src/files/capture.ts";
 import { Directories, fingerprintOf } from "../../src/files/directories.ts";
+import { announceImport, listEarlierImports } from "../../src/files/imports.ts";
 import { FileMirror } from "../../src/files/mirror.ts";
 import type { RunningNode } from "../../src/node/node.ts";
 import { openDirectoryEvents } from "../../src/runtime/directory_events.ts";
 import { readFileStatus } from "../../src/runtime/file_status.ts";
-import { systemClock as clock } from "../../src/runtime/system_runtime.ts";
+import { systemClock as clock, systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { createFileTables } from "../../src/sqlite/files/file_tables.ts";
+import { readBacklogReport } from "../../src/state/file_backlog.ts";
+import { checkHealth } from "../../src/state/health_check.ts";
+import { runProbe } from "../../src/state/probes.ts";
+import { waitForSite } from "../../src/state/site_position.ts";
+import { formatStatus, readStatus } from "../../src/state/status.ts";
 import { type MemoryCluster, memoryCluster } from "../harness/memory_cluster.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 
 const { signal } = new AbortController();
-const until = async (holds: () => boolean) => assert.ok(await pollUntil(holds, 10, clock, signal, 60_000), `${holds}`);
+const until = async (holds: () => boolean | Promise<boolean>) =>
+  assert.ok(await pollUntil(holds, 10, clock, signal, 60_000), `${holds}`);
 
 function readTree(root: string) {
   const paths = fs.readdirSync(root, { recursive: true, encoding: "utf8" });
@@ -39,15 +46,15 @@ async function addSite(cluster: MemoryCluster, isWatched: boolean) {
     folder,
     at,
     mirror: undefined as unknown as FileMirror,
-    async start(id = node.id) {
-      const { dbPath, problems, writeLease } = node as RunningNode;
+    async start(id = node.id, mirrorClock = clock) {
+      const { dbPath, problems, writeLease, joined } = node as RunningNode;
       site.mirror = new FileMirror({
         directories: new Directories([at()], [at("main")]),
-        node: { id, dbPath, problems, writeLease },
+        node: { id, dbPath, problems, writeLease, joined },
         events: isWatched ? openDirectoryEvents() : undefined,
         folder,
-        clock,
-        log: createRecordingLog(),
+        ...systemRuntime(createRecordingLog()),
+        clock: mirrorClock,
         isReadOnly: false,
       });
       await site.mirror.start();
@@ -282,6 +289,43 @@ testPair(
     assert.deepEqual(Object.keys(await b.request()), ["new"]);
   },
 );
+
+const fastClock = { ...clock, now: () => clock.now() * 100 };
+
+testPair("existing files hold up joins, waits and checks until they are stored", async (a, b) => {
+  await Promise.all([a.mirror.stop(signal), b.mirror.stop(signal)]);
+  for (const path of ["1", "2", "3"]) a.write(path, path);
+  const { writeLease, joined, dbPath } = a.node as RunningNode;
+  const [catchUp, resumed] = [writeLease.catchUp.bind(writeLease), Promise.withResolvers<void>()];
+  writeLease.catchUp = (options) => resumed.promise.then(() => catchUp(options));
+  await a.start();
+  const { registry } = await joined;
+  await until(async () => (await listEarlierImports(registry, "")).length === 1);
+  const joining = b.start("f".repeat(32)).then(() => readTree(b.at()));
+  try {
+    await until(() => readBacklogReport(b.node.dbPath)?.files.awaited === 3);
+    assert.match(runProbe("readiness", b.node.dbPath)!, /waiting for 3 files/);
+    assert.match(formatStatus(await readStatus(dbPath)), /pending +3 \(files 3\)\nuploads +3 files left to store/);
+    assert.match((await checkHealth(dbPath, fastClock, signal)).failure!, /3 files left/);
+    await assert.rejects(waitForSite(dbPath, undefined, { clock, signal, timeoutMs: 0 }), /3 files left/);
+  } finally {
+    resumed.resolve();
+  }
+  await waitForSite(dbPath, undefined, { clock, signal, timeoutMs: 60_000 });
+  assert.equal(a.member.value("SELECT count(*) FROM files"), 3);
+  assert.deepEqual(await joining, { 1: "1", 2: "2", 3: "3" });
+});
+
+testPair("a join outlasts the loss of the node with the existing files, and reports them", async (a, b) => {
+  const { registry } = await (a.node as RunningNode).joined;
+  await Promise.all([a.mirror.close(), b.mirror.close()]);
+  await announceImport(registry, a.node.id, 7);
+  await a.member.stop();
+  await b.start("f".repeat(32), { ...fastClock, sleep: (ms, signal) => clock.sleep(ms / 10, signal) });
+  await b.reports(/^7 uploads exist only on/);
+  await announceImport(registry, a.node.id, undefined);
+  await until(() => b.node.problems.active.length === 0);
+});
 
 testPair("a missing, empty or replaced directory is refilled and deletes nothing", async (a, b) => {
   const files = await a.request(() => ["one", "sub/two"].forEach((path) => a.write(path, path)));

@@ -9,6 +9,7 @@ import { formatPosition } from "../../core/position.ts";
 import { pollUntil, retryBroker } from "../../core/retry.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import type { Node } from "../../node/node.ts";
+import type { MemberHooks } from "../../node/site_lease.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { proxyReportPath } from "../../state/proxy_report_file.ts";
 import { CommandLease, LEASE_TIMEOUT_MS, waitUntilCaughtUp } from "./run_once.ts";
@@ -52,20 +53,22 @@ export async function openChannel(started: StartedNode, runtime: Runtime): Promi
 
 function createSiteHealthCheck({ node: main, site }: StartedNode, clock: Clock): () => string | undefined {
   const checks = new Map<Node, () => string | undefined>();
-  const check = (node: Node) => {
-    if (!checks.has(node)) checks.set(node, createHealthCheck(node, clock));
+  const check = ({ node, hooks }: { node: Node; hooks?: MemberHooks | undefined }) => {
+    if (!checks.has(node)) checks.set(node, createHealthCheck(node, hooks, clock));
     return checks.get(node)!();
   };
   return () =>
     site?.lacksDatabase
       ? "this node lacks a database of the site; `marmot status` shows why"
-      : [main, ...site?.runningMembers.map(({ node }) => node) ?? []].map(check).find(Boolean);
+      : [{ node: main }, ...site?.runningMembers ?? []].map(check).find(Boolean);
 }
 
 /** An unreachable broker is no problem here, because a lost quorum would otherwise remove every reader. */
-function createHealthCheck(node: Node, clock: Clock): () => string | undefined {
+function createHealthCheck(node: Node, hooks: MemberHooks | undefined, clock: Clock): () => string | undefined {
   /** The first goal has no grace period, so that a node that has been offline catches up before it gets traffic. */
   let goal: { readonly sequence: number; readonly deadline: number } | undefined;
+  /** The files of the first goal. On a busy site, later ones are always on their way. */
+  let files: "unchecked" | "writing" | "written" = "unchecked";
   return () => {
     const { connected, stops, parked, lease, shards: [shard] } = node.status();
     if (stops.length > 0 || parked.length > 0 || shard?.stopped || lease?.rewinding) {
@@ -78,8 +81,13 @@ function createHealthCheck(node: Node, clock: Clock): () => string | undefined {
     const position = formatPosition({ cluster: node.writeLease.cluster, sequences: [sequence] });
     if (shard.cursor >= sequence || node.writeLease.isCaughtUp(position)) {
       goal = { sequence: shard.end, deadline: clock.now() + MAX_LAG_MS };
+      if (files === "unchecked") {
+        files = hooks?.isCaughtUp() === false ? "writing" : "written";
+        // The mirror reports its own failure.
+        hooks?.afterCatchUp().then(() => files = "written", () => files = "unchecked");
+      }
     }
-    return clock.now() > goal.deadline ? "this node is catching up" : undefined;
+    return clock.now() > goal.deadline || files !== "written" ? "this node is catching up" : undefined;
   };
 }
 

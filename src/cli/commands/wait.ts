@@ -24,7 +24,7 @@ interface WaitRequest {
  * @throws MarmotError if an option is invalid or the wait times out
  */
 export async function wait(context: CommandContext, { position, nodes, timeout }: WaitRequest): Promise<Report> {
-  const { dbPath, runtime: { clock }, signal } = context;
+  const { dbPath, runtime: { clock, log }, signal } = context;
   if (nodes !== undefined && nodes !== "all") {
     throw invalidOptionError(
       `--nodes ${nodes}`,
@@ -36,7 +36,7 @@ export async function wait(context: CommandContext, { position, nodes, timeout }
     throw invalidOptionError(`--timeout ${timeout}`, "expected a duration such as 30s or 5m");
   }
   const deadline = clock.now() + timeoutMs;
-  const { text, parts } = await waitForSite(dbPath, position, { clock, timeoutMs, signal });
+  const { text, parts } = await waitForSite(dbPath, position, { clock, log, timeoutMs, signal });
   for (const target of nodes === "all" ? parts : []) {
     await withBroker(withDatabasePath(context, target.dbPath), async (broker) => {
       for (;; await clock.sleep(POLL_INTERVAL_MS, signal)) {

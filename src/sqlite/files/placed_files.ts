@@ -32,6 +32,8 @@ export interface PlacedFile {
 export class PlacedFiles implements Disposable {
   private readonly db: Database;
   private readonly statements: Record<"find" | "put" | "forget" | "list", Statement>;
+  /** True from the creation of the record until the node has had all files of the site. */
+  isJoining: boolean;
   private isSynced = true;
 
   /** @param nodeId Another node's record is discarded. Next to a new, empty database, it would delete every file. */
@@ -40,16 +42,22 @@ export class PlacedFiles implements Disposable {
     db.exec(SCHEMA);
     if (db.prepare("SELECT node FROM owner").get()?.[0] !== nodeId) {
       transaction(db, "DEFERRED", () => {
-        db.exec("DELETE FROM placed; DELETE FROM owner");
+        db.exec("DELETE FROM placed; DELETE FROM owner; PRAGMA user_version = 1");
         db.prepare("INSERT INTO owner VALUES (?)").run(nodeId);
       });
     }
+    this.isJoining = db.prepare("PRAGMA user_version").get()![0] === 1n;
     this.statements = {
       find: db.prepare("SELECT version, digest, fingerprint, volume, provisional FROM placed WHERE path = ?"),
       put: db.prepare("REPLACE INTO placed VALUES (?, ?, ?, ?, ?, ?)"),
       forget: db.prepare("DELETE FROM placed WHERE path = ?"),
       list: db.prepare(`SELECT path, version FROM placed WHERE ${IS_BELOW}`),
     };
+  }
+
+  recordJoined(): void {
+    this.db.exec("PRAGMA user_version = 0");
+    this.isJoining = this.isSynced = false;
   }
 
   find(path: string): PlacedFile | undefined {

@@ -1,0 +1,33 @@
+/** Waits, from outside the node's process, until the directories of `--files` and their database agree. */
+import { ProgressReporter } from "../core/progress.ts";
+import { BACKLOG_INTERVAL_MS, describeBacklog, type FileBacklog, readBacklogReport } from "./file_backlog.ts";
+import { formatPosition, pollDatabase, readPosition, type WaitOptions } from "./position.ts";
+
+const countFiles = ({ unstored, unwritten, awaited }: FileBacklog) => unstored + unwritten + (awaited ?? 0);
+
+/**
+ * Waits for the changes so far, but not for later ones. It returns at once for any other database.
+ * @throws MarmotError (failure) on timeout or if Marmot is not running
+ */
+export async function waitForFiles(dbPath: string, options: WaitOptions): Promise<void> {
+  const { clock, log, signal } = options;
+  const initial = readBacklogReport(dbPath);
+  if (initial === undefined) return;
+  let [report, total] = [initial, countFiles(initial.files)];
+  using _progress = log && new ProgressReporter({ clock, log }, () => ({
+    task: "waiting for uploads",
+    amount: { unit: "files", done: total - countFiles(report.files), total },
+  }));
+  // The node must first notice the latest changes.
+  await clock.sleep(3 * BACKLOG_INTERVAL_MS, signal);
+  let goal: number | undefined;
+  await pollDatabase(dbPath, options, (db) => {
+    const { files, unfinished } = report = readBacklogReport(dbPath) ?? report;
+    total = Math.max(total, countFiles(files));
+    if (!files.scanning && !files.behind) {
+      if (unfinished === undefined || unfinished.first > (goal ??= unfinished.last)) return report;
+    }
+    // The position shows the progress within a large file.
+    return `${describeBacklog(files)}, at position ${formatPosition(readPosition(db))}`;
+  });
+}
