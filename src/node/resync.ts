@@ -276,6 +276,8 @@ export class Resync {
       markResyncStarted(db);
       this.acknowledge(engine, copy, work);
     });
+    // Entries that were written under the lease are either all published or all discarded.
+    if (engine.installed.hasUndo && !this.options.lease.mayHaveUnconfirmed) await apply(() => rows.yieldToSnapshot());
     setResyncing(place.folder, true);
     for (const difference of rewind?.steps() ?? rows.differences()) {
       if (difference !== undefined) await apply(difference);

@@ -13,6 +13,7 @@ import { MigrationHold } from "./capture/migration_hold.ts";
 import type { TablePlacements } from "./capture/table_placement.ts";
 import { DDL_BATCH_STATEMENTS, type Engine, type InstallSettings } from "./engine.ts";
 import { MirrorCapture, type MirrorCaptureOptions } from "./capture/mirror_capture.ts";
+import { PublishGate } from "./lease/publish_gate.ts";
 import { UndoMaintenance } from "./lease/undo_maintenance.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 
@@ -55,10 +56,12 @@ export class CaptureScheduler {
   private workSinceScanMs = 0;
   private hasNewSettings = false;
   private readonly undo: UndoMaintenance;
+  private readonly gate: PublishGate;
   private readonly mirrors: MirrorCapture;
 
   constructor(private readonly options: CaptureSchedulerOptions) {
     this.undo = new UndoMaintenance(options);
+    this.gate = new PublishGate(options.engine);
     this.mirrors = new MirrorCapture(options);
   }
 
@@ -192,6 +195,7 @@ export class CaptureScheduler {
     let pause = Infinity;
     for (const [shard, { isReceiving, stopped }] of subscribers.entries()) {
       if (stopped.reason !== undefined || !isReceiving) continue;
+      if (!this.gate.isOpen(subscribers[0]!)) return PUBLISHER_POLL_MS;
       if (engine.publish(shard, isUrgent)) pause = 0;
       if (engine.publishers[shard]!.kind !== "ready") pause = Math.min(pause, PUBLISHER_POLL_MS);
     }

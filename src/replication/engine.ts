@@ -7,6 +7,7 @@ import { InstallLogger } from "./event_logging.ts";
 import type { RowCounters } from "./apply/transaction.ts";
 import { Applier, type ApplyResult } from "./apply/applier.ts";
 import { type ApplyLimits, IDLE_LIMITS } from "./apply/throttle.ts";
+import type { LeasePriority } from "./apply/precedence.ts";
 import type { ShardQueues } from "./apply/shard_queues.ts";
 import { TableMapping } from "./apply/table_mapping.ts";
 import type { TablePlacement } from "../core/broker_interface.ts";
@@ -37,7 +38,7 @@ import { updateSample } from "../sqlite/metadata/row_samples.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { Publisher } from "./stream/publisher.ts";
 import { computeMessageDigest } from "./stream/subscriber.ts";
-import type { LastAccepted } from "../wire/acceptance.ts";
+import type { Delivery, LastAccepted } from "../wire/acceptance.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeFrame } from "../wire/message_codec.ts";
 import type { TablePatterns } from "../core/table_filter.ts";
@@ -119,6 +120,8 @@ export class Engine {
   foreignKeyRepair: ForeignKeyRepair | undefined;
   /** Set when the cluster starts to replicate virtual tables, until their installation is scheduled. */
   areMirrorsRequested = false;
+  /** True from a commit that corrects rows for a leased change until the next scan. No batch may start meanwhile. */
+  hasUnscannedCorrections = false;
   private settings: InstallSettings = {};
   private selectDataVersion: Statement | undefined;
   private hasLoggedSinceScan = false;
@@ -342,7 +345,10 @@ export class Engine {
   scan(): ScanResult {
     this.applier.conflictRecorder.requestPoll();
     const result = this.capture.scan();
-    if (result.kind === "scanned") this.hasLoggedSinceScan = false;
+    if (result.kind !== "scanned") return result;
+    // A withdrawn entry can displace a leased row. Its correction must bring that row back in the same transaction.
+    if (this.hasUnscannedCorrections) this.capture.joinMarks();
+    this.hasLoggedSinceScan = this.hasUnscannedCorrections = false;
     return result;
   }
 
@@ -488,6 +494,13 @@ export class Engine {
     return this.loaded;
   }
 
+  private findPriority({ verdict, message }: Delivery): LeasePriority | undefined {
+    if (!verdict.isLeased || message.kind !== "changes" || !this.installed.hasUndo) return undefined;
+    if (this.options.isReplaying || this.restoreBarrier.supersedes(0, message)) return undefined;
+    const isReady = this.publishers[0]?.kind === "ready";
+    return { isSent: (table, seq) => isReady && this.capture.hasRead(0, fold(table), seq) };
+  }
+
   private createApplier(mapping: TableMapping): Applier {
     const { db, nonce, clock, shards, maxLockMs, onNotApplied } = this.options;
     return new Applier({
@@ -504,7 +517,9 @@ export class Engine {
         this.capture.discardAcknowledgedMarks(table, lowest);
         this.ackWaiters.onAcknowledged(table, lowest);
       },
-      onLogged: this.options.isReplaying ? undefined : () => {
+      findPriority: (delivery) => this.findPriority(delivery),
+      onLogged: this.options.isReplaying ? undefined : (hasYielded) => {
+        this.hasUnscannedCorrections ||= hasYielded;
         this.hasLoggedSinceScan = true;
         this.options.wake();
       },

@@ -10,8 +10,7 @@ const ID_COLLISION_RISK_MESSAGE =
   "the other; prevent this with `marmot doctor --fix`, or for one table with `marmot ids --autoincrement TABLE`";
 /** The minimum interval between log messages about conflicts. */
 const CONFLICT_LOG_INTERVAL_MS = 60_000;
-const CONFLICTS_MESSAGE =
-  "conflicting changes from two nodes; the change published last was kept, and `marmot conflicts` lists the other";
+const CONFLICTS_MESSAGE = "conflicting changes from two nodes; one was kept, and `marmot conflicts` lists the other";
 const ID_COLLISION_MESSAGE =
   "two nodes inserted rows with the same ID; one row was overwritten, and `marmot conflicts` lists it";
 const SKIPPED_MESSAGE = "changes were skipped because the table has a different key on their node, and may be lost; " +

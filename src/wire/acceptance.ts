@@ -5,7 +5,7 @@
  * depends only on earlier messages in the stream, so all nodes reach the same result.
  */
 import type { Message, MessageHeader } from "./change.ts";
-import { applyLeaseRecord, type LeaseState } from "./lease_records.ts";
+import { applyLeaseRecord, type LeaseState, listOpenTickets } from "./lease_records.ts";
 
 /** Identifies the last message accepted from an origin. Stored as JSON. */
 export interface LastAccepted {
@@ -22,6 +22,8 @@ export interface Verdict {
   readonly newEpoch: boolean;
   /** The last message accepted from the origin, which is this message if it was accepted. */
   readonly seen: LastAccepted | undefined;
+  /** Set if the origin held the write lease when the stream stored this message. */
+  readonly isLeased?: true;
   /** Set if the message has revoked the write lease: the former holder and its new state. */
   readonly revoked?: readonly [origin: string, seen: LastAccepted];
 }
@@ -53,12 +55,14 @@ export class Acceptance {
     const { origin, nonce, epoch, number, lease: record } = message;
     const seen = last?.lease === undefined ? { nonce, epoch, number } : { nonce, epoch, number, lease: last.lease };
     this.seen.set(origin, seen);
+    const isLeased = last?.lease?.use != null && listOpenTickets(this.seen)[0]!.origin === origin;
+    const accepted: Verdict = { accepted: true, newEpoch, seen, ...isLeased && { isLeased } };
     const effect = record && applyLeaseRecord(this.seen, origin, record);
-    if (effect === undefined) return { accepted: true, newEpoch, seen };
+    if (effect === undefined) return accepted;
     const [owner, lease] = effect;
     const changed = { ...this.seen.get(owner)!, lease };
     this.seen.set(owner, changed);
-    const verdict = { accepted: true, newEpoch, seen: this.seen.get(origin) };
+    const verdict = { ...accepted, seen: this.seen.get(origin) };
     return record!.kind === "revoke" ? { ...verdict, revoked: [owner, changed] } : verdict;
   }
 }

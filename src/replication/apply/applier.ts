@@ -10,7 +10,7 @@ import { ConflictRecorder } from "./conflict_recorder.ts";
 import { assertInvariant } from "../../core/errors.ts";
 import { type ControlEvent, decodeItems, type FrameItem } from "./control_messages.ts";
 import { applyChanges } from "./pipeline.ts";
-import type { ChangeOrigin } from "./precedence.ts";
+import type { ChangeOrigin, LeasePriority } from "./precedence.ts";
 import { RepairMessageHandler } from "./repair_messages.ts";
 import type { LocalEntries } from "./acknowledgements.ts";
 import { type ApplyLimits, IDLE_LIMITS } from "./throttle.ts";
@@ -49,7 +49,9 @@ export interface ApplierOptions {
   readonly betweenSteps: () => void;
   readonly onNotApplied: NotAppliedListener;
   /** Called after a commit that added entries. Undefined for a copy that only replays messages, which adds none. */
-  readonly onLogged: (() => void) | undefined;
+  readonly onLogged: ((hasYielded: boolean) => void) | undefined;
+  /** Returns a priority if pending entries must yield to another node's message. */
+  readonly findPriority: (delivery: Delivery) => LeasePriority | undefined;
 }
 
 /** Why a transaction changed nothing. */
@@ -330,9 +332,10 @@ export class Applier {
     changes: TableChanges,
     localEntries: LocalEntries | undefined,
     shard: number,
-    { message: { origin }, sequence, time }: Delivery,
+    delivery: Delivery,
     tx: ApplyTransaction,
   ): void {
+    const { message: { origin }, sequence, time } = delivery;
     this.mapping.installed.ids?.observeIds(changes);
     const target = this.mapping.resolve(changes);
     const runs = localEntries?.splitIntoRuns(changes) ??
@@ -345,11 +348,9 @@ export class Applier {
         if (target.isConflict) this.conflictRecorder.recordSkipped(run, { node: origin, time });
       } else if (target.kind === "write" && !isInTable) {
         const isReplayed = localEntries !== undefined && !wasPending;
-        applyChanges(tx, rows, target, {
-          kind: this.classifyOrigin(origin, isReplayed, shard, sequence),
-          node: origin,
-          time,
-        });
+        const kind = this.classifyOrigin(origin, isReplayed, shard, sequence);
+        const priority = kind === "remote" ? this.options.findPriority(delivery) : undefined;
+        applyChanges(tx, rows, target, { kind, node: origin, time, priority });
       }
     }
   }
@@ -418,7 +419,7 @@ export class Applier {
   /** Updates the in-memory state after a commit. */
   private recordCommit({ shards, acknowledged, split, rowCounters, updates }: ApplyTransaction): void {
     if (updates.hasWithdrawn) this.preparer.discardMatches();
-    if (updates.hasNewEntries) this.options.onLogged?.();
+    if (updates.hasNewEntries) this.options.onLogged?.(updates.hasYielded);
     this.rowCounters.add(rowCounters);
     if (split !== undefined) this.partialShards.add(split.shard);
     for (const [shard, { cursor, lastAccepted }] of shards) {

@@ -1,4 +1,5 @@
 /** Answers questions about one table's pending entries, by row, for the duration of an apply transaction. */
+import type { ClassifiedEntry } from "../../sqlite/changelog/change_log.ts";
 import type { FlushAcks } from "../../sqlite/changelog/pending_index.ts";
 import { isAutoincrement } from "../../sqlite/metadata/id_partitions.ts";
 import { type Change, isIdenticalValue, type SqlValue } from "../../wire/change.ts";
@@ -102,9 +103,20 @@ export class PendingRows implements NewerChanges {
     return assigns && !isAutoincrement(table);
   }
 
+  /** Returns the row's entries that are not withdrawn, oldest first. */
+  readEntries(key: Key): ClassifiedEntry[] {
+    const { pending, log } = this.local;
+    return pending.listEntries(key, this.flushAcks).flatMap((seq) => [...log.readEntries(seq - 1, seq)]);
+  }
+
+  /** Call this after withdrawing entries. */
+  forgetLookup(): void {
+    this.lastLookup = undefined;
+  }
+
   /** Returns the row's updates in order to withdraw them, which changes the result of later lookups. */
   takeUpdates(key: Key): { patches: ReadonlySet<number>; wholeRows: ReadonlySet<number> } {
-    this.lastLookup = undefined;
+    this.forgetLookup();
     return this.local.pending.listUpdates(key, this.flushAcks);
   }
 }

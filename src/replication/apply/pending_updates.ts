@@ -42,6 +42,9 @@ export class PendingUpdates {
   hasNewEntries = false;
   /** True if entries were withdrawn, so that messages must be matched against the change logs again. */
   hasWithdrawn = false;
+  /** True if entries have yielded to a leased change. */
+  hasYielded = false;
+  private readonly correctedLogs = new Set<ChangeLog>();
   private readonly republished = new Map<Table, Map<string, Key>>();
   private readonly newPatches = new Map<string, PatchedRow>();
   private emptiedTables: ReadonlySet<string> | undefined;
@@ -66,7 +69,7 @@ export class PendingUpdates {
   }
 
   /** Logs a patch that changes a column from `previous` to its value at the end of the transaction. */
-  private addToPatch(local: LocalTable, key: Key, column: number, previous: SqlValue): void {
+  addToPatch(local: LocalTable, key: Key, column: number, previous: SqlValue): void {
     const name = `${local.table.name}\n${serializeKey(key, local.table.collations)}`;
     const patch = this.newPatches.get(name) ?? { local, key: key.map(copyValue), before: new Map() };
     if (!patch.before.has(column)) patch.before.set(column, previous);
@@ -133,7 +136,7 @@ export class PendingUpdates {
    */
   checkAcknowledged(log: ChangeLog, seqs: readonly number[], sentWithdrawn: readonly number[]): void {
     const table = this.installed.captured.get(fold(log.shape.table));
-    const withdrawn = log.listWithdrawn(seqs);
+    const withdrawn = log.shape.merge !== undefined || this.installed.hasUndo ? log.listWithdrawn(seqs) : [];
     if (table === undefined || withdrawn.length + sentWithdrawn.length === 0) return;
     const differing = new Set(withdrawn).symmetricDifference(new Set(sentWithdrawn)).intersection(new Set(seqs));
     for (const seq of differing) {
@@ -169,6 +172,12 @@ export class PendingUpdates {
     return true;
   }
 
+  /** Publishes the state that a row has at the end of the transaction, after its entries or others have yielded. */
+  correct({ table, log }: LocalTable, key: Key): void {
+    this.correctedLogs.add(log);
+    this.republish(table, key);
+  }
+
   republish(table: Table, key: Key): void {
     const keys = this.republished.get(table) ?? new Map<string, Key>();
     this.republished.set(table, keys.set(serializeKey(key, table.collations), key.map(copyValue)));
@@ -187,9 +196,14 @@ export class PendingUpdates {
   finish(acknowledged: Iterable<ChangeLog>): void {
     this.hasNewEntries = this.newPatches.size + this.republished.size > 0;
     if (!this.hasNewEntries) return;
-    const corrected = new Set([...acknowledged, ...this.newPatches.values().map(({ local }) => local.log)]);
+    const corrected = new Set([
+      ...acknowledged,
+      ...this.correctedLogs,
+      ...this.newPatches.values().map(({ local }) => local.log),
+    ]);
     const heads = [...corrected].map((log) => [log, log.highest()] as const);
     this.writeEntries();
+    for (const [log, head] of this.installed.hasUndo ? heads : []) log.markCorrections(head);
     // If every entry predates a cluster restore, their corrections must not override the restored rows either.
     const restores = new RestoreBarrierStore(this.db);
     for (const [log, head] of heads) restores.extendOlderEntries(log.shape.table, head, log.highest());

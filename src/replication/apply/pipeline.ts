@@ -10,7 +10,9 @@
  */
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
 import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
 import type { LostUpdates } from "./conflict_recorder.ts";
+import { requireCaptured, YieldingEntries } from "./lease_priority.ts";
 import type { ParkedChange, PatchFinder } from "./parked_conflicts.ts";
 import type { LaterParkedChanges } from "./parked_lookahead.ts";
 import type { PendingRows } from "./pending_rows.ts";
@@ -49,6 +51,7 @@ export function applyChanges(
   origin: ChangeOrigin,
   parked?: ParkedContext,
 ): void {
+  if (origin.priority !== undefined && origin.kind === "remote") requireCaptured(received, local, receivedMapping);
   rejectRowErrors(local.table.name, () => {
     const { changes, mapping } = translateChanges(received, receivedMapping);
     for (const change of receivedMapping.translator === undefined ? [] : received) {
@@ -81,6 +84,8 @@ class Pipeline {
   private readonly pending: PendingRows | undefined;
   private readonly lookup: RowLookup;
   private readonly writes: RowWrites;
+  /** Set if pending entries yield to these changes. */
+  private readonly yielding: YieldingEntries | undefined;
   /** The updates that inserts have withdrawn. */
   private readonly replaced: LostUpdates[] = [];
   /** The displaced rows that have parked local patches. */
@@ -100,6 +105,10 @@ class Pipeline {
       byConstraint: mapping.displaces,
       onDisplace: (key, winner) => this.recordDisplacedPatches(key, winner),
     }, parked?.later);
+    // The rows of a counted table have no identity, so none can replace another.
+    const priority = isCounted(local.table) ? undefined : origin.priority;
+    this.yielding = pending && priority &&
+      new YieldingEntries({ tx, local, mapping, source: origin, priority, pending, writes: this.writes });
   }
 
   run(changes: readonly ParkedChange[]): void {
@@ -121,6 +130,7 @@ class Pipeline {
     this.writes.flush();
     const examined = this.lookup.examine(change, key);
     const { action, conflict } = decide(examined.kind, this.origin.kind, examined.state);
+    if (action !== "withdraw" && this.yielding?.yieldTo(change, examined)) return;
     // The record of lost updates shows the local row and its entries, which the write removes.
     if (conflict === "updates lost") this.record(conflict, examined);
     this.write(action, examined);

@@ -3,7 +3,8 @@
  * is a pure function, and the same for live, parked, replayed and snapshot changes. See docs/internals/apply.md.
  *
  * A pending entry follows the change in the stream and will win on every node, so it normally takes precedence here too
- * (I1). The exception is a pending update of a row that the change deletes.
+ * (I1). The exception is a pending update of a row that the change deletes. Leased changes pass through
+ * lease_priority.ts first.
  */
 import { type Change, OP_DELETE, OP_INSERT } from "../../wire/change.ts";
 
@@ -13,8 +14,15 @@ export interface ChangeSource {
   readonly time: number;
 }
 
+/** Accompanies a change to which pending entries yield. */
+export interface LeasePriority {
+  /** Returns true if an entry has been sent in the current epoch, so that withdrawing it probably comes too late. */
+  isSent(table: string, seq: number): boolean;
+}
+
 export type ChangeOrigin =
   & ChangeSource
+  & { readonly priority?: LeasePriority | undefined }
   & (
     /** Another node's change, applied as it arrives. */
     | { readonly kind: "remote" }

@@ -32,6 +32,8 @@ export interface ExaminedChange {
   readonly state: RowState;
   /** The values that the change sets, with the newer patches applied on top. */
   readonly write: RowWrite;
+  /** The same without the newer patches. */
+  readonly unpatched: RowWrite;
   /** True if `write` contains values of newer patches. */
   readonly isPatched: boolean;
   /** See `NewerChanges.findUnsetColumns`. */
@@ -107,7 +109,7 @@ export class RowLookup {
       parkedRival: change.rival === undefined ? "none" : change.rival.isLocalLoser ? "lost" : "won",
     };
     const isPatched = patched !== undefined;
-    return { change, kind, state, write, isPatched, unsetColumns, overridingPatch, mustRepublish };
+    return { change, kind, state, write, unpatched: own, isPatched, unsetColumns, overridingPatch, mustRepublish };
   }
 
   /** Returns the local columns that a patch sets. */

@@ -38,6 +38,8 @@ export interface LocalTable {
   readonly log: ChangeLog;
   readonly pending: PendingIndex;
   readonly undo: UndoLog | undefined;
+  /** Set if the table is the mirror of a virtual table. */
+  readonly mirror: MirrorTracker | undefined;
   /** True if application triggers fire on the table, in which case each row is read before it is written. */
   readonly hasTriggers: boolean;
   /** The indexes of the columns on which a UNIQUE value depends. */
@@ -344,7 +346,7 @@ export class TableMapping {
       const undo = this.undoLogs.get(fold(table.name));
       return {
         kind: "ready",
-        local: { table, writer, log, pending, undo, hasTriggers: policy.hasTriggers, uniqueInputs },
+        local: { table, writer, log, pending, undo, mirror, hasTriggers: policy.hasTriggers, uniqueInputs },
       };
     } catch (error) {
       if (!isStatementRejected(error)) throw error;

@@ -247,6 +247,17 @@ export class Capture {
     return (position.get(table) ?? 0) >= seq || lowest > seq;
   }
 
+  hasUnread(shard: number): boolean {
+    return this.findFirstUnreadMark(this.readers[shard]!) < this.marks.length;
+  }
+
+  /** Puts all scanned entries that have yet to be read into one batch, unless that would exceed the backlog limit. */
+  joinMarks(): void {
+    const changes = this.marks.reduce((sum, mark) => sum + mark.changes, 0);
+    if (this.marks.length < 2 || changes > MAX_BACKLOG_CHANGES) return;
+    this.marks = [{ ends: new Map(this.marks.flatMap(({ ends }) => [...ends])), changes }];
+  }
+
   /** Returns the last scanned entry of each table that the shard has yet to read. */
   listUnreadEnds(shard: number): Map<string, number> {
     return new Map(this.marks.slice(this.findFirstUnreadMark(this.readers[shard]!)).flatMap(({ ends }) => [...ends]));

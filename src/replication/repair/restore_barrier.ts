@@ -73,6 +73,11 @@ export class RestoreBarrier {
     return { queues: selected, late };
   }
 
+  /** Returns true if a restore on this node takes precedence over another node's message. */
+  supersedes(shard: number, message: Delivery["message"]): boolean {
+    return this.restores.localRestores.some((restore) => predatesRestore(restore, shard, message));
+  }
+
   /** Publishes the barrier of each local restore on each shard, once the restored rows have been sent. */
   publishBarriers(now: number, isReceiving: (shard: number) => boolean): void {
     if (now < this.nextPollAt) return;

@@ -11,7 +11,8 @@ import type { TextEncoding } from "../../sqlite/driver/values.ts";
 import { RowFinder, TableReader } from "../../sqlite/catalog/table_reader.ts";
 import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import { applyChanges } from "../apply/pipeline.ts";
-import type { TableMapping } from "../apply/table_mapping.ts";
+import type { OldRow } from "../../sqlite/changelog/undo_log.ts";
+import { extractKey, type TableMapping } from "../apply/table_mapping.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
 
@@ -31,6 +32,8 @@ interface TablePair {
 
 export class TableDiff {
   private readonly pairs: readonly TablePair[];
+  /** The rows as they were before their pending entries, by folded table name. See `yieldToSnapshot`. */
+  private readonly oldRows = new Map<string, ReadonlyMap<string, OldRow> | undefined>();
   /** The reason why the snapshot is unusable, if a table exists on only one side or has a different schema. */
   readonly schemaMismatch: string | undefined;
 
@@ -50,6 +53,14 @@ export class TableDiff {
     this.pairs = mismatched === undefined
       ? [...own].map(([name, table]) => ({ own: table, other: snapshotTables.get(name)! }))
       : [];
+  }
+
+  /**
+   * In a cluster that uses the write lease, makes pending entries yield if the snapshot shows that their row has changed
+   * since, because that change may be confirmed. Call it in a transaction, before the first difference is applied.
+   */
+  yieldToSnapshot(): void {
+    for (const [name, undo] of this.mapping.undoLogs) this.oldRows.set(name, undo.readOldRows());
   }
 
   /**
@@ -83,7 +94,18 @@ export class TableDiff {
     if (target.kind !== "write") throw new Error(`Cannot write to table ${table.name}: ${target.reason}`);
     while (!target.local.pending.indexNextBatch()) { /* Index all pending entries. */ }
     const time = Math.max(0, ...readPositions(this.snapshot).values().map((cursor) => cursor.time));
-    return (work) => applyChanges(work, changes, target, { kind: "snapshot", node: UNKNOWN_ORIGIN, time });
+    const oldRows = this.oldRows.get(fold(table.name));
+    const groups = Map.groupBy(changes, (change) => {
+      const old = oldRows?.get(target.local.undo!.nameKey(extractKey(change, target.mapping)));
+      if (old === undefined) return false;
+      return change.op === OP_DELETE ? old.values !== undefined : !isEqual(change.values, old.values);
+    });
+    return (work) => {
+      for (const [isConcurrent, group] of groups) {
+        const priority = isConcurrent ? { isSent: () => false } : undefined;
+        applyChanges(work, group, target, { kind: "snapshot", node: UNKNOWN_ORIGIN, time, priority });
+      }
+    };
   }
 }
 

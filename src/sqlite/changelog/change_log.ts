@@ -98,6 +98,8 @@ export class ChangeLog {
   private firstChunkRows = FIRST_CHUNK_ROWS;
   /** The highest sequence number that this instance has deleted. */
   private bookmark = 0;
+  /** The stamps of the pending entries that apply has logged through this instance, by sequence number. */
+  private readonly corrections = new Map<number, bigint>();
 
   constructor(
     private readonly db: Database,
@@ -197,14 +199,25 @@ export class ChangeLog {
     return this.classifier.max;
   }
 
-  /** Turns a pending whole-row update into a withdrawn one. */
+  /** Turns a pending insert or whole-row update into a withdrawn update, which only displaces other rows. */
   withdraw(seq: number): void {
     this.markWithdrawn.run(BigInt(OP_WITHDRAWN), BigInt(seq));
   }
 
-  /** Turns a pending patch into a withdrawn one. */
+  /** Turns a pending patch or delete into a withdrawn patch, which has no effect. */
   withdrawPatch(seq: number): void {
     this.markWithdrawn.run(BigInt(OP_WITHDRAWN_PATCH), BigInt(seq));
+  }
+
+  /** Remembers that the entries after `after` repeat existing rows, and are not the application's writes. */
+  markCorrections(after: number): void {
+    for (const [seq, stamp] of this.stamps.all(BigInt(after + 1), BigInt(this.highest()))) {
+      this.corrections.set(Number(seq), stamp as bigint);
+    }
+  }
+
+  isCorrection({ seq, stamp }: StoredEntry): boolean {
+    return this.corrections.get(seq) === stamp;
   }
 
   /** Returns true if an entry's column has the value of an SQL expression. */
@@ -229,7 +242,6 @@ export class ChangeLog {
 
   /** Returns the withdrawn entries between the lowest and the highest of `seqs`. */
   listWithdrawn(seqs: readonly number[]): number[] {
-    if (this.shape.merge === undefined) return [];
     const [lowest, highest] = [seqs.reduce((a, b) => Math.min(a, b)), seqs.reduce((a, b) => Math.max(a, b))];
     return this.selectWithdrawn.all(BigInt(lowest), BigInt(highest)).map(([seq]) => Number(seq));
   }
@@ -345,6 +357,7 @@ export class ChangeLog {
     const sorted = seqs.toSorted((a, b) => a - b);
     const newest = sorted.at(-1);
     if (newest === undefined) return;
+    for (const seq of this.corrections.size > 0 ? seqs : []) this.corrections.delete(seq);
     if (this.shape.merge === undefined) this.deleteRuns(sorted);
     else this.deleteWithBeforeImages(sorted);
     if (this.highest() < newest) this.addBookmark.run(BigInt(newest));

@@ -63,11 +63,12 @@ interface UniqueColumns {
   readonly collations: readonly string[];
 }
 
-/** A recently indexed key and its slot in the hash table. */
+/** A recently indexed UNIQUE value, the primary key of its row, and its slot in the hash table. */
 interface RecentKey {
   readonly slot: number;
   readonly kind: ConstraintKind;
   readonly indexKey: IndexKey;
+  readonly rowKey: IndexKey;
 }
 
 /**
@@ -166,9 +167,9 @@ export class PendingIndex {
       const values = readExact(row, 2, this.columns.length, this.encoding);
       this.append(hashIndexKey(PRIMARY_KEY_KIND, { values, collations: this.table.collations }), seq);
     } else {
-      this.computeEntryKeys(row).forEach((indexKey, i) =>
-        indexKey && this.add(this.constraintKinds[i]!, indexKey, seq)
-      );
+      const [key, ...uniques] = this.computeEntryKeys(row);
+      this.append(hashIndexKey(PRIMARY_KEY_KIND, key!), seq);
+      uniques.forEach((unique, i) => unique && this.add(this.constraintKinds[i + 1]!, unique, key!, seq));
     }
   }
 
@@ -223,6 +224,17 @@ export class PendingIndex {
       });
     }
     return { patches, wholeRows };
+  }
+
+  /** Returns all of a row's pending entries that are not withdrawn, oldest first. */
+  listEntries(key: readonly SqlValue[], flushAcks?: FlushAcks): number[] {
+    const { patches, wholeRows } = this.listUpdates(key, flushAcks);
+    const seqs = [...patches, ...wholeRows];
+    this.find(PRIMARY_KEY_KIND, { values: key, collations: this.table.collations }, flushAcks, (seq) => {
+      seqs.push(seq);
+      return false;
+    });
+    return seqs.sort((a, b) => a - b);
   }
 
   /** Returns true if the row has any pending entry that changes it, including a patch. */
@@ -291,11 +303,12 @@ export class PendingIndex {
     accepts?: (seq: number, entry: Row) => boolean,
   ): number | undefined {
     const hash = hashIndexKey(kind, indexKey);
+    const isUniqueValue = kind.type === "constraint" && kind !== PRIMARY_KEY_KIND;
     let [text, oldest] = [undefined as string | undefined, this.lowest];
     for (let slot = this.buckets[hash & (this.buckets.length - 1)]!; slot !== NO_SLOT; slot = this.next[slot]!) {
       const seq = this.seqs[slot]!;
-      // Without UNIQUE constraints slots are never reused, so each chain is ordered from newest to oldest.
-      if (seq < oldest && this.uniques.length === 0) break;
+      // Only the slots of UNIQUE values are reused, so the others are ordered from newest to oldest.
+      if (seq < oldest && !isUniqueValue) break;
       if (this.hashes[slot] !== hash || seq < oldest) continue;
       if (text === undefined) {
         text = encodeIndexKey(indexKey);
@@ -304,7 +317,7 @@ export class PendingIndex {
         if (seq < oldest) continue;
       }
       const entry = this.selectEntry.get(BigInt(seq));
-      if (entry === undefined || (kind.type !== "constraint" && Number(entry[1]) >= OP_WITHDRAWN)) continue;
+      if (entry === undefined || (!isUniqueValue && Number(entry[1]) >= OP_WITHDRAWN)) continue;
       const found = this.computeEntryKeys(entry)[kind.type === "constraint" ? kind.constraint : 0];
       if (found !== undefined && encodeIndexKey(found) === text && accepts?.(seq, entry) !== false) return seq;
     }
@@ -336,18 +349,18 @@ export class PendingIndex {
   }
 
   /**
-   * Indexes a key, reusing its slot if it was seen recently. A row that is updated for hours has thousands of entries.
-   * Without reuse, each of them would be fetched from the log to find a UNIQUE value that only the newest has.
+   * Indexes a UNIQUE value, reusing its slot if the same row had it recently. A row that is updated for hours has
+   * thousands of entries, which a lookup would otherwise have to pass.
    */
-  private add(kind: ConstraintKind, indexKey: IndexKey, seq: number): void {
+  private add(kind: ConstraintKind, indexKey: IndexKey, rowKey: IndexKey, seq: number): void {
     const hash = hashIndexKey(kind, indexKey);
     const last = this.recent.get(hash) ?? this.previousRecent.get(hash);
-    if (last?.kind === kind && encodeIndexKey(last.indexKey) === encodeIndexKey(indexKey)) {
+    if (last?.kind === kind && isSameKey(last.indexKey, indexKey) && isSameKey(last.rowKey, rowKey)) {
       this.seqs[last.slot] = seq;
       return;
     }
     if (this.recent.size >= MAX_RECENT_KEYS) [this.previousRecent, this.recent] = [this.recent, new Map()];
-    this.recent.set(hash, { slot: this.size, kind, indexKey });
+    this.recent.set(hash, { slot: this.size, kind, indexKey, rowKey });
     this.append(hash, seq);
   }
 
@@ -403,6 +416,10 @@ interface IndexKey {
 
 function hashIndexKey(kind: KeyKind, { values, collations }: IndexKey): number {
   return hashKey(kind.name, values, collations);
+}
+
+function isSameKey(a: IndexKey, b: IndexKey): boolean {
+  return encodeIndexKey(a) === encodeIndexKey(b);
 }
 
 function encodeIndexKey({ values, collations }: IndexKey): string {

@@ -20,6 +20,8 @@ export class MirrorTracker {
   hasOwnWrites = false;
   /** The rows that this connection has written after `state`. The index may hide that the application has undone one. */
   private applied: bigint[] = [];
+  /** The rows that `requestCapture` has reported since the application last wrote. */
+  private readonly requested = new Set<bigint>();
   private readonly index: IndexReader;
   private state: IndexState | undefined;
   /** SQLite's `data_version` when `state` was read. */
@@ -51,6 +53,7 @@ export class MirrorTracker {
     if (changed === "all") [this.compareFrom, this.sweepFrom, this.sweptVersion] = [MIN_ROWID, undefined, version];
     else this.found = changed;
     [this.state, this.version, this.applied] = [state, version, []];
+    this.requested.clear();
   }
 
   /** Saves comparing the rows that came from other nodes, unless the application has committed too. */
@@ -62,6 +65,19 @@ export class MirrorTracker {
   recordOwnWrites(keys: readonly (readonly SqlValue[])[]): void {
     this.hasOwnWrites = true;
     if (this.applied.length < MAX_APPLIED_ROWS) this.applied.push(...keys.map(([rowid]) => rowid as bigint));
+  }
+
+  /**
+   * Returns true if some of the rows differ and are about to be captured. A row is requested only once, because the
+   * difference may come from the caller's own transaction.
+   */
+  requestCapture(rowids: readonly bigint[]): boolean {
+    const differences = this.rows.compareRows(rowids);
+    for (const { rowid } of differences) {
+      if (!this.requested.has(rowid)) this.found.push(rowid);
+      this.requested.add(rowid);
+    }
+    return differences.length > 0 && this.found.length > 0;
   }
 
   /** Continues a comparison of all rows. */

@@ -92,11 +92,13 @@ export class Entries {
     const values = carried.map((value, index) =>
       omitted.includes(index) ? entry.values[entry.columns.indexOf(columns[index]!)] ?? value : value
     );
+    // A withdrawn delete is published as a withdrawn patch, whose values have no effect.
+    if (isWithdrawn && entry.op === 3 && patch?.size === 0) return toWithdrawn(entry);
     if (entry.values.length === 0) return { ...entry, op, columns, values, patch, isWithdrawn };
     const formatColumns = (names: readonly string[], literals: readonly string[]) =>
       names.map((name, i) => `${name}=${literals[i]}`).sort();
     const [sent, original] = [formatColumns(columns, values).join(), formatColumns(entry.columns, entry.values).join()];
-    if (entry.op !== op || sent !== original) {
+    if ((isWithdrawn ? 2 : entry.op) !== op || sent !== original) {
       throw new Violation(`a change was published as ${sent} instead of ${original}`);
     }
     const originalPatch = isWithdrawn ? entry.patch && new Map() : entry.patch;
@@ -108,9 +110,9 @@ export class Entries {
   }
 }
 
-/** Returns an update as it is after its withdrawal. A withdrawn patch changes no column. */
+/** Returns an entry as it is after its withdrawal. A withdrawn patch or delete changes no column. */
 export function toWithdrawn(entry: Entry): Entry {
-  return { ...entry, isWithdrawn: true, patch: entry.patch && new Map() };
+  return { ...entry, op: 2, isWithdrawn: true, patch: entry.patch || entry.op === 3 ? new Map() : undefined };
 }
 
 /** Identifies an entry's effect. Withdrawing an entry changes its effect but not its stamp. */

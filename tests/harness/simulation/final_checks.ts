@@ -1,4 +1,5 @@
 /** Checks that the cluster has converged at the end of a history, with no write lost or reordered. */
+import { parseLogName } from "../../../src/sqlite/changelog/triggers.ts";
 import type { ClusterStream, Position } from "./cluster_broker.ts";
 import type { SimulatedNode } from "./node.ts";
 import { diffLines, hasNewerTrigger } from "./checks.ts";
@@ -44,6 +45,35 @@ export function restoreEmptiedTables(world: World): void {
       for (const other of world.nodes) if (other !== node) other.application.rewriteRows(String(table));
     }
   }
+}
+
+/**
+ * Acts as an operator who is notified of duplicates under a new UNIQUE index and changes the rows. It does so only if the
+ * stream itself ends with duplicates, so a table that is parked without cause still fails the history.
+ */
+export function resolveDuplicates(world: World): void {
+  for (const sql of world.scenario.schemaChanges) {
+    const [update, table, column] = /UPDATE "(.*)" SET "(.*)" = 'u' \|\| id/.exec(sql) ?? [];
+    if (update === undefined || !endsWithDuplicates(listAccepted(world), table!, column!)) continue;
+    for (const { alive, application } of world.nodes) {
+      if (!alive?.started || !alive.running.status().parked.some((parked) => parked.table === table)) continue;
+      world.counters.add("duplicates resolved");
+      application.begin(update)(true);
+    }
+  }
+}
+
+function endsWithDuplicates(accepted: readonly Entry[], name: string, column: string): boolean {
+  const valuesById = new Map<string, string>();
+  for (const { table, op, columns, values, patch, isWithdrawn } of accepted) {
+    if (parseLogName(table) !== name || isWithdrawn) continue;
+    const [id, value] = [values[columns.indexOf("id")]!, values[columns.indexOf(column)]];
+    const isSet = patch === undefined || patch.has(column) && valuesById.has(id);
+    if (op === 3) valuesById.delete(id);
+    else if (isSet && value !== undefined) valuesById.set(id, value);
+  }
+  const values = [...valuesById.values()].filter((value) => value !== "NULL");
+  return new Set(values).size < values.length;
 }
 
 /** Returns, for each shard, whether the node can no longer follow the stream. */

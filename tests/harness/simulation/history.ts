@@ -7,10 +7,11 @@ import { join } from "node:path";
 import process from "node:process";
 import { Random } from "../random.ts";
 import { drawPause, performRandomAction, resumeBroker } from "./actions.ts";
+import { withBackgroundWrites } from "./background_writes.ts";
 import { checkRepair } from "./verification.ts";
 import { Killed } from "./connection.ts";
 import type { Counters } from "./counters.ts";
-import { checkSettled, restoreEmptiedTables } from "./final_checks.ts";
+import { checkSettled, resolveDuplicates, restoreEmptiedTables } from "./final_checks.ts";
 import { type Focus, FOCUSES } from "./focus.ts";
 import { withLeases } from "./leasing.ts";
 import { NO_FAULTS } from "./link.ts";
@@ -35,6 +36,8 @@ const RESTORE_SEED_INTERVAL = 8;
 const RESTORE_WEIGHT = 3;
 /** One seed in this many replicates the schema, if its history has migrations. */
 const REPLICATED_SCHEMA_SEED_INTERVAL = 12;
+/** One seed in this many adds writes without the lease that collide with the leased requests. */
+const BACKGROUND_SEED_INTERVAL = 3;
 /** The weight of stream purges when resyncs are enabled. */
 const PURGE_WEIGHT = 4;
 
@@ -121,7 +124,9 @@ function drawSiteSettings(seed: number, random: Random): Scenario[] {
 
 function drawSettings({ seed, resyncs = false, leases, site }: HistoryOptions, random: Random): Scenario[] {
   if (site) return drawSiteSettings(seed, random);
-  return [leases ? drawLeaseSetting(seed, random) : drawSetting(seed, random, resyncs)];
+  if (!leases) return [drawSetting(seed, random, resyncs)];
+  const setting = drawLeaseSetting(seed, random);
+  return [seed % BACKGROUND_SEED_INTERVAL === 0 ? withBackgroundWrites(setting) : setting];
 }
 
 export async function runHistory(options: HistoryOptions): Promise<HistoryResult> {
@@ -218,6 +223,7 @@ async function settleCluster(world: World): Promise<void> {
     if (reason === undefined && (world.hasInjectedDifference || !await checkRepair(world))) return;
     if (world.time.now >= restoreEmptiedAt) {
       restoreEmptiedTables(world);
+      resolveDuplicates(world);
       restoreEmptiedAt = Infinity;
     }
     if (world.time.now >= limit) throw new Violation(`the cluster did not settle: ${reason}`);

@@ -46,7 +46,13 @@ export function checkIntent(world: World, healthy: readonly SimulatedNode[], acc
   const [node] = healthy;
   if (world.scenario.merging !== "column" || node === undefined || world.hasInjectedDifference) return;
   const published = accepted.filter(({ table }) => table === INTENT.name);
-  for (const other of healthy) checkLosersLogged(world, other, published);
+  // Where entries may have yielded to leased changes, the later write does not always win.
+  const hasYielded = (id: number) =>
+    world.scenario.hasLeases === true &&
+    published.some((entry) => isInRow(entry, id) && (entry.isWithdrawn || entry.transaction === 0));
+  for (const other of hasYielded(0) || hasYielded(DELETABLE_ROW) ? [] : healthy) {
+    checkLosersLogged(world, other, published);
+  }
   // A whole row that reaches the stream is corrected by its origin, provided that the origin reads it back.
   const areWholeRowsCorrected = healthy.length === world.nodes.length &&
     world.nodes.every(({ wasRolledBack, wasResynced, aheadTo }) =>
@@ -56,7 +62,7 @@ export function checkIntent(world: World, healthy: readonly SimulatedNode[], acc
     const all = published.filter((entry) => isInRow(entry, id));
     const writes = all.filter(({ transaction }) => transaction > 0);
     const hasWholeRow = all.some(({ op, patch, isWithdrawn }) => op !== 3 && patch === undefined && !isWithdrawn);
-    if (hasWholeRow && !areWholeRowsCorrected && id > 0) continue;
+    if (hasYielded(id) || hasWholeRow && !areWholeRowsCorrected && id > 0) continue;
     const [row] = node.file.rows(`SELECT top, ${EDITED_COLUMNS} FROM intent WHERE id = ${id}`);
     if (writes.some(({ op }) => op === 3)) {
       if (row !== undefined) throw new Violation(`intent: the deleted row ${id} was resurrected`);

@@ -12,6 +12,7 @@ import {
 } from "../../../src/core/write_lease_interface.ts";
 import { decodeFrame } from "../../../src/wire/message_codec.ts";
 import type { Random } from "../random.ts";
+import { BACKGROUND_TABLES, BackgroundWrites } from "./background_writes.ts";
 import type { Machine } from "./machine.ts";
 import type { SimulatedNode } from "./node.ts";
 import type { SimulatedProcess } from "./process.ts";
@@ -24,7 +25,8 @@ import type { World } from "./world.ts";
 /** `id` is the issue's number, and `n` identifies the request. */
 const ISSUE = twoColumnTable("issue", "INTEGER PRIMARY KEY");
 const COUNTER = twoColumnTable("counter", "INTEGER PRIMARY KEY");
-export const LEASED_TABLES = [ISSUE, COUNTER];
+const REQUEST_TABLES = [ISSUE, COUNTER];
+export const LEASED_TABLES = [...REQUEST_TABLES, ...BACKGROUND_TABLES];
 
 /** The upper bounds for the time before and after a request's transaction. The longest outlasts the silence limit. */
 const WORK_MS = [0, 0, 0, 2, 2, 2, 10, 30, 30, 100, 400, 5_000];
@@ -68,8 +70,8 @@ export function withLeases(scenario: Scenario, random: Random): Scenario {
     hasLeases: true,
     shards: 1,
     steps: scenario.steps + 6,
-    tables: [...scenario.tables, ...LEASED_TABLES],
-    sql: [...scenario.sql, ...LEASED_TABLES.flatMap(({ sql }) => sql)],
+    tables: [...scenario.tables, ...REQUEST_TABLES],
+    sql: [...scenario.sql, ...REQUEST_TABLES.flatMap(({ sql }) => sql)],
     weights: {
       ...weights,
       write: 12,
@@ -129,8 +131,11 @@ export class LeaseChecker {
   private hasHung = false;
   private highestConfirmed = 0;
   private followUps = MAX_FOLLOW_UPS;
+  private readonly background: BackgroundWrites;
 
-  constructor(private readonly world: World) {}
+  constructor(private readonly world: World) {
+    this.background = new BackgroundWrites(world);
+  }
 
   startRequests(): void {
     const { random, time, nodes, scenario } = this.world;
@@ -207,9 +212,11 @@ export class LeaseChecker {
     const index = migrates ? `migration_${id}` : undefined;
     const sql = `REPLACE INTO issue VALUES (${count + 1}, ${id}); REPLACE INTO counter VALUES (1, ${count + 1})` +
       (index === undefined ? "" : `; CREATE INDEX ${index} ON issue(n)`);
-    const end = isWrite ? node.application.begin(sql) : undefined;
+    const end = isWrite ? node.application.begin(this.background.insertSql(id) + sql) : undefined;
     const commit = () => {
-      if (end?.(isRunning())) this.committed.set(id, { number: count + 1, node });
+      if (!end?.(isRunning())) return;
+      this.committed.set(id, { number: count + 1, node });
+      this.background.runJob(node);
     };
     const confirm = () => {
       if (isStale) throw new Violation(`lease: the confirmed request ${id} on ${node.name} has read stale data`);
@@ -289,6 +296,7 @@ export class LeaseChecker {
     if (issues.size !== count || Math.max(0, ...issues.values()) !== count) {
       throw new Violation(`lease: the result is not serializable: the counter is ${count}, with issues ${[...issues]}`);
     }
+    if (isEveryNodeHealthy) this.background.checkResult({ name, file }, this.confirmed);
     const logged = file.rows(
       "SELECT loser FROM __marmot__conflicts WHERE table_name = 'issue' AND winner_node = 'unknown' AND loser NOTNULL",
     ).map(([frame]) => Number(decodeFrame(frame as Uint8Array)[0]!.changes[0]!.values[1]));

@@ -60,6 +60,7 @@ const FOCUS_BY_NAME: Readonly<Record<string, Focus>> = {
 
 /** The mutants that need conditions which random histories rarely produce. */
 const TEST_BY_NAME: Readonly<Record<string, string>> = {
+  "published before leased changes are applied": "unit/lease_priority",
   "failed publish treated as sent": "unit/publish",
   "acknowledgement ignores the stamp": "unit/rollback_conflicts",
   "pending index out of date": "unit/pending_race",

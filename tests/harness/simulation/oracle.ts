@@ -201,7 +201,7 @@ export class StreamModel {
       if (transaction === 0) continue;
       const tables = batches.get(transaction) ?? new Map<string, string>();
       // A delete may have withdrawn a patch before its batch is published again.
-      if (patch !== undefined) {
+      if (patch !== undefined && this.entries.get(stamp).op !== 3) {
         batches.set(transaction, tables);
         continue;
       }
