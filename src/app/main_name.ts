@@ -5,11 +5,31 @@
 import { basename, win32 } from "node:path";
 import { readNodeReports } from "../cluster/node_directory.ts";
 import type { Broker, Registry } from "../core/broker_interface.ts";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { textKey } from "../core/registry_client.ts";
+import { retryBroker } from "../core/retry.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
 import { readStatusFile } from "../state/status.ts";
 import type { BrokerProvider } from "./broker_provider.ts";
 import { resolveDatabasePaths } from "./join_by_invitation.ts";
 import { hasFile, isReplicated } from "./site_member.ts";
+
+/** The name of a symbolic link through which a node opens the main database. The node directory has only real paths. */
+const LINK_KEY = textKey("main-link");
+
+export async function recordLinkName(
+  registry: Registry,
+  path: string,
+  { clock, log }: Runtime,
+  signal: AbortSignal,
+): Promise<void> {
+  try {
+    if (basename(path) === basename(resolveDatabasePaths(path).dbPath)) return;
+    await retryBroker(() => LINK_KEY.set(registry, basename(path)), clock, signal);
+  } catch (error) {
+    if (!signal.aborted) log.warn("cannot record the database's name for new nodes", { reason: errorMessage(error) });
+  }
+}
 
 /** Returns false for a node that has run before and for a clone, which keep their names. */
 export function isNewNode(path: string): boolean {
@@ -23,9 +43,11 @@ export async function requireMainName(registry: Registry, path: string): Promise
   const [expected, ...others] = new Set((await readNodeReports(registry)).map(({ name }) => win32.basename(name)));
   const own = [path, resolveDatabasePaths(path).dbPath].map((one) => win32.basename(one));
   if (expected === undefined || others.length > 0 || own.includes(expected)) return;
+  const link = await LINK_KEY.get(registry);
+  if (link === basename(path)) return;
   throw new MarmotError(
-    `Cannot join the site with ${basename(path)}: its main database is named ${expected}. List that name first, and ` +
-      "use a new invitation if you used one. If the application needs another name here, make that a symbolic link.",
+    `Cannot join the site with ${basename(path)}: its main database is named ${link ?? expected}. List that name ` +
+      "first, with a new invitation if you used one. An application that needs another name can use a symbolic link.",
     EXIT.refused,
   );
 }

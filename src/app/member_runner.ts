@@ -1,11 +1,12 @@
 /** Takes one member of a site through its states: it obtains and starts the database, lists it, and stops it. */
 import { existsSync } from "node:fs";
 import { storeFirstSnapshot } from "../backup/transfer/first_snapshot.ts";
+import { readRegistryClusterId } from "../cluster/membership.ts";
 import { readNodeReports } from "../cluster/node_directory.ts";
 import { DATABASES_KEY, openMemberBroker, registerDatabase, registerDirectories } from "../cluster/site_databases.ts";
 import { untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
-import { BrokerUnreachableError } from "../core/errors.ts";
+import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
 import type { ServedNode } from "../http/served_site.ts";
 import { type NodeOptions, type RunningNode, startNode } from "../node/node.ts";
 import type { MemberHooks } from "../node/site_lease.ts";
@@ -178,7 +179,22 @@ export class MemberRunner {
     const [known, defaultSchema] = await Promise.all([DATABASES_KEY.get(registry), SCHEMA_MODE_KEY.get(registry)]);
     if (isOld || known.includes(name)) return await startKnownMember(build());
     // A request may have created the database, and its confirmation promises that the broker has the rows.
-    return await startNewMember(member, build({ defaultSchema, ...site.hasStarted() && { backfill: true } }));
+    const options = build({ defaultSchema, ...site.hasStarted() && { backfill: true } });
+    return await startNewMember(member, options).catch((error) => this.explainRefusal(error, broker));
+  }
+
+  /** A database has a cluster without being listed while its first node stores it, and after `marmot forget`. */
+  private async explainRefusal(cause: unknown, broker: Broker): Promise<never> {
+    const { name, dbPath } = this.member;
+    const isRefused = cause instanceof MarmotError && cause.exitCode === EXIT.refused;
+    if (!isRefused || !hasFile(dbPath) || isReplicated(dbPath)) throw cause;
+    if (await readRegistryClusterId((await openMemberBroker(broker, name)).registry) === undefined) throw cause;
+    throw new MarmotError(
+      `Cannot add ${dbPath} to the site: a node has already begun to replicate another ${name}. Run that node with ` +
+        "it, and move this file elsewhere. If that copy is lost or unwanted, give this database a new name.",
+      EXIT.refused,
+      { cause },
+    );
   }
 
   /** Returns true if the site that the main database has joined has another database of this name. */

@@ -14,6 +14,7 @@ import { withWriteLease } from "../replication/lease/write_lease.ts";
 import { findDatabase } from "../state/data_directory.ts";
 import { readProxyReport } from "../state/proxy_report_file.ts";
 import { saveMembers } from "../state/site_file.ts";
+import { recordLinkName } from "./main_name.ts";
 import { type MemberContext, MemberRunner, type RunningMember } from "./member_runner.ts";
 import { hasFile, type MemberOptions, type SiteMember, wasMember } from "./site_member.ts";
 import { IncompleteCommandError, SiteRequirements } from "./site_requirements.ts";
@@ -175,6 +176,7 @@ export class Site implements LateMembers {
 
   private followCluster(broker: Broker): Promise<void> {
     this.broker = broker;
+    void recordLinkName(broker.registry, this.options.dbPath, this.options.runtime, this.signal);
     return this.requirements.follow(broker.registry, {
       runtime: this.options.runtime,
       signal: this.signal,
@@ -209,9 +211,11 @@ export class Site implements LateMembers {
     else condition.raise(problem, {}, "incomplete_site");
     const message = "waiting for the application to create a database";
     const waiting = problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
-    const absent = this.runners.filter(({ running, member }) => running === undefined && !hasFile(member.dbPath));
+    const absent = this.members.filter(({ name, dbPath }) =>
+      !this.requirements.databases?.includes(name) && !hasFile(dbPath)
+    );
     if (absent.length === 0 || !this.hasStarted) waiting.clear();
-    else waiting.raise(`not created yet: ${absent.map(({ member }) => member.dbPath).join(", ")}`);
+    else waiting.raise(`not created yet: ${absent.map(({ dbPath }) => dbPath).join(", ")}`);
     if (writeLease.waiters.size > 0) writeLease.session.wake();
   }
 

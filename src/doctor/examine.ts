@@ -2,6 +2,7 @@
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, MarmotError } from "../core/errors.ts";
 import { formatCount } from "../core/format.ts";
+import type { ProblemCode } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
@@ -18,7 +19,7 @@ import { readStatus, type StatusReport } from "../state/status.ts";
 import { readVerifyFile } from "../state/verify_report.ts";
 import { checkBackup } from "./backup_check.ts";
 import { checkConnections } from "./connection_check.ts";
-import { buildFindings, describeOrphans, type Findings, type Observations } from "./findings.ts";
+import { buildFindings, describeOrphans, type FindingItem, type Findings, type Observations } from "./findings.ts";
 import { findOrphans, isCaughtUp } from "./orphan_check.ts";
 import { checkProxy, checkProxySettings } from "./proxy_check.ts";
 import { checkSchema, type TableSettings } from "./schema_check.ts";
@@ -137,9 +138,16 @@ function observe(
     ...checkProxySettings(report, result.hasLocalSchema),
     ...checkVerification(readVerifyFile(place), result.inclusions),
     ...checkBackup(report, readBackupFile(place), settings.store !== undefined),
+    incomplete_site: listProblems(report, "incomplete_site"),
+    unlisted_database: listProblems(report, "unlisted_database"),
+    unused_database: listProblems(report, "unused_database"),
     apply_delay: report.problems?.some(({ code }) => code === "apply_delay") ? [{}] : [],
     lost_records: lost.map(({ table, rows }) => ({ table, rows, detail: formatCount(rows, "record") })),
   };
+}
+
+function listProblems({ problems = [] }: StatusReport, wanted: ProblemCode): FindingItem[] {
+  return problems.filter(({ code }) => code === wanted).map(({ reason }) => ({ detail: reason }));
 }
 
 function observeDatabase(report: StatusReport, settings: DoctorSettings, busyTimeoutMs: number): SchemaResult {

@@ -39,6 +39,12 @@ const ADVICE = {
       "Make sure that the application runs and answers at --proxy-target. For other causes, read Marmot's log and " +
       `run: ${command("status")}`,
   },
+  incomplete_site: {
+    severity: "error",
+    title: () => "This node does not replicate the whole site",
+    consequence: "Its application runs no write requests.",
+    remedy: () => "Correct the cause above. All nodes must list the same databases and --files directories.",
+  },
   lost_records: {
     severity: "error",
     title: (count) => `${formatCount(count, "record")} lost in conflicts`,
@@ -92,6 +98,20 @@ const ADVICE = {
     consequence: "Rows have changed, but no node has stored a snapshot. Recent changes may not be restorable.",
     remedy: (command) =>
       `Start a node that has --store, or run \`marmot status\` on it. To list the nodes: ${command("nodes")}`,
+  },
+  unlisted_database: {
+    severity: "warning",
+    title: () => "A database next to the site's is not replicated",
+    consequence: "What the application writes there is lost with this machine, even if the request was confirmed.",
+    remedy: () =>
+      "Correct the application's path, or add the file to the command of every node. Move a copy or a local cache " +
+      "to another directory.",
+  },
+  unused_database: {
+    severity: "warning",
+    title: () => "The application may be using another database",
+    consequence: "Its writes would then be confirmed without reaching any other node.",
+    remedy: () => "Make sure that the application opens the files that Marmot's command lists.",
   },
   schema_cache: {
     severity: "warning",

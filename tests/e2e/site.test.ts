@@ -1,17 +1,31 @@
 /** Runs sites with several databases. The nodes run in this process, and the commands in their own. */
 import assert from "node:assert/strict";
-import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import {
+  existsSync,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  renameSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { listMembers } from "../../src/app/site_member.ts";
 import { startFromConfig } from "../../src/app/start.ts";
+import { watchForStrayWrites } from "../../src/app/stray_writes.ts";
 import { DATABASES_KEY } from "../../src/cluster/site_databases.ts";
 import { type Flags, loadConfig } from "../../src/config/load.ts";
 import { EXIT } from "../../src/core/errors.ts";
 import { OutcomeUnknownError } from "../../src/core/write_lease_interface.ts";
+import { addFindings, DEFAULT_SETTINGS } from "../../src/doctor/examine.ts";
 import { startHttp } from "../../src/http/server.ts";
 import type { Node } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { findDatabase } from "../../src/state/data_directory.ts";
+import { writeProxyReport } from "../../src/state/proxy_report_file.ts";
+import { readStatus } from "../../src/state/status.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
 import { runProgram, WAIT_TIMEOUT_MS } from "../harness/process.ts";
@@ -116,6 +130,9 @@ test("a site gains a database that the application creates, and a node without i
   assert.equal((await world.marmot(`forget a/late.db ${b.node.id}`)).code, 0);
   assert.equal((await a.site!.runningMembers[0]!.node.nodes()).length, 1);
   assert.equal((await world.marmot("forget a/app.db late.db")).code, 0);
+  count("c/app.db", CREATE);
+  count("c/late.db", `${CREATE} INSERT INTO item VALUES (9)`);
+  await assert.rejects(world.start("c", ["late.db"]), /already begun to replicate another late\.db/);
   assert.equal(await (await world.start("b", [])).node.withWriteLease(() => count("b/app.db", INSERT)), 1);
 });
 
@@ -153,6 +170,9 @@ test("new databases and uploads can be fetched without the only node that had th
 test("a node with a mistyped name confirms nothing and does not stop the others", async () => {
   await using world = await createWorld();
   const { count, locate } = world;
+  // The name on the command line counts, even if it is that of a link.
+  renameSync(locate("a/app.db"), locate("a/real.db"));
+  symlinkSync("real.db", locate("a/app.db"));
   const a = await world.start("a", [], { files: ["a/uploads"] });
   await a.node.withWriteLease(() => writeFileSync(locate("a/uploads/x"), "1"));
   for (let attempt = 0; attempt < 2; attempt++) {
@@ -172,6 +192,27 @@ test("a node with a mistyped name confirms nothing and does not stop the others"
   assert.equal(await b.node.withWriteLease(() => count("b/app.db", INSERT)), 2);
   await waitUntil("the other node notices", () => Promise.resolve(a.site!.lacksDatabase));
   assert.equal(readFileSync(locate("a/uploads/x"), "utf8"), "1");
+});
+
+test("doctor reports an application that writes to another database", async () => {
+  await using world = await createWorld();
+  const started = await world.start("a", []);
+  const { dbPath } = started.node;
+  const [runtime, stop] = [systemRuntime(createRecordingLog()), new AbortController()];
+  using _ = { [Symbol.dispose]: () => stop.abort() };
+  const sleep = (ms: number, signal: AbortSignal) => runtime.clock.sleep(ms / 50, signal);
+  await watchForStrayWrites(started, [], { ...runtime, clock: { ...runtime.clock, sleep } }, stop.signal);
+  const expectFindings = (kinds: string) =>
+    waitUntil(`doctor finds ${kinds}`, async () => {
+      const { doctor } = addFindings(await readStatus(dbPath), DEFAULT_SETTINGS);
+      return JSON.stringify(doctor).match(/un(listed|used)_database/g)?.join() === kinds;
+    });
+  world.count("a/ap.db", CREATE);
+  const requests = { read: 0, confirmed: 20, unleased: 0, rejected: 0, unknown: 0 };
+  writeProxyReport(findDatabase(dbPath, false), { requests, writingRoutes: [] });
+  await expectFindings("unlisted_database,unused_database");
+  world.count("a/app.db", INSERT);
+  await expectFindings("unlisted_database");
 });
 
 test("a cluster whose main files have different names can become a site and grow", async () => {
