@@ -225,7 +225,7 @@ Example:
 Run it on any other node. It revokes the node's key and the invitation that the node used, and waits for the running
 gateways to confirm. To forget a node that has run one of the cluster's brokers, run \`marmot cluster shrink\` first.
 
-Given the file name of one of a site's databases instead of a node, it removes that database from the site.
+Given the name of one of a site's databases or --files directories instead of a node, it removes that from the site.
 `,
     operand: "required",
     force: "forget the node despite its unpublished changes, a shared key or its knowledge of the broker secret",

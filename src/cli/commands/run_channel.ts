@@ -59,7 +59,7 @@ function createSiteHealthCheck({ node: main, site }: StartedNode, clock: Clock):
   };
   return () =>
     site?.lacksDatabase
-      ? "this node lacks a database of the site; `marmot status` shows why"
+      ? "this node lacks a part of the site; `marmot status` shows why"
       : [{ node: main }, ...site?.runningMembers ?? []].map(check).find(Boolean);
 }
 
