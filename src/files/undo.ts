@@ -1,5 +1,5 @@
-/** Takes back the local changes that must not be published, or that cannot be. No content is destroyed. */
-import { randomUUID } from "node:crypto";
+/** Takes back the local changes that must not be published, or that cannot be. */
+import { createHash } from "node:crypto";
 import { existsSync, type Stats, statSync } from "node:fs";
 import { dirname, join, posix } from "node:path";
 import { errorMessage } from "../core/errors.ts";
@@ -110,9 +110,11 @@ export class FileUndo {
   /** Moves a file out of the application's sight. It is never copied, because the disk may be full. */
   private remove(path: string, oldName: string | undefined, cause: unknown): boolean {
     const { directories, displacedFolder, tables, log } = this.context;
-    const [file, id] = [directories.toAbsolute(path), randomUUID()];
+    const [file, size] = [directories.toAbsolute(path), this.changes.stat(path)?.size];
+    // The repetitions of an upload replace each other, because their copies would fill the disk.
+    const id = createHash("sha256").update(`${size} ${path}`).digest("hex").slice(0, 12);
     const places = [join(displacedFolder, id, path), join(dirname(file), DISPLACED_PREFIX + id)];
-    const isRenamed = oldName !== undefined && tables.find(oldName)?.size === this.changes.stat(path)?.size;
+    const isRenamed = oldName !== undefined && tables.find(oldName)?.size === size;
     if (isRenamed && this.changes.isMissing(oldName)) places.unshift(directories.toAbsolute(oldName));
     for (const movedTo of places) {
       try {

@@ -251,7 +251,7 @@ for (const isWatched of [true, false]) {
         await assert.rejects(a.request(replace), /a file cannot be stored/);
         assert.deepEqual([await a.request(), await b.request()], [files, files]);
       }
-      assert.equal(fs.readdirSync(join(a.folder, "displaced-files")).length, 4);
+      assert.equal(fs.readdirSync(join(a.folder, "displaced-files")).length, creators.length);
     },
     isWatched,
   );
