@@ -14,7 +14,7 @@ export const SITE: readonly Mutant[] = [
     "site rule 2: member's obstacle ignored",
     "a member's obstacle keeps the node from taking the main lease",
     "replication/lease/site_link",
-    "member.session().findLocalObstacle(now)",
+    "member.lease.session.findLocalObstacle(now)",
     "undefined",
   ),
   mutant(
