@@ -19,7 +19,7 @@ import {
 
 const APPLICATION = fileURLToPath(new URL("./issue_tracker.py", import.meta.url));
 const CLIENTS_PER_NODE = 2;
-const INITIAL_DOCUMENTS = 20;
+const MIN_DOCUMENTS = 20;
 const MAX_THINK_MS = 60;
 const RETRY_MS = 250;
 /** Longer than the proxy's own waits for the lease and for the confirmation together. */
@@ -91,7 +91,7 @@ export class LeasedRequests {
       while (!this.#isStopped) await sleep(await this.#send(port) ? this.#random.below(MAX_THINK_MS) : RETRY_MS);
     };
     this.#clients = this.#ports.flatMap((port) => Array.from({ length: CLIENTS_PER_NODE }, () => runClient(port)));
-    await waitUntil("the site has data to lose", () => Promise.resolve(this.#idle.length >= INITIAL_DOCUMENTS));
+    await waitUntil("the site has data to lose", () => Promise.resolve(this.#idle.length >= MIN_DOCUMENTS));
   }
 
   /** Stops the clients, and checks that the nodes confirm writes and become equal. Call it once all faults have ended. */
@@ -166,7 +166,7 @@ export class LeasedRequests {
 
   #drawRequest(): { request: SiteRequest; previous: SiteRequest | undefined; body: Uint8Array<ArrayBuffer> } {
     const [random, idle, id] = [this.#random, this.#idle, this.#requests.length];
-    const action = idle.length === 0 ? "create" : random.pick(ACTIONS);
+    const action = idle.length < MIN_DOCUMENTS ? "create" : random.pick(ACTIONS);
     const age = random.below(random.pick([RECENT_DOCUMENTS, idle.length]));
     const previous = action === "create" ? undefined : idle.splice(-1 - age, 1)[0];
     const bytes = random.below(LARGE_INTERVAL) === 0 ? LARGE_FILE_BYTES : random.below(MAX_SMALL_FILE_BYTES);

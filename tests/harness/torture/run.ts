@@ -83,6 +83,9 @@ export async function runTorture(options: TortureOptions): Promise<TortureResult
   const run = await TortureRun.build(options);
   try {
     return await run.execute();
+  } catch (error) {
+    await run.preserveArtifacts();
+    throw error;
   } finally {
     await run.close();
   }
@@ -313,7 +316,7 @@ class TortureRun {
     const sum = <T>(items: readonly T[], select: (item: T) => number) =>
       items.reduce((total, item) => total + select(item), 0);
     const counts = (name: keyof Journal["counts"]) => sum(journals, (journal) => journal.counts[name]);
-    if (violations.length > 0 || this.options.keep) await this.#preserveArtifacts();
+    if (violations.length > 0 || this.options.keep) await this.preserveArtifacts();
     return {
       seed,
       seconds,
@@ -339,7 +342,7 @@ class TortureRun {
   }
 
   /** Preserves the databases and journals, and writes all logs to the same directory for debugging. */
-  async #preserveArtifacts(): Promise<void> {
+  async preserveArtifacts(): Promise<void> {
     this.#kept = true;
     await this.requests?.saveJournal(`${this.folder}/requests.journal`);
     for (const node of this.nodes) {

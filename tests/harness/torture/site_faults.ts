@@ -7,7 +7,7 @@ import type { Fault, FaultTargets } from "./faults.ts";
 /** Long enough for the other nodes to take over and write. */
 const MAX_DOWNTIME_MS = 8_000;
 /** One upload in this many is damaged. */
-const DAMAGE_INTERVAL = 10;
+const DAMAGE_INTERVAL = 3;
 
 interface Mishap {
   readonly name: string;
