@@ -200,6 +200,7 @@ const EXECUTABLE_ONLY: Names = ["e2e/runtime_conformance", "e2e/smoke"];
 export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
   "dist/marmot": [
     "cluster/executable",
+    "cluster/site_recovery",
     "cluster/tutorial",
     "e2e/change_feed",
     "e2e/cli_run",

@@ -5,6 +5,7 @@ import { describeUnarchived } from "../backup/restore/completeness.ts";
 import { latestBackup } from "../backup/restore/latest_backup.ts";
 import { replayArchive } from "../backup/restore/replay.ts";
 import { downloadSnapshot, restoreToFile } from "../backup/restore/restore.ts";
+import { type DatabaseRecovery, findSiteRecovery } from "../backup/restore/site_recovery.ts";
 import { type Manifest, readManifests } from "../backup/snapshot/manifest.ts";
 import { isEmptyFile } from "../backup/transfer/clone_from_cluster.ts";
 import { installDatabase } from "../backup/transfer/install_database.ts";
@@ -15,26 +16,32 @@ import type { Store } from "../core/store_interface.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import type { NodeOptions } from "../node/options.ts";
 import { createDataDirectory, type NodePlace, removeDatabase, tryLockNode } from "../state/data_directory.ts";
+import type { SiteDatabase } from "../state/site_file.ts";
 import { resolveDatabasePaths } from "./join_by_invitation.ts";
 
+const FETCHED_SUFFIX = ".marmot-fetched";
 const LOCK_TIMEOUT_MS = 500;
 const RETRY_INTERVAL_MS = 1_000;
 
 interface RestoreContext extends Pick<NodeOptions, "connect"> {
   readonly place: NodePlace;
+  readonly members: readonly SiteDatabase[];
   readonly store: Store;
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
 }
 
 /**
- * Restores a missing or empty database from the store if `create` is set and a backup exists.
+ * Restores a missing or empty database from the store if `create` is set and a backup exists. If that starts a new
+ * cluster, the missing `members` of its site are restored with it.
  * @returns whether the database was restored
  * @throws MarmotError if the store cannot be read, or has a backup that cannot be restored
  */
-export async function restoreOnStart(options: NodeOptions): Promise<boolean> {
+export async function restoreOnStart(
+  options: NodeOptions & Partial<Pick<RestoreContext, "members">>,
+): Promise<boolean> {
   const { dbPath, create, snapshots, connect, runtime, signal = new AbortController().signal } = options;
-  if (!create || snapshots === undefined || (existsSync(dbPath) && !isEmptyFile(dbPath))) return false;
+  if (!create || snapshots === undefined || !isMissing(dbPath)) return false;
   const place = { ...resolveDatabasePaths(dbPath), created: false };
   createDataDirectory(place);
   const lock = tryLockNode(place, LOCK_TIMEOUT_MS);
@@ -44,13 +51,12 @@ export async function restoreOnStart(options: NodeOptions): Promise<boolean> {
       EXIT.conflict,
     );
   }
-  const fetched = `${place.dbPath}.marmot-fetched`;
+  const fetched = place.dbPath + FETCHED_SUFFIX;
   try {
     removeDatabase(fetched);
-    if (!await fetchBackup(fetched, { place, store: snapshots.store, connect, runtime, signal })) return false;
-    // SQLite would apply a leftover WAL or journal to the restored file.
-    if (!existsSync(place.dbPath)) removeDatabase(place.dbPath);
-    await installDatabase(fetched, place.dbPath, runtime, signal);
+    const context = { place, members: options.members ?? [], store: snapshots.store, connect, runtime, signal };
+    if (!await fetchBackup(fetched, context)) return false;
+    await install(fetched, place.dbPath, context);
     return true;
   } catch (error) {
     if (error instanceof MarmotError && error.exitCode !== EXIT.broker && !signal.aborted) {
@@ -89,15 +95,63 @@ async function fetchBackup(to: string, context: RestoreContext): Promise<boolean
   return true;
 }
 
+/** Restores the main database to `to`, and installs the site's other missing databases as they were at that time. */
 async function restoreLatest(to: string, manifests: readonly Manifest[], context: RestoreContext): Promise<void> {
   const { place, store, runtime, signal } = context;
-  const { log } = runtime;
   const wanted = await latestBackup(store, manifests, basename(place.dbPath), signal);
-  log.warn("database is missing; restoring it from the store", { db: place.dbPath, store: store.description });
+  const { databases: [main, ...stored], missing, alignment } = await findSiteRecovery(store, wanted, signal);
+  const lost = context.members.filter(({ dbPath }) => isMissing(dbPath));
+  const unsaved = lost.find(({ name }) => missing.includes(name));
+  if (unsaved !== undefined) throw incompleteError(place.dbPath, `the store has no snapshot of ${unsaved.name}`);
+  if (alignment.kind === "mixed") throw incompleteError(place.dbPath, alignment.message);
+  if (alignment.kind !== "aligned") runtime.log.warn(alignment.message);
+  const members = stored.flatMap((backup) => {
+    const dbPath = lost.find(({ name }) => name === backup.name)?.dbPath;
+    return dbPath === undefined ? [] : [{ backup, dbPath, fetched: dbPath + FETCHED_SUFFIX }];
+  });
+  await restoreDatabase(to, place.dbPath, main!, context);
+  try {
+    for (const { backup, dbPath, fetched } of members) {
+      removeDatabase(fetched);
+      await restoreDatabase(fetched, dbPath, backup, context);
+    }
+    // The main database is installed last, so that the next start continues an interrupted restore.
+    for (const { dbPath, fetched } of members) await install(fetched, dbPath, context);
+  } finally {
+    for (const { fetched } of members) removeDatabase(fetched);
+  }
+}
+
+function isMissing(dbPath: string): boolean {
+  return !existsSync(dbPath) || isEmptyFile(dbPath);
+}
+
+async function install(fetched: string, dbPath: string, { runtime, signal }: RestoreContext): Promise<void> {
+  // SQLite would apply a leftover WAL or journal to the restored file.
+  if (!existsSync(dbPath)) removeDatabase(dbPath);
+  await installDatabase(fetched, dbPath, runtime, signal);
+}
+
+/** Only the operator can decide to serve a site that may be inconsistent. */
+function incompleteError(dbPath: string, reason: string): MarmotError {
+  return new MarmotError(
+    `Cannot restore ${dbPath} automatically, because ${reason}. Run \`marmot restore\`, check the result and start again.`,
+    EXIT.refused,
+  );
+}
+
+/** Writes the backup of the database `dbPath` to the path `to`. */
+async function restoreDatabase(
+  to: string,
+  dbPath: string,
+  backup: DatabaseRecovery,
+  { store, runtime, signal }: RestoreContext,
+): Promise<void> {
+  const { log } = runtime;
+  log.warn("database is missing; restoring it from the store", { db: dbPath, store: store.description });
   const restored = await restoreToFile({
-    store,
+    ...backup,
     to,
-    target: wanted,
     force: false,
     replay: (tempPath, messages) => replayArchive(tempPath, messages, runtime),
     runtime,
@@ -105,14 +159,10 @@ async function restoreLatest(to: string, manifests: readonly Manifest[], context
   });
   const { time, snapshot, incomplete, cutOff } = restored;
   if (incomplete.length > 0 || cutOff !== undefined) {
-    // Only the operator can decide to serve a database that may be inconsistent.
     const reason = cutOff === undefined
       ? `these tables are incomplete or stale: ${incomplete.map(({ table }) => table).join(", ")}`
       : `the changes between ${time} and ${cutOff} are missing`;
-    throw new MarmotError(
-      `Cannot restore ${place.dbPath} automatically, because ${reason}. Run \`marmot restore\`, check the result and start again.`,
-      EXIT.refused,
-    );
+    throw incompleteError(dbPath, reason);
   }
   log.info("restored the backup", { time, snapshot: snapshot.id });
   for (const note of describeUnarchived(snapshot)) log.warn(note);

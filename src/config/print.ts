@@ -1,5 +1,6 @@
 /** Formats the effective configuration and the configuration template. */
 import { stringify as stringifyToml } from "smol-toml";
+import { hasPassword } from "../core/redaction.ts";
 import { type ConfigOption, OPTIONS } from "./options.ts";
 import { describeOrigin, type EffectiveConfig, hasCredentials } from "./effective.ts";
 import { formatDuration, formatSize, parseServerUrl } from "./value_parsers.ts";
@@ -24,6 +25,18 @@ export function describeConfig({ config, origins }: EffectiveConfig): Record<str
     const shown = option.url && Array.isArray(value) && value.some(hasCredentials) ? removeCredentials(value) : value;
     return [option.tomlKey, { value: toDisplayValue(option, shown), source }];
   }));
+}
+
+/** Returns the flags that were given besides the database, without secrets, for a command that Marmot suggests. */
+export function repeatFlags({ config, origins }: EffectiveConfig): string[] {
+  return OPTIONS.flatMap((option) => {
+    const { key, flag, secret } = option;
+    if (key === "dbPath" || secret || origins.get(key)?.kind !== "flag") return [];
+    const value = toDisplayValue(option, config[key]);
+    if (typeof value === "boolean") return [`--${value ? "" : "no-"}${flag}`];
+    const shown = option.url && Array.isArray(value) && value.some(hasCredentials) ? removeCredentials(value) : value;
+    return [shown].flat().map(String).filter((one) => !hasPassword(one)).map((one) => `--${flag}=${one}`);
+  });
 }
 
 function removeCredentials(urls: readonly string[]): string[] {

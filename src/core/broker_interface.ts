@@ -116,6 +116,8 @@ export interface Broker {
   fitRetention?(disk: BrokerDisk): Promise<void>;
   /** Opens the streams and the registry of another database of the site on this connection. Custom brokers may omit it. */
   openDatabase?(name: string): Promise<DatabaseStreams>;
+  /** The site's main database, also in the broker of another one. It requires `openDatabase`. */
+  readonly mainDatabase?: Pick<DatabaseStreams, "streams" | "registry">;
   /** The server version and address, without credentials, for logs and status output. */
   readonly description: string;
   /** Returns the server name of this node's embedded broker. */

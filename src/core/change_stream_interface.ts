@@ -82,6 +82,8 @@ export interface ChangeStream {
    * archived.
    */
   read?(range: MessageRange): Promise<StreamMessage[]>;
+  /** Returns one message, or undefined if it is not in the stream. Custom streams may omit this method. */
+  fetch?(sequence: number): Promise<Uint8Array | undefined>;
   /** Purges the stream and gives the next message this sequence, which must be higher than any used before. */
   beginAt?(sequence: number): Promise<void>;
 }

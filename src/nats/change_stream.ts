@@ -182,6 +182,10 @@ export class JetStreamChangeStream implements ChangeStream {
     return { digest, time: parseTimestamp(stored.timestamp) };
   }
 
+  async fetch(sequence: number): Promise<Uint8Array | undefined> {
+    return (await this.link.request(() => this.#getMessage(sequence)))?.data;
+  }
+
   async storedAt(sequence: number): Promise<number | undefined> {
     const range = { from: sequence, to: sequence, maxBytes: 1 };
     try {

@@ -64,6 +64,7 @@ export async function connectBroker(given: BrokerOptions, log: Log): Promise<Nat
     return {
       ...main,
       openDatabase,
+      mainDatabase: main,
       description: link.description,
       onConnection: (listener) => watchConnection(link, listener),
       address: () => link.connection.getServer(),

@@ -13,6 +13,7 @@ import { type ListedNode, listNodes, listNodesCached } from "../cluster/node_dir
 import { reportStopped, respondToStatusPolls } from "../cluster/status_poll.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { runArchiver } from "../backup/archive/archiver.ts";
+import { SiteMarker } from "../backup/snapshot/site_mark.ts";
 import { serveSnapshotRequests } from "../backup/transfer/snapshot_transfer.ts";
 import { requestSnapshot, runSnapshotScheduler, type SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import { TableMonitor } from "../backup/snapshot/table_monitor.ts";
@@ -105,7 +106,7 @@ export class BackgroundTasks {
   }
 
   private async runBackups(plan: SnapshotPlan, broker: Broker): Promise<void> {
-    const node = this.nodeContext;
+    const node = { ...this.nodeContext, marker: new SiteMarker(broker, this.context.runtime.log) };
     const store = new FencedStore(plan.store, {
       registry: broker.registry,
       runtime: node.runtime,

@@ -13,7 +13,7 @@ export async function waitForBackup(cluster: Cluster, store: Store, except: read
   await waitUntil("the backup is complete", async () => {
     if ((await readManifests(store, SIGNAL)).manifests.length === 0) return false;
     const { cursors } = await cluster.a.app.replicationState();
-    const preview = await previewRestore(store, {}, SIGNAL);
+    const preview = await previewRestore({ store, target: {} }, SIGNAL);
     return preview.incomplete.every(({ table }) => except.includes(table)) &&
       cursors.every(([shard, cursor]) => (finalSequences(preview)[shard] ?? 0) >= cursor);
   }, { nodes: cluster.nodes });

@@ -265,6 +265,7 @@ const WALL_CLOCK_FILES = [
   "src/backup/snapshot/create.ts",
   "src/backup/restore/recovery_points.ts",
   "src/backup/snapshot/scheduler.ts",
+  "src/backup/snapshot/site_mark.ts",
   "src/backup/snapshot/table_monitor.ts",
   "src/backup/snapshot/table_watcher.ts",
   "src/backup/snapshot/broker_cache_scheduler.ts",

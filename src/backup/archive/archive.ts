@@ -136,7 +136,7 @@ export class Archive {
     const segments: Segment[] = [];
     for (const name of run) segments.push(await this.read(name));
     const [first, last] = [segments[0]!, segments.at(-1)!];
-    const combined = { from: first.from, to: last.to, entries: segments.flatMap(({ entries }) => entries) };
+    const combined = { ...last, from: first.from, entries: segments.flatMap(({ entries }) => entries) };
     const merged = await this.write(combined, run[0]!.since, run[0]!.level + 1);
     for (const name of run) await this.remove(name);
     return chain.toSpliced(chain.indexOf(run[0]!), run.length, merged);

@@ -25,6 +25,7 @@ import {
   type Positions,
   type SegmentName,
 } from "./segment.ts";
+import type { SiteMark, SiteMarker } from "../snapshot/site_mark.ts";
 
 /** The stored value is the claim itself. */
 const KEY = new RegistryKey<{ readonly claim?: Claim }>(
@@ -65,6 +66,7 @@ interface ArchiverContext {
   status(): Pick<NodeStatus, "id" | "connected" | "shards">;
   /** Reports schema changes and capture gaps, which must reach the store before the changes that follow them. */
   beforeWrite?(): Promise<void>;
+  readonly marker?: SiteMarker | undefined;
 }
 
 /**
@@ -175,6 +177,8 @@ class Archiver {
     const shardsWithMessages = positions.map(({ sequence }, shard) => sequence < targets[shard]!);
     const hasMessages = shardsWithMessages.includes(true);
     if (!hasMessages && clock.now() < this.watermarkAt + WATERMARK_INTERVAL_MS) return POLL_INTERVAL_MS;
+    // This overlaps with the following requests, because a shutdown leaves little time.
+    const marking = hasMessages ? this.context.marker?.read() : undefined;
     if (!await this.chainEndExists()) {
       this.end = undefined;
       return 0;
@@ -184,7 +188,7 @@ class Archiver {
         throw new Error("the streams were truncated or recreated");
       }
       await this.context.beforeWrite?.();
-      const isCaughtUp = await this.writeSegment(targets);
+      const isCaughtUp = await this.writeSegment(targets, marking);
       this.chain = await this.archive.merge(this.chain);
       if (!isCaughtUp) return 0;
       this.wroteAt = clock.now();
@@ -275,7 +279,7 @@ class Archiver {
   }
 
   /** Writes the next segment and returns whether it reaches `targets` on every shard. */
-  private async writeSegment(targets: readonly number[]): Promise<boolean> {
+  private async writeSegment(targets: readonly number[], marking?: Promise<SiteMark | undefined>): Promise<boolean> {
     const from = this.end!.positions;
     let { time } = this.end!;
     let since = time;
@@ -294,7 +298,7 @@ class Archiver {
       bytes += message.data.length;
       if (bytes >= TARGET_SEGMENT_BYTES) break;
     }
-    const written = await this.archive.write({ from, to, entries }, since);
+    const written = await this.archive.write({ from, to, entries, mark: await marking }, since);
     this.chain = [...this.chain, written];
     this.end = { positions: to, time };
     for (const segment of this.damaged) if (segment.name !== written.name) await this.archive.remove(segment);

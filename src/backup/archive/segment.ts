@@ -8,6 +8,7 @@ import { constants, zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { StreamMessage } from "../../core/change_stream_interface.ts";
 import { ByteReader, ByteWriter } from "../../wire/bytes.ts";
 import { sha256Hex } from "../snapshot/manifest.ts";
+import type { SiteMark } from "../snapshot/site_mark.ts";
 
 /** Increment this when older versions can no longer read new segments. */
 const FORMAT_VERSION = 1;
@@ -43,6 +44,8 @@ export interface Segment {
   readonly from: Positions;
   readonly to: Positions;
   readonly entries: readonly ArchiveEntry[];
+  /** Absent for a single database, and in the segments of older versions. */
+  readonly mark?: SiteMark | undefined;
 }
 
 /** The metadata in a segment's name, which is enough to order segments without reading them. */
@@ -118,9 +121,9 @@ function digestPositions(positions: Positions): string {
 }
 
 /** Encodes a segment as a checksum, the uncompressed length and the compressed content. */
-export function encodeSegment({ from, to, entries }: Segment): Uint8Array {
+export function encodeSegment({ from, to, entries, mark }: Segment): Uint8Array {
   const content = new ByteWriter(MAX_CONTENT_BYTES);
-  const header = new TextEncoder().encode(JSON.stringify({ format: FORMAT_VERSION, from, to }));
+  const header = new TextEncoder().encode(JSON.stringify({ format: FORMAT_VERSION, from, to, mark }));
   for (const part of [header.length, entries.length]) content.varint(part);
   content.raw(header);
   for (const { shard, time, message: { sequence, time: brokerTime, data } } of entries) {
@@ -147,13 +150,13 @@ export function decodeSegment(data: Uint8Array): Segment | string | undefined {
   if (content.length !== length || !checksum.equals(data.subarray(0, CHECKSUM_BYTES))) return undefined;
   const reader = new ByteReader(content);
   const [headerLength, count] = [reader.varint(), reader.varint()];
-  const { format, from, to } = JSON.parse(new TextDecoder().decode(reader.raw(headerLength)));
+  const { format, from, to, mark } = JSON.parse(new TextDecoder().decode(reader.raw(headerLength)));
   if (format !== FORMAT_VERSION) return `it was written by a newer version (format ${format}), so upgrade Marmot`;
   const entries = Array.from({ length: count }, (): ArchiveEntry => {
     const [shard, time, sequence, brokerTime] = [reader.varint(), reader.varint(), reader.varint(), reader.varint()];
     return { shard, time, message: { sequence, time: brokerTime, data: reader.raw(reader.varint()) } };
   });
-  return { from, to, entries };
+  return { from, to, entries, ...mark && { mark } };
 }
 
 function decompress(compressed: Uint8Array, length: number): Uint8Array | undefined {

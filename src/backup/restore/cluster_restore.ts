@@ -120,7 +120,7 @@ export class ClusterRestore {
   }
 
   /** If this node had not yet reached the barrier of an earlier restore, that restore would supersede this one. */
-  private async waitUntilCaughtUp(): Promise<void> {
+  async waitUntilCaughtUp(): Promise<void> {
     const { db, streams, clock, signal } = this.options;
     const ends = await Promise.all(streams.map(async (stream) => (await stream.state()).lastSequence));
     const isCaughtUp = () => {

@@ -12,6 +12,7 @@ import {
   type Positions,
   type Segment,
 } from "../archive/segment.ts";
+import type { SiteMark } from "../snapshot/site_mark.ts";
 import { retry, type RetryPolicy } from "../../core/retry.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 
@@ -50,6 +51,14 @@ export interface RecoveryRange {
   readonly to: string;
   readonly cluster: string | null;
   readonly snapshot?: string;
+}
+
+/** The target lies in a gap of the archive. */
+export class ArchiveGapError extends MarmotError {
+  /** @param after when the gap starts, in milliseconds since the epoch */
+  constructor(message: string, readonly after: number) {
+    super(message, EXIT.refused);
+  }
 }
 
 /**
@@ -96,10 +105,11 @@ export async function findRecoveryPoint(
     const chains = await archive.listChains();
     const found = await new RecoveryPointSearch(archive, chains, clusterManifests).find(at);
     if ("snapshot" in found) return found.isLast ? { ...found, until: await findCompleteUntil(found, archive) } : found;
-    throw restoreError(
+    const { message } = restoreError(
       `the changes between ${found.after} and ${found.before} are missing. Specify another time with --at; ` +
         "`marmot restore --list` shows the available times",
     );
+    throw new ArchiveGapError(message, Date.parse(found.after));
   }).catch((error) => {
     if (error instanceof SegmentDamagedError) throw restoreError(`${error.message}. Specify an earlier time with --at`);
     throw error;
@@ -129,6 +139,24 @@ async function findCompleteUntil(point: RecoveryPoint, archive: Archive): Promis
 /** Returns the last sequence on each shard that a recovery point includes. */
 export function finalSequences({ snapshot, messages }: RecoveryPoint): readonly number[] {
   return messages?.to ?? snapshot.whole ?? snapshot.positions;
+}
+
+/** Returns the marks of a recovery point's last `count` segments, or that of its snapshot if nothing is replayed. */
+export async function readSiteMarks({ snapshot, messages }: RecoveryPoint, count: number): Promise<SiteMark[]> {
+  if (messages === undefined) return snapshot.mark === undefined ? [] : [snapshot.mark];
+  const { archive, until, to } = messages;
+  const end = to.reduce((sum, sequence) => sum + sequence, 0);
+  return await retryIfMerged(async () => {
+    const chain = (await archive.listChains()).findLast(([head]) => head!.since <= until) ?? [];
+    const names = chain.filter(({ first }) => first < end).slice(-count);
+    const marks = names.length < count ? [snapshot.mark] : [];
+    for (const name of names) {
+      // The replay reports a damaged segment if it needs it.
+      const segment = await archive.read(name).catch((error) => isDamaged(error) ? undefined : Promise.reject(error));
+      marks.push(segment?.mark);
+    }
+    return marks.filter((mark) => mark !== undefined);
+  });
 }
 
 /** The positions of a chain at a given time, and the timestamp of the last message up to that time. */
@@ -168,6 +196,8 @@ class RecoveryPointSearch {
     // The target is after the last message. A snapshot may be more recent, or a later snapshot may reveal a gap.
     const found = await this.findLatest(at, newest);
     const next = this.findGapEnd(at, finalSequences(found));
+    // The time at which a gap starts can be restored.
+    if (next !== undefined && Date.parse(found.time) === at) return { ...found, isLast: false, until: undefined };
     if (next !== undefined) return { after: found.time, before: next };
     const isCutOff = cut !== undefined && base === undefined &&
       cut.positions.some(({ sequence }, shard) => sequence > (finalSequences(found)[shard] ?? 0));
@@ -283,7 +313,7 @@ class RecoveryPointSearch {
   }
 }
 
-function formatTime(time: number): string {
+export function formatTime(time: number): string {
   return new Date(time).toISOString();
 }
 

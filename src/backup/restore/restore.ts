@@ -7,7 +7,7 @@ import { DATABASE_FILE_SUFFIXES, isRunning, toCommandError } from "../../state/d
 import { withProgress } from "../../core/progress.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { isStatementRejected, openDatabase, sqliteProblem } from "../../sqlite/driver/connection.ts";
-import { switchToWal } from "../../sqlite/driver/pragmas.ts";
+import { journalMode, switchToWal } from "../../sqlite/driver/pragmas.ts";
 import { checkIntegrity, disableWal, eraseInternalTables } from "../../sqlite/copy/finalize_restore.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { damagedSnapshotError, type Manifest, readChunkList } from "../snapshot/manifest.ts";
@@ -35,6 +35,8 @@ export interface RestoreOptions {
   readonly store: Store;
   readonly to: string;
   readonly target: RecoveryTarget;
+  /** The recovery point for `target`, if it has been chosen already. The store may have grown since. */
+  readonly point?: RecoveryPoint;
   /** Replaces an existing database, provided that it is not in use. */
   readonly force: boolean;
   /** Applies archived messages to the downloaded snapshot. Returns the tables with parked changes. */
@@ -62,7 +64,7 @@ export async function restoreToFile(options: RestoreOptions): Promise<RestoreRes
   const { store, runtime, signal, force } = options;
   // Resolve a symbolic link, so that its target is replaced and the link is preserved.
   const to = existsSync(options.to) ? realpathSync(options.to) : resolve(options.to);
-  const point = await findRecoveryPoint(store, options.target, signal);
+  const point = options.point ?? await findRecoveryPoint(store, options.target, signal);
   const { snapshot, messages } = point;
   checkDestination(to, force);
   const stale = await findStaleTables(store, snapshot, options.target, signal);
@@ -85,11 +87,10 @@ export async function restoreToFile(options: RestoreOptions): Promise<RestoreRes
 
 /** Predicts the result of a restore without downloading the snapshot, so without the changes that replay would park. */
 export async function previewRestore(
-  store: Store,
-  target: RecoveryTarget,
+  { store, target, point }: Pick<RestoreOptions, "store" | "target" | "point">,
   signal: AbortSignal,
 ): Promise<RestoreResult> {
-  const point = await findRecoveryPoint(store, target, signal);
+  point ??= await findRecoveryPoint(store, target, signal);
   const { behind } = point.snapshot;
   const stale = await findStaleTables(store, point.snapshot, target, signal);
   return { ...point, behind, incomplete: mergeIncomplete(stale, behind) };
@@ -191,31 +192,35 @@ async function requireIntegrity(
 }
 
 /**
- * Prepares to replace the database by removing its journal files and renaming its data directory. Fails if the database
- * is in use: the application would keep writing to an unlinked file, and its WAL would be mistaken for the new
- * database's WAL.
+ * Fails if the database is in use: the application would keep writing to an unlinked file, and its WAL would be mistaken
+ * for the new database's WAL.
+ * @param keepsJournal False leaves the database as a single file, ready to be replaced.
  */
-function prepareReplacement(to: string, id: string, log: Log): void {
-  const paths = { dbPath: to, folder: `${to}-marmot`, created: false };
+export function requireUnused(to: string, keepsJournal = true): void {
   const inUseError = (reason: string) =>
     new MarmotError(`Cannot replace ${to}: ${reason}. Stop it first.`, EXIT.refused);
-  if (isRunning(paths)) throw inUseError("Marmot is running on it");
-  if (existsSync(to)) {
-    const old = openDatabase(to, { busyTimeoutMs: REPLACE_BUSY_TIMEOUT_MS });
-    try {
-      disableWal(old);
-    } catch (error) {
-      const problem = sqliteProblem(error);
-      if (problem === "busy") throw inUseError("an application has it open");
-      // Replacing a corrupt database is a normal reason to restore.
-      if (problem !== "corrupt" && problem !== "not a database") throw error;
-    } finally {
-      old.close();
-    }
+  if (isRunning({ dbPath: to, folder: `${to}-marmot`, created: false })) throw inUseError("Marmot is running on it");
+  if (!existsSync(to)) return;
+  using old = openDatabase(to, { busyTimeoutMs: REPLACE_BUSY_TIMEOUT_MS });
+  try {
+    const needsWal = keepsJournal && journalMode(old) === "wal";
+    disableWal(old);
+    if (needsWal) switchToWal(old);
+  } catch (error) {
+    const problem = sqliteProblem(error);
+    if (problem === "busy") throw inUseError("an application has it open");
+    // Replacing a corrupt database is a normal reason to restore.
+    if (problem !== "corrupt" && problem !== "not a database") throw toCommandError(to, error);
   }
+}
+
+/** Prepares to replace the database by removing its journal files and renaming its data directory. */
+function prepareReplacement(to: string, id: string, log: Log): void {
+  const folder = `${to}-marmot`;
+  requireUnused(to, false);
   for (const suffix of JOURNAL_SUFFIXES) rmSync(to + suffix, { force: true });
-  if (!existsSync(paths.folder)) return;
-  const renamed = `${paths.folder}-before-${id}`;
-  renameDurably(paths.folder, renamed);
+  if (!existsSync(folder)) return;
+  const renamed = `${folder}-before-${id}`;
+  renameDurably(folder, renamed);
   log.warn(DIRECTORY_RENAMED_WARNING, { folder: renamed });
 }

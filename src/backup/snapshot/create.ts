@@ -2,6 +2,7 @@
 import { readdirSync, rmSync, statSync } from "node:fs";
 import { basename, join } from "node:path";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
+import type { SiteMarker } from "./site_mark.ts";
 import { cloneDatabase } from "./clone.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
@@ -52,6 +53,8 @@ export interface SnapshotOptions {
   readonly unscheduled?: boolean;
   /** The result of `measureClockLead`. */
   readonly clockLeadMs?: number | undefined;
+  readonly marker?: SiteMarker | undefined;
+  readonly companions?: Manifest["companions"];
 }
 
 /**
@@ -72,9 +75,8 @@ export async function measureClockLead([stream]: readonly ChangeStream[], log: L
  * Clones, compacts and uploads the database, and returns the new snapshot's manifest.
  * @throws MarmotError. A partially uploaded snapshot is never visible in the store.
  */
-export async function createSnapshot(
-  { dbPath, store, runtime, signal, isThrottled = false, unscheduled = false, clockLeadMs = 0 }: SnapshotOptions,
-): Promise<Manifest> {
+export async function createSnapshot(options: SnapshotOptions): Promise<Manifest> {
+  const { dbPath, store, runtime, signal, isThrottled = false, unscheduled = false, clockLeadMs = 0 } = options;
   const { clock, random } = runtime;
   const log = isThrottled ? redirectProgress(runtime.log, () => true) : runtime.log;
   const paths = findDatabase(dbPath, false);
@@ -92,6 +94,7 @@ export async function createSnapshot(
   try {
     const isRebuilt = await cloneDatabase({ from: paths.dbPath, to: copy, log, clock, signal, isStep: true });
     const times = { startedAt: startedAt.toISOString(), time: new Date(Date.now() - clockLeadMs).toISOString() };
+    const mark = await options.marker?.read();
     const excluded = readStatusFile(paths)?.excluded ?? [];
     const { about: metadata, path } = await prepareUpload(copy, compacted, isRebuilt, excluded, {
       ...runtime,
@@ -107,6 +110,8 @@ export async function createSnapshot(
       {
         ...identity,
         ...await describeSite(paths.dbPath, runtime, signal),
+        ...mark && { mark },
+        ...options.companions && { companions: options.companions },
         ...metadata,
         bytes,
         stored,

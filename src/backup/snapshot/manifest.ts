@@ -3,6 +3,7 @@ import { createHash } from "node:crypto";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import type { TableState } from "../../sqlite/copy/table_states.ts";
+import type { SiteMark } from "./site_mark.ts";
 
 /** Increment this when older versions can no longer restore new snapshots. */
 const FORMAT_VERSION = 1;
@@ -31,6 +32,10 @@ export interface Manifest {
   readonly site?: string | undefined;
   /** For the main database of a site, the names of the others. */
   readonly members?: readonly string[];
+  /** Absent for a single database, without a broker, and in older snapshots. */
+  readonly mark?: SiteMark | undefined;
+  /** For the main database before a rollback of its site, the snapshots of the others. They are restored with it. */
+  readonly companions?: readonly { readonly name: string; readonly id: string }[] | undefined;
   readonly node: string;
   /** The version of Marmot that created the snapshot. */
   readonly marmot: string;

@@ -11,6 +11,7 @@ import type { Store } from "../../core/store_interface.ts";
 import { type Heartbeat, withHeartbeat } from "../../core/heartbeat.ts";
 import { jsonKey, type RegistryKey, supportsKeys } from "../../core/registry_client.ts";
 import { type Claim, TaskLease, TimestampClamp } from "../../core/task_lease.ts";
+import type { SiteMarker } from "./site_mark.ts";
 import { BackupProblem } from "./backup_problem.ts";
 import { createSnapshot, measureClockLead } from "./create.ts";
 import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
@@ -78,6 +79,7 @@ export interface SnapshotContext {
   status(): Pick<NodeStatus, "id" | "connected" | "shards" | "parked">;
   /** Set for a backup store, but not for the broker's snapshot cache. */
   readonly monitor?: Pick<TableMonitor, "demand" | "refresh">;
+  readonly marker?: SiteMarker;
   /** Supply the broker's time. */
   readonly streams?: readonly ChangeStream[];
   /** Resolves once the changes committed so far have been read back from the stream. */
@@ -249,7 +251,7 @@ export class SnapshotScheduler {
         const background = { ...runtime, log: redirectProgress(runtime.log, undefined) };
         const clockLeadMs = await measureClockLead(this.context.streams ?? [], runtime.log);
         const options = { dbPath, store, runtime: background, signal, isThrottled, unscheduled, clockLeadMs };
-        const manifest = await createSnapshot(options);
+        const manifest = await createSnapshot({ ...options, marker: this.context.marker });
         const record = await this.createRecord(manifest);
         // The schedule follows the nodes' clocks.
         return { manifest, known: { ...record, time: record.time + clockLeadMs } };

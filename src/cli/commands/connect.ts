@@ -95,10 +95,23 @@ export function findNodeByName(name: string, nodes: readonly ListedNode[], opera
  * @param connectTimeoutMs How long to retry an unreachable broker, for example during a leader election.
  */
 export async function withBroker<T>(
-  { effective, dbPath, runtime: { clock }, signal }: CommandContext,
+  context: CommandContext,
   action: (broker: Broker) => Promise<T>,
   connectTimeoutMs = 0,
 ): Promise<T> {
+  const broker = await requireBroker(context, connectTimeoutMs);
+  try {
+    return await action(broker);
+  } finally {
+    await broker.close();
+  }
+}
+
+/** Like `withBroker`, but the caller closes the connection. */
+export async function requireBroker(
+  { effective, dbPath, runtime: { clock }, signal }: CommandContext,
+  connectTimeoutMs = 0,
+): Promise<Broker> {
   const connect = () => connectNodeBroker(effective, dbPath, signal);
   // Retry once after a timeout. On a busy machine, a broker that is reloading its configuration responds late.
   const broker = await retryBroker(connect, clock, signal, connectTimeoutMs).catch((error) =>
@@ -109,11 +122,7 @@ export async function withBroker<T>(
   if (broker === undefined) {
     throw new MarmotError(`Cannot query the cluster: Marmot has never run on ${dbPath}. Start it first.`, EXIT.usage);
   }
-  try {
-    return await action(broker);
-  } finally {
-    await broker.close();
-  }
+  return broker;
 }
 
 /**

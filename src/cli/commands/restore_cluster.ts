@@ -1,5 +1,7 @@
 /** `marmot restore --cluster`: rolls the tables of a running cluster back to a recovery point. */
 import { join } from "node:path";
+import { SiteMarker } from "../../backup/snapshot/site_mark.ts";
+import { blame } from "../../backup/restore/site_recovery.ts";
 import { ClusterRestore } from "../../backup/restore/cluster_restore.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
@@ -11,7 +13,7 @@ import {
   removeDatabaseGradually,
   toCommandError,
 } from "../../state/data_directory.ts";
-import { readSite } from "../../state/site_file.ts";
+import { readSite, type SiteDatabase } from "../../state/site_file.ts";
 import { readStatusFile } from "../../state/status.ts";
 import { ChannelClient, NodeAbsentError } from "../../channel/client.ts";
 import { findStaleTables, formatIncomplete, mergeIncomplete } from "../../backup/restore/completeness.ts";
@@ -22,19 +24,21 @@ import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Manifest } from "../../backup/snapshot/manifest.ts";
 import { createSnapshot, measureClockLead } from "../../backup/snapshot/create.ts";
-import { findRecoveryPoint, type RecoveryPoint } from "../../backup/restore/recovery_points.ts";
+import { findRecoveryPoint, type RecoveryPoint, type RecoveryTarget } from "../../backup/restore/recovery_points.ts";
 import { downloadSnapshot } from "../../backup/restore/restore.ts";
 import { waitForArchive } from "../../backup/restore/wait_for_archive.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { isUncapturedHistoryTable } from "../../core/table_filter.ts";
-import { SHORT_ID_LENGTH } from "../../core/format.ts";
+import { formatCommand, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { pollUntil } from "../../core/retry.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
-import { withBroker } from "./connect.ts";
-import { type CommandContext, openStore } from "./context.ts";
+import { repeatFlags } from "../../config/print.ts";
+import { requireBroker } from "./connect.ts";
+import { type CommandContext, openStore, withDatabasePath } from "./context.ts";
 import { requireStoreWriter } from "./store_writer.ts";
 import type { Report } from "./output.ts";
+import { type NamedReport, reportFailure } from "./whole_site.ts";
 
 /** How long to wait for the running nodes to apply the restore. */
 const APPLY_TIMEOUT_MS = 60_000;
@@ -45,80 +49,123 @@ const NOT_ARCHIVED_REASON =
   "the latest changes are not reaching the store. Start a node with --store, or select a snapshot with --snapshot";
 
 export interface ClusterRestoreRequest {
-  /** In milliseconds since 1970. */
-  readonly at: number | undefined;
-  readonly snapshot: string | undefined;
   /** Limits the restore unless it is empty. */
   readonly tables: readonly string[];
   readonly dryRun: boolean;
-  /** The caller holds the write lease. */
-  readonly isLeased?: boolean;
+}
+
+export interface RestoredDatabase extends SiteDatabase {
+  readonly target: RecoveryTarget;
+}
+
+interface ClusterRestoreResult {
+  readonly reports: readonly NamedReport[];
+  /** The command that returns to the previous state. */
+  readonly undo?: string;
+}
+
+interface RestorePlan extends SiteDatabase {
+  readonly broker: Broker;
+  readonly store: Store;
+  readonly recoveryPoint: RecoveryPoint;
+  readonly stale: readonly IncompleteTable[];
+  /** Checks the live tables against those of the recovery point. @throws MarmotError (refused) */
+  createRestore(signal: AbortSignal): ClusterRestore;
 }
 
 /**
- * Restores the cluster.
- * @throws MarmotError. The cluster is unchanged unless the message states otherwise.
+ * Restores the databases, the first of which is the one that the command names. All are downloaded, checked and saved
+ * before any of them changes.
+ * @throws MarmotError if nothing has changed. A later failure becomes that database's report.
  */
 export async function restoreCluster(
   context: CommandContext,
-  request: ClusterRestoreRequest,
-): Promise<Report> {
-  const { dbPath, runtime, signal } = context;
+  databases: readonly RestoredDatabase[],
+  { tables, dryRun }: ClusterRestoreRequest,
+): Promise<ClusterRestoreResult> {
+  await using resources = new AsyncDisposableStack();
+  const plans = await mapDatabases(
+    databases,
+    (database) => planRestore(withDatabasePath(context, database.dbPath), database, tables, resources),
+  );
+  const { runtime, signal } = context;
+  const offline = (await listNodes(plans[0]!.broker, runtime, signal)).filter(({ state }) => state !== "runs");
+  if (offline.length > 0) {
+    const names = offline.map(({ id, name }) => `${name} (${id.slice(0, SHORT_ID_LENGTH)})`).join(", ");
+    runtime.log.info("some nodes are offline; the restore will override their unpublished changes", { names });
+  }
+  if (!dryRun) return await underWriteLease(context, (signal) => applyPlans({ ...context, signal }, plans, tables));
+  const reports = plans.map(({ name, recoveryPoint: { time, snapshot } }) => ({
+    name,
+    text: `Would restore the cluster to ${time} (${snapshot.id}).`,
+    json: { dryRun, time, snapshot: snapshot.id },
+  }));
+  return { reports };
+}
+
+/** Runs a step for one database after the other. If there are several, an error names its database. */
+async function mapDatabases<D extends SiteDatabase, T>(
+  databases: readonly D[],
+  step: (database: D) => Promise<T>,
+): Promise<T[]> {
+  const results: T[] = [];
+  for (const database of databases) {
+    try {
+      results.push(await step(database));
+    } catch (cause) {
+      const error = toCommandError(database.dbPath, cause);
+      throw databases.length > 1 ? blame(database.name, error) : error;
+    }
+  }
+  return results;
+}
+
+/** Rebuilds the state at the recovery point in a temporary database, and checks that it can be restored. */
+async function planRestore(
+  context: CommandContext,
+  { name, target }: RestoredDatabase,
+  only: readonly string[],
+  resources: AsyncDisposableStack,
+): Promise<RestorePlan> {
+  const { runtime, runtime: { clock }, signal } = context;
   const store = await openStore(context);
   await requireStoreWriter(context, store, false);
-  const place = findDatabase(dbPath, false);
-  if (!isRunning(place)) throw restoreError(`Marmot is not running on ${place.dbPath}. Start it first`);
-  const { at, snapshot: id, dryRun } = request;
-  const wanted = {
-    id,
-    at,
-    cluster: readDatabaseClusterId(place.dbPath),
-  };
+  const place = findDatabase(context.dbPath, false);
+  const { dbPath } = place;
+  if (!isRunning(place)) throw restoreError(`Marmot is not running on ${dbPath}. Start it first`);
+  const wanted = { ...target, cluster: readDatabaseClusterId(dbPath) };
   let recoveryPoint = await findRecoveryPoint(store, wanted, signal);
+  const broker = resources.adopt(await requireBroker(context), (broker) => broker.close());
+  const { streams } = broker;
   if (recoveryPoint.isLast) {
     // Changes written before the requested time may not have been archived yet.
-    if (!await waitForArchive(store, place.dbPath, runtime.clock, signal)) throw restoreError(NOT_ARCHIVED_REASON);
+    const ends = await Promise.all(streams.map(async (stream) => (await stream.state()).lastSequence));
+    if (!await waitForArchive(store, dbPath, clock, signal, ends)) throw restoreError(NOT_ARCHIVED_REASON);
     recoveryPoint = await findRecoveryPoint(store, wanted, signal);
   }
-  requireSameCluster(place.dbPath, recoveryPoint, store);
-  const stale = await findStaleTables(store, recoveryPoint.snapshot, wanted, signal);
-  requireComplete(mergeIncomplete(stale, recoveryPoint.snapshot.behind), recoveryPoint.snapshot, request.tables);
-  return await withBroker(context, async (broker) => {
-    const offline = (await listNodes(broker, runtime, signal)).filter(({ state }) => state !== "runs");
-    if (offline.length > 0) {
-      const names = offline.map(({ id, name }) => `${name} (${id.slice(0, SHORT_ID_LENGTH)})`).join(", ");
-      runtime.log.info("some nodes are offline; the restore will override their unpublished changes", {
-        names,
-      });
-    }
-    if (dryRun) {
-      return {
-        text: `Would restore the cluster to ${recoveryPoint.time} (${recoveryPoint.snapshot.id}).`,
-        json: { dryRun, time: recoveryPoint.time, snapshot: recoveryPoint.snapshot.id },
-      };
-    }
-    const path = join(place.folder, `restored-${recoveryPoint.snapshot.id}.db`);
-    removeDatabase(path);
-    try {
-      await downloadSnapshot(path, recoveryPoint.snapshot, { store, ...runtime, signal }, async (tempPath) => {
-        const parked = recoveryPoint.messages === undefined
-          ? []
-          : await replayArchive(tempPath, recoveryPoint.messages, runtime);
-        requireComplete(mergeIncomplete([], parked), recoveryPoint.snapshot, request.tables);
-      });
-      const plan = { broker, store, recoveryPoint, path, stale, only: request.tables };
-      const restore = (signal: AbortSignal) => applyRestore({ ...context, dbPath: place.dbPath, signal }, plan);
-      return await (request.isLeased ? restore(signal) : underWriteLease(context, restore));
-    } catch (error) {
-      throw toCommandError(place.dbPath, error);
-    } finally {
-      await removeDatabaseGradually(path, runtime.clock, signal);
-    }
+  requireSameCluster(dbPath, recoveryPoint, store);
+  const { snapshot, messages } = recoveryPoint;
+  const stale = await findStaleTables(store, snapshot, wanted, signal);
+  requireComplete(mergeIncomplete(stale, snapshot.behind), snapshot, only);
+  const path = join(place.folder, `restored-${snapshot.id}.db`);
+  removeDatabase(path);
+  resources.defer(() => removeDatabaseGradually(path, clock, signal));
+  await downloadSnapshot(path, snapshot, { store, ...runtime, signal }, async (tempPath) => {
+    const parked = messages === undefined ? [] : await replayArchive(tempPath, messages, runtime);
+    requireComplete(mergeIncomplete([], parked), snapshot, only);
   });
+  const createRestore = (signal: AbortSignal) => {
+    const db = resources.use(openDatabase(dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS }));
+    const past = resources.use(openDatabase(path));
+    const id = bytesToHex(runtime.random.bytes(ID_BYTES));
+    return new ClusterRestore({ id, db, past, streams, only, clock, signal });
+  };
+  createRestore(signal);
+  return { name, dbPath, broker, store, recoveryPoint, stale, createRestore };
 }
 
 /** Holds the write lease if the cluster uses it, so that no confirmed write is overridden without being in the snapshot. */
-export async function underWriteLease<T>(
+async function underWriteLease<T>(
   { dbPath, runtime: { clock, log }, signal }: CommandContext,
   action: (signal: AbortSignal) => Promise<T>,
 ): Promise<T> {
@@ -139,70 +186,100 @@ export async function underWriteLease<T>(
   }
 }
 
-interface RestorePlan {
-  readonly broker: Broker;
-  readonly store: Store;
-  readonly recoveryPoint: RecoveryPoint;
-  /** The path of a temporary database that contains the state at the recovery point. */
-  readonly path: string;
-  readonly stale: readonly IncompleteTable[];
-  /** The tables to restore. An empty list selects all tables. */
-  readonly only: readonly string[];
+/** Saves the current state, writes the restored rows and waits for them to replicate. */
+async function applyPlans(
+  context: CommandContext,
+  plans: readonly RestorePlan[],
+  only: readonly string[],
+): Promise<ClusterRestoreResult> {
+  const { runtime, signal } = context;
+  // A migration may have run while the command waited for the lease.
+  const restores = await mapDatabases(plans, async (plan) => {
+    const restore = plan.createRestore(signal);
+    await restore.waitUntilCaughtUp();
+    return restore;
+  });
+  const saved = await saveCurrentState(context, plans);
+  const undo = formatUndoCommand(context, saved[0]!, only);
+  // The command can be killed between two databases.
+  runtime.log.info("saved the current state", { undo });
+  const runs: Promise<ReadonlyMap<string, number>>[] = [];
+  for (const restore of restores) {
+    runs.push(restore.run());
+    // As long as nothing has changed, a failure ends the command.
+    if (runs.length === 1) await mapDatabases(plans.slice(0, 1), () => runs[0]!);
+    else await Promise.allSettled(runs);
+  }
+  runtime.log.info("rows restored; waiting for the other nodes to apply them");
+  const reports = plans.map(({ name, dbPath, broker, recoveryPoint, stale }, index) => {
+    const finishing = runs[index]!.then(async (changed) => {
+      const overridden = await restores[index]!.waitForBarriers(() => waitForRunningNodes(broker, runtime, signal));
+      const skipped = only.length > 0 ? [] : findSkippedTables(recoveryPoint.snapshot, saved[index]!, stale);
+      return describeRestore(recoveryPoint, { changed, overridden, skipped, previous: saved[index]!.id });
+    });
+    return reportFailure(name, finishing.catch((error) => Promise.reject(toCommandError(dbPath, error))));
+  });
+  return { reports: await Promise.all(reports), undo };
 }
 
-/** Takes a snapshot of the current state, writes the restored rows and waits for them to replicate. */
-async function applyRestore(
-  { dbPath, runtime, signal }: CommandContext,
-  { broker, store, recoveryPoint, path, stale, only }: RestorePlan,
-): Promise<Report> {
-  const { clock } = runtime;
-  const [db, past] = [openDatabase(dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS }), openDatabase(path)];
-  try {
-    const restore = new ClusterRestore({
-      id: bytesToHex(runtime.random.bytes(ID_BYTES)),
-      db,
-      past,
-      streams: broker.streams,
-      only,
-      clock,
-      signal,
-    });
+/** Takes a snapshot of each database. That of the first names the others, so that its ID stands for all. */
+async function saveCurrentState(
+  { runtime, signal }: CommandContext,
+  plans: readonly RestorePlan[],
+): Promise<Manifest[]> {
+  const taken: { name: string; id: string }[] = [];
+  const snapshots = await mapDatabases(plans.toReversed(), async (plan) => {
+    const { name, dbPath, store, broker } = plan;
     const clockLeadMs = await measureClockLead(broker.streams, runtime.log);
-    const before = await createSnapshot({ dbPath, store, runtime, signal, clockLeadMs });
-    const changed = await restore.run();
-    runtime.log.info("rows restored; waiting for the other nodes to apply them");
-    const rows = [...changed].map(([table, count]) => `${table} ${count}`).join(", ");
-    const overridden = await restore.waitForBarriers(() => waitForRunningNodes(broker, runtime, signal));
-    const lines = [
-      rows === ""
-        ? `No rows differed from the state at ${recoveryPoint.time}.`
-        : `Restored the cluster to ${recoveryPoint.time}. Rows changed per table: ${rows}.`,
-    ];
-    if (overridden > 0) {
-      lines.push(
-        `The restore overrode ${overridden} changes that other nodes wrote before applying it. \`marmot conflicts\` lists them.`,
-      );
-    }
-    const skipped = only.length > 0 ? [] : findSkippedTables(recoveryPoint.snapshot, before, stale);
-    if (skipped.length > 0) {
-      lines.push(`NOT restored, because they are not replicated: ${skipped.join(", ")}. Use --to and copy their rows.`);
-    }
-    lines.push(`The previous state was saved. To return to it, use --snapshot ${before.id}`);
-    const json = {
-      dryRun: false,
-      time: recoveryPoint.time,
-      snapshot: recoveryPoint.snapshot.id,
-      complete: skipped.length === 0,
-      changed: Object.fromEntries(changed),
-      overridden,
-      skipped,
-      previous: before.id,
-    };
-    return { text: lines.join("\n"), json, exitCode: skipped.length === 0 ? EXIT.ok : EXIT.incomplete };
-  } finally {
-    past.close();
-    db.close();
+    const marker = new SiteMarker(broker, runtime.log);
+    const companions = plan === plans[0] && taken.length > 0 ? [...taken] : undefined;
+    const snapshot = await createSnapshot({ dbPath, store, runtime, signal, clockLeadMs, marker, companions });
+    taken.push({ name, id: snapshot.id });
+    return snapshot;
+  });
+  return snapshots.reverse();
+}
+
+function formatUndoCommand({ dbPath, effective }: CommandContext, { id }: Manifest, only: readonly string[]): string {
+  const tables = only.map((table) => `--table=${table}`);
+  const words = ["--cluster", ...repeatFlags(effective), ...tables, "--snapshot", id];
+  return `${formatCommand("restore", dbPath)} ${words.map(quoteShellWord).join(" ")}`;
+}
+
+interface RestoreOutcome {
+  /** The number of changed rows by table. */
+  readonly changed: ReadonlyMap<string, number>;
+  readonly overridden: number;
+  readonly skipped: readonly string[];
+  readonly previous: string;
+}
+
+function describeRestore({ time, snapshot }: RecoveryPoint, outcome: RestoreOutcome): Report {
+  const { changed, overridden, skipped } = outcome;
+  const rows = [...changed].map(([table, count]) => `${table} ${count}`).join(", ");
+  const lines = [
+    rows === ""
+      ? `No rows differed from the state at ${time}.`
+      : `Restored the cluster to ${time}. Rows changed per table: ${rows}.`,
+  ];
+  if (overridden > 0) {
+    lines.push(
+      `The restore overrode ${overridden} changes that other nodes wrote before applying it. \`marmot conflicts\` lists them.`,
+    );
   }
+  const complete = skipped.length === 0;
+  if (!complete) {
+    lines.push(`NOT restored, because they are not replicated: ${skipped.join(", ")}. Use --to and copy their rows.`);
+  }
+  const json = {
+    dryRun: false,
+    time,
+    snapshot: snapshot.id,
+    complete,
+    ...outcome,
+    changed: Object.fromEntries(changed),
+  };
+  return { text: lines.join("\n"), json, exitCode: complete ? EXIT.ok : EXIT.incomplete };
 }
 
 /** Waits until all running nodes have applied the current contents of the streams. Logs a warning on timeout. */

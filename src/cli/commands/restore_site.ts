@@ -3,51 +3,48 @@ import { existsSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
 import { FILES_MEMBER } from "../../app/files_member.ts";
 import { resolveDatabasePaths } from "../../app/join_by_invitation.ts";
-import { findRecoveryPoint, type RecoveryTarget } from "../../backup/restore/recovery_points.ts";
-import { checkDestination } from "../../backup/restore/restore.ts";
+import { findRecoveryPoint } from "../../backup/restore/recovery_points.ts";
+import { checkDestination, requireUnused } from "../../backup/restore/restore.ts";
+import { findSiteRecovery } from "../../backup/restore/site_recovery.ts";
 import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts";
-import { listStoredMembers, openMemberStore } from "../../backup/stores/member_store.ts";
+import { openMemberStore } from "../../backup/stores/member_store.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCount, joinLines } from "../../core/format.ts";
-import type { Store } from "../../core/store_interface.ts";
 import { extractFiles } from "../../files/extract.ts";
 import { createDataDirectory } from "../../state/data_directory.ts";
 import { isOwnedByMarmot, listStartedMembers, readSite } from "../../state/site_file.ts";
-import { type CommandContext, openStore, withDatabasePath } from "./context.ts";
+import { type CommandContext, openStore } from "./context.ts";
 import type { Report } from "./output.ts";
-import { type ClusterRestoreRequest, restoreCluster, underWriteLease } from "./restore_cluster.ts";
+import { type ClusterRestoreRequest, restoreCluster, type RestoredDatabase } from "./restore_cluster.ts";
 import { restore, type RestoreRequest } from "./snapshots.ts";
 import { parseTimeArgument } from "./timestamps.ts";
 import { combineReports, describeFailure, type NamedReport, reportFailure } from "./whole_site.ts";
 
-interface StoredMember {
-  readonly name: string;
-  /** Undefined if the member has no backup for that time. */
-  readonly target: RecoveryTarget | undefined;
-}
-
 /** Restores the main database to `to`, and the others next to it. */
-export async function restoreSite(context: CommandContext, request: RestoreRequest): Promise<Report> {
-  const { to, at, snapshot: id, clusterId: cluster, force, dryRun } = request;
+export async function restoreSite(context: CommandContext, given: RestoreRequest): Promise<Report> {
+  const { to, at, snapshot: id, clusterId: cluster, force, dryRun } = given;
   const store = await openStore(context);
   const target = { id, at: at === undefined ? undefined : parseTimeArgument("--at", at), cluster };
-  const { snapshot } = await findRecoveryPoint(store, target, context.signal);
-  const stored = await findStoredMembers(store, snapshot, target, context.signal);
+  const { databases: [main, ...stored], missing, alignment } = await findSiteRecovery(store, target, context.signal);
   if (stored.length > 0 && !dryRun) checkDestination(resolve(to), force);
-  const members = stored.flatMap(({ name, target }) =>
-    target ? { name, target, to: chooseDestination(name, request, snapshot) } : []
-  );
-  const reports: NamedReport[] = [{ name: basename(to), ...await restore(context, store, target, request) }];
-  for (const { name, target, ...destination } of members) {
+  const members = stored.map((one) => ({ ...one, to: chooseDestination(one.name, given, main!.point.snapshot) }));
+  // Every backup reaches the common time, so none needs a warning that it ends before the requested one.
+  const request = alignment.kind === "set back" ? { ...given, at: undefined } : given;
+  const reports: NamedReport[] = [{ name: basename(to), ...await restore(context, main!, request) }];
+  const paths = [to, ...members.map((member) => member.to)];
+  for (const member of members) {
+    const { name } = member;
     if (isOwnedByMarmot(name) && !dryRun) createDataDirectory({ ...resolveDatabasePaths(to), created: false });
-    const restoring = restore(context, openMemberStore(store, name), target, { ...request, ...destination });
-    const paths = [to, ...members.map((member) => member.to)];
+    const restoring = restore(context, member, { ...request, to: member.to });
     const finish = (report: Report) =>
-      name === FILES_MEMBER && !dryRun ? writeFiles(report, destination.to, paths, context.signal) : report;
+      name === FILES_MEMBER && !dryRun ? writeFiles(report, member.to, paths, context.signal) : report;
     reports.push(await reportFailure(name, restoring.then(finish)));
   }
-  const missing = stored.filter(({ target }) => target === undefined).map(({ name }) => describeMissingBackup(name));
-  return combineReports([...reports, ...missing]);
+  const report = combineReports([...reports, ...missing.map(describeMissingBackup)]);
+  if (alignment.kind !== "aligned") context.runtime.log.warn(alignment.message);
+  if (alignment.kind !== "mixed") return report;
+  const text = `${report.text.trimEnd()}\nThe site is INCOMPLETE, because its databases are from different times.`;
+  return { ...report, text, json: { ...report.json, complete: false }, exitCode: report.exitCode || EXIT.incomplete };
 }
 
 /** Writes the files that the restored database of --files contains, and adds them to its report. */
@@ -69,33 +66,6 @@ async function writeFiles(
   return { ...report, text, json: { ...report.json, directories }, ...isIncomplete && { exitCode: EXIT.incomplete } };
 }
 
-/** Finds the members of the site to which `main` belongs. A store can hold several sites, and their predecessors. */
-async function findStoredMembers(
-  store: Store,
-  main: Manifest,
-  wanted: RecoveryTarget,
-  signal: AbortSignal,
-): Promise<StoredMember[]> {
-  const members: StoredMember[] = [];
-  for (const name of await listStoredMembers(store, signal)) {
-    const folder = openMemberStore(store, name);
-    const { manifests: all, unreadable } = await readManifests(folder, signal);
-    const manifests = all.filter(({ site }) => site === main.cluster);
-    if (manifests.length + unreadable.length === 0) continue;
-    // The first snapshots of a site are taken one after the other.
-    const times = [main, ...main.members?.includes(name) ? manifests.slice(0, 1) : []].map(({ time }) =>
-      Date.parse(time)
-    );
-    const at = wanted.id === undefined ? wanted.at : Math.max(...times);
-    const base = manifests.findLast(({ time }) => Date.parse(time) <= (at ?? Infinity));
-    const target = base && { at, cluster: base.cluster ?? undefined };
-    if (target !== undefined) await findRecoveryPoint(folder, target, signal).catch((error) => blame(name, error));
-    members.push({ name, target });
-  }
-  const absent = main.members?.filter((name) => !members.some((member) => member.name === name)) ?? [];
-  return [...members, ...absent.map((name) => ({ name, target: undefined }))];
-}
-
 function chooseDestination(name: string, { to, force, dryRun }: RestoreRequest, main: Manifest): string {
   if (isOwnedByMarmot(name)) return join(resolveDatabasePaths(to).folder, `${name.slice(2)}.db`);
   const previous = readSite(to).members.find((member) => member.name === name)?.dbPath;
@@ -107,46 +77,46 @@ function chooseDestination(name: string, { to, force, dryRun }: RestoreRequest, 
     throw new MarmotError(`Cannot restore the site's database ${name}: ${path} is taken. ${remedy}`, EXIT.refused);
   }
   checkDestination(resolve(path), force);
+  requireUnused(resolve(path));
   return path;
 }
 
-/** Rolls back the running site. A table, a snapshot or a member's path selects a single database. */
+/**
+ * Rolls back the running site. A table, a member's path or a snapshot selects a single database, except for the snapshot
+ * that undoes a rollback of the site.
+ */
 export async function restoreRunningSite(
   context: CommandContext,
-  given: Omit<ClusterRestoreRequest, "at"> & Pick<RestoreRequest, "at">,
+  request: ClusterRestoreRequest & Pick<RestoreRequest, "at" | "snapshot">,
 ): Promise<Report> {
-  const { dbPath } = context;
-  const at = given.at === undefined ? undefined : parseTimeArgument("--at", given.at);
-  const members = given.tables.length > 0 || given.snapshot !== undefined ? [] : listStartedMembers(dbPath);
-  if (members.length === 0) return await restoreCluster(context, { ...given, at });
+  const { dbPath, signal } = context;
+  const { snapshot: id, tables } = request;
+  const members = tables.length > 0 ? [] : listStartedMembers(dbPath);
+  // The archives of a site end at different times, so its latest state is that of the present.
+  const time = request.at ?? (id === undefined && members.length > 0 ? "0s" : undefined);
+  const at = time === undefined ? undefined : parseTimeArgument("--at", time);
   const store = await openStore(context);
-  const [databases, skipped] = [[{ name: basename(dbPath), dbPath }], [] as NamedReport[]];
+  const databases: RestoredDatabase[] = [{ name: basename(dbPath), dbPath, target: { id, at } }];
+  const skipped: NamedReport[] = [];
+  const snapshot = id === undefined ? undefined : (await findRecoveryPoint(store, { id }, signal)).snapshot;
   for (const member of members) {
-    const { manifests } = await readManifests(openMemberStore(store, member.name), context.signal);
-    if (manifests.some(({ time }) => Date.parse(time) <= (at ?? Infinity))) databases.push(member);
+    if (snapshot !== undefined) {
+      const companion = snapshot.companions?.find(({ name }) => name === member.name);
+      if (companion !== undefined) databases.push({ ...member, target: { id: companion.id } });
+      continue;
+    }
+    const { manifests } = await readManifests(openMemberStore(store, member.name), signal);
+    if (manifests.some(({ time }) => Date.parse(time) <= at!)) databases.push({ ...member, target: { at } });
     else skipped.push(describeMissingBackup(member.name));
   }
-  const restoreAll = async (dryRun: boolean, signal: AbortSignal) => {
-    const reports: NamedReport[] = [];
-    for (const { name, dbPath } of databases) {
-      const request = { ...given, at, dryRun, isLeased: true };
-      const restoring = restoreCluster({ ...withDatabasePath(context, dbPath), signal }, request);
-      // As long as nothing has changed, a failure ends the command.
-      if (dryRun || reports.length === 0) await restoring.catch((error) => blame(name, error));
-      reports.push(await reportFailure(name, restoring));
-    }
-    return combineReports([...reports, ...skipped]);
-  };
-  const preview = await restoreAll(true, context.signal);
-  return given.dryRun ? preview : await underWriteLease(context, (signal) => restoreAll(false, signal));
+  const { reports, undo } = await restoreCluster(context, databases, request);
+  const report = combineReports([...reports, ...skipped]);
+  if (undo === undefined) return report;
+  const text = `${report.text.trimEnd()}\nThe previous state was saved. To return to it, run: ${undo}`;
+  return { ...report, text, json: { ...report.json, undo } };
 }
 
 function describeMissingBackup(name: string): NamedReport {
   const message = "NOT restored, because the store has no snapshot of it up to that time.";
   return describeFailure(name, new MarmotError(message, EXIT.incomplete));
-}
-
-function blame(name: string, error: unknown): never {
-  if (error instanceof MarmotError) error.message = `${name}: ${error.message}`;
-  throw error;
 }

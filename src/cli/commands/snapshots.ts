@@ -1,8 +1,10 @@
 /** Implements `marmot snapshot`, `snapshots` and `restore` to a file. */
+import { SiteMarker } from "../../backup/snapshot/site_mark.ts";
+import type { DatabaseRecovery } from "../../backup/restore/site_recovery.ts";
 import { readLastSnapshot } from "../../backup/snapshot/scheduler.ts";
 import { createSnapshot, measureClockLead } from "../../backup/snapshot/create.ts";
 import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts";
-import { listRecoveryRanges, type RecoveryTarget } from "../../backup/restore/recovery_points.ts";
+import { listRecoveryRanges } from "../../backup/restore/recovery_points.ts";
 import { describeUnarchived, formatIncomplete } from "../../backup/restore/completeness.ts";
 import { listStoredMembers, openMemberStore } from "../../backup/stores/member_store.ts";
 import { EXIT } from "../../core/errors.ts";
@@ -41,8 +43,10 @@ export async function snapshot(context: CommandContext, takeOver: boolean): Prom
   const store = await openStore(context);
   await requireStoreWriter(context, store, takeOver);
   const broker = await connectIfRunning(context);
-  const clockLeadMs = await measureClockLead(broker?.streams ?? [], runtime.log).finally(() => broker?.close());
-  const manifest = await createSnapshot({ dbPath, store, runtime, signal, clockLeadMs });
+  await using _connection = { [Symbol.asyncDispose]: async () => await broker?.close() };
+  const clockLeadMs = await measureClockLead(broker?.streams ?? [], runtime.log);
+  const marker = broker && new SiteMarker(broker, runtime.log);
+  const manifest = await createSnapshot({ dbPath, store, runtime, signal, clockLeadMs, marker });
   const summary = `Stored snapshot ${manifest.id} in ${store.description}: ${formatSnapshotSizes(manifest)}.`;
   return { text: [summary, ...describeOmissions(manifest)].join("\n"), json: manifest };
 }
@@ -103,22 +107,20 @@ async function listSnapshots(store: Store, signal: AbortSignal): Promise<Report>
 /** `marmot restore --to FILE`: restores the backup of one database. */
 export async function restore(
   context: CommandContext,
-  store: Store,
-  wanted: RecoveryTarget,
-  { to, force, dryRun }: RestoreRequest,
+  database: DatabaseRecovery,
+  { to, at, force, dryRun }: RestoreRequest,
 ): Promise<Report> {
   const { runtime, runtime: { log }, signal } = context;
-  const restored = dryRun ? await previewRestore(store, wanted, signal) : await restoreToFile({
-    store,
+  const restored = dryRun ? await previewRestore(database, signal) : await restoreToFile({
+    ...database,
     to,
-    target: wanted,
     force,
     replay: (tempPath, messages) => replayArchive(tempPath, messages, runtime),
     runtime,
     signal,
   });
   const { snapshot, time, incomplete } = restored;
-  const missing = wanted.at === undefined ? undefined : describeMissingPeriod(wanted.at, restored.until);
+  const missing = at === undefined ? undefined : describeMissingPeriod(database.target.at!, restored.until);
   if (missing !== undefined) log.warn(missing);
   if (restored.cutOff !== undefined) log.warn(describeArchiveGap(restored.time, restored.cutOff));
   const verb = dryRun ? "Would restore" : "Restored";
