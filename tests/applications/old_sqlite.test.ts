@@ -101,9 +101,9 @@ test("replaces triggers that SQLite 3.34 cannot compile without a capture gap", 
   await using pair = await corePair("CREATE TABLE t(id TEXT PRIMARY KEY, body)");
   const { a, b } = pair;
   a.crash();
-  for (const [name, sql] of a.rows("SELECT name, sql FROM sqlite_schema WHERE type = 'trigger'")) {
-    a.run(`DROP TRIGGER ${name}; ${String(sql).replace('(VALUES(NEW."id"))', 'NEW."id"')}`);
-  }
+  a.run(`DROP TRIGGER __marmot__t_insert; CREATE TRIGGER __marmot__t_insert AFTER INSERT ON t BEGIN
+    INSERT INTO __marmot__t_change_log(op, val_id, val_body)
+    SELECT 1, NEW.id, (SELECT NEW.body) FROM (SELECT x'00' AS body) AS new; END`);
   a.run("INSERT INTO t VALUES ('a', 'before')");
   const insert = () => runShell(shell, a, "INSERT INTO t VALUES ('b', 'after')");
   await assert.rejects(insert, /no such column: NEW.id/);

@@ -218,3 +218,22 @@ test("changes that precede the undo triggers are not undone locally", async () =
   pair.a.node.install();
   assert.match(undo(pair.a) ?? "", /cannot be restored locally/);
 });
+
+test("no trigger scans its table, even one that was small when it was analyzed", async () => {
+  const schemas = [
+    ...SCHEMAS.slice(0, 3),
+    "CREATE TABLE t(k INTEGER PRIMARY KEY, u COLLATE NOCASE UNIQUE, v)",
+    "CREATE TABLE t(k INTEGER PRIMARY KEY, u, v); CREATE UNIQUE INDEX t_u ON t(u, v)",
+    "CREATE TABLE t(k NOT NULL UNIQUE, u UNIQUE, v UNIQUE)",
+  ];
+  for (const schema of schemas) {
+    await using pair = await startPair(schema);
+    const { a } = pair;
+    a.run("INSERT INTO t VALUES (1, 1, 1), (2, 2, 2), (3, 3, 3), (4, 4, 4); ANALYZE");
+    const triggers = a.rows("SELECT sql FROM sqlite_schema WHERE name GLOB '__marmot__t_undo*'").join();
+    for (const statement of triggers.match(/INSERT INTO [^;]+/g)!) {
+      const plan = a.rows(`EXPLAIN QUERY PLAN ${statement.replace(/(NEW|OLD)\."\w"/g, "?")}`).join("\n");
+      assert.match(plan, /SEARCH t /, statement);
+    }
+  }
+});

@@ -126,13 +126,19 @@ class UndoSql {
    * more, or without `unlikely`, SQLite would scan a table that had only a few rows when it was last analyzed.
    */
   saveConflictingRows(restriction = ""): string {
-    const { uniques, key } = this.table;
-    // Some versions of SQLite confuse the collations of alternatives that test the same column.
-    const paired = uniques.find((unique) => isPlainConstraint(unique) && unique.terms[0]!.sql !== id(key[0]!));
-    const hasKey = this.hasKey("NEW");
+    const { uniques, keyCollates } = this.table;
+    // Recent versions of SQLite use no index for an OR that contains COLLATE. Without the join, a single lookup is
+    // safer, because it uses its index whatever the statistics say.
+    const paired = uniques.find((unique) =>
+      this.join !== "" && isPlainConstraint(unique) &&
+      [...keyCollates, ...unique.terms.map(({ collation }) => this.collate(collation))].every((sql) => sql === "")
+    );
+    const alternative = ([first, ...others]: string[]) => [`unlikely(${first})`, ...others].join(" AND ");
     const conditions = [
-      paired === undefined ? hasKey : `(unlikely(${hasKey}) OR unlikely(${this.conflictsWithNew(paired)}))`,
-      ...uniques.filter((unique) => unique !== paired).map((unique) => this.conflictsWithNew(unique)),
+      paired === undefined
+        ? this.hasKey("NEW")
+        : `(${alternative(this.keyTerms("NEW"))} OR ${alternative(this.conflictTerms(paired))})`,
+      ...uniques.filter((unique) => unique !== paired).map((unique) => this.conflictTerms(unique).join(" AND ")),
     ];
     return conditions.map((condition) => this.saveRows(condition + restriction)).join(" ");
   }
@@ -144,10 +150,7 @@ class UndoSql {
   }
 
   hasKey(row: TriggerRow): string {
-    const { key, keyCollates } = this.table;
-    return key.map((column, i) => `${this.stored(column)}${keyCollates[i]!}=${this.keyValue(row, column)}`).join(
-      " AND ",
-    );
+    return this.keyTerms(row).join(" AND ");
   }
 
   isKeyChanged(): string {
@@ -157,8 +160,13 @@ class UndoSql {
     return `(${changes.join(" OR ")})`;
   }
 
-  /** May also match a row that is not displaced, which is harmless. */
-  private conflictsWithNew(unique: UniqueConstraint): string {
+  private keyTerms(row: TriggerRow): string[] {
+    const { key, keyCollates } = this.table;
+    return key.map((column, i) => `${this.stored(column)}${keyCollates[i]!}=${this.keyValue(row, column)}`);
+  }
+
+  /** Returns the conditions for a conflict with NEW. They may also match a row that is not displaced, which is harmless. */
+  private conflictTerms(unique: UniqueConstraint): string[] {
     const { table } = this;
     const inputs = [...table.columns, ...table.generated].filter((column) => mayUse(unique, column));
     const row =
@@ -169,10 +177,14 @@ class UndoSql {
     const terms = unique.terms.map(({ sql, collation }) => {
       const column = inputs.find((column) => id(column) === sql);
       if (column === undefined) return `${sql} COLLATE ${id(collation)}=(SELECT ${sql} ${from})`;
-      const isImplied = fold(collation) === "binary" && !fold(table.sql).includes("collate");
-      return `${sql}${isImplied ? "" : ` COLLATE ${id(collation)}`}=${this.value("NEW", column)}`;
+      return `${sql}${this.collate(collation)}=${this.value("NEW", column)}`;
     });
-    return [...terms, ...unique.where === null ? [] : [`(${unique.where})`]].join(" AND ");
+    return [...terms, ...unique.where === null ? [] : [`(${unique.where})`]];
+  }
+
+  /** Returns a COLLATE clause, unless every column is certain to have this collation. */
+  private collate(collation: string): string {
+    return fold(collation) === "binary" && !fold(this.table.sql).includes("collate") ? "" : ` COLLATE ${id(collation)}`;
   }
 
   private insert(fields: readonly string[], values: readonly string[]): string {
