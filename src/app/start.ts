@@ -145,6 +145,7 @@ function buildNodeSettings(config: Config): Partial<NodeOptions> {
     backfill: config.backfill,
     rowidTables: config.rowidTables,
     virtualTables: config.virtualTables,
+    triggeredTables: config.proxy !== undefined,
     include: config.include,
     exclude: config.exclude,
     fixedColumns: config.fixedColumns,

@@ -32,7 +32,7 @@ import {
 } from "../sqlite/metadata/merge_policy.ts";
 import { DEFAULT_SETTINGS, readInitialSettings, readSettings } from "../sqlite/metadata/restored_settings.ts";
 import { followSettings } from "./setting_copies.ts";
-import { areMirrorsEnabled } from "../sqlite/mirror/virtual_tables.ts";
+import { areMirrorsEnabled, MIRROR_SETTINGS, type MirrorSetting } from "../sqlite/mirror/virtual_tables.ts";
 import { followVirtualTablesSetting } from "./virtual_tables_setting.ts";
 
 const CLUSTER_KEY = jsonKey<ClusterEntry | undefined>("cluster", undefined);
@@ -76,6 +76,8 @@ interface ClusterEntry {
   readonly keyless?: true | undefined;
   /** True if virtual tables are replicated. It is never unset. */
   readonly virtualTables?: true | undefined;
+  /** True if that includes the virtual tables that triggers fill. It is never unset. */
+  readonly triggeredTables?: true | undefined;
   /** The merge mode that the cluster was created with. Older versions omit it, which means "row". */
   readonly merge?: MergeMode | undefined;
   /** The exceptions to that mode, if the cluster was created from a backup that had any. */
@@ -88,13 +90,14 @@ export interface JoiningNode extends PartitionHolder {
   replicateKeylessTables(): void;
   /** Stops capturing tables without a primary key and discards their entries. Nothing may have been published. */
   discardKeylessTables(): void;
-  readonly engine: { readonly nodeId: string; requestMirrors(): void };
+  readonly engine: { readonly nodeId: string; requestMirrors(setting: MirrorSetting): void };
 }
 
 /** The node options that determine what is replicated. */
 export interface MembershipOptions extends TablePatterns {
   readonly rowidTables: boolean;
   readonly virtualTables?: boolean | undefined;
+  readonly triggeredTables?: boolean | undefined;
   readonly backfill: boolean;
   readonly readOnly?: boolean | undefined;
   readonly idBlock?: number | undefined;
@@ -127,8 +130,8 @@ export function readDatabaseClusterId(dbPath: string): string | undefined {
 export class Membership {
   /** True once the cluster is known to replicate tables without a primary key, or is expected to be new. */
   keylessTables = false;
-  /** True if the cluster replicated virtual tables when this database was admitted. */
-  virtualTables = false;
+  /** Which virtual tables the cluster replicated when this database was admitted. */
+  mirrorSettings: readonly MirrorSetting[] = [];
   private settingWatch: AbortController | undefined;
   private settingCopies: AbortController | undefined;
   /** The cluster's merge policy when this database was admitted, so that its first triggers already follow it. */
@@ -213,7 +216,7 @@ export class Membership {
     const cluster = await CLUSTER_KEY.get(registry) ??
       await this.createCluster(registry, streamStates, readSeedDigests);
     this.mergePolicy = await agreeMergePolicy(registry, cluster);
-    this.virtualTables = cluster.virtualTables === true;
+    this.mirrorSettings = MIRROR_SETTINGS.filter((setting) => cluster[setting]);
     this.isSeed = cluster.id === this.proposedEntry?.id;
     if (this.isSeed) return;
     const hasFullHistory = streamStates.every(({ firstSequence }) => firstSequence <= 1);
@@ -289,12 +292,14 @@ export class Membership {
     this.settingCopies?.abort();
     const signal = AbortSignal.any([(this.settingCopies = new AbortController()).signal, this.signal]);
     void followSettings(registry, { db, node, runtime: this.runtime, signal, retryDatabase });
-    const hasMirrors = await retryDatabase(() => areMirrorsEnabled(db));
-    const enable = () => void (hasMirrors || node.engine.requestMirrors());
-    if (cluster.virtualTables) return enable();
-    const isRequested = hasMirrors || this.options.virtualTables === true;
-    const context = { nodeId: node.engine.nodeId, isRequested, runtime: this.runtime, signal, enable };
-    void followVirtualTablesSetting(registry, CLUSTER_KEY, context);
+    for (const setting of MIRROR_SETTINGS) {
+      const hasMirrors = await retryDatabase(() => areMirrorsEnabled(db, setting));
+      const enable = () => void (hasMirrors || node.engine.requestMirrors(setting));
+      const isRequested = hasMirrors || Boolean(this.options.virtualTables && this.options[setting]);
+      const context = { setting, nodeId: node.engine.nodeId, isRequested, runtime: this.runtime, signal, enable };
+      if (cluster[setting]) enable();
+      else void followVirtualTablesSetting(registry, CLUSTER_KEY, context);
+    }
   }
 
   /** Tells the node when the cluster replicates tables without a primary key, which an operator can enable later. */
@@ -358,6 +363,7 @@ export class Membership {
       rows,
       inStreams: backfill || isEmpty(rows),
       virtualTables: this.options.virtualTables || this.initialSettings.virtualTables,
+      triggeredTables: this.options.virtualTables && this.options.triggeredTables || undefined,
       schema,
       merge,
       mergeTables: tables.length > 0 ? tables : undefined,

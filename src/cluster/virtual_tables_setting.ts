@@ -5,16 +5,23 @@
 import type { Registry } from "../core/broker_interface.ts";
 import { type RegistryKey, runWatchLoop } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import type { MirrorSetting } from "../sqlite/mirror/virtual_tables.ts";
 import { readNodeReports } from "./node_directory.ts";
-import { VIRTUAL_TABLES_FEATURE } from "./node_report.ts";
+import { TRIGGERED_TABLES_FEATURE, VIRTUAL_TABLES_FEATURE } from "./node_report.ts";
 
 const VERSION_POLL_INTERVAL_MS = 5_000;
 /** The entry is polled as well as watched, because a notification can be lost. */
 const SETTING_POLL_INTERVAL_MS = 30_000;
 
+const SETTINGS: Record<MirrorSetting, { readonly feature: string; readonly subject: string }> = {
+  virtualTables: { feature: VIRTUAL_TABLES_FEATURE, subject: "virtual tables" },
+  triggeredTables: { feature: TRIGGERED_TABLES_FEATURE, subject: "indexes that triggers fill" },
+};
+
 interface SettingContext {
+  readonly setting: MirrorSetting;
   readonly nodeId: string;
-  /** True if this node asks the cluster to replicate virtual tables. */
+  /** True if this node asks the cluster for the setting. */
   readonly isRequested: boolean;
   readonly runtime: Pick<Runtime, "clock" | "log">;
   readonly signal: AbortSignal;
@@ -22,20 +29,21 @@ interface SettingContext {
 }
 
 /** Calls `enable` once the cluster's entry has the setting, and then resolves. */
-export function followVirtualTablesSetting<Entry extends { readonly virtualTables?: true | undefined }>(
+export function followVirtualTablesSetting<Entry extends { readonly [Setting in MirrorSetting]?: true | undefined }>(
   registry: Registry,
   key: RegistryKey<Entry | undefined>,
-  { nodeId, isRequested, runtime: { clock, log }, signal, enable }: SettingContext,
+  { setting, nodeId, isRequested, runtime: { clock, log }, signal, enable }: SettingContext,
 ): Promise<void> {
   const done = new AbortController();
+  const { feature, subject } = SETTINGS[setting];
   let reported = "";
   const propose = async () => {
     const nodes = (await readNodeReports(registry))
-      .filter(({ id, features }) => id !== nodeId && !features?.includes(VIRTUAL_TABLES_FEATURE))
+      .filter(({ id, features }) => id !== nodeId && !features?.includes(feature))
       .map(({ name }) => name).sort().join(", ");
-    if (nodes === "") return await key.update(registry, (entry) => entry && { ...entry, virtualTables: true });
+    if (nodes === "") return await key.update(registry, (entry) => entry && { ...entry, [setting]: true });
     if (nodes !== reported) {
-      log.warn("virtual tables will replicate once these nodes are upgraded or removed with `marmot forget`", {
+      log.warn(`${subject} will replicate once these nodes are upgraded or removed with \`marmot forget\``, {
         nodes,
       });
     }
@@ -47,7 +55,7 @@ export function followVirtualTablesSetting<Entry extends { readonly virtualTable
     poll: { clock, intervalMs: isRequested ? VERSION_POLL_INTERVAL_MS : SETTING_POLL_INTERVAL_MS },
     async handle() {
       const entry = await key.getWatched(registry);
-      if (!entry?.virtualTables && !(isRequested && (await propose())?.virtualTables)) return;
+      if (!entry?.[setting] && !(isRequested && (await propose())?.[setting])) return;
       enable();
       done.abort();
     },

@@ -28,7 +28,12 @@ import {
 import type { FindingItem, Observations } from "./findings.ts";
 import { hasDerivedKey, readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
 import { listIndexedColumns } from "../sqlite/catalog/row_matcher.ts";
-import { areMirrorsEnabled, explainVirtualTables, NO_ROWS_REASON } from "../sqlite/mirror/virtual_tables.ts";
+import {
+  areMirrorsEnabled,
+  explainVirtualTables,
+  NO_ROWS_REASON,
+  TRIGGERED_REASON,
+} from "../sqlite/mirror/virtual_tables.ts";
 
 /** A trial edit takes a millisecond and rarely fails. Further tables are only parsed, and `--fix` still tries each. */
 const MAX_TRIAL_EDITS = 50;
@@ -67,9 +72,13 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
   const objects = readSchemaObjects(db);
   const foreignKeys = Map.groupBy(readForeignKeys(db), ({ from }) => from);
   const getForeignKeys = ({ name }: Table) => foreignKeys.get(fold(name)) ?? [];
+  // A cluster that replicates the tables that triggers fill is told about those for which it cannot.
+  const reported = areMirrorsEnabled(db, "triggeredTables")
+    ? unreplicated.filter(({ reason }) => reason !== TRIGGERED_REASON)
+    : omitDerivedTables(unreplicated, objects);
   return {
     ...checkKeys(db, schema, tables, findCollidingTables(db, schema, patterns)),
-    unreplicated_tables: omitDerivedTables(unreplicated, objects).sort((a, b) => a.name < b.name ? -1 : 1)
+    unreplicated_tables: reported.sort((a, b) => a.name < b.name ? -1 : 1)
       .map(({ name, reason }) => ({ table: name, detail: reason })),
     contended_unique: describe(tables, (table) => findContendedKeys(table, getForeignKeys(table)).join("; ")),
     application_ids: describe(tables, (table) => recognizeApplicationIds(table, getForeignKeys(table))),

@@ -86,10 +86,10 @@ export class DatabaseSession {
     // The constructor prepares statements, which reads the schema and can therefore hit a lock.
     const replication = this.replication = await this.retry(() => new Replication(options));
     replication.engine.configure({ keylessTables: membership.keylessTables });
-    const virtualTables = membership.virtualTables ? "publish" : undefined;
+    const mirrors = Object.fromEntries(membership.mirrorSettings.map((setting) => [setting, "publish"]));
     const installBatch = () => {
       membership.beforeCapture(db);
-      if (!hasInternalTables(db)) replication.engine.configure({ mergePolicy: initialMergePolicy(), virtualTables });
+      if (!hasInternalTables(db)) replication.engine.configure({ mergePolicy: initialMergePolicy(), ...mirrors });
       const isComplete = membership.allowsBatches(db) ? replication.installBatch() : replication.install();
       membership.storeInitialDigests(db);
       return isComplete;

@@ -21,6 +21,7 @@ export const DEFAULTS = {
   backfill: false,
   rowidTables: false,
   virtualTables: false,
+  triggeredTables: false,
   readOnly: false,
   include: [],
   exclude: [],
@@ -80,6 +81,8 @@ export interface NodeOptions extends Partial<TablePatterns> {
   readonly rowidTables?: boolean;
   /** Make the whole cluster replicate the full-text and R-tree tables that have their own content, permanently. */
   readonly virtualTables?: boolean;
+  /** With `virtualTables`, also replicate the tables that triggers fill. The application must write under the lease. */
+  readonly triggeredTables?: boolean;
   /** Make local writes to replicated tables fail, until the node is started without this option. */
   readonly readOnly?: boolean;
   /** The number of shards, which must equal the broker's number of streams. */

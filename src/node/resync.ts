@@ -40,7 +40,7 @@ import { writeSettledTicket } from "../sqlite/metadata/rewind_state.ts";
 import { DiscardedRows } from "../replication/lease/discarded_rows.ts";
 import { undoPendingEntries } from "../replication/lease/local_undo.ts";
 import { setResyncing } from "../state/resync_marker.ts";
-import { areMirrorsEnabled } from "../sqlite/mirror/virtual_tables.ts";
+import { areMirrorsEnabled, MIRROR_SETTINGS } from "../sqlite/mirror/virtual_tables.ts";
 
 /** The delay after a failed attempt if the tables have already been partly resynced. */
 const PARTIAL_RETRY_DELAY_MS = 5_000;
@@ -77,8 +77,11 @@ type RecoveryMode = "begin" | "follow";
 
 /** Creates the mirror tables if the cluster began to replicate virtual tables while this node was away. */
 function adoptMirrors(db: Database, copy: Database, replication: Replication): void {
-  if (!areMirrorsEnabled(copy) || areMirrorsEnabled(db)) return;
-  replication.engine.configure({ virtualTables: "adopt" });
+  const missing = MIRROR_SETTINGS.filter((setting) =>
+    areMirrorsEnabled(copy, setting) && !areMirrorsEnabled(db, setting)
+  );
+  if (missing.length === 0) return;
+  for (const setting of missing) replication.engine.configure({ [setting]: "adopt" });
   replication.inCommitWindow(() => replication.install());
 }
 

@@ -126,9 +126,9 @@ export class CaptureScheduler {
     this.isFileChecked = true;
     if (engine.hasUnloadedSchema) this.install();
     // Catch up first, so that the existing rows of virtual tables yield to the changes that are parked for them.
-    if (engine.areMirrorsRequested && engine.publishers[0]?.kind === "ready") {
-      engine.areMirrorsRequested = false;
-      this.reinstallWith({ virtualTables: "publish" });
+    if (engine.requestedMirrors !== undefined && engine.publishers[0]?.kind === "ready") {
+      this.reinstallWith(engine.requestedMirrors);
+      engine.requestedMirrors = undefined;
     }
     if (this.mirrors.sweep(now)) this.isScanRequested = true;
     if (this.undo.step(now, this.isHoldingForMigration)) this.installUndo(now);

@@ -36,6 +36,8 @@ import { prepareDataVersion } from "../sqlite/driver/pragmas.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { updateSample } from "../sqlite/metadata/row_samples.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
+import type { MirrorRequest } from "../sqlite/mirror/install_mirrors.ts";
+import type { MirrorSetting } from "../sqlite/mirror/virtual_tables.ts";
 import { Publisher } from "./stream/publisher.ts";
 import { computeMessageDigest } from "./stream/subscriber.ts";
 import type { Delivery, LastAccepted } from "../wire/acceptance.ts";
@@ -100,7 +102,7 @@ export interface ResumePoint {
 }
 
 /** What an installation adopts. Without a setting, it keeps what the database has. */
-export type InstallSettings = Pick<InstallRequest, "keylessTables" | "virtualTables" | "mergePolicy" | "undo">;
+export type InstallSettings = Pick<InstallRequest, "keylessTables" | MirrorSetting | "mergePolicy" | "undo">;
 
 interface LoadedSchema {
   readonly applier: Applier;
@@ -119,7 +121,7 @@ export class Engine {
   /** Created by the first installation, if the option `mayRepairForeignKeys` is set. */
   foreignKeyRepair: ForeignKeyRepair | undefined;
   /** Set when the cluster starts to replicate virtual tables, until their installation is scheduled. */
-  areMirrorsRequested = false;
+  requestedMirrors: MirrorRequest | undefined;
   /** True from a commit that corrects rows for a leased change until the next scan. No batch may start meanwhile. */
   hasUnscannedCorrections = false;
   private settings: InstallSettings = {};
@@ -254,8 +256,8 @@ export class Engine {
     return { shards: this.resumablePositions, sent };
   }
 
-  requestMirrors(): void {
-    this.areMirrorsRequested = true;
+  requestMirrors(setting: MirrorSetting): void {
+    this.requestedMirrors = { ...this.requestedMirrors, [setting]: "publish" };
     this.options.wake();
   }
 

@@ -223,3 +223,33 @@ test("a restore overrides the correction that a node publishes for a late update
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT v FROM t"), [["past"]]);
 });
+
+for (const [isMirrored, only] of [[true, []], [true, ["t"]], [false, []]] as const) {
+  test(`a restore of ${only[0] ?? "all tables"} to a point ${isMirrored ? "with" : "without"} a mirror restores the index that triggers fill`, async () => {
+    await using pair = await corePair(`CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE VIRTUAL TABLE s USING fts5(v);
+      CREATE TRIGGER added AFTER INSERT ON t BEGIN INSERT INTO s(rowid, v) VALUES (NEW.id, NEW.v); END;
+      CREATE TRIGGER removed AFTER DELETE ON t BEGIN DELETE FROM s WHERE rowid = OLD.id; END;
+      INSERT INTO t VALUES (1, 'right')`);
+    await using folder = await tempFolder();
+    const { a, b, stream } = pair;
+    const replicateIndex = async () => {
+      for (const { node } of [a, b]) {
+        node.engine.configure({ virtualTables: "adopt", triggeredTables: "adopt" });
+        node.install();
+        node.applier.applyOutOfBand(() => node.mapping.captureVirtualTables());
+      }
+      await pair.converged("t");
+    };
+    if (isMirrored) await replicateIndex();
+    copyFileSync(a.node.db.path, folder.file("past.db"));
+    await replicateIndex();
+    a.run("DELETE FROM t; INSERT INTO t VALUES (2, 'wrong')");
+    await replicateIndex();
+    using db = openDatabase(a.node.db.path);
+    using past = openDatabase(folder.file("past.db"));
+    const [clock, { signal }] = [{ now: () => 0, sleep: () => Promise.resolve() }, new AbortController()];
+    await new ClusterRestore({ id: "1", db, past, streams: [stream], only, clock, signal }).run();
+    await replicateIndex();
+    for (const member of [a, b]) assert.deepEqual(member.rows("SELECT rowid, v FROM s"), [[1, "right"]]);
+  });
+}

@@ -171,6 +171,57 @@ test("a trigger that only deletes from the index does not run again on other nod
   await waitForValue([a, b], TITLES, "1 printers");
 });
 
+const PAGES = "CREATE TABLE page(id INTEGER PRIMARY KEY, title); INSERT INTO page VALUES (1, 'old'), (2, 'older');";
+const indexPages = (module = "fts5") =>
+  `CREATE VIRTUAL TABLE search USING ${module}(title); INSERT INTO search(rowid, title) SELECT * FROM page;
+  CREATE TRIGGER added AFTER INSERT ON page BEGIN INSERT INTO search(rowid, title) VALUES (NEW.id, NEW.title); END;
+  CREATE TRIGGER edited AFTER UPDATE ON page BEGIN UPDATE search SET title = NEW.title WHERE rowid = OLD.id; END;
+  CREATE TRIGGER removed AFTER DELETE ON page BEGIN DELETE FROM search WHERE rowid = OLD.id; END;`;
+
+for (const module of ["fts4", "fts5"]) {
+  test(`an ${module} table that a migration, triggers and the application write is equal on all nodes`, async () => {
+    await using cluster = await memoryCluster();
+    const [a, b] = await startPair(cluster, PAGES, { triggeredTables: true, schema: "replicated" });
+    // A node's first cluster schema replaces its own triggers, so the migration must follow it.
+    await waitForValue([a, b], "SELECT count(*) FROM __marmot__node WHERE name = 'schema_agreed'", 1);
+    a.app.exec(`BEGIN; ${indexPages(module)} INSERT INTO page VALUES (3, 'new');
+      CREATE VIRTUAL TABLE external USING ${module}(title, content='page'); COMMIT`);
+    await waitForValue([a, b], TITLES, "1 old, 2 older, 3 new");
+    assert.equal(b.value("SELECT count(*) FROM external WHERE title MATCH 'old'"), 1);
+    b.app.exec(
+      `BEGIN; DELETE FROM page WHERE id = 2; UPDATE page SET title = 'edited'; INSERT INTO page VALUES (4, 'x');
+      UPDATE search SET title = 'old' WHERE rowid IN (1, 4); COMMIT`,
+    );
+    await waitForValue([a], "SELECT max(id) FROM page", 4);
+    await waitForValue([a, b], TITLES, "1 old, 3 edited, 4 old");
+  });
+}
+
+test("triggers maintain their index on each node until one node asks to replicate it", async () => {
+  await using cluster = await memoryCluster();
+  const [a, b] = await startPair(cluster, PAGES + indexPages());
+  b.app.exec("INSERT INTO search(rowid, title) VALUES (9, 'local'); INSERT INTO page VALUES (3, 'new')");
+  await waitForValue([a], TITLES, "1 old, 2 older, 3 new");
+  assert.equal(a.value(MIRRORS), 0);
+  await a.stop();
+  await a.start({ virtualTables: true, triggeredTables: true });
+  await waitForValue([a, b], TITLES, "1 old, 2 older, 3 new, 9 local");
+});
+
+test("the index of an excluded table stays local, and doctor names the filled indexes that can diverge", async () => {
+  await using cluster = await memoryCluster();
+  const a = cluster.add(`${PAGES} ${indexPages()} CREATE TABLE t(id INTEGER PRIMARY KEY, v);
+    CREATE VIRTUAL TABLE bare USING fts5(v, content=''); CREATE VIRTUAL TABLE cleared USING fts5(v);
+    CREATE VIRTUAL TABLE external USING fts5(v, content=t);
+    CREATE TRIGGER fill AFTER INSERT ON t BEGIN DELETE FROM cleared; INSERT INTO cleared VALUES (NEW.v);
+      INSERT INTO bare VALUES (NEW.v); INSERT INTO external(rowid, v) VALUES (NEW.id, NEW.v); END`);
+  await a.start({ virtualTables: true, triggeredTables: true, exclude: ["page"] });
+  assert.equal(a.value(MIRRORS), 0);
+  using db = openDatabase(a.path);
+  const { unreplicated_tables } = checkSchema(db, { include: [], exclude: ["page"], rowidTables: false }, []);
+  assert.deepEqual(unreplicated_tables!.map(({ table }) => table), ["bare", "cleared"]);
+});
+
 test("a read-only replica undoes local writes, and a node that excludes the table keeps its own rows", async () => {
   await using cluster = await memoryCluster();
   const schema = `${SEARCH} CREATE TABLE t(id INTEGER PRIMARY KEY)`;

@@ -18,7 +18,8 @@ import { asyncTransaction, transaction } from "../../sqlite/driver/connection.ts
 import { CursorStore, readPartiallyAppliedShards, readPositions } from "../../sqlite/metadata/cursors.ts";
 import { EntryWriter } from "../../sqlite/changelog/entry_writer.ts";
 import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
-import { readInstalledState } from "../../sqlite/install/installed_state.ts";
+import { type InstalledState, readInstalledState } from "../../sqlite/install/installed_state.ts";
+import { readMirroredTables } from "../../sqlite/mirror/virtual_tables.ts";
 import { readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
@@ -80,13 +81,15 @@ export class ClusterRestore {
     if (isReadOnlyReplica(db)) {
       throw restoreError("this node is a read-only replica. Run the command on a writable node");
     }
-    const installed = readInstalledState(db);
+    const pastTables = new Map(readCapturedTables(past).tables.map((table) => [fold(table.name), table]));
+    const selected = new Set(only.map(fold));
+    const isRestored = (name: string) =>
+      selected.size === 0 ? pastTables.has(name) : selected.has(toApplicationName(name));
+    const installed = leaveIndexesToTriggers(db, readInstalledState(db), isRestored);
     const include = ["*", ...[...installed.captured.values()].map(({ name }) => toApplicationName(name))];
     this.changeFeed = new ChangeFeedTable(db);
     this.changeFeed.useSchema(installed);
     this.mapping = new TableMapping(db, installed, { include, exclude: [] }, this.changeFeed);
-    const pastTables = new Map(readCapturedTables(past).tables.map((table) => [fold(table.name), table]));
-    const selected = new Set(only.map(fold));
     const replicated = new Set(installed.captured.keys().map(toApplicationName));
     const unknown = only.find((name) => !replicated.has(fold(name)));
     if (unknown !== undefined) throw restoreError(`${unknown} is not a replicated table`);
@@ -313,4 +316,17 @@ function missingTableError(past: Database, table: string): MarmotError {
     `table ${table} was not yet replicated at the recovery point, so the backup lacks its changes. ` +
       "Choose a later time with --at, or other tables with --table",
   );
+}
+
+/** Omits the mirrors that triggers fill and that are not restored. Those triggers then run, and the node captures their rows. */
+function leaveIndexesToTriggers(
+  db: Database,
+  installed: InstalledState,
+  isRestored: (name: string) => boolean,
+): InstalledState {
+  const captured = new Map(installed.captured);
+  for (const { mirror, filledFrom } of readMirroredTables(db)) {
+    if (filledFrom.length > 0 && !isRestored(fold(mirror))) captured.delete(fold(mirror));
+  }
+  return { ...installed, captured };
 }

@@ -185,7 +185,7 @@ class MigrationPlanner {
         if (current === this.wanted.get(objectKey(object))) continue;
         if (current !== undefined) scratch.execute(`DROP ${type.toUpperCase()} ${id(object.name)}`);
         scratch.execute(object.sql);
-        // An external-content FTS5 index must be built from the existing rows of its content table.
+        // An external-content full-text index must be built from the existing rows of its content table.
         if (type === "table" && hasExternalContent(object.sql)) {
           scratch.execute(`INSERT INTO ${id(object.name)}(${id(object.name)}) VALUES ('rebuild')`);
         }
@@ -272,6 +272,6 @@ function zeroValueSql(type: string): string {
 
 /** Returns true if the statement creates an FTS5 table with external content. */
 function hasExternalContent(sql: string): boolean {
-  return /^\s*CREATE\s+VIRTUAL\s[^(]*\bUSING\s+fts5\b/i.test(sql) &&
+  return /^\s*CREATE\s+VIRTUAL\s[^(]*\bUSING\s+fts[45]\b/i.test(sql) &&
     /[(,]\s*content\s*=\s*(?!''|"")['"\w]/i.test(sql);
 }

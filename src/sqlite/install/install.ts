@@ -68,7 +68,7 @@ import { buildKeylessTriggers } from "../changelog/keyless_triggers.ts";
 import { migrateRowIdentity } from "./identity_change.ts";
 import { installRowidIndexes } from "./rowid_indexes.ts";
 import { type MergePolicy, mergesColumns, readMergePolicy, writeMergePolicy } from "../metadata/merge_policy.ts";
-import { MIRRORS_METADATA_KEY, storeRestoredSettings } from "../metadata/restored_settings.ts";
+import { storeRestoredSettings } from "../metadata/restored_settings.ts";
 import {
   chooseMergeRules,
   chooseUpdateCapture,
@@ -77,7 +77,12 @@ import {
   recaptureResentBlobs,
 } from "./table_merge.ts";
 import { installReadOnlyTriggers } from "../changelog/read_only_triggers.ts";
-import { installMirrors, migrateWithMirrors } from "../mirror/install_mirrors.ts";
+import {
+  installMirrors,
+  migrateWithMirrors,
+  type MirrorRequest,
+  storeMirrorSettings,
+} from "../mirror/install_mirrors.ts";
 import { areMirrorsEnabled, explainVirtualTables } from "../mirror/virtual_tables.ts";
 import {
   describeCapturedShapes,
@@ -92,16 +97,11 @@ import {
 const NODE_ID_DIGITS = 32;
 const GAP_ID_DIGITS = 16;
 
-export interface InstallRequest {
+export interface InstallRequest extends MirrorRequest {
   readonly patterns: TablePatterns;
   readonly rowidTables: boolean;
   /** Starts replicating tables without a primary key. The database remembers this for all later installations. */
   readonly keylessTables?: boolean | undefined;
-  /**
-   * Starts replicating virtual tables, which the database remembers too. With "adopt", their existing rows are not
-   * published, because the cluster has its own.
-   */
-  readonly virtualTables?: "publish" | "adopt" | undefined;
   /** A merge policy to adopt. The database remembers it for all later installations. */
   readonly mergePolicy?: MergePolicy | undefined;
   /** Starts saving the old rows that a rewind needs. The database remembers this for all later installations. */
@@ -155,7 +155,7 @@ export function install(
   const before = transaction(db, "DEFERRED", read);
   return transaction(db, "IMMEDIATE", () => {
     if (request.change !== undefined) migrateWithMirrors(db, request.change.apply);
-    if (request.virtualTables !== undefined || areMirrorsEnabled(db)) installMirrors(db, request.patterns);
+    installMirrors(db, request.patterns, request);
     let { schema } = schemaVersion(db) === before.version ? before : read();
     if (enforceAutoincrementPolicy(db, schema, request.patterns)) schema = read().schema;
     return new Installation(db, request, schema).run(maxStatements);
@@ -171,7 +171,8 @@ function chooseKeylessMode(db: Database, { keylessTables, rowidTables }: Install
 /** Returns true if `next` asks for the same installation as `first`, given that only these settings can change. */
 function canContinue(first: InstallRequest, next: InstallRequest): boolean {
   return next.change === undefined && next.undo === first.undo && next.mergePolicy === first.mergePolicy &&
-    next.keylessTables === first.keylessTables && next.virtualTables === first.virtualTables;
+    next.keylessTables === first.keylessTables && next.virtualTables === first.virtualTables &&
+    next.triggeredTables === first.triggeredTables;
 }
 
 function readRequestedSchema(db: Database, request: InstallRequest): Schema {
@@ -234,9 +235,7 @@ class Installation {
     writeTableFilter(this.db, this.request.patterns);
     const keylessMode = chooseKeylessMode(this.db, this.request);
     if (keylessMode !== readKeylessMode(this.db)) writeMetadata(this.db, KEYLESS_METADATA_KEY, keylessMode!);
-    const startsMirrors = this.request.virtualTables !== undefined && !areMirrorsEnabled(this.db);
-    if (startsMirrors) writeMetadata(this.db, MIRRORS_METADATA_KEY, "mirrored");
-    this.adoptsMirrors = startsMirrors && this.request.virtualTables === "adopt";
+    this.adoptsMirrors = storeMirrorSettings(this.db, this.request);
     storeRequestedPolicy(this.db, this.schema);
     storeRestoredSettings(this.db, this.schema);
     this.hasSchemaChanged = readMetadata(this.db, "schema") !== String(schemaVersion(this.db));

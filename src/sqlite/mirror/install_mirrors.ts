@@ -1,17 +1,42 @@
 /** Creates and drops mirror tables as the schema changes. They are then captured like the application's tables. */
 import type { Database } from "../../core/database_interface.ts";
-import { getExclusionReason, isMirror, type TablePatterns } from "../../core/table_filter.ts";
+import { isMirror, type TablePatterns } from "../../core/table_filter.ts";
+import { writeMetadata } from "../catalog/internal_tables.ts";
 import { id } from "../driver/quote.ts";
 import { MirrorTable } from "./mirror_table.ts";
-import { readMirroredTables, readVirtualTables } from "./virtual_tables.ts";
+import {
+  areMirrorsEnabled,
+  explainExclusion,
+  MIRROR_SETTING_KEYS,
+  MIRROR_SETTINGS,
+  type MirrorSetting,
+  readMirroredTables,
+  readVirtualTables,
+} from "./virtual_tables.ts";
+
+/**
+ * The settings to start with, which the database remembers. With "adopt", the existing rows of virtual tables are not
+ * published, because the cluster has its own.
+ */
+export type MirrorRequest = { readonly [Setting in MirrorSetting]?: "publish" | "adopt" | undefined };
+
+/** Records the requested settings. Returns true if new mirrors adopt the cluster's rows. */
+export function storeMirrorSettings(db: Database, request: MirrorRequest): boolean {
+  const added = MIRROR_SETTINGS.filter((setting) => request[setting] && !areMirrorsEnabled(db, setting));
+  for (const setting of added) writeMetadata(db, MIRROR_SETTING_KEYS[setting], "mirrored");
+  return added.some((setting) => request[setting] === "adopt");
+}
 
 /** The mirror of a table that is excluded later stays, so that including it again does not publish its stale rows. */
-export function installMirrors(db: Database, patterns: TablePatterns): void {
+export function installMirrors(db: Database, patterns: TablePatterns, request: MirrorRequest): void {
+  const isEnabled = (setting: MirrorSetting) => request[setting] !== undefined || areMirrorsEnabled(db, setting);
+  if (!isEnabled("virtualTables")) return;
   const tables = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table'").all().map(String);
   const unused = new Set(tables.filter(isMirror));
   for (const table of readVirtualTables(db).supported) {
+    if (table.filledFrom.length > 0 && !isEnabled("triggeredTables")) continue;
     if (unused.delete(table.mirror)) new MirrorTable(db, table).dropTriggers();
-    else if (getExclusionReason(table.name, patterns) === undefined) new MirrorTable(db, table).create();
+    else if (explainExclusion(table, patterns) === undefined) new MirrorTable(db, table).create();
   }
   for (const name of unused) db.exec(`DROP TABLE main.${id(name)}`);
 }

@@ -11,6 +11,21 @@ import { MIRRORS_METADATA_KEY } from "../metadata/restored_settings.ts";
 
 export const NO_ROWS_REASON = "it is a virtual table that stores no rows";
 const DISABLED_REASON = "it is a virtual table; --virtual-tables replicates it once every node runs 0.5 or later";
+export const TRIGGERED_REASON = "it is a virtual table that triggers write on each node";
+
+/**
+ * The cluster's settings, with the metadata keys that record them. "triggeredTables" adds the tables that triggers fill.
+ * It is meant for clusters with the write lease: without it, nodes would give one rowid to different rows.
+ */
+export const MIRROR_SETTING_KEYS = { virtualTables: MIRRORS_METADATA_KEY, triggeredTables: "triggered virtual tables" };
+export type MirrorSetting = keyof typeof MIRROR_SETTING_KEYS;
+export const MIRROR_SETTINGS: readonly MirrorSetting[] = ["virtualTables", "triggeredTables"];
+
+/** A statement of an application's trigger on `table`. */
+interface TriggerStep {
+  readonly table: string;
+  readonly tokens: readonly string[];
+}
 
 type Family = "fts3" | "fts5" | "rtree";
 const FAMILIES = new Map<string, Family>(
@@ -33,19 +48,23 @@ export interface VirtualTable {
   readonly source: { readonly table: string; readonly columns: readonly string[] };
   /** The name depends on the columns, so a table that is recreated with other columns replicates as a new table. */
   readonly mirror: string;
+  /** The tables and views whose triggers insert into it. */
+  readonly filledFrom: readonly string[];
 }
 
-export function areMirrorsEnabled(db: Database): boolean {
-  return hasInternalTables(db) && readMetadata(db, MIRRORS_METADATA_KEY) !== undefined;
+export function areMirrorsEnabled(db: Database, setting: MirrorSetting = "virtualTables"): boolean {
+  return hasInternalTables(db) && readMetadata(db, MIRROR_SETTING_KEYS[setting]) !== undefined;
 }
 
 /** Divides the virtual tables into those that can have a mirror and the others. */
 export function readVirtualTables(db: Database): { supported: VirtualTable[]; unsupported: SkippedTable[] } {
   const tables = db.prepare("SELECT name, sql FROM main.sqlite_schema WHERE type = 'table' AND rootpage = 0").all();
-  const triggers = "SELECT sql FROM main.sqlite_schema WHERE type = 'trigger' AND name NOT GLOB ?";
+  const triggers = "SELECT tbl_name, sql FROM main.sqlite_schema WHERE type = 'trigger' AND name NOT GLOB ?";
   const steps = tables.length === 0
     ? []
-    : db.prepare(triggers).all(`${PREFIX}*`).flatMap(([sql]) => splitSteps(String(sql)));
+    : db.prepare(triggers).all(`${PREFIX}*`).flatMap(([table, sql]) =>
+      splitSteps(String(sql)).map((tokens) => ({ table: String(table), tokens }))
+    );
   const described = tables.map(([name, sql]) => describeTable(String(name), String(sql), steps));
   return {
     supported: described.filter((table) => "mirror" in table),
@@ -69,13 +88,23 @@ export function explainVirtualTables(
   const { supported, unsupported } = readVirtualTables(db);
   return tables.flatMap((table) => {
     const isSame = ({ name }: { readonly name: string }) => name === table.name;
-    if (!supported.some(isSame)) return unsupported.find(isSame) ?? table;
-    const reason = getExclusionReason(table.name, patterns) ?? (isEnabled ? undefined : DISABLED_REASON);
+    const virtual = supported.find(isSame);
+    if (virtual === undefined) return unsupported.find(isSame) ?? table;
+    if (virtual.filledFrom.length > 0 && !areMirrorsEnabled(db, "triggeredTables")) {
+      return { name: table.name, reason: TRIGGERED_REASON };
+    }
+    const reason = explainExclusion(virtual, patterns) ?? (isEnabled ? undefined : DISABLED_REASON);
     return reason === undefined ? [] : { name: table.name, reason };
   });
 }
 
-function describeTable(name: string, sql: string, triggerSteps: readonly string[][]): VirtualTable | SkippedTable {
+/** Returns the reason if a table is excluded. The index of a table that is local to each node is local too. */
+export function explainExclusion({ name, filledFrom }: VirtualTable, patterns: TablePatterns): string | undefined {
+  const hasLocalSource = filledFrom.some((source) => getExclusionReason(source, patterns) !== undefined);
+  return getExclusionReason(name, patterns) ?? (hasLocalSource ? TRIGGERED_REASON : undefined);
+}
+
+function describeTable(name: string, sql: string, triggerSteps: readonly TriggerStep[]): VirtualTable | SkippedTable {
   const skip = (cause: string) => ({ name, reason: `it is a virtual table ${cause}` });
   const tokens = tokenize(sql).map((token) => fold(unquoteString(token)));
   // The name is the fourth token, and may itself be "using".
@@ -84,7 +113,14 @@ function describeTable(name: string, sql: string, triggerSteps: readonly string[
   if (VIEW_MODULES.includes(module)) return { name, reason: NO_ROWS_REASON };
   if (family === undefined) return skip(`of the module ${module}; only FTS3, FTS4, FTS5 and R-tree tables replicate`);
   const options = new Map(tokens.flatMap((token, i) => token === "=" ? [[tokens[i - 1]!, tokens[i + 1]!]] : []));
-  if (triggerSteps.some((step) => maintainsTable(step, fold(name)))) return skip("that triggers write on each node");
+  const filledFrom = triggerSteps.filter(({ tokens }) => insertsInto(tokens, fold(name))).map(({ table }) => table);
+  if (options.has("content") && filledFrom.length > 0) {
+    if (options.get("content") !== "") return { name, reason: TRIGGERED_REASON };
+    return skip("without content; its triggers run on each node, but other writes to it stay on their node");
+  }
+  if (triggerSteps.some(({ tokens }) => cannotBeSuppressed(tokens, fold(name)))) {
+    return skip("that a trigger changes with MATCH or without WHERE; writes outside triggers stay on their node");
+  }
   if (options.has("content")) return skip("without its own content; maintain it with triggers, which run on each node");
   if (options.has("compress") || options.get("locale") === "1") return skip("that compresses rows or stores locales");
   try {
@@ -92,7 +128,7 @@ function describeTable(name: string, sql: string, triggerSteps: readonly string[
     if (layout.source.columns.length !== layout.columns.length) return skip("that does not store all its columns");
     if (layout.columns.some((column) => fold(column) === "rowid")) return skip("with a column named rowid");
     const digest = createHash("sha256").update(JSON.stringify(layout.columns.map(fold))).digest("hex");
-    return { name, sql, family, options, ...layout, mirror: formatMirrorName(fold(name), digest) };
+    return { name, sql, family, options, filledFrom, ...layout, mirror: formatMirrorName(fold(name), digest) };
   } catch (error) {
     if (!isStatementRejected(error)) throw error;
     return skip(`that needs an extension of the application (${error.message})`);
@@ -126,12 +162,15 @@ function splitSteps(sql: string): string[][] {
   return steps;
 }
 
+function insertsInto(step: readonly string[], table: string): boolean {
+  return step.some((token, i) => token === "into" && step[i + 1] === table);
+}
+
 /**
- * Returns true if a trigger's statement would also write the table on the nodes that apply a change. An update or
- * delete that selects rows by their values would not, because TriggerPolicy hides the values of a mirrored table.
+ * Returns true if a trigger's update or delete would also write the table on the nodes that apply a change. One
+ * that selects rows by their values would not, because TriggerPolicy hides the values of a mirrored table.
  */
-function maintainsTable(step: readonly string[], table: string): boolean {
-  if (step.some((token, i) => token === "into" && step[i + 1] === table)) return true;
+function cannotBeSuppressed(step: readonly string[], table: string): boolean {
   const target = step[0] === "delete" ? step[2] : step[0] === "update" ? step[step.indexOf("set") - 1] : undefined;
   return target === table && (!step.includes("where") || step.includes("match"));
 }

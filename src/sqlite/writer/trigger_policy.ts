@@ -1,7 +1,7 @@
 /**
  * Controls what application triggers may do while replicated changes are applied. A trigger's writes to captured tables
  * were captured at the origin and are replicated, so they must be suppressed here. Its writes to other tables, such as
- * an FTS5 index or an excluded table, must still run.
+ * an FTS5 index without a mirror or an excluded table, must still run.
  *
  * SQLite calls the authorizer while compiling a statement. The authorizer reveals what each trigger does and can omit
  * an INSERT or SELECT. It cannot omit a DELETE or UPDATE, so TEMP guard triggers fire first and skip those rows.
@@ -135,6 +135,8 @@ export class TriggerPolicy {
       return SQLITE_OK;
     }
     if (trigger.startsWith(GUARD_PREFIX)) return SQLITE_OK;
+    // Only the mirror's own triggers write its virtual table.
+    if (action === SQLITE_INSERT && trigger.startsWith(PREFIX) && this.mirrored.has(fold(first!))) return SQLITE_OK;
     // A virtual table cannot have guards. Its columns read as NULL instead, so updates and deletes find no rows.
     if (action === SQLITE_READ && this.changesMirroredTable(trigger, fold(first!))) return SQLITE_IGNORE;
     // Marmot adjusts the ID counters itself when it applies rows.
@@ -168,9 +170,10 @@ export class TriggerPolicy {
     return this.mirrored.has(table) && this.effects.get(trigger)?.changes.has(table) === true;
   }
 
-  /** Returns true for captured and internal tables, which triggers must not write during apply. */
+  /** Returns true for captured, mirrored and internal tables, which triggers must not write during apply. */
   private isReplicated(table: string | null): boolean {
-    return table !== null && (fold(table).startsWith(PREFIX) || this.captured.has(fold(table)));
+    if (table === null) return false;
+    return fold(table).startsWith(PREFIX) || this.captured.has(fold(table)) || this.mirrored.has(fold(table));
   }
 
   private recordEffect(action: number, first: string | null, second: string | null, trigger: string | null): void {

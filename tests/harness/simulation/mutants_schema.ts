@@ -55,8 +55,8 @@ export const SCHEMA: readonly Mutant[] = [
     "trigger inserts repeated",
     "rows that a trigger inserted on the origin are not inserted again",
     "sqlite/writer/trigger_policy",
-    "return table !== null && (fold(table).startsWith(PREFIX) || this.captured.has(fold(table)));",
-    "return table !== null && fold(table).startsWith(PREFIX);",
+    " || this.captured.has(fold(table)) || ",
+    " || ",
   ),
   mutant(
     "trigger updates and deletes repeated",
