@@ -23,6 +23,7 @@ import { ONE_ACTIVE_TABLE } from "./bench/scenarios/many_tables.ts";
 import { ROUND_TRIPS, TRAFFIC } from "./bench/scenarios/network.ts";
 import { COUNTING_READER, OVERLAPPING_READERS, READERS_RESTART } from "./bench/scenarios/readers.ts";
 import { PROXY_READS, PROXY_WRITES } from "./bench/scenarios/proxy.ts";
+import { PROXY_COST } from "./bench/scenarios/proxy_cost.ts";
 import { RECOVERY } from "./bench/scenarios/recovery.ts";
 import { measureWriteFactor, SITE } from "./bench/scenarios/site.ts";
 import { SERVE } from "./bench/scenarios/serve.ts";
@@ -51,6 +52,7 @@ const SCENARIOS: readonly Scenario[] = [
   ZERO_BLOBS,
   KEYLESS,
   LATENCY,
+  PROXY_COST,
   PROXY_READS,
   PROXY_WRITES,
   PAGES,

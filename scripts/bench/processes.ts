@@ -61,6 +61,10 @@ export async function listProcessTree(pid: number): Promise<number[]> {
   return [pid, ...(await Promise.all(children.map(listProcessTree))).flat()];
 }
 
+export async function readProcessName(pid: number): Promise<string> {
+  return (await readFile(`/proc/${pid}/comm`, "utf8")).trim();
+}
+
 export interface MemoryUsage {
   /** The current resident set size in MB. */
   readonly resident: number;

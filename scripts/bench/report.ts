@@ -146,6 +146,17 @@ const TABLES: Readonly<Record<string, Table>> = {
       largeFileTime: "Its transfer",
     }),
   },
+  "proxy-cost": {
+    scenarios: ["proxy-cost"],
+    heading: "CPU per read",
+    columns: figures({
+      minimalReadCpu: "Minimal proxy",
+      readCpu: "Marmot",
+      readFactor: "Ratio",
+      cookieReadFactor: "With a cookie",
+      busyReadFactor: "Beside writes",
+    }),
+  },
   "proxy-reads": {
     scenarios: ["proxy-reads"],
     heading: "Reads",

@@ -1,9 +1,7 @@
 /** Repeats the tests of files and sockets on the version of Deno or Bun that the executable contains. */
 import assert from "node:assert/strict";
-import { dirname, join } from "node:path";
 import { test } from "node:test";
-import { findCompilerRuntime } from "../../scripts/build/compile.ts";
-import { ensureDenort } from "../../scripts/denort.ts";
+import { findProgramRuntime } from "../../scripts/program_runtime.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand, PROJECT } from "../harness/runtime.ts";
 
@@ -16,12 +14,7 @@ const TEST_ARGUMENTS = {
 };
 
 test("the executable's runtime handles files and sockets as Marmot assumes", async () => {
-  const { stdout } = await runProgram([...marmotCommand(), "--version"]);
-  const [name, version] = stdout.split("\n")[1]!.split(" ") as ["deno" | "bun", string];
-  const pinned = await findCompilerRuntime(name);
-  const program = pinned.version === version ? pinned.program : join(dirname(await ensureDenort(() => {})), "deno");
-  const found = (await runProgram([program, "--version"])).stdout.split(/\s/);
-  assert.ok(found.includes(version), `Cannot find ${name} ${version}. Set DENORT_BIN as for the build.`);
+  const { name, program } = await findProgramRuntime(marmotCommand());
   // The last file inspects all sockets of its process.
   for (const files of [FILES, ["./tests/broker/no_delay.test.ts"]]) {
     const result = await runProgram([program, ...TEST_ARGUMENTS[name], ...files], {

@@ -12,6 +12,7 @@ import { measurePublishLatency } from "../broker.ts";
 import { type Cluster, createCluster, type Node, SCHEMA, TABLE_COUNT } from "../cluster.ts";
 import { Measurement, median } from "../results.ts";
 import { createWorkload, measureSystems, type Scenario } from "../run.ts";
+import { runWrk } from "../site/clients.ts";
 import type { System } from "../systems.ts";
 
 const PAGE_BYTES = 8_192;
@@ -24,7 +25,6 @@ const DELAYED_WRITES = 5;
 const BULK_ROWS_PER_SECOND = 400_000;
 const BULK_TRANSACTION_ROWS = 10_000;
 const MS_PER_SECOND = 1_000;
-const MS_PER_UNIT: Readonly<Record<string, number>> = { us: 0.001, ms: 1, s: MS_PER_SECOND };
 const ISSUE_SCHEMA = `${SCHEMA} CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT);`;
 
 export const PROXY_READS: Scenario = {
@@ -88,19 +88,6 @@ async function startHaproxy(folder: string, port: number, rule: string) {
   const haproxy = await startProgram(["haproxy", "-db", "-f", path]);
   await waitUntilServing(port);
   return haproxy;
-}
-
-/** Returns the requests per second, and the latencies in milliseconds. */
-async function runWrk(port: number, clients: number, seconds: number) {
-  const options = ["--latency", "-t1", `-c${clients}`, `-d${seconds}s`];
-  const { stdout, stderr } = await runProgram(["wrk", ...options, `http://127.0.0.1:${port}/`]);
-  const rate = Number(/Requests\/sec:\s+([\d.]+)/.exec(stdout)?.[1]);
-  if (!(rate > 0) || /Non-2xx|Socket errors/.test(stdout)) throw new Error(`Requests failed:\n${stdout}${stderr}`);
-  const [p50 = NaN, p99 = NaN] = [50, 99].map((percent) => {
-    const [, value, unit = ""] = new RegExp(` ${percent}%\\s+([\\d.]+)(\\w+)`).exec(stdout) ?? [];
-    return Number(value) * MS_PER_UNIT[unit]!;
-  });
-  return { rate, p50, p99 };
 }
 
 async function measureReads(result: Measurement, system: System, seconds: number): Promise<string> {
