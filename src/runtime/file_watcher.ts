@@ -13,6 +13,7 @@ import { existsSync, watch } from "node:fs";
 import { basename, dirname } from "node:path";
 import process from "node:process";
 import type { Watcher } from "../core/runtime_interface.ts";
+import { watchWrites } from "./write_events.ts";
 
 /** Polling interval when there is no watch, for example with a rollback journal on Deno. */
 const FALLBACK_POLL_INTERVAL_MS = 15;
@@ -30,6 +31,7 @@ export function watchDatabase(dbPath: string): Watcher {
 
 class FileWatcher implements Watcher {
   private watcher: { close(): void } | undefined;
+  private isPulling = false;
   private resumed: PromiseWithResolvers<void> | undefined;
   private hasEvent = false;
   private wake: (() => void) | undefined;
@@ -72,7 +74,7 @@ class FileWatcher implements Watcher {
   }
 
   pause(): void {
-    if (LEAKS_WATCHES) this.resumed ??= Promise.withResolvers();
+    if (this.isPulling) this.resumed ??= Promise.withResolvers();
     else this.stopWatch();
   }
 
@@ -83,11 +85,17 @@ class FileWatcher implements Watcher {
   /** Starts the watch if the path exists. The -wal file may not have been created yet, or may have been deleted. */
   private startWatch(): void {
     if (performance.now() < this.nextWatchAttemptAt || !existsSync(this.path)) return;
+    this.watcher = watchWrites(this.path, (hasEnded) => {
+      if (hasEnded) this.stopWatch();
+      this.notify();
+    });
+    this.isPulling = this.watcher === undefined && LEAKS_WATCHES;
+    if (this.watcher !== undefined) return;
     const fail = () => {
       this.handleWatchFailure();
       this.notify();
     };
-    if (LEAKS_WATCHES) return void this.pullEvents().catch(fail);
+    if (this.isPulling) return void this.pullEvents().catch(fail);
     try {
       // Deno reports a failure to create the watch only through the error event.
       this.watcher = watch(this.path, (kind, name) => this.handleEvent(kind === "rename", name)).on("error", fail);

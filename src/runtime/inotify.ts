@@ -39,12 +39,17 @@ export class Inotify {
   private readonly buffer = Buffer.alloc(Number(BUFFER_BYTES));
   private isOpen = true;
 
-  constructor(private readonly libc: CLibrary, private readonly descriptor: number) {}
+  constructor(private readonly libc: CLibrary, readonly descriptor: number) {}
 
   /** Returns the number that the path's events carry, or undefined if it cannot be watched. */
   watch(path: string, mask: number): number | undefined {
     const watch = this.isOpen ? this.libc.inotify_add_watch(this.descriptor, Buffer.from(`${path}\0`), mask) : -1;
     return watch < 0 ? undefined : watch;
+  }
+
+  /** Ends a watch, which queues a last event for it. */
+  unwatch(watch: number): void {
+    if (this.isOpen) this.libc.inotify_rm_watch(this.descriptor, watch);
   }
 
   /** Returns the events since the last call, without waiting. */

@@ -18,6 +18,7 @@ export interface CLibrary {
   inotify_init1(flags: number): number;
   /** @param path Must be NUL-terminated. */
   inotify_add_watch(descriptor: number, path: Uint8Array, mask: number): number;
+  inotify_rm_watch(descriptor: number, watch: number): number;
   waitpid(pid: number, status: null, options: number): number;
 }
 
@@ -53,6 +54,28 @@ export function loadHeapTrim(): (() => void) | undefined {
   }
 }
 
+/** Resolves when the descriptor has data, after the timeout, or earlier if a signal arrives. */
+export type ReadableWait = (descriptor: number, timeoutMs: number) => Promise<unknown>;
+
+/** Returns undefined except on Deno and Linux. Bun cannot run a foreign function on another thread. */
+export function loadReadableWait(): ReadableWait | undefined {
+  if (process.platform !== "linux" || process.versions.deno === undefined || !mayLoadOnDeno()) return undefined;
+  const POLLIN = 1;
+  try {
+    const { symbols } = Deno.dlopen(LIBRARY, {
+      poll: { parameters: ["buffer", "usize", "i32"], result: "i32", nonblocking: true },
+    });
+    // The other thread writes to this `struct pollfd`, so it must outlive each call. Calls must not overlap.
+    const request = new Int32Array(new ArrayBuffer(8));
+    return (descriptor, timeoutMs) => {
+      request.set([descriptor, POLLIN]);
+      return symbols.poll(request, 1n, timeoutMs);
+    };
+  } catch {
+    return undefined;
+  }
+}
+
 function mayLoadOnDeno(): boolean {
   return Deno.permissions.querySync({ name: "ffi", path: LIBRARY }).state === "granted";
 }
@@ -67,6 +90,7 @@ function loadOnDeno(): CLibrary | undefined {
     read: { parameters: ["i32", "buffer", "usize"], result: "i32" },
     inotify_init1: { parameters: ["i32"], result: "i32" },
     inotify_add_watch: { parameters: ["i32", "buffer", "u32"], result: "i32" },
+    inotify_rm_watch: { parameters: ["i32", "i32"], result: "i32" },
     waitpid: { parameters: ["i32", "pointer", "i32"], result: "i32" },
   }).symbols as CLibrary;
 }
@@ -81,6 +105,7 @@ function loadOnBun(): CLibrary {
     read: { args: ["i32", "ptr", "usize"], returns: "i32" },
     inotify_init1: { args: ["i32"], returns: "i32" },
     inotify_add_watch: { args: ["i32", "ptr", "u32"], returns: "i32" },
+    inotify_rm_watch: { args: ["i32", "i32"], returns: "i32" },
     waitpid: { args: ["i32", "ptr", "i32"], returns: "i32" },
   }).symbols;
 }

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { existsSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
+import process from "node:process";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { watchDatabase } from "../../src/runtime/file_watcher.ts";
@@ -71,6 +72,34 @@ test("ignores other files in the directory", async () => {
   assert.equal(await watcher.wait(5_000, AbortSignal.timeout(10_000)), true);
   watcher.close();
   db.close();
+});
+
+if (process.versions.deno !== undefined && process.platform === "linux") {
+  test("ignores an application that opens the database only to read it", async () => {
+    await using folder = await tempFolder();
+    using db = openDatabase(folder.file("app.db"));
+    db.exec("PRAGMA journal_mode = WAL; CREATE TABLE t (x)");
+    const watcher = watchDatabase(db.path);
+    const reader = "import sqlite3, sys; db = sqlite3.connect(sys.argv[1]); db.execute('SELECT * FROM t'); db.close()";
+    execFileSync("python3", ["-c", reader, db.path]);
+    assert.equal(await watcher.wait(QUIET_MS, AbortSignal.timeout(10_000)), false);
+    watcher.close();
+  });
+}
+
+test("detects commits after another watcher has closed, and after the WAL was recreated", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("app.db");
+  const watcher = watchDatabase(path);
+  for (const table of ["first", "second"]) {
+    using db = openDatabase(path);
+    db.exec(`PRAGMA journal_mode = WAL; CREATE TABLE ${table} (x)`);
+    while (await watcher.wait(QUIET_MS, AbortSignal.timeout(10_000)));
+    watchDatabase(path).close();
+    db.exec(`INSERT INTO ${table} VALUES (0)`);
+    assert.equal(await watcher.wait(5_000, AbortSignal.timeout(10_000)), true, table);
+  }
+  watcher.close();
 });
 
 test("falls back to polling without blocking the event loop when inotify is exhausted", async (context) => {
