@@ -12,6 +12,7 @@ import { halfClose } from "../runtime/half_close.ts";
 /** What a connection uses of a `node:net` socket. */
 export interface Socket {
   readonly writableEnded: boolean;
+  readonly remoteAddress?: string | undefined;
   on(event: "readable" | "error" | "end" | "close", listener: () => void): unknown;
   read(): Buffer | null;
   write(data: Buffer, onWritten: () => void): unknown;
@@ -66,7 +67,12 @@ export class Connection {
     });
   }
 
+  get remoteAddress(): string | undefined {
+    return this.socket.remoteAddress;
+  }
+
   get hasUnreadData(): boolean {
+    this.next ??= this.socket.read() ?? undefined;
     return this.next !== undefined;
   }
 

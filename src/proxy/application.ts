@@ -1,9 +1,11 @@
 /** Tracks whether the application answers, and holds requests while it starts. */
+import { isIP } from "node:net";
 import { Connection } from "../channel/connection.ts";
 import type { HostPort } from "../config/value_parsers.ts";
 import { sleepUnlessAborted } from "../core/async.ts";
 import type { ApplicationState } from "../core/proxy_report.ts";
 import type { Clock } from "../core/runtime_interface.ts";
+import { connectDenoSocket, HAS_DENO_SOCKETS } from "../runtime/deno_socket.ts";
 import { HttpError, readResponseHead, toBytes } from "./http.ts";
 
 export const HEALTH_PATH = "/.marmot/health";
@@ -14,6 +16,8 @@ const RESTART_MS = 5_000;
 const CONNECT_INTERVAL_MS = 50;
 /** An application that has answered nothing for this long is probed, and is hung after as long again. */
 const SILENCE_MS = 10_000;
+/** How long reads go to the address that the target's name had, as they also do on a reused connection. */
+const RESOLVED_MS = 5_000;
 
 export const APPLICATION_PROBLEMS: Record<Exclude<ApplicationState, "up">, string> = {
   starting: "the application has not answered yet",
@@ -40,12 +44,14 @@ export class ApplicationMonitor {
   private refusal: RefusedError | undefined;
   /** A name that the application accepts. Some frameworks report any other one as an attack. */
   private host = "localhost";
+  private resolved: { readonly address: string; readonly until: number } | undefined;
   private reconnecting: Promise<void> | undefined;
   private probing: { readonly done: Promise<void>; readonly since: number; connection?: Connection } | undefined;
   private readonly stopped = new AbortController();
 
   constructor(private readonly target: HostPort, private readonly clock: Clock) {
     this.startedAt = clock.now();
+    if (isIP(target.host) !== 0) this.resolved = { address: target.host, until: Infinity };
   }
 
   get state(): ApplicationState {
@@ -68,10 +74,14 @@ export class ApplicationMonitor {
     this.probing?.connection?.destroy();
   }
 
-  /** @throws HttpError (503) */
-  async connect(): Promise<Connection> {
+  /**
+   * @param sends what the connection will carry to the application
+   * @throws HttpError (503)
+   */
+  async connect(sends: "heads" | "bodies" = "bodies"): Promise<Connection> {
     try {
-      const connection = await Connection.open(this.target, true);
+      const isCheap = sends === "heads" && HAS_DENO_SOCKETS;
+      const connection = await (isCheap ? this.openCheaply() : Connection.open(this.target, true));
       this.refusal = undefined;
       return connection;
     } catch (cause) {
@@ -126,6 +136,23 @@ export class ApplicationMonitor {
   /** Tests whether the application listens, without a request. */
   async isListening(): Promise<boolean> {
     return await this.connect().then((connection) => (connection.end(), true), () => false);
+  }
+
+  /** A server that closes its connections needs a new one for every read. */
+  private async openCheaply(): Promise<Connection> {
+    const { resolved, target } = this;
+    if (resolved !== undefined && this.clock.now() < resolved.until) {
+      try {
+        return new Connection(await connectDenoSocket(resolved.address, target.port));
+      } catch (error) {
+        // A name may have another address now.
+        if (resolved.address === target.host) throw error;
+      }
+    }
+    const connection = await Connection.open(target, true);
+    const address = connection.remoteAddress;
+    this.resolved = address === undefined ? undefined : { address, until: this.clock.now() + RESOLVED_MS };
+    return connection;
   }
 
   /** Any response counts, including 404. Unlike a page of the site, this path is unlikely to be slow or to write. */

@@ -53,8 +53,10 @@ export class Upstream {
   /** Sends a request that needs no lease. @throws HttpError */
   async fetch(exchange: Exchange): Promise<Response> {
     const isRepeatable = exchange.body === undefined && isSafeMethod(exchange.request.method);
-    for (let reused = isRepeatable ? this.takeIdle() : undefined;; reused = undefined) {
-      const connection = reused ?? await this.application.connect();
+    // An upgrade turns its connection into a tunnel for any amount of data.
+    const sends = isRepeatable && getUpgrade(exchange.request) === undefined ? "heads" : "bodies";
+    for (let reused = sends === "heads" ? this.takeIdle() : undefined;; reused = undefined) {
+      const connection = reused ?? await this.application.connect(sends);
       if (reused === undefined) this.openedAt.set(connection, this.clock.now());
       const stopWatching = passOnDisconnection(exchange, connection);
       const head = await this.transmit(exchange, connection, isRepeatable).finally(stopWatching);

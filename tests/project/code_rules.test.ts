@@ -220,6 +220,7 @@ test("code uses no any type, default export, enum or namespace", () => {
 /** The only files that may use the Deno and Bun globals, for what the `node:` modules do not offer. */
 const RUNTIME_SPECIFIC_FILES = [
   "src/runtime/libc.ts",
+  "src/runtime/deno_socket.ts",
   "src/runtime/deno_tls.ts",
   "src/runtime/file_status.ts",
   "src/runtime/file_watcher.ts",

@@ -2,8 +2,11 @@
 import assert from "node:assert/strict";
 import { appendFileSync } from "node:fs";
 import { test } from "node:test";
+import { ApplicationMonitor } from "../../src/proxy/application.ts";
 import { WritingRoutes } from "../../src/proxy/writing_routes.ts";
-import { POST, startSite } from "../harness/scripted_site.ts";
+import { systemClock } from "../../src/runtime/system_runtime.ts";
+import { Peer, ScriptedServer } from "../harness/raw_http.ts";
+import { GET, OK, POST, startSite } from "../harness/scripted_site.ts";
 
 type Site = Awaited<ReturnType<typeof startSite>>;
 
@@ -24,6 +27,28 @@ test("while a write runs, a read is confirmed unless its route is known to write
   assert.equal(await read(site, "/page", 1), false);
   assert.equal(await read(site, "/page?action=login", 1), true);
   assert.equal(await read(site, "/page", 1, "Set-Cookie: session=1"), true);
+});
+
+test("a commit is confirmed even if another read asked the node before it became visible", async () => {
+  await using site = await startSite();
+  const { client, server } = await site.forward(GET);
+  appendFileSync(site.settings.dbPath, "x");
+  assert.equal(await read(site, "/other", 0), false);
+  site.lease.commits++;
+  await server.send(OK);
+  assert.match(await client.receiveHead(), /Marmot-Position/);
+});
+
+test("reads reach an application that is given by its name, and notice when it stops", async () => {
+  using application = new ScriptedServer();
+  const monitor = new ApplicationMonitor({ host: "localhost", port: await application.listen() }, systemClock);
+  for (const text of ["resolved\n", "remembered\n"]) {
+    using peer = new Peer(await monitor.connect("heads"));
+    await peer.send(text);
+    assert.equal(await (await application.accept()).receive("\n"), text);
+  }
+  await application.close();
+  await assert.rejects(monitor.connect("heads"), { status: 503 });
 });
 
 test("a static file gets no cookie", async () => {

@@ -1,6 +1,7 @@
 /** States what Marmot assumes of a runtime's sockets. e2e/runtime_conformance repeats it on each executable's runtime. */
 import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
+import { spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { existsSync, mkdirSync } from "node:fs";
@@ -12,6 +13,7 @@ import { createGatewayCertificates } from "../../src/broker/gateway/certificate_
 import { Connection } from "../../src/channel/connection.ts";
 import { openAddress } from "../../src/channel/protocol.ts";
 import { GATEWAY_SERVER_NAME } from "../../src/nats/address.ts";
+import { connectDenoSocket, HAS_DENO_SOCKETS } from "../../src/runtime/deno_socket.ts";
 import { LISTEN_BACKLOG } from "../../src/runtime/listen_backlog.ts";
 import { splice } from "../../src/runtime/splice.ts";
 import { createTlsAdapter } from "../../src/runtime/tls.ts";
@@ -23,6 +25,13 @@ const host = "127.0.0.1";
 const MIB = 2 ** 20;
 /** It is larger than the system's socket buffers. */
 const DATA = randomBytes(12 * MIB);
+/** Closing with an unread byte resets the connection. A server on Deno 2.6 would end it in order first. */
+const RESETTING_SERVER = `
+import socket
+server = socket.create_server(("${host}", 0))
+print(server.getsockname()[1])
+server.accept()[0].recv(1)
+`;
 
 async function listen(accept: (socket: Socket) => unknown, path?: string) {
   const server = createServer({ allowHalfOpen: true }, accept);
@@ -31,11 +40,20 @@ async function listen(accept: (socket: Socket) => unknown, path?: string) {
   return { address, [Symbol.dispose]: () => void server.close() };
 }
 
+type Open = (address: NetConnectOpts) => Promise<Connection>;
+
+const openNative: Open = async (address) =>
+  new Connection(await connectDenoSocket(host, (address as { port: number }).port));
+const CLIENTS: Record<string, Open> = {
+  "node:net": Connection.open,
+  ...HAS_DENO_SOCKETS && { "Deno's API": openNative },
+};
+
 /** Returns the two ends of a connection, which outlives its listener. */
-async function openPair() {
+async function openPair(open: Open = Connection.open) {
   const accepted = Promise.withResolvers<Connection>();
   using listener = await listen((socket) => accepted.resolve(new Connection(socket, true)));
-  const [client, server] = await Promise.all([Connection.open(listener.address), accepted.promise]);
+  const [client, server] = await Promise.all([open(listener.address), accepted.promise]);
   return { client, server, [Symbol.dispose]: () => [client, server].forEach((end) => end.destroy()) };
 }
 
@@ -111,25 +129,36 @@ test("a peer that does not read stops the writer, and one that leaves releases i
   assert.equal(pair.server.isBroken, true);
 });
 
-test("a half-closed connection still carries the response, and closing loses no data", async () => {
-  using pair = await openPair();
-  const { client, server } = pair;
-  void client.write(DATA);
-  client.endWriting();
-  assert.ok((await readSlowly(server)).equals(DATA));
-  void server.write(DATA);
-  server.end();
-  assert.ok((await readSlowly(client)).equals(DATA));
-  assert.equal(client.isBroken, false);
-});
+for (const [api, open] of Object.entries(CLIENTS)) {
+  test(`with ${api}, a half-closed connection still carries the response, and closing loses no data`, async () => {
+    using pair = await openPair(open);
+    const { client, server } = pair;
+    void client.write(DATA);
+    client.endWriting();
+    assert.ok((await readSlowly(server)).equals(DATA));
+    void server.write(DATA);
+    server.end();
+    assert.ok((await readSlowly(client)).equals(DATA));
+    assert.equal(client.isBroken, false);
+  });
 
-test("the end of an idle connection is noticed without a read", async () => {
-  using pair = await openPair();
-  const closed = new Promise<void>((resolve) => pair.client.onClose = resolve);
-  pair.server.destroy();
-  await closed;
-  assert.equal(pair.client.isClosed, true);
-});
+  test(`with ${api}, the end of an idle connection is noticed without a read`, async () => {
+    using pair = await openPair(open);
+    const closed = new Promise<void>((resolve) => pair.client.onClose = resolve);
+    pair.server.destroy();
+    await closed;
+    assert.equal(pair.client.isClosed, true);
+  });
+
+  test(`with ${api}, a reset does not look like the end of the data`, async () => {
+    const server = spawn("python3", ["-uc", RESETTING_SERVER]);
+    const [port] = await once(server.stdout, "data");
+    const client = await open({ host, port: Number(port) });
+    await client.write(DATA.subarray(0, 2));
+    assert.equal(await client.read(), undefined);
+    assert.equal(client.isBroken, true);
+  });
+}
 
 test("a listener keeps accepting, names its peers, and has its port to itself until it closes", async () => {
   const peers = new Set<string | undefined>();
