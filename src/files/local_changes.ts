@@ -103,6 +103,12 @@ export class LocalChanges {
     if (this.unreadable.has(path) && this.stat(path)?.isDirectory()) throw this.unreadable.get(path);
   }
 
+  /** Returns true for an unreadable directory or a name that is not UTF-8, whose inodes cannot be compared. */
+  isOpaque(path: string): boolean {
+    if (this.unreadable.has(path)) return true;
+    return path.includes("\uFFFD") && this.stat(path) === undefined && this.context.placed.find(path) === undefined;
+  }
+
   stat(path: string): Stats | undefined {
     return unlessFileError(() => lstatSync(this.context.directories.toAbsolute(path), { throwIfNoEntry: false }));
   }

@@ -6,6 +6,7 @@ import { errorMessage } from "../core/errors.ts";
 import type { Condition, Problems } from "../core/problems.ts";
 import { retryBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { timeUntilTick } from "../core/ticks.ts";
 import { OutcomeUnknownError } from "../core/write_lease_interface.ts";
 import type { DirectoryEvents } from "../runtime/directory_events.ts";
 import { FileTables } from "../sqlite/files/file_tables.ts";
@@ -99,6 +100,7 @@ export class FileMirror {
     if (placed.isJoining) await untilAborted(joined, signal).then(() => retryBroker(announce, clock, signal));
     this.undo.revert(await changes.scanAtStartup(recordStart(folder)));
     backlog.isStarting = false;
+    this.reportBacklog();
     // A node that stops right away must not leave later ones waiting for nothing.
     if (placed.isJoining) await retryBroker(announce, clock, signal);
     this.tasks.push(
@@ -255,7 +257,8 @@ export class FileMirror {
   private async repeat(task: string, intervalMs: number, step: () => void | Promise<void>): Promise<void> {
     const { clock, signal } = this.context;
     const failing = this.warning(`cannot ${task}; will retry`);
-    while (await sleepUnlessAborted(clock, intervalMs, signal)) {
+    const getDelayMs = () => intervalMs > RETRY_INTERVAL_MS ? intervalMs : timeUntilTick(clock.now(), intervalMs);
+    while (await sleepUnlessAborted(clock, getDelayMs(), signal)) {
       try {
         await step();
         failing.clear();

@@ -141,7 +141,8 @@ export class OutgoingFiles {
     left = await this.captureAll([...new Set(left).difference(reused), ...reused], "replace", pass);
     // A file may have been renamed again during this pass, or still be growing under its new name.
     await changes.update(false);
-    const deletable = missing.difference(listOldNames());
+    const mayHideRename = changes.recent.keys().some((path) => changes.isOpaque(path));
+    const deletable = mayHideRename ? new Set<string>() : missing.difference(listOldNames());
     await this.captureAll(left.filter((path) => deletable.has(path)), "delete", pass);
     return { changing: pass.changing, postponed: left.filter((path) => !deletable.has(path)) };
   }

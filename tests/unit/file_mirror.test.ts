@@ -304,12 +304,14 @@ testPair("existing files hold up joins, waits and checks until they are stored",
   const joining = b.start("f".repeat(32)).then(() => readTree(b.at()));
   try {
     await until(() => readBacklogReport(b.node.dbPath)?.files.awaited === 3);
-    assert.match(runProbe("readiness", b.node.dbPath)!, /waiting for 3 files/);
+    await until(() => /waiting for 3 files/.test(runProbe("readiness", b.node.dbPath) ?? ""));
+    await until(async () => (await readStatus(dbPath)).connected);
     assert.match(formatStatus(await readStatus(dbPath)), /pending +3 \(files 3\)\nuploads +3 files left to store/);
     assert.match((await checkHealth(dbPath, fastClock, signal)).failure!, /3 files left/);
     await assert.rejects(waitForSite(dbPath, undefined, { clock, signal, timeoutMs: 0 }), /3 files left/);
   } finally {
     resumed.resolve();
+    await joining;
   }
   await waitForSite(dbPath, undefined, { clock, signal, timeoutMs: 60_000 });
   assert.equal(a.member.value("SELECT count(*) FROM files"), 3);
