@@ -217,7 +217,10 @@ test("random writes on the holder and two other nodes converge", async () => {
       }
       await settle();
       if (step % 30 > 0) continue;
-      await converge([a.node, b.node, c.node], [stream]);
+      const nodes = [a.node, b.node, c.node];
+      // A first round that only applies messages counts as idle, although it can log corrections.
+      await converge(nodes, [stream]);
+      await converge(nodes, [stream]);
       assert.deepEqual([dump(b), dump(c)], [dump(a), dump(a)]);
     }
   });
