@@ -309,6 +309,8 @@ export function replaceMember(targets: FaultTargets, random: Random): Fault {
       const isRecovered = async () =>
         (await Promise.all(others.map((other) => other.hasBrokers(BROKER_COUNT)))).includes(true);
       await node.killApplications();
+      // The time for the recovery counts only once the restarted nodes are up.
+      for (const one of targets.nodes) if (one.setup.siteArgs !== undefined) await one.waitForApplication();
       // Do not remove another broker until the previous one has been replaced.
       const started = performance.now();
       // Confirmed requests must survive even if their node is lost while it is busy.

@@ -20,6 +20,7 @@ import {
 const APPLICATION = fileURLToPath(new URL("./issue_tracker.py", import.meta.url));
 const CLIENTS_PER_NODE = 2;
 const MIN_DOCUMENTS = 20;
+const PROGRESS_REQUESTS = 10;
 const MAX_THINK_MS = 60;
 const RETRY_MS = 250;
 /** Longer than the proxy's own waits for the lease and for the confirmation together. */
@@ -92,6 +93,18 @@ export class LeasedRequests {
     };
     this.#clients = this.#ports.flatMap((port) => Array.from({ length: CLIENTS_PER_NODE }, () => runClient(port)));
     await waitUntil("the site has data to lose", () => Promise.resolve(this.#idle.length >= MIN_DOCUMENTS));
+  }
+
+  /** Waits for some more confirmations. The active faults end by themselves, so the site must recover. */
+  async waitForProgress(): Promise<void> {
+    const goal = this.counts.confirmed + PROGRESS_REQUESTS;
+    for (
+      const deadline = performance.now() + RECOVERY_TIMEOUT_MS;
+      this.counts.confirmed < goal;
+      await sleep(RETRY_MS)
+    ) {
+      if (performance.now() > deadline) return void this.violations.push("the site has stopped confirming writes");
+    }
   }
 
   /** Stops the clients, and checks that the nodes confirm writes and become equal. Call it once all faults have ended. */

@@ -17,6 +17,8 @@ export interface NemesisOptions {
   readonly random: Random;
   /** The longest time between the starts of two faults. */
   readonly maxIntervalMs?: number | undefined;
+  /** Awaited after every second fault, because a workload that has not recovered has nothing to lose. */
+  readonly waitForProgress: () => Promise<void>;
   readonly log: (line: string) => void;
 }
 
@@ -41,6 +43,7 @@ export class Nemesis {
         const ms = random.below(this.options.maxIntervalMs ?? MAX_FAULT_INTERVAL_MS);
         if (this.#canStart(fault)) this.#startFault(fault);
         await this.#pause(ms);
+        if (attempt % 2 === 1) await this.options.waitForProgress();
       }
       await this.#waitForActiveFaults();
       if (brokers.routes.length === 0) this.#startFault(replaceMember({ nodes, brokers, pause }, random));

@@ -207,7 +207,8 @@ class TortureRun {
     const { nodes, brokers, random, requests, options: { seconds, log } } = this;
     const end = new AbortController();
     const maxIntervalMs = requests && LEASE_FAULT_INTERVAL_MS;
-    const nemesis = new Nemesis({ nodes, brokers, random, maxIntervalMs, log });
+    const waitForProgress = async () => await requests?.waitForProgress();
+    const nemesis = new Nemesis({ nodes, brokers, random, maxIntervalMs, waitForProgress, log });
     const started = performance.now();
     const elapsed = () => (performance.now() - started) / 1_000;
     const timer = setTimeout(() => end.abort(), seconds * 1_000);

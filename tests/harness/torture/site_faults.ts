@@ -3,6 +3,7 @@ import { readdir, rm, writeFile } from "node:fs/promises";
 import { App } from "../app.ts";
 import { Random } from "../random.ts";
 import type { Fault, FaultTargets } from "./faults.ts";
+import { removeAll } from "./files.ts";
 
 /** Long enough for the other nodes to take over and write. */
 const MAX_DOWNTIME_MS = 8_000;
@@ -20,7 +21,8 @@ const MISHAPS: readonly Mishap[] = [
     name: "uploads emptied",
     after: ["kill", "stop"],
     async happen(folder) {
-      for (const path of await listUploads(folder)) await rm(path, { force: true });
+      const names = (await readdir(`${folder}/uploads`)).filter((name) => name !== ".keep");
+      for (const name of names) await removeAll(`${folder}/uploads/${name}`);
     },
   },
   {
@@ -67,11 +69,8 @@ export function restartAfterMishap(targets: FaultTargets, random: Random): Fault
   };
 }
 
-async function listUploads(folder: string): Promise<string[]> {
-  const names = await readdir(`${folder}/uploads`, { recursive: true });
-  return names.filter((name) => name.endsWith(".bin")).map((name) => `${folder}/uploads/${name}`);
-}
-
 async function pickUploads(folder: string, random: Random): Promise<string[]> {
-  return (await listUploads(folder)).filter(() => random.below(DAMAGE_INTERVAL) === 0);
+  const names = await readdir(`${folder}/uploads`, { recursive: true });
+  const picked = names.filter((name) => name.endsWith(".bin") && random.below(DAMAGE_INTERVAL) === 0);
+  return picked.map((name) => `${folder}/uploads/${name}`);
 }
