@@ -24,6 +24,7 @@ const REPLICAS = 3;
 const REPLACE_AFTER = "15s";
 /** All nodes must converge within this time after the last fault. */
 const CONVERGED_TIMEOUT_MS = 120_000;
+const RECONNECT_TIMEOUT_MS = 30_000;
 const POLL_INTERVAL_MS = 200;
 const PROGRESS_INTERVAL_MS = 5_000;
 /** Leased requests need a quorum of brokers, which more frequent faults would never leave them. */
@@ -297,9 +298,15 @@ class TortureRun {
     }
   }
 
+  /** A node that has just replaced another reconnects once more, to its own broker. */
   async #checkStatuses(): Promise<void> {
+    const deadline = performance.now() + RECONNECT_TIMEOUT_MS;
     for (const node of this.nodes) {
-      const { running, connected, parked, stops, shards } = await node.status();
+      let status = await node.status();
+      for (; !status.connected && performance.now() < deadline; status = await node.status()) {
+        await sleep(POLL_INTERVAL_MS);
+      }
+      const { running, connected, parked, stops, shards } = status;
       const stopped = shards.flatMap((shard) => shard.stopped ?? []);
       if (running && connected && parked.length + stops.length + stopped.length === 0) continue;
       this.violations.push(
