@@ -35,7 +35,7 @@ export async function runSiteDrills(world: World, settle: () => Promise<void>): 
   const { random, machines, databases } = world;
   for (const { network } of machines.flatMap(({ nodes }) => nodes)) network.latency = LATENCY_MS;
   for (const { leases } of databases) leases.mayMigrate = false;
-  for (const drill of [contend, repeatWrites, obstructMember, killHolder, hideRevocation]) {
+  for (const drill of [contend, repeatWrites, obstructMember, killHolder, hideRevocation, withholdChanges]) {
     const first = random.pick(machines);
     const second = random.pick(machines.filter((machine) => machine !== first));
     world.trace(first.nodes[0]!.name, () => `drill: ${drill.name}`);
@@ -85,6 +85,24 @@ async function hideRevocation({ world, first, second, member }: Stage): Promise<
   await world.run(world.time.now + DETECTED_MS);
   lagging.setOffline(false);
   await expectWithin(world, 10 * PROMPT_MS, "the requests of a lagging member", Promise.all([released, read]));
+}
+
+/** Rule 4: a member's change is not confirmed while its stream cannot accept it. */
+async function withholdChanges({ world, first, member }: Stage): Promise<void> {
+  const node = first.nodes[member]!;
+  const hold = await expectWithin(world, PROMPT_MS, "a grant", acquire(first));
+  node.setOffline(true);
+  const { commit, confirm } = node.world.leases.begin(node, world.next(), true);
+  commit();
+  const released = mayFail(
+    hold.release().then(() => {
+      if (node.isOffline) world.reportViolation(new Violation("site: a member's unsent change is confirmed"));
+      confirm();
+    }),
+  );
+  await world.run(world.time.now + 30 * POLL_MS);
+  node.setOffline(false);
+  await expectWithin(world, 10 * PROMPT_MS, "a request whose member has reconnected", released);
 }
 
 /** Rules 4 and 5: while a machine keeps the main lease, an unchanged member sends nothing. */
