@@ -102,7 +102,12 @@ export class FileMirror {
     backlog.isStarting = false;
     this.reportBacklog();
     // A node that stops right away must not leave later ones waiting for nothing.
-    if (placed.isJoining) await retryBroker(announce, clock, signal);
+    if (placed.isJoining) {
+      await retryBroker(announce, clock, signal).catch((error) => {
+        // A resync fails the confirmation. The task below repeats it.
+        if (!(error instanceof OutcomeUnknownError) || signal.aborted) throw error;
+      });
+    }
     this.tasks.push(
       this.repeat("watch files", BACKLOG_INTERVAL_MS, () => (changes.readEvents(), this.reportBacklog())),
       this.repeat("announce files", ANNOUNCE_INTERVAL_MS, announce),

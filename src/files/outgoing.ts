@@ -66,7 +66,8 @@ export class OutgoingFiles {
         lost?.throwIfAborted();
         const { changing, postponed } = await this.publish(this.listChangesOf(work), lost);
         // Later rounds also meet the changes of later work.
-        const left = new Set([...postponed, ...changing.filter((path) => this.mayBelongTo(work, path))]);
+        const own = [...postponed, ...changing.filter((path) => this.mayBelongTo(work, path))];
+        const left = new Set(own.filter((path) => !this.isEarlierFailure(work, path)));
         unstored = unstored?.intersection(left) ?? left;
       }
       for (const path of unstored!) this.uncaptured.add(path, new ChangedError());
@@ -122,6 +123,11 @@ export class OutgoingFiles {
     const change = this.changes.recent.get(path);
     if (change === undefined || startedAt === -Infinity) return false;
     return change.finishedAt >= startedAt || (change.since >= startedAt && this.context.lease.running.size === 1);
+  }
+
+  /** A change that never ends, such as that of a busy log, is reported and must not fail all later work too. */
+  private isEarlierFailure({ startedAt }: Work, path: string): boolean {
+    return this.uncaptured.has(path) && (this.changes.recent.get(path)?.since ?? Infinity) < startedAt;
   }
 
   /** Returns the paths that are still pending, because they keep changing or must follow another one. */

@@ -7,6 +7,7 @@ import { dirname, join } from "node:path";
 import { test } from "node:test";
 import { pollUntil } from "../../src/core/retry.ts";
 import { CHANGED_PATHS_TABLE } from "../../src/core/table_filter.ts";
+import { OutcomeUnknownError } from "../../src/core/write_lease_interface.ts";
 import { MAX_FILE_BYTES } from "../../src/files/capture.ts";
 import { Directories, fingerprintOf } from "../../src/files/directories.ts";
 import { announceImport, listEarlierImports } from "../../src/files/imports.ts";
@@ -276,19 +277,36 @@ testPair("a file that is skipped outside a request stays, and fails only the upl
   await a.run(undefined, MAX_FILE_BYTES + 1);
 });
 
-testPair(
-  "a file that keeps changing fails its own request, and keeps its old name until it is stored",
-  async (a, b) => {
-    await a.request(() => a.write("old", "x".repeat(2 ** 21)));
-    let isWriting = true;
-    const append = () => isWriting && (fs.appendFileSync(a.at("new"), "x"), setImmediate(append));
-    const request = a.run(() => (fs.renameSync(a.at("old"), a.at("new")), append()));
-    await assert.rejects(request, /a file cannot be stored/).finally(() => isWriting = false);
-    assert.equal(a.member.value("SELECT group_concat(path) FROM files"), "uploads/old");
-    await a.run();
-    assert.deepEqual(Object.keys(await b.request()), ["new"]);
-  },
-);
+/** Appends to a file whenever the mirror has looked at it, so that no copy succeeds. Returns a function to stop that. */
+function keepGrowing(site: Site, name: string): () => void {
+  const { directories } = site.mirror["context"];
+  const locateFile = directories.locateFile.bind(directories);
+  directories.locateFile = (path) => {
+    const location = locateFile(path);
+    if (path === `uploads/${name}`) fs.appendFileSync(location.file, "x");
+    return location;
+  };
+  fs.appendFileSync(site.at(name), "x");
+  return () => directories.locateFile = locateFile;
+}
+
+for (const name of ["log", "rotated log"]) {
+  testPair(`a ${name} that keeps changing fails only its own request, and keeps its stored version`, async (a, b) => {
+    await a.request(() => a.write("log", "old"));
+    let stopGrowing = () => {};
+    const request = a.run(() => {
+      fs.renameSync(a.at("log"), a.at(name));
+      stopGrowing = keepGrowing(a, name);
+    });
+    await assert.rejects(request, /a file cannot be stored/);
+    await a.reports(/it changes while/);
+    await a.run(() => a.write("photo", "new"));
+    assert.deepEqual(await b.request(), { log: "old", photo: "new" });
+    stopGrowing();
+    const files = await a.request();
+    assert.deepEqual(await b.request(), { [name]: files[name], photo: "new" });
+  });
+}
 
 const fastClock = { ...clock, now: () => clock.now() * 100 };
 
@@ -316,6 +334,20 @@ testPair("existing files hold up joins, waits and checks until they are stored",
   await waitForSite(dbPath, undefined, { clock, signal, timeoutMs: 60_000 });
   assert.equal(a.member.value("SELECT count(*) FROM files"), 3);
   assert.deepEqual(await joining, { 1: "1", 2: "2", 3: "3" });
+});
+
+testPair("a join outlasts a resync, which fails the node's confirmations", async (a, b) => {
+  await b.mirror.close();
+  const files = await a.request(() => a.write("photo", "text"));
+  const { writeLease, joined } = b.node as RunningNode;
+  const confirm = writeLease.confirmUnleased;
+  writeLease.confirmUnleased = () => {
+    writeLease.confirmUnleased = confirm;
+    return Promise.reject(new OutcomeUnknownError("aborted", "the node has reopened its database"));
+  };
+  await b.start("f".repeat(32));
+  assert.deepEqual(readTree(b.at()), files);
+  await until(async () => (await listEarlierImports((await joined).registry, "")).length === 0);
 });
 
 testPair("a join outlasts the loss of the node with the existing files, and reports them", async (a, b) => {
