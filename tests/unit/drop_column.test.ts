@@ -202,6 +202,23 @@ test("each write is logged once after a tool has emptied, filled or dropped the 
   }
 });
 
+for (const hasRow of [true, false]) {
+  const outcome = hasRow ? "captured if its row follows" : "a capture gap if its row is left out";
+  test(`writes after the fallback table's schema is reloaded are ${outcome}`, async () => {
+    await using pair = await createPairWithRow();
+    const { a } = pair;
+    const schema = a.rows("SELECT sql FROM sqlite_schema WHERE tbl_name = '__marmot__fallback' ORDER BY type");
+    a.crash();
+    a.run("CREATE TEMP TABLE dump AS SELECT * FROM __marmot__fallback; DROP TABLE __marmot__fallback");
+    a.run(schema.join(";"));
+    if (hasRow) a.run("INSERT INTO __marmot__fallback SELECT * FROM dump");
+    a.run("INSERT INTO t(a) VALUES ('after')");
+    a.start();
+    assert.deepEqual(a.rows("SELECT count(*) > 0 FROM __marmot__gaps"), [[hasRow ? 0 : 1]]);
+    if (hasRow) await pair.converged("t");
+  });
+}
+
 test("a column can be dropped from a table that does not fit into the shared fallback row", async () => {
   const columns = Array.from({ length: 1_000 }, (_, index) => `c${index}`);
   await using pair = await createPairWithRow(`CREATE TABLE t(id INTEGER PRIMARY KEY, a, b, c, ${columns})`);

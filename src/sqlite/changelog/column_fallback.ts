@@ -64,9 +64,17 @@ export function installFallbackRow(db: Database, tables: Iterable<Table>): Reado
   db.exec(`INSERT INTO main.${FALLBACK_TABLE} VALUES (${[...columns].map(() => DROPPED_COLUMN_MARKER).join()})`);
   for (const event of IGNORED_WRITES) {
     const name = `${FALLBACK_TABLE}_${fold(event)}_guard`;
-    db.exec(`CREATE TRIGGER main.${name} BEFORE ${event} ON ${FALLBACK_TABLE} BEGIN SELECT RAISE(IGNORE); END`);
+    // The empty table accepts its row, because a dump may be loaded after its triggers.
+    const body = `SELECT RAISE(IGNORE) FROM ${FALLBACK_TABLE}`;
+    db.exec(`CREATE TRIGGER main.${name} BEFORE ${event} ON ${FALLBACK_TABLE} BEGIN ${body}; END`);
   }
   return columns;
+}
+
+/** Returns true if triggers may have logged nothing. Without the whole table, the application's writes fail instead. */
+export function isFallbackTableEmpty(db: Database): boolean {
+  const exists = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(FALLBACK_TABLE) !== undefined;
+  return exists && db.prepare(`SELECT 1 FROM main.${FALLBACK_TABLE}`).get() === undefined;
 }
 
 function isFallbackRowIntact(db: Database): boolean {

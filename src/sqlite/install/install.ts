@@ -22,7 +22,7 @@ import { advanceCaptureGeneration, readEffectiveFilter, writeTableFilter } from 
 import { deleteTableGaps, hasRows, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
 import type { IdSequences } from "../metadata/id_partitions.ts";
 import { readInclusions, recordInclusion } from "../metadata/included_tables.ts";
-import { type ColumnFallback, installFallbackRow } from "../changelog/column_fallback.ts";
+import { type ColumnFallback, installFallbackRow, isFallbackTableEmpty } from "../changelog/column_fallback.ts";
 import { recordInitialEntries } from "../changelog/initial_entries.ts";
 import { FIRST_INSTALL_KEY, type InstalledState, type InstallNote, isPartlyInstalled } from "./installed_state.ts";
 import { ChangeLogMigrator, type ColumnRename, findRecreatedColumns } from "../changelog/log_migration.ts";
@@ -245,6 +245,9 @@ class Installation {
     const included = this.schema.tables.values().filter((table) =>
       getExclusionReason(table.name, this.request.patterns, hasDerivedKey(table)) === undefined
     );
+    for (const { name, state } of isFallbackTableEmpty(this.db) ? this.names.tables.values() : []) {
+      if (state === "captured" && this.logs.has(name)) this.openGap(name, "a table that its triggers need was emptied");
+    }
     this.fallbackColumns = installFallbackRow(this.db, included);
     this.migrateRenamedTables();
     const skipped = this.schema.skipped.filter(({ isShadow }) => !isShadow);
