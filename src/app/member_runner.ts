@@ -87,14 +87,15 @@ export class MemberRunner {
   /** Adds a running database to the cluster's list. Unless `isRequired`, nodes without it keep serving. */
   register(isRequired: boolean): Promise<void> {
     return this.enqueue(async () => {
-      const { state, member: { name, directories = [] }, site: { requirements } } = this;
+      const { state, member: { name, directories = [] }, site: { options, requirements } } = this;
       const broker = this.site.broker();
       if (state.kind !== "running" || broker === undefined) return;
       await requirements.refresh(broker.registry);
       if (!requirements.includes(this.member)) requirements.requireNoneUnlisted();
       if (!requirements.databases!.includes(name)) await this.share(broker);
       if (!await registerDatabase(broker.registry, name, isRequired)) return;
-      if (directories.length > 0 && !requirements.includes(this.member)) {
+      // A read-only node publishes no files, so the others must not stop for a directory that only it has.
+      if (directories.length > 0 && !options.readOnly && !requirements.includes(this.member)) {
         if (!isRequired) return;
         await registerDirectories(broker.registry, directories);
       }
@@ -150,7 +151,10 @@ export class MemberRunner {
     let hooks: MemberHooks | undefined;
     try {
       node.writeLease.site.follow(main.writeLease.site, member.name);
-      hooks = await member.attach?.(node, signal);
+      // A joining node waits here for the site's uploads, which a failed one would never get.
+      const failure = new AbortController();
+      void Promise.race([main.failed, node.failed]).then((error) => failure.abort(error));
+      hooks = await member.attach?.(node, AbortSignal.any([signal, failure.signal]));
     } catch (error) {
       node.writeLease.site.leave();
       await node.stop();

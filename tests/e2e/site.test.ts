@@ -12,12 +12,13 @@ import {
 } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { listMembers } from "../../src/app/site_member.ts";
+import { listMembers, type SiteMember } from "../../src/app/site_member.ts";
 import { startFromConfig } from "../../src/app/start.ts";
 import { watchForStrayWrites } from "../../src/app/stray_writes.ts";
 import { DATABASES_KEY } from "../../src/cluster/site_databases.ts";
 import { type Flags, loadConfig } from "../../src/config/load.ts";
-import { EXIT } from "../../src/core/errors.ts";
+import { untilAborted } from "../../src/core/async.ts";
+import { EXIT, MarmotError } from "../../src/core/errors.ts";
 import { OutcomeUnknownError } from "../../src/core/write_lease_interface.ts";
 import { addFindings, DEFAULT_SETTINGS } from "../../src/doctor/examine.ts";
 import { startHttp } from "../../src/http/server.ts";
@@ -57,10 +58,17 @@ async function createWorld() {
     /** Returns the number of items, after running `sql`. */
     count,
     marmot: (line: string) => runProgram([...marmotCommand(), ...line.split(" ")], { cwd: folder.path }),
-    async start(name: string, files: readonly string[], more: Flags = {}, isSite = true) {
+    async start(
+      name: string,
+      files: readonly string[],
+      more: Flags = {},
+      isSite = true,
+      attach?: SiteMember["attach"],
+    ) {
       const flags = { dbPath: locate(`${name}/app.db`), natsUrl: [server.url], ...more };
       const given = loadConfig({ flags, variables: {}, directory: folder.path });
-      const members = listMembers(locate(`${name}/app.db`), files.map((file) => locate(`${name}/${file}`)));
+      const members = listMembers(locate(`${name}/app.db`), files.map((file) => locate(`${name}/${file}`)))
+        .map((member) => ({ ...member, attach }));
       const [runtime, { signal }] = [systemRuntime(createRecordingLog()), new AbortController()];
       const started = await startFromConfig({ given, reconfigure: () => given, members, isSite, runtime, signal });
       nodes.push(started.node);
@@ -192,6 +200,26 @@ test("a node with a mistyped name confirms nothing and does not stop the others"
   assert.equal(await b.node.withWriteLease(() => count("b/app.db", INSERT)), 2);
   await waitUntil("the other node notices", () => Promise.resolve(a.site!.lacksDatabase));
   assert.equal(readFileSync(locate("a/uploads/x"), "utf8"), "1");
+});
+
+test("a further directory on a read-only node does not stop the writable ones", async () => {
+  await using world = await createWorld();
+  const a = await world.start("a", [], { files: ["a/up"] });
+  const b = await world.start("b", [], { files: ["b/up", "b/other"], readOnly: true });
+  await waitUntil("the node has started its members", () => Promise.resolve(b.site!.isComplete));
+  assert.equal(await a.site!.mustFetch(), false);
+  assert.equal(await a.node.withWriteLease(() => world.count("a/app.db", INSERT)), 1);
+});
+
+test("a node that fails while a member waits for the site's data ends its start", async () => {
+  await using world = await createWorld();
+  const failure = new MarmotError("Cannot continue replicating.", EXIT.failure);
+  world.count("a/queue.db", CREATE);
+  const starting = world.start("a", ["queue.db"], {}, true, (node, signal) => {
+    node["fail"](failure);
+    return untilAborted(new Promise(() => {}), AbortSignal.any([signal, AbortSignal.timeout(WAIT_TIMEOUT_MS)]));
+  });
+  await assert.rejects(starting, failure);
 });
 
 test("doctor reports an application that writes to another database", async () => {
