@@ -51,9 +51,10 @@ export class Backlog implements Disposable {
   async announce({ registry }: Broker): Promise<void> {
     const { lease, isReadOnly, signal } = this.context;
     const { files, isImporting } = this.measure();
-    const left = isImporting ? files.unstored : undefined;
-    if (isReadOnly || (left === this.announced && !this.isStarting)) return;
-    if (left === undefined) await lease.confirmUnleased(signal);
+    // A replica stores no files, but it withdraws what it announced while it was writable.
+    const left = isImporting && !isReadOnly ? files.unstored : undefined;
+    if (left === this.announced && !this.isStarting) return;
+    if (left === undefined && !isReadOnly) await lease.confirmUnleased(signal);
     await announceImport(registry, this.nodeId, left);
     this.announced = left;
   }

@@ -47,7 +47,7 @@ async function addSite(cluster: MemoryCluster, isWatched: boolean) {
     folder,
     at,
     mirror: undefined as unknown as FileMirror,
-    async start(id = node.id, mirrorClock = clock) {
+    async start(id = node.id, mirrorClock = clock, isReadOnly = false) {
       const { dbPath, problems, writeLease, joined } = node as RunningNode;
       site.mirror = new FileMirror({
         directories: new Directories([at()], [at("main")]),
@@ -56,7 +56,7 @@ async function addSite(cluster: MemoryCluster, isWatched: boolean) {
         folder,
         ...systemRuntime(createRecordingLog()),
         clock: mirrorClock,
-        isReadOnly: false,
+        isReadOnly,
       });
       await site.mirror.start();
     },
@@ -359,6 +359,14 @@ testPair("a join outlasts the loss of the node with the existing files, and repo
   await b.reports(/^7 uploads exist only on/);
   await announceImport(registry, a.node.id, undefined);
   await until(() => b.node.problems.active.length === 0);
+});
+
+testPair("a node that becomes read-only during its import keeps no join waiting", async (a) => {
+  const { registry } = await (a.node as RunningNode).joined;
+  await a.mirror.close();
+  await announceImport(registry, a.node.id, 7);
+  await a.start(a.node.id, clock, true);
+  await until(async () => (await listEarlierImports(registry, "")).length === 0);
 });
 
 testPair("a missing, empty or replaced directory is refilled and deletes nothing", async (a, b) => {
