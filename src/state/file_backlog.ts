@@ -4,7 +4,7 @@ import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { readIfExists } from "../runtime/files.ts";
 
 /** How often the node updates the report, if it has changed. */
-export const BACKLOG_INTERVAL_MS = 100;
+export const BACKLOG_INTERVAL_MS = 200;
 
 export interface FileBacklog {
   /** The node is still listing directories, so the counts are too low. */

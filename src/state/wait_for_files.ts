@@ -19,7 +19,7 @@ export async function waitForFiles(dbPath: string, options: WaitOptions): Promis
     amount: { unit: "files", done: total - countFiles(report.files), total },
   }));
   // The node must first notice the latest changes.
-  await clock.sleep(3 * BACKLOG_INTERVAL_MS, signal);
+  await clock.sleep(2 * BACKLOG_INTERVAL_MS, signal);
   let goal: number | undefined;
   await pollDatabase(dbPath, options, (db) => {
     const { files, unfinished } = report = readBacklogReport(dbPath) ?? report;
