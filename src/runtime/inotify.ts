@@ -9,11 +9,17 @@ import { type CLibrary, loadCLibrary } from "./libc.ts";
 /** Event masks and watch flags from sys/inotify.h. */
 export const IN = {
   MODIFY: 0x2,
+  ATTRIB: 0x4,
+  CLOSE_WRITE: 0x8,
   CLOSE: 0x18,
   OPEN: 0x20,
+  MOVED_TO: 0x80,
   MOVE_CREATE_DELETE: 0x3c0,
   MOVE_DELETE_SELF: 0xc00,
   Q_OVERFLOW: 0x4000,
+  IGNORED: 0x8000,
+  ONLYDIR_DONT_FOLLOW: 0x3000000,
+  ISDIR: 0x40000000,
 } as const;
 
 const NONBLOCK_CLOEXEC = 0o2004000;
