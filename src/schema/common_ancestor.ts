@@ -4,7 +4,7 @@
  */
 import type { FormerSchema } from "../sqlite/metadata/schema_history_sync.ts";
 import type { StableIds, TableIds } from "../sqlite/ddl/stable_ids.ts";
-import type { SchemaObject } from "../sqlite/ddl/schema_objects.ts";
+import { normalizeObjects, objectKey, type SchemaObject } from "../sqlite/ddl/schema_objects.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { type AgreedSchema, EMPTY_SCHEMA } from "./cluster_schema.ts";
 import type { LocalSchema } from "./reconcile.ts";
@@ -25,8 +25,17 @@ export interface CommonAncestor {
 /**
  * Matches local tables with the cluster's and builds the base for a three-way merge.
  * @param formerly the local node's past tables and columns
+ * @param initial the local objects when the node started, or none if they are unknown
  */
-export function findCommonAncestor(local: LocalSchema, agreed: AgreedSchema, formerly: FormerSchema): CommonAncestor {
+export function findCommonAncestor(
+  local: LocalSchema,
+  agreed: AgreedSchema,
+  formerly: FormerSchema,
+  initial: readonly SchemaObject[],
+): CommonAncestor {
+  const definitions = [initial, local.objects, agreed.objects].map(normalizeObjects);
+  const isUnaltered = (name: string) =>
+    new Set(definitions.map((side) => side.get(objectKey({ type: "table", name })))).size === 1;
   const localSide: SchemaSide = { names: local.names, formerly };
   const clusterSide: SchemaSide = {
     names: agreed.names,
@@ -54,7 +63,12 @@ export function findCommonAncestor(local: LocalSchema, agreed: AgreedSchema, for
       const ids = Object.entries(localIds.columns).map((
         [column, id],
       ) => [column, clusterIds.columns[localToCluster.get(column)!] ?? id]);
-      addToBase(local.objects, table, names[table] = { id: clusterIds.id, columns: Object.fromEntries(ids) });
+      // Indexes and triggers have no history. Only changes since the start are known to be this node's.
+      addToBase(
+        isUnaltered(table) ? initial : local.objects,
+        table,
+        names[table] = { id: clusterIds.id, columns: Object.fromEntries(ids) },
+      );
     } else if (clusterToLocal !== undefined) {
       const clusterIdsByName = new Map(
         [...clusterToLocal].map(([column, newName]) => [newName, clusterIds.columns[column]!]),

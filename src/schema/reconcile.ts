@@ -25,6 +25,8 @@ export interface LocalSchema extends SchemaState {
 
 /** A migration plan, and the state to store with it. */
 export interface SchemaUpdate extends MigrationPlan {
+  /** The objects after the migration. */
+  readonly objects: readonly SchemaObject[];
   readonly names: StableIds;
   readonly ledgers: readonly MigrationHistoryChange[];
   readonly userVersion: number;
@@ -91,7 +93,13 @@ export function planSchemaUpdate(original: LocalSchema, base: AgreedSchema, agre
     findTableOrigins(local.names, names, agreed.fills),
   );
   const userVersion = mergeUserVersion(local.userVersion, base, agreed);
-  return { ...plan, names, ledgers: diffMigrationHistories(base.ledgers, agreed.ledgers, local.ledgers), userVersion };
+  return {
+    ...plan,
+    objects,
+    names,
+    ledgers: diffMigrationHistories(base.ledgers, agreed.ledgers, local.ledgers),
+    userVersion,
+  };
 }
 
 /**

@@ -24,7 +24,7 @@ import {
   readStableIds,
   writeStableIds,
 } from "../sqlite/ddl/stable_ids.ts";
-import { normalizeObjects, readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
+import { normalizeObjects, readSchemaObjects, type SchemaObject } from "../sqlite/ddl/schema_objects.ts";
 import { runMigration } from "../sqlite/ddl/migration_planner.ts";
 import { readUserVersion, writeUserVersion } from "../sqlite/ddl/user_version.ts";
 import { fold } from "../sqlite/driver/quote.ts";
@@ -125,6 +125,8 @@ export class SchemaReplicator {
   /** The highest version ever applied. Proposals continue from it if the registry is lost. */
   private highestVersion = 0;
   private local: LocalSchema | undefined;
+  /** The local objects when the node started, which reveal a migration that precedes its first cluster schema. */
+  private initialObjects: readonly SchemaObject[];
   /** The local differences from `base`. */
   private localChanges: readonly string[] = [];
   private localChangesSince = -Infinity;
@@ -159,6 +161,7 @@ export class SchemaReplicator {
   private matchesCluster: boolean | undefined;
 
   constructor(private readonly options: SchemaReplicatorOptions) {
+    this.initialObjects = readSchemaObjects(options.db);
     this.mismatch = options.problems.condition({
       subject: "node",
       message: "local schema differs from the cluster schema",
@@ -320,6 +323,8 @@ export class SchemaReplicator {
   private receiveRegistryState(mode: SchemaMode, agreed: AgreedSchema, now: number): void {
     this.isReplicated = mode === "replicated";
     if (this.isReplicated) this.watchFileOpens(now);
+    // With local schemas, other nodes may make the same changes and later revert them.
+    else this.initialObjects = [];
     this.receiveClusterSchema(agreed, now);
   }
 
@@ -398,10 +403,11 @@ export class SchemaReplicator {
     try {
       const isFirst = this.base.version === 0 && !isOwnProposal;
       const { local, base } = isFirst
-        ? findCommonAncestor(this.local!, agreed!, readFormerSchema(db))
+        ? findCommonAncestor(this.local!, agreed!, readFormerSchema(db), this.initialObjects)
         : { local: this.local!, base: mergeBase };
       const next = planSchemaUpdate(local, base, agreed!);
       this.writeSchemaUpdate(next, agreed!);
+      if (isFirst) this.reportReplacedObjects(local.objects, next.objects);
       if (next.statements.length > 0 || next.userVersion !== local.userVersion) {
         // Do not mistake this change for a migration by the application.
         this.normalizedSchema = "";
@@ -417,6 +423,18 @@ export class SchemaReplicator {
     }
     this.mismatch.clear();
     return 0;
+  }
+
+  /** An inferred merge base can mistake a new local object for an outdated one, so the operator must know. */
+  private reportReplacedObjects(before: readonly SchemaObject[], after: readonly SchemaObject[]): void {
+    const kept = normalizeObjects(after);
+    const replaced = [...normalizeObjects(before.filter(({ type }) => type !== "table"))]
+      .filter(([name, definition]) => kept.get(name) !== definition);
+    if (replaced.length === 0) return;
+    this.options.runtime.log.warn("adopting the cluster schema dropped or changed local objects", {
+      objects: replaced.map(([name]) => name).join(", "),
+      hint: "if the application needs them, create them again on any node",
+    });
   }
 
   private writeSchemaUpdate(

@@ -25,6 +25,8 @@ export function memoryRegistry(): Registry & { readonly entries: Map<string, str
 
 export interface SchemaPair extends CorePair {
   readonly registry: ReturnType<typeof memoryRegistry>;
+  /** The log of both schema replicators. */
+  readonly log: ReturnType<typeof createRecordingLog>;
   /** Runs both schema replicators long enough to agree, then replicates rows and asserts that `tables` are equal. */
   replicate(...tables: string[]): Promise<void>;
   /** Runs one node's schema replicator for `ms` of simulated time. */
@@ -47,6 +49,7 @@ export async function schemaPair(schema: string, options: SchemaPairOptions = {}
   const pair = await corePair(schema, options);
   const registry = memoryRegistry();
   registry.entries.set(SCHEMA_MODE_KEY.name, "replicated");
+  const log = createRecordingLog();
   let [now, ids] = [0, 0];
   const replicators = new Map<CoreMember, SchemaReplicator>();
   const { signal } = new AbortController();
@@ -58,7 +61,7 @@ export async function schemaPair(schema: string, options: SchemaPairOptions = {}
       db: node.db,
       runtime: {
         clock: { now: () => now, sleep: () => Promise.resolve() },
-        log: createRecordingLog(),
+        log,
         openings: () =>
           hasOpened && { any: () => hasOpened(member), areLeft: () => hasOpened(member), close: () => {} },
         random: { bytes: (length) => new Uint8Array(length).fill(0).map((_, i) => i > 3 ? 0 : ++ids >> (8 * i)) },
@@ -85,6 +88,7 @@ export async function schemaPair(schema: string, options: SchemaPairOptions = {}
   return {
     ...pair,
     registry,
+    log,
     runAlone,
     getApplyDelayMs: (member) => getReplicator(member).getApplyDelayMs(now),
     async replicate(...tables) {

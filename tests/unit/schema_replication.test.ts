@@ -290,6 +290,24 @@ test("merges identical and different migrations that run concurrently on two nod
   assert.deepEqual([...pair.problems(a), ...pair.problems(b)], []);
 });
 
+const addObjects = (name: string) =>
+  `CREATE INDEX ${name}_index ON notes(body); CREATE TRIGGER ${name}_trigger AFTER INSERT ON notes BEGIN SELECT 1; END;`;
+
+test("a node's first cluster schema keeps the indexes and triggers made since its start, and reports others", async () => {
+  await using pair = await schemaPair(`${NOTES}; ${addObjects("shared")}`);
+  const { a, b } = pair;
+  await pair.runAlone(a, 5_000);
+  b.run(addObjects("stale"));
+  // The first step only requests the cluster schema.
+  await pair.runAlone(b, 1);
+  b.run(`${addObjects("new")} DROP INDEX shared_index`);
+  await pair.replicate("notes");
+  const names = "SELECT name FROM sqlite_schema WHERE tbl_name = 'notes' AND name NOT GLOB '__marmot*' ORDER BY 1";
+  for (const member of [a, b]) assert.equal(member.rows(names).join(), "new_index,new_trigger,notes,shared_trigger");
+  const warnings = pair.log.entries.filter(({ level }) => level === "warn");
+  assert.deepEqual(warnings.map(({ fields }) => fields.objects), ["index stale_index, trigger stale_trigger"]);
+});
+
 test("drops a table on other nodes only after confirmation", async () => {
   await using pair = await schemaPair(NOTES);
   const { a, b, registry } = pair;

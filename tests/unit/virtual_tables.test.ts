@@ -182,8 +182,6 @@ for (const module of ["fts4", "fts5"]) {
   test(`an ${module} table that a migration, triggers and the application write is equal on all nodes`, async () => {
     await using cluster = await memoryCluster();
     const [a, b] = await startPair(cluster, PAGES, { triggeredTables: true, schema: "replicated" });
-    // A node's first cluster schema replaces its own triggers, so the migration must follow it.
-    await waitForValue([a, b], "SELECT count(*) FROM __marmot__node WHERE name = 'schema_agreed'", 1);
     a.app.exec(`BEGIN; ${indexPages(module)} INSERT INTO page VALUES (3, 'new');
       CREATE VIRTUAL TABLE external USING ${module}(title, content='page'); COMMIT`);
     await waitForValue([a, b], TITLES, "1 old, 2 older, 3 new");
