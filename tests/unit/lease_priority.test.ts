@@ -4,6 +4,8 @@ import { dirname, join } from "node:path";
 import type { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { TableDiff } from "../../src/replication/repair/table_diff.ts";
+import { transaction } from "../../src/sqlite/driver/connection.ts";
+import { adoptSnapshotMetadata } from "../../src/sqlite/metadata/resync_state.ts";
 import type { MergeMode } from "../../src/sqlite/metadata/merge_policy.ts";
 import { toDisplayValue } from "../../src/wire/change.ts";
 import { decodeFrame } from "../../src/wire/message_codec.ts";
@@ -147,17 +149,73 @@ test("the holder never misses a row whose UNIQUE value a large backlog has yield
   assert.deepEqual(listLosers(b), ["displaced 15,5,0,0"]);
 });
 
-test("in a resync, only the entries of rows that the cluster has changed yield", async () => {
-  await using pair = await startPair();
+/** Resyncs node b after a write on each node. `begin` runs before the comparison. */
+async function resync(
+  pair: CorePair,
+  unleased: string,
+  leased: string,
+  begin = (rows: TableDiff) => rows.yieldToSnapshot(),
+) {
   const { a, b, stream } = pair;
-  b.run("UPDATE t SET u = 'kept';" + insert("2, 'job', 0, 0") + insert("3, 'more', 0, 0"));
-  a.run(insert("2, 'paid', 0, 0"));
+  b.run(unleased);
+  a.run(leased);
   await converge([a.node], [stream]);
   const rows = new TableDiff(b.node.db, a.node.db, b.node.mapping);
-  rows.yieldToSnapshot();
+  begin(rows);
   for (const update of rows.differences()) if (update) b.node.applier.applyOutOfBand(update);
-  assert.equal(dump(b), "1,kept,0,0 2,paid,0,0 3,more,0,0");
-  assert.deepEqual(listLosers(b), ["insert/insert 2,job,0,0"]);
+  transaction(b.node.db, "IMMEDIATE", () => adoptSnapshotMetadata(b.node.db, a.node.db));
+  b.restart();
+  await pair.converged("t");
+  return [dump(a), ...listLosers(a).sort()];
+}
+
+const JOBS = insert("2, 'job', 0, 0") + insert("8, 'more', 0, 0") + insert("9, 'b', 9, 9");
+const PAID = insert("2, 'paid', 0, 0") + insert("3, 'b', 0, 0");
+
+for (const mode of ["row", "column"] as const) {
+  test(`in a resync with ${mode} merge, entries yield only to rows that the cluster has changed`, async () => {
+    await using pair = await startPair(`${TABLE}, (4, 'old', 0, 0)`, toPolicy(mode));
+    const unleased = `UPDATE t SET u = 'kept' WHERE k = 1; REPLACE INTO t VALUES (5, 'old', 5, 5); ${JOBS}`;
+    assert.deepEqual(await resync(pair, unleased, PAID), [
+      "1,kept,0,0 2,paid,0,0 3,b,0,0 5,old,5,5 8,more,0,0",
+      "displaced 9,b,9,9",
+      "insert/insert 2,job,0,0",
+    ]);
+  });
+
+  test(`in a resync with ${mode} merge, an update yields its UNIQUE value`, async () => {
+    await using pair = await startPair(TABLE, toPolicy(mode));
+    const result = await resync(pair, "UPDATE t SET u = 'b'", PAID);
+    assert.deepEqual(result, ["1,a,0,0 2,paid,0,0 3,b,0,0", "displaced 1,b,0,0"]);
+  });
+}
+
+test("a resync without undo records logs the rows that entries replace", async () => {
+  await using pair = await startPair();
+  const result = await resync(pair, JOBS, PAID, (rows) => {
+    pair.b.node.mapping.undoLogs.get("t")!.invalidate();
+    rows.yieldToSnapshot();
+  });
+  assert.deepEqual(result, ["1,a,0,0 2,job,0,0 8,more,0,0 9,b,9,9", "displaced 3,b,0,0", "insert/insert 2,paid,0,0"]);
+});
+
+test("writes during a resync remain and log the rows that they replace, while earlier ones yield", async () => {
+  await using pair = await startPair();
+  const result = await resync(pair, insert("9, 'b', 9, 9"), PAID, (rows) => {
+    rows.yieldToSnapshot();
+    pair.b.run("REPLACE INTO t VALUES (2, 'job', 0, 0), (5, 'a', 5, 5)");
+  });
+  assert.deepEqual(result, [
+    "2,job,0,0 3,b,0,0 5,a,5,5",
+    "displaced 1,a,0,0",
+    "displaced 9,b,9,9",
+    "insert/insert 2,paid,0,0",
+  ]);
+});
+
+test("in a resync of a cluster without the lease, pending rows win", async () => {
+  await using pair = await corePair(TABLE, { prepare });
+  assert.deepEqual(await resync(pair, JOBS, PAID, () => {}), ["1,a,0,0 2,job,0,0 8,more,0,0 9,b,9,9"]);
 });
 
 test("a transaction that has blocked apply yields to what was confirmed during it", async () => {
@@ -223,5 +281,27 @@ test("random writes on the holder and two other nodes converge", async () => {
       await converge(nodes, [stream]);
       assert.deepEqual([dump(b), dump(c)], [dump(a), dump(a)]);
     }
+  });
+});
+
+test("after random writes and a resync, each row that the holder changed is kept or logged", async () => {
+  await forEachSeed(10, async (seed) => {
+    const random = new Random(seed);
+    await using pair = await startPair(random.pick(SCHEMAS), toPolicy("row"));
+    const { a, b } = pair;
+    const write = (member: CoreMember) => {
+      for (let step = 0; step < 6; step++) writeRandomly(member, random);
+    };
+    write(a);
+    await pair.converged("t");
+    const before = dump(a).split(" ");
+    [a, b].forEach(write);
+    const changed = dump(a).split(" ").filter((row) => row !== "" && !before.includes(row));
+    const result = await resync(pair, "SELECT 1", "SELECT 1", (rows) => {
+      if (random.below(4) === 0) b.node.mapping.undoLogs.get("t")!.invalidate();
+      rows.yieldToSnapshot();
+      if (random.below(3) === 0) write(b);
+    });
+    assert.deepEqual(changed.filter((row) => !result.join(" ").includes(row)), []);
   });
 });

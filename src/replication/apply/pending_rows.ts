@@ -72,8 +72,8 @@ export class PendingRows implements NewerChanges {
     return patched;
   }
 
-  hasUniqueValueOf(row: readonly (SqlValue | undefined)[]): boolean {
-    return this.local.pending.holdsUniqueOf(row, this.flushAcks);
+  hasUniqueValueOf(row: readonly (SqlValue | undefined)[], afterSeq = 0): boolean {
+    return this.local.pending.holdsUniqueOf(row, this.flushAcks, afterSeq);
   }
 
   /**

@@ -129,7 +129,7 @@ class Pipeline {
   private applyContested(change: ParkedChange, key: Key): void {
     this.writes.flush();
     const examined = this.lookup.examine(change, key);
-    const { action, conflict } = decide(examined.kind, this.origin.kind, examined.state);
+    const { action, conflict } = decide(examined.kind, this.origin.kind, examined.state, this.origin.mayBeConfirmed);
     if (action !== "withdraw" && this.yielding?.yieldTo(change, examined)) return;
     // The record of lost updates shows the local row and its entries, which the write removes.
     if (conflict === "updates lost") this.record(conflict, examined);

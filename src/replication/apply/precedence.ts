@@ -22,7 +22,7 @@ export interface LeasePriority {
 
 export type ChangeOrigin =
   & ChangeSource
-  & { readonly priority?: LeasePriority | undefined }
+  & { readonly priority?: LeasePriority | undefined; readonly mayBeConfirmed?: boolean }
   & (
     /** Another node's change, applied as it arrives. */
     | { readonly kind: "remote" }
@@ -118,13 +118,15 @@ export interface Decision {
 
 type OriginKind = ChangeOrigin["kind"];
 
-export function decide(change: ChangeKind, origin: OriginKind, row: RowState): Decision {
+/** @param mayBeConfirmed true for a snapshot's row that may have been written under the lease, so its loss is logged */
+export function decide(change: ChangeKind, origin: OriginKind, row: RowState, mayBeConfirmed = false): Decision {
   if (change === "withdrawn patch") return { action: "ignore", conflict: undefined };
   if (change === "withdrawn update") return { action: "displace others", conflict: undefined };
   if (row.missing === "only here") return { action: "ignore", conflict: "incomplete" };
   const action = chooseAction(change, origin, row);
   const conflict = change === "empty patch" ? undefined : findConflict(action, row);
-  const isLogged = isConcurrent(origin) || origin === "snapshot" && isProvenBySnapshot(conflict);
+  const isLogged = isConcurrent(origin) || origin === "snapshot" && isProvenBySnapshot(conflict) ||
+    mayBeConfirmed && change !== "delete";
   return { action, conflict: isLogged ? conflict : undefined };
 }
 

@@ -10,9 +10,10 @@ import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import type { TextEncoding } from "../../sqlite/driver/values.ts";
 import { RowFinder, TableReader } from "../../sqlite/catalog/table_reader.ts";
 import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import type { PendingRows } from "../apply/pending_rows.ts";
 import { applyChanges } from "../apply/pipeline.ts";
 import type { OldRow } from "../../sqlite/changelog/undo_log.ts";
-import { extractKey, type TableMapping } from "../apply/table_mapping.ts";
+import { extractKey, type TableMapping, type WriteTarget } from "../apply/table_mapping.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
 
@@ -30,10 +31,16 @@ interface TablePair {
   readonly other: Table;
 }
 
+/** The rows that a table's entries up to `lastSeq` have written or displaced, as they were before. */
+interface Baseline {
+  readonly oldRows: ReadonlyMap<string, OldRow>;
+  readonly lastSeq: number;
+}
+
 export class TableDiff {
   private readonly pairs: readonly TablePair[];
-  /** The rows as they were before their pending entries, by folded table name. See `yieldToSnapshot`. */
-  private readonly oldRows = new Map<string, ReadonlyMap<string, OldRow> | undefined>();
+  /** By folded table name, for the tables with usable undo records. Undefined unless `yieldToSnapshot` was called. */
+  private baselines: Map<string, Baseline> | undefined;
   /** The reason why the snapshot is unusable, if a table exists on only one side or has a different schema. */
   readonly schemaMismatch: string | undefined;
 
@@ -56,11 +63,16 @@ export class TableDiff {
   }
 
   /**
-   * In a cluster that uses the write lease, makes pending entries yield if the snapshot shows that their row has changed
-   * since, because that change may be confirmed. Call it in a transaction, before the first difference is applied.
+   * In a cluster that uses the write lease, makes pending entries yield to the rows that the cluster has changed, because
+   * these may be confirmed. Where that is unknown, the entries win and the snapshot's row goes to the conflict log. Call
+   * it in a transaction, before the first difference is applied.
    */
   yieldToSnapshot(): void {
-    for (const [name, undo] of this.mapping.undoLogs) this.oldRows.set(name, undo.readOldRows());
+    this.baselines = new Map();
+    for (const [name, undo] of this.mapping.undoLogs) {
+      const oldRows = undo.readOldRows();
+      if (oldRows !== undefined) this.baselines.set(name, { oldRows, lastSeq: this.mapping.logs.get(name)!.highest() });
+    }
   }
 
   /**
@@ -94,19 +106,40 @@ export class TableDiff {
     if (target.kind !== "write") throw new Error(`Cannot write to table ${table.name}: ${target.reason}`);
     while (!target.local.pending.indexNextBatch()) { /* Index all pending entries. */ }
     const time = Math.max(0, ...readPositions(this.snapshot).values().map((cursor) => cursor.time));
-    const oldRows = this.oldRows.get(fold(table.name));
-    const groups = Map.groupBy(changes, (change) => {
-      const old = oldRows?.get(target.local.undo!.nameKey(extractKey(change, target.mapping)));
-      if (old === undefined) return false;
-      return change.op === OP_DELETE ? old.values !== undefined : !isEqual(change.values, old.values);
-    });
+    const origin = { kind: "snapshot", node: UNKNOWN_ORIGIN, time } as const;
     return (work) => {
-      for (const [isConcurrent, group] of groups) {
-        const priority = isConcurrent ? { isSent: () => false } : undefined;
-        applyChanges(work, group, target, { kind: "snapshot", node: UNKNOWN_ORIGIN, time, priority });
-      }
+      const pending = this.baselines && work.getPendingRows(target.local);
+      if (pending === undefined) return applyChanges(work, changes, target, origin);
+      const baseline = this.baselines!.get(fold(table.name));
+      const { changed, unknown, unchanged } = Object.groupBy(
+        changes,
+        (change) => baseline === undefined ? "unknown" : compareWithBaseline(change, baseline, target, pending),
+      );
+      const priority = { isSent: () => false };
+      if (changed) applyChanges(work, changed, target, { ...origin, mayBeConfirmed: true, priority });
+      if (unknown) applyChanges(work, unknown, target, { ...origin, mayBeConfirmed: true });
+      if (unchanged) applyChanges(work, unchanged, target, origin);
     };
   }
+}
+
+/** Determines whether the cluster has changed a differing row, or only pending entries have. */
+function compareWithBaseline(
+  change: Change,
+  { oldRows, lastSeq }: Baseline,
+  { local, mapping }: WriteTarget,
+  pending: PendingRows,
+): "changed" | "unchanged" | "unknown" {
+  const key = extractKey(change, mapping);
+  const old = oldRows.get(local.undo!.nameKey(key));
+  if (old !== undefined) {
+    const isSame = change.op === OP_DELETE ? old.values === undefined : isEqual(change.values, old.values);
+    return isSame ? "unchanged" : "changed";
+  }
+  // No entry up to `lastSeq` explains the difference, but a later one may have written or displaced the row.
+  const mayBeLocal = pending.classify(key) !== "none" ||
+    change.op !== OP_DELETE && pending.hasUniqueValueOf(change.values, lastSeq);
+  return mayBeLocal ? "unknown" : "changed";
 }
 
 /** One side of a comparison: a table that can be scanned and searched by key. */

@@ -270,13 +270,14 @@ export class PendingIndex {
     return this.find(PRIMARY_KEY_KIND, { values: key, collations: this.table.collations }, flushAcks);
   }
 
-  /** Returns true if a pending upsert holds one of the row's UNIQUE values. `row` is in table column order. */
-  holdsUniqueOf(row: readonly (SqlValue | undefined)[], flushAcks?: FlushAcks): boolean {
+  /** Returns true if an upsert after `afterSeq` holds one of the row's UNIQUE values. `row` is in table column order. */
+  holdsUniqueOf(row: readonly (SqlValue | undefined)[], flushAcks?: FlushAcks, afterSeq = 0): boolean {
     if (this.size === 0 || this.uniques.length === 0) return false;
     const [key, ...uniques] = this.computeRowKeys(row, false);
     // A withdrawn update does not displace a new row that has its key.
-    const displaces = (_seq: number, entry: Row) =>
-      Number(entry[1]) !== OP_WITHDRAWN || encodeIndexKey(this.computeEntryKeys(entry)[0]!) !== encodeIndexKey(key!);
+    const displaces = (seq: number, entry: Row) =>
+      seq > afterSeq &&
+      (Number(entry[1]) !== OP_WITHDRAWN || encodeIndexKey(this.computeEntryKeys(entry)[0]!) !== encodeIndexKey(key!));
     return uniques.some((indexKey, i) => {
       return indexKey !== undefined &&
         this.find(this.constraintKinds[i + 1]!, indexKey, flushAcks, displaces) !== undefined;
