@@ -84,6 +84,10 @@ process.on("unhandledRejection", (error) => {
     current?.reportViolation(new Violation(`unhandled rejection: ${(error as Error).stack}`));
   }
 });
+// A kill can also interrupt a microtask, which has no promise to reject.
+process.on("uncaughtException", (error) => {
+  if (!(error instanceof Killed)) throw error;
+});
 
 /** Returns whether a seed's history belongs to a class, without running it. */
 export function hasFocus(seed: number, focus: Focus): boolean {
