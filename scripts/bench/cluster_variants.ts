@@ -1,4 +1,4 @@
-/** Names the results of the `cluster` scenario, which the benchmark page and README.md quote. */
+/** Names the results of the `cluster` scenario, which the benchmark page quotes. */
 
 export const CLUSTER_VARIANTS = {
   idle: "Idle",

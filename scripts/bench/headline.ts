@@ -1,34 +1,43 @@
 /** Generates the performance summary in README.md. */
-import { CLUSTER_VARIANTS } from "./cluster_variants.ts";
 import type { FigureName, Report, Result } from "./results.ts";
+import { SITE_VARIANTS } from "./site/variants.ts";
 import { markdownTable, roundedFigure } from "./tables.ts";
 
-const SITE_ROWS: readonly (readonly [heading: string, figure: FigureName])[] = [
-  ["Read, median", "readP50"],
+const SCALING_FIGURES: readonly FigureName[] = ["oneNode", "threeNodes", "fiveNodes"];
+const WRITE_ROWS: readonly (readonly [heading: string, figure: FigureName])[] = [
   ["Write, median", "consecutiveP50"],
   ["Writes from 48 clients", "siteRate"],
   ["Writes from 12 clients, 100 ms handlers", "slowRate"],
   ["Pause in writes when the leading node is killed", "resumed"],
 ];
 
-/** Returns the summary, or undefined if the `site` and `cluster` scenarios have not been measured. */
+/** Returns the summary, or undefined unless the `scaling` and `site` scenarios have been measured. */
 export function renderHeadline(reports: readonly Report[]): string | undefined {
-  const [site, cluster] = ["site", "cluster"].map((name) => reports.find(({ scenario }) => scenario === name));
-  if (site === undefined || cluster === undefined) return undefined;
-  const marmot = findResult(site, "forwarding");
-  const columns = [findResult(site, "one machine"), marmot, findResult(site, "three nodes")];
-  const rows = SITE_ROWS.map((
-    [heading, name],
-  ) => [heading, ...columns.map((result) => roundedFigure(result, name) ?? "")]);
-  const runtime = /(Deno|Bun) [\d.]+/.exec(marmot.system)?.[0] ?? marmot.system;
-  const figure = (variant: string, name: FigureName) => roundedFigure(findResult(cluster, variant), name);
-  const { paced, bulk } = CLUSTER_VARIANTS;
-  return `A minimal web application, with Marmot on ${runtime} and \`--proxy-forward\`. All nodes and clients share ` +
-    `${site.machine.cores} cores ([method and full results](docs/reference/benchmarks.md)).\n\n` +
-    markdownTable(["", "One machine", "Marmot, three nodes", "dqlite, three nodes"], rows) +
-    "\ndqlite's demo server rejects most concurrent writes, and only successful ones count.\n" +
-    `\nWithout the proxy, three nodes replicate a commit in a median of ${figure(paced, "visibleP50")}, and ` +
-    `${figure(bulk, "endToEnd")} inserts per second in 100-row transactions.\n`;
+  const [scaling, site] = ["scaling", "site"].map((name) => reports.find(({ scenario }) => scenario === name));
+  if (scaling === undefined || site === undefined) return undefined;
+  return `${renderScaling(scaling)}\n${renderWrites(site)}`;
+}
+
+function renderScaling(scaling: Report): string {
+  const rows = Object.values(SITE_VARIANTS).map((variant) => {
+    const result = findResult(scaling, variant);
+    return [variant, ...SCALING_FIGURES.map((name) => roundedFigure(result, name) ?? "")];
+  });
+  return "Requests per second with 99% reads, relative to the application alone on one machine. Each machine is " +
+    "simulated by a fraction of a core, on which Marmot's fixed costs weigh more " +
+    "([method and full results](docs/reference/benchmarks.md)).\n\n" +
+    markdownTable(["", "One node", "Three nodes", "Five nodes"], rows);
+}
+
+function renderWrites(site: Report): string {
+  const dqlite = findResult(site, "three nodes");
+  const columns = [findResult(site, "one machine"), findResult(site, "forwarding"), dqlite];
+  // dqlite's demo server rejects concurrent writes, so that rate says nothing about dqlite.
+  const renderCell = (result: Result, name: FigureName) =>
+    result === dqlite && name === "siteRate" ? "" : roundedFigure(result, name) ?? "";
+  const rows = WRITE_ROWS.map(([heading, name]) => [heading, ...columns.map((result) => renderCell(result, name))]);
+  return `Writes do not scale. This is one run of a minimal application, with everything on ${site.machine.cores} cores:\n\n` +
+    markdownTable(["", "One machine, without fsync", "Marmot, three nodes", "dqlite, three nodes"], rows);
 }
 
 /** Returns the variant's result for the first system that was measured. */
