@@ -24,9 +24,12 @@ async function openSite(mode: typeof MODES[number]) {
   let skippedMs = 0;
   const clock = { ...systemClock, now: () => systemClock.now() + skippedMs };
   const stamps = new SiteStamps({ settings: { dbPath, folder }, clock, warn: (_, why) => warnings.push(why) }, inotify);
+  const settle = () => waitUntil("the stamp is reliable", () => Promise.resolve(stamps.read().commit !== undefined));
   const readSettled = async () => {
+    // Modification times advance only in real time, so the jump to the next listing must not shorten this wait.
+    await settle();
     skippedMs += 1_000;
-    await waitUntil("the stamp is reliable", () => Promise.resolve(stamps.read().commit !== undefined));
+    await settle();
     return stamps.read();
   };
   return {
