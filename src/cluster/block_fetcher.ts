@@ -26,9 +26,14 @@ export class BlockFetcher implements Disposable {
     this.peers = new BlockPeers(broker, runtime, signal, holder);
   }
 
-  /** Returns undefined if nobody has the block. It waits for the broker, and for a node that may be restarting. */
-  async fetch(digest: string): Promise<Uint8Array | undefined> {
+  /**
+   * Returns undefined if nobody has the block. It waits for the broker, and for a node that may be restarting.
+   * @param source the node to ask first
+   */
+  async fetch(digest: string, source?: string): Promise<Uint8Array | undefined> {
     const { signal, runtime: { clock } } = this;
+    const delivered = source === undefined ? undefined : await this.readFromPeer(source, digest);
+    if (delivered !== undefined) return delivered;
     for (let failures = 0; failures < MAX_FAILED_ROUNDS; await clock.sleep(RETRY_MS, signal)) {
       const found = await retryBroker(() => this.search(digest, failures > 0), clock, signal);
       if (found === "nobody") return undefined;
@@ -40,6 +45,11 @@ export class BlockFetcher implements Disposable {
 
   [Symbol.dispose](): void {
     this.peers[Symbol.dispose]();
+  }
+
+  private async readFromPeer(id: string, digest: string): Promise<Uint8Array | undefined> {
+    const data = await this.peers.read(id, digest);
+    return data !== undefined && await digestOf(data) === digest ? data : undefined;
   }
 
   /** The brokers come first, because they release a block only after nodes have it. */
@@ -57,8 +67,8 @@ export class BlockFetcher implements Disposable {
     const answers = await peers.poll("find", [digest], asksAll ? Infinity : 1);
     for (const [id, { held }] of answers) {
       if (!held.has(digest)) continue;
-      const data = await peers.read(id, digest);
-      if (data !== undefined && await digestOf(data) === digest) return data;
+      const data = await this.readFromPeer(id, digest);
+      if (data !== undefined) return data;
       hasFailed = true;
     }
     if (hasFailed) return "failed";

@@ -24,6 +24,7 @@ const FREE_BYTES_LENGTH = 8;
 
 /** Both postpone the removal of the blocks. After an offer, the peer also fetches those that it lacks. */
 export type Question = "find" | "offer";
+type RequestKind = Question | "read" | "take";
 
 export interface Holdings {
   readonly held: ReadonlySet<string>;
@@ -35,6 +36,8 @@ export interface BlockHolder {
   readonly id: string;
   answer(question: Question, digests: readonly string[]): Holdings;
   read(digest: string, offset: number, length: number): Promise<Uint8Array | undefined>;
+  /** Fetches a block from the given node, and resolves once it is stored or cannot be. */
+  take(digest: string, source: string): Promise<void>;
 }
 
 interface Peer {
@@ -100,6 +103,12 @@ export class BlockPeers implements Disposable {
     return answers;
   }
 
+  /** Asks a peer to read a block from this node. Returns true once the peer has stored it durably. */
+  async deliver(id: string, digest: string): Promise<boolean> {
+    const response = await this.request(id, "take", [digest, this.holder!.id]);
+    return response?.[FREE_BYTES_LENGTH] === 1;
+  }
+
   /** Returns what the peer has sent, unverified, or undefined if it stops responding. */
   async read(id: string, digest: string): Promise<Uint8Array | undefined> {
     const [peer, { clock }] = [this.getPeer(id), this.runtime];
@@ -142,6 +151,10 @@ export class BlockPeers implements Disposable {
     } else if (kind === "find" || kind === "offer") {
       const digests = words.filter(isDigest);
       response = encodeHoldings(holder.answer(kind, digests), digests);
+    } else if (kind === "take") {
+      const [digest, source] = words as [string, string];
+      await holder.take(digest, source);
+      response = encodeHoldings(holder.answer("find", [digest]), [digest]);
     } else {
       return;
     }
@@ -151,7 +164,7 @@ export class BlockPeers implements Disposable {
     }
   }
 
-  private async request(id: string, kind: Question | "read", words: readonly unknown[]): Promise<Buffer | undefined> {
+  private async request(id: string, kind: RequestKind, words: readonly unknown[]): Promise<Buffer | undefined> {
     const { address, broker: { messenger }, runtime: { clock } } = this;
     const [peer, request] = [this.getPeer(id), String(++this.lastRequest)];
     const { promise, resolve } = Promise.withResolvers<Buffer | undefined>();

@@ -21,8 +21,11 @@ import {
 const MAX_TRANSFERS = 8;
 /** Fewer transfers run at once on a link that needs this long for a block, so that other messages get through. */
 const SLOW_TRANSFER_MS = 8_000;
+/** A delivery sends one copy to each peer, which is then no more than a broker sends to the other brokers. */
+const MAX_DELIVERY_PEERS = 4;
 
 interface Connection {
+  readonly broker: Broker;
   readonly fetcher: BlockFetcher;
   readonly transit: BlockTransit | undefined;
 }
@@ -36,6 +39,7 @@ export class BlockExchange implements BlockHolder {
   private readonly fetchSlots = new Slots(MAX_TRANSFERS / 2);
   private readonly fetching = new Map<string, Promise<void>>();
   private readonly sending = new Map<string, Promise<void>>();
+  private readonly delivering = new Map<string, Uint8Array>();
   private readonly connected = Promise.withResolvers<Connection>();
   private connection: Connection | undefined;
   private isStoreFailing = false;
@@ -52,7 +56,7 @@ export class BlockExchange implements BlockHolder {
     const fetcher = new BlockFetcher(broker, context, context.signal, this);
     const transit = broker.blocks && broker.messenger &&
       new BlockTransit(context, broker.blocks, fetcher.peers, this);
-    this.connected.resolve(this.connection = { fetcher, transit });
+    this.connected.resolve(this.connection = { broker, fetcher, transit });
   }
 
   /** Undefined without a connection, and on a custom broker that cannot carry blocks. */
@@ -65,14 +69,22 @@ export class BlockExchange implements BlockHolder {
     for (const digest of digests) {
       this.wanted.add(digest);
       if (question !== "offer" || held.has(digest) || this.sending.has(digest) || this.fetching.has(digest)) continue;
-      // If a row comes to need the block, applying it reports the error.
-      this.fetchOnce(digest).catch((error) => this.context.log.debug("cannot fetch a block", { error: String(error) }));
+      void this.take(digest);
     }
     return { held, freeBytes: this.isStoreFailing ? 0 : readFreeBytes(dirname(this.store.folder)) };
   }
 
+  async take(digest: string, source?: string): Promise<void> {
+    this.wanted.add(digest);
+    if (this.store.has(digest)) return;
+    // If a row comes to need the block, applying it reports the error.
+    await this.fetchOnce(digest, source)
+      .catch((error) => this.context.log.debug("cannot fetch a block", { error: String(error) }));
+  }
+
   async read(digest: string, offset: number, length: number): Promise<Uint8Array | undefined> {
-    const data = await (offset === 0 ? this.store.read(digest) : this.store.readUnverified(digest));
+    const data = this.delivering.get(digest) ??
+      await (offset === 0 ? this.store.read(digest) : this.store.readUnverified(digest));
     return data?.subarray(offset, offset + length);
   }
 
@@ -89,6 +101,28 @@ export class BlockExchange implements BlockHolder {
   share(digest: string, data: Uint8Array): Promise<void> {
     this.wanted.add(digest);
     return runOnce(this.sending, digest, () => this.send(digest, data));
+  }
+
+  /**
+   * Stores a block on every node, which spares the brokers from storing it. Returns false if a node did not take it in
+   * time, or if the cluster does not suit this. The caller must then share the block.
+   */
+  async deliver(digest: string, data: Uint8Array): Promise<boolean> {
+    const { connection, context: { clock, signal } } = this;
+    // A node without a broker may have a slow or metered link, which should carry only one copy.
+    if (connection?.broker.messenger?.localServer === undefined) return false;
+    const { peers } = connection.fetcher;
+    const ids = await retryBroker(() => peers.list(), clock, signal);
+    if (ids.length === 0 || ids.length > MAX_DELIVERY_PEERS) return false;
+    this.wanted.add(digest);
+    this.delivering.set(digest, data);
+    try {
+      const saving = await this.store.holds(digest, data) ? undefined : this.save(digest, data);
+      const [, ...answers] = await Promise.all([saving, ...ids.map((id) => peers.deliver(id, digest))]);
+      return answers.every(Boolean);
+    } finally {
+      this.delivering.delete(digest);
+    }
   }
 
   /** Asks all nodes to fetch the blocks and to keep them, without waiting. A release repeats a lost offer. */
@@ -132,13 +166,13 @@ export class BlockExchange implements BlockHolder {
     if (!isLocal) await this.save(digest, data);
   }
 
-  private fetchOnce(digest: string): Promise<void> {
+  private fetchOnce(digest: string, source?: string): Promise<void> {
     return runOnce(this.fetching, digest, async () => {
       if (this.connection === undefined) this.stalled.resolve();
       const { fetcher } = await untilAborted(this.connected.promise, this.context.signal);
       using _slot = await this.fetchSlots.take();
       this.requireSpace();
-      const data = await this.pace(this.fetchSlots, fetcher.fetch(digest));
+      const data = await this.pace(this.fetchSlots, fetcher.fetch(digest, source));
       if (data !== undefined) return await this.save(digest, data);
       throw new SkippedError("no running node has its content; start the stopped nodes, or restore it from a backup");
     });

@@ -5,12 +5,19 @@ import type { SyncContext } from "./context.ts";
 const REMINDER_INTERVAL_MS = 60_000;
 /** Well below the time for which the nodes keep an unused block. */
 const MAX_PAUSE_MS = 300_000;
+/** A smaller file must not wait for a frozen node, so it goes to the brokers, where a majority suffices. */
+const MIN_DELIVERY_BYTES = 8 * BLOCK_BYTES;
+const MAX_DELIVERY_MS = 2_000;
+/** The changes of other requests wait behind the blocks that are on their way. */
+const MAX_DELIVERIES = 2;
 
 export class BlockUpload {
   readonly digests: string[] = [];
   private readonly transfers: Promise<unknown>[] = [];
   private readonly errors: unknown[] = [];
   private remindedAt: number;
+  /** True while all nodes take the blocks quickly. The remaining blocks go to the brokers. */
+  private isDelivering: boolean;
 
   /** @param published the blocks of the row that this file replaces, which need not be sent */
   constructor(
@@ -19,6 +26,7 @@ export class BlockUpload {
     private readonly published: ReadonlySet<string> = new Set(),
   ) {
     this.remindedAt = context.clock.now();
+    this.isDelivering = size >= MIN_DELIVERY_BYTES;
   }
 
   /** False if the upload has paused for so long that the nodes may remove its first blocks. It must then be repeated. */
@@ -40,13 +48,23 @@ export class BlockUpload {
     if (!blocks.store.has(digest)) blocks.requireSpace(this.size - offset);
     else if (this.published.has(digest)) return;
     const slot = await blocks.sendSlots.take();
-    const transfer = blocks.share(digest, block).catch((error) => this.errors.push(error));
+    const transfer = this.send(digest, block).catch((error) => this.errors.push(error));
     this.transfers.push(transfer.finally(slot[Symbol.dispose]));
+    // The first block goes alone, so that a slow link carries only that block twice.
+    if (this.isDelivering) await (this.transfers.at(-MAX_DELIVERIES) ?? transfer);
   }
 
   /** Resolves once a row may name the blocks. */
   async finish(): Promise<void> {
     await Promise.all(this.transfers);
     if (this.errors.length > 0) throw this.errors[0];
+  }
+
+  private async send(digest: string, block: Uint8Array): Promise<void> {
+    const { blocks, clock } = this.context;
+    const start = clock.now();
+    const isDelivered = this.isDelivering && await blocks.deliver(digest, block);
+    if (!isDelivered || clock.now() - start > MAX_DELIVERY_MS) this.isDelivering = false;
+    if (!isDelivered) await blocks.share(digest, block);
   }
 }

@@ -249,3 +249,50 @@ testPair("a NATS account without room for another stream still replicates large 
   await b.expect("video", await a.upload("video", 1.5));
   assert.deepEqual(b.sync["context"].tables.listFilesToConvert(), ["uploads/video"]);
 }, "no_auth_user: u\naccounts { site { users: [{ user: u, password: p }], jetstream { max_streams: 2 } } }");
+
+/** The test's server stands in for a broker on the node's own machine. */
+function pretendToHostBroker({ broker }: Site): void {
+  Object.defineProperty(broker.messenger, "localServer", { value: "local" });
+}
+
+testPair("a large upload goes from a broker's node straight to the others, and survives its origin", async (a, b) => {
+  await Promise.all([a.start(), b.start()]);
+  pretendToHostBroker(a);
+  const video = await a.upload("video", 8.5);
+  assert.deepEqual([a.sentBytes, await b.countBlocks()], [0, 9]);
+  await a.sync.close();
+  await b.expect("video", video);
+});
+
+testPair("a large upload goes to the broker if its node has none of its own", async (a, b) => {
+  await Promise.all([a.start(), b.start()]);
+  await b.expect("video", await a.upload("video", 8));
+  assert.equal(a.sentBytes, 8 * BLOCK_BYTES);
+});
+
+testPair("the broker takes the rest of a large upload once a node fails to store a block", async (a, b) => {
+  await Promise.all([a.start(), b.start()]);
+  pretendToHostBroker(a);
+  const { blocks } = b.sync["context"];
+  const take = blocks.take.bind(blocks);
+  let requests = 0;
+  blocks.take = (digest, source) => ++requests <= 3 ? take(digest, source) : Promise.resolve();
+  const video = await a.upload("video", 9);
+  assert.equal(a.sentBytes, 6 * BLOCK_BYTES);
+  await Promise.all([a.sync.close(), b.sync.close()]);
+  await b.start();
+  await b.expect("video", video);
+});
+
+testPair("the broker takes the rest of a large upload after a slow delivery", async (a, b) => {
+  await Promise.all([a.start(), b.start()]);
+  pretendToHostBroker(a);
+  const { blocks } = b.sync["context"];
+  const take = blocks.take.bind(blocks);
+  blocks.take = (digest, source) => {
+    if (source !== undefined) a.skippedMs += 3_000;
+    return take(digest, source);
+  };
+  await b.expect("video", await a.upload("video", 8));
+  assert.equal(a.sentBytes, 7 * BLOCK_BYTES);
+});
