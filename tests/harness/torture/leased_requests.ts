@@ -32,8 +32,8 @@ const MAX_HOLD_MS = 3_000;
 const SLOW_INTERVAL = 400;
 const LARGE_INTERVAL = 50;
 const LARGE_ROW_BYTES = 100_000;
-/** Part of a block, exactly one, and several. */
-const LARGE_FILE_BYTES = [70_000, 500_000, 2 ** 20, 2_300_000];
+/** Part of a block, exactly one, several, and enough to be delivered without the brokers. */
+const LARGE_FILE_BYTES = [70_000, 500_000, 2 ** 20, 2_300_000, 9_000_000];
 /** One change in this many goes to a large file, if there is one. */
 const LARGE_CHANGE_INTERVAL = 10;
 const MAX_SMALL_FILE_BYTES = 2_000;
