@@ -38,7 +38,7 @@ const TABLES: Readonly<Record<string, Table>> = {
     scenarios: ["cluster"],
     variants: [CLUSTER_VARIANTS.idle],
     heading: "Load",
-    columns: figures({ idleCpu: "Share of one core", brokerIdleCpu: "Broker alone", resident: "Memory" }),
+    columns: figures({ idleCpu: "Share of one core", resident: "Memory" }),
   },
   "cluster-latency": {
     scenarios: ["cluster"],
@@ -46,10 +46,8 @@ const TABLES: Readonly<Record<string, Table>> = {
     heading: "Load",
     columns: figures({
       visibleP50: "Median",
-      deliveryFactor: "Of brokers alone",
       visibleP99: "p99",
       cpuPerRow: "CPU per row",
-      cpuFactor: "Of brokers alone",
     }),
   },
   "cluster-throughput": {
@@ -87,7 +85,6 @@ const TABLES: Readonly<Record<string, Table>> = {
     heading: "Deployment",
     columns: [
       rateColumn("One client", "consecutiveP50", "writeFactor"),
-      figureColumn("Every 400 ms", "occasionalP50"),
       rateColumn("48 clients", "siteRate", "siteRateShare"),
       rateColumn("Slow handlers", "slowRate", "slowRateShare"),
       ...figures({ besideLoginsP50: "Beside logins", readP50: "Read", resumed: "Failure" }),
@@ -109,9 +106,7 @@ const TABLES: Readonly<Record<string, Table>> = {
     heading: "Load",
     columns: figures({
       visibleP50: "Median",
-      latencyFactor: "Of no readers",
       visibleP99: "p99",
-      catchUpShare: "Catch-up",
       busy: "Rejected",
     }),
   },
@@ -217,12 +212,18 @@ function renderTable({ scenarios, variants, heading, columns }: Table, reports: 
     const label = [
       ...(scenarios.length > 1 ? [result.scenario] : []),
       result.variant,
-      ...(hasSeveralSystems ? [result.system] : []),
+      ...(hasSeveralSystems ? [shortenSystem(result.system)] : []),
       ...(result.failures.length > 0 ? [`${result.failures.length} rounds failed`] : []),
     ];
     return [label.join(", "), ...columns.map(({ renderCell }) => renderCell(result))];
   });
   return markdownTable([heading, ...columns.map((column) => column.heading)], rows);
+}
+
+/** The page's method names the runtimes once. */
+function shortenSystem(system: string): string {
+  if (system.startsWith("Marmot, Deno")) return "source";
+  return system.startsWith("Marmot, dist/marmot on") ? "executable" : system;
 }
 
 /** Describes each machine, followed by the commit and options of every scenario that was measured on it. */
