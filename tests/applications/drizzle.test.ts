@@ -34,8 +34,13 @@ test("replication continues after drizzle-kit push drops Marmot's tables, and ta
   await cluster.converged();
 
   assert.doesNotMatch(await push(tools, b, 2, { SHOP_KEEPS_MARMOT: "1" }), /DROP/);
+  const listTables = async () =>
+    new Set((await a.app.run("SELECT name FROM sqlite_schema WHERE type = 'table'")).flat());
+  const tables = await listTables();
   assert.match(await push(tools, a, 2), /DROP TABLE `__marmot__cursors`/);
+  // Marmot can finish a first repair while the tool is still dropping tables.
   const isRestored = async () =>
+    tables.isSubsetOf(await listTables()) &&
     (await a.app.replicationState()).ready &&
     a.log.includes("restored Marmot's internal tables after a tool dropped them");
   await waitUntil("Marmot's tables are restored", isRestored, { nodes });
