@@ -18,6 +18,8 @@ export interface Store {
 
 /** Holds blocks for a short time. A name ends with the SHA-256 of the content, which the reader must verify. */
 export interface BlockBucket extends Store {
+  /** Creates the bucket unless it exists. Otherwise the first write creates it. */
+  prepare(signal: AbortSignal): Promise<void>;
   /** Empties the bucket in one step, which is much faster. Returns false, without effect, if it has other objects. */
   removeAll(names: readonly string[], signal: AbortSignal): Promise<boolean>;
 }

@@ -51,6 +51,7 @@ export class BlockTransit {
   /** Since when each block has been on no node, although all have been asked to fetch it. */
   private unheld = new Map<string, number>();
   private deferredSince = Infinity;
+  private isPrepared = false;
 
   constructor(
     private readonly context: TransferContext,
@@ -59,6 +60,23 @@ export class BlockTransit {
     private readonly local: BlockHolder & { readonly store: BlockStore },
   ) {
     this.changedAt = context.clock.now();
+  }
+
+  /**
+   * Creates the bucket ahead of the first upload, which may come while a broker is down. That broker would return with an
+   * empty log, whose vote does not count, so the bucket could not elect a leader after the loss of another broker.
+   */
+  async prepare(): Promise<void> {
+    const { clock, log, signal } = this.context;
+    if (this.isPrepared) return;
+    try {
+      await retryBroker(() => untilAborted(this.bucket.prepare(signal), signal), clock, signal);
+    } catch (error) {
+      signal.throwIfAborted();
+      // An account may not allow the bucket. That is reported once a file needs it.
+      log.debug("cannot create the bucket for blocks", { error: String(error) });
+    }
+    this.isPrepared = true;
   }
 
   /** Resolves once a majority of the brokers has the block. While their space is used up, it waits for the nodes. */

@@ -140,7 +140,7 @@ export class FileSync {
       this.repeat("capture files", POLL_INTERVAL_MS, () => this.outgoing.captureUnleased(QUIET_MS)),
       this.repeat("check files", RETRY_INTERVAL_MS, () => this.retry()),
       this.repeat("scan files", SCAN_INTERVAL_MS, () => this.scan()),
-      this.repeat("release blocks", POLL_INTERVAL_MS, () => blocks.transit?.releaseIfDue()),
+      this.repeat("release blocks", POLL_INTERVAL_MS, () => this.maintainTransit()),
       this.repeat("maintain blocks", RETRY_INTERVAL_MS, () => this.broker && this.upkeep.runIfDue(this.broker)),
     );
     if (!placed.isJoining) return;
@@ -273,6 +273,12 @@ export class FileSync {
     if (absent === undefined) incomplete.clear();
     else incomplete.raise(absent);
     if (this.broker !== undefined && await upgradeFormat(this.context, this.broker)) await this.changes.scanAll();
+  }
+
+  private async maintainTransit(): Promise<void> {
+    const { blocks: { transit }, tables, isReadOnly } = this.context;
+    if (tables.isUpgraded && !isReadOnly) await transit?.prepare();
+    await transit?.releaseIfDue();
   }
 
   private async scan(): Promise<void> {

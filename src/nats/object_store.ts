@@ -68,6 +68,10 @@ export class NatsStore implements BlockBucket {
     link.onChange(() => this.opened = new Map());
   }
 
+  async prepare(signal: AbortSignal): Promise<void> {
+    await this.attempt("create a bucket", signal, () => this.create(this.client(READ_TIMEOUT_MS)));
+  }
+
   /** After a BrokerUnreachableError, another call with the same name and `data` object resumes the upload. */
   async put(name: string, data: Uint8Array, signal: AbortSignal): Promise<void> {
     const client = this.client(this.bucket.writeTimeoutMs ?? WRITE_TIMEOUT_MS);

@@ -5,6 +5,8 @@ import { randomBytes } from "node:crypto";
 import fs from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
+import { jetstreamManager } from "@nats-io/jetstream";
+import { connect } from "@nats-io/transport-node";
 import { TRANSIT_FOLDER } from "../../src/cluster/block_fetcher.ts";
 import { NODES_KEY } from "../../src/cluster/status_poll.ts";
 import { pollUntil } from "../../src/core/retry.ts";
@@ -52,6 +54,7 @@ async function createSite(folder: string, url: string) {
     broker,
     store,
     log,
+    url,
     at,
     sentBytes: 0,
     skippedMs: 0,
@@ -249,6 +252,17 @@ testPair("a NATS account without room for another stream still replicates large 
   await b.expect("video", await a.upload("video", 1.5));
   assert.deepEqual(b.sync["context"].tables.listFilesToConvert(), ["uploads/video"]);
 }, "no_auth_user: u\naccounts { site { users: [{ user: u, password: p }], jetstream { max_streams: 2 } } }");
+
+testPair("the bucket exists before the first upload, which a stopped broker would miss", async (a) => {
+  await a.start();
+  const connection = await connect({ servers: a.url });
+  try {
+    const { streams } = await jetstreamManager(connection);
+    await until(async () => (await streams.names().next()).includes("OBJ_marmot-changes-blocks"));
+  } finally {
+    await connection.close();
+  }
+});
 
 /** The test's server stands in for a broker on the node's own machine. */
 function pretendToHostBroker({ broker }: Site): void {
