@@ -15,6 +15,7 @@ import { Upstream } from "./upstream.ts";
 
 /** Longer than a healthy node can lag. It also bounds the harm of a position from before the streams were recreated. */
 const COOKIE_SECONDS = 60;
+const POSITION_COOKIE = /marmot_[0-9a-f]{8}=/;
 const MAX_WAITING_REQUESTS = 1_024;
 /** The spooled bodies may together use this many times the size of the largest one. */
 const SPOOL_BODIES = 4;
@@ -91,6 +92,12 @@ export class ProxyContext {
     // `untilAborted` does not observe the promise if the signal is already aborted.
     recorded.catch(() => {});
     return await untilAborted(recorded, signal);
+  }
+
+  /** Returns true if the client sent a position, of whichever cluster. */
+  hasPosition({ request }: Exchange): boolean {
+    return getField(request, "marmot-position") !== undefined ||
+      POSITION_COOKIE.test(getField(request, "cookie") ?? "");
   }
 
   /** Returns the position that the client sent, if it is one of this cluster. */

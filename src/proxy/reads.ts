@@ -17,6 +17,7 @@ import type { Response } from "./upstream.ts";
 import type { WritingRoutes } from "./writing_routes.ts";
 
 export const RESYNC_PROBLEM = "this node is resyncing";
+const BEHIND_PROBLEM = "this node is not up to date";
 /** A read outlasts a resync of this length. */
 const RESYNC_WAIT_MS = 5_000;
 const RESYNC_POLL_INTERVAL_MS = 50;
@@ -54,6 +55,7 @@ export class Reads {
   /** @throws HttpError */
   async serve(exchange: Exchange): Promise<void> {
     const { context, commits, stamps } = this;
+    if (context.node.cluster === undefined && context.hasPosition(exchange)) await this.waitForNode();
     let before = stamps.read();
     if (before.resync === undefined) before = await this.waitForResync();
     const { resync } = before;
@@ -95,6 +97,14 @@ export class Reads {
     await context.upstream.relay(exchange, response, formatPositionFields(exchange, position));
   }
 
+  /** Only the node's first reply tells whether a position is of this cluster. @throws HttpError */
+  private async waitForNode(): Promise<void> {
+    const { context } = this;
+    const ask = (signal: AbortSignal) => context.awaitReply(context.node.call("progress", null), signal);
+    await context.queue("read", POSITION_TIMEOUT_MS, ask)
+      .catch((cause) => Promise.reject(new HttpError(503, BEHIND_PROBLEM, { cause })));
+  }
+
   /** @throws HttpError */
   private waitForResync(): Promise<Stamps> {
     return this.context.queue("read", RESYNC_WAIT_MS, async (signal) => {
@@ -134,7 +144,7 @@ export class Reads {
 
   private async reach(position: string | undefined): Promise<void> {
     const isFresh = this.context.settings.areReadsFresh;
-    const behind = (cause?: unknown) => new HttpError(503, "this node is not up to date", { cause });
+    const behind = (cause?: unknown) => new HttpError(503, BEHIND_PROBLEM, { cause });
     const wait = (ms: number) => this.context.queue("read", ms, (signal) => this.catchUp(position, signal, isFresh));
     const isReached = await wait(POSITION_TIMEOUT_MS)
       .catch(async (cause) => await this.lacksOnlyFiles(position) ? wait(FILES_TIMEOUT_MS) : Promise.reject(cause))

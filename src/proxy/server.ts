@@ -115,7 +115,7 @@ export class ProxyServer {
   /** @throws the socket's error, after which it can be called again */
   async listen(): Promise<void> {
     const { context, settings: { listen } } = this;
-    // The node's first reply names the cluster, without which cookies would be ignored. It may not be running yet.
+    // The node's first reply names the cluster, for which reads with a position would wait. It may not be running yet.
     await context.limit(HEALTH_TIMEOUT_MS, (signal) => context.awaitReply(context.node.call("progress", null), signal))
       .catch((error) => this.log.debug("the proxy has not reached the node yet", { reason: errorMessage(error) }));
     const server = createServer({ allowHalfOpen: true }, (socket) => this.accept(socket));

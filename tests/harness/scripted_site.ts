@@ -19,7 +19,7 @@ export const POST = "POST /issues HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r
 export const OK = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 export const NEVER = new AbortController().signal;
 
-export async function startSite(overrides: Partial<ProxySettings> = {}) {
+export async function startSite(overrides: Partial<ProxySettings> = {}, { hasNode = true } = {}) {
   const temporary = await tempFolder();
   // Too long for a socket address.
   const folder = temporary.file("data".repeat(process.platform === "linux" ? 30 : 1));
@@ -39,7 +39,7 @@ export async function startSite(overrides: Partial<ProxySettings> = {}) {
       hasNewFiles: () => Promise.resolve(node.hasNewFiles === true),
       onProxyReport: (report) => node.report = report,
     }, log);
-  const channels = [await openChannel()];
+  const channels = hasNode ? [await openChannel()] : [];
   const settings: ProxySettings = {
     listen: { host: "127.0.0.1", port: await freePort() },
     target: { host: "127.0.0.1", port: await application.listen() },

@@ -236,6 +236,21 @@ test("a read waits for its cookie's position, and ignores one that is malformed 
   assert.match(await (await site.application.accept()).receiveHead(), /0123abcd-9;/);
 });
 
+for (const field of ["Cookie: marmot_0123abcd=0123abcd-9", "Marmot-Position: 0123abcd-9"]) {
+  test(`a read with "${field}" waits even before the proxy has reached its node`, async () => {
+    await using site = await startSite({}, { hasNode: false });
+    const read = () => site.send(`GET / HTTP/1.1\r\nHost: a\r\n${field}\r\n\r\n`);
+    assert.match(await (await read()).receiveHead(), /^HTTP\/1.1 503 /);
+    await read();
+    assert.match((await site.forward(GET)).request, /^GET \/page /);
+    site.channels.push(await site.openChannel());
+    await site.called("catch up");
+    assert.equal(site.application.peers.length, 1);
+    site.lease.advanceTo(9);
+    assert.match(await (await site.application.accept()).receiveHead(), /^GET \/ /);
+  });
+}
+
 test("a read outlasts the usual wait only if the node lacks nothing but files", async () => {
   await using site = await startSite();
   const [received, missing] = ["0123abcd-1_ffffffff-1", "0123abcd-1_ffffffff-2"];
