@@ -145,7 +145,11 @@ export class KvRegistry implements Registry {
 
   /** Like `replicas`, but follows the current size of an automatic cluster. */
   async readReplicaCount(): Promise<number> {
-    return parseReplicaCount((await this.store.get(BROKERS_KEY_NAME)).text) ?? this.replicas;
+    try {
+      return parseReplicaCount((await this.store.get(BROKERS_KEY_NAME)).text) ?? this.replicas;
+    } catch (error) {
+      throw wrapJetStreamError(`read the registry entry ${BROKERS_KEY_NAME}`, error);
+    }
   }
 
   async agreeShards(shards: number): Promise<void> {

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import {
   DiscardPolicy,
+  JetStreamApiError,
   type JetStreamManager,
   jetstreamManager,
   RetentionPolicy,
@@ -12,6 +13,7 @@ import {
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/core/errors.ts";
 import { type BrokerOptions, connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { connectNats } from "../../src/nats/connection.ts";
+import type { KvRegistry } from "../../src/nats/registry.ts";
 import { createRecordingLog, type RecordingLog } from "../harness/recording_log.ts";
 import { eventually } from "../harness/embedded.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
@@ -264,4 +266,20 @@ test("reports an invalid stream or subject prefix as a usage error", async () =>
     /subject prefix.*--subject-prefix/,
     EXIT.usage,
   );
+});
+
+test("opening a site's further database can be repeated after the main registry was unavailable", async () => {
+  await using server = await startNatsServer();
+  const broker = await connectBroker(buildOptions(server.url), createRecordingLog());
+  try {
+    const store = (broker.registry as KvRegistry)["store"];
+    const { get } = store;
+    const election = { code: 503, err_code: 10008, description: "JetStream system temporarily unavailable" };
+    store.get = () => Promise.reject(new JetStreamApiError(election));
+    await assert.rejects(broker.openDatabase!("queue.db"), BrokerUnreachableError);
+    store.get = get;
+    assert.equal((await broker.openDatabase!("queue.db")).streams.length, 2);
+  } finally {
+    await broker.close();
+  }
 });
