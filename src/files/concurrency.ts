@@ -43,6 +43,13 @@ export function batchCalls<T, R>(run: (items: readonly T[]) => R[] | Promise<R[]
 /** Resumes all callers together, so that they can share a sync. */
 export const fallIntoStep: () => Promise<void> = batchCalls<void, void>(() => []);
 
+let lastTurn: Promise<void> = Promise.resolve();
+
+/** Resumes one caller per turn of the event loop, so that many busy callers cannot starve the node's connections. */
+export function waitForTurn(): Promise<void> {
+  return lastTurn = lastTurn.then(() => setImmediate());
+}
+
 /** Limits how many operations run at once. They start in the order of their calls. */
 export class Slots {
   private used = 0;

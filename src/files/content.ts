@@ -17,13 +17,13 @@ import {
 } from "node:fs";
 import { dirname, join } from "node:path";
 import process from "node:process";
-import { setImmediate } from "node:timers/promises";
 import { promisify } from "node:util";
 import { errorCode } from "../core/errors.ts";
 import { createDirectoryDurably } from "../runtime/atomic_file.ts";
 import { PRIVATE_FILE_MODE } from "../runtime/files.ts";
 import type { FileTables, StoredFile } from "../sqlite/files/file_tables.ts";
 import { BLOCK_BYTES, type BlockStore } from "../state/block_store.ts";
+import { waitForTurn } from "./concurrency.ts";
 import { DIRECTORY_MODE, fingerprintOf, SkippedError, TEMPORARY_PREFIX } from "./directories.ts";
 
 /** The set-user-ID and set-group-ID bits are never copied. */
@@ -62,7 +62,7 @@ export async function readContent(
     if (fstatSync(descriptor).ino !== stats.ino) throw new ChangedError();
     const hash = createHash("sha256");
     for (let offset = 0; offset < stats.size; offset += BLOCK_BYTES) {
-      if (offset > 0) await setImmediate();
+      if (offset > 0) await waitForTurn();
       signal.throwIfAborted();
       const piece = Buffer.alloc(Math.min(BLOCK_BYTES, stats.size - offset));
       for (let filled = 0; filled < piece.length;) {
@@ -97,7 +97,7 @@ export async function* readStored(
 ): AsyncGenerator<Uint8Array> {
   let digests: string[] | undefined;
   for (let offset = 0; offset < size; offset += BLOCK_BYTES) {
-    if (offset > 0) await setImmediate();
+    if (offset > 0) await waitForTurn();
     if (digests === undefined) {
       const piece = Buffer.alloc(Math.min(BLOCK_BYTES, size - offset));
       if (tables.readChunks(version, offset, piece)) {
