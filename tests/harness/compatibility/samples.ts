@@ -15,6 +15,7 @@ const UNSTABLE = [
   /^file\/backup\.json \$\.behindSince/,
   /^registry\/handover \$\.progress/,
   /^store\/tables .*\.changed\[\]/,
+  /^store\/tables .*\.hasGap/,
   /^cli\/diagnose .*\.mode = /,
   // These serve only the dashboard, and change while a node learns about its cluster.
   /^http\/state \$\.(backup|concerns|quorum|verdicts)[.[]/,

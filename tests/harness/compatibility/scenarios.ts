@@ -67,6 +67,10 @@ export async function replicationScenario(command: readonly string[], folder: Te
   await b.start();
   // Only an idle archiver writes the watermark, and it needs the broker for that.
   await b.until("the archive's watermark is stored", () => recorders.hasWatermark(store));
+  await b.until(
+    "the node records its store",
+    () => b.readJson<{ hasStore: boolean }>("backup.json")?.hasStore !== false,
+  );
   await a.stop();
   b.exec("INSERT INTO note VALUES ('pending', 'written while the broker is down')");
   await recorders.recordHttp(samples, http);
