@@ -119,7 +119,6 @@ const TABLES: Readonly<Record<string, Table>> = {
     scenarios: ["snapshots"],
     heading: "Database",
     columns: figures({
-      copied: "`cp`",
       snapshot: "Snapshot",
       restored: "Restore",
       joined: "Join",
