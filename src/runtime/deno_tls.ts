@@ -5,15 +5,11 @@
  *
  * The functions that are not exported are also used as source text, so they must not refer to module scope.
  */
-import type { Duplex } from "node:stream";
-import type { TlsAdapter } from "./tls_interface.ts";
+import type { NativeConnection, NativeStream, TlsAdapter } from "./tls_interface.ts";
 
 /** The part of `Deno.TlsConn` that the adapter uses. */
-interface TlsConnection extends Disposable {
+interface TlsConnection extends NativeConnection {
   handshake(): Promise<{ alpnProtocol: string | null }>;
-  read(buffer: Uint8Array): Promise<number | null>;
-  write(data: Uint8Array): Promise<number>;
-  closeWrite(): Promise<void>;
 }
 
 /** The undocumented method on which node:tls bases `getPeerCertificate`. */
@@ -21,34 +17,21 @@ type WithInternals = { internal: symbol } & Record<symbol, { getPeerCertificate:
 type WithPeerCertificate = Record<symbol, (detailed: boolean) => { raw: Uint8Array }>;
 
 export function createDenoTls(): TlsAdapter {
-  return createAdapter(toDuplex, isSignedBy, disableNagle);
+  return createAdapter(toDuplex, isSignedBy, disableNagle, acceptAll, dialAny);
 }
 
 /** Returns an expression that is equivalent to `createDenoTls()`. */
 export function getDenoTlsSource(): string {
-  return `(${createAdapter})(${toDuplex}, ${isSignedBy}, ${disableNagle})`;
+  return `(${createAdapter})(${toDuplex}, ${isSignedBy}, ${disableNagle}, ${acceptAll}, ${dialAny})`;
 }
 
-function createAdapter(wrap: typeof toDuplex, verify: typeof isSignedBy, noDelay: typeof disableNagle): TlsAdapter {
-  const ACCEPT_RETRY_MS = 100;
-  // On Deno 2.6, the lookup of node:dns/promises prints a deprecation warning about punycode.
-  const lookup = process.getBuiltinModule("node:util").promisify(process.getBuiltinModule("node:dns").lookup);
-  const { setTimeout: sleep } = process.getBuiltinModule("node:timers/promises");
-
-  /** Tries every address of the host, whereas `Deno.connect` tries only the first. */
-  const dial = async (host: string, port: number, signal?: AbortSignal) => {
-    let failure: unknown;
-    for (const { address } of await lookup(host, { all: true })) {
-      signal?.throwIfAborted();
-      try {
-        return await Deno.connect({ hostname: address, port, signal });
-      } catch (error) {
-        failure = error;
-      }
-    }
-    throw signal?.reason ?? failure;
-  };
-
+function createAdapter(
+  wrap: typeof toDuplex,
+  verify: typeof isSignedBy,
+  noDelay: typeof disableNagle,
+  accept: typeof acceptAll,
+  dial: typeof dialAny,
+): TlsAdapter {
   const connect: TlsAdapter["connect"] = async ({ host, port, authority, servername, protocols }, signal) => {
     const tcp = await dial(host, port, signal);
     tcp.setNoDelay(true);
@@ -82,22 +65,53 @@ function createAdapter(wrap: typeof toDuplex, verify: typeof isSignedBy, noDelay
         void tls.handshake().finally(() => clearTimeout(timer))
           .then(({ alpnProtocol }) => onConnection(wrap(tls), alpnProtocol ?? undefined), close);
       };
-      const acceptAll = async () => {
-        for (;;) {
-          try {
-            serve(await listener.accept());
-          } catch (error) {
-            if (error instanceof Deno.errors.BadResource) return;
-            // The listener is still open. The process may be out of file descriptors, for example.
-            await sleep(ACCEPT_RETRY_MS);
-          }
-        }
-      };
-      void acceptAll();
+      void accept(listener, serve);
       return listener;
     });
 
-  return { connect, listen };
+  const wrapPlain = (tcp: Awaited<ReturnType<typeof dial>>) => {
+    tcp.setNoDelay(true);
+    return wrap(tcp);
+  };
+
+  const listenPlain: TlsAdapter["listenPlain"] = (tcpBacklog, onConnection) =>
+    Promise.try(() => {
+      const listener = Deno.listen({ hostname: "127.0.0.1", port: 0, tcpBacklog });
+      void accept(listener, (tcp) => onConnection(wrapPlain(tcp)));
+      return { port: listener.addr.port, close: () => listener.close() };
+    });
+
+  return { connect, listen, connectPlain: (host, port) => dial(host, port).then(wrapPlain), listenPlain };
+}
+
+/** Tries every address of the host, whereas `Deno.connect` tries only the first. */
+async function dialAny(host: string, port: number, signal?: AbortSignal) {
+  // On Deno 2.6, the lookup of node:dns/promises prints a deprecation warning about punycode.
+  const lookup = process.getBuiltinModule("node:util").promisify(process.getBuiltinModule("node:dns").lookup);
+  let failure: unknown;
+  for (const { address } of await lookup(host, { all: true })) {
+    signal?.throwIfAborted();
+    try {
+      return await Deno.connect({ hostname: address, port, signal });
+    } catch (error) {
+      failure = error;
+    }
+  }
+  throw signal?.reason ?? failure;
+}
+
+async function acceptAll<T>(listener: { accept(): Promise<T> }, serve: (connection: T) => void): Promise<void> {
+  const ACCEPT_RETRY_MS = 100;
+  const { setTimeout: sleep } = process.getBuiltinModule("node:timers/promises");
+  for (;;) {
+    try {
+      serve(await listener.accept());
+    } catch (error) {
+      if (error instanceof Deno.errors.BadResource) return;
+      // The listener is still open. The process may be out of file descriptors, for example.
+      await sleep(ACCEPT_RETRY_MS);
+    }
+  }
 }
 
 /**
@@ -122,20 +136,23 @@ function disableNagle(port: number): void {
   library.close();
 }
 
-function toDuplex(connection: TlsConnection): Duplex {
+function toDuplex(connection: NativeConnection): NativeStream {
   const MAX_RECORD_BYTES = 16_384;
   const { Duplex } = process.getBuiltinModule("node:stream");
   const buffer = new Uint8Array(MAX_RECORD_BYTES);
   const writeAll = async (data: Uint8Array) => {
+    stream.unused = undefined;
     for (let offset = 0; offset < data.length;) offset += await connection.write(data.subarray(offset));
   };
-  const stream: Duplex = new Duplex({
+  const stream: NativeStream = new Duplex({
     allowHalfOpen: false,
-    read: () =>
+    read: () => {
+      stream.unused = undefined;
       void connection.read(buffer).then(
         (length) => stream.push(length === null ? null : buffer.slice(0, length)),
         (error) => stream.destroy(error),
-      ),
+      );
+    },
     write: (data, _encoding, done) => void writeAll(data).then(() => done(), done),
     final: (done) => void connection.closeWrite().then(() => done(), done),
     destroy: (error, done) => {
@@ -143,6 +160,7 @@ function toDuplex(connection: TlsConnection): Duplex {
       done(error);
     },
   });
+  stream.unused = connection;
   return stream.on("error", () => {/* A close event follows. */});
 }
 

@@ -1,5 +1,5 @@
 /** Selects the TLS adapter for this runtime, and implements the usual one with node:tls. */
-import { Server } from "node:net";
+import { type AddressInfo, Server } from "node:net";
 import { createServer } from "node:tls";
 import { createDenoTls, getDenoTlsSource } from "./deno_tls.ts";
 import type { TlsAdapter } from "./tls_interface.ts";
@@ -26,6 +26,7 @@ export function getTlsAdapterSource(): string {
 /** This function is also used as source text, so it must not refer to module scope. */
 function createNodeTls(): TlsAdapter {
   const tls = process.getBuiltinModule("node:tls");
+  const net = process.getBuiltinModule("node:net");
   return {
     connect: ({ host, port, authority, servername, protocols }, signal) =>
       new Promise((resolve, reject) => {
@@ -59,6 +60,22 @@ function createNodeTls(): TlsAdapter {
         server.on("tlsClientError", (_, socket) => socket.destroy());
         server.on("error", reject);
         server.listen(port, host, () => resolve(server));
+      }),
+    connectPlain: (host, port) =>
+      new Promise((resolve, reject) => {
+        const socket = net.connect(port, host, () => resolve(socket.setNoDelay(true)));
+        socket.on("error", reject);
+      }),
+    listenPlain: (backlog, onConnection) =>
+      new Promise((resolve, reject) => {
+        const server = net.createServer((socket) => {
+          socket.on("error", () => {/* A close event follows. */});
+          onConnection(socket.setNoDelay(true));
+        });
+        server.on("error", reject);
+        server.listen({ host: "127.0.0.1", port: 0, backlog }, () => {
+          resolve({ port: (server.address() as AddressInfo).port, close: () => server.close() });
+        });
       }),
   };
 }

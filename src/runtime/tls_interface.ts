@@ -23,6 +23,18 @@ export interface TlsListenOptions {
   readonly handshakeTimeoutMs: number;
 }
 
+/** The part of `Deno.Conn` that carries data. */
+export interface NativeConnection extends Disposable {
+  read(buffer: Uint8Array): Promise<number | null>;
+  write(data: Uint8Array): Promise<number>;
+  closeWrite(): Promise<void>;
+}
+
+export interface NativeStream extends Duplex {
+  /** The connection that the stream wraps, until the stream is first read or written. */
+  unused?: NativeConnection | undefined;
+}
+
 /** The streams have an error listener, so a caller only needs to handle their `close` event. */
 export interface TlsAdapter {
   /** Resolves once the server's certificate is verified. `signal` has no effect after that. */
@@ -32,4 +44,8 @@ export interface TlsAdapter {
     options: TlsListenOptions,
     onConnection: (stream: Duplex, protocol: string | undefined) => void,
   ): Promise<{ close(): void }>;
+  /** Opens the unencrypted end of a tunnel. `splice` is fastest between two streams of this adapter. */
+  connectPlain(host: string, port: number): Promise<Duplex>;
+  /** Accepts such ends on a free loopback port. */
+  listenPlain(backlog: number, onConnection: (stream: Duplex) => void): Promise<{ port: number; close(): void }>;
 }

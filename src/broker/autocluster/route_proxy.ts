@@ -2,7 +2,7 @@
  * Carries a broker's outbound routes: each peer gets a local port that forwards over TLS to the peer's gateway. The
  * proxy runs in a worker thread, because a stalled route would trigger a leader election.
  */
-import type { AddressInfo, Socket } from "node:net";
+import type { Duplex } from "node:stream";
 import { Worker } from "node:worker_threads";
 import { ROUTE_PROTOCOL } from "../gateway/tls_proxy.ts";
 import type { BrokerCandidate } from "../server/cluster_topology.ts";
@@ -63,12 +63,11 @@ function outlets(
 ): void {
   const CONNECT_TIMEOUT_MS = 3_000;
   const { doors, servername, protocol, backlog }: RouteWorkerData = workerData;
-  const { createServer } = process.getBuiltinModule("node:net");
 
   /**
    * Tries the gateway's addresses in turn. A failed address moves to the end, so a working one is tried first later.
    */
-  const forward = async (local: Socket, gateway: { addresses: string[]; authority: string }) => {
+  const forward = async (local: Duplex, gateway: { addresses: string[]; authority: string }) => {
     for (let attempts = 0; !local.destroyed && attempts < gateway.addresses.length; attempts++) {
       const address = gateway.addresses[0];
       const { hostname, port } = new URL(`nats://${address}`);
@@ -86,16 +85,9 @@ function outlets(
   parentPort!.on("message", (update: readonly (readonly string[])[]) => {
     update.forEach((addresses, index) => gateways[index]!.addresses = [...addresses]);
   });
-  const opened = gateways.map((gateway) =>
-    new Promise<number>((resolve) => {
-      const server = createServer((local) => {
-        local.on("error", () => {/* A close event follows. */});
-        local.setNoDelay(true);
-        void forward(local, gateway);
-      });
-      server.on("error", ({ message }: Error) => parentPort!.postMessage({ failed: message }));
-      server.listen({ host: "127.0.0.1", port: 0, backlog }, () => resolve((server.address() as AddressInfo).port));
-    })
+  const opened = gateways.map((gateway) => tls.listenPlain(backlog, (local) => void forward(local, gateway)));
+  Promise.all(opened).then(
+    (listeners) => parentPort!.postMessage({ ports: listeners.map(({ port }) => port) }),
+    ({ message }: Error) => parentPort!.postMessage({ failed: message }),
   );
-  void Promise.all(opened).then((ports) => parentPort!.postMessage({ ports }));
 }

@@ -123,15 +123,17 @@ function tunnel(
 
   const serve = (node: Duplex, protocol: string | undefined) => {
     if (protocol === joinProtocol) return serveJoinRequest(node);
-    const isRoute = protocol === routeProtocol;
-    const address = isRoute ? target.routes : target.clients;
+    if (protocol === routeProtocol) {
+      const { host, port } = target.routes;
+      return void tls.connectPlain(host, port).then((broker) => forward(node, broker), () => node.destroy());
+    }
+    const address = target.clients;
     if (address === undefined) return void node.destroy();
     // Deno 2.6 ignores this option until the socket has connected.
     const upstream: Socket = connect(address.port, address.host, () => upstream.setNoDelay(true));
     upstream.on("error", () => node.destroy());
     node.on("close", () => upstream.destroy());
-    if (isRoute) forward(node, upstream);
-    else forwardClient(upstream, node, target.tls, forward);
+    forwardClient(upstream, node, target.tls, forward);
   };
 
   const protocols = [joinProtocol, routeProtocol];

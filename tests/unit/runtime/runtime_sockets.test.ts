@@ -97,6 +97,24 @@ test("so does the local channel's socket, on Linux also in a directory with a lo
   await assertEchoes(server.address);
 });
 
+test("so does a tunnel between the adapter's own streams, which passes on the end of a connection", async () => {
+  const tls = createTlsAdapter();
+  const closed = Promise.withResolvers<void>();
+  using server = await listen((socket) => echo(socket).then(closed.resolve));
+  const { port } = server.address as { port: number };
+  const entrance = await tls.listenPlain(
+    LISTEN_BACKLOG,
+    async (end) => splice(end, await tls.connectPlain(host, port)),
+  );
+  try {
+    await assertEchoes({ host, port: entrance.port });
+    await closed.promise;
+    await assert.rejects(tls.connectPlain(host, await freePort()));
+  } finally {
+    entrance.close();
+  }
+});
+
 test("so does a TLS tunnel, which selects a protocol and refuses an unknown authority", async () => {
   const [tls, port, protocols] = [createTlsAdapter(), await freePort(), ["echo"]];
   const [own, other] = [await createGatewayCertificates(), await createGatewayCertificates()];
