@@ -2,7 +2,7 @@
 import { Buffer } from "node:buffer";
 import { type Forwarding, isAddress, type Mailbox } from "../core/forwarding_interface.ts";
 import type { Connection } from "./connection.ts";
-import { type OutgoingMail, send } from "./protocol.ts";
+import { type Abilities, type OutgoingMail, send } from "./protocol.ts";
 
 export class MailboxService {
   private readonly mailbox: Mailbox;
@@ -10,7 +10,7 @@ export class MailboxService {
   /** @param stopping aborted when the node stops. Only requests that have been forwarded by then continue. */
   constructor(
     forwarding: Forwarding,
-    address: string,
+    { address, ...proxy }: { readonly address: string } & Abilities,
     private readonly connection: Connection,
     private readonly stopping: AbortSignal,
   ) {
@@ -18,7 +18,7 @@ export class MailboxService {
     if (!isAddress(address)) throw new Error("The address of the mailbox is invalid.");
     this.mailbox = forwarding.openMailbox(address, {
       onMessage: ({ buffer, byteOffset, length }) =>
-        void send(connection, { mail: "packet", base64: Buffer.from(buffer, byteOffset, length).toString("base64") }),
+        void send(connection, { mail: "packet", data: Buffer.from(buffer, byteOffset, length) }, proxy),
       onUndelivered: this.reportUndelivered,
     });
     stopping.addEventListener("abort", this.reportStopping);
@@ -28,9 +28,9 @@ export class MailboxService {
     this.mailbox.setAccepting(isAccepting && !this.stopping.aborted);
   }
 
-  send({ to, base64, opening }: OutgoingMail): void {
+  send({ to, data, opening }: OutgoingMail): void {
     if (opening !== undefined && this.stopping.aborted) this.reportUndelivered(opening.id);
-    else if (isAddress(to)) this.mailbox.send(to, Buffer.from(base64, "base64"), opening);
+    else if (isAddress(to)) this.mailbox.send(to, data, opening);
   }
 
   close(): void {

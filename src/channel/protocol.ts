@@ -1,6 +1,7 @@
 /**
  * Defines the local channel, a socket in the data directory through which other threads and processes use the running
- * node's leases. Each message is one line of JSON. Two releases share the channel during a rolling deploy.
+ * node's leases. Each message is one line of JSON, which a packet's bytes may follow. Two releases share the channel
+ * during a rolling deploy.
  */
 import { Buffer } from "node:buffer";
 import { createHash } from "node:crypto";
@@ -20,6 +21,7 @@ import type { NewFilesQuestion } from "../runtime/event_signal.ts";
 import { openShortPath } from "../runtime/short_path.ts";
 import type { Connection } from "./connection.ts";
 
+const NEWLINE = 0x0a;
 const SOCKET_NAME = "channel.sock";
 /** The shortest limit of the supported systems, which is that of macOS. */
 const MAX_SOCKET_PATH_BYTES = 103;
@@ -40,6 +42,12 @@ export interface Progress {
   readonly blockedMs?: number | undefined;
 }
 
+/** What each side tells the other about itself. */
+export interface Abilities {
+  /** Absent in version 0.5, which needs a packet in Base64 inside the line. */
+  readonly readsBytes?: boolean;
+}
+
 /** The argument and result of each call. A hold is identified by the ID of the call that acquired it. */
 export interface Calls {
   acquire(claim: Claim): Progress;
@@ -53,19 +61,19 @@ export interface Calls {
   health(argument: null): { readonly problem?: string | undefined };
   offer(argument: null): Offer | null;
   /** Later calls only change `isAccepting`. Returns the size limit of a packet, if the node knows it. */
-  openMailbox(argument: { readonly address: string; readonly isAccepting: boolean }): number | null;
+  openMailbox(argument: { readonly address: string; readonly isAccepting: boolean } & Abilities): number | null;
   closeMailbox(argument: null): null;
   report(argument: ProxyReport): null;
 }
 
 export interface OutgoingMail {
   readonly to: string;
-  readonly base64: string;
+  readonly data: Buffer;
   readonly opening?: Opening | undefined;
 }
 
 export type IncomingMail =
-  | { readonly mail: "packet"; readonly base64: string }
+  | { readonly mail: "packet"; readonly data: Buffer }
   | { readonly mail: "undelivered"; readonly tunnel: number }
   /** The node waits for `closeMailbox` as it does for running requests. */
   | { readonly mail: "stopping" };
@@ -95,10 +103,14 @@ export type NodeMessage =
   | { readonly wanted: number; readonly use: LeaseUse }
   | IncomingMail
   /** The node may have changes to apply. It is sent on connection, and then at most once after each `catchUp`. */
-  | { readonly behind: true; readonly cluster: string };
+  | { readonly behind: true; readonly cluster: string } & Abilities;
 
-export function send(connection: Connection, message: ClientMessage | NodeMessage): Promise<void> {
-  return connection.write(Buffer.from(`${JSON.stringify(message)}\n`));
+export function send(connection: Connection, message: ClientMessage | NodeMessage, peer?: Abilities): Promise<void> {
+  const toLine = (fields: object) => Buffer.from(`${JSON.stringify(fields)}\n`);
+  if (!("data" in message)) return connection.write(toLine(message));
+  const { data, ...fields } = message;
+  if (peer?.readsBytes) return connection.write(toLine({ ...fields, bytes: data.length }), data);
+  return connection.write(toLine({ ...fields, base64: data.toString("base64") }));
 }
 
 /**
@@ -106,16 +118,37 @@ export function send(connection: Connection, message: ClientMessage | NodeMessag
  * @throws SyntaxError if the peer does not speak this protocol
  */
 export async function receive<Message>(connection: Connection, handle: (message: Message) => void): Promise<void> {
-  const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
-  let partial = "";
+  const decoder = new TextDecoder();
+  const parts: Buffer[] = [];
+  const join = () => parts.length === 1 ? parts.pop()! : Buffer.concat(parts.splice(0));
+  /** The message whose bytes are arriving. */
+  let packet: { readonly message: Message; missing: number } | undefined;
+  const handleLine = () => {
+    const message = JSON.parse(decoder.decode(join()));
+    const { bytes, base64 } = message;
+    if (base64 !== undefined) handle({ ...message, data: Buffer.from(base64, "base64") });
+    else if (bytes === undefined) handle(message);
+    else if (Number.isSafeInteger(bytes) && bytes >= 0) packet = { message, missing: bytes };
+    else throw new SyntaxError("The length of a packet is invalid.");
+  };
   for (let chunk; (chunk = await connection.read()) !== undefined;) {
-    // Streaming takes three times as long, and only a chunk that may end inside a character needs it.
-    const lines = decoder.decode(chunk, { stream: chunk.at(-1)! >= 0x80 }).split("\n");
-    // Splitting the earlier text again would take quadratic time for a long line.
-    lines[0] = partial + lines[0];
-    partial = lines.pop()!;
-    for (const line of lines) handle(JSON.parse(line));
+    for (let start = 0, end; start < chunk.length; start = end) {
+      end = packet === undefined ? findLineEnd(chunk, start) : start + packet.missing;
+      parts.push(chunk.subarray(start, end));
+      if (packet !== undefined) packet.missing -= parts.at(-1)!.length;
+      else if (end <= chunk.length) handleLine();
+      if (packet?.missing !== 0) continue;
+      handle({ ...packet.message, data: join() });
+      packet = undefined;
+    }
   }
+}
+
+/** Returns Infinity if the line continues in the next chunk. */
+function findLineEnd(chunk: Buffer, start: number): number {
+  // On Deno 2.6, the `indexOf` of a Buffer is much slower.
+  const index = Uint8Array.prototype.indexOf.call(chunk, NEWLINE, start);
+  return index < 0 ? Infinity : index + 1;
 }
 
 /** The channel's address, which is valid until it is disposed. */

@@ -14,7 +14,7 @@ import type { NewFilesQuestion } from "../runtime/event_signal.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { Connection } from "./connection.ts";
 import { MailboxService } from "./mailbox_service.ts";
-import { type Claim, type ClientMessage, type Failure, type Progress, receive, send } from "./protocol.ts";
+import { type Calls, type Claim, type ClientMessage, type Failure, type Progress, receive, send } from "./protocol.ts";
 import { ChannelListener } from "./socket.ts";
 
 /** The part of a `LeaseHold` that a named lock also has. */
@@ -164,7 +164,7 @@ class Client {
   reportBehind(): void {
     if (this.knowsOfBacklog) return;
     this.knowsOfBacklog = true;
-    void send(this.connection, { behind: true, cluster: this.services.lease.cluster });
+    void send(this.connection, { behind: true, cluster: this.services.lease.cluster, readsBytes: true });
   }
 
   private handle(message: ClientMessage): void {
@@ -212,7 +212,7 @@ class Client {
       case "offer":
         return lease.forwarding.offer ?? null;
       case "openMailbox":
-        (this.mailbox ??= this.openMailbox(message.argument.address)).setAccepting(message.argument.isAccepting);
+        (this.mailbox ??= this.openMailbox(message.argument)).setAccepting(message.argument.isAccepting);
         return lease.forwarding.maxPayload ?? null;
       case "closeMailbox":
         this.closeMailbox();
@@ -226,9 +226,9 @@ class Client {
   }
 
   /** An open mailbox counts as a running request, because forwarded ones depend on it. */
-  private openMailbox(address: string): MailboxService {
+  private openMailbox(proxy: Parameters<Calls["openMailbox"]>[0]): MailboxService {
     const { signal } = this.holds.admission;
-    const mailbox = new MailboxService(this.services.lease.forwarding, address, this.connection, signal);
+    const mailbox = new MailboxService(this.services.lease.forwarding, proxy, this.connection, signal);
     void this.holds.enter({ use: "request" }, signal);
     return mailbox;
   }

@@ -1,5 +1,4 @@
 /** Keeps this proxy's mailbox open on its node, and passes each packet to its tunnel. */
-import { Buffer } from "node:buffer";
 import { randomBytes } from "node:crypto";
 import type { IncomingMail } from "../channel/protocol.ts";
 import { Alarm } from "../core/async.ts";
@@ -44,7 +43,8 @@ export class Endpoint {
     if (this.state === "draining" || (this.isOpen && isAccepting === this.isAccepting)) return;
     this.isAccepting = isAccepting;
     try {
-      this.maxPayload = await this.context.node.call("openMailbox", { address: this.address, isAccepting }) ?? 0;
+      const proxy = { address: this.address, isAccepting, readsBytes: true };
+      this.maxPayload = await this.context.node.call("openMailbox", proxy) ?? 0;
       if (this.state === "closed") this.state = "open";
     } catch (error) {
       this.context.log.debug("cannot forward requests yet", { reason: errorMessage(error) });
@@ -90,7 +90,7 @@ export class Endpoint {
     const { node, clock } = this.context;
     const peer = this.peers.get(to) ?? new Peer(clock, (header, piece) => {
       const opening = header.visitor && { id: header.id, ticket: header.visitor.ticket };
-      node.sendMail({ to, opening, base64: encodePacket(this.address, header, piece).toString("base64") });
+      node.sendMail({ to, opening, data: encodePacket(this.address, header, piece) });
     });
     peer.maxPayload = this.maxPayload;
     this.peers.set(to, peer);
@@ -105,7 +105,7 @@ export class Endpoint {
       for (const { tunnels } of this.peers.values()) tunnels.get(mail.tunnel)?.close("refused");
     } else if (mail.mail === "stopping") void this.drain();
     else {
-      const packet = decodePacket(Buffer.from(mail.base64, "base64"));
+      const packet = decodePacket(mail.data);
       if (packet === undefined) this.context.warn("ignoring a message from another proxy", "it is malformed");
       else this.handlePacket(packet);
     }

@@ -183,6 +183,8 @@ async function sendRequest(exchange: Exchange, head: string, connection: Connect
   }
   if (unsent.length > 0) await connection.write(...unsent);
   exchange.isSent = true;
+  // An upload needs the space for its blocks before its request ends.
+  await body?.discard();
 }
 
 /** An upgrade to HTTP/2 is ignored, because its requests would pass through the tunnel without the lease. */

@@ -77,7 +77,7 @@ async function createEndpoints(size: number, isLost: (index: number) => boolean)
   }));
   const endpoints = nodes.map((node) => new Endpoint({ node, clock: { now: () => now } } as never, echo));
   for (const endpoint of endpoints) await endpoint.register(true);
-  const deliver = ({ to, base64 }: OutgoingMail) => nodes[addresses.indexOf(to)]!.onMail({ mail: "packet", base64 });
+  const deliver = ({ to, data }: OutgoingMail) => nodes[addresses.indexOf(to)]!.onMail({ mail: "packet", data });
   const run = async (seconds: number) => {
     for (const end = now + 1_000 * seconds; now < end; now += 1_000) {
       endpoints.forEach((endpoint) => endpoint.sweep());
