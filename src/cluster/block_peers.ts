@@ -124,7 +124,7 @@ export class BlockPeers implements Disposable {
       if (part.length < length) break;
       offset += length;
     }
-    return Buffer.concat(parts);
+    return parts.length === 1 ? parts[0] : Buffer.concat(parts);
   }
 
   [Symbol.dispose](): void {

@@ -97,7 +97,7 @@ export class BlockUpkeep {
       const { file, stats } = directories.locateFile(path);
       if (stats === undefined) return;
       await readContent(file, stats, signal, async (block) => {
-        const digest = await digestOf(block);
+        const digest = digestOf(block);
         if (missing.delete(digest)) await blocks.save(digest, block);
       });
     } catch (error) {

@@ -38,7 +38,7 @@ export class BlockUpload {
   async add(block: Uint8Array): Promise<void> {
     const { blocks, clock } = this.context;
     if (this.errors.length > 0) throw this.errors[0];
-    const digest = await digestOf(block);
+    const digest = digestOf(block);
     if (this.isFresh && clock.now() - this.remindedAt > REMINDER_INTERVAL_MS) {
       blocks.offer([...this.digests]);
       this.remindedAt = clock.now();

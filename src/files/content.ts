@@ -21,6 +21,7 @@ import { promisify } from "node:util";
 import { errorCode } from "../core/errors.ts";
 import { createDirectoryDurably } from "../runtime/atomic_file.ts";
 import { PRIVATE_FILE_MODE } from "../runtime/files.ts";
+import { startWriteBack } from "../runtime/write_back.ts";
 import type { FileTables, StoredFile } from "../sqlite/files/file_tables.ts";
 import { BLOCK_BYTES, type BlockStore } from "../state/block_store.ts";
 import { waitForTurn } from "./concurrency.ts";
@@ -71,6 +72,7 @@ export async function readContent(
         filled += bytesRead;
       }
       requireUnchanged(file, stats);
+      if (stats.size > BLOCK_BYTES) startWriteBack(file, offset, piece.length);
       hash.update(piece);
       await consume?.(piece, offset);
     }
@@ -143,7 +145,7 @@ export async function writeTemporary(
   const temporary = join(dirname(file), OWN_TEMPORARY_PREFIX + randomUUID());
   const descriptor = openSync(temporary, "wx", PRIVATE_FILE_MODE);
   try {
-    const copy = () => copyStored(source, stored, descriptor, signal);
+    const copy = () => copyStored(source, stored, temporary, descriptor, signal);
     if (!await copy() && !(await removeDamagedBlocks(source, stored) && await copy())) {
       throw new SkippedError("its stored content is incomplete; if this lasts, run `marmot verify`");
     }
@@ -165,6 +167,7 @@ export async function writeTemporary(
 async function copyStored(
   source: ContentSource,
   stored: StoredFile,
+  temporary: string,
   descriptor: number,
   signal: AbortSignal,
 ): Promise<boolean> {
@@ -177,6 +180,7 @@ async function copyStored(
     for (let done = 0; done < piece.length;) {
       done += writeSync(descriptor, piece, done, piece.length - done, offset + done);
     }
+    if (stored.size > BLOCK_BYTES) startWriteBack(temporary, offset, piece.length);
     offset += piece.length;
   }
   return hash.digest("hex") === stored.digest;

@@ -15,6 +15,7 @@ export interface CLibrary {
   fcntl(descriptor: number, command: number, argument: Uint8Array): number;
   pread(descriptor: number, buffer: Uint8Array, length: bigint, offset: bigint): number;
   read(descriptor: number, buffer: Uint8Array, length: bigint): number;
+  sync_file_range(descriptor: number, offset: bigint, length: bigint, flags: number): number;
   poll(requests: Int32Array, count: bigint, timeoutMs: number): number;
   inotify_init1(flags: number): number;
   /** @param path Must be NUL-terminated. */
@@ -90,6 +91,7 @@ function loadOnDeno(): CLibrary | undefined {
     pread: { parameters: ["i32", "buffer", "usize", "i64"], result: "i32" },
     read: { parameters: ["i32", "buffer", "usize"], result: "i32" },
     poll: { parameters: ["buffer", "usize", "i32"], result: "i32" },
+    sync_file_range: { parameters: ["i32", "i64", "i64", "u32"], result: "i32" },
     inotify_init1: { parameters: ["i32"], result: "i32" },
     inotify_add_watch: { parameters: ["i32", "buffer", "u32"], result: "i32" },
     inotify_rm_watch: { parameters: ["i32", "i32"], result: "i32" },
@@ -106,6 +108,7 @@ function loadOnBun(): CLibrary {
     pread: { args: ["i32", "ptr", "usize", "i64"], returns: "i32" },
     read: { args: ["i32", "ptr", "usize"], returns: "i32" },
     poll: { args: ["ptr", "usize", "i32"], returns: "i32" },
+    sync_file_range: { args: ["i32", "i64", "i64", "u32"], returns: "i32" },
     inotify_init1: { args: ["i32"], returns: "i32" },
     inotify_add_watch: { args: ["i32", "ptr", "u32"], returns: "i32" },
     inotify_rm_watch: { args: ["i32", "i32"], returns: "i32" },

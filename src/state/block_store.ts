@@ -1,6 +1,6 @@
 /** Keeps the content of uploads in the data directory, as one file for each block, named by its SHA-256. */
 import { Buffer } from "node:buffer";
-import { randomUUID, webcrypto } from "node:crypto";
+import { createHash, randomUUID } from "node:crypto";
 import { existsSync, statSync } from "node:fs";
 import { readdir, readFile, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
@@ -10,9 +10,9 @@ import { createDirectoryDurably, writeFileAtomicAsync } from "../runtime/atomic_
 /** Only a file's last block is shorter. */
 export const BLOCK_BYTES: number = 2 ** 20;
 
-/** Returns the SHA-256 in hexadecimal. Another thread computes it. */
-export async function digestOf(data: Uint8Array): Promise<string> {
-  return Buffer.from(await webcrypto.subtle.digest("SHA-256", data as Uint8Array<ArrayBuffer>)).toString("hex");
+/** Returns the SHA-256 in hexadecimal. Web Crypto would use another thread, but nearly twice the CPU time. */
+export function digestOf(data: Uint8Array): string {
+  return createHash("sha256").update(data).digest("hex");
 }
 
 export function isDigest(text: string): boolean {
@@ -39,7 +39,7 @@ export class BlockStore {
   /** Returns undefined if the block is missing. A damaged one is removed, so that the node fetches it again. */
   async read(digest: string): Promise<Uint8Array | undefined> {
     const data = await this.readUnverified(digest);
-    if (data === undefined || await digestOf(data) === digest) return data;
+    if (data === undefined || digestOf(data) === digest) return data;
     await rm(this.locate(digest), { force: true });
     return undefined;
   }

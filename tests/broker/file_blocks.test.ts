@@ -192,7 +192,7 @@ testPair("a damaged block is fetched again, and a lost store is refilled from th
   const photo = await a.upload("photo", 0.5);
   await b.expect("photo", photo);
   await until(async () => await a.countTransit() === 0);
-  const digest = await digestOf(photo);
+  const digest = digestOf(photo);
   fs.writeFileSync(b.store.locate(digest), randomBytes(photo.length));
   await a.request(() => fs.copyFileSync(a.at("photo"), a.at("copy")));
   await b.expect("copy", photo);
@@ -204,7 +204,7 @@ testPair("a damaged block is fetched again, and a lost store is refilled from th
 testPair("a block is removed once no row has named it, and no node has asked for it, for a while", async (a, b) => {
   await Promise.all([a.start(), b.start()]);
   const digests: string[] = [];
-  for (const path of ["kept", "wanted", "unused"]) digests.push(await digestOf(await a.upload(path, 0.25)));
+  for (const path of ["kept", "wanted", "unused"]) digests.push(digestOf(await a.upload(path, 0.25)));
   await until(async () => await a.countTransit() === 0);
   await b.request(() => ["wanted", "unused"].forEach((path) => fs.rmSync(b.at(path))));
   for (let pass = 0; pass < 3; pass++) await b.sync["upkeep"].removeUnused();

@@ -106,7 +106,7 @@ async function convertChunks(pastPath: string, live: FileTables, signal: AbortSi
       signal.throwIfAborted();
       const data = buffer.subarray(0, size - offset);
       if (!past.readChunks(version, offset, data)) break;
-      const digest = await digestOf(data);
+      const digest = digestOf(data);
       await linkBlocks([digest], live.path, pastPath);
       if (await staged.read(digest) === undefined) await writeBlock(staged, digest, data);
       digests.push(digest);

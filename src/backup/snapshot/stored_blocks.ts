@@ -89,7 +89,7 @@ export class StoredBlocks {
     for await (const name of this.listCopies(digest)) {
       const stored = await store.get(locate(name), signal);
       const data = stored && decompress(stored);
-      if (data !== undefined && await digestOf(data) === digest) return data;
+      if (data !== undefined && digestOf(data) === digest) return data;
     }
     return undefined;
   }
