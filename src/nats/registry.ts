@@ -145,11 +145,7 @@ export class KvRegistry implements Registry {
 
   /** Like `replicas`, but follows the current size of an automatic cluster. */
   async readReplicaCount(): Promise<number> {
-    try {
-      return parseReplicaCount((await this.store.get(BROKERS_KEY_NAME)).text) ?? this.replicas;
-    } catch (error) {
-      throw wrapJetStreamError(`read the registry entry ${BROKERS_KEY_NAME}`, error);
-    }
+    return parseReplicaCount(await this.#read(BROKERS_KEY_NAME)) ?? this.replicas;
   }
 
   async agreeShards(shards: number): Promise<void> {
@@ -247,7 +243,15 @@ export class KvRegistry implements Registry {
   }
 
   async isLeased(nodeId: string): Promise<boolean> {
-    return (await this.store.get(`lease.${nodeId}`)).text !== undefined;
+    return await this.#read(`lease.${nodeId}`) !== undefined;
+  }
+
+  async #read(key: string): Promise<string | undefined> {
+    try {
+      return (await this.store.get(key)).text;
+    } catch (error) {
+      throw wrapJetStreamError(`read the registry entry ${key}`, error);
+    }
   }
 
   /** Stores `proposal` unless the key already has a value, and returns the key's value. */

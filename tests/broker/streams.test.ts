@@ -277,6 +277,7 @@ test("opening a site's further database can be repeated after the main registry 
     const election = { code: 503, err_code: 10008, description: "JetStream system temporarily unavailable" };
     store.get = () => Promise.reject(new JetStreamApiError(election));
     await assert.rejects(broker.openDatabase!("queue.db"), BrokerUnreachableError);
+    await assert.rejects((broker.registry as KvRegistry).isLeased("node"), BrokerUnreachableError);
     store.get = get;
     assert.equal((await broker.openDatabase!("queue.db")).streams.length, 2);
   } finally {
