@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import process from "node:process";
 import { test } from "node:test";
+import { errors } from "@nats-io/transport-node";
 import {
   copyStreams,
   type JetStreamSession,
@@ -67,6 +68,27 @@ test("copies all messages, and fails if the copy is too slow, is aborted or lose
   process.kill(source.server.pid!, "SIGKILL");
   await assert.rejects(broken);
   await to.connection.close();
+});
+
+test("repeats a lookup that times out, and one that a new route has lost", async () => {
+  await using folder = await tempFolder();
+  await using source = await start(folder, "old");
+  await using target = await start(folder, "fresh");
+  const [from, to] = [await createFilledStream(source), await openJetStreamSession(target.server)];
+  const { streams } = to.manager;
+  const info = streams.info.bind(streams);
+  const faults = [() => Promise.reject(new errors.TimeoutError()), () => new Promise<never>(() => {})];
+  streams.info = (name) => faults.shift()?.() ?? info(name);
+  try {
+    await copyStreams(from, to, {
+      replicas: 1,
+      limitMs: COPY_TIMEOUT_MS,
+      signal: AbortSignal.timeout(COPY_TIMEOUT_MS),
+    });
+    assert.deepEqual([faults.length, (await info("s")).state.messages], [0, MESSAGES]);
+  } finally {
+    await Promise.all([from.connection.close(), to.connection.close()]);
+  }
 });
 
 test("restores a stream on the connected broker, and waits until a quorum has it", async () => {

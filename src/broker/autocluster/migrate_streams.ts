@@ -13,12 +13,14 @@ import {
 import { createInbox, errors, type Msg, type NatsConnection, type Subscription } from "@nats-io/transport-node";
 import { createAuthenticator } from "../../nats/credentials.ts";
 import { JETSTREAM, jetStreamCode } from "../../nats/errors.ts";
+import { hedgedRequest } from "../../nats/hedged_request.ts";
 import { isExpendable } from "../../nats/object_store.ts";
 import { CLUSTER_QUORUM } from "../server/cluster_topology.ts";
 import type { ClusterInspector } from "../server/cluster_view.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
 import { findStream } from "../../nats/stream_setup.ts";
 import { connectTransport } from "../../nats/transport.ts";
+import { BrokerUnreachableError } from "../../core/errors.ts";
 import { retry, type RetryPolicy } from "../../core/retry.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 
@@ -103,7 +105,8 @@ async function copyAll(
   const placement = replicas > 1 ? { placement: { cluster: "", tags: [to.connection.info!.server_name] } } : {};
   for (const { config } of streams) {
     // An interrupted attempt may have left the stream on the target.
-    const existing = await retryTransient(() => findStream(to.manager, config.name), isUnanswered);
+    const find = () => hedgedRequest(to.connection, () => findStream(to.manager, config.name));
+    const existing = await retryTransient(find, (error) => error instanceof BrokerUnreachableError);
     if (existing !== undefined) await to.manager.streams.delete(config.name);
     await copyStream(from, to, { config: { ...config, ...placement, num_replicas: 1 }, estimator, signal });
   }
