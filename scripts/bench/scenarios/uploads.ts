@@ -1,8 +1,12 @@
 /** Measures the time, space and memory that uploads cost on the default cluster. */
 import { createHash, randomBytes } from "node:crypto";
+import { once } from "node:events";
 import { existsSync, mkdirSync, readdirSync, readFileSync, statSync, writeFileSync } from "node:fs";
 import { open } from "node:fs/promises";
+import { request } from "node:http";
 import { join } from "node:path";
+import { text } from "node:stream/consumers";
+import { pipeline } from "node:stream/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import { jetstream } from "@nats-io/jetstream";
 import { waitUntil } from "../../../tests/harness/cluster.ts";
@@ -19,6 +23,8 @@ import type { System } from "../systems.ts";
 const MB = 1_000_000;
 const FULL_SIZE = { uploadMb: 60, appends: 22, folderMb: 100, smallFiles: 100_000, siteMb: 500 };
 const QUICK_SIZE = { uploadMb: 20, appends: 8, folderMb: 10, smallFiles: 2_000, siteMb: 30 };
+/** One upload takes only seconds, so its speed varies much more than the other figures. */
+const REQUEST_ROUNDS = 3;
 const SNAPSHOTS = 8;
 const SNAPSHOT_MB = 20;
 const SMALL_FILE_BYTES = 1_000;
@@ -41,7 +47,8 @@ export const UPLOADS: Scenario = {
       run.quick ? { ...run, rounds: 1 } : run,
       (system) => new Measurement("uploads", system.name, "uploads", 0),
       async (result, system) => {
-        for (const measure of [measureRequests, measureBackups, measureImport]) {
+        const requests = Array.from({ length: run.quick ? 1 : REQUEST_ROUNDS }, () => measureRequests);
+        for (const measure of [...requests, measureBackups, measureImport]) {
           const figures = await measure(system, run.quick ? QUICK_SIZE : FULL_SIZE);
           result.add(figures);
           run.log(
@@ -171,10 +178,15 @@ async function runCommand({ program }: System, { folder }: ServedNode, ...args: 
   return peak;
 }
 
+/** `fetch` would copy a large body first, which stalls this process and counts towards the writes beside it. */
 async function post({ port }: ServedNode, path: string, body: Uint8Array = new Uint8Array()): Promise<void> {
-  const response = await fetch(`http://127.0.0.1:${port}/${path}`, { method: "POST", body: new Uint8Array(body) });
-  const text = await response.text();
-  if (!response.ok) throw new Error(`POST /${path} failed (${response.status}): ${text}`);
+  const headers = { "Content-Length": body.length };
+  const upload = request(`http://127.0.0.1:${port}/${path}`, { method: "POST", headers });
+  const pieces: Uint8Array[] = [];
+  for (let start = 0; start < body.length; start += MB) pieces.push(body.subarray(start, start + MB));
+  const [[response]] = await Promise.all([once(upload, "response"), pipeline(pieces, upload)]);
+  const answer = await text(response);
+  if (response.statusCode !== 200) throw new Error(`POST /${path} failed (${response.statusCode}): ${answer}`);
 }
 
 function createFiles(root: string, count: number, bytes: number): void {
