@@ -159,6 +159,14 @@ export class OutgoingFiles {
     });
   }
 
+  /** An upload can be too small to recognize when a confirmation lists its paths, and grow before its turn. */
+  private hasBecomeOtherUpload(path: string, { lost }: Pass): boolean {
+    const { changes, uploads } = this;
+    const work = lost && this.work.get(lost);
+    if (work === undefined || uploads.size === 0 || (changes.stat(path)?.size ?? 0) <= LARGE_FILE_BYTES) return false;
+    return this.listOtherUploads(work, [...changes.recent.keys()]).includes(path);
+  }
+
   /** The record comes first, which saves an import from inspecting every file again. */
   private isDeleted(path: string): boolean {
     return this.context.placed.find(path) !== undefined && this.changes.isMissing(path);
@@ -206,6 +214,8 @@ export class OutgoingFiles {
     const { created, files, deleted } = orderPaths(paths, (path) => this.changes.isMissing(path));
     const capture = async (path: string) => {
       pass.lost?.throwIfAborted();
+      // The upload's own confirmation may hold the lock.
+      if (this.hasBecomeOtherUpload(path, pass)) return;
       const capturing = locks.run(path, () => this.captureFile(path, limit, pass));
       if (!await untilAborted(capturing, pass.lost ?? signal)) left.add(path);
     };
@@ -229,6 +239,7 @@ export class OutgoingFiles {
     for (let attempt = 1; changes.isPending(path); attempt++) {
       // If the whole directory has just been removed, its files must not count as deleted.
       changes.readEvents();
+      if (this.hasBecomeOtherUpload(path, pass)) break;
       const change = changes.recent.get(path);
       const wasWritten = change?.wasWritten ?? false;
       try {

@@ -178,6 +178,30 @@ testPair("a request waits for its own large file, but not for that of a concurre
   assert.deepEqual([storedFirst, listStored()], [["uploads/export"], ["uploads/export", "uploads/video"]]);
 });
 
+testPair("a request leaves a concurrent upload that was still small when its confirmation began", async (a) => {
+  await a.start();
+  const [started, resumed] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
+  a.sync["outgoing"].captureUnleased = () => Promise.resolve();
+  const upload = a.request(() => (started.resolve(), resumed.promise), 6 * BLOCK_BYTES + 500);
+  await started.promise;
+  const { blocks, tables } = a.sync["context"];
+  // The application writes the rest while the first block is being sent.
+  const { share } = blocks;
+  blocks.share = (digest, data) => {
+    blocks.share = share;
+    fs.appendFileSync(a.at("video"), Buffer.alloc(4 * BLOCK_BYTES, 2));
+    return blocks.share(digest, data);
+  };
+  await a.request(() => {
+    fs.writeFileSync(a.at("video"), Buffer.alloc(2 * BLOCK_BYTES, 1));
+    fs.writeFileSync(a.at("note"), "text");
+  });
+  const storedFirst = [...tables.listVersions().keys()];
+  resumed.resolve();
+  await upload;
+  assert.deepEqual([storedFirst, tables.find("uploads/video")?.size], [["uploads/note"], 6 * BLOCK_BYTES]);
+});
+
 testPair("the broker does not keep a partial block forever", async (a, b) => {
   await Promise.all([a.start(), b.start()]);
   await a.broker.blocks!.put(`${TRANSIT_FOLDER}/${"0".repeat(64)}`, randomBytes(10), signal);
