@@ -141,16 +141,16 @@ export class OutgoingFiles {
 
   /** Returns the new files that larger requests have written during this work, where that is unambiguous. */
   private listOtherUploads(work: Work, paths: readonly string[]): string[] {
-    const { changes, uploads, context: { placed } } = this;
+    const { changes, uploads, context: { placed, tables } } = this;
     if (uploads.size === 0 || uploads.has(work) || work.startedAt === -Infinity) return [];
     // A deletion would have to wait for the file that may be its successor.
     if (paths.some((path) => this.isDeleted(path))) return [];
     return [...uploads].flatMap(({ startedAt, bodyBytes }) => {
       const matches = paths.filter((path) => {
         const [{ since, finishedAt, wasWritten }, size] = [changes.recent.get(path)!, changes.stat(path)?.size ?? 0];
-        if (since < startedAt || size <= work.bodyBytes || size > bodyBytes || placed.find(path) !== undefined) {
-          return false;
-        }
+        if (since < startedAt || size <= work.bodyBytes || size > bodyBytes) return false;
+        // Another confirmation may have stored the file between its creation and its first write.
+        if (placed.find(path) !== undefined && tables.find(path)?.size !== 0) return false;
         const isBeingWritten = wasWritten && finishedAt === -Infinity &&
           (since < work.startedAt || size > LARGE_FILE_BYTES);
         return isBeingWritten || size > bodyBytes - FORM_OVERHEAD_BYTES;

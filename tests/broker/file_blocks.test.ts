@@ -202,6 +202,21 @@ testPair("a request leaves a concurrent upload that was still small when its con
   assert.deepEqual([storedFirst, tables.find("uploads/video")?.size], [["uploads/note"], 6 * BLOCK_BYTES]);
 });
 
+testPair("a request leaves a concurrent upload whose file was stored while it was empty", async (a) => {
+  await a.start();
+  const [started, resumed] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
+  a.sync["outgoing"].captureUnleased = () => Promise.resolve();
+  const upload = a.request(() => (started.resolve(), resumed.promise), 6 * BLOCK_BYTES + 500);
+  await started.promise;
+  await a.upload("video", 0);
+  await a.upload("video", 6);
+  const readSize = () => a.sync["context"].tables.find("uploads/video")?.size;
+  const storedFirst = readSize();
+  resumed.resolve();
+  await upload;
+  assert.deepEqual([storedFirst, readSize()], [0, 6 * BLOCK_BYTES]);
+});
+
 testPair("the broker does not keep a partial block forever", async (a, b) => {
   await Promise.all([a.start(), b.start()]);
   await a.broker.blocks!.put(`${TRANSIT_FOLDER}/${"0".repeat(64)}`, randomBytes(10), signal);
