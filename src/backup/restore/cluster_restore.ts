@@ -38,6 +38,8 @@ const BATCH_TIMEOUT_MS = 10_000;
 const CATCH_UP_TIMEOUT_MS = 60_000;
 /** The number of rows in memory at a time. */
 const WRITE_BATCH_ROWS = 128;
+/** How often a restore starts again with a new schema version. */
+const MAX_SCHEMA_CHANGES = 3;
 
 export interface ClusterRestoreOptions {
   /** A random ID for this restore. */
@@ -70,8 +72,8 @@ interface TablePair {
 }
 
 export class ClusterRestore {
-  private readonly mapping: TableMapping;
-  private readonly changeFeed: ChangeFeedTable;
+  private mapping!: TableMapping;
+  private changeFeed!: ChangeFeedTable;
   private readonly pairs = new Map<string, TablePair>();
   /** One reader per shard. */
   private touchedRows: readonly TouchedRows[] = [];
@@ -80,7 +82,12 @@ export class ClusterRestore {
 
   /** @throws MarmotError (refused) if a table is not replicated, cannot be written or has a different schema. */
   constructor(private readonly options: ClusterRestoreOptions) {
-    const { db, past, only } = options;
+    this.loadSchema();
+  }
+
+  private loadSchema(): void {
+    const { db, past, only } = this.options;
+    this.pairs.clear();
     if (isReadOnlyReplica(db)) {
       throw restoreError("this node is a read-only replica. Run the command on a writable node");
     }
@@ -119,10 +126,21 @@ export class ClusterRestore {
    */
   async run(): Promise<ReadonlyMap<string, number>> {
     await this.waitUntilCaughtUp();
-    for (;;) {
+    const tables = [...this.pairs.keys()];
+    for (let schemaChanges = 0;;) {
       const changed = await this.tryOnce();
       if (changed !== undefined) return changed;
+      if (!this.hasSchemaChanged) continue;
+      // A VACUUM also counts, and the node runs one on the files' database. Giving up would leave a site half restored.
+      this.loadSchema();
+      if (++schemaChanges > MAX_SCHEMA_CHANGES || tables.some((name) => !this.pairs.has(name))) {
+        throw restoreError("the schema changed during the restore. Try again");
+      }
     }
+  }
+
+  private get hasSchemaChanged(): boolean {
+    return schemaVersion(this.options.db) !== this.mapping.installed.version;
   }
 
   /** If this node had not yet reached the barrier of an earlier restore, that restore would supersede this one. */
@@ -150,7 +168,7 @@ export class ClusterRestore {
     await this.collectTouchedRows();
     return await asyncTransaction(db, async () => {
       await this.collectTouchedRows();
-      if (this.touchedRows.some(({ hasMissedRows }) => hasMissedRows)) return undefined;
+      if (this.hasSchemaChanged || this.touchedRows.some(({ hasMissedRows }) => hasMissedRows)) return undefined;
       for (const [{ liveTable }, key] of this.pendingRows()) this.markTouched({ table: liveTable.name, key });
       return this.changeFeed.withRecording(() => this.writeRows())();
     });
@@ -244,9 +262,6 @@ export class ClusterRestore {
 
   /** Writes the restored rows and their log entries. The caller must hold the write lock. */
   private writeRows(): Map<string, number> {
-    if (schemaVersion(this.options.db) !== this.mapping.installed.version) {
-      throw restoreError("the schema changed during the restore. Try again");
-    }
     const changed = new Map<string, number>();
     const lastSeqByTable = new Map<string, number>();
     this.conflictsBefore = countConflicts(this.options.db);

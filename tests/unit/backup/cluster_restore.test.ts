@@ -253,3 +253,39 @@ for (const [isMirrored, only] of [[true, []], [true, ["t"]], [false, []]] as con
     for (const member of [a, b]) assert.deepEqual(member.rows("SELECT rowid, v FROM s"), [[1, "right"]]);
   });
 }
+
+for (
+  const [name, sql, repeats, refusal] of [
+    ["starts again after a VACUUM", "VACUUM", 1, undefined],
+    ["gives up if the schema keeps changing", "VACUUM", Infinity, /schema changed during the restore/],
+    ["changes nothing if a column is added meanwhile", "ALTER TABLE t ADD w", 1, /Cannot restore the cluster/],
+  ] as const
+) {
+  test(`a restore ${name}`, async () => {
+    await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'past')");
+    await using folder = await tempFolder();
+    const { a, b, stream } = pair;
+    await pair.converged("t");
+    copyFileSync(a.node.db.path, folder.file("past.db"));
+    a.run("UPDATE t SET v = 'present'");
+    await pair.converged("t");
+    const [db, past] = [openDatabase(a.node.db.path), openDatabase(folder.file("past.db"))];
+    let count = 0;
+    const clock = { now: () => 0, sleep: () => Promise.resolve(void (count++ < repeats && a.run(sql))) };
+    try {
+      const { signal } = new AbortController();
+      const restoring = new ClusterRestore({ id: "1", db, past, streams: [stream], only: [], clock, signal }).run();
+      if (refusal !== undefined) {
+        await assert.rejects(restoring, refusal);
+        return assert.deepEqual(a.rows("SELECT v FROM t"), [["present"]]);
+      }
+      assert.deepEqual([...await restoring], [["t", 1]]);
+    } finally {
+      past.close();
+      db.close();
+    }
+    a.node.install();
+    await pair.converged("t");
+    assert.deepEqual(b.rows("SELECT v FROM t"), [["past"]]);
+  });
+}
