@@ -1,11 +1,10 @@
 /** Queries file locks through fcntl, or through /proc on Node, which cannot call the C library. */
 import process from "node:process";
-import { type CLibrary, loadCLibrary } from "./libc.ts";
+import { type CLibrary, loadCLibrary, O_CLOEXEC } from "./libc.ts";
 import { createProcLocks } from "./proc_locks.ts";
 import type { ByteRange, FileLocks } from "./file_locks_interface.ts";
 
 /** Constants from fcntl.h and the layout of struct flock on 64-bit Linux. */
-const O_CLOEXEC = 0o2000000;
 const F_GETLK = 5;
 /** Like F_GETLK, but also reports this process's own locks. */
 const F_OFD_GETLK = 36;

@@ -6,6 +6,7 @@ import process from "node:process";
 
 /** The name of glibc. The musl loader resolves any name that starts with "libc." to itself. */
 const LIBRARY = "libc.so.6";
+export const O_CLOEXEC = 0o2000000;
 
 /** The C signatures on 64-bit systems. Each function returns -1 on failure. */
 export interface CLibrary {

@@ -1,8 +1,6 @@
 /** Gives a directory a short name on Linux, because the path of a socket is limited to about 100 bytes. */
 import { closeSync, openSync } from "node:fs";
-import { type CLibrary, loadCLibrary } from "./libc.ts";
-
-const O_CLOEXEC = 0o2000000;
+import { type CLibrary, loadCLibrary, O_CLOEXEC } from "./libc.ts";
 
 let libc: CLibrary | undefined;
 

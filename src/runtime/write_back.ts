@@ -1,9 +1,8 @@
 /** Spreads the disk writes of a large file over time. In one burst, they would delay every other sync on the disk. */
 import { Buffer } from "node:buffer";
 import { constants } from "node:fs";
-import { type CLibrary, loadCLibrary } from "./libc.ts";
+import { type CLibrary, loadCLibrary, O_CLOEXEC } from "./libc.ts";
 
-const O_CLOEXEC = 0x80000;
 /** The path may have become a link or a pipe meanwhile. */
 const OPEN_FLAGS = constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK | O_CLOEXEC;
 const SYNC_FILE_RANGE_WRITE = 2;
