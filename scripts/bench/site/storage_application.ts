@@ -10,7 +10,7 @@ import { createServer } from "node:http";
 import { dirname } from "node:path";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
-import { finished, pipeline } from "node:stream/promises";
+import { pipeline } from "node:stream/promises";
 
 const UPLOAD_BYTES = 100_000;
 const PAGE = new Uint8Array(8_192);
@@ -25,7 +25,7 @@ createServer(async (request, response) => {
     await mkdir(dirname(path), { recursive: true });
     // Joining a large body in memory would stall the other requests.
     await pipeline(request, createWriteStream(path, { flags: "a" }));
-  } else await finished(request.resume());
+  } else await new Promise((resolve) => request.resume().on("end", resolve));
   if (action === "/rename") await rename(path, `${path}.renamed`);
   if (action === "/remove") await rm(path, { recursive: true });
   if (request.url === "/upload") await writeFile(`uploads/${randomUUID()}`, randomBytes(UPLOAD_BYTES));
