@@ -29,15 +29,17 @@ interface BunFfi {
   dlopen(name: string, symbols: Record<string, { args: string[]; returns: string }>): { symbols: CLibrary };
 }
 
+let library: CLibrary | undefined;
+
 /**
- * Loads the C library. Returns undefined on Node, on systems other than 64-bit Linux, and without permission to call
- * foreign functions. It never prompts for that permission.
+ * Loads the C library once. Returns undefined on Node, on systems other than 64-bit Linux, and without permission to
+ * call foreign functions. It never prompts for that permission.
  */
 export function loadCLibrary(): CLibrary | undefined {
   if (process.platform !== "linux" || !["x64", "arm64"].includes(process.arch)) return undefined;
   try {
-    if (process.versions.bun !== undefined) return loadOnBun();
-    return process.versions.deno === undefined ? undefined : loadOnDeno();
+    if (process.versions.bun !== undefined) return library ??= loadOnBun();
+    return process.versions.deno === undefined ? undefined : library ??= loadOnDeno();
   } catch {
     return undefined;
   }
