@@ -1,4 +1,5 @@
 /** Shares the blocks of one file, several at a time, and keeps the nodes from removing them before its row exists. */
+import { sleepUntilWoken } from "../core/async.ts";
 import { BLOCK_BYTES, digestOf } from "../state/block_store.ts";
 import type { SyncContext } from "./context.ts";
 
@@ -10,11 +11,15 @@ const MIN_DELIVERY_BYTES = 8 * BLOCK_BYTES;
 const MAX_DELIVERY_MS = 2_000;
 /** The changes of other requests wait behind the blocks that are on their way. */
 const MAX_DELIVERIES = 2;
+/** Longer than a delivery to near nodes. Deliveries to distant ones mostly wait, so they still overlap. */
+const HEAD_START_MS = 100;
 
 export class BlockUpload {
   readonly digests: string[] = [];
   private readonly transfers: Promise<unknown>[] = [];
   private readonly errors: unknown[] = [];
+  /** Each writing request increments the lease's counter, so a change reveals other writes. */
+  private readonly acquiredAtStart: number;
   private remindedAt: number;
   /** True while all nodes take the blocks quickly. The remaining blocks go to the brokers. */
   private isDelivering: boolean;
@@ -25,6 +30,7 @@ export class BlockUpload {
     private readonly size: number,
     private readonly published: ReadonlySet<string> = new Set(),
   ) {
+    this.acquiredAtStart = context.lease.counters.acquired;
     this.remindedAt = context.clock.now();
     this.isDelivering = size >= MIN_DELIVERY_BYTES;
   }
@@ -48,16 +54,24 @@ export class BlockUpload {
     if (!blocks.store.has(digest)) blocks.requireSpace(this.size - offset);
     else if (this.published.has(digest)) return;
     const slot = await blocks.sendSlots.take();
-    const transfer = this.send(digest, block).catch((error) => this.errors.push(error));
+    const transfer = this.send(digest, block).catch((error) => void this.errors.push(error));
     this.transfers.push(transfer.finally(slot[Symbol.dispose]));
-    // The first block goes alone, so that a slow link carries only that block twice.
-    if (this.isDelivering) await (this.transfers.at(-MAX_DELIVERIES) ?? transfer);
+    if (this.isDelivering) await this.paceDeliveries(transfer);
   }
 
   /** Resolves once a row may name the blocks. */
   async finish(): Promise<void> {
     await Promise.all(this.transfers);
     if (this.errors.length > 0) throw this.errors[0];
+  }
+
+  /** Resolves once the next block may follow. Beside other writes, the latest block gets a head start. */
+  private async paceDeliveries(latest: Promise<void>): Promise<void> {
+    const { lease, clock } = this.context;
+    const hasOtherWrites = lease.counters.acquired !== this.acquiredAtStart;
+    if (hasOtherWrites) await sleepUntilWoken(latest, (signal) => clock.sleep(HEAD_START_MS, signal));
+    // The first block goes alone, so that a slow link carries only that block twice.
+    await (this.transfers.at(-MAX_DELIVERIES) ?? latest);
   }
 
   private async send(digest: string, block: Uint8Array): Promise<void> {
