@@ -107,11 +107,11 @@ export async function compile(
  * Pretenuring allocates decoded rows in the old generation once a backlog has outlived a collection. Parallel
  * scavenging competes with the application for cores. Together they cost the receiver about 10% more CPU per row.
  * By default, V8 starts to mark a small heap long before its limit, so the buffers of an upload cause one full collection
- * after another.
+ * after another. `buffer_collector.ts` needs access to the collector.
  */
 const V8_HEAP_FLAGS = "--v8-flags=--max-semi-space-size=8,--heap-growing-percent=50," +
   "--no-concurrent-array-buffer-sweeping,--no-allocation-site-pretenuring,--no-parallel-scavenge," +
-  "--incremental-marking-hard-trigger=100";
+  "--incremental-marking-hard-trigger=100,--expose-gc";
 
 function denoArguments(target: Target, executableName: string): string[] {
   if (target.deno === undefined) {

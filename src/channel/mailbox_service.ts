@@ -1,6 +1,7 @@
 /** Passes a proxy's packets between its channel connection and the broker. */
 import { Buffer } from "node:buffer";
 import { type Forwarding, isAddress, type Mailbox } from "../core/forwarding_interface.ts";
+import { collectBuffers } from "../runtime/buffer_collector.ts";
 import type { Connection } from "./connection.ts";
 import { type Abilities, type OutgoingMail, send } from "./protocol.ts";
 
@@ -17,8 +18,10 @@ export class MailboxService {
     stopping.throwIfAborted();
     if (!isAddress(address)) throw new Error("The address of the mailbox is invalid.");
     this.mailbox = forwarding.openMailbox(address, {
-      onMessage: ({ buffer, byteOffset, length }) =>
-        void send(connection, { mail: "packet", data: Buffer.from(buffer, byteOffset, length) }, proxy),
+      onMessage: ({ buffer, byteOffset, length }) => {
+        void send(connection, { mail: "packet", data: Buffer.from(buffer, byteOffset, length) }, proxy);
+        collectBuffers(length);
+      },
       onUndelivered: this.reportUndelivered,
     });
     stopping.addEventListener("abort", this.reportStopping);
@@ -31,6 +34,7 @@ export class MailboxService {
   send({ to, data, opening }: OutgoingMail): void {
     if (opening !== undefined && this.stopping.aborted) this.reportUndelivered(opening.id);
     else if (isAddress(to)) this.mailbox.send(to, data, opening);
+    collectBuffers(data.length);
   }
 
   close(): void {

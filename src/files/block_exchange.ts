@@ -6,6 +6,7 @@ import { untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { retryBroker } from "../core/retry.ts";
+import { collectBuffers } from "../runtime/buffer_collector.ts";
 import { readFreeBytes } from "../runtime/free_space.ts";
 import type { BlockStore } from "../state/block_store.ts";
 import { forEachConcurrently, Slots } from "./concurrency.ts";
@@ -138,6 +139,7 @@ export class BlockExchange implements BlockHolder {
     try {
       await this.store.write(digest, data);
       this.isStoreFailing = false;
+      collectBuffers(data.length);
     } catch (error) {
       this.isStoreFailing = true;
       throw error;

@@ -20,6 +20,7 @@ import process from "node:process";
 import { promisify } from "node:util";
 import { errorCode } from "../core/errors.ts";
 import { createDirectoryDurably } from "../runtime/atomic_file.ts";
+import { collectBuffers } from "../runtime/buffer_collector.ts";
 import { PRIVATE_FILE_MODE } from "../runtime/files.ts";
 import { startWriteBack } from "../runtime/write_back.ts";
 import type { FileTables, StoredFile } from "../sqlite/files/file_tables.ts";
@@ -145,7 +146,7 @@ export async function writeTemporary(
   const temporary = join(dirname(file), OWN_TEMPORARY_PREFIX + randomUUID());
   const descriptor = openSync(temporary, "wx", PRIVATE_FILE_MODE);
   try {
-    const copy = () => copyStored(source, stored, temporary, descriptor, signal);
+    const copy = () => copyStored(source, stored, descriptor, signal);
     if (!await copy() && !(await removeDamagedBlocks(source, stored) && await copy())) {
       throw new SkippedError("its stored content is incomplete; if this lasts, run `marmot verify`");
     }
@@ -167,7 +168,6 @@ export async function writeTemporary(
 async function copyStored(
   source: ContentSource,
   stored: StoredFile,
-  temporary: string,
   descriptor: number,
   signal: AbortSignal,
 ): Promise<boolean> {
@@ -180,8 +180,10 @@ async function copyStored(
     for (let done = 0; done < piece.length;) {
       done += writeSync(descriptor, piece, done, piece.length - done, offset + done);
     }
-    if (stored.size > BLOCK_BYTES) startWriteBack(temporary, offset, piece.length);
     offset += piece.length;
+    collectBuffers(piece.length);
+    // A copy that outruns the disk would delay the broker's syncs, and with them every write.
+    if (offset < stored.size) await syncDescriptor(descriptor);
   }
   return hash.digest("hex") === stored.digest;
 }
