@@ -131,9 +131,11 @@ const TABLES: Readonly<Record<string, Table>> = {
     heading: "Speed",
     columns: figures({
       uploadFloor: "Brokers alone",
-      uploadRate: "Upload",
+      holderUploadShare: "On holder",
+      besideHolderUpload: "Write",
+      uploadRate: "Forwarded",
       uploadShare: "Ratio",
-      besideUpload: "Write beside it",
+      besideUpload: "Write",
       importTime: "Import",
     }),
   },

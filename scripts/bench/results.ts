@@ -132,6 +132,8 @@ export const FIGURES = {
   uploadRate: { title: "a large upload", unit: "MB/s" },
   uploadShare: { title: "relative to brokers alone", unit: "share" },
   besideUpload: { title: "longest write beside it", unit: "times" },
+  holderUploadShare: { title: "on the holder, relative to brokers alone", unit: "share" },
+  besideHolderUpload: { title: "longest write beside an upload on the holder", unit: "times" },
   uploadDisk: { title: "disk per node", unit: "times" },
   appendDisk: { title: "for appended chunks", unit: "times" },
   renameDisk: { title: "for a renamed folder", unit: "MB" },

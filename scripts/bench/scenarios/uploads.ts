@@ -98,8 +98,7 @@ async function measureRequests(system: System, { uploadMb, appends, folderMb }: 
   const [first, second, third] = site.nodes as [ServedNode, ServedNode, ServedNode];
   let stored = sumMegabytes(third.folder);
   const measureGrowth = async (path: string, megabytes: number) => {
-    const hasFile = (node: ServedNode) => readSize(join(node.folder, "uploads", path)) === megabytes * MB;
-    await waitUntil(`${path} has arrived`, () => Promise.resolve(site.nodes.every(hasFile)), WAIT);
+    await waitForFile(site, path, megabytes * MB);
     const before = stored;
     for (let previous = Infinity; (stored = sumMegabytes(third.folder)) < previous - 1; await sleep(SETTLE_MS)) {
       previous = stored;
@@ -108,26 +107,56 @@ async function measureRequests(system: System, { uploadMb, appends, folderMb }: 
   };
   for (let index = 0; index < folderMb; index++) await post(second, `append?folder/${index}`, randomBytes(MB));
   const writeMs = await measureLatency({ ports: [first.port], method: "POST" }, 20, WRITE_PAUSE_MS);
-  const { seconds, longestMs } = await timeBesideWrites(site, () => post(second, "append?video", content));
-  const uploadDisk = await measureGrowth("video", uploadMb) / (uploadMb + folderMb);
+  const forwarded = await timeBesideWrites(site, { uploader: second, writer: first }, "video", content);
+  const local = await timeBesideWrites(site, { uploader: first, writer: second }, "film", randomBytes(uploadMb * MB));
+  const uploadDisk = await measureGrowth("video", uploadMb) / (2 * uploadMb + folderMb);
   if (!readFileSync(join(third.folder, "uploads", "video")).equals(content)) throw new Error("The upload differs.");
   await post(second, "rename?folder");
   const renameDisk = Math.max(0, await measureGrowth(`folder.renamed/${folderMb - 1}`, 1));
   for (let count = 0; count < appends; count++) await post(second, "append?chunked", randomBytes(MB));
   const appendDisk = await measureGrowth("chunked", appends) / appends;
-  const uploadRate = uploadMb / seconds;
-  const [uploadShare, besideUpload] = [uploadRate / uploadFloor, longestMs / writeMs];
-  return { uploadFloor, uploadRate, uploadShare, besideUpload, uploadDisk, renameDisk, appendDisk };
+  return {
+    uploadFloor,
+    uploadRate: forwarded.rate,
+    uploadShare: forwarded.rate / uploadFloor,
+    besideUpload: forwarded.longestMs / writeMs,
+    holderUploadShare: local.rate / uploadFloor,
+    besideHolderUpload: local.longestMs / writeMs,
+    uploadDisk,
+    renameDisk,
+    appendDisk,
+  };
 }
 
-async function timeBesideWrites(site: ServedSite, upload: () => Promise<void>) {
-  const start = performance.now();
-  let [seconds, longestMs] = [0, 0];
-  const write = async () => {
-    for (; seconds === 0; await sleep(WRITE_PAUSE_MS)) longestMs = Math.max(longestMs, await timeRequest(site, 0));
+/** Returns the upload's MB/s, and the longest write until all nodes have the file. */
+async function timeBesideWrites(
+  site: ServedSite,
+  { uploader, writer }: Record<"uploader" | "writer", ServedNode>,
+  path: string,
+  content: Uint8Array,
+): Promise<{ rate: number; longestMs: number }> {
+  // These writes bring the lease to the first node.
+  await measureLatency({ ports: [site.nodes[0]!.port], method: "POST" }, 20, WRITE_PAUSE_MS);
+  let [hasEnded, longestMs] = [false, 0];
+  const upload = async () => {
+    const start = performance.now();
+    await post(uploader, `append?${path}`, content);
+    const rate = content.length / MB / secondsSince(start);
+    await waitForFile(site, path, content.length);
+    return rate;
   };
-  await Promise.all([write(), upload().finally(() => seconds = secondsSince(start))]);
-  return { seconds, longestMs };
+  const write = async () => {
+    for (; !hasEnded; await sleep(WRITE_PAUSE_MS)) {
+      longestMs = Math.max(longestMs, await timeRequest({ ports: [writer.port], method: "POST" }, 0));
+    }
+  };
+  const [rate] = await Promise.all([upload().finally(() => hasEnded = true), write()]);
+  return { rate, longestMs };
+}
+
+async function waitForFile({ nodes }: ServedSite, path: string, bytes: number): Promise<void> {
+  const hasFile = ({ folder }: ServedNode) => readSize(join(folder, "uploads", path)) === bytes;
+  await waitUntil(`${path} has arrived`, () => Promise.resolve(nodes.every(hasFile)), WAIT);
 }
 
 /** Takes snapshots of one node, adds more uploads and a second node, and rolls back the deletion of those uploads. */
