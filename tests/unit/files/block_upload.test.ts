@@ -4,30 +4,34 @@ import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
 import { BlockUpload } from "../../../src/files/block_upload.ts";
 import { Slots } from "../../../src/files/concurrency.ts";
+import type { SyncContext } from "../../../src/files/context.ts";
 import { BLOCK_BYTES } from "../../../src/state/block_store.ts";
 
 const BLOCKS = 8;
 
 /** Starts an upload whose deliveries and timers end only when the test says so. */
 async function startUpload() {
-  const [inTransit, timers, shared] = [[], [], []];
+  const inTransit: ((isDelivered: boolean) => void)[] = [];
+  const timers: (() => void)[] = [];
+  const shared: string[] = [];
   const counters = { acquired: 1 };
-  const upload = new BlockUpload({
+  const context = {
     lease: { counters },
-    clock: { now: () => 0, sleep: () => new Promise((resolve) => timers.push(resolve)) },
+    clock: { now: () => 0, sleep: () => new Promise<void>((resolve) => timers.push(resolve)) },
     blocks: {
       store: { has: () => true },
       sendSlots: new Slots(BLOCKS),
       deliver: () => new Promise((resolve) => inTransit.push(resolve)),
-      share: (digest) => Promise.resolve(shared.push(digest)),
+      share: (digest: string) => Promise.resolve(shared.push(digest)),
     },
-  }, BLOCKS * BLOCK_BYTES);
+  };
+  const upload = new BlockUpload(context as unknown as SyncContext, BLOCKS * BLOCK_BYTES);
   const finished = (async () => {
     for (let index = 0; index < BLOCKS; index++) await upload.add(Uint8Array.of(index));
     await upload.finish();
   })();
   const endDelivery = async (isDelivered = true) => {
-    inTransit.shift()(isDelivered);
+    inTransit.shift()!(isDelivered);
     await setImmediate();
   };
   const passTime = async () => {

@@ -6,15 +6,16 @@ import { collectBuffers } from "../../../src/runtime/buffer_collector.ts";
 const MIB = 2 ** 20;
 
 test("a minor collection follows every 2 MiB, if the runtime exposes its collector", () => {
-  const original = globalThis.gc;
-  const calls = [];
+  const runtime = globalThis as { gc?(options: unknown): void };
+  const original = runtime.gc;
+  const calls: unknown[] = [];
   try {
-    globalThis.gc = undefined;
+    runtime.gc = undefined;
     collectBuffers(2 * MIB);
-    globalThis.gc = (options) => calls.push(options);
+    runtime.gc = (options) => calls.push(options);
     for (let count = 0; count < 11; count++) collectBuffers(MIB / 2);
     assert.deepEqual(calls, [{ type: "minor" }, { type: "minor" }]);
   } finally {
-    globalThis.gc = original;
+    runtime.gc = original;
   }
 });
