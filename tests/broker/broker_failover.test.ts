@@ -103,6 +103,36 @@ soakOnly(test)(
   },
 );
 
+test("a new metadata leader does not list a broker that hung before the election as running", async () => {
+  await using brokers = await ThreeBrokers.start(MONITOR_TIMINGS);
+  await using resources = new AsyncDisposableStack();
+  const inspect = ({ server }: TestBroker) => resources.adopt(new ClusterInspector(server), (opened) => opened.close());
+  const observer = inspect(brokers.all[0]!);
+  const leader = await eventually(async () => {
+    const view = await observer.fetchView(false);
+    assert.equal(view.peers.length, 3);
+    return brokers.byName(view.leader);
+  });
+  const [successor, hung] = brokers.all.filter((broker) => broker !== leader);
+  const [oldLeader, newLeader] = [inspect(leader), inspect(successor!)];
+  const running = [leader.server.name, successor!.server.name].sort();
+  process.kill(hung!.server.pid!, "SIGSTOP");
+  resources.defer(() => void process.kill(hung!.server.pid!, "SIGCONT"));
+
+  const view = await eventually(async () => {
+    const before = await oldLeader.fetchLocalView(false);
+    if (before.leader === before.self) {
+      assert.deepEqual(before.running, running);
+      await oldLeader.transferMetaLeadership(successor!.server.name);
+    }
+    const after = await newLeader.fetchLocalView(false);
+    assert.ok(after.leader === after.self && after.running.includes(before.self));
+    return after;
+  });
+  assert.deepEqual(view.running, running);
+  assert.equal((await newLeader.fetchRoles()).nextMetaLeader, leader.server.name);
+});
+
 test("moves consumers to the connected broker without losing or repeating a message", async () => {
   await using brokers = await ThreeBrokers.start(MONITOR_TIMINGS);
   const local = brokers.all[0]!;

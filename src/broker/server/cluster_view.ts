@@ -39,7 +39,7 @@ const replicaSchema = v.object({
   current: v.optional(v.boolean(), false),
   offline: v.optional(v.boolean(), false),
   lag: v.optional(v.number(), 0),
-  /** Nanoseconds since the replica was last seen. */
+  /** Nanoseconds since the replica was last seen, or 0 if the current leader has never seen it. */
   active: v.optional(v.number(), 0),
 });
 const groupSchema = v.object({ leader: v.optional(v.string(), ""), replicas: v.optional(v.array(replicaSchema), []) });
@@ -427,7 +427,7 @@ function chooseNextLeader({ replicas }: v.InferOutput<typeof groupSchema>): stri
 }
 
 function isActive({ offline, active }: v.InferOutput<typeof replicaSchema>): boolean {
-  return !offline && active < MAX_INACTIVE_NS;
+  return !offline && active > 0 && active < MAX_INACTIVE_NS;
 }
 
 function classifyReplica(
