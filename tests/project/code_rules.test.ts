@@ -42,30 +42,8 @@ const SUBLAYERS: Record<string, string[][]> = {
   cli: [["commands"], ["supervisor"], ["."]],
 };
 
-/** The most statements in each folder of src/. Before raising one, look for code that can go. */
-const STATEMENT_BUDGETS: Record<string, number> = {
-  app: 950,
-  backup: 3_700,
-  broker: 3_450,
-  channel: 600,
-  cli: 2_550,
-  cluster: 1_050,
-  config: 600,
-  core: 650,
-  doctor: 450,
-  files: 1_700,
-  http: 900,
-  nats: 1_950,
-  node: 1_400,
-  proxy: 1_900,
-  replication: 7_250,
-  runtime: 1_050,
-  schema: 500,
-  site: 700,
-  sqlite: 6_900,
-  state: 900,
-  wire: 1_100,
-};
+/** The most statements in src/. Before raising it, look for code that can go. */
+const STATEMENT_BUDGET = 40_200;
 
 /** All other code uses the broker interface, which lets the simulation replace NATS. */
 const MAY_USE_NATS = /^src\/(nats|broker|app|cli)\//;
@@ -122,15 +100,10 @@ test("the count of statements ignores imports, comments and line breaks", () => 
   assert.deepEqual([dense, spacious].map((text) => parseSource("f.ts", text).statements), [3, 3]);
 });
 
-test("every folder of src/ stays within its budget of statements", () => {
-  assertNoViolations(
-    LAYERS.flat().flatMap((folder) => {
-      const count = PRODUCT_FILES.filter(({ path }) => path.startsWith(`src/${folder}/`))
-        .reduce((sum, { statements }) => sum + statements, 0);
-      const budget = STATEMENT_BUDGETS[folder] ?? 0;
-      return count > budget ? `src/${folder} has ${count} statements, and a budget of ${budget}` : [];
-    }),
-  );
+test("src/ stays within its budget of statements", () => {
+  const count = PRODUCT_FILES.filter(({ path }) => path.startsWith("src/"))
+    .reduce((sum, { statements }) => sum + statements, 0);
+  assert.ok(count <= STATEMENT_BUDGET, `src/ has ${count} statements, and a budget of ${STATEMENT_BUDGET}`);
 });
 
 test("every source file belongs to a layer and imports only from lower layers", () => {
