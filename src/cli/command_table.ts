@@ -563,9 +563,8 @@ Examples:
     force: "take over a store that another copy of the cluster writes to",
     parse: ({ force }) => ({ force }),
     async run({ force }, flags) {
-      const { snapshot } = await import("./commands/snapshots.ts");
-      const { forSiteWithUploads } = await import("./commands/with_uploads.ts");
-      return forSiteWithUploads(await loadContext(flags), (one) => snapshot(one, force));
+      const { snapshotSite } = await import("./commands/snapshot_site.ts");
+      return snapshotSite(await loadContext(flags), force);
     },
   }),
 

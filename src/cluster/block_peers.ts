@@ -21,6 +21,8 @@ const DIRECTORY_CACHE_MS = 1_000;
 const MIN_READ_BYTES = 32 * 1024;
 const FAST_READ_MS = 1_000;
 const FREE_BYTES_LENGTH = 8;
+/** The majority of the largest cluster of brokers. */
+const MAX_COPIES = 3;
 
 /** Both postpone the removal of the blocks. After an offer, the peer also fetches those that it lacks. */
 export type Question = "find" | "offer";
@@ -45,6 +47,11 @@ interface Peer {
   silentSince: number;
   timeoutMs: number;
   readBytes: number;
+}
+
+/** Returns how many nodes must have a block before the brokers can do without it. */
+export function countRequiredCopies(nodes: number): number {
+  return Math.min(MAX_COPIES, Math.floor(nodes / 2) + 1);
 }
 
 export class BlockPeers implements Disposable {

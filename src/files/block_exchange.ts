@@ -1,7 +1,7 @@
 /** Moves blocks between this node's store and the cluster. */
 import { dirname } from "node:path";
 import { BlockFetcher } from "../cluster/block_fetcher.ts";
-import type { BlockHolder, Holdings, Question } from "../cluster/block_peers.ts";
+import { type BlockHolder, countRequiredCopies, type Holdings, type Question } from "../cluster/block_peers.ts";
 import { untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
@@ -11,13 +11,7 @@ import { readFreeBytes } from "../runtime/free_space.ts";
 import type { BlockStore } from "../state/block_store.ts";
 import { forEachConcurrently, Slots } from "./concurrency.ts";
 import { SkippedError } from "./directories.ts";
-import {
-  BlockTransit,
-  countRequiredCopies,
-  createSpaceError,
-  RESERVED_BYTES,
-  type TransferContext,
-} from "./block_transit.ts";
+import { BlockTransit, createSpaceError, RESERVED_BYTES, type TransferContext } from "./block_transit.ts";
 
 const MAX_TRANSFERS = 8;
 /** Fewer transfers run at once on a link that needs this long for a block, so that other messages get through. */

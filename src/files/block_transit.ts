@@ -1,6 +1,6 @@
 /** Keeps new blocks on the brokers until the nodes have them, in a bounded amount of space. */
 import { TRANSIT_FOLDER } from "../cluster/block_fetcher.ts";
-import type { BlockHolder, BlockPeers, Holdings } from "../cluster/block_peers.ts";
+import { type BlockHolder, type BlockPeers, countRequiredCopies, type Holdings } from "../cluster/block_peers.ts";
 import { untilAborted } from "../core/async.ts";
 import { retryBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -14,8 +14,6 @@ const MAX_TRANSIT_BYTES = 256 * BLOCK_BYTES;
 const MIN_TRANSIT_BYTES = 4 * BLOCK_BYTES;
 /** A broker also writes each block to its Raft log, and its node needs room for the block and for the file. */
 const DISK_SHARE = 1 / 8;
-/** The majority of the largest cluster of brokers. */
-const MAX_COPIES = 3;
 const CONCURRENT_REMOVALS = 8;
 /** Releasing blocks would slow down a running upload. */
 const QUIET_MS = 500;
@@ -27,11 +25,6 @@ const ABANDONED_MS = 6 * 3_600_000;
 const FULL_RETRY_MS = 200;
 
 export type TransferContext = Pick<Runtime, "clock" | "log" | "random"> & { readonly signal: AbortSignal };
-
-/** Returns how many nodes must have a block before the brokers can do without it. */
-export function countRequiredCopies(nodes: number): number {
-  return Math.min(MAX_COPIES, Math.floor(nodes / 2) + 1);
-}
 
 export function createSpaceError(message: string): Error {
   return Object.assign(new Error(message), { code: "ENOSPC" });

@@ -21,6 +21,7 @@ import type { SyncContext } from "./context.ts";
 import type { Directories } from "./directories.ts";
 import { Failures } from "./failures.ts";
 import { upgradeFormat } from "./format.ts";
+import { ImportRecords } from "./import_records.ts";
 import { IncomingFiles } from "./incoming.ts";
 import { recordCleanStop, recordStart } from "./last_run.ts";
 import { LocalChanges } from "./local_changes.ts";
@@ -71,6 +72,7 @@ export class FileSync {
   private readonly outgoing: OutgoingFiles;
   private readonly undo: FileUndo;
   private readonly backlog: Backlog;
+  private readonly imports: ImportRecords;
   private readonly upkeep: BlockUpkeep;
   private broker: Broker | undefined;
   private readonly tasks: Promise<void>[] = [];
@@ -99,6 +101,7 @@ export class FileSync {
     this.incoming = new IncomingFiles(context, this.changes, this.unapplied);
     this.undo = new FileUndo(context, this.changes, this.incoming, this.uncaptured);
     this.backlog = new Backlog(context, node.id, this.changes, this.incoming, this.uncaptured);
+    this.imports = new ImportRecords(context, node.id, this.changes, this.uncaptured);
     this.outgoing = new OutgoingFiles(context, this.changes, this.capture, this.incoming, this.undo, this.uncaptured);
     this.newFiles = new NewFiles(context, this.changes, this.outgoing, events);
   }
@@ -117,6 +120,7 @@ export class FileSync {
       await retryBroker(() => announce().then(() => upgradeFormat(this.context, broker)), clock, signal);
     }
     this.undo.revert(await changes.scanAtStartup(recordStart(folder)));
+    await this.imports.begin();
     backlog.isStarting = false;
     this.reportBacklog();
     // A node that stops right away must not leave later ones waiting for nothing.
@@ -127,7 +131,7 @@ export class FileSync {
       });
     }
     this.tasks.push(
-      this.repeat("watch files", BACKLOG_INTERVAL_MS, () => (changes.readEvents(), this.reportBacklog())),
+      this.repeat("watch files", BACKLOG_INTERVAL_MS, () => this.watch()),
       this.repeat("announce files", ANNOUNCE_INTERVAL_MS, announce),
     );
     const placing = this.applyChanges().then(() => this.incoming.applyAll([...changes.backlog.keys()]));
@@ -196,6 +200,7 @@ export class FileSync {
   /** Publishes all local changes. */
   async flush(signal: AbortSignal): Promise<void> {
     await untilAborted(this.changes.update(true).then(() => this.outgoing.captureUnleased(0)), signal);
+    await this.imports.update();
   }
 
   /** Publishes what it can until the signal is aborted, and closes the file sync. */
@@ -243,6 +248,12 @@ export class FileSync {
     }
   }
 
+  private async watch(): Promise<void> {
+    this.changes.readEvents();
+    // A snapshot that follows the report must include the end of the import.
+    await this.imports.update().finally(() => this.reportBacklog());
+  }
+
   private async poll(): Promise<void> {
     await this.undo.followRewinds();
     await this.applyChanges();
@@ -272,7 +283,9 @@ export class FileSync {
     const absent = this.broker && await untilAborted(this.backlog.findAbsentUploads(this.broker), this.context.signal);
     if (absent === undefined) incomplete.clear();
     else incomplete.raise(absent);
-    if (this.broker !== undefined && await upgradeFormat(this.context, this.broker)) await this.changes.scanAll();
+    if (this.broker === undefined) return;
+    await this.imports.endAbandoned(this.broker);
+    if (await upgradeFormat(this.context, this.broker)) await this.changes.scanAll();
   }
 
   private async maintainTransit(): Promise<void> {

@@ -21,6 +21,7 @@ import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { downloadBlocks } from "../backup/restore/block_restore.ts";
 import { StoredBlocks } from "../backup/snapshot/stored_blocks.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
+import { describeRunningImports } from "../backup/restore/unimported_files.ts";
 
 const FETCHED_SUFFIX = ".marmot-fetched";
 const LOCK_TIMEOUT_MS = 500;
@@ -175,7 +176,8 @@ async function restoreDatabase(
       : `the changes between ${time} and ${cutOff} are missing`;
     throw incompleteError(dbPath, reason);
   }
-  const missing = isOfUploads(snapshot) && await downloadBlocks(to, { ...runtime, store: backup.store, signal });
+  const missing = isOfUploads(snapshot) &&
+    (describeRunningImports(to) ?? await downloadBlocks(to, { ...runtime, store: backup.store, signal }));
   if (missing) throw incompleteError(dbPath, missing);
   log.info("restored the backup", { time, snapshot: snapshot.id });
   for (const note of describeUnarchived(snapshot)) log.warn(note);

@@ -2,8 +2,11 @@
 import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
 import { readdirSync, readFileSync, writeFileSync } from "node:fs";
+import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { sha256Hex } from "../../src/backup/snapshot/manifest.ts";
+import { ChannelClient } from "../../src/channel/client.ts";
+import { systemClock } from "../../src/runtime/system_runtime.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { runLines, startLine } from "../harness/documents.ts";
 import { tempFolder } from "../harness/tmp.ts";
@@ -43,4 +46,50 @@ test("uploads return from the archive and from snapshots, and a damaged block is
   await using _started = await startLine(site("started"), folder.path);
   await untilHasOnly("started", "second");
   await assert.rejects(run("cd damaged", damage, "marmot restore --store store --to app.db >&2"), /INCOMPLETE/);
+});
+
+test("a rollback deletes nothing in a directory that was imported later, and says so", async () => {
+  await using folder = await tempFolder();
+  const run = (...lines: string[]) => runLines(lines, folder.path);
+  await run("mkdir -p live/avatars store");
+  await using first = await startLine(site("live"), folder.path);
+  await first.waitFor(/(snapshot stored.*){2}/s);
+  writeFileSync(folder.file("live/avatars/old"), randomBytes(100_000));
+  const time = new Date().toISOString();
+  await first.stop();
+  await using _second = await startLine(`${site("live")} --files live/avatars`, folder.path);
+  await run("marmot lock live/app.db -- touch live/up/new", "marmot wait live/app.db");
+  const output = await run(`marmot restore live/app.db --cluster --at ${time} || echo code $?`);
+  assert.match(output, /NO file was deleted in avatars.*code 7/s);
+  assert.equal(await run("marmot lock live/app.db -- find live/avatars live/up -type f"), "live/avatars/old");
+});
+
+test("the snapshots of a busy site have one time, which is listed and restores whole", async () => {
+  await using folder = await tempFolder();
+  const run = (...lines: string[]) => runLines(lines, folder.path);
+  await run("mkdir live store new");
+  using db = new DatabaseSync(folder.file("live/app.db"), { timeout: 30_000 });
+  db.exec("PRAGMA journal_mode = WAL; CREATE TABLE photo(name TEXT PRIMARY KEY)");
+  await using _node = await startLine("marmot live/app.db --files live/up", folder.path);
+  await run("marmot lock live/app.db -- true");
+  const channel = new ChannelClient(folder.file("live/app.db-marmot"), systemClock);
+  const { signal } = new AbortController();
+  let isDone = false;
+  const snapshot = run("marmot snapshot live/app.db --store store --json").finally(() => isDone = true);
+  for (let number = 0; !isDone; number++) {
+    const hold = await channel.acquire({ use: "request" }, signal);
+    writeFileSync(folder.file("live/up", String(number)), "photo");
+    db.exec(`INSERT INTO photo VALUES (${number})`);
+    await hold.release(signal);
+    await systemClock.sleep(20, signal);
+  }
+  channel.close();
+  const { id, time, cluster } = JSON.parse(await snapshot);
+  const { common } = JSON.parse(await run("marmot restore --store store --list --json"));
+  assert.deepEqual(common, [{ from: time, to: time, cluster, snapshot: id }]);
+  await run("marmot restore --store store --to new/app.db");
+  using restored = new DatabaseSync(folder.file("new/app.db"));
+  const [rows, files] = [restored.prepare("SELECT * FROM photo").all(), readdirSync(folder.file("new/up"))];
+  // One request may have been running.
+  assert.ok(rows.length > 0 && Math.abs(rows.length - files.length) <= 1, `${rows.length} ${files.length}`);
 });

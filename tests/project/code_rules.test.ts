@@ -240,6 +240,7 @@ const WALL_CLOCK_FILES = [
   "src/backup/stores/writer_record.ts",
   "src/backup/snapshot/create.ts",
   "src/backup/restore/block_restore.ts",
+  "src/backup/snapshot/site_clones.ts",
   "src/backup/restore/recovery_points.ts",
   "src/backup/snapshot/scheduler.ts",
   "src/backup/snapshot/site_mark.ts",
@@ -278,10 +279,12 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   "src/backup/snapshot/chunk_workers.ts": ["open"],
   "src/backup/snapshot/chunks.ts": ["open"],
   "src/backup/snapshot/clone.ts": ["rename", "writeFile"],
+  "src/backup/snapshot/site_clones.ts": ["writeFile"],
   "src/files/apply.ts": ["copyFile"],
   "src/files/content.ts": ["open"],
   "src/proxy/spool.ts": ["open"],
   "src/sqlite/copy/online_copy.ts": ["open", "rename", "writeFile"],
+  "src/sqlite/copy/simultaneous_copy.ts": ["open"],
   // This links many synced files, and then syncs each directory once.
   "src/backup/restore/block_restore.ts": ["link"],
   // A node starts even if these files are missing or incomplete.

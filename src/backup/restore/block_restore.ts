@@ -1,6 +1,8 @@
 /** Fetches and checks the blocks that a restored database of `--files` names. */
 import { link, readFile, utimes } from "node:fs/promises";
 import { dirname } from "node:path";
+import type { Broker } from "../../core/broker_interface.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCount } from "../../core/format.ts";
 import { ProgressReporter } from "../../core/progress.ts";
@@ -12,8 +14,13 @@ import type { TransferContext } from "../snapshot/chunks.ts";
 import { RESERVED_BYTES } from "../snapshot/create.ts";
 import { listBlocks } from "../snapshot/block_backup.ts";
 import { forEachBlock, StoredBlocks } from "../snapshot/stored_blocks.ts";
+import { BlockPeers, countRequiredCopies } from "../../cluster/block_peers.ts";
+import { listNodes } from "../../cluster/node_directory.ts";
+import { retryBroker } from "../../core/retry.ts";
 
 const MAX_NAMED_FILES = 5;
+const SHARE_POLL_INTERVAL_MS = 250;
+const SHARE_STALL_MS = 60_000;
 
 /** Returns the blocks for which `obtain` fails. */
 async function obtainBlocks(
@@ -65,7 +72,7 @@ export async function verifyBlocks(
 
 /**
  * Like `downloadBlocks`, for a rollback. `pastPath` must have a directory of its own, because the node removes the
- * blocks that no row names yet. Hand them over with `linkBlocks` just before writing the rows.
+ * blocks that no row names yet. Hand them over with `shareBlocks` just before writing the rows.
  */
 export async function stageBlocks(
   pastPath: string,
@@ -78,8 +85,40 @@ export async function stageBlocks(
   return await downloadBlocks(pastPath, context);
 }
 
+/**
+ * Gives the staged blocks to the node, and waits until they would survive its loss.
+ * @throws MarmotError (refused) if the running nodes stop taking them
+ */
+export async function shareBlocks(
+  pastPath: string,
+  livePath: string,
+  broker: Broker,
+  { runtime, signal }: { readonly runtime: Runtime; readonly signal: AbortSignal },
+): Promise<void> {
+  const { clock, log } = runtime;
+  await linkBlocks(listBlocks(pastPath), pastPath, livePath);
+  const digests = [...listBlocks(pastPath).difference(listBlocks(livePath))];
+  if (digests.length === 0) return;
+  const nodes = await listNodes(broker, runtime, signal);
+  const required = Math.min(countRequiredCopies(nodes.length), nodes.filter(({ state }) => state === "runs").length);
+  if (required < countRequiredCopies(nodes.length)) {
+    log.warn("the restored uploads have fewer copies until the stopped nodes return; the store keeps them too");
+  }
+  using peers = new BlockPeers(broker, runtime, signal);
+  let [left, advancedAt] = [digests.length, clock.now()];
+  using _progress = new ProgressReporter(runtime, () => ({ task: "sharing uploads", detail: `${left} blocks left` }));
+  for (; clock.now() - advancedAt < SHARE_STALL_MS; await clock.sleep(SHARE_POLL_INTERVAL_MS, signal)) {
+    const answers = [...(await retryBroker(() => peers.poll("offer", digests, required), clock, signal)).values()];
+    const { length } = digests.filter((digest) => answers.filter(({ held }) => held.has(digest)).length < required);
+    if (length === 0) return;
+    if (length < left) [left, advancedAt] = [length, clock.now()];
+  }
+  const reason = "the other nodes do not take the restored uploads. Check their disks with `marmot status`";
+  throw new MarmotError(`Cannot restore the cluster: ${reason}.`, EXIT.refused);
+}
+
 /** Gives one database those of the blocks that another one has, and restarts the time until their removal. */
-export async function linkBlocks(digests: Iterable<string>, fromPath: string, toPath: string): Promise<void> {
+async function linkBlocks(digests: Iterable<string>, fromPath: string, toPath: string): Promise<void> {
   const [from, to, now] = [new BlockStore(fromPath), new BlockStore(toPath), new Date()];
   const folders = new Set<string>();
   for (const digest of digests) {

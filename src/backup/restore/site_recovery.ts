@@ -11,6 +11,7 @@ import {
   formatTime,
   readSiteMarks,
   type RecoveryPoint,
+  type RecoveryRange,
   type RecoveryTarget,
 } from "./recovery_points.ts";
 
@@ -60,6 +61,36 @@ export async function findSiteRecovery(
   if (main.point.snapshot.site !== undefined) return { databases: [main], missing: [], alignment: { kind: "aligned" } };
   const { auxiliaries, missing } = await findAuxiliaries(main, signal);
   return { missing, ...await align([main, ...auxiliaries], signal) };
+}
+
+/**
+ * Returns the times at which every database of a site can be restored.
+ * @param cluster the ID of its main database's cluster
+ * @param ranges those of all databases in the store, each in order
+ */
+export async function listCommonRanges(
+  store: Store,
+  cluster: string,
+  ranges: readonly RecoveryRange[],
+  signal: AbortSignal,
+): Promise<RecoveryRange[]> {
+  const latest = await findSiteRecovery(store, { cluster }, signal).catch((error) => {
+    if (!(error instanceof MarmotError) || error.exitCode !== EXIT.refused) throw error;
+  });
+  if (latest === undefined || latest.missing.length > 0) return [];
+  const { databases, alignment: { kind } } = latest;
+  // The last range of an idle database ends early, but its state lasts as long as the databases fit together.
+  const times = kind === "aligned" || kind === "set back" ? databases.map(({ point }) => point.time) : [];
+  return databases.map(({ point }) => {
+    const own = ranges.filter((range) => range.cluster === point.snapshot.cluster);
+    return own.map((range) => range === own.at(-1) ? { ...range, to: [range.to, ...times].sort().at(-1)! } : range);
+  }).reduce((common, own) => common.flatMap((range) => own.flatMap((other) => intersect(range, other) ?? [])));
+}
+
+function intersect(range: RecoveryRange, other: RecoveryRange): RecoveryRange | undefined {
+  const [from, to] = [[range.from, other.from].sort()[1]!, [range.to, other.to].sort()[0]!];
+  if (from > to) return undefined;
+  return { from, to, cluster: range.cluster, snapshot: to === range.from ? range.snapshot : undefined };
 }
 
 /** Finds the auxiliaries of the site to which `main` belongs. A store can hold several sites, and their predecessors. */

@@ -11,9 +11,12 @@ import { concatBytes } from "../../wire/bytes.ts";
 import { type Message, OP_DELETE, type TableChanges } from "../../wire/change.ts";
 import { decodeTableChanges } from "../../wire/gap_repair_codec.ts";
 import { snapshotListName, StoredBlocks } from "./stored_blocks.ts";
+import { pollUntil } from "../../core/retry.ts";
+import { readBacklogReport } from "../../state/file_backlog.ts";
 
 /** How long the archive waits for a block that no running node has. Waiting forever would cost all later uploads. */
 const MISSING_TIMEOUT_MS = 60_000;
+const SCAN_POLL_INTERVAL_MS = 50;
 const MISSING_WARNING = "the backup lacks the content of some uploads, because no running node has it";
 
 interface BlockContext {
@@ -54,6 +57,12 @@ export class BlockBackup {
 
   constructor(store: Store, private readonly broker: Broker | undefined, private readonly context: BlockContext) {
     this.stored = new StoredBlocks(store, context.signal);
+  }
+
+  /** Until the node's first scan has recorded its imports, the database would pass for that of empty directories. */
+  async waitForScan(): Promise<void> {
+    const { dbPath, runtime: { clock }, signal } = this.context;
+    await pollUntil(() => readBacklogReport(dbPath)?.files.scanning === false, SCAN_POLL_INTERVAL_MS, clock, signal);
   }
 
   /** Returns the number of blocks that could not be found. */

@@ -74,6 +74,8 @@ export interface CloneOptions {
    * it is rebuilt without deleted data if SQLite can do so without blocking writers.
    */
   readonly isStep?: boolean;
+  /** A copy of the source's pages that becomes the clone, and the source's schema version when it was made. */
+  readonly pages?: { readonly path: string; readonly version: number };
 }
 
 /**
@@ -106,7 +108,7 @@ export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
       }
       // Compare the application's schema only, because Marmot's own objects may change when a node joins.
       const schema = readSchemaText(source);
-      let marks: PendingMarks | undefined;
+      let marks = options.pages && adoptPages(source, tempPath, isSourceRunning(), options);
       while (marks === undefined) {
         const version = schemaVersion(source);
         isRebuilt = await copyPages(source, tempPath, options);
@@ -135,6 +137,15 @@ export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
     // The source is only read, so write errors concern the destination.
     throw toCommandError(problem === "full" || problem === "read-only" ? to : from, error);
   }
+}
+
+/** Unlike a copy of its own, the caller's cannot be repeated. */
+function adoptPages(source: Database, to: string, isSourceRunning: boolean, options: CloneOptions): PendingMarks {
+  const { path, version } = options.pages!;
+  renameSync(path, to);
+  const marks = schemaVersion(source) === version ? prepareCopy(to, version, isSourceRunning, options) : undefined;
+  if (marks !== undefined) return marks;
+  throw new MarmotError(`Cannot clone ${options.from}: a migration or a large transaction is running.`, EXIT.refused);
 }
 
 /** Copies the source to `to` and returns whether the copy was rebuilt. */

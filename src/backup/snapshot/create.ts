@@ -38,6 +38,7 @@ import { formatBytes } from "../../core/format.ts";
 import { readFreeBytes } from "../../runtime/free_space.ts";
 import { uploadChunks } from "./chunks.ts";
 import type { BlockBackup } from "./block_backup.ts";
+import { moveEntry } from "../../runtime/atomic_file.ts";
 
 const TEMP_FILE_PATTERN = /^snapshot-.*\.db/;
 const NODE_TAG = ".node";
@@ -67,6 +68,15 @@ export interface SnapshotOptions {
   /** Set for a backup of the files' database. A node that gets a snapshot from the broker asks its peers instead. */
   readonly blocks?: BlockBackup | undefined;
   readonly companions?: Manifest["companions"];
+  /** The snapshot consumes this clone instead of making one. */
+  readonly clone?: TimedClone | undefined;
+}
+
+export interface TimedClone {
+  readonly path: string;
+  /** When the clone was begun, and a time that none of its changes follows, by this machine's clock. */
+  readonly startedMs: number;
+  readonly timeMs: number;
 }
 
 /**
@@ -95,16 +105,19 @@ export async function createSnapshot(options: SnapshotOptions): Promise<Manifest
   // With a rollback journal, an application's lock also blocks readers.
   const { node, journal, neededBytes } = await retryDatabase(() => readSourceInfo(paths), dbPath, runtime, signal);
   removeAbandonedTempFiles(paths);
-  requireSpace(paths, neededBytes);
+  const { clone } = options;
+  if (clone === undefined) requireSpace(paths, neededBytes);
   await removeUnfinishedSnapshots(store, formatSnapshotId(new Date(Date.now() - ABANDONED_AFTER_MS), ""), signal);
   const earliest = await earliestIdTime(store, signal);
-  const startedAt = new Date();
+  const startedAt = new Date(clone?.startedMs ?? Date.now());
   const id = formatSnapshotId(new Date(Math.max(startedAt.getTime(), earliest)), bytesToHex(random.bytes(3)));
   const stem = join(paths.folder, `snapshot-${id}${options.isInNode ? NODE_TAG : ""}`);
   const [copy, compacted] = [`${stem}.copy.db`, `${stem}.whole.db`];
   try {
-    const isRebuilt = await cloneDatabase({ from: paths.dbPath, to: copy, log, clock, signal, isStep: true });
-    const times = { startedAt: startedAt.toISOString(), time: new Date(Date.now() - clockLeadMs).toISOString() };
+    if (clone !== undefined) moveEntry(clone.path, copy);
+    const isRebuilt = !clone && await cloneDatabase({ from: paths.dbPath, to: copy, log, clock, signal, isStep: true });
+    const time = new Date((clone?.timeMs ?? Date.now()) - clockLeadMs);
+    const times = { startedAt: startedAt.toISOString(), time: time.toISOString() };
     const mark = await options.marker?.read();
     const excluded = readStatusFile(paths)?.excluded ?? [];
     const { about: metadata, path } = await prepareUpload(copy, compacted, isRebuilt, excluded, {
@@ -216,7 +229,7 @@ function readSourceInfo({ dbPath }: NodePlace): Pick<Manifest, "node" | "journal
   }
 }
 
-function requireSpace({ dbPath, folder }: NodePlace, copyBytes: number): void {
+export function requireSpace({ dbPath, folder }: NodePlace, copyBytes: number): void {
   const [neededBytes, freeBytes] = [copyBytes + Math.min(copyBytes, RESERVED_BYTES), readFreeBytes(folder)];
   if (neededBytes <= freeBytes) return;
   throw new MarmotError(

@@ -248,6 +248,7 @@ export class SnapshotScheduler {
       const { store } = this.plan;
       const { scheduledAt, isThrottled } = this;
       const { manifest, known: record } = await withHeartbeat(heartbeat, async () => {
+        await this.context.blocks?.waitForScan();
         // Changes captured before a table was replaced must not be replayed over its new rows.
         await this.context.settled?.();
         const unscheduled = scheduledAt !== undefined;

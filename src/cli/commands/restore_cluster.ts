@@ -41,8 +41,9 @@ import { type CommandContext, openStore, withDatabasePath } from "./context.ts";
 import { requireStoreWriter } from "./store_writer.ts";
 import type { Report } from "./output.ts";
 import { type NamedReport, reportFailure } from "./whole_site.ts";
-import { holdsUploads, listBlocks, openBlockBackup } from "../../backup/snapshot/block_backup.ts";
-import { linkBlocks, stageBlocks } from "../../backup/restore/block_restore.ts";
+import { holdsUploads, openBlockBackup } from "../../backup/snapshot/block_backup.ts";
+import { shareBlocks, stageBlocks } from "../../backup/restore/block_restore.ts";
+import { describeRunningImports, keepUnimportedFiles } from "../../backup/restore/unimported_files.ts";
 
 /** How long to wait for the running nodes to apply the restore. */
 const APPLY_TIMEOUT_MS = 60_000;
@@ -75,6 +76,8 @@ interface RestorePlan extends Pick<SiteDatabase, "name" | "dbPath"> {
   readonly recoveryPoint: RecoveryPoint;
   readonly stale: readonly IncompleteTable[];
   readonly pastPath: string;
+  /** The directories of `--files` in which the restore deletes nothing. */
+  readonly unimported: readonly string[];
   /** Checks the live tables against those of the recovery point. @throws MarmotError (refused) */
   createRestore(signal: AbortSignal): ClusterRestore;
 }
@@ -100,7 +103,11 @@ export async function restoreCluster(
     const names = offline.map(({ id, name }) => `${name} (${id.slice(0, SHORT_ID_LENGTH)})`).join(", ");
     runtime.log.info("some nodes are offline; the restore will override their unpublished changes", { names });
   }
-  if (!dryRun) return await underWriteLease(context, (signal) => applyPlans({ ...context, signal }, plans, tables));
+  if (!dryRun) {
+    // This can take long, so it precedes the lease.
+    await shareUploads(context, plans);
+    return await underWriteLease(context, (signal) => applyPlans({ ...context, signal }, plans, tables));
+  }
   const reports = plans.map(({ name, recoveryPoint: { time, snapshot } }) => ({
     name,
     text: `Would restore the cluster to ${time} (${snapshot.id}).`,
@@ -163,8 +170,7 @@ async function planRestore(
     const parked = messages === undefined ? [] : await replayArchive(tempPath, messages, runtime);
     requireComplete(mergeIncomplete([], parked), snapshot, only);
   });
-  const missing = holdsUploads(site) && await stageBlocks(path, dbPath, { store, ...runtime, signal });
-  if (missing) throw restoreError(`${missing}. Choose another time, or use --to and copy the other files`);
+  const unimported = holdsUploads(site) ? await stageUploads(context, store, path, recoveryPoint) : [];
   const createRestore = (signal: AbortSignal) => {
     const db = resources.use(openDatabase(dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS }));
     const past = resources.use(openDatabase(path));
@@ -172,7 +178,27 @@ async function planRestore(
     return new ClusterRestore({ id, db, past, streams, only, clock, signal });
   };
   createRestore(signal);
-  return { name, dbPath, site, broker, store, recoveryPoint, stale, pastPath: path, createRestore };
+  return { name, dbPath, site, broker, store, recoveryPoint, stale, pastPath: path, unimported, createRestore };
+}
+
+/** Completes the past state of the uploads, and returns the directories whose import had not ended then. */
+async function stageUploads(
+  { dbPath, runtime, signal }: CommandContext,
+  store: Store,
+  pastPath: string,
+  { time }: RecoveryPoint,
+): Promise<string[]> {
+  const running = describeRunningImports(dbPath);
+  if (running) throw restoreError(`${running}. Run \`marmot wait\` on their node, or \`marmot forget\` if it is lost`);
+  const unimported = keepUnimportedFiles(pastPath, dbPath, Date.parse(time));
+  const missing = await stageBlocks(pastPath, dbPath, { store, ...runtime, signal });
+  if (missing) throw restoreError(`${missing}. Choose another time, or use --to and copy the other files`);
+  return unimported;
+}
+
+async function shareUploads(context: CommandContext, plans: readonly RestorePlan[]): Promise<void> {
+  const plan = plans.find(({ site }) => holdsUploads(site));
+  if (plan !== undefined) await shareBlocks(plan.pastPath, plan.dbPath, plan.broker, context);
 }
 
 /** Holds the write lease if the cluster uses it, so that no confirmed write is overridden without being in the snapshot. */
@@ -214,9 +240,8 @@ async function applyPlans(
   const undo = formatUndoCommand(context, saved[0]!, only);
   // The command can be killed between two databases.
   runtime.log.info("saved the current state", { undo });
-  for (const { dbPath, site, pastPath } of plans) {
-    if (holdsUploads(site)) await linkBlocks(listBlocks(pastPath), pastPath, dbPath);
-  }
+  // The nodes may have removed unused blocks meanwhile.
+  await shareUploads(context, plans);
   const runs: Promise<ReadonlyMap<string, number>>[] = [];
   for (const restore of restores) {
     runs.push(restore.run());
@@ -225,11 +250,11 @@ async function applyPlans(
     else await Promise.allSettled(runs);
   }
   runtime.log.info("rows restored; waiting for the other nodes to apply them");
-  const reports = plans.map(({ name, dbPath, broker, recoveryPoint, stale }, index) => {
+  const reports = plans.map(({ name, dbPath, broker, recoveryPoint, stale, unimported }, index) => {
     const finishing = runs[index]!.then(async (changed) => {
       const overridden = await restores[index]!.waitForBarriers(() => waitForRunningNodes(broker, runtime, signal));
       const skipped = only.length > 0 ? [] : findSkippedTables(recoveryPoint.snapshot, saved[index]!, stale);
-      return describeRestore(recoveryPoint, { changed, overridden, skipped, previous: saved[index]!.id });
+      return describeRestore(recoveryPoint, { changed, overridden, skipped, unimported, previous: saved[index]!.id });
     });
     return reportFailure(name, finishing.catch((error) => Promise.reject(toCommandError(dbPath, error))));
   });
@@ -276,11 +301,12 @@ interface RestoreOutcome {
   readonly changed: ReadonlyMap<string, number>;
   readonly overridden: number;
   readonly skipped: readonly string[];
+  readonly unimported: readonly string[];
   readonly previous: string;
 }
 
 function describeRestore({ time, snapshot }: RecoveryPoint, outcome: RestoreOutcome): Report {
-  const { changed, overridden, skipped } = outcome;
+  const { changed, overridden, skipped, unimported } = outcome;
   const rows = [...changed].map(([table, count]) => `${table} ${count}`).join(", ");
   const lines = [
     rows === ""
@@ -292,8 +318,13 @@ function describeRestore({ time, snapshot }: RecoveryPoint, outcome: RestoreOutc
       `The restore overrode ${overridden} changes that other nodes wrote before applying it. \`marmot conflicts\` lists them.`,
     );
   }
-  const complete = skipped.length === 0;
-  if (!complete) {
+  const complete = skipped.length === 0 && unimported.length === 0;
+  if (unimported.length > 0) {
+    lines.push(
+      `NO file was deleted in ${unimported.join(", ")}, whose existing files were not all stored at that time.`,
+    );
+  }
+  if (skipped.length > 0) {
     lines.push(`NOT restored, because they are not replicated: ${skipped.join(", ")}. Use --to and copy their rows.`);
   }
   const json = {

@@ -20,6 +20,7 @@ import { parseTimeArgument } from "./timestamps.ts";
 import { combineReports, describeFailure, type NamedReport, reportFailure } from "./whole_site.ts";
 import { downloadBlocks } from "../../backup/restore/block_restore.ts";
 import type { TransferContext } from "../../backup/snapshot/chunks.ts";
+import { describeRunningImports } from "../../backup/restore/unimported_files.ts";
 
 /** Restores the main database to `to`, and the others next to it. */
 export async function restoreSite(context: CommandContext, given: RestoreRequest): Promise<Report> {
@@ -57,7 +58,7 @@ async function writeFiles(
   source: TransferContext,
 ): Promise<Report> {
   const { signal } = source;
-  const missing = await downloadBlocks(path, source);
+  const missing = await downloadBlocks(path, source) ?? describeRunningImports(path);
   const directories = await extractFiles(path, databases.map((one) => resolveDatabasePaths(one).dbPath), signal);
   const lines = directories.flatMap(({ path, files, failures }) => [
     files === null

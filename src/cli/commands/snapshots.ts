@@ -1,10 +1,8 @@
-/** Implements `marmot snapshot`, `snapshots` and `restore` to a file. */
-import { SiteMarker } from "../../backup/snapshot/site_mark.ts";
-import type { DatabaseRecovery } from "../../backup/restore/site_recovery.ts";
+/** Implements `marmot snapshots`, and `restore` to a file. */
+import { type DatabaseRecovery, listCommonRanges } from "../../backup/restore/site_recovery.ts";
 import { readLastSnapshot } from "../../backup/snapshot/scheduler.ts";
-import { createSnapshot, measureClockLead } from "../../backup/snapshot/create.ts";
 import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts";
-import { listRecoveryRanges } from "../../backup/restore/recovery_points.ts";
+import { listRecoveryRanges, type RecoveryRange } from "../../backup/restore/recovery_points.ts";
 import { describeUnarchived, formatIncomplete } from "../../backup/restore/completeness.ts";
 import { listStoredAuxiliaries, openAuxiliaryStore } from "../../backup/stores/auxiliary_store.ts";
 import { EXIT } from "../../core/errors.ts";
@@ -19,9 +17,7 @@ import { connectNodeBroker } from "./connect.ts";
 import { describeMissingPeriod } from "./timestamps.ts";
 import type { Report } from "./output.ts";
 import { type CommandContext, openStore } from "./context.ts";
-import { connectIfRunning, requireStoreWriter } from "./store_writer.ts";
-import { combineReports } from "./whole_site.ts";
-import { openBlockBackup } from "../../backup/snapshot/block_backup.ts";
+import { combineReports, type NamedReport } from "./whole_site.ts";
 
 const NO_SNAPSHOTS = "There are no snapshots.";
 
@@ -35,43 +31,23 @@ export interface RestoreRequest {
   readonly dryRun: boolean;
 }
 
-/**
- * `marmot snapshot`: takes a snapshot.
- * @param takeOver Make this copy of the cluster the store's writer.
- */
-export async function snapshot(context: CommandContext, takeOver: boolean): Promise<Report> {
-  const { dbPath, site, runtime, signal } = context;
-  const store = await openStore(context);
-  await requireStoreWriter(context, store, takeOver);
-  const broker = await connectIfRunning(context);
-  await using _connection = { [Symbol.asyncDispose]: async () => await broker?.close() };
-  const clockLeadMs = await measureClockLead(broker?.streams ?? [], runtime.log);
-  const marker = broker && new SiteMarker(broker, runtime.log);
-  const blocks = openBlockBackup(store, broker, context);
-  const manifest = await createSnapshot({ dbPath, site, store, runtime, signal, clockLeadMs, marker, blocks });
-  const summary = `Stored snapshot ${manifest.id} in ${store.description}: ${formatSnapshotSizes(manifest)}.`;
-  const lines = [summary, ...describeOmissions(manifest)];
-  if (manifest.missingBlocks) lines.push("It lacks some uploads. Start the nodes that have them, and try again.");
-  return { text: lines.join("\n"), json: manifest, exitCode: manifest.missingBlocks ? EXIT.incomplete : EXIT.ok };
-}
-
 /** `marmot snapshots`: lists the snapshots in the store or, without a store, those kept in the broker. */
 export async function snapshots(context: CommandContext): Promise<Report> {
   const inBroker = hasCommandStore(context.effective) ? undefined : await listBrokerSnapshots(context);
-  return inBroker ?? await listForSite(context, listSnapshots);
+  return inBroker ?? combineReports(await listForSite(context, listSnapshots));
 }
 
 /** Lists the store, followed by the folder of each of a site's other databases. */
-async function listForSite(
+async function listForSite<R extends Report>(
   context: CommandContext,
-  list: (store: Store, signal: AbortSignal) => Promise<Report>,
-): Promise<Report> {
+  list: (store: Store, signal: AbortSignal) => Promise<R>,
+): Promise<(R & NamedReport)[]> {
   const [store, { signal }] = [await openStore(context), context];
   const reports = [{ name: "main database", ...await list(store, signal) }];
   for (const name of await listStoredAuxiliaries(store, signal)) {
     reports.push({ name, ...await list(openAuxiliaryStore(store, name), signal) });
   }
-  return combineReports(reports);
+  return reports;
 }
 
 /** Returns undefined if no broker is known. */
@@ -165,23 +141,35 @@ function describeArchiveGap(time: string, until: string): string {
 }
 
 /** `marmot restore --list`: lists the recovery points in a store. */
-export function listRecoveryPoints(context: CommandContext): Promise<Report> {
-  return listForSite(context, listRanges);
+export async function listRecoveryPoints(context: CommandContext): Promise<Report> {
+  const reports = await listForSite(context, async (store, signal) => {
+    const spans = await listRecoveryRanges(store, signal);
+    return { ...describeRanges(spans), spans };
+  });
+  const report = combineReports(reports);
+  if (reports.length === 1) return report;
+  const [store, all] = [await openStore(context), reports.flatMap(({ spans }) => spans)];
+  const common: RecoveryRange[] = [];
+  for (const cluster of new Set(reports[0]!.spans.flatMap(({ cluster }) => cluster ?? []))) {
+    common.push(...await listCommonRanges(store, cluster, all, context.signal));
+  }
+  const text = common.length === 0 ? "no time is common to all databases" : describeRanges(common).text;
+  const whole = combineReports([{ name: "whole site", text, json: {} }, ...reports]);
+  return { ...report, text: whole.text, json: { ...report.json, common } };
 }
 
-async function listRanges(store: Store, signal: AbortSignal): Promise<Report> {
-  const spans = await listRecoveryRanges(store, signal);
+function describeRanges(spans: readonly RecoveryRange[]): Report {
   const clusters = new Set(spans.map(({ cluster }) => cluster));
   const lines = spans.map(({ from, to, cluster, snapshot }) => {
     const clusterSuffix = clusters.size > 1 ? `  cluster ${cluster?.slice(0, SHORT_ID_LENGTH)}` : "";
-    return (snapshot === undefined ? `any time from ${from} to ${to}` : `${from}  --snapshot ${snapshot}`) +
-      clusterSuffix;
+    if (snapshot !== undefined) return `${from}  --snapshot ${snapshot}${clusterSuffix}`;
+    return `any time from ${from} to ${to}${clusterSuffix}`;
   });
   const ranges = spans.map(({ from, to, cluster, snapshot }) => ({ from, to, cluster, snapshot }));
   return { text: lines.length === 0 ? NO_SNAPSHOTS : lines.join("\n"), json: { ranges } };
 }
 
-function formatSnapshotSizes({ bytes, stored }: Manifest): string {
+export function formatSnapshotSizes({ bytes, stored }: Manifest): string {
   return `${formatBytes(bytes)}, ${formatBytes(stored)} in the store`;
 }
 

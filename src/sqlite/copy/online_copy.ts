@@ -36,7 +36,7 @@ const FILE_COPY_BUSY_TIMEOUT_MS = 60_000;
  * The copy is synced to disk after this many bytes. Otherwise the operating system could buffer gigabytes, and the
  * application's next commit would wait until all of it was written.
  */
-const SYNC_INTERVAL_BYTES = 32 * MEGABYTE;
+export const SYNC_INTERVAL_BYTES: number = 32 * MEGABYTE;
 /** The delay before retrying when an application is reading the database that is being overwritten. */
 const LOCKED_RETRY_MS = 50;
 /** When the target is locked, Bun's backup fails with SQLite's error code for success. */

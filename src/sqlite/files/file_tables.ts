@@ -8,6 +8,8 @@ import { BUSY_TIMEOUT_MS, openDatabase, transaction } from "../driver/connection
 export const CHUNK_BYTES = 65_536;
 /** The chunk with this part number holds the digests of a version's blocks, which replace its other chunks. */
 export const BLOCK_LIST_PART = -1;
+/** A chunk with this part number belongs to no file, so older versions ignore it. It records an import. */
+const IMPORT_PART = -2;
 const DIGEST_BYTES = 32;
 /** The formats have the same tables. A new database has format 1, because its site may have older nodes. */
 const FILES_FORMAT_VERSION = 2;
@@ -44,11 +46,24 @@ export interface StoredFile {
   readonly modifiedMs: number;
 }
 
+/** One node's storing of the files that a directory had before it was replicated. */
+export interface ImportRecord {
+  readonly directory: string;
+  readonly node: string;
+  readonly id: string;
+  readonly hasEnded: boolean;
+}
+
 /** Creates the database, or completes one whose creation was interrupted. */
 export function createFileTables(path: string): void {
   using db = openDatabase(path, { busyTimeoutMs: BUSY_TIMEOUT_MS });
   db.exec("PRAGMA journal_mode = WAL");
   if (readFormat(db) === 0) transaction(db, "IMMEDIATE", () => db.exec(SCHEMA));
+}
+
+/** Returns the name of the directory of `--files` that contains the path. */
+export function rootOf(path: string): string {
+  return path.split("/", 1)[0]!;
 }
 
 export function decodeBlockList(data: Uint8Array): string[] {
@@ -134,6 +149,14 @@ export class FileTables implements Disposable {
     return this.prepare(sql).all().map(String);
   }
 
+  listImports(): ImportRecord[] {
+    const sql = `SELECT version, data = x'01' FROM chunks WHERE version GLOB 'import/*' AND part = ${IMPORT_PART}`;
+    return this.prepare(sql).all().map(([version, hasEnded]) => {
+      const [, directory = "", node = "", id = ""] = String(version).split("/");
+      return { directory, node, id, hasEnded: Boolean(hasEnded) };
+    });
+  }
+
   readLastChange(): number {
     return Number(this.get(`SELECT max(id) FROM ${CHANGED_PATHS_TABLE}`)![0]);
   }
@@ -173,6 +196,24 @@ export class FileTables implements Disposable {
       version,
       Buffer.from(digests.join(""), "hex"),
     );
+  }
+
+  putImport({ directory, node, id, hasEnded }: ImportRecord): void {
+    this.prepare(`REPLACE INTO chunks VALUES (?, ${IMPORT_PART}, ?)`)
+      .run(`import/${directory}/${node}/${id}`, Uint8Array.of(Number(hasEnded)));
+  }
+
+  /** Copies a path's row and its chunks, if the source has it. */
+  copyFrom(source: FileTables, path: string): void {
+    transaction(source.db, "DEFERRED", () => {
+      const stored = source.find(path);
+      if (stored === undefined) return;
+      for (const [part] of source.prepare("SELECT part FROM chunks WHERE version = ?").all(stored.version)) {
+        const chunk = source.get("SELECT * FROM chunks WHERE version = ? AND part = ?", stored.version, part!)!;
+        this.prepare("REPLACE INTO chunks VALUES (?, ?, ?)").run(...chunk);
+      }
+      this.put(stored);
+    });
   }
 
   hasAllChunks(version: string, size: number): boolean {
