@@ -11,6 +11,7 @@ import { fallIntoStep } from "./concurrency.ts";
 import { type ContentSource, PERMISSION_BITS, readContent, requireUnchanged, writeTemporary } from "./content.ts";
 import type { SyncContext } from "./context.ts";
 import { fingerprintOf, type Location } from "./directories.ts";
+import { requireRoom } from "./space.ts";
 
 /** Writes or deletes the file if its row has changed. If the file has changed too, the row wins and a copy is kept. */
 export async function applyFile(context: SyncContext, path: string, hasRewound: boolean): Promise<void> {
@@ -97,6 +98,7 @@ async function keepCopy(context: SyncContext, path: string, file: string, digest
   const copy = join(context.displacedFolder, digest.slice(0, 12), path);
   const temporary = join(context.displacedFolder, randomUUID());
   createDirectoryDurably(dirname(copy));
+  requireRoom(dirname(copy), lstatSync(file).size, context.tables.path);
   try {
     await copyFile(file, temporary);
     renameDurably(temporary, copy);

@@ -11,7 +11,8 @@ import { readFreeBytes } from "../runtime/free_space.ts";
 import type { BlockStore } from "../state/block_store.ts";
 import { forEachConcurrently, Slots } from "./concurrency.ts";
 import { SkippedError } from "./directories.ts";
-import { BlockTransit, createSpaceError, RESERVED_BYTES, type TransferContext } from "./block_transit.ts";
+import { BlockTransit, type TransferContext } from "./block_transit.ts";
+import { createSpaceError, RESERVED_BYTES } from "./space.ts";
 
 const MAX_TRANSFERS = 8;
 /** Fewer transfers run at once on a link that needs this long for a block, so that other messages get through. */
@@ -28,6 +29,10 @@ interface Connection {
 export class BlockExchange implements BlockHolder {
   /** The blocks that some node has asked about, or is publishing. Their removal clears this set. */
   readonly wanted = new Set<string>();
+  /** The blocks of each file that this node is publishing, which no row names yet. */
+  readonly uploads = new Set<readonly string[]>();
+  /** When a block or a file last found no space. */
+  refusedAt = -Infinity;
   readonly sendSlots = new Slots(MAX_TRANSFERS / 2);
   /** Resolves once a block must be fetched while the node has no broker. */
   readonly stalled = Promise.withResolvers<void>();
@@ -63,8 +68,8 @@ export class BlockExchange implements BlockHolder {
     const held = new Set(digests.filter((digest) => this.store.has(digest)));
     for (const digest of digests) {
       this.wanted.add(digest);
-      if (question !== "offer" || held.has(digest) || this.sending.has(digest) || this.fetching.has(digest)) continue;
-      void this.take(digest);
+      const isOnItsWay = this.sending.has(digest) || this.delivering.has(digest) || this.fetching.has(digest);
+      if (question === "offer" && !held.has(digest) && !isOnItsWay) void this.take(digest);
     }
     return { held, freeBytes: this.isStoreFailing ? 0 : readFreeBytes(dirname(this.store.folder)) };
   }
@@ -127,6 +132,11 @@ export class BlockExchange implements BlockHolder {
     );
   }
 
+  /** Keeps the nodes from removing the blocks of running uploads. */
+  remind(): void {
+    for (const digests of this.uploads) this.offer(digests.filter((digest) => this.store.has(digest)));
+  }
+
   /** Adds a verified block to the local store. */
   async save(digest: string, data: Uint8Array): Promise<void> {
     this.requireSpace();
@@ -176,6 +186,7 @@ export class BlockExchange implements BlockHolder {
 
   requireSpace(bytes: number = 0): void {
     if (readFreeBytes(dirname(this.store.folder)) >= RESERVED_BYTES + bytes) return;
+    this.refusedAt = this.context.clock.now();
     throw createSpaceError("the data directory has too little free space for it");
   }
 

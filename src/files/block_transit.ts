@@ -7,13 +7,14 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import type { BlockBucket } from "../core/store_interface.ts";
 import { BLOCK_BYTES, type BlockStore, isDigest } from "../state/block_store.ts";
 import { forEachConcurrently } from "./concurrency.ts";
+import { createSpaceError, RESERVED_BYTES } from "./space.ts";
 
-/** Blocks leave this much of a disk free, because a full one would stop the whole site. */
-export const RESERVED_BYTES: number = 32 * BLOCK_BYTES;
 const MAX_TRANSIT_BYTES = 256 * BLOCK_BYTES;
 const MIN_TRANSIT_BYTES = 4 * BLOCK_BYTES;
 /** A broker also writes each block to its Raft log, and its node needs room for the block and for the file. */
 const DISK_SHARE = 1 / 8;
+/** The part of the limit that stays for the newest blocks that too few nodes have. */
+const KEPT_SHARE = 3 / 4;
 const CONCURRENT_REMOVALS = 8;
 /** Releasing blocks would slow down a running upload. */
 const QUIET_MS = 500;
@@ -25,10 +26,6 @@ const ABANDONED_MS = 6 * 3_600_000;
 const FULL_RETRY_MS = 200;
 
 export type TransferContext = Pick<Runtime, "clock" | "log" | "random"> & { readonly signal: AbortSignal };
-
-export function createSpaceError(message: string): Error {
-  return Object.assign(new Error(message), { code: "ENOSPC" });
-}
 
 export class BlockTransit {
   /** The size of the brokers' blocks at the last release, and of those that this node has sent since. */
@@ -126,14 +123,20 @@ export class BlockTransit {
     const required = countRequiredCopies(1 + others.length);
     const reachable = Math.min(required, 1 + others.filter((id) => !peers.isAbsent(id)).length);
     const countCopies = (digest: string) => answers.filter(({ held }) => held.has(digest)).length;
-    const storedBytes = this.measure(digests);
+    const isAtLimit = this.measure(digests) >= this.limitBytes;
     // The brokers have the only other copy of a single node's blocks.
-    const enough = storedBytes >= this.limitBytes ? reachable : Math.max(2, 1 + others.length);
+    const enough = Math.max(2, isAtLimit ? required : 1 + others.length);
     const full = answers.filter(({ freeBytes }) => freeBytes < RESERVED_BYTES).length;
     const unheld = answers.length - full > others.length ? digests.filter((digest) => countCopies(digest) === 0) : [];
     this.unheld = new Map(unheld.map((digest) => [digest, this.unheld.get(digest) ?? startedAt]));
     const isAbandoned = (digest: string) => startedAt - (this.unheld.get(digest) ?? startedAt) > ABANDONED_MS;
     let released = digests.filter((digest) => countCopies(digest) >= enough || isAbandoned(digest));
+    if (isAtLimit && reachable < enough) {
+      const surplus = this.listSurplus(new Set(digests).difference(new Set(released)));
+      released.push(...surplus.filter((digest) => countCopies(digest) >= reachable));
+      // The bucket will not become empty, so waiting for that gains nothing.
+      this.deferredSince = -Infinity;
+    }
     if (!await this.remove(released, released.length === digests.length)) released = [];
     if (released.some((digest) => countCopies(digest) < required && !isAbandoned(digest))) {
       log.warn("the brokers cannot keep more uploads for the stopped nodes; some have fewer copies until those return");
@@ -141,6 +144,14 @@ export class BlockTransit {
     this.isBlocked = full > 0 && answers.length - full < reachable;
     this.usedBytes += this.measure(new Set(digests).difference(new Set(released))) - countedBytes;
     this.releasedAt = startedAt;
+  }
+
+  /** Returns the oldest blocks, which the backup has had the most time to store. */
+  private listSurplus(digests: ReadonlySet<string>): string[] {
+    const times = new Map(digests.values().map((digest) => [digest, this.local.store.stat(digest)?.mtimeMs ?? 0]));
+    let bytes = 0;
+    return [...digests].sort((a, b) => times.get(b)! - times.get(a)!)
+      .filter((digest) => (bytes += this.measure([digest])) > KEPT_SHARE * this.limitBytes);
   }
 
   /** Returns false if it defers the removal. */
@@ -157,6 +168,6 @@ export class BlockTransit {
   }
 
   private measure(digests: Iterable<string>): number {
-    return [...digests].reduce((sum, digest) => sum + (this.local.store.sizeOf(digest) ?? BLOCK_BYTES), 0);
+    return [...digests].reduce((sum, digest) => sum + (this.local.store.stat(digest)?.size ?? BLOCK_BYTES), 0);
   }
 }

@@ -3,7 +3,6 @@ import { sleepUntilWoken } from "../core/async.ts";
 import { BLOCK_BYTES, digestOf } from "../state/block_store.ts";
 import type { SyncContext } from "./context.ts";
 
-const REMINDER_INTERVAL_MS = 60_000;
 /** Well below the time for which the nodes keep an unused block. */
 const MAX_PAUSE_MS = 300_000;
 /** A smaller file must not wait for a frozen node, so it goes to the brokers, where a majority suffices. */
@@ -14,13 +13,13 @@ const MAX_DELIVERIES = 2;
 /** Longer than a delivery to near nodes. Deliveries to distant ones mostly wait, so they still overlap. */
 const HEAD_START_MS = 100;
 
-export class BlockUpload {
+export class BlockUpload implements Disposable {
   readonly digests: string[] = [];
   private readonly transfers: Promise<unknown>[] = [];
   private readonly errors: unknown[] = [];
   /** Each writing request increments the lease's counter, so a change reveals other writes. */
   private readonly acquiredAtStart: number;
-  private remindedAt: number;
+  private advancedAt: number;
   /** True while all nodes take the blocks quickly. The remaining blocks go to the brokers. */
   private isDelivering: boolean;
 
@@ -31,13 +30,18 @@ export class BlockUpload {
     private readonly published: ReadonlySet<string> = new Set(),
   ) {
     this.acquiredAtStart = context.lease.counters.acquired;
-    this.remindedAt = context.clock.now();
+    this.advancedAt = context.clock.now();
     this.isDelivering = size >= MIN_DELIVERY_BYTES;
+    context.blocks.uploads.add(this.digests);
+  }
+
+  [Symbol.dispose](): void {
+    this.context.blocks.uploads.delete(this.digests);
   }
 
   /** False if the upload has paused for so long that the nodes may remove its first blocks. It must then be repeated. */
   get isFresh(): boolean {
-    return this.context.clock.now() - this.remindedAt < MAX_PAUSE_MS;
+    return this.context.clock.now() - this.advancedAt < MAX_PAUSE_MS;
   }
 
   /** Resolves once the transfer has started. The caller must not change the block afterwards. */
@@ -45,10 +49,7 @@ export class BlockUpload {
     const { blocks, clock } = this.context;
     if (this.errors.length > 0) throw this.errors[0];
     const digest = digestOf(block);
-    if (this.isFresh && clock.now() - this.remindedAt > REMINDER_INTERVAL_MS) {
-      blocks.offer([...this.digests]);
-      this.remindedAt = clock.now();
-    }
+    if (this.isFresh) this.advancedAt = clock.now();
     const offset = (this.digests.push(digest) - 1) * BLOCK_BYTES;
     // A file that cannot fit must not take the remaining space first.
     if (!blocks.store.has(digest)) blocks.requireSpace(this.size - offset);

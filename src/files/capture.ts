@@ -2,19 +2,19 @@
 import { randomBytes } from "node:crypto";
 import type { Stats } from "node:fs";
 import { dirname } from "node:path";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { assertInvariant, EXIT, MarmotError } from "../core/errors.ts";
 import { syncDirectorySoon } from "../runtime/atomic_file.ts";
 import { readFreeBytes } from "../runtime/free_space.ts";
 import { CHUNK_BYTES, type StoredFile } from "../sqlite/files/file_tables.ts";
 import { BLOCK_BYTES } from "../state/block_store.ts";
 import { findKnown } from "./apply.ts";
-import { RESERVED_BYTES } from "./block_transit.ts";
 import { BlockUpload } from "./block_upload.ts";
 import { writeWhenFree } from "./commits.ts";
 import { batchCalls } from "./concurrency.ts";
 import { ChangedError, PERMISSION_BITS, readContent } from "./content.ts";
 import type { SyncContext } from "./context.ts";
 import { fingerprintOf, parseFingerprint, SkippedError } from "./directories.ts";
+import { requireRoom, RESERVED_BYTES } from "./space.ts";
 
 export const MAX_FILE_BYTES = 2 * 2 ** 30;
 /** Bounds the change log and the batches that other nodes apply. */
@@ -179,12 +179,13 @@ export class FileCapture {
   ): Promise<Content | undefined> {
     const { tables, log, signal } = this.context;
     if (stats.size <= CHUNK_BYTES || !tables.isUpgraded) return undefined;
-    // Chunks can use the reserve of a disk that is nearly full.
+    // Chunks can use half the reserve of a disk that is nearly full.
     if (stats.size <= BLOCK_BYTES && readFreeBytes(dirname(tables.path)) < 2 * RESERVED_BYTES) return undefined;
-    const upload = new BlockUpload(this.context, stats.size, new Set(previous && tables.findBlocks(previous.version)));
+    using upload = new BlockUpload(this.context, stats.size, new Set(previous && tables.findBlocks(previous.version)));
     try {
       const digest = await readContent(file, stats, signal, (block) => upload.add(block));
       await upload.finish();
+      assertInvariant(upload.digests.length === Math.ceil(stats.size / BLOCK_BYTES), "a row follows all of its blocks");
       return { digest, complete: () => (tables.putBlocks(version, upload.digests), upload.isFresh) };
     } catch (error) {
       if (signal.aborted || !(error instanceof MarmotError) || error.exitCode !== EXIT.broker) throw error;
@@ -198,6 +199,7 @@ export class FileCapture {
   private async storeChunks(version: string, file: string, stats: Stats): Promise<Content> {
     const { tables, signal } = this.context;
     const { size } = stats;
+    requireRoom(dirname(tables.path), size, tables.path);
     if (size > BLOCK_BYTES) {
       // The database and this node's broker each need a copy.
       this.context.blocks.requireSpace(2 * size);

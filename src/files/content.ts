@@ -27,6 +27,7 @@ import type { FileTables, StoredFile } from "../sqlite/files/file_tables.ts";
 import { BLOCK_BYTES, type BlockStore } from "../state/block_store.ts";
 import { waitForTurn } from "./concurrency.ts";
 import { DIRECTORY_MODE, fingerprintOf, SkippedError, TEMPORARY_PREFIX } from "./directories.ts";
+import { requireRoom } from "./space.ts";
 
 /** The set-user-ID and set-group-ID bits are never copied. */
 export const PERMISSION_BITS = 0o777;
@@ -146,7 +147,7 @@ export async function writeTemporary(
   const temporary = join(dirname(file), OWN_TEMPORARY_PREFIX + randomUUID());
   const descriptor = openSync(temporary, "wx", PRIVATE_FILE_MODE);
   try {
-    const copy = () => copyStored(source, stored, descriptor, signal);
+    const copy = () => copyStored(source, stored, dirname(file), descriptor, signal);
     if (!await copy() && !(await removeDamagedBlocks(source, stored) && await copy())) {
       throw new SkippedError("its stored content is incomplete; if this lasts, run `marmot verify`");
     }
@@ -168,6 +169,7 @@ export async function writeTemporary(
 async function copyStored(
   source: ContentSource,
   stored: StoredFile,
+  folder: string,
   descriptor: number,
   signal: AbortSignal,
 ): Promise<boolean> {
@@ -176,6 +178,7 @@ async function copyStored(
   for await (const piece of readStored(source, stored)) {
     signal.throwIfAborted();
     if (offset + piece.length > stored.size) return false;
+    requireRoom(folder, stored.size - offset, source.tables.path);
     hash.update(piece);
     for (let done = 0; done < piece.length;) {
       done += writeSync(descriptor, piece, done, piece.length - done, offset + done);

@@ -20,8 +20,10 @@ const DATABASE_SUFFIX = /\.(db|sqlite3?)$/;
 /** A path is not replicated, for the reason in the message. */
 export class SkippedError extends Error {}
 
-/** Any request may touch such a database, so it is reported without failing one. */
-export class OpenDatabaseError extends SkippedError {
+/** The entry is no upload, and any program may have made it, so it is reported without failing a request. */
+export class ForeignEntryError extends SkippedError {}
+
+class OpenDatabaseError extends ForeignEntryError {
   readonly code = "EBUSY";
 }
 
@@ -104,7 +106,7 @@ export class Directories {
       stats = stats?.isDirectory() ? lstatSync(file, { throwIfNoEntry: false }) : undefined;
     }
     if (stats !== undefined && !stats.isFile() && !stats.isDirectory()) {
-      throw new SkippedError("links and special files are not replicated; pass a linked directory to --files");
+      throw new ForeignEntryError("links and special files are not replicated; pass a linked directory to --files");
     }
     if (isDirectoryPath(path) && stats?.isFile()) stats = undefined;
     return { file, stats, parent, owner: root, volume: `${root?.ino}:${stats?.isDirectory() ? stats.dev : device}` };
@@ -133,9 +135,11 @@ export function fingerprintOf(stats: FileStatus): string {
   return `${stats.ino} ${stats.size} ${stats.mode} ${Math.floor(stats.mtimeMs)} ${Math.floor(stats.ctimeMs)}`;
 }
 
-export function parseFingerprint(fingerprint: string): Pick<FileStatus, "ino" | "mtimeMs" | "ctimeMs"> {
-  const [ino = NaN, , , mtimeMs = NaN, ctimeMs = NaN] = fingerprint.split(" ").map(Number);
-  return { ino, mtimeMs, ctimeMs };
+export function parseFingerprint(
+  fingerprint: string,
+): Pick<FileStatus, "ino" | "size" | "mode" | "mtimeMs" | "ctimeMs"> {
+  const [ino = NaN, size = NaN, mode = NaN, mtimeMs = NaN, ctimeMs = NaN] = fingerprint.split(" ").map(Number);
+  return { ino, size, mode, mtimeMs, ctimeMs };
 }
 
 export function isPlainName(name: string): boolean {

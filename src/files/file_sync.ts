@@ -28,6 +28,7 @@ import { LocalChanges } from "./local_changes.ts";
 import { NewFiles } from "./new_files.ts";
 import { OutgoingFiles } from "./outgoing.ts";
 import { PathLocks } from "./path_locks.ts";
+import { Readiness, VOLUME_PROBLEM } from "./readiness.ts";
 import { FileUndo } from "./undo.ts";
 
 const POLL_INTERVAL_MS = 200;
@@ -40,7 +41,6 @@ const ANNOUNCE_INTERVAL_MS = 500;
 const SCAN_INTERVAL_MS = 600_000;
 /** A node that lacks blocks and has no broker starts without their files after this time. */
 const OFFLINE_START_MS = 10_000;
-const VOLUME_ERRORS = ["ENOSPC", "EDQUOT", "EROFS", "EIO", "EACCES"];
 const TRANSIENT_ERRORS = ["EMFILE", "ENFILE", "ENOMEM", "EIO", "ENOSPC", "EBUSY"];
 
 export interface FileSyncOptions extends Pick<Runtime, "clock" | "log" | "random"> {
@@ -62,6 +62,7 @@ export interface FileSyncOptions extends Pick<Runtime, "clock" | "log" | "random
 
 export class FileSync {
   readonly newFiles: NewFiles;
+  readonly readiness: Readiness;
   private readonly context: SyncContext;
   private readonly closing = new AbortController();
   private readonly changes: LocalChanges;
@@ -99,6 +100,7 @@ export class FileSync {
     this.changes = new LocalChanges(context, events);
     this.capture = new FileCapture(context, node.id);
     this.incoming = new IncomingFiles(context, this.changes, this.unapplied);
+    this.readiness = new Readiness(context, this.incoming);
     this.undo = new FileUndo(context, this.changes, this.incoming, this.uncaptured);
     this.backlog = new Backlog(context, node.id, this.changes, this.incoming, this.uncaptured);
     this.imports = new ImportRecords(context, node.id, this.changes, this.uncaptured);
@@ -138,7 +140,11 @@ export class FileSync {
     await Promise.race([placing, blocks.stalled.promise.then(() => clock.sleep(OFFLINE_START_MS, signal))]);
     if (this.broker !== undefined) await placing;
     changes.onChange = (path, kind) => this.newFiles.observe(path, kind);
-    node.writeLease.site.storeNewFiles = () => this.newFiles.store();
+    node.writeLease.site.files = {
+      storeNew: () => this.newFiles.store(),
+      findObstacle: () => this.readiness.findObstacle(),
+      findFault: () => this.readiness.fault,
+    };
     this.tasks.push(
       this.repeat("write files", POLL_INTERVAL_MS, () => this.poll()),
       this.repeat("capture files", POLL_INTERVAL_MS, () => this.outgoing.captureUnleased(QUIET_MS)),
@@ -146,6 +152,8 @@ export class FileSync {
       this.repeat("scan files", SCAN_INTERVAL_MS, () => this.scan()),
       this.repeat("release blocks", POLL_INTERVAL_MS, () => this.maintainTransit()),
       this.repeat("maintain blocks", RETRY_INTERVAL_MS, () => this.broker && this.upkeep.runIfDue(this.broker)),
+      this.repeat("keep blocks", RETRY_INTERVAL_MS, () => blocks.remind()),
+      this.repeat("free space", RETRY_INTERVAL_MS, () => this.upkeep.relieveDisk(this.readiness.isUnwritable)),
     );
     if (!placed.isJoining) return;
     await backlog.waitForCluster(await joined);
@@ -171,7 +179,6 @@ export class FileSync {
       this.undo.idleUntil = clock.now();
     }
     this.outgoing.recordWork(lost, bodyBytes);
-    this.newFiles.beginWork(lost, bodyBytes);
     await this.applyChanges();
   }
 
@@ -189,8 +196,6 @@ export class FileSync {
         this.undo.revertPending();
       }
       throw error;
-    } finally {
-      if (lost !== undefined) this.newFiles.endWork(lost);
     }
     if (!this.capture.hasProvisional) return;
     // This only updates the records. The caller's own confirmation reports a failure.
@@ -249,6 +254,7 @@ export class FileSync {
   }
 
   private async watch(): Promise<void> {
+    this.readiness.update();
     this.changes.readEvents();
     // A snapshot that follows the report must include the end of the import.
     await this.imports.update().finally(() => this.reportBacklog());
@@ -262,8 +268,8 @@ export class FileSync {
     this.unapplied.report();
     this.uncaptured.report();
     const broken = this.options.node.problems.condition({ subject: "node", message: "cannot write to --files" });
-    if (this.unapplied.listWithCode(VOLUME_ERRORS).length === 0) broken.clear();
-    else broken.raise("a directory of --files is full, read-only or failing; check its volume and permissions");
+    if (this.readiness.isUnwritable) broken.raise(VOLUME_PROBLEM);
+    else broken.clear();
   }
 
   private async retry(): Promise<void> {

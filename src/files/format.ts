@@ -46,7 +46,8 @@ export async function convertFiles(context: SyncContext, { registry }: Broker): 
 async function convertFile(context: SyncContext, stored: StoredFile): Promise<void> {
   const { tables, blocks, lease, signal } = context;
   const { version } = stored;
-  const [upload, hash] = [new BlockUpload(context, stored.size), createHash("sha256")];
+  using upload = new BlockUpload(context, stored.size);
+  const hash = createHash("sha256");
   for await (const block of readStored({ tables, blocks }, stored)) {
     hash.update(block);
     await upload.add(block);

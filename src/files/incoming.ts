@@ -7,6 +7,9 @@ import { applyDirectory, orderPaths } from "./directory_rows.ts";
 import type { Failures } from "./failures.ts";
 import { isFileError, type LocalChanges } from "./local_changes.ts";
 
+/** A node that needs longer for the files of the latest rows lets the other nodes write. */
+const MAX_PASS_MS = 1_000;
+
 export class IncomingFiles {
   /** The number of paths that wait to be applied. */
   remaining = 0;
@@ -14,6 +17,8 @@ export class IncomingFiles {
   busySince: number | undefined;
   /** The last change of the database whose file is in place. */
   private appliedChange: number | undefined;
+  /** True if the last pass took too long, and more rows have arrived during it. */
+  private wasOvertaken = false;
   private appliedRewinds = 0;
   private readonly reverted = new Set<string>();
   private applying: Promise<void> = Promise.resolve();
@@ -28,6 +33,14 @@ export class IncomingFiles {
     return this.reverted.size === 0 && this.appliedChange === this.context.tables.readLastChange();
   }
 
+  get isLagging(): boolean {
+    return this.wasOvertaken || this.isPassOverdue;
+  }
+
+  private get isPassOverdue(): boolean {
+    return this.context.clock.now() - (this.busySince ?? Infinity) >= MAX_PASS_MS;
+  }
+
   /** Gives up the local change of a recorded path. The next `applyChanges` brings back the cluster's version. */
   revert(path: string): void {
     this.context.placed.invalidate(path);
@@ -35,21 +48,33 @@ export class IncomingFiles {
     this.reverted.add(path);
   }
 
-  /** Puts the files of all rows so far in place. One that cannot be written is reported, and does not block the site. */
+  /** Puts the files of all rows so far in place. Those that cannot be written are added to `failures`. */
   applyChanges(): Promise<void> {
     const run = async () => {
       const { tables, lease, clock, signal } = this.context;
       signal.throwIfAborted();
       const [applied, last, { rewinds }] = [this.appliedChange, tables.readLastChange(), lease.counters];
       if (applied === last && this.reverted.size === 0) return void (this.appliedRewinds = rewinds);
-      const changed = applied === undefined ? undefined : tables.listChanges(applied, last);
+      const changed = applied === undefined
+        ? undefined
+        : tables.listChanges(applied, last)?.filter((path) => !this.isBeingCaptured(path));
       const reverted = [...this.reverted];
       this.busySince ??= clock.now();
       await this.applyAll(changed?.concat(reverted) ?? this.listDifferences());
       for (const path of reverted) this.reverted.delete(path);
+      if (this.isLagging) lease.site.wakeMain();
+      this.wasOvertaken = this.isPassOverdue && tables.readLastChange() !== last;
       [this.appliedChange, this.appliedRewinds, this.busySince] = [last, rewinds, undefined];
     };
     return this.applying = this.applying.then(run, run);
+  }
+
+  /** The row of such a file is in place already, and waiting for its lock could take as long as a large upload. */
+  private isBeingCaptured(path: string): boolean {
+    const { locks, placed, tables } = this.context;
+    const version = locks.operations.has(path) && this.changes.recent.get(path)?.wasWritten &&
+      placed.find(path)?.version;
+    return Boolean(version) && version === tables.find(path)?.version;
   }
 
   listDifferences(): string[] {

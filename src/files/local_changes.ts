@@ -17,6 +17,8 @@ import {
 } from "./directories.ts";
 import type { LastRun } from "./last_run.ts";
 
+/** More pending changes than this are a bulk operation, such as an import. */
+export const BATCH_FILES = 200;
 /** A scan lets the node work after this many entries. */
 const SCAN_BATCH_ENTRIES = 200;
 /** Deno rounds a ctime down to a second. */
@@ -166,7 +168,8 @@ export class LocalChanges {
         this.isScanningChange = hasChanged;
         const { changed, missing } = await this.scan(directory).finally(() => this.isScanningChange = false);
         for (const path of [...changed.keys(), ...missing.keys()]) {
-          if (!this.backlog.has(path) || this.backlog.get(path) !== changed.get(path)) this.mark(path);
+          if (this.backlog.has(path) && this.backlog.get(path) === changed.get(path)) continue;
+          this.markUnlessMetadata(path, "found", changed.get(path));
         }
       }
     };
@@ -188,6 +191,7 @@ export class LocalChanges {
       ) {
         if (event.kind === "directory changed") this.changedDirectories.add(event.path);
         else if (event.kind === "directory touched") this.markDirectory(`${event.path}/`);
+        else if (event.kind === "file touched") this.markTouched(event.path);
         else if (event.kind !== "file finished" || !this.isPlaced(event.path)) this.mark(event.path, event.kind);
       }
     }
@@ -209,7 +213,26 @@ export class LocalChanges {
   }
 
   private markDirectory(path: string): void {
-    if (this.context.tables.isUpgraded && !this.isUnchanged(path)) this.mark(path);
+    if (this.context.tables.isUpgraded && !this.isUnchanged(path)) this.markTouched(path);
+  }
+
+  private markTouched(path: string): void {
+    const stats = this.stat(path);
+    this.markUnlessMetadata(path, "file touched", stats && fingerprintOf(stats));
+  }
+
+  /** No request waits for a change of attributes that do not replicate, or for a bulk change of those that do. */
+  private markUnlessMetadata(path: string, kind: "found" | "file touched", fingerprint: string | undefined): void {
+    const recorded = this.context.placed.find(path)?.fingerprint;
+    const [before, after] = [this.backlog.get(path) ?? recorded, fingerprint].map((text) =>
+      parseFingerprint(text ?? "")
+    );
+    const isSame = (...keys: ("ino" | "size" | "mode" | "mtimeMs")[]) =>
+      keys.every((key) => before![key] === after![key]);
+    // Without an event, a new modification time can mean new content.
+    const isMetadata = !this.recent.has(path) && isSame("ino", "size") && (kind !== "found" || isSame("mtimeMs"));
+    if (!isMetadata || (!isSame("mode", "mtimeMs") && this.recent.size < BATCH_FILES)) this.mark(path, kind);
+    else if (fingerprint !== recorded || kind === "found") this.backlog.set(path, fingerprint);
   }
 
   mark(path: string, kind: ChangeKind = "found"): void {

@@ -13,23 +13,17 @@ import { isDirectoryPath } from "./directories.ts";
 import { captureDirectory, orderPaths } from "./directory_rows.ts";
 import type { Failures } from "./failures.ts";
 import type { IncomingFiles } from "./incoming.ts";
-import { isFileError, type LocalChanges } from "./local_changes.ts";
+import { isOthersLargeFile, LARGE_FILE_BYTES, type RunningRequest } from "./large_files.ts";
+import { BATCH_FILES, isFileError, type LocalChanges } from "./local_changes.ts";
 import type { FileUndo } from "./undo.ts";
 
-export const BATCH_FILES = 200;
-export const LARGE_FILE_BYTES = 4 * 2 ** 20;
-/** The part of an upload's body that may be headers and other fields. */
-const FORM_OVERHEAD_BYTES = 16_384;
 const CAPTURE_ATTEMPTS = 3;
 /** A confirmation waits this often for a file that keeps changing. */
 const MAX_ROUNDS = 20;
 const ROUND_INTERVAL_MS = 50;
-/** The client of a request that is this old may have got status 504, and repeat it. */
-const OVERDUE_MS = 30_000;
+const UNLEASED: RunningRequest = { startedAt: -Infinity, bodyBytes: 0 };
 
-interface Work {
-  readonly startedAt: number;
-  readonly bodyBytes: number;
+interface Work extends RunningRequest {
   /** The value of `FileUndo.losses` at its start. */
   readonly losses: number;
 }
@@ -43,7 +37,6 @@ interface Pass {
 
 export class OutgoingFiles {
   private readonly work = new WeakMap<AbortSignal, Work>();
-  private readonly confirming = new Set<Work>();
   /** The unconfirmed requests with large bodies. */
   private readonly uploads = new Set<Work>();
 
@@ -67,8 +60,7 @@ export class OutgoingFiles {
   /** Commits the changes that a confirmation must include. @throws OutcomeUnknownError if one is not stored */
   async captureForConfirmation(lost: AbortSignal | undefined): Promise<void> {
     const { changes, undo, context: { clock, signal } } = this;
-    const work = (lost && this.work.get(lost)) ?? { startedAt: -Infinity, bodyBytes: 0, losses: undo.losses };
-    if (lost !== undefined) this.confirming.add(work);
+    const work = (lost && this.work.get(lost)) ?? { ...UNLEASED, losses: undo.losses };
     try {
       let unstored: Set<string> | undefined;
       for (let round = 0; round < MAX_ROUNDS && unstored?.size !== 0; round++) {
@@ -86,7 +78,6 @@ export class OutgoingFiles {
         throw new OutcomeUnknownError("aborted", "a file cannot be stored; the node's log names it");
       }
     } finally {
-      this.confirming.delete(work);
       this.uploads.delete(work);
     }
   }
@@ -113,58 +104,40 @@ export class OutgoingFiles {
     } while (older.length > 0);
   }
 
-  /** Stores files that were just created, with their new directories, and waits for no other database. */
-  async storeNew(paths: readonly string[]): Promise<void> {
+  /**
+   * Stores files that were just created, with their new directories, and waits for no other database.
+   * @param completed those of which a concurrent confirmation may have stored the beginning
+   */
+  async storeNew(paths: readonly string[], completed: readonly string[]): Promise<void> {
     const pass: Pass = { lost: undefined, changing: [], failures: new Map() };
-    await this.captureAll([...this.changes.recent.keys().filter(isDirectoryPath), ...paths], "add", pass);
+    const left = await this.captureAll([...this.changes.recent.keys().filter(isDirectoryPath), ...paths], "add", pass);
+    await this.captureAll(left.filter((path) => completed.includes(path)), "replace", pass);
     await this.capture.confirm();
   }
 
-  /**
-   * Returns the paths that a confirmation waits for. A large upload must not stall all later requests, so they skip it,
-   * unless they may repeat its request. An application that deduplicates uploads does not write the file again.
-   */
+  /** Returns true if the request's response does not wait for the path. */
+  isExempt(path: string, request: RunningRequest = UNLEASED): boolean {
+    const { changes, uploads } = this;
+    const change = changes.recent.get(path);
+    if (change === undefined || (change.at >= request.startedAt && uploads.size === 0)) return false;
+    if (!isOthersLargeFile({ ...change, size: changes.stat(path)?.size ?? 0 }, request, uploads)) return false;
+    // A deletion must follow the file that may be its successor.
+    return change.at < request.startedAt || !changes.recent.keys().some((other) => this.isDeleted(other));
+  }
+
+  /** Returns the paths that a confirmation waits for. */
   private listChangesOf(work: Work): string[] {
-    const { startedAt, bodyBytes } = work;
     const { changes } = this;
     const paths = [...changes.recent.keys()];
-    const isRepeated = (other: Work) => other.bodyBytes === bodyBytes && startedAt - other.startedAt > OVERDUE_MS;
-    if (this.confirming.values().some(isRepeated)) return paths;
-    const earlier = paths.filter((path) => changes.recent.get(path)!.at < startedAt);
-    const large = earlier.filter((path) => (changes.stat(path)?.size ?? 0) > Math.max(LARGE_FILE_BYTES, bodyBytes));
-    large.push(...this.listOtherUploads(work, paths));
-    if (large.every((path) => changes.isUnchanged(path))) return paths;
-    // A large file may be the successor of a deleted one.
-    const deleted = earlier.filter((path) => this.isDeleted(path));
-    return [...new Set(paths).difference(new Set([...large, ...deleted]))];
+    const awaited = paths.filter((path) => !this.isExempt(path, work) || changes.isUnchanged(path));
+    if (awaited.length === paths.length) return paths;
+    // An earlier deletion stays with the large file that may be its successor.
+    return awaited.filter((path) => changes.recent.get(path)!.at >= work.startedAt || !this.isDeleted(path));
   }
 
-  /** Returns the new files that larger requests have written during this work, where that is unambiguous. */
-  private listOtherUploads(work: Work, paths: readonly string[]): string[] {
-    const { changes, uploads, context: { placed, tables } } = this;
-    if (uploads.size === 0 || uploads.has(work) || work.startedAt === -Infinity) return [];
-    // A deletion would have to wait for the file that may be its successor.
-    if (paths.some((path) => this.isDeleted(path))) return [];
-    return [...uploads].flatMap(({ startedAt, bodyBytes }) => {
-      const matches = paths.filter((path) => {
-        const [{ since, finishedAt, wasWritten }, size] = [changes.recent.get(path)!, changes.stat(path)?.size ?? 0];
-        if (since < startedAt || size <= work.bodyBytes || size > bodyBytes) return false;
-        // Another confirmation may have stored the file between its creation and its first write.
-        if (placed.find(path) !== undefined && tables.find(path)?.size !== 0) return false;
-        const isBeingWritten = wasWritten && finishedAt === -Infinity &&
-          (since < work.startedAt || size > LARGE_FILE_BYTES);
-        return isBeingWritten || size > bodyBytes - FORM_OVERHEAD_BYTES;
-      });
-      return matches.length === 1 ? matches : [];
-    });
-  }
-
-  /** An upload can be too small to recognize when a confirmation lists its paths, and grow before its turn. */
+  /** An upload can be small when a confirmation lists its paths, and grow before its turn. */
   private hasBecomeOtherUpload(path: string, { lost }: Pass): boolean {
-    const { changes, uploads } = this;
-    const work = lost && this.work.get(lost);
-    if (work === undefined || uploads.size === 0 || (changes.stat(path)?.size ?? 0) <= LARGE_FILE_BYTES) return false;
-    return this.listOtherUploads(work, [...changes.recent.keys()]).includes(path);
+    return lost !== undefined && this.uploads.size > 0 && this.isExempt(path, this.work.get(lost));
   }
 
   /** The record comes first, which saves an import from inspecting every file again. */

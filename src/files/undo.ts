@@ -1,11 +1,11 @@
 /** Takes back the local changes that must not be published, or that cannot be. */
 import { createHash } from "node:crypto";
-import { existsSync, type Stats, statSync } from "node:fs";
+import type { Stats } from "node:fs";
 import { dirname, join, posix } from "node:path";
 import { errorMessage } from "../core/errors.ts";
 import { createDirectoryDurably, moveEntry } from "../runtime/atomic_file.ts";
 import type { SyncContext } from "./context.ts";
-import { DIRECTORY_MODE, DISPLACED_PREFIX, fingerprintOf, OpenDatabaseError } from "./directories.ts";
+import { DIRECTORY_MODE, DISPLACED_PREFIX, ForeignEntryError } from "./directories.ts";
 import type { Failures } from "./failures.ts";
 import type { IncomingFiles } from "./incoming.ts";
 import { isFileError, type LocalChanges } from "./local_changes.ts";
@@ -65,7 +65,7 @@ export class FileUndo {
     const removed = new Set<string>();
     for (const [path, error] of fresh) {
       const [stats, authors] = [changes.stat(path), this.listAuthors(path)];
-      const isUpload = authors.includes("request") && !oldInodes.has(stats?.ino) && this.leadsToFile(path);
+      const isUpload = authors.includes("request") && !oldInodes.has(stats?.ino) && stats?.isFile() === true;
       if ((isUpload || oldNames.has(path)) && this.remove(path, oldNames.get(path), error)) removed.add(path);
       else this.skipped.set(path, { stats, isUpload });
       if (authors.length > 0) this.losses++;
@@ -94,17 +94,12 @@ export class FileUndo {
   }
 
   private isNewFailure(path: string, error: unknown): boolean {
-    if (error instanceof OpenDatabaseError || !this.changes.isPending(path)) return false;
+    if (error instanceof ForeignEntryError || !this.changes.isPending(path)) return false;
     const [earlier, stats] = [this.skipped.get(path), this.changes.stat(path)];
     // A name that is not UTF-8 has no status to compare.
     if (stats === undefined && Number.isFinite(this.changes.recent.get(path)?.finishedAt)) return true;
-    return earlier === undefined || (earlier.stats && fingerprintOf(earlier.stats)) !== (stats && fingerprintOf(stats));
-  }
-
-  /** Sockets and links to directories are no uploads, and something may depend on their place. */
-  private leadsToFile(path: string): boolean {
-    const file = this.context.directories.toAbsolute(path);
-    return existsSync(file) && statSync(file).isFile();
+    return earlier === undefined ||
+      (["ino", "size", "mtimeMs"] as const).some((key) => earlier.stats?.[key] !== stats?.[key]);
   }
 
   /** Moves a file out of the application's sight. It is never copied, because the disk may be full. */

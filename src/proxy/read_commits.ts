@@ -1,8 +1,8 @@
 /**
- * Notices reads during which the application commits or creates a file, and confirms their changes.
+ * Notices reads during which the application commits or changes a file, and confirms those changes.
  *
- * SQLite does not record which request made a commit. A read is therefore confirmed unless there is evidence against it:
- * its response is a static file, or its route usually writes nothing and something else is writing.
+ * Nothing records which request made a change, so a response waits for all that were made while its request ran. Only
+ * commits have exceptions: a static response, and a route that usually writes nothing while something else is writing.
  */
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import { EventSignal } from "../runtime/event_signal.ts";
@@ -11,18 +11,14 @@ import { getField, type RequestHead, type ResponseHead } from "./http.ts";
 import { BRIEF_WAIT_MS, OptionalCalls } from "./optional_calls.ts";
 import { type RouteHistory, WritingRoutes } from "./writing_routes.ts";
 
-/** The longest waits for a busy node, for a response that looks like a write's and for any other. */
-const LIKELY_WAIT_MS = 2_000;
-const POSSIBLE_WAIT_MS = 500;
+/** The longest waits for a busy node, for any read and for one that usually writes nothing. */
+const NODE_WAIT_MS = 2_000;
+const READ_ONLY_WAIT_MS = 500;
 /** A commit between requests shows that a background job is active for this long. */
 const BACKGROUND_MS = 30_000;
 /** A job that commits during most of a route's requests also commits during a period that is this many times as long. */
 const CONTROL_FACTOR = 3;
 const CONTROL_RETRY_MS = 250;
-/** Making a file takes time, so a read waits for the node in proportion to its own duration. */
-const FILE_WAIT_FACTOR = 10;
-/** A read of a route that usually writes nothing must take this long to wait the full time for a file to be stored. */
-const FILE_CREATION_MS = 20;
 const FILE_STORE_WAIT_MS = 5_000;
 
 /** The state of the site when a read was sent to the application. */
@@ -97,17 +93,12 @@ export class ReadCommits {
     return Promise.all([rows, this.confirmFiles(read, head)]).then(([first, second]) => first ?? second);
   }
 
-  /** A directory has changed during the read. Only the node knows whether the application has created a file. */
+  /** A directory has changed during the read. Only the node knows whether the application or Marmot changed it. */
   private async confirmFiles(read: ObservedRead, head: ResponseHead): Promise<string | undefined> {
-    const isLikely = suggestsWrite(head);
-    const isUnlikely = !isLikely && read.route.isReadOnly && (this.hasOtherWriter(read.writers) || this.isReceiving());
-    const leastMs = isLikely ? LIKELY_WAIT_MS : isUnlikely ? BRIEF_WAIT_MS : POSSIBLE_WAIT_MS;
-    const [{ node }, durationMs] = [this.context, this.now() - read.startedAt];
-    const waitMs = Math.min(LIKELY_WAIT_MS, Math.max(leastMs, FILE_WAIT_FACTOR * durationMs));
-    const ask = () => node.call("hasNewFiles", { since: read.fileStamp, includesUploads: isLikely });
-    if (!await this.fileQuestions.attempt(waitMs, ask)) return undefined;
-    const storeWaitMs = isUnlikely && durationMs < FILE_CREATION_MS ? waitMs : FILE_STORE_WAIT_MS;
-    const progress = await this.fileConfirmations.attempt(storeWaitMs, () => node.call("confirmUnleased", null));
+    const { node } = this.context;
+    const ask = () => node.call("hasNewFiles", { since: read.fileStamp });
+    if (!await this.fileQuestions.attempt(NODE_WAIT_MS, ask)) return undefined;
+    const progress = await this.fileConfirmations.attempt(FILE_STORE_WAIT_MS, () => node.call("confirmUnleased", null));
     return isStatic(head) ? undefined : progress?.position;
   }
 
@@ -122,10 +113,9 @@ export class ReadCommits {
       if (read.commits !== undefined && head.status < 400) route.recordRead();
       return undefined;
     }
-    if (suggestsWrite(head) || route.isWriting) return this.confirmCommits(read, head, LIKELY_WAIT_MS);
-    if (!route.isReadOnly) return this.confirmCommits(read, head, POSSIBLE_WAIT_MS);
+    if (suggestsWrite(head) || !route.isReadOnly) return this.confirmCommits(read, head, NODE_WAIT_MS);
     if (this.hasOtherWriter(read.writers)) return undefined;
-    return this.confirmCommits(read, head, this.isReceiving() ? BRIEF_WAIT_MS : POSSIBLE_WAIT_MS);
+    return this.confirmCommits(read, head, this.isReceiving() ? BRIEF_WAIT_MS : READ_ONLY_WAIT_MS);
   }
 
   /** The database has changed during the read. Only the node knows whether the application or Marmot changed it. */
@@ -166,9 +156,9 @@ export class ReadCommits {
     this.isChecking = true;
     for (let route; this.context.node.isConnected && (route = this.routes.findUnchecked()) !== undefined;) {
       const pause = this.identifyPause();
-      const before = await this.countCommits(LIKELY_WAIT_MS);
+      const before = await this.countCommits(NODE_WAIT_MS);
       await sleep(CONTROL_FACTOR * route.meanWriteMs, undefined, { ref: false });
-      const after = await this.countCommits(LIKELY_WAIT_MS);
+      const after = await this.countCommits(NODE_WAIT_MS);
       const isCounted = before !== undefined && after !== undefined;
       if (isCounted && before === after) route.recordControl("quiet");
       else if (isCounted && pause !== undefined && pause === this.identifyPause()) route.recordControl("commits");
@@ -214,7 +204,7 @@ export class ReadCommits {
   private async confirm(): Promise<string | undefined> {
     const { context } = this;
     const confirm = async () => context.recordProgress(await context.node.call("confirmUnleased", null)).position;
-    return await this.confirmations.attempt(LIKELY_WAIT_MS, confirm);
+    return await this.confirmations.attempt(NODE_WAIT_MS, confirm);
   }
 }
 

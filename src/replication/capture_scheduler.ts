@@ -203,7 +203,6 @@ export class CaptureScheduler {
       const startsBatch = engine.capture.isBetweenBatches(shard) && engine.capture.hasUnread(shard);
       if (startsBatch && !this.filesGate.isOpen()) return PUBLISHER_POLL_MS;
       if (engine.publish(shard, isUrgent)) pause = 0;
-      if (pause === 0) this.filesGate.recordSent();
       if (engine.publishers[shard]!.kind !== "ready") pause = Math.min(pause, PUBLISHER_POLL_MS);
     }
     return pause;

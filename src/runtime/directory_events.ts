@@ -11,7 +11,7 @@ const WATCH_MASK = IN.MODIFY | IN.ATTRIB | IN.CLOSE_WRITE | IN.MOVE_CREATE_DELET
 export type DirectoryEvent =
   | { readonly kind: "file changed" | "file written" | "directory changed" | "watch ended"; readonly path: string }
   /** Its permissions, owner or times have been set. */
-  | { readonly kind: "directory touched"; readonly path: string }
+  | { readonly kind: "directory touched" | "file touched"; readonly path: string }
   /** A writer has closed the file, or it has been moved here. */
   | { readonly kind: "file finished"; readonly path: string }
   | { readonly kind: "events lost" };
@@ -55,6 +55,7 @@ export class DirectoryEvents {
       return { kind: mask & IN.MOVE_CREATE_DELETE ? "directory changed" : "directory touched", path };
     }
     if (mask & (IN.CLOSE_WRITE | IN.MOVED_TO)) return { kind: "file finished", path };
+    if (mask & IN.ATTRIB && !(mask & IN.MODIFY)) return { kind: "file touched", path };
     return { kind: mask & IN.MODIFY ? "file written" : "file changed", path };
   }
 

@@ -64,9 +64,7 @@ export function isLaterStamp(stamp: number, other: number): boolean {
   return (stamp - other | 0) > 0;
 }
 
-/** Asks the node whether the events after a stamp include a file that the application has created. */
+/** Asks the node whether the events after a stamp include a file that the application has finished or deleted. */
 export interface NewFilesQuestion {
   readonly since: number;
-  /** Whether large files count too, and those that the body of a running request could contain. */
-  readonly includesUploads: boolean;
 }

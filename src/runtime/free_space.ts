@@ -1,12 +1,24 @@
 /** Reads the free space of a file system before a large write. */
-import { statfsSync } from "node:fs";
+import { statfsSync, type StatsFs } from "node:fs";
+
+export function readFreeBytes(folder: string): number {
+  const stats = readStatistics(folder);
+  return stats === undefined ? Infinity : stats.bavail * stats.bsize;
+}
+
+/** True without a free inode, or with less than `minBytes` free. A small volume needs only a quarter of its size. */
+export function isNearlyFull(folder: string, minBytes: number): boolean {
+  const stats = readStatistics(folder);
+  if (stats === undefined) return false;
+  return stats.bavail < Math.min(minBytes / stats.bsize, stats.blocks / 4) || (stats.files > 0 && stats.ffree === 0);
+}
 
 /** File systems without a fixed capacity report no blocks, and some have no statistics. A failed write then tells. */
-export function readFreeBytes(folder: string): number {
+function readStatistics(folder: string): StatsFs | undefined {
   try {
-    const { blocks, bavail, bsize } = statfsSync(folder);
-    return blocks > 0 && bavail >= 0 ? bavail * bsize : Infinity;
+    const stats = statfsSync(folder);
+    return stats.blocks > 0 && stats.bavail >= 0 ? stats : undefined;
   } catch {
-    return Infinity;
+    return undefined;
   }
 }

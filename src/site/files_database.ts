@@ -54,14 +54,19 @@ export function createFilesDatabase(
       const events = openDirectoryEvents(getProcessSignalMemory());
       const sync = new FileSync({ ...runtime, directories, node, folder, events, isReadOnly: config.readOnly });
       await untilAborted(sync.start(), signal).catch((error) => sync.close().then(() => Promise.reject(error)));
-      return {
-        beforeConfirm: (lost) => sync.captureChanges(lost),
-        afterCatchUp: (lost, bodyBytes) => lost === undefined ? sync.applyChanges() : sync.prepareWork(lost, bodyBytes),
-        hasNewFiles: ({ since, includesUploads }) => sync.newFiles.hasCreatedSince(since, includesUploads),
-        isCaughtUp: () => sync.isApplied,
-        stop: () => sync.stop(AbortSignal.timeout(FLUSH_TIMEOUT_MS)),
-      };
+      return createFileHooks(sync);
     },
+  };
+}
+
+export function createFileHooks(sync: FileSync): AuxiliaryHooks {
+  return {
+    beforeConfirm: (lost) => sync.captureChanges(lost),
+    afterCatchUp: (lost, bodyBytes) =>
+      lost === undefined ? sync.applyChanges() : sync.readiness.admit(sync.prepareWork(lost, bodyBytes)),
+    hasNewFiles: ({ since }) => sync.newFiles.hasChangedSince(since),
+    isCaughtUp: () => sync.isApplied,
+    stop: () => sync.stop(AbortSignal.timeout(FLUSH_TIMEOUT_MS)),
   };
 }
 

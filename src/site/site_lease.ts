@@ -91,8 +91,11 @@ export class SiteLease implements WriteLease {
         hold.abandon();
         // No work has run, so a lease that was lost meanwhile is simply requested again.
         if (hold.main.lost.aborted || options.signal?.aborted) continue;
-        if (error instanceof LeaseUnavailableError) throw error;
-        throw new LeaseUnavailableError("not ready", errorMessage(error));
+        if (!(error instanceof LeaseUnavailableError)) {
+          throw new LeaseUnavailableError("not ready", errorMessage(error));
+        }
+        // A node that lacks files gives the lease back. They are then an obstacle, for which the main lease waits.
+        if (error.reason !== "moved") throw error;
       }
     }
   }

@@ -1,7 +1,7 @@
 /** Keeps the content of uploads in the data directory, as one file for each block, named by its SHA-256. */
 import { Buffer } from "node:buffer";
 import { createHash, randomUUID } from "node:crypto";
-import { existsSync, statSync } from "node:fs";
+import { existsSync, type Stats, statSync } from "node:fs";
 import { readdir, readFile, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { errorCode } from "../core/errors.ts";
@@ -32,8 +32,8 @@ export class BlockStore {
     return existsSync(this.locate(digest));
   }
 
-  sizeOf(digest: string): number | undefined {
-    return statSync(this.locate(digest), { throwIfNoEntry: false })?.size;
+  stat(digest: string): Stats | undefined {
+    return statSync(this.locate(digest), { throwIfNoEntry: false });
   }
 
   /** Returns undefined if the block is missing. A damaged one is removed, so that the node fetches it again. */

@@ -7,11 +7,12 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { connect } from "@nats-io/transport-node";
+import { ARCHIVED_KEY, ARCHIVER_KEY } from "../../src/cluster/archive_progress.ts";
 import { TRANSIT_FOLDER } from "../../src/cluster/block_fetcher.ts";
 import { NODES_KEY } from "../../src/cluster/status_poll.ts";
 import { pollUntil } from "../../src/core/retry.ts";
 import { CHANGED_PATHS_TABLE } from "../../src/core/table_filter.ts";
-import { RESERVED_BYTES } from "../../src/files/block_transit.ts";
+import { RESERVED_BYTES } from "../../src/files/space.ts";
 import { UNUSED_BLOCK_MS } from "../../src/files/block_upkeep.ts";
 import { Directories } from "../../src/files/directories.ts";
 import { FileSync } from "../../src/files/file_sync.ts";
@@ -151,6 +152,37 @@ testPair("a full bucket drops blocks for an absent node, which reports them and 
   await a.start();
   await b.sync["retry"]();
   await b.expect("video", video);
+});
+
+testPair(
+  "a full bucket keeps the newest blocks, so the upload that reaches its limit survives its origin",
+  async (a, b) => {
+    await a.start();
+    reportFreeBytes(a, RESERVED_BYTES);
+    await a.upload("old", 3);
+    const photo = await a.hurry(a.upload("photo", 2));
+    await a.sync["context"].blocks.transit!.release();
+    await a.sync.close();
+    await b.hurry(b.start());
+    await b.expect("photo", photo);
+  },
+);
+
+testPair("unused blocks wait for a stalled archive, unless space is short", async (a, b) => {
+  await Promise.all([a.start(), b.start()]);
+  await ARCHIVER_KEY.set(a.broker.registry, { claim: { node: a.node.id, until: 1 } });
+  await a.upload("photo", 0.25);
+  await until(async () => await a.countTransit() === 0);
+  await b.request(() => fs.rmSync(b.at("photo")));
+  await a.request();
+  const countAfter = async (site: Site, pass: () => Promise<void>) => {
+    for (let count = 0; count < 3; count++, site.skippedMs += UNUSED_BLOCK_MS) await pass();
+    return await site.countBlocks();
+  };
+  assert.equal(await countAfter(a, () => a.sync["upkeep"]["run"](a.broker)), 1);
+  assert.equal(await countAfter(a, () => a.sync["upkeep"].relieveDisk(true)), 0);
+  await ARCHIVED_KEY.set(a.broker.registry, 1_000_000);
+  assert.equal(await countAfter(b, () => b.sync["upkeep"]["run"](b.broker)), 0);
 });
 
 testPair("an upload fails if the other node has no space for it", async (a, b) => {

@@ -9,8 +9,8 @@ import type { Condition, Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { RegistryKey, supportsKeys } from "../../core/registry_client.ts";
-import { type Claim, TaskLease } from "../../core/task_lease.ts";
+import { supportsKeys } from "../../core/registry_client.ts";
+import { TaskLease } from "../../core/task_lease.ts";
 import { BackupProblem } from "../snapshot/backup_problem.ts";
 import { type ArchivedStream, markBrokerErrors } from "./archived_stream.ts";
 import { Archive, isDamaged, type SegmentChain } from "./archive.ts";
@@ -30,13 +30,8 @@ import type { BlockBackup } from "../snapshot/block_backup.ts";
 import { segmentListName } from "../snapshot/stored_blocks.ts";
 import { withHeartbeat } from "../../core/heartbeat.ts";
 import { decodeMessage } from "../../wire/message_codec.ts";
+import { ARCHIVED_KEY, ARCHIVER_KEY } from "../../cluster/archive_progress.ts";
 
-/** The stored value is the claim itself. */
-const KEY = new RegistryKey<{ readonly claim?: Claim }>(
-  "messages",
-  (text) => text === undefined ? {} : { claim: JSON.parse(text) },
-  ({ claim }) => JSON.stringify(claim),
-);
 /** Another node takes over if the lease is not renewed within this time. */
 const LEASE_DURATION_MS = 30_000;
 /** How often the other nodes try to acquire the lease. */
@@ -90,7 +85,7 @@ export async function runArchiver(
   const { runtime: { clock }, problems, signal, stopping } = context;
   const sleepSignal = stopping === undefined ? signal : AbortSignal.any([signal, stopping]);
   const problem = new BackupProblem("cannot archive changes; they remain in the streams", context);
-  const lease = new TaskLease(registry, KEY, { durationMs: LEASE_DURATION_MS, reentrant: true });
+  const lease = new TaskLease(registry, ARCHIVER_KEY, { durationMs: LEASE_DURATION_MS, reentrant: true });
   const holdsLease = async () => {
     const { id, connected, shards } = context.status();
     if (!connected || shards.some(({ stopped }) => stopped !== null)) return false;
@@ -319,6 +314,7 @@ class Archiver {
     this.end = { positions: to, time };
     for (const segment of this.damaged) if (segment.name !== written.name) await this.archive.remove(segment);
     this.damaged = [];
+    if (blocks !== undefined) await ARCHIVED_KEY.set(this.broker.registry, to[0]!.sequence);
     return to.every(({ sequence }, shard) => sequence >= targets[shard]!);
   }
 

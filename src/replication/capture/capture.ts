@@ -42,6 +42,8 @@ const LARGE_VALUE_BYTES = 8 * 1024;
 interface Mark {
   readonly ends: Map<string, number>;
   changes: number;
+  /** See `holdLaterMarks`. */
+  isHeld?: boolean;
 }
 
 /** One part of a batch for one shard. */
@@ -80,6 +82,7 @@ export class Capture {
   private readonly encoder = new FrameEncoder();
   private readonly restores: RestoreBarrierStore;
   readonly backlog = new PublishBacklog();
+  private isHolding = false;
   private isFirstScan = true;
   private splitBacklogChanges = 0;
   private scannedAt = 0;
@@ -189,7 +192,7 @@ export class Capture {
   }
 
   private createMark(heads: readonly LogHead[]): Mark {
-    const mark: Mark = { ends: new Map(), changes: 0 };
+    const mark: Mark = { ends: new Map(), changes: 0, isHeld: this.isHolding };
     for (const { name, seq } of heads) {
       const scannedSeq = this.getScannedSeq(name);
       if (seq <= scannedSeq) continue;
@@ -251,6 +254,16 @@ export class Capture {
     return this.findFirstUnreadMark(this.readers[shard]!) < this.marks.length;
   }
 
+  /** Lets batches include everything that has been scanned. If `isHolding`, later scans wait for the next call. */
+  holdLaterMarks(isHolding: boolean): void {
+    if (this.isHolding) { for (const mark of this.marks) mark.isHeld = false; }
+    this.isHolding = isHolding;
+  }
+
+  isHeld(shard: number): boolean {
+    return this.marks[this.findFirstUnreadMark(this.readers[shard]!)]?.isHeld === true;
+  }
+
   /** Puts all scanned entries that have yet to be read into one batch, unless that would exceed the backlog limit. */
   joinMarks(): void {
     const changes = this.marks.reduce((sum, mark) => sum + mark.changes, 0);
@@ -308,7 +321,10 @@ export class Capture {
       return;
     }
     const previous = this.marks.at(-1);
-    if (previous !== undefined && previous.changes + mark.changes <= MAX_MERGED_MARK_CHANGES) {
+    if (
+      previous !== undefined && !previous.isHeld === !mark.isHeld &&
+      previous.changes + mark.changes <= MAX_MERGED_MARK_CHANGES
+    ) {
       for (const [table, end] of mark.ends) previous.ends.set(table, end);
       previous.changes += mark.changes;
     } else {
@@ -332,6 +348,7 @@ export class Capture {
     let [changes, singleShardChanges, isFull] = [0, 0, false];
     for (let index = this.findFirstUnreadMark(reader); index < this.marks.length; index++) {
       const mark = this.marks[index]!;
+      if (mark.isHeld) break;
       let unread = 0;
       for (const [table, end] of mark.ends) {
         const unreadInTable = Math.max(0, end - (ends.get(table) ?? reader.position.get(table) ?? 0));

@@ -4,42 +4,58 @@
  */
 import { errorMessage } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
+import type { Capture } from "./capture.ts";
 
-/** Neither a job that keeps creating files nor a stalled stream of files may stop replication. */
-const MAX_ROUNDS = 4;
-const MAX_WAIT_MS = 5_000;
+/** A failing directory or a stalled stream of files must not stop replication. */
+const MAX_ATTEMPTS = 4;
+const MAX_WAIT_MS = 30_000;
 
 export interface FilesGateOptions {
   readonly runtime: Pick<Runtime, "clock" | "log">;
   readonly site: { storeFilesFirst(): Promise<void> | undefined };
+  readonly engine: { readonly capture: Pick<Capture, "holdLaterMarks" | "isHeld"> };
   /** Wakes the replication loop. */
   readonly wake: () => void;
 }
 
+/** A round stores the files that precede the entries scanned so far. Later entries wait for the next round. */
+type Round = { readonly kind: "storing"; readonly since: number } | { readonly kind: "stored" };
+
 export class FilesGate {
-  /** The rounds for which the next batch has waited, and the start of the running one. */
-  private rounds = 0;
-  private waitingSince: number | undefined;
+  private round: Round | undefined;
+  private failures = 0;
 
   constructor(private readonly options: FilesGateOptions) {}
 
   /** Call it after the batch's entries have been scanned. */
   isOpen(): boolean {
-    const { site, wake, runtime: { clock, log } } = this.options;
-    if (this.waitingSince !== undefined) return clock.now() - this.waitingSince >= MAX_WAIT_MS;
-    const storing = this.rounds < MAX_ROUNDS ? site.storeFilesFirst() : undefined;
-    if (storing === undefined) return true;
-    this.rounds++;
-    this.waitingSince = clock.now();
-    // The file sync tries again by itself, and reports a lasting failure.
-    void storing.catch((error) => log.debug("new files are unconfirmed", { reason: errorMessage(error) })).then(() => {
-      this.waitingSince = undefined;
-      wake();
-    });
-    return false;
+    const { site, engine: { capture }, runtime: { clock } } = this.options;
+    if (this.round?.kind === "storing") {
+      const isOverdue = clock.now() - this.round.since >= MAX_WAIT_MS;
+      if (isOverdue) capture.holdLaterMarks(false);
+      return isOverdue;
+    }
+    // A site with files has one shard.
+    if (this.round?.kind === "stored" && !capture.isHeld(0)) return true;
+    const storing = site.storeFilesFirst();
+    capture.holdLaterMarks(storing !== undefined);
+    const since = clock.now();
+    this.round = storing && { kind: "storing", since };
+    if (storing !== undefined) void this.finishRound(storing, since);
+    return storing === undefined;
   }
 
-  recordSent(): void {
-    this.rounds = 0;
+  private async finishRound(storing: Promise<void>, since: number): Promise<void> {
+    const { wake, runtime: { clock, log } } = this.options;
+    try {
+      await storing;
+      this.failures = 0;
+    } catch (error) {
+      // The file sync tries again by itself, and reports a lasting failure.
+      log.debug("new files are unconfirmed", { reason: errorMessage(error) });
+      this.failures = (this.failures + 1) % MAX_ATTEMPTS;
+    }
+    this.round = this.failures === 0 && clock.now() - since < MAX_WAIT_MS ? { kind: "stored" } : undefined;
+    wake();
   }
 }

@@ -360,12 +360,12 @@ export class LeaseProtocol implements LeaseSession {
 
   /** Lets work follow the lease, and notes whether a node still waits for it. Returns the time until the next call. */
   private stepOffers(now: number): number {
-    const { queue, turn, offers, obstacles: { isBlocked } } = this;
+    const { queue, turn, offers, obstacles: { isBlocked, allowsForwarding } } = this;
     const isReleasing = this.intent?.use === null ||
       (turn !== undefined && (turn.revokedInEpoch !== undefined || !turn.mayKeepLease(now)));
     const { site, waiters } = this.options.lease;
     const fault = turn !== undefined || waiters.size > 0 ? site.findFault(now) : undefined;
-    const delayMs = offers.step(now, { queue, isBlocked, isReleasing, fault });
+    const delayMs = offers.step(now, { queue, isBlocked, allowsForwarding, isReleasing, fault });
     if (turn !== undefined) turn.contendedSince = offers.contendedSince;
     return delayMs;
   }

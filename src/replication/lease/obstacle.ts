@@ -7,4 +7,6 @@ export interface Obstacle {
   /** The uses that fail once the obstacle has lasted for `graceMs`. The others keep waiting. */
   readonly fails: readonly LeaseUse[];
   readonly graceMs: number;
+  /** True if requests may still be forwarded to the holder. */
+  readonly allowsForwarding?: boolean;
 }

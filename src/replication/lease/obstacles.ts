@@ -75,6 +75,10 @@ export class Obstacles {
     return this.current !== undefined;
   }
 
+  get allowsForwarding(): boolean {
+    return this.current === undefined || this.current.allowsForwarding === true;
+  }
+
   /** Updates `isBlocked` and fails waiters. Returns the time until the next call is due, in milliseconds. */
   step(now: number, { isInUse, isRewinding, isGrantQueued }: ProtocolState): number {
     const { lease } = this.options;

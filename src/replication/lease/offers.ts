@@ -38,6 +38,7 @@ export interface LeaseView {
   readonly queue: readonly OpenTicket[];
   /** True if this node cannot use the lease now. */
   readonly isBlocked: boolean;
+  readonly allowsForwarding: boolean;
   /** True if this node has sent a record that closes its ticket, or should. */
   readonly isReleasing: boolean;
   readonly fault: WriteFault | undefined;
@@ -91,7 +92,7 @@ export class Offers {
   }
 
   /** Returns the time until the next call is due, in milliseconds. */
-  step(now: number, { queue, isBlocked, isReleasing, fault }: LeaseView): number {
+  step(now: number, { queue, isBlocked, allowsForwarding, isReleasing, fault }: LeaseView): number {
     const { lease, lease: { forwarding }, engine } = this.options;
     const [holder] = queue;
     const isLocal = holder?.origin === engine.nodeId;
@@ -108,7 +109,7 @@ export class Offers {
     }
     if (ownTicket !== this.ownTicket) this.contendedSince = undefined;
     this.ownTicket = ownTicket;
-    forwarding.followedTicket = isLocal || isBlocked ? undefined : holder?.ticket;
+    forwarding.followedTicket = isLocal || !allowsForwarding ? undefined : holder?.ticket;
     const isOffered = forwarding.offer !== undefined && holder?.use !== "exclusive";
     for (const waiter of lease.waiters) {
       const { ticket, mayForward } = waiter;

@@ -22,6 +22,14 @@ interface LinkedLease {
   confirmUnleased(signal: AbortSignal): Promise<unknown>;
 }
 
+/** What the leases of a site must know about the directories of `--files`. */
+export interface LinkedFiles {
+  /** Returns undefined if the broker has every new file. */
+  storeNew(): Promise<void> | undefined;
+  findObstacle(): Obstacle | undefined;
+  findFault(): WriteFault | undefined;
+}
+
 interface MainTurn {
   readonly ticket: number;
   /** True if the previous holder was revoked. */
@@ -32,8 +40,8 @@ interface MainTurn {
 export class SiteLink {
   /** Returns an obstacle that concerns no running database, such as a missing one. */
   findOwnObstacle: () => Obstacle | undefined = () => undefined;
-  /** Set for the database of `--files`. It returns undefined if the broker has every new file. */
-  storeNewFiles: (() => Promise<void> | undefined) | undefined;
+  /** Set for the database of `--files`. */
+  files: LinkedFiles | undefined;
   private main: SiteLink | undefined;
   private readonly auxiliaries = new Map<SiteLink, string>();
   private turn: MainTurn | undefined;
@@ -65,7 +73,7 @@ export class SiteLink {
 
   /** Returns undefined unless this database's next batch must wait for files. */
   storeFilesFirst(): Promise<void> | undefined {
-    return this.listAll().find((link) => link !== this && link.storeNewFiles !== undefined)?.storeNewFiles?.();
+    return this.listAll().find((link) => link !== this && link.files !== undefined)?.files?.storeNew();
   }
 
   private listAll(): SiteLink[] {
@@ -121,13 +129,23 @@ export class SiteLink {
       const obstacle = auxiliary.lease.session.findLocalObstacle(now);
       if (obstacle !== undefined) return { ...obstacle, cause: `in ${name}, ${obstacle.cause}` };
     }
-    return this.findOwnObstacle();
+    return this.findOwnObstacle() ?? this.findAuxiliaryFiles()?.findObstacle();
   }
 
   /** Returns a fault of any database of the site. Only the main lease gives way, and the others follow it. */
   findFault(now: number): WriteFault | undefined {
     if (this.isAuxiliary) return undefined;
-    return this.listAll().map(({ lease }) => lease.session.findLocalFault(now)).find(Boolean);
+    return this.listAll().map(({ lease }) => lease.session.findLocalFault(now)).find(Boolean) ??
+      this.findAuxiliaryFiles()?.findFault();
+  }
+
+  /** Call it when an obstacle or a fault of the files has begun or ended. */
+  wakeMain(): void {
+    this.main?.lease.session.wake();
+  }
+
+  private findAuxiliaryFiles(): LinkedFiles | undefined {
+    return this.auxiliaries.keys().find(({ files }) => files !== undefined)?.files;
   }
 
   private wakeAuxiliaries(): void {

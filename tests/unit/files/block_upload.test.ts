@@ -20,6 +20,7 @@ async function startUpload() {
     clock: { now: () => 0, sleep: () => new Promise<void>((resolve) => timers.push(resolve)) },
     blocks: {
       store: { has: () => true },
+      uploads: new Set(),
       sendSlots: new Slots(BLOCKS),
       deliver: () => new Promise((resolve) => inTransit.push(resolve)),
       share: (digest: string) => Promise.resolve(shared.push(digest)),

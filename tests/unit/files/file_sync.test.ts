@@ -14,6 +14,7 @@ import { createOwnedDirectory, setAttributes } from "../../../src/files/attribut
 import { MAX_FILE_BYTES } from "../../../src/files/capture.ts";
 import { Directories, fingerprintOf } from "../../../src/files/directories.ts";
 import { announceImport, listEarlierImports } from "../../../src/files/imports.ts";
+import { BATCH_FILES } from "../../../src/files/local_changes.ts";
 import { FileSync } from "../../../src/files/file_sync.ts";
 import type { RunningNode } from "../../../src/node/node.ts";
 import { openDirectoryEvents } from "../../../src/runtime/directory_events.ts";
@@ -208,21 +209,23 @@ testPair("a row is published after the new file that preceded it", async (a) => 
   assert.deepEqual([rowsAtConfirmation[0], a.member.value("SELECT max(size) FROM files")], [0, 9]);
 });
 
-testPair("only a file that the application creates makes a read wait", async (a, b) => {
+testPair("only a file that the application changes makes a read wait", async (a, b) => {
   const events = a.mirror["options"].events!.signal;
   const observe = async (action: () => unknown) => {
     await a.mirror.flush(signal);
     const { stamp } = events;
     await action();
-    const ask = (includesUploads: boolean) => a.mirror.newFiles.hasCreatedSince(stamp, includesUploads);
-    return [events.hasEventsSince(stamp), await ask(true), await ask(false)];
+    return [events.hasEventsSince(stamp), await a.mirror.newFiles.hasChangedSince(stamp)];
   };
-  assert.deepEqual(await observe(() => a.write("new", "text")), [true, true, true]);
-  assert.deepEqual(await observe(() => a.write("x/y/new", "text")), [true, true, true]);
-  assert.deepEqual(await observe(() => a.run(() => a.write("upload", "text"), 100)), [true, true, false]);
-  assert.deepEqual(await observe(() => fs.appendFileSync(a.at("new"), "log")), [true, false, false]);
-  assert.deepEqual(await observe(() => b.run(() => b.write("z/remote", "")).then(() => a.run())), [true, false, false]);
-  assert.deepEqual(await observe(() => readTree(a.at())), [false, false, false]);
+  assert.deepEqual(await observe(() => a.write("new", "text")), [true, true]);
+  assert.deepEqual(await observe(() => a.write("x/y/new", "text")), [true, true]);
+  assert.deepEqual(await observe(() => a.run(() => a.write("upload", "text"), 100)), [true, true]);
+  assert.deepEqual(await observe(() => a.write("new", "replaced")), [true, true]);
+  assert.deepEqual(await observe(() => fs.rmSync(a.at("new"))), [true, true]);
+  const large = "x".repeat(5 * 2 ** 20);
+  assert.deepEqual(await observe(() => a.run(() => a.write("video", large), large.length)), [true, false]);
+  assert.deepEqual(await observe(() => b.run(() => b.write("z/remote", "")).then(() => a.run())), [true, false]);
+  assert.deepEqual(await observe(() => readTree(a.at())), [false, false]);
 });
 
 /** Starts a request whose capture of a large file does not end before `resume` is called. */
@@ -356,20 +359,34 @@ for (const isWatched of [true, false]) {
     `a skipped file fails its request and the repetition, ${isWatched ? "with" : "without"} events`,
     async (a, b) => {
       const files = await a.request(() => a.write("old", "photo"));
-      const creators = [
-        () => (a.write("new", ""), fs.truncateSync(a.at("new"), MAX_FILE_BYTES + 1)),
-        () => fs.symlinkSync(a.member.path, a.at("new")),
-      ];
-      for (const create of [...creators, ...creators]) {
+      const create = () => (a.write("new", ""), fs.truncateSync(a.at("new"), MAX_FILE_BYTES + 1));
+      for (let attempt = 0; attempt < 2; attempt++) {
         const replace = () => fs.existsSync(a.at("new")) || (create(), fs.rmSync(a.at("old")));
         await assert.rejects(a.request(replace), /a file cannot be stored/);
         assert.deepEqual([await a.request(), await b.request()], [files, files]);
       }
-      assert.equal(fs.readdirSync(join(a.folder, "displaced-files")).length, creators.length);
+      assert.equal(fs.readdirSync(join(a.folder, "displaced-files")).length, 1);
     },
     isWatched,
   );
 }
+
+testPair("a link that appears during a request stays, is reported and fails nothing", async (a, b) => {
+  await a.run(() => (a.write("photo", "text"), fs.symlinkSync("photo", a.at("latest"))));
+  await a.reports(/^uploads\/latest is not replicated: links/);
+  assert.deepEqual([fs.readlinkSync(a.at("latest")), await b.request()], ["photo", { photo: "text" }]);
+});
+
+testPair("a request waits for only a part of a bulk change of permissions, and the rest follows", async (a) => {
+  const names = Array.from({ length: BATCH_FILES + 5 }, (_, index) => String(index));
+  await a.run(() => names.forEach((name) => a.write(name, "")));
+  const changes = a.mirror["changes"];
+  for (const name of names) fs.chmodSync(a.at(name), 0o700);
+  changes.readEvents();
+  assert.deepEqual([changes.recent.size, changes.backlog.size], [BATCH_FILES, 5]);
+  await a.mirror.flush(signal);
+  assert.equal(a.member.value(`SELECT count(*) FROM files WHERE mode = ${0o700}`), names.length);
+});
 
 testPair("a rename whose new name is skipped deletes nothing", async (a, b) => {
   const files = await a.request(() => a.write("old", "photo"));

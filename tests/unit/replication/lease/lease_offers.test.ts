@@ -23,7 +23,7 @@ function createHolder(roundTripMs: number, work: AcquireOptions, isExposed = fal
       { origin: "a", ticket: 1, use: work.use },
       ...waiting ? [{ origin: "b", ticket: 2, use: waiting }] : [],
     ];
-    offers.step(now, { queue, isBlocked, isReleasing: false, fault });
+    offers.step(now, { queue, isBlocked, allowsForwarding: !isBlocked, isReleasing: false, fault });
     return offers;
   };
   return { step, log, lease };
