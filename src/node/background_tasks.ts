@@ -16,7 +16,7 @@ import { runArchiver } from "../backup/archive/archiver.ts";
 import { removeAbandonedTempFiles } from "../backup/snapshot/create.ts";
 import { SiteMarker } from "../backup/snapshot/site_mark.ts";
 import { expireTransfers } from "../backup/transfer/expiry.ts";
-import { serveRelays } from "../backup/transfer/relay.ts";
+import { serveStagedSnapshots } from "../backup/transfer/staged_snapshots.ts";
 import { serveSnapshotRequests } from "../backup/transfer/snapshot_transfer.ts";
 import { requestSnapshot, runSnapshotScheduler, type SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import { TableMonitor } from "../backup/snapshot/table_monitor.ts";
@@ -144,7 +144,7 @@ export class BackgroundTasks {
     await Promise.all([
       monitorRetention(broker, context),
       monitorAbandonedTables(broker, context),
-      serveRelays(broker, node),
+      serveStagedSnapshots(broker, node),
       expireTransfers(broker, context.runtime, context.signal),
       serveSnapshotRequests(broker, {
         ...node,

@@ -1,7 +1,6 @@
 /** Tests `marmot clone` on a machine without a database, which downloads a snapshot from a running node. */
 import assert from "node:assert/strict";
 import { existsSync, readdirSync } from "node:fs";
-import { dirname } from "node:path";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { cloneFromCluster } from "../../src/backup/transfer/clone_from_cluster.ts";
@@ -141,7 +140,7 @@ test("a clone waits for a node to start, and a signal interrupts the wait", asyn
   assert.equal(again.code, EXIT_REFUSED, again.stderr);
 });
 
-test("a large database reaches two new nodes through a few chunks of broker space, which are released", async (cluster) => {
+test("a large database reaches two new nodes without broker space, although requests are lost", async (cluster) => {
   const { a, b, folder, server } = cluster;
   await b.stop();
   await a.app.script("UPDATE page SET body = randomblob(500000) WHERE id <= 60");
@@ -149,14 +148,12 @@ test("a large database reaches two new nodes through a few chunks of broker spac
   await using _connection = { [Symbol.asyncDispose]: () => broker.close() };
   const { signal } = new AbortController();
   const bucket = broker.handover!;
-  const [read, counts] = [bucket.get.bind(bucket), [] as number[]];
-  bucket.get = async (name) => {
-    counts.push((await bucket.list(dirname(name), signal)).length);
-    return await read(name, signal);
-  };
+  bucket.get = (name) => assert.fail(`${name} is read from the broker`);
+  const [publish, subjects] = [broker.messenger!.publish, [] as string[]];
+  broker.messenger!.publish = (subject, ...rest) => subjects.push(subject) % 20 !== 0 && publish(subject, ...rest);
   const paths = [folder.file("c.db"), folder.file("d.db")];
   await Promise.all(paths.map((path) => cloneFromCluster(broker, path, systemRuntime(createRecordingLog()), signal)));
-  assert.ok(counts.length > 20 && Math.max(...counts) <= 3, String(counts));
+  assert.ok(subjects.length > 40, String(subjects));
   assert.deepEqual(await bucket.list("pieces", signal), []);
   const sample = "SELECT group_concat(hex(substr(body, -8))) FROM page WHERE id <= 60";
   for (const path of paths) {

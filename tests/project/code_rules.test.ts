@@ -267,6 +267,7 @@ const UNSYNCED_WRITE =
 const FS_IMPORT = /(\{[^{}]*\}|\w+(?= from)) (?:from |= [\w. ]+\()"node:fs(?:\/promises)?"/g;
 const UNSYNCED_WRITERS: Record<string, string[]> = {
   // These open files only for reading or locking.
+  "src/backup/transfer/staged_snapshots.ts": ["open"],
   "src/broker/gateway/store.ts": ["open"],
   "src/broker/server/log_tail.ts": ["open"],
   "src/cli/supervisor/control_signals.ts": ["open"],

@@ -14,14 +14,13 @@ import { findTransferredSnapshot } from "./first_snapshot.ts";
 import {
   type AvailableSnapshot,
   BROKER_TIMEOUT_MS,
-  MAX_UNRELAYED_BYTES,
+  MAX_UNSTAGED_BYTES,
   requestTransfer,
   type TransferOptions,
 } from "./snapshot_transfer.ts";
 import { type Manifest, removeSnapshot, requireManifest } from "../snapshot/manifest.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { bytesToHex } from "../../wire/bytes.ts";
-import { DonorLostError, receiveRelayed } from "./relay.ts";
+import { DonorLostError, receiveStaged } from "./staged_snapshots.ts";
 import { findCachedSnapshot } from "../snapshot/broker_cache.ts";
 import { installDatabase } from "./install_database.ts";
 import { downloadSnapshot, restoreTempPath } from "../restore/restore.ts";
@@ -80,7 +79,7 @@ async function clone(
     const manifest = await download(broker, downloadPath, { from, findFallback }, runtime, signal);
     await withProgress(runtime, "installing database", () => installDatabase(downloadPath, to, runtime, signal));
     // An older donor uploads even a large snapshot as a whole, and would leave it there.
-    if (manifest.stored > MAX_UNRELAYED_BYTES) {
+    if (manifest.stored > MAX_UNSTAGED_BYTES) {
       await removeSnapshot(withBrokerRetries(handover, runtime.clock), manifest.id, signal)
         .catch((error) =>
           runtime.log.info("cannot remove the transferred snapshot; it will expire", { error: String(error) })
@@ -100,8 +99,7 @@ async function download(
   runtime: Pick<Runtime, "clock" | "random" | "log">,
   signal: AbortSignal,
 ): Promise<Manifest> {
-  const { clock, log, random } = runtime;
-  const relayId = `relay-${bytesToHex(random.bytes(8))}`;
+  const { clock, log } = runtime;
   for (;;) {
     const isResuming = existsSync(restoreTempPath(path));
     const { id, isCached, donor } = await requestTransfer(broker.registry, { ...options, isResuming }, runtime, signal);
@@ -112,7 +110,7 @@ async function download(
       return snapshot;
     };
     try {
-      if (donor !== undefined) return await receiveRelayed(broker, { id: relayId, donor }, clock, signal, downloadFrom);
+      if (donor !== undefined) return await receiveStaged(broker, donor, runtime, signal, downloadFrom);
       return await downloadFrom(withBrokerRetries(isCached ? broker.newest! : broker.handover!, clock));
     } catch (error) {
       if (error instanceof DonorLostError) {

@@ -1,7 +1,7 @@
 /**
  * Implements both sides of a snapshot transfer. The requesting node posts a request in the registry. A running node,
  * the donor, responds with the ID of a cached snapshot or of a new one that it has uploaded to the broker. A large
- * snapshot stays on the donor, which relays it.
+ * snapshot stays on the donor, from which the requesting node reads it.
  */
 import { existsSync, statSync } from "node:fs";
 import type { Broker, Registry } from "../../core/broker_interface.ts";
@@ -23,12 +23,12 @@ import { createSnapshot } from "../snapshot/create.ts";
 import { readManifests, removeSnapshot } from "../snapshot/manifest.ts";
 import { findCachedSnapshot, RETAINED_SNAPSHOTS } from "../snapshot/broker_cache.ts";
 import { FilesystemStore } from "../stores/filesystem.ts";
-import { locateStagedSnapshots } from "./relay.ts";
+import { locateStagedSnapshots } from "./staged_snapshots.ts";
 import { withBrokerRetries } from "./retrying_store.ts";
 
 const KEY = jsonKey<TransferRequest | undefined>("handover", undefined);
-/** A larger database is relayed, if both nodes can do that. */
-export const MAX_UNRELAYED_BYTES: number = 32 * 1024 * 1024;
+/** A larger database stays on the donor, if both nodes can do that. */
+export const MAX_UNSTAGED_BYTES: number = 32 * 1024 * 1024;
 /** How often the donor updates the request while it creates a snapshot. */
 const HEARTBEAT_INTERVAL_MS = 3_000;
 /** How often the requesting node reads the request. */
@@ -51,10 +51,12 @@ interface TransferRequest {
   readonly from?: readonly number[];
   /** Allows the previous transfer's snapshot too, because the node has part of it. Older versions omit it. */
   readonly isResuming?: boolean;
-  /** Allows the response `relayed`. Older versions omit it. */
+  /** Version 0.6 sets it to get a large snapshot through the broker in parts. Newer donors upload that whole. */
   readonly canRelay?: boolean;
+  /** Allows the response `staged`. Older versions omit it. */
+  readonly readsStaged?: boolean;
   /** Like `snapshot`, for one on the donor's disk. An older node that shares the request ignores it and asks again. */
-  readonly relayed?: string;
+  readonly staged?: string;
   /** The donor's node ID. */
   readonly giver?: string;
   /** The donor's heartbeat counter. */
@@ -127,9 +129,9 @@ async function handleRequest(
   if ((await updateRequest({ beats: 0 }, request.id))?.giver !== nodeId) return;
   const existing = await findExistingSnapshot(request, broker, donor);
   if (existing !== undefined) return void await updateRequest(existing, request.id);
-  const staged = request.canRelay ? openStagingIfLarge(donor.dbPath) : undefined;
+  const staged = request.readsStaged && broker.messenger ? openStagingIfLarge(donor.dbPath) : undefined;
   const { snapshot, ...rest } = await uploadSnapshot(staged ?? store, donor, create, updateRequest);
-  const outcome: Partial<TransferRequest> = { ...rest, ...staged === undefined ? { snapshot } : { relayed: snapshot } };
+  const outcome: Partial<TransferRequest> = { ...rest, ...staged === undefined ? { snapshot } : { staged: snapshot } };
   const requestId = outcome.refusal === undefined ? undefined : request.id;
   await retryBroker(() => updateRequest({ ...outcome, progress: undefined }, requestId), clock, signal);
   if (outcome.snapshot !== undefined) await removeOldSnapshots(store, donor);
@@ -137,7 +139,7 @@ async function handleRequest(
 
 function openStagingIfLarge(dbPath: string): Store | undefined {
   const readSize = (path: string) => statSync(path, { throwIfNoEntry: false })?.size ?? 0;
-  if (readSize(dbPath) + readSize(`${dbPath}-wal`) <= MAX_UNRELAYED_BYTES) return undefined;
+  if (readSize(dbPath) + readSize(`${dbPath}-wal`) <= MAX_UNSTAGED_BYTES) return undefined;
   createDirectoryDurably(locateStagedSnapshots(dbPath));
   return new FilesystemStore(locateStagedSnapshots(dbPath));
 }
@@ -212,15 +214,15 @@ async function removeOldSnapshots(store: Store, { runtime: { log }, signal }: Do
 
 /** Returns a response that names a snapshot that already exists, if the request allows one. */
 async function findExistingSnapshot(
-  { from, isResuming, canRelay }: TransferRequest,
+  { from, isResuming, readsStaged }: TransferRequest,
   broker: Broker,
   donor: DonorContext,
 ): Promise<Partial<TransferRequest> | undefined> {
   if (from === undefined) return undefined;
   const folder = locateStagedSnapshots(donor.dbPath);
-  const staged = { streams: broker.streams, newest: new FilesystemStore(folder) };
-  const relayed = canRelay && existsSync(folder) ? await findCompatibleSnapshot(from, staged, donor) : undefined;
-  if (relayed !== undefined) return { relayed };
+  const local = { streams: broker.streams, newest: new FilesystemStore(folder) };
+  const staged = readsStaged && existsSync(folder) ? await findCompatibleSnapshot(from, local, donor) : undefined;
+  if (staged !== undefined) return { staged };
   const transfers = { streams: broker.streams, newest: broker.handover };
   const previousId = isResuming ? await findCompatibleSnapshot(from, transfers, donor) : undefined;
   if (previousId !== undefined) return { snapshot: previousId };
@@ -271,7 +273,7 @@ export interface AvailableSnapshot {
   readonly id: string;
   /** Whether the snapshot is in the broker's cache rather than its transfer bucket. */
   readonly isCached: boolean;
-  /** The node that relays the snapshot, if it is not in the broker. */
+  /** The node that has the snapshot, if it is not in the broker. */
   readonly donor?: string | undefined;
 }
 
@@ -287,7 +289,8 @@ export async function requestTransfer(
 ): Promise<AvailableSnapshot> {
   const ownRequest: TransferRequest = {
     id: bytesToHex(random.bytes(8)),
-    canRelay: true,
+    canRelay: false,
+    readsStaged: true,
     ...from && { from },
     ...isResuming && { isResuming },
   };
@@ -311,7 +314,7 @@ export async function requestTransfer(
     await clock.sleep(POLL_INTERVAL_MS, signal);
     const request = await KEY.get(registry).then(onResponse, onError);
     if (request?.snapshot !== undefined) return { id: request.snapshot, isCached: request.isKept ?? false };
-    if (request?.relayed !== undefined) return { id: request.relayed, isCached: false, donor: request.giver };
+    if (request?.staged !== undefined) return { id: request.staged, isCached: false, donor: request.giver };
     if (request?.refusal !== undefined) throw donorError(request);
     if (request?.giver !== undefined && !hasDonor) log.info("another node is preparing a snapshot", {});
     hasDonor ||= request?.giver !== undefined;
@@ -326,7 +329,7 @@ export async function requestTransfer(
     // A donor on a slow link, whose heartbeats wait behind its upload, may have responded just now.
     const repost = KEY.update(
       registry,
-      (current) => (current?.snapshot ?? current?.relayed) === undefined ? ownRequest : undefined,
+      (current) => (current?.snapshot ?? current?.staged) === undefined ? ownRequest : undefined,
     );
     [lastSeen, changedAt] = [await repost.then(onResponse, onError), clock.now()];
   }

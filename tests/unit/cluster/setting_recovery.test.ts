@@ -47,7 +47,6 @@ const STATE_KEYS = [
   "newest-snapshots",
   "nodes",
   "optional-databases",
-  "relays",
   "poll.result",
   "proxies",
   "roll-call",
