@@ -249,6 +249,8 @@ async function applyPlans(
     if (runs.length === 1) await mapDatabases(plans.slice(0, 1), () => runs[0]!);
     else await Promise.allSettled(runs);
   }
+  // A node that is short of space keeps unused blocks for less time than a large restore takes.
+  await shareUploads(context, plans);
   runtime.log.info("rows restored; waiting for the other nodes to apply them");
   const reports = plans.map(({ name, dbPath, broker, recoveryPoint, stale, unimported }, index) => {
     const finishing = runs[index]!.then(async (changed) => {
