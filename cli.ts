@@ -1,7 +1,7 @@
 #!/usr/bin/env -S deno run --allow-all
 /** The command-line entry point: parses the arguments, runs one command, prints its report and exits. */
 import process from "node:process";
-import { isMainThread } from "node:worker_threads";
+import { isMainThread, workerData } from "node:worker_threads";
 import { clearScreen, printError, printReport } from "./src/cli/commands/output.ts";
 import { parseArguments } from "./src/cli/parse.ts";
 import { EXIT, MarmotError } from "./src/core/errors.ts";
@@ -37,5 +37,6 @@ async function runAndExit(): Promise<void> {
   }
 }
 
-// The Bun executable is a single file, so the proxy's thread also starts here.
-await (isMainThread ? runAndExit() : import("./src/proxy/thread.ts"));
+// The Bun executable is a single file, so the threads of the proxy and of migrations also start here.
+if (isMainThread) await runAndExit();
+else await (workerData.proxy ? import("./src/proxy/thread.ts") : import("./src/replication/migration/job_thread.ts"));

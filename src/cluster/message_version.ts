@@ -1,5 +1,5 @@
 /**
- * Finds out whether every node reads message version 5, at which an older node would stop. Each start of a node shows
+ * Finds out whether every node reads a message version, at which an older node would stop. Each start of a node shows
  * in the stream as a new nonce, so a positive answer is reused until the nonces change, and costs no messages.
  */
 import type { Registry } from "../core/broker_interface.ts";
@@ -25,9 +25,18 @@ export class MessageVersionCheck {
   private checkedProcesses: string | undefined;
   private lastAttempt = { processes: "", at: -Infinity };
 
-  constructor(private readonly options: MessageVersionOptions) {}
+  private lastRefusalAt = -Infinity;
 
-  /** Returns true if every node is known to read version 5. Otherwise it checks again in the background. */
+  /** @param feature what the nodes that read the version report */
+  constructor(private readonly options: MessageVersionOptions, private readonly feature: string = VERSION_5_FEATURE) {}
+
+  /** Like `isSupported`, but returns undefined until a check has ended. */
+  decide(): boolean | undefined {
+    if (this.isSupported()) return true;
+    return this.lastRefusalAt >= this.lastAttempt.at ? false : undefined;
+  }
+
+  /** Returns true if every node is known to read the version. Otherwise it checks again in the background. */
   isSupported(): boolean {
     const { clock, log } = this.options.runtime;
     const processes = this.describeProcesses();
@@ -40,7 +49,7 @@ export class MessageVersionCheck {
   }
 
   /**
-   * Returns the names of the nodes that cannot read version 5, or undefined before the first connection.
+   * Returns the names of the nodes that cannot read the version, or undefined before the first connection.
    * Rejects if the registry cannot be read.
    */
   async listOldNodes(): Promise<string[] | undefined> {
@@ -49,12 +58,13 @@ export class MessageVersionCheck {
     if (registry === undefined) return undefined;
     const origins = [...this.options.origins().keys()];
     const reports = (await readNodeReports(registry)).filter(({ id }) => id !== ownId);
-    const old = reports.filter(({ features }) => !features?.includes(VERSION_5_FEATURE)).map(({ name }) => name);
+    const old = reports.filter(({ features }) => !features?.includes(this.feature)).map(({ name }) => name);
     // Version 0.1 writes no report. A node that is only slow to write its first one passes a later check.
     const unlisted = origins.filter((origin) => origin !== ownId && !reports.some(({ id }) => id === origin));
     const isRunning = await Promise.all(unlisted.map((origin) => registry.isLeased?.(origin)));
     old.push(...unlisted.filter((_, index) => isRunning[index]));
     if (old.length === 0) this.checkedProcesses = processes;
+    else this.lastRefusalAt = this.options.runtime.clock.now();
     return old;
   }
 

@@ -136,11 +136,12 @@ export async function describeLaggingNodes(
 ): Promise<string[]> {
   const call = newPollId(runtime);
   const nodes = await collectReports(registry, call, runtime.clock, signal);
-  return nodes.flatMap(({ name, call: respondedTo, cursors, stops, time, unwrittenFiles }) => {
+  return nodes.flatMap(({ name, call: respondedTo, cursors, stops, time, unwrittenFiles, incomplete }) => {
     if (respondedTo !== call) {
       return [`${name} ${respondedTo === null ? "has been stopped" : "has not responded"} since ${time}`];
     }
     if (stops.length > 0) return [`${name} is blocked: ${stops[0]}`];
+    if (incomplete) return [`${name} is repairing table ${incomplete[0]}`];
     if (unwrittenFiles) return [`${name} has ${formatCount(unwrittenFiles, "file")} left to write`];
     const hasReached = sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0));
     return hasReached ? [] : [`${name} is behind`];

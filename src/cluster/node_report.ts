@@ -7,12 +7,13 @@ import { readDroppedTables } from "../sqlite/metadata/schema_history.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
 import { readMemberFile } from "../state/membership_file.ts";
-import { type NodeStatus, readStatusFile, readStatusInProcess } from "../state/status.ts";
+import { listIncomplete, type NodeStatus, readStatusFile, readStatusInProcess } from "../state/status.ts";
 import type { SiteLayout } from "../state/site_file.ts";
 import { readVersionVector, type VersionVector } from "./version_vector.ts";
 
 /** The feature of the nodes that read message version 5. */
 export const VERSION_5_FEATURE = "messages-5";
+export const VERSION_6_FEATURE = "messages-6";
 export const VIRTUAL_TABLES_FEATURE = "virtual-tables";
 export const TRIGGERED_TABLES_FEATURE = "triggered-tables";
 export const FILES_2_FEATURE = "files-2";
@@ -24,6 +25,7 @@ const FEATURES = [
   VIRTUAL_TABLES_FEATURE,
   TRIGGERED_TABLES_FEATURE,
   FILES_2_FEATURE,
+  VERSION_6_FEATURE,
 ];
 /** Limits the size of a report. Changes to further tables stay parked on nodes that never had them. */
 const MAX_DROPPED_TABLES = 100;
@@ -64,6 +66,8 @@ export interface NodeReport {
   readonly dropped?: readonly string[] | undefined;
   /** The reasons why the node, or one of its shards or tables, is not replicating. */
   readonly stops: readonly string[];
+  /** The folded names of the tables that are parked or being repaired. Absent if there are none. */
+  readonly incomplete?: readonly string[] | undefined;
   /** The reason why the node's proxy is rejecting its visitors, if it is. */
   readonly siteFailure?: string | undefined;
   /** Present if the node has a store. `failure` is the reason why it cannot write to it. Older versions omit it. */
@@ -91,7 +95,7 @@ export function buildReport(
   const current = status();
   const digest = digests.get(place) ?? new SchemaDigestCache();
   digests.set(place, digest);
-  const [{ pending, shards, parked, stops, problems, proxy, files }, details] = readStatusInProcess(
+  const [{ pending, shards, parked, unrepaired, stops, problems, proxy, files }, details] = readStatusInProcess(
     place.dbPath,
     current,
     (db, shards) => ({
@@ -109,6 +113,7 @@ export function buildReport(
         "Run `marmot status` on this node to see whether it is recovering.",
     );
   }
+  const incomplete = listIncomplete({ parked, unrepaired }).map(({ table }) => table);
   const failure = problems?.find(({ code }) => code === "backup_failing")?.reason ?? null;
   return {
     id: current.id,
@@ -124,6 +129,7 @@ export function buildReport(
     pending: pending.reduce((sum, { entries }) => sum + entries, 0),
     ...files && { unwrittenFiles: files.unwritten },
     ...details,
+    ...incomplete.length > 0 && { incomplete },
     stops: [
       ...stops,
       ...shards.flatMap(({ stream, stopped }) => stopped === null ? [] : [`${stream}: ${stopped}`]),

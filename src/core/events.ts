@@ -8,7 +8,7 @@ interface EventDefinition {
    * share a counter.
    */
   readonly name: string;
-  readonly level: "info" | "warn";
+  readonly level: "info" | "warn" | "error";
   /** The log message, which may be reworded. */
   readonly message: string;
 }
@@ -63,6 +63,25 @@ export const EVENTS = {
     name: "rewind completed",
     level: "warn",
     message: "unconfirmed writes were discarded; `marmot conflicts` lists their rows",
+  },
+  migrationDiscarded: {
+    code: "migration_discarded",
+    name: "migration discarded",
+    level: "error",
+    message:
+      "this node's migration was not committed, so the node returns to the cluster's schema; run it again unless another node has run it",
+  },
+  rowsDoNotFit: {
+    code: "rows_do_not_fit",
+    name: "rows do not fit a migration",
+    level: "error",
+    message: "writes that a migration had not seen do not fit its result; `marmot conflicts` lists their rows",
+  },
+  localTableOutdated: {
+    code: "local_table_outdated",
+    name: "local table outdated",
+    level: "warn",
+    message: "a migration's rows arrived without firing the triggers that fill this unreplicated table; refill it",
   },
   rewindOverflowed: {
     code: "rewind_overflowed",

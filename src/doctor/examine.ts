@@ -15,7 +15,7 @@ import { readBackupFile } from "../state/backup_file.ts";
 import { findDatabase, toCommandError, withDatabase } from "../state/data_directory.ts";
 import { readProxyReport } from "../state/proxy_report_file.ts";
 import { readSite } from "../state/site_file.ts";
-import { readStatus, type StatusReport } from "../state/status.ts";
+import { listIncomplete, readStatus, type StatusReport } from "../state/status.ts";
 import { readVerifyFile } from "../state/verify_report.ts";
 import { checkBackup } from "./backup_check.ts";
 import { checkConnections } from "./connection_check.ts";
@@ -23,6 +23,7 @@ import { buildFindings, describeOrphans, type FindingItem, type Findings, type O
 import { findOrphans, isCaughtUp } from "./orphan_check.ts";
 import { checkProxy, checkProxySettings } from "./proxy_check.ts";
 import { checkSchema, type TableSettings } from "./schema_check.ts";
+import { checkFreePages } from "./space_check.ts";
 import { checkTimestampConflicts } from "./timestamp_conflicts.ts";
 import { checkVerification } from "./verification_check.ts";
 
@@ -75,9 +76,10 @@ export async function examine(
   const isCertain = report.node === undefined || (isCaughtUp(before) && isCaughtUp(report));
   const found = isCertain ? { orphaned_rows: items } : { possible_orphans: items.map(({ sql: _, ...item }) => item) };
   const timestamps = withDatabase(report.db, { readOnly: true }, checkTimestampConflicts);
+  const space = withDatabase(report.db, { readOnly: true }, checkFreePages);
   const connections = report.running ? await checkConnections(report.db, context.runtime, context.signal) : {};
   return buildFindings(
-    { ...observe(report, settings, BUSY_TIMEOUT_MS), ...found, ...timestamps, ...connections },
+    { ...observe(report, settings, BUSY_TIMEOUT_MS), ...found, ...timestamps, ...space, ...connections },
     dbPath,
   );
 }
@@ -139,6 +141,7 @@ function observe(
     ...checkVerification(readVerifyFile(place), result.inclusions),
     ...checkBackup(report, readBackupFile(place), settings.store !== undefined),
     incomplete_site: listProblems(report, "incomplete_site"),
+    incomplete_tables: listIncomplete(report).map(({ table, reason }) => ({ table, detail: reason })),
     broker_offline: listProblems(report, "broker_offline"),
     unlisted_database: listProblems(report, "unlisted_database"),
     unused_database: listProblems(report, "unused_database"),

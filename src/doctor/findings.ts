@@ -52,6 +52,14 @@ const ADVICE = {
       "or a node skipped a change while a migration replaced the table's key.",
     remedy: (command) => `Restore or dismiss each lost row: ${command("conflicts")}`,
   },
+  incomplete_tables: {
+    severity: "error",
+    title: (count) => `${tables(count)} with changes that have not reached all nodes`,
+    consequence: "The application sees different data on each node.",
+    remedy: (command) =>
+      "Wait if a migration is running. With local schemas, run it on every node. With a replicated schema, run " +
+      `this on the node that has the right schema and rows: ${command("schema")} --decide`,
+  },
   differing_rows: {
     severity: "error",
     title: (count) => `${formatCount(count, "row")} not the same on all nodes`,
@@ -249,6 +257,13 @@ const ADVICE = {
     remedy: () =>
       "Keep connections open: set CONN_MAX_AGE to None in Django, or PDO::ATTR_PERSISTENT to true in PHP and in " +
       "Laravel's connection options. Elsewhere, use a connection pool.",
+  },
+  free_pages: {
+    severity: "warning",
+    title: () => "The database file consists mostly of free pages",
+    consequence: "SQLite will reuse the space, but other files cannot. VACUUM shrinks only the file of its own node.",
+    remedy: (command) =>
+      `Run it on each node that reports this: ${command("lock")} -- sqlite3 -cmd ".timeout 10000" FILE VACUUM`,
   },
   rollback_journal: {
     severity: "warning",

@@ -34,6 +34,7 @@ export interface DatabaseSessionContext extends
     | "problems"
     | "frameBytes"
     | "maySendVersion5"
+    | "maySendImages"
     | "lease"
     | "listOldNodes"
     | "rewind"

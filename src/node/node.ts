@@ -1,5 +1,6 @@
 /** Manages the lifecycle of a node: opens its database, connects to the broker, holds its lease, and shuts it down. */
 import { existsSync } from "node:fs";
+import { VERSION_6_FEATURE } from "../cluster/node_report.ts";
 import { openChangeFeed } from "./change_feed.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { isPermanentJoinError, Membership, requireStreams } from "../cluster/membership.ts";
@@ -90,6 +91,8 @@ export class RunningNode implements Node {
   id = "";
   /** Overrides the frame size that capture uses. */
   protected readonly frameBytes: number | undefined = undefined;
+  /** If false, the node replicates migrations as it does beside nodes of version 0.6. */
+  protected readonly copiesMigrations: boolean = true;
   private readonly options: Settings;
   readonly failed: Promise<MarmotError>;
   readonly changes: Node["changes"];
@@ -103,6 +106,7 @@ export class RunningNode implements Node {
   private readonly backgroundTasks: BackgroundTasks;
   private readonly resync: Resync;
   private readonly messageVersion: MessageVersionCheck;
+  private readonly imageVersion: MessageVersionCheck;
   private readonly log: Log;
   readonly problems: Problems;
   /** The session that has the database open. It becomes `active` once it is installed. */
@@ -137,12 +141,14 @@ export class RunningNode implements Node {
     this.backgroundTasks = new BackgroundTasks(options, { ...context, site, replication: () => this.replication });
     this.changes = (options) => openChangeFeed({ ...context, replication: () => this.replication }, options);
     this.writeLease = new NodeWriteLease(options.runtime.clock);
-    this.messageVersion = new MessageVersionCheck({
+    const cluster = {
       runtime: options.runtime,
       registry: () => this.connection?.broker.registry,
       nodeId: () => this.id,
       origins: () => this.replication.engine.applier.getAcceptanceState(0),
-    });
+    };
+    this.messageVersion = new MessageVersionCheck(cluster);
+    this.imageVersion = new MessageVersionCheck(cluster, VERSION_6_FEATURE);
     const fetchPeerCopy: ResyncOptions["copy"] = (broker, path, minSequences) =>
       this.fetchPeerCopy(broker, path, minSequences);
     const restart = (event: EventCode, reason: string) => this.restart(event, reason);
@@ -206,6 +212,7 @@ export class RunningNode implements Node {
       nodeSignal: this.shutdown.signal,
       frameBytes: this.frameBytes,
       maySendVersion5: () => this.messageVersion.isSupported(),
+      maySendImages: this.copiesMigrations ? () => this.imageVersion.decide() : undefined,
       lease: this.writeLease,
       listOldNodes: () => this.messageVersion.listOldNodes(),
       rewind: () => this.resync.rewind(this.active!.db, this.replication, this.canResync(this.connection!.broker)),

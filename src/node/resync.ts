@@ -8,6 +8,7 @@
 import { join } from "node:path";
 import { errorMessage } from "../core/errors.ts";
 import type { EventCode } from "../core/events.ts";
+import { pollUntil } from "../core/retry.ts";
 import { LocalEntries } from "../replication/apply/acknowledgements.ts";
 import { Rewind } from "../replication/lease/rewind.ts";
 import type { NodeWriteLease } from "../replication/lease/write_lease.ts";
@@ -15,6 +16,9 @@ import { TableDiff } from "../replication/repair/table_diff.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
+import { readAppliedSchema } from "../schema/cluster_schema.ts";
+import { readDatabaseSize } from "../sqlite/driver/pragmas.ts";
+import { deletePendingMigration } from "../sqlite/metadata/pending_migration.ts";
 import { type NodePlace, removeDatabase, removeDatabaseGradually } from "../state/data_directory.ts";
 import {
   decideRecovery,
@@ -52,6 +56,8 @@ const REWIND_RETRY_DELAY_MS = 1_000;
 const DIVERGED_RETRY_DELAY_MS = 600_000;
 /** The time allowed for other nodes to reconnect and report their state before a truncated stream is recovered. */
 const RECONNECT_GRACE_MS = 5_000;
+
+const DECISION_POLL_MS = 50;
 
 export interface ResyncOptions {
   readonly place: NodePlace;
@@ -159,8 +165,9 @@ export class Resync {
   }
 
   /** Work that is still running could write after the rows are restored, so a resync then keeps the pending entries. */
-  private mustRewind({ lease }: Replication): boolean {
-    return lease.isRewinding && this.options.lease.running.size === 0;
+  private mustRewind({ lease, migrations }: Replication): boolean {
+    const hasMigrated = migrations.isPending && !migrations.isUndecided;
+    return (lease.isRewinding || hasMigrated) && this.options.lease.running.size === 0;
   }
 
   private async handleTruncation(broker: Broker, reason: string): Promise<void> {
@@ -229,6 +236,7 @@ export class Resync {
       return void problems.recordEvent("streamReinitialized", { streams: reinitialized.join(", ") });
     }
     if (await skipToReinitializedStart({ db, broker, write })) return void problems.recordEvent("streamResumed", {});
+    await pollUntil(() => !replication.migrations.isUndecided, DECISION_POLL_MS, runtime.clock, signal);
     if (readGaps(db).length > 0 && !isResyncInProgress(db) && !this.options.readOnly && !this.mustRewind(replication)) {
       return "this node has rows that were written without capture triggers and have not been replicated";
     }
@@ -240,17 +248,34 @@ export class Resync {
       const copy = openDatabase(path);
       try {
         await this.options.retryDatabase(() => adoptMirrors(db, copy, replication));
+        const objection = findInconsistency(copy) ?? await findCopyObjection(copy, db, minSequences, broker);
+        if (objection !== undefined) return objection;
+        await this.adoptSchema(db, replication, copy);
         const rows = new TableDiff(db, copy, replication.engine.mapping);
-        const reason = findInconsistency(copy) ?? await findCopyObjection(copy, db, minSequences, broker) ??
-          rows.schemaMismatch;
-        if (reason === undefined) await this.applyCopy(db, replication, copy, rows);
-        return reason;
+        if (rows.schemaMismatch === undefined) await this.applyCopy(db, replication, copy, rows);
+        return rows.schemaMismatch;
       } finally {
         copy.close();
       }
     } finally {
       await removeDatabaseGradually(path, runtime.clock, signal);
     }
+  }
+
+  /** Migrations in the stream are not in the registry, so a node that skips or discards one needs the copy's schema. */
+  private async adoptSchema(db: Database, replication: Replication, copy: Database): Promise<void> {
+    const { place, retryDatabase } = this.options;
+    const { engine, migrations: { jobs, isPending } } = replication;
+    const { streamed } = await retryDatabase(() => readAppliedSchema(db));
+    if (!isPending && streamed === readAppliedSchema(copy).streamed) return;
+    await this.applyTransaction(replication, (work) => {
+      markResyncStarted(db);
+      this.acknowledge(engine, copy, work);
+    });
+    setResyncing(place.folder, true);
+    const job = { snapshotPath: copy.path, discardsEntries: this.mustRewind(replication) };
+    await jobs.run("adoptSchema", job, readDatabaseSize(copy).bytes);
+    await retryDatabase(() => jobs.reloadIfNeeded());
   }
 
   /** Runs one apply transaction, retrying while the database is locked. */
@@ -291,6 +316,7 @@ export class Resync {
       rewind?.finish(work);
       if (rewind !== undefined) writeSettledTicket(db, fence.revokedTicket);
       adoptSnapshotMetadata(db, copy);
+      deletePendingMigration(db);
       // The skipped messages may have changed the rows of pending entries.
       for (const undo of engine.mapping.undoLogs.values()) undo.invalidate();
     });

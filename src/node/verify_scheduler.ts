@@ -304,7 +304,12 @@ class VerifyScheduler {
     const { runtime } = this.node;
     const { applier, installed: { nodeId } } = this.node.engine();
     const listed = await listNodes(this.broker, runtime, signal);
-    const found = listed.map(({ id, name, state }) => ({ id, name, runs: state === "runs" || id === nodeId }));
+    const found: Member[] = listed.map(({ id, name, state, incomplete }) => ({
+      id,
+      name,
+      incomplete,
+      runs: state === "runs" || id === nodeId,
+    }));
     const origins = new Set(this.broker.streams.flatMap((_, shard) => [...applier.getAcceptanceState(shard).keys()]));
     for (const id of [nodeId, ...origins]) {
       if (found.some((member) => member.id === id)) continue;
@@ -339,6 +344,7 @@ interface Member {
   readonly id: string;
   readonly name: string;
   readonly runs: boolean;
+  readonly incomplete?: readonly string[] | undefined;
 }
 
 /** One verification run and its progress reports. */
@@ -431,14 +437,28 @@ class VerifyRun {
     }
   }
 
+  /** Equal rows prove nothing while a table waits for a migration or a repair. */
+  private listIncomplete(): VerifyReport["skipped"] {
+    const only = this.request?.table;
+    const reason = "the table has parked changes or is being repaired";
+    return this.nodes.flatMap(({ id, incomplete = [] }) => incomplete.map((table) => ({ table, node: id, reason })))
+      .filter(({ table }) => only === undefined || table === fold(only));
+  }
+
   private buildReport(
     found: VerificationResult | undefined,
     finished: string | null,
     failure: string | null,
   ): VerifyReport {
     const { differences = 0, unfinished = [], silent = new Set<string>() } = found ?? {};
+    const incomplete = this.listIncomplete();
+    const skipped = [...found?.skipped.values() ?? []];
+    const unlisted = incomplete.filter((one) =>
+      !skipped.some(({ table, node }) => fold(table) === one.table && node === one.node)
+    );
     return {
-      isEqual: finished !== null && differences === 0 && unfinished.length === 0 && silent.size === 0,
+      isEqual: finished !== null && incomplete.length === 0 && differences === 0 && unfinished.length === 0 &&
+        silent.size === 0,
       finished,
       failure,
       nodes: this.nodes.map(({ id, name }) => ({ id, name })),
@@ -450,7 +470,7 @@ class VerifyRun {
       differing: (found?.differing ?? []).map(formatDifference),
       unfinished,
       published: this.published,
-      skipped: [...found?.skipped.values() ?? []],
+      skipped: [...skipped, ...unlisted],
       notCompared: found === undefined ? [] : listUncomparedTables(this.node.engine(), found, this.request?.table),
       settled: found?.settled ?? [],
       ...this.orphanResult,

@@ -5,6 +5,7 @@ import { untilAborted } from "../core/async.ts";
 import { LogThrottle } from "../core/log_throttle.ts";
 import { findSequence, matchPosition } from "../core/position.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
+import { setTimeoutAfterMigration } from "../state/migration_status.ts";
 import { ApplicationMonitor } from "./application.ts";
 import { BlockingRoutes } from "./blocking_routes.ts";
 import type { Exchange } from "./exchange.ts";
@@ -56,10 +57,11 @@ export class ProxyContext {
     if (this.throttle.shouldLog(reason, this.clock.now())) this.log.warn(message, { route, reason });
   }
 
-  /** Runs `action` with a signal that is aborted after `ms`. */
-  async limit<T>(ms: number, action: (signal: AbortSignal) => Promise<T>): Promise<T> {
+  /** Runs `action` with a signal that is aborted after `ms`, or optionally that long after a running migration. */
+  async limit<T>(ms: number, action: (signal: AbortSignal) => Promise<T>, outlastsMigration = false): Promise<T> {
     const limit = new AbortController();
-    const timer = setTimeout(() => limit.abort(GAVE_UP), ms);
+    const abort = () => limit.abort(GAVE_UP);
+    const timer = outlastsMigration ? setTimeoutAfterMigration(this.settings.dbPath, ms, abort) : setTimeout(abort, ms);
     try {
       return await action(limit.signal);
     } finally {
@@ -75,7 +77,7 @@ export class ProxyContext {
     if (this.waiting[kind] >= MAX_WAITING_REQUESTS) throw new HttpError(503, "too many requests are waiting");
     this.waiting[kind]++;
     try {
-      return await this.limit(ms, (signal) => this.node.whenPresent(() => action(signal), signal));
+      return await this.limit(ms, (signal) => this.node.whenPresent(() => action(signal), signal), kind === "read");
     } finally {
       this.waiting[kind]--;
     }

@@ -224,7 +224,7 @@ class LeasedWrite {
     const { context, exchange } = this;
     const timeoutMs = getTimeoutMs(context) + (exchange.body?.length ?? 0) / MIN_UPLOAD_BYTES_PER_MS;
     try {
-      return await context.limit(timeoutMs, (signal) => context.awaitReply(call(signal), signal));
+      return await context.limit(timeoutMs, (signal) => context.awaitReply(call(signal), signal), true);
     } catch (cause) {
       throw toTimeoutError(cause);
     }

@@ -13,6 +13,7 @@ import { AckBatcher, chooseLimits, computeNextStart, LagEstimator, OVERDUE_LIMIT
 import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { type CaptureScheduler, OLDER_COPY_REASON } from "./capture_scheduler.ts";
 import type { Engine } from "./engine.ts";
+import type { Migrations } from "./migration/migrations.ts";
 import { ShardFailures } from "./step_errors.ts";
 import type { Subscriber } from "./stream/subscriber.ts";
 
@@ -34,6 +35,7 @@ export interface ApplySchedulerOptions {
   readonly metadataBackup: MetadataBackup;
   readonly capture: Pick<CaptureScheduler, "requestScan" | "publishOverdueChanges">;
   readonly lease: Pick<LeaseProtocol, "isApplyUrgent" | "mayPostponeApply" | "fence">;
+  readonly migrations: Pick<Migrations, "receiver" | "needsLease">;
   /** The local work that waits for the write lease. */
   readonly waiters: ReadonlySet<unknown>;
 }
@@ -74,7 +76,11 @@ export class ApplyScheduler {
   private applyNext(subscribers: readonly Subscriber[]): number {
     const { runtime: { clock, log }, engine, commits, windows, metadataBackup, capture, lease } = this.options;
     const start = clock.now();
-    const queues = rotateQueues(this.failures.selectQueues(subscribers, start), this.nextShard);
+    if (lease.fence.isFenced) return Infinity;
+    const ready = this.failures.selectQueues(subscribers, start).map((queue) =>
+      this.options.migrations.receiver.admit(queue)
+    );
+    const queues = rotateQueues(ready, this.nextShard);
     const [first] = queues.keys();
     if (first === undefined) return Infinity;
     const delay = this.delayMs(queues, start);
@@ -113,7 +119,7 @@ export class ApplyScheduler {
   /** Returns how long the queues must wait: for a migration, for more acknowledgements to batch, or for the throttle. */
   private delayMs(queues: ShardQueues, now: number): number {
     const { engine, schema, commits, wal, lease } = this.options;
-    if (lease.fence.isFenced) return Infinity;
+    if (this.options.migrations.needsLease) return 0;
     const migrationDelayMs = schema.getApplyDelayMs(now);
     if (migrationDelayMs > 0 || lease.isApplyUrgent) return migrationDelayMs;
     const isBystander = this.isBystander(now);

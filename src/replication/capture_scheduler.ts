@@ -42,6 +42,8 @@ export interface CaptureSchedulerOptions
   readonly wake: () => void;
   /** Called after each complete installation of the schema. */
   readonly onInstalled: () => void;
+  /** Returns true if a job will install the changed schema. */
+  readonly installInThread: () => boolean;
 }
 
 export class CaptureScheduler {
@@ -72,6 +74,11 @@ export class CaptureScheduler {
   /** True from the detection of a schema change until it is installed. The loop writes nothing else during that time. */
   get isHoldingForMigration(): boolean {
     return this.hold !== undefined;
+  }
+
+  /** True if the last scan has covered every commit that is known, including those to virtual tables. */
+  get isScanned(): boolean {
+    return !this.isScanRequested;
   }
 
   requestScan(): void {
@@ -228,7 +235,9 @@ export class CaptureScheduler {
     const pause = hold.remainingMs(clock.now(), this.isStopping);
     if (pause > 0) return pause;
     const install = () => {
-      if (hold.confirmQuiet() && !this.install(undefined, DDL_BATCH_STATEMENTS)) hold.pauseAfterBatch(clock.now());
+      if (!hold.confirmQuiet()) return;
+      const isDelegated = !this.hasNewSettings && this.options.installInThread();
+      if (isDelegated || !this.install(undefined, DDL_BATCH_STATEMENTS)) hold.pauseAfterBatch(clock.now());
     };
     if (hold.isUrgent) install();
     else inCommitWindow(install);

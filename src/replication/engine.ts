@@ -2,6 +2,8 @@
  * Provides the steps of replication for one database: install, scan, publish and apply. The engine has no timers. It is
  * driven by the loop in loop.ts, by backup replay and by tests.
  */
+import { mayCopyMigrations } from "../sqlite/metadata/pending_migration.ts";
+import { findMigratingNode } from "../wire/lease_records.ts";
 import { AckWaiters } from "./ack_waiters.ts";
 import { InstallLogger } from "./event_logging.ts";
 import type { RowCounters } from "./apply/transaction.ts";
@@ -29,7 +31,7 @@ import { ChangeFeedTable } from "../sqlite/writer/change_feed_table.ts";
 import { type HighestIds, type IdPartition, IdSequences } from "../sqlite/metadata/id_partitions.ts";
 import { BusyError, transaction } from "../sqlite/driver/connection.ts";
 import { install, type InstallRequest, type PartialInstall, type SchemaChange } from "../sqlite/install/install.ts";
-import type { InstalledState } from "../sqlite/install/installed_state.ts";
+import type { InstalledState, InstallNote } from "../sqlite/install/installed_state.ts";
 import type { RecentState } from "../sqlite/install/restore_internal_tables.ts";
 import { writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { prepareDataVersion } from "../sqlite/driver/pragmas.ts";
@@ -84,6 +86,8 @@ export interface EngineOptions {
   readonly mayRepairForeignKeys?: () => boolean;
   /** True for a copy that only replays messages. Apply then adds no entries, because they would never be published. */
   readonly isReplaying?: boolean;
+  /** Records the application's schema changes, so that they can be sent as images. */
+  readonly copiesMigrations?: boolean;
 }
 
 const EMPTIED_TABLE_PROBLEM = {
@@ -126,6 +130,10 @@ export class Engine {
   requestedMirrors: MirrorRequest | undefined;
   /** True from a commit that corrects rows for a leased change until the next scan. No batch may start meanwhile. */
   hasUnscannedCorrections = false;
+  /** True if installations record pending migrations. */
+  tracksMigrations = false;
+  /** True while this node has one, which will contain the pending entries. */
+  isPublishingPaused = false;
   private settings: InstallSettings = {};
   private selectDataVersion: Statement | undefined;
   private hasLoggedSinceScan = false;
@@ -286,17 +294,18 @@ export class Engine {
       lastScannedSeq: (table) => this.capture.getScannedSeq(fold(table)),
       ids: this.ids,
       change,
+      migrations: this.options.copiesMigrations && !this.isReadOnly ? "tracked" : undefined,
     };
     const result = this.partialInstall?.resume(request, maxStatements) ?? install(db, request, maxStatements);
     this.partialInstall = "isPartial" in result ? result : undefined;
     if ("isPartial" in result) {
-      for (const note of result.notes) this.installLogger.report(note);
+      this.reportNotes(result.notes);
       return false;
     }
     this.capture.applyLogMoves(result);
     const moved = new Set([...this.unloaded?.moved ?? [], ...result.moved]);
     const installed = this.unloaded = { ...result, moved, ids: this.ids };
-    for (const note of result.notes) this.installLogger.report(note);
+    this.reportNotes(result.notes);
     const mapping = new TableMapping(db, installed, tables, this.changeFeed);
     const applier = this.loaded?.applier ?? this.createApplier(mapping);
     applier.useSchema(mapping);
@@ -308,6 +317,7 @@ export class Engine {
       this.restartPublishers("a table was renamed or dropped");
       this.ackWaiters.invalidate();
     }
+    this.checkTracking();
     this.unloaded = undefined;
     this.sampled.clear();
     if (mayRepairForeignKeys !== undefined) {
@@ -317,6 +327,26 @@ export class Engine {
     this.foreignKeyRepair?.restart();
     this.installLogger.finish();
     return true;
+  }
+
+  /** Call it when the node has adopted its first cluster schema. */
+  checkTracking(): void {
+    const { db, copiesMigrations = false } = this.options;
+    this.tracksMigrations = this.capture.skipsCounting = copiesMigrations && !this.isReadOnly && mayCopyMigrations(db);
+  }
+
+  /** Prepares for `install` after a migration's job has rewritten the tables and change logs on its own connection. */
+  forgetLogs(): void {
+    // Entries in flight would be read and sent a second time.
+    const isInFlight = this.publishers.some(({ unconfirmedFrames }) => unconfirmedFrames.length > 0);
+    if (isInFlight || !this.capture.isBetweenBatches(0)) this.restartPublishers("a migration has changed the logs");
+    this.capture.reset();
+    this.ackWaiters.invalidate();
+    this.partialInstall = undefined;
+  }
+
+  reportNotes(notes: readonly InstallNote[]): void {
+    for (const note of notes) this.installLogger.report(note);
   }
 
   /**
@@ -400,6 +430,7 @@ export class Engine {
     const cursor = this.applier.cursor(shard).sequence;
     publisher.step(cursor, this.applier.getLastAccepted(shard, this.nodeId));
     if (!publisher.canSend || this.applier.parkedTables.holdsPublishing) return false;
+    if (this.isPublishingPaused || findMigratingNode(this.applier.getAcceptanceState(0)) !== undefined) return false;
     const part = this.capture.read(shard, cursor, publisher.isCongested && !isUrgent);
     if (part === undefined) return false;
     publisher.send(part);

@@ -26,6 +26,8 @@ import { AutoincrementSync, followMergePolicy, type KeyFollower } from "./cluste
 import { DDL_BATCH_STATEMENTS, Engine, type TableOptions } from "./engine.ts";
 import { ConflictLogger } from "./event_logging.ts";
 import { LeaseProtocol, type LeaseProtocolOptions } from "./lease/lease_protocol.ts";
+import { isCommand } from "./lease/write_lease.ts";
+import { Migrations } from "./migration/migrations.ts";
 import { StatusReporter } from "./status_reporter.ts";
 import { StepErrorHandler } from "./step_errors.ts";
 import { discardKeylessCapture } from "../sqlite/install/discard_keyless.ts";
@@ -46,6 +48,7 @@ const MAINTENANCE_INTERVAL_MS = 20;
 const MAX_WORK_WITHOUT_POLL_MS = 50;
 const POLL_TURNS = 64;
 
+const MIGRATION_POLL_MS = 100;
 const TABLES_DROPPED_REASON = "Marmot's internal tables were dropped by another process";
 
 /** The settings and callbacks for replicating one open database. */
@@ -61,6 +64,8 @@ export interface ReplicationOptions extends Pick<LeaseProtocolOptions, "lease" |
   readonly frameBytes: number | undefined;
   /** Returns true if every node is known to read message version 5. It is cheap, and checks again if necessary. */
   readonly maySendVersion5: () => boolean;
+  /** See `MigrationsOptions`. Without it, migrations always use the registry. */
+  readonly maySendImages: (() => boolean | undefined) | undefined;
   readonly maxLockMs: number | undefined;
   readonly maxApplyDelayMs: number | undefined;
   /** Called when another process publishes with this node's ID. */
@@ -81,6 +86,7 @@ export class Replication {
   readonly schema: SchemaReplicator;
   readonly link: BrokerLink;
   readonly lease: LeaseProtocol;
+  readonly migrations: Migrations;
   /** Runs a write transaction between the application's transactions. Throws BusyError if there is no gap. */
   readonly inCommitWindow: CommitWindows["run"];
   private readonly captureScheduler: CaptureScheduler;
@@ -130,6 +136,7 @@ export class Replication {
       ...options,
       readOnly,
       installed: () => this.engine.installed,
+      mayPropose: () => this.migrations.usesRegistry,
       install: (change) => this.captureScheduler.install(change),
       inCommitWindow,
       signal: this.ended.signal,
@@ -148,27 +155,63 @@ export class Replication {
       receives: (shard) => link.subscribers[shard]?.stopped.reason === undefined,
       wake,
       mayRepairForeignKeys: () => schema.isReplicated && !readOnly,
+      copiesMigrations: options.maySendImages !== undefined,
     });
     const shared = { db, runtime, problems, engine, schema, link, commits, inCommitWindow, wake };
     this.autoincrement = new AutoincrementSync({ ...shared, log, rescan: () => this.captureScheduler.requestScan() });
     this.mergePolicy = followMergePolicy({ db, log, wake, adopt: (policy) => this.useMergePolicy(policy) });
-    const onInstalled = () => {
-      this.parkedRetry.requestRetry();
-      this.autoincrement.requestCheck();
-    };
-    const isUrgent = (): boolean => this.lease.isPublishUrgent;
-    const { site } = options.lease;
-    const capture = this.captureScheduler = new CaptureScheduler({
-      ...shared,
-      placements,
-      onInstalled,
-      site,
-      isUrgent,
-    });
-    const lease = this.lease = new LeaseProtocol({ ...options, ...shared, capture, stepErrors, isReadOnly: readOnly });
+    const capture = this.captureScheduler = this.createCaptureScheduler();
+    const migrations = this.migrations = this.createMigrations();
+    const steps = { ...shared, capture, migrations };
+    const lease = this.lease = new LeaseProtocol({ ...options, ...steps, stepErrors, isReadOnly: readOnly });
     const { waiters } = options.lease;
-    this.applyScheduler = new ApplyScheduler({ ...shared, windows, wal, metadataBackup, capture, lease, waiters });
-    this.reporter = new StatusReporter({ ...shared, file, windows, lease, locks: this.stepErrors.locks });
+    this.applyScheduler = new ApplyScheduler({ ...steps, windows, wal, metadataBackup, lease, waiters });
+    this.reporter = new StatusReporter({ ...steps, file, windows, lease, locks: this.stepErrors.locks });
+  }
+
+  private createCaptureScheduler(): CaptureScheduler {
+    const { options, engine, schema, link, commits, placements, inCommitWindow } = this;
+    return new CaptureScheduler({
+      ...options,
+      engine,
+      schema,
+      link,
+      commits,
+      placements,
+      inCommitWindow,
+      site: options.lease.site,
+      wake: () => this.alarm.ring(),
+      isUrgent: () => this.lease.isPublishUrgent,
+      installInThread: () => this.migrations.installInThread((notes) => engine.reportNotes(notes)),
+      onInstalled: () => {
+        this.parkedRetry.requestRetry();
+        this.autoincrement.requestCheck();
+      },
+    });
+  }
+
+  private createMigrations(): Migrations {
+    const { options, engine, schema, link, inCommitWindow, captureScheduler: capture } = this;
+    const { place: { dbPath, folder }, tables: { include, exclude, fixedColumns, rowidTables, readOnly } } = options;
+    return new Migrations({
+      ...options,
+      engine,
+      schema,
+      link,
+      capture,
+      inCommitWindow,
+      settings: { dbPath, folder, request: { patterns: { include, exclude, fixedColumns }, rowidTables, readOnly } },
+      maySendImages: options.maySendImages ?? (() => false),
+      wake: () => this.alarm.ring(),
+      resync: (reason) => options.leftBehind(reason, false),
+      reload: () => {
+        engine.forgetLogs();
+        capture.install();
+        engine.scan();
+        schema.reload(options.runtime.clock.now());
+        capture.requestImmediateScan();
+      },
+    });
   }
 
   get ids(): Engine["ids"] {
@@ -190,7 +233,7 @@ export class Replication {
   }
 
   useIdPartition(...args: Parameters<Engine["useIdPartition"]>): void {
-    if (this.captureScheduler.isHoldingForMigration) throw new BusyError("the schema is changing");
+    this.requireStableSchema();
     this.inCommitWindow(() => this.engine.useIdPartition(...args));
   }
 
@@ -201,7 +244,7 @@ export class Replication {
 
   /** Stops capturing the tables without a primary key and discards their entries. Call it before `connect`. */
   discardKeylessTables(): void {
-    if (this.captureScheduler.isHoldingForMigration) throw new BusyError("the schema is changing");
+    this.requireStableSchema();
     this.inCommitWindow(() => {
       discardKeylessCapture(this.options.db);
       this.engine.configure({ keylessTables: false });
@@ -211,7 +254,7 @@ export class Replication {
 
   /** Deletes the parked changes of a table that this node has never had, up to the given batch. */
   discardParkedChanges(table: string, throughId: bigint): void {
-    if (this.captureScheduler.isHoldingForMigration) throw new BusyError("the schema is changing");
+    this.requireStableSchema();
     const { options: { db }, engine: { installed } } = this;
     const apply = () => {
       // A migration may have created the table since the last installation.
@@ -219,6 +262,11 @@ export class Replication {
       if (installed.names.resolveTable(table) === undefined) deleteParkedChanges(db, table, throughId);
     };
     this.inCommitWindow(() => this.captureScheduler.install({ apply, rebuilt: new Map() }));
+  }
+
+  private requireStableSchema(): void {
+    const { captureScheduler, migrations } = this;
+    if (captureScheduler.isHoldingForMigration || migrations.jobs.isBusy) throw new BusyError("the schema is changing");
   }
 
   useMergePolicy(policy: MergePolicy): void {
@@ -250,6 +298,7 @@ export class Replication {
     this.lease.close();
     await this.running?.catch(() => {});
     await this.link.finished();
+    await this.migrations.jobs.idle;
     this.engine.close();
     this.metadataBackup.update(this.engine.installed.version, this.commits.lastCommits.own, true);
     this.link.isConnected = false;
@@ -266,8 +315,10 @@ export class Replication {
   }
 
   /** Resolves when all changes committed before the call have been read back from the stream. */
-  waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
-    return this.captureScheduler.waitUntilAcknowledged(AbortSignal.any([signal, this.ended.signal]));
+  async waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
+    const stop = AbortSignal.any([signal, this.ended.signal]);
+    await this.captureScheduler.waitUntilAcknowledged(stop);
+    while (this.migrations.isPending) await this.options.runtime.clock.sleep(MIGRATION_POLL_MS, stop);
   }
 
   status(): NodeStatus {
@@ -317,11 +368,8 @@ export class Replication {
       if (this.stepErrors.hasDroppedTables && this.commits.debounceSchemaChange(now) === 0) {
         throw new ReplacedError(TABLES_DROPPED_REASON);
       }
-      const pollDelayMs = Math.min(
-        this.captureScheduler.pollForCommits(now),
-        this.schema.step(now, this.commits.isWriting(now)),
-      );
-      if (this.captureScheduler.isHoldingForMigration || this.lease.fence.isFenced) {
+      const pollDelayMs = this.poll(now);
+      if (this.migrations.jobs.isBusy || this.captureScheduler.isHoldingForMigration || this.lease.fence.isFenced) {
         this.stepErrors.recordSuccess();
         this.reporter.write(now);
         return Math.min(pollDelayMs, this.commits.isServingRequests(now) ? SERVING_INTERVAL_MS : Infinity);
@@ -332,6 +380,12 @@ export class Replication {
         this.applyScheduler.step(this.link.subscribers),
       );
       if (this.lease.fence.isFenced) return 0;
+      if (this.migrations.isPending || this.migrations.migratingNode !== undefined) {
+        // Repairs would publish rows, and a checkpoint of the migration's WAL would stop the lease's heartbeats.
+        this.stepErrors.recordSuccess();
+        this.reporter.write(now);
+        return Math.min(pause, MIGRATION_POLL_MS);
+      }
       return this.maintainIfDue(now, pause);
     } catch (error) {
       if (error instanceof ReplacedError) throw error;
@@ -339,6 +393,23 @@ export class Replication {
       this.reporter.write(now);
       return pause;
     }
+  }
+
+  /** Looks for the application's commits and schema changes. Returns the time until the next call is due. */
+  private poll(now: number): number {
+    const { captureScheduler: capture, migrations, schema, engine, options: { lease } } = this;
+    migrations.jobs.reloadIfNeeded();
+    if (migrations.jobs.isBusy) return MIGRATION_POLL_MS;
+    const [scans, hadSchema] = [capture.scans, schema.isApplied];
+    const captureDelayMs = capture.pollForCommits(now);
+    if (migrations.jobs.isBusy) return MIGRATION_POLL_MS;
+    // The rows of a data migration must not be published before its entry in the migration history.
+    if (engine.tracksMigrations && capture.scans > scans && lease.running.values().some(isCommand)) {
+      schema.requestCheck();
+    }
+    const schemaDelayMs = schema.step(now, this.commits.isWriting(now));
+    if (schema.isApplied && !hadSchema) engine.checkTracking();
+    return Math.min(captureDelayMs, schemaDelayMs, migrations.step(now));
   }
 
   /** A request's rows normally fit in one message, and a further step to find nothing more would delay it. */

@@ -5,6 +5,7 @@ import type { CommitWindows } from "./apply/commit_windows.ts";
 import type { BrokerLink } from "./broker_link.ts";
 import type { Engine } from "./engine.ts";
 import type { LeaseProtocol } from "./lease/lease_protocol.ts";
+import type { Migrations } from "./migration/migrations.ts";
 import type { StepErrorHandler } from "./step_errors.ts";
 
 export interface StatusReporterOptions {
@@ -13,6 +14,7 @@ export interface StatusReporterOptions {
   readonly engine: Engine;
   readonly link: BrokerLink;
   readonly lease: LeaseProtocol;
+  readonly migrations: Migrations;
   readonly windows: CommitWindows;
   readonly locks: StepErrorHandler["locks"];
 }
@@ -36,6 +38,7 @@ export class StatusReporter {
       rows: engine.rowCounts,
       locks,
       ...this.options.lease.status(),
+      ...this.options.migrations.status(),
       onlyReaders: windows.hasOnlyReaders,
     };
   }

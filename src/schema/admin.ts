@@ -2,6 +2,7 @@
 import type { Registry } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
+import { transaction } from "../sqlite/driver/connection.ts";
 import { readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { readMigrationHistories } from "../sqlite/ddl/migration_tables.ts";
@@ -9,6 +10,7 @@ import { assignStableIds, readStableIds, unifyStableIds } from "../sqlite/ddl/st
 import { readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
 import { readUserVersion } from "../sqlite/ddl/user_version.ts";
 import { fold } from "../sqlite/driver/quote.ts";
+import { mayCopyMigrations, updatePendingMigration } from "../sqlite/metadata/pending_migration.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import {
   type AgreedSchema,
@@ -29,7 +31,10 @@ export interface SchemaReport {
   readonly differs: readonly string[];
 }
 
-function readLocalSchema(db: Database, randomBytes: (length: number) => Uint8Array): LocalSchema {
+export function readLocalSchema(
+  db: Database,
+  randomBytes = (length: number): Uint8Array => crypto.getRandomValues(new Uint8Array(length)),
+): LocalSchema {
   const objects = readSchemaObjects(db);
   const tables = objects.filter(({ type }) => type === "table").map(({ name }) => name);
   const names = assignStableIds(objects, readStableIds(db), () => bytesToHex(randomBytes(ID_BYTES)));
@@ -67,6 +72,9 @@ export async function confirmDrop(registry: Registry, table: string): Promise<vo
   const isTarget = ({ name, isConfirmed }: AgreedSchema["dropped"][number]) => name === fold(table) && !isConfirmed;
   await SCHEMA_KEY.update(registry, (agreed) => {
     if (!agreed.dropped.some(isTarget)) {
+      // A migration under the write lease confirms its drops itself.
+      const isGone = agreed.dropped.some(({ name }) => name === fold(table));
+      if (isGone && agreed.streamed !== undefined) return undefined;
       const unconfirmed = agreed.dropped.filter(({ isConfirmed }) => !isConfirmed).map(({ name }) => name).join(", ");
       throw new MarmotError(
         `Cannot drop ${table} on all nodes: it has no unconfirmed drop. Run DROP TABLE on one node first. ` +
@@ -101,4 +109,7 @@ export async function decideSchema(
     const next = buildProposal({ ...local, objects, names: { ...names, ...Object.fromEntries(added) } }, agreed, {});
     return { ...next, decided: next.version };
   });
+  // Under the write lease, the node then sends its tables too, because the other nodes' rows may not fit its schema.
+  if (!mayCopyMigrations(db)) return;
+  transaction(db, "IMMEDIATE", () => updatePendingMigration(db, () => ({ isComplete: true })));
 }

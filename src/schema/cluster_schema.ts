@@ -5,13 +5,12 @@ import { Buffer } from "node:buffer";
 import { zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { Database } from "../core/database_interface.ts";
 import { RegistryKey } from "../core/registry_client.ts";
+import { APPLIED_SCHEMA_KEY } from "../sqlite/metadata/pending_migration.ts";
 import type { FormerSchema } from "../sqlite/metadata/schema_history_sync.ts";
 import { readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import type { MigrationHistories } from "../sqlite/ddl/migration_tables.ts";
 import type { SchemaState } from "../sqlite/ddl/three_way_merge.ts";
 
-/** Metadata key of the cluster schema that this node last applied. */
-const APPLIED_SCHEMA_METADATA_KEY = "schema_agreed";
 export const SCHEMA_KEY: RegistryKey<AgreedSchema> = new RegistryKey("schema", decodeSchema, encodeSchema);
 export const SCHEMA_MODE_KEY: RegistryKey<SchemaMode> = new RegistryKey<SchemaMode>(
   "schema-mode",
@@ -51,6 +50,8 @@ export interface AgreedSchema extends SchemaState {
    * same tables.
    */
   readonly decided?: number | undefined;
+  /** The last version that a migration in the change stream has committed. A node gets it only from there. */
+  readonly streamed?: number | undefined;
 }
 
 export const EMPTY_SCHEMA: AgreedSchema = { version: 0, objects: [], names: {}, fills: {}, dropped: [], ledgers: {} };
@@ -73,12 +74,12 @@ interface StoredSchema extends AgreedSchema {
 /** Returns the cluster schema that this node last applied. */
 export function readAppliedSchema(db: Database): AgreedSchema {
   const { userVersionApplied, userVersion, ...schema }: StoredSchema = decodeSchema(
-    readMetadata(db, APPLIED_SCHEMA_METADATA_KEY),
+    readMetadata(db, APPLIED_SCHEMA_KEY),
   );
   return userVersionApplied ? { ...schema, userVersion } : schema;
 }
 
 export function writeAppliedSchema(db: Database, agreed: AgreedSchema): void {
   const stored: StoredSchema = agreed.userVersion === undefined ? agreed : { ...agreed, userVersionApplied: true };
-  writeMetadata(db, APPLIED_SCHEMA_METADATA_KEY, encodeSchema(stored));
+  writeMetadata(db, APPLIED_SCHEMA_KEY, encodeSchema(stored));
 }

@@ -40,7 +40,7 @@ export function findRetainedTables(local: SchemaState, agreed: AgreedSchema): Dr
 }
 
 /** Removes the given tables, and the objects that belong to them, from a schema. */
-function omitTables({ objects, names }: SchemaState, dropped: readonly DroppedTable[]): SchemaState {
+export function omitTables({ objects, names }: SchemaState, dropped: readonly DroppedTable[]): SchemaState {
   if (dropped.length === 0) return { objects, names };
   const ids = new Set(dropped.map(({ id }) => id));
   const isOmitted = (table: string) => ids.has(names[fold(table)]?.id ?? "");
@@ -145,5 +145,6 @@ export function buildProposal(
     userVersion: local.userVersion,
     userVersionLowered: local.userVersion < (agreed.userVersion ?? 0) ? agreed.version + 1 : agreed.userVersionLowered,
     formerly,
+    ...agreed.streamed !== undefined && { streamed: agreed.streamed },
   };
 }

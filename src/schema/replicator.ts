@@ -100,6 +100,8 @@ export interface SchemaReplicatorOptions {
   /** If true, local schema changes are reported instead of proposed. */
   readonly readOnly?: boolean;
   readonly installed: () => InstalledState;
+  /** Returns false while local changes are left to a migration in the change stream. */
+  readonly mayPropose?: () => boolean;
   /**
    * Makes a schema change and updates the triggers in one transaction.
    * @throws BusyError or a SQLite error
@@ -203,6 +205,36 @@ export class SchemaReplicator {
     return this.isReplicated || (this.registry !== undefined && this.agreed === undefined);
   }
 
+  /** True once this node has applied a cluster schema. */
+  get isApplied(): boolean {
+    return this.base.version > 0;
+  }
+
+  /** True once the registry has been read. */
+  get isKnown(): boolean {
+    return this.agreed !== undefined;
+  }
+
+  get hasLocalChanges(): boolean {
+    return this.isReplicated && this.localChanges.length > 0;
+  }
+
+  private get mayPropose(): boolean {
+    return this.options.mayPropose?.() ?? true;
+  }
+
+  /** Positive if the registry names a migration that the stream has yet to bring, and negative if it lacks one. */
+  private get streamLag(): number {
+    return (this.agreed?.streamed ?? 0) - (this.base.streamed ?? 0);
+  }
+
+  /** Reads the local schema again after a migration's job, which must not count as the application's change. */
+  reload(now: number): void {
+    [this.version, this.normalizedSchema, this.changedAt] = [-1, "", -Infinity];
+    this.localChanges = [];
+    this.refreshLocalSchema(now);
+  }
+
   /** The version of the cluster schema as far as this node knows, or 0 if there is none. */
   get clusterVersion(): number {
     return this.agreed?.version ?? 0;
@@ -232,7 +264,7 @@ export class SchemaReplicator {
   /** Returns true if publishing should wait until a local schema change has been sent to the cluster. */
   shouldHoldPublishing(now: number): boolean {
     const hasLocalChanges = this.localChanges.some((name) => name !== MIGRATION_HISTORY_LABEL);
-    return this.isReplicated && hasLocalChanges && now < this.localChangesSince + MAX_ROW_HOLD_MS &&
+    return this.isReplicated && hasLocalChanges && this.mayPropose && now < this.localChangesSince + MAX_ROW_HOLD_MS &&
       this.mismatch.reason === undefined;
   }
 
@@ -261,6 +293,8 @@ export class SchemaReplicator {
     this.isCheckRequested = false;
     if (!this.hasImportedHistory) this.importClusterHistory();
     const idleMs = this.isWritten ? this.nextHistoryPollAt - now : REGISTRY_POLL_INTERVAL_MS;
+    if (this.streamLag < 0) this.storeStreamedSchema(now);
+    if (this.streamLag !== 0) return Math.min(idleMs, INITIAL_RETRY_MS);
     const proposeAt = Math.min(this.changedAt + PROPOSAL_DEBOUNCE_MS, this.localChangesSince + MAX_ROW_HOLD_MS);
     const due = Math.max(
       this.retryAfter,
@@ -291,7 +325,8 @@ export class SchemaReplicator {
   }
 
   private get isBehind(): boolean {
-    return this.agreed !== undefined && (this.agreed.version !== this.base.version || this.hasNewUserVersion);
+    return this.agreed !== undefined && this.streamLag === 0 &&
+      (this.agreed.version !== this.base.version || this.hasNewUserVersion);
   }
 
   /** Returns the earliest time at which remote changes can be applied without disrupting a local migration. */
@@ -340,8 +375,8 @@ export class SchemaReplicator {
   private receiveClusterSchema(agreed: AgreedSchema, now: number): void {
     const knownVersion = this.agreed?.version;
     if (
-      agreed.version === knownVersion ||
-      (agreed.version < (knownVersion ?? 0) && now < this.arrivedAt + STALE_RESPONSE_WINDOW_MS)
+      (agreed.streamed ?? 0) <= (this.agreed?.streamed ?? 0) && (agreed.version === knownVersion ||
+        (agreed.version < (knownVersion ?? 0) && now < this.arrivedAt + STALE_RESPONSE_WINDOW_MS))
     ) return;
     this.agreed = agreed;
     this.matchesCluster = undefined;
@@ -492,10 +527,18 @@ export class SchemaReplicator {
     this.hasImportedHistory = true;
   }
 
+  /** Makes the registry follow the stream. Every node tries, because the migration's origin may have failed. */
+  private storeStreamedSchema(now: number): void {
+    if (this.isProposing || now < this.retryAfter) return;
+    const { base, registry, options: { runtime: { clock } } } = this;
+    const storing = SCHEMA_KEY.update(registry!, ({ streamed = 0 }) => streamed < base.streamed! ? base : undefined);
+    this.awaitUpdate(storing.then((stored) => this.receiveClusterSchema(stored, clock.now())), now);
+  }
+
   private propose(now: number): void {
     if (this.options.readOnly) return this.mismatch.raise(`${READ_ONLY_REASON}: ${this.localChanges.join(", ")}`);
-    if (this.isProposing) return;
-    const { options: { db, inCommitWindow, runtime: { clock, log }, wake }, agreed, registry } = this;
+    if (this.isProposing || !this.mayPropose) return;
+    const { options: { db, inCommitWindow, runtime: { clock, log } }, agreed, registry } = this;
     // Store the stable IDs first, so that a later rename keeps the ID that other nodes know.
     const storeIds = () => {
       if (schemaVersion(db) !== this.version) throw new BusyError("the schema is changing");
@@ -507,17 +550,23 @@ export class SchemaReplicator {
     const proposed = buildProposal(this.local!, agreed!, { fills, formerly: readFormerSchema(db) });
     const next = { ...proposed, version: Math.max(agreed!.version, this.highestVersion) + 1 };
     const lastProposal = this.lastProposal = JSON.stringify(next);
+    const proposing = SCHEMA_KEY.update(registry!, ({ version }) => version === agreed!.version ? next : undefined)
+      .then((stored) => {
+        const isAccepted = JSON.stringify(stored) === lastProposal;
+        this.receiveClusterSchema(stored, clock.now());
+        if (isAccepted) log.info("published schema change to the cluster", { version: next.version });
+      });
+    this.awaitUpdate(proposing, now);
+  }
+
+  private awaitUpdate(updating: Promise<void>, now: number): void {
     this.isProposing = true;
-    SCHEMA_KEY.update(registry!, ({ version }) => version === agreed!.version ? next : undefined).then((stored) => {
-      const isAccepted = JSON.stringify(stored) === lastProposal;
-      this.receiveClusterSchema(stored, clock.now());
-      if (isAccepted) log.info("published schema change to the cluster", { version: next.version });
-    }).catch((error) => {
+    updating.catch((error) => {
       if (error instanceof BrokerUnreachableError) this.retryAfter = now + INITIAL_RETRY_MS;
       else this.reportFailure(error, now);
     }).finally(() => {
       this.isProposing = false;
-      wake();
+      this.options.wake();
     });
   }
 

@@ -3,7 +3,7 @@ import { msSince, type Problem } from "../core/problems.ts";
 import { findSiteFailure } from "../core/proxy_report.ts";
 import type { Clock } from "../core/runtime_interface.ts";
 import { describeBacklog } from "./file_backlog.ts";
-import { readStatus, type StatusReport } from "./status.ts";
+import { listIncomplete, readStatus, type StatusReport } from "./status.ts";
 
 /** Shorter faults are not reported, so that restarting Marmot, its broker or the machine does not raise an alert. */
 const GRACE_MS = 5_000;
@@ -75,7 +75,7 @@ function findFaults(report: StatusReport): Fault[] {
   const candidates = [
     ...report.stops.map((reason) => ({ name: "node", reason })),
     ...report.shards.map(({ stream, stopped }) => ({ name: `shard ${stream}`, reason: stopped })),
-    ...report.parked.map(({ table, reason }) => ({ name: `table ${table}`, reason })),
+    ...listIncomplete(report).map(({ table, reason }) => ({ name: `table ${table}`, reason })),
   ];
   for (const { name, reason } of candidates) {
     if (reason !== null && !reported.has(name.toLowerCase())) faults.push({ reason: `${name}: ${reason}`, ageMs: 0 });

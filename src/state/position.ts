@@ -5,6 +5,8 @@
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { formatPosition, matchPosition, type Position } from "../core/position.ts";
+
+import { listUnrepairedTables, readPendingMigration } from "../sqlite/metadata/pending_migration.ts";
 import { findDatabase, isRunning, toCommandError } from "./data_directory.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import { countTablesStillPending, type PendingMarks, readPendingMarks } from "../sqlite/changelog/change_log.ts";
@@ -96,12 +98,23 @@ export async function waitUntilPublished(dbPath: string, options: WaitOptions): 
   return await pollDatabase(dbPath, options, (db) => {
     // A newly created table has no capture triggers until the node loads the new schema.
     if (readMetadata(db, "schema") !== String(schemaVersion(db))) return "the node has not loaded the new schema yet";
+    const incomplete = describeIncomplete(db);
+    if (incomplete !== undefined) return incomplete;
     if (uncaptured?.length !== 0) uncaptured = findUncapturedRows(db, uncaptured);
     if (uncaptured.length > 0) return `changes to ${uncaptured[0]!.mirror.table.name} are not published yet`;
     marks ??= readPendingMarks(db);
     const tables = countTablesStillPending(db, marks);
     return tables === 0 ? readPosition(db) : `changes to ${tables} table(s) are not published yet`;
   });
+}
+
+/** Describes the local changes that the change logs lack, and the other nodes' changes that the tables lack. */
+function describeIncomplete(db: Database): string | undefined {
+  if (readPendingMigration(db) !== undefined) return "a migration is not published yet";
+  const [parked] = readParkedTables(db);
+  if (parked !== undefined) return `changes to table ${parked.table} are parked: ${parked.reason}`;
+  const [table] = listUnrepairedTables(db);
+  return table && `the rows of the rebuilt table ${table} are not published yet`;
 }
 
 /**

@@ -2,6 +2,7 @@
 import { statSync } from "node:fs";
 import { join } from "node:path";
 import { readIfExists } from "../runtime/files.ts";
+import { listUnrepairedTables, readPendingMigration } from "../sqlite/metadata/pending_migration.ts";
 import { findDatabase, isRunning, type NodePlace, toCommandError } from "./data_directory.ts";
 import {
   type Condition,
@@ -13,7 +14,7 @@ import {
 } from "../core/problems.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { formatCount, joinLines, SHORT_ID_LENGTH } from "../core/format.ts";
+import { formatBytes, formatCount, joinLines, SHORT_ID_LENGTH } from "../core/format.ts";
 import { describeEvent } from "../core/events.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readNextIds } from "../sqlite/metadata/id_partitions.ts";
@@ -78,6 +79,16 @@ export interface LeaseStatus {
 }
 
 /** The status of a running node. It is also written to status.json in the data directory. */
+/** A migration that is being copied, as one node sees it. */
+export interface MigrationStatus {
+  /** The ID of the node that has run it. */
+  readonly node: string;
+  readonly phase: "waiting" | "exporting" | "transferring" | "applying" | "blocked";
+  /** The size of the compressed image and of the part that has arrived. Both are 0 before the transfer. */
+  readonly bytes: number;
+  readonly totalBytes: number;
+}
+
 export interface NodeStatus {
   readonly id: string;
   readonly pid: number;
@@ -100,6 +111,7 @@ export interface NodeStatus {
   readonly onlyReaders?: boolean;
   /** Absent if the cluster has never used the write lease. */
   readonly lease?: LeaseStatus;
+  readonly migration?: MigrationStatus;
   /** True if the node that wrote this status has stopped. A newly started process has not yet replaced the status. */
   readonly ended?: boolean;
 }
@@ -140,8 +152,11 @@ export interface StatusReport {
   readonly events?: readonly EventCount[];
   readonly rows?: readonly TableTraffic[];
   readonly locks?: NonNullable<NodeStatus["locks"]>;
+  /** The tables with a capture gap whose repair has not ended. Absent if there are none. */
+  readonly unrepaired?: readonly string[];
   /** Absent while Marmot is not running, and if the cluster has never used the write lease. */
   readonly lease?: LeaseStatus;
+  readonly migration?: MigrationStatus;
   /**
    * The position to pass to `marmot wait` on another node. It is null while changes are pending, because they have no
    * stream sequence yet.
@@ -289,6 +304,7 @@ function buildReport<T>(
     position: files?.unstored ? null : stored.position,
     ...files && { files },
     parked: stored.parked,
+    ...stored.unrepaired?.length && { unrepaired: stored.unrepaired },
     stops: last?.stops ?? [],
     excluded: last?.excluded ?? [],
     largeIds: stored.largeIds,
@@ -302,6 +318,7 @@ function buildReport<T>(
     rows: last?.rows ?? [],
     locks: last?.locks ?? { waits: 0, ms: 0 },
     ...isCurrent && last.lease !== undefined && { lease: last.lease },
+    ...isCurrent && last.migration !== undefined && { migration: last.migration },
     silentMs: isCurrent && last.problems !== undefined ? readStatusAgeMs(place) : 0,
   }, extra];
 }
@@ -344,6 +361,7 @@ type StoredStatus =
   & {
     readonly cursors: readonly number[];
     readonly restored?: string | undefined;
+    readonly unrepaired?: readonly string[];
   };
 
 const NEVER_REPLICATED: StoredStatus = {
@@ -372,10 +390,12 @@ function readStoredStatus<T>(
       .filter(({ next }) => next >= LARGE_ID_THRESHOLD && Number.isSafeInteger(next));
     const { pending, parked, conflicts } = count(db);
     // Read the position after the pending counts, so that it covers every change that is no longer pending.
-    const position = pending.length === 0 ? formatPosition(readPosition(db)) : null;
+    const position = pending.length === 0 && readPendingMigration(db) === undefined
+      ? formatPosition(readPosition(db))
+      : null;
     const [node, restored] = [readMetadata(db, "id"), readMetadata(db, LAST_RESTORE_TEST_KEY)];
     const stored = { node, cursors: readCursors(db), pending, position, parked, largeIds, conflicts, restored };
-    return [{ ...stored, readOnly: isReadOnlyReplica(db) }, readExtra(db)];
+    return [{ ...stored, readOnly: isReadOnlyReplica(db), unrepaired: listUnrepairedTables(db) }, readExtra(db)];
   } catch (error) {
     // Opening a WAL database creates its shared-memory file, and SQLite reports a failure to do so without the cause.
     const diskFull = ["input/output", "cannot open"].includes(sqliteProblem(error)) ? findFullDisk(place) : undefined;
@@ -453,6 +473,8 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   );
   if (report.files !== undefined) lines.push(`uploads    ${describeBacklog(report.files)}`);
   if (report.position) lines.push(`position   ${report.position}`);
+  for (const table of report.unrepaired ?? []) lines.push(`repairing  ${table}: ${UNREPAIRED_REASON}`);
+  if (report.migration) lines.push(`migration  ${describeMigration(report.migration)}`);
   if (report.lease && !main) lines.push(`lease      ${describeLease(report.lease, report.node)}`);
   if (report.running && report.proxy !== undefined) lines.push(`proxy      ${describeRequests(report.proxy)}`);
   const siteFailure = findSiteFailure(report);
@@ -510,6 +532,20 @@ export function combineLeases(reports: readonly Pick<StatusReport, "lease">[]): 
     rewinding: leases.some(({ rewinding }) => rewinding),
     writesOutside: leases.reduce((sum, { writesOutside }) => sum + writesOutside, 0),
   };
+}
+
+const UNREPAIRED_REASON = "its rows were written without triggers, and have not been compared with another node yet";
+
+/** Lists the tables that lack other nodes' changes, or have changes that the change log does not show. */
+export function listIncomplete(
+  { parked, unrepaired = [] }: Pick<StatusReport, "parked" | "unrepaired">,
+): { table: string; reason: string }[] {
+  return [...parked, ...unrepaired.map((table) => ({ table, reason: UNREPAIRED_REASON }))];
+}
+
+export function describeMigration({ node, phase, bytes, totalBytes }: MigrationStatus): string {
+  const amount = phase === "transferring" ? `, ${formatBytes(bytes)} of ${formatBytes(totalBytes)}` : "";
+  return `from node ${node.slice(0, SHORT_ID_LENGTH)}: ${phase}${amount}`;
 }
 
 /** Summarizes the write lease in one line. */

@@ -42,7 +42,7 @@ export interface UncomparedTable {
 
 /** The output of `marmot verify --json`. */
 export interface VerifyReport {
-  /** True if verification finished, every node responded and no differences were found. */
+  /** True if verification finished, every node responded, no table was incomplete and no differences were found. */
   readonly isEqual: boolean;
   /** The completion time in ISO 8601 format, or null while verification is running. */
   readonly finished: string | null;

@@ -26,6 +26,8 @@ export interface Verdict {
   readonly isLeased?: true;
   /** Set if the message has revoked the write lease: the former holder and its new state. */
   readonly revoked?: readonly [origin: string, seen: LastAccepted];
+  /** Set if the message has announced a migration: the new state of the other origins. */
+  readonly closed?: ReadonlyMap<string, LastAccepted>;
 }
 
 /** Tracks the last accepted message of each origin on one shard. Messages must be passed in stream order. */
@@ -63,7 +65,20 @@ export class Acceptance {
     const changed = { ...this.seen.get(owner)!, lease };
     this.seen.set(owner, changed);
     const verdict = { ...accepted, seen: this.seen.get(origin) };
+    if (record!.kind === "migrate") return { ...verdict, closed: this.closeOtherEpochs(origin) };
     return record!.kind === "revoke" ? { ...verdict, revoked: [owner, changed] } : verdict;
+  }
+
+  /** Rows that are in flight would reach the receivers before the image, but its origin only after the export. */
+  private closeOtherEpochs(holder: string): Map<string, LastAccepted> {
+    const closed = new Map<string, LastAccepted>();
+    for (const [origin, seen] of this.seen) {
+      if (origin === holder) continue;
+      const fence = { ticket: seen.lease?.fence?.ticket ?? 0, epoch: seen.epoch };
+      closed.set(origin, { ...seen, lease: { ticket: 0, use: null, ...seen.lease, fence } });
+      this.seen.set(origin, closed.get(origin)!);
+    }
+    return closed;
   }
 }
 

@@ -111,11 +111,12 @@ export interface TableChanges extends TableShape {
 }
 
 /**
- * The message types. All but "changes" belong to capture gap repair: a node publishes a repair request ("question"),
+ * The message types. An "image" is a chunk of a migration.
+ * The others but "changes" belong to capture gap repair: a node publishes a repair request ("question"),
  * another node responds ("answer"), and the first node publishes the rows that differ ("range"). Messages encode a type
  * as its index in this array.
  */
-export const MESSAGE_KINDS = ["changes", "question", "answer", "range"] as const;
+export const MESSAGE_KINDS = ["changes", "question", "answer", "range", "image"] as const;
 export type MessageKind = typeof MESSAGE_KINDS[number];
 
 /** The metadata that precedes the frame in every message. */

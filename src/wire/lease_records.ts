@@ -13,7 +13,11 @@ export type LeaseRecord =
   /** Closes the origin's ticket, whether it holds the lease or waits for it. */
   | { readonly kind: "release" }
   /** Closes this ticket and its owner's epoch, if it holds the lease. */
-  | { readonly kind: "revoke"; readonly ticket: number };
+  | { readonly kind: "revoke"; readonly ticket: number }
+  /** Announces the holder's migration. It closes the other origins' epochs, and they publish no rows until it ends. */
+  | { readonly kind: "migrate" }
+  /** Ends the migration, as closing the ticket does. In an "image" message, it commits the image. */
+  | { readonly kind: "migrated" };
 
 /** The lease state of an origin that has requested the lease at least once. Stored as JSON. */
 export interface LeaseState {
@@ -21,7 +25,8 @@ export interface LeaseState {
   readonly ticket: number;
   /** What the ticket is for, or null once it is closed. */
   readonly use: LeaseUse | null;
-  /** The origin's latest revoked ticket, and the epoch that the revocation closed. */
+  readonly isMigrating?: true;
+  /** The origin's latest revoked ticket or 0, and the latest epoch that a revocation or a migration has closed. */
   readonly fence?: { readonly ticket: number; readonly epoch: number };
 }
 
@@ -29,6 +34,7 @@ export interface OpenTicket {
   readonly origin: string;
   readonly ticket: number;
   readonly use: LeaseUse;
+  readonly isMigrating?: true;
 }
 
 type Origins = ReadonlyMap<string, { readonly epoch: number; readonly lease?: LeaseState }>;
@@ -37,9 +43,21 @@ type Origins = ReadonlyMap<string, { readonly epoch: number; readonly lease?: Le
 export function listOpenTickets(origins: Origins): OpenTicket[] {
   const open: OpenTicket[] = [];
   for (const [origin, { lease }] of origins) {
-    if (lease !== undefined && lease.use !== null) open.push({ origin, ticket: lease.ticket, use: lease.use });
+    if (lease === undefined || lease.use === null) continue;
+    const { ticket, use, isMigrating } = lease;
+    open.push({ origin, ticket, use, ...isMigrating && { isMigrating } });
   }
   return open.sort((a, b) => a.ticket - b.ticket);
+}
+
+/** Returns the holder if it has announced a migration that has not ended. */
+export function findMigratingNode(origins: Origins): string | undefined {
+  for (const [origin, { lease }] of origins) if (lease?.isMigrating) return origin;
+  return undefined;
+}
+
+function endMigration({ isMigrating: _, ...state }: LeaseState): LeaseState {
+  return state;
 }
 
 /** Returns the origin whose state an accepted record changes and its new state, or undefined if it has no effect. */
@@ -56,7 +74,12 @@ export function applyLeaseRecord(
       return [sender, { ...own, ticket: highest + 1, use: record.use }];
     }
     case "release":
-      return own && [sender, { ...own, use: null }];
+      return own && [sender, { ...endMigration(own), use: null }];
+    case "migrate":
+      if (listOpenTickets(origins)[0]?.origin !== sender || own!.isMigrating) return undefined;
+      return [sender, { ...own!, isMigrating: true }];
+    case "migrated":
+      return own && [sender, endMigration(own)];
     case "revoke": {
       const [holder] = listOpenTickets(origins);
       if (holder?.ticket !== record.ticket) return undefined;
@@ -67,7 +90,7 @@ export function applyLeaseRecord(
 }
 
 /** Messages encode a record's kind as its index in this array. */
-const RECORD_KINDS = ["request", "release", "revoke"] as const;
+const RECORD_KINDS = ["request", "release", "revoke", "migrate", "migrated"] as const;
 
 export function writeLeaseRecord(writer: ByteWriter, record: LeaseRecord): void {
   writer.byte(RECORD_KINDS.indexOf(record.kind));
@@ -78,7 +101,7 @@ export function writeLeaseRecord(writer: ByteWriter, record: LeaseRecord): void 
 /** @throws MessageFormatError */
 export function readLeaseRecord(reader: ByteReader): LeaseRecord {
   const kind = RECORD_KINDS[reader.byte()];
-  if (kind === "release") return { kind };
+  if (kind === "release" || kind === "migrate" || kind === "migrated") return { kind };
   if (kind === "revoke") return { kind, ticket: reader.varint() };
   const use = kind === undefined ? undefined : LEASE_USES[reader.byte()];
   if (use === undefined) throw malformedMessage("unknown lease record");

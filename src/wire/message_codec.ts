@@ -1,6 +1,7 @@
 /**
  * Encodes and decodes stream messages. Row changes use version 2, or version 4 if they include patches. Repair
- * messages use version 3. Lease records, and patches that omit unchanged values, use version 5:
+ * messages use version 3. Lease records, and patches that omit unchanged values, use version 5, and migrations
+ * version 6:
  *
  *     version (1 byte) · CRC-32 of all following bytes (4) · flags (1) · origin (16) · nonce (8) ·
  *     epoch, number, base, part (varints) · lease record, frame or frame fragment
@@ -38,7 +39,9 @@ export const MESSAGE_VERSION = 3;
 /** The version of messages with patches or withdrawn updates. Only tables that merge columns produce them. */
 export const PATCHES_VERSION = 4;
 /** The version of lease records and of patches that omit values. Send it only if every node can read it. */
-export const LATEST_VERSION = 5;
+export const LEASE_VERSION = 5;
+/** The version of a migration's records and image. The same applies. */
+export const LATEST_VERSION = 6;
 const MIN_VERSION = 1;
 /** The maximum size of a message, excluding its frame or lease record. */
 export const MAX_HEADER_BYTES = 62;
@@ -80,8 +83,9 @@ export function encodeMessage(message: Message): Uint8Array {
 
 /** Returns the lowest version that can express the message, so that older nodes keep replicating. */
 function chooseVersion({ kind, lease, omitsValues, hasPatches }: Message): number {
+  if (kind === "image" || lease?.kind === "migrate" || lease?.kind === "migrated") return LATEST_VERSION;
   if (kind !== "changes") return MESSAGE_VERSION;
-  if (lease !== undefined || omitsValues) return LATEST_VERSION;
+  if (lease !== undefined || omitsValues) return LEASE_VERSION;
   return hasPatches ? PATCHES_VERSION : CHANGES_VERSION;
 }
 
@@ -110,9 +114,12 @@ export function decodeMessage(bytes: Uint8Array): Message {
     throw malformedMessage("the data is corrupt (checksum mismatch)");
   }
   const flags = reader.byte();
-  const leaseFlag = version === LATEST_VERSION ? flags & FLAG_LEASE : 0;
+  const leaseFlag = version >= LEASE_VERSION ? flags & FLAG_LEASE : 0;
   const kind = MESSAGE_KINDS[Math.floor((flags - leaseFlag) / KIND_MULTIPLIER)];
-  if (kind === undefined || (kind === "changes") !== (version !== MESSAGE_VERSION)) {
+  const hasKind = kind === "image"
+    ? version === LATEST_VERSION
+    : (kind === "changes") === (version !== MESSAGE_VERSION);
+  if (kind === undefined || !hasKind) {
     throw malformedMessage(`unknown flags ${flags}`);
   }
   const origin = toHex(reader.raw(ORIGIN_BYTES));
@@ -127,7 +134,7 @@ export function decodeMessage(bytes: Uint8Array): Message {
   const frame = reader.raw(reader.remaining);
   const message = { kind, origin, nonce, epoch, number, base, part, last, continues, frame };
   if (lease !== undefined) return { ...message, lease };
-  if (version === LATEST_VERSION) return { ...message, hasPatches: true, omitsValues: true };
+  if (version === LEASE_VERSION) return { ...message, hasPatches: true, omitsValues: true };
   return version === PATCHES_VERSION ? { ...message, hasPatches: true } : message;
 }
 

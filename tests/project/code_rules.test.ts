@@ -32,9 +32,10 @@ const LAYERS = [
 const SUBLAYERS: Record<string, string[][]> = {
   sqlite: [["driver"], ["catalog"], ["changelog"], ["metadata", "ddl", "files"], ["mirror"], ["install", "copy"], [
     "writer",
+    "image",
   ]],
   broker: [["server"], ["gateway"], ["autocluster"]],
-  replication: [["capture", "stream", "apply"], ["repair"], ["lease"], ["."]],
+  replication: [["capture", "stream", "apply"], ["repair"], ["lease"], ["migration"], ["."]],
   backup: [["stores"], ["snapshot"], ["archive"], ["restore"], ["transfer"]],
   node: [[".", "admin"]],
   http: [["page"], ["."]],

@@ -11,6 +11,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { pollUntil } from "../../core/retry.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
+import { needsSchemaRestore, restoreSchema } from "./schema_restore.ts";
 import { type TouchedRow, TouchedRows } from "./touched_rows.ts";
 import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { countConflicts } from "../../sqlite/metadata/conflicts.ts";
@@ -51,6 +52,8 @@ export interface ClusterRestoreOptions {
   readonly streams: readonly ChangeStream[];
   /** The tables to restore. If empty, all replicated tables are restored. */
   readonly only: readonly string[];
+  /** Confirms the writes so far. Given if the restore holds the write lease and may publish a migration. */
+  readonly confirm?: (() => Promise<unknown>) | undefined;
   readonly clock: Clock;
   readonly signal: AbortSignal;
 }
@@ -72,6 +75,8 @@ interface TablePair {
 }
 
 export class ClusterRestore {
+  /** True if the restore undoes a migration. See schema_restore.ts. */
+  readonly restoresSchema: boolean;
   private mapping!: TableMapping;
   private changeFeed!: ChangeFeedTable;
   private readonly pairs = new Map<string, TablePair>();
@@ -82,7 +87,8 @@ export class ClusterRestore {
 
   /** @throws MarmotError (refused) if a table is not replicated, cannot be written or has a different schema. */
   constructor(private readonly options: ClusterRestoreOptions) {
-    this.loadSchema();
+    this.restoresSchema = options.confirm !== undefined && needsSchemaRestore(options);
+    if (!this.restoresSchema) this.loadSchema();
   }
 
   private loadSchema(): void {
@@ -126,6 +132,10 @@ export class ClusterRestore {
    */
   async run(): Promise<ReadonlyMap<string, number>> {
     await this.waitUntilCaughtUp();
+    if (this.restoresSchema) {
+      this.conflictsBefore = countConflicts(this.options.db);
+      return restoreSchema(this.options);
+    }
     const tables = [...this.pairs.keys()];
     for (let schemaChanges = 0;;) {
       const changed = await this.tryOnce();
@@ -184,6 +194,8 @@ export class ClusterRestore {
     const { db, id, clock, signal } = this.options;
     const hasAllBarriers = () =>
       new RestoreBarrierStore(db).localRestores.find((restore) => restore.id === id)?.places.includes(null) === false;
+    // The node holds a migration back until its command has ended or asks for a confirmation.
+    if (this.restoresSchema) await this.options.confirm!();
     while (!hasAllBarriers()) await clock.sleep(POLL_INTERVAL_MS, signal);
     await waitForNodes();
     return countConflicts(db) - this.conflictsBefore;

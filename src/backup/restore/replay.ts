@@ -1,4 +1,5 @@
 /** Replays archived messages onto a snapshot, using the same apply code as a running node. */
+import { rmSync } from "node:fs";
 import type { ShardQueues } from "../../replication/apply/shard_queues.ts";
 import type { ApplyLimits } from "../../replication/apply/throttle.ts";
 import type { Database } from "../../core/database_interface.ts";
@@ -7,6 +8,11 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { Problems } from "../../core/problems.ts";
 import { ProgressReporter } from "../../core/progress.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
+import type { JobSettings } from "../../replication/migration/job_context.ts";
+import { runJob } from "../../replication/migration/job_thread.ts";
+import { locateImage, writeRange } from "../../replication/migration/packed_image.ts";
+import { createDirectoryDurably } from "../../runtime/atomic_file.ts";
+import { commitsMigration, decodeChunk } from "../../wire/image_codec.ts";
 import { SegmentDamagedError } from "../archive/archive.ts";
 import { readArchivedMessages, type RecoveryPoint } from "./recovery_points.ts";
 import type { ArchiveEntry, Positions } from "../archive/segment.ts";
@@ -46,8 +52,9 @@ export async function replayArchive(
     disableCheckConstraints(db);
     const cursors = readPositions(db);
     const from = messages.to.map((_, shard) => cursors.get(shard) ?? { sequence: 0, digest: null });
-    await new Replayer(db, from, runtime).run(messages);
-    return readParkedTables(db).map(({ table }) => table);
+    const replayer = new Replayer(db, from, runtime);
+    await replayer.run(messages);
+    return [...readParkedTables(db).map(({ table }) => table), ...replayer.unmigrated];
   } catch (error) {
     if (!(error instanceof SegmentDamagedError)) throw error;
     const advice = "Specify an earlier time with --at, or use --snapshot. `marmot restore --list` shows the choices.";
@@ -58,6 +65,9 @@ export async function replayArchive(
 }
 
 class Replayer {
+  /** All tables, if the archive has a migration that does not fit the snapshot. */
+  readonly unmigrated = new Set<string>();
+  private readonly settings: JobSettings;
   private readonly engine: Engine;
   private readonly acceptance: readonly Acceptance[];
   private readonly queues: readonly Delivery[][];
@@ -73,6 +83,8 @@ class Replayer {
     const { tables } = readCapturedTables(db);
     const include = ["*", ...tables.map(({ name }) => toApplicationName(name))];
     const rowidTables = tables.some(({ key, rowid, assignedKey }) => !assignedKey && key[0] === rowid);
+    const request = { patterns: { include, exclude: [] }, rowidTables };
+    this.settings = { dbPath: db.path, folder: `${db.path}-migration`, request };
     this.engine = new Engine({
       db,
       nonce: bytesToHex(random.bytes(8)),
@@ -100,6 +112,7 @@ class Replayer {
       this.runtime,
       () => ({ task: "replaying archived changes", amount: { unit: "messages", done, total } }),
     );
+    using _files = { [Symbol.dispose]: () => rmSync(this.settings.folder, { recursive: true, force: true }) };
     for await (const entries of readArchivedMessages(messages, this.from)) {
       this.applyEntries(entries);
       done += entries.length;
@@ -110,8 +123,26 @@ class Replayer {
     for (const { shard, message: { sequence, time, data } } of entries) {
       const message = decodeMessage(data);
       const verdict = this.acceptance[shard]!.accept(message);
-      this.queues[shard]!.push({ sequence, time, data, message, verdict });
+      const delivery = { sequence, time, data, message, verdict };
+      if (verdict.accepted && message.kind === "image") this.applyChunk(delivery);
+      this.queues[shard]!.push(delivery);
     }
+    this.applyQueues();
+  }
+
+  private applyChunk(delivery: Delivery): void {
+    const { offset, data, ...header } = decodeChunk(delivery.message.frame);
+    createDirectoryDurably(this.settings.folder);
+    writeRange(locateImage(this.settings.folder).incoming, offset, data);
+    if (!commitsMigration(delivery)) return;
+    this.applyQueues();
+    const { result: reason } = runJob({ ...this.settings, name: "applyMigration", input: header }, 0);
+    if (reason === undefined) return this.install();
+    this.runtime.log.warn("cannot replay a migration", { reason });
+    for (const table of this.engine.installed.captured.keys()) this.unmigrated.add(table);
+  }
+
+  private applyQueues(): void {
     for (let queues = this.nonEmptyQueues(); queues.size > 0; queues = this.nonEmptyQueues()) {
       const applied = this.engine.applier.applyMessages(queues, REPLAY_LIMITS);
       if (applied.kind === "replaced") throw new Error("another process has written to the restored database");

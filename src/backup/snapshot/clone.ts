@@ -9,6 +9,7 @@ import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { installClonePartition, type PartitionAssignment } from "../../cluster/id_allocator.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
+import { isInMigration, mayCopyMigrations } from "../../sqlite/metadata/pending_migration.ts";
 import {
   DATABASE_FILE_SUFFIXES,
   findDatabase,
@@ -37,6 +38,7 @@ import {
 import {
   clearNodeIdentity,
   hasInternalTables,
+  readMetadata,
   readSchemaText,
   upgradeInternalTables,
 } from "../../sqlite/catalog/internal_tables.ts";
@@ -115,6 +117,7 @@ export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
         marks = prepareCopy(tempPath, version, isSourceRunning(), options);
         if (marks !== undefined) break;
         await waitForCompleteBatch(source, isSourceRunning, options);
+        await waitForMigration(source, isSourceRunning, options);
         createTempFile(tempPath, statSync(paths.dbPath));
       }
       if (marks.ends.size > 0) {
@@ -207,7 +210,7 @@ function createTempFile(path: string, source: Stats): void {
  * Removes the node ID and change log entries from the copy.
  * @param version The source's schema version before it was copied.
  * @returns The pending entries that the source must read back before the copy can be used, or undefined if the copy
- * contains a partially applied remote transaction.
+ * contains a partially applied remote transaction or an unfinished migration.
  */
 function prepareCopy(
   path: string,
@@ -221,6 +224,9 @@ function prepareCopy(
     return transaction(copy, "IMMEDIATE", () => {
       if (readPartiallyAppliedShards(copy).length > 0) return undefined;
       upgradeInternalTables(copy);
+      const isUninstalled = isSourceRunning && mayCopyMigrations(copy) &&
+        Number(readMetadata(copy, "schema")) < version;
+      if (isUninstalled || isInMigration(copy)) return undefined;
       const marks = readPendingMarks(copy, version);
       // The source publishes these rows. In the copy, they would count as writes of the new node.
       for (const { mirror, rowids } of findUncapturedRows(copy)) {
@@ -270,6 +276,15 @@ function waitForCompleteBatch(source: Database, isSourceRunning: () => boolean, 
   return waitFor(() => readPartiallyAppliedShards(source).length === 0 || undefined, isSourceRunning, options, {
     problem: "a large remote transaction is only partially applied",
     waiting: "waiting for the source to finish applying a large transaction",
+  });
+}
+
+function waitForMigration(source: Database, isSourceRunning: () => boolean, options: CloneOptions): Promise<true> {
+  const isInstalled = () =>
+    !mayCopyMigrations(source) || readMetadata(source, "schema") === String(schemaVersion(source));
+  return waitFor(() => (isInstalled() && !isInMigration(source)) || undefined, isSourceRunning, options, {
+    problem: "a migration has not reached all nodes",
+    waiting: "waiting for a migration to end",
   });
 }
 

@@ -75,7 +75,7 @@ export interface DonorContext {
   readonly dbPath: string;
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
-  status(): Pick<NodeStatus, "id" | "connected" | "shards" | "parked">;
+  status(): Pick<NodeStatus, "id" | "connected" | "shards" | "parked" | "migration">;
   /** Returns true on a read-only replica that needs a resync itself. */
   needsResync?(): boolean;
 }
@@ -256,7 +256,8 @@ function isStalled({ status }: DonorContext): boolean {
 }
 
 function isCatchingUp(donor: DonorContext): boolean {
-  return !isStalled(donor) && donor.status().shards.some(({ publisher }) => publisher !== "ready");
+  const { shards, migration } = donor.status();
+  return !isStalled(donor) && (migration !== undefined || shards.some(({ publisher }) => publisher !== "ready"));
 }
 
 export interface TransferOptions {

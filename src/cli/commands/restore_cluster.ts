@@ -3,10 +3,12 @@ import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { SiteMarker } from "../../backup/snapshot/site_mark.ts";
 import { blame } from "../../backup/restore/site_recovery.ts";
-import { ClusterRestore } from "../../backup/restore/cluster_restore.ts";
+import { ClusterRestore, type ClusterRestoreOptions } from "../../backup/restore/cluster_restore.ts";
+import { VERSION_6_FEATURE } from "../../cluster/node_report.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { SCHEMA_MODE_KEY } from "../../schema/cluster_schema.ts";
 import {
   findDatabase,
   isRunning,
@@ -21,7 +23,7 @@ import { findStaleTables, formatIncomplete, mergeIncomplete } from "../../backup
 import { diffTables, type IncompleteTable } from "../../backup/snapshot/table_reports.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { replayArchive } from "../../backup/restore/replay.ts";
-import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
+import { type ListedNode, listNodes, readNodeReports } from "../../cluster/node_directory.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Manifest } from "../../backup/snapshot/manifest.ts";
 import { createSnapshot, measureClockLead } from "../../backup/snapshot/create.ts";
@@ -69,6 +71,8 @@ interface ClusterRestoreResult {
   readonly undo?: string;
 }
 
+type Confirm = ClusterRestoreOptions["confirm"];
+
 interface RestorePlan extends Pick<SiteDatabase, "name" | "dbPath"> {
   readonly site: SiteLayout;
   readonly broker: Broker;
@@ -79,7 +83,7 @@ interface RestorePlan extends Pick<SiteDatabase, "name" | "dbPath"> {
   /** The directories of `--files` in which the restore deletes nothing. */
   readonly unimported: readonly string[];
   /** Checks the live tables against those of the recovery point. @throws MarmotError (refused) */
-  createRestore(signal: AbortSignal): ClusterRestore;
+  createRestore(signal: AbortSignal, confirm: Confirm): ClusterRestore;
 }
 
 /**
@@ -106,7 +110,10 @@ export async function restoreCluster(
   if (!dryRun) {
     // This can take long, so it precedes the lease.
     await shareUploads(context, plans);
-    return await underWriteLease(context, (signal) => applyPlans({ ...context, signal }, plans, tables));
+    return await underWriteLease(
+      context,
+      (signal, confirm) => applyPlans({ ...context, signal }, plans, tables, confirm),
+    );
   }
   const reports = plans.map(({ name, recoveryPoint: { time, snapshot } }) => ({
     name,
@@ -171,13 +178,25 @@ async function planRestore(
     requireComplete(mergeIncomplete([], parked), snapshot, only);
   });
   const unimported = holdsUploads(site) ? await stageUploads(context, store, path, recoveryPoint) : [];
-  const createRestore = (signal: AbortSignal) => {
+  const mayMigrate = await SCHEMA_MODE_KEY.get(broker.registry) === "replicated" &&
+    (await readNodeReports(broker.registry)).every(({ features }) => features?.includes(VERSION_6_FEATURE));
+  const createRestore = (signal: AbortSignal, confirm: Confirm) => {
     const db = resources.use(openDatabase(dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS }));
     const past = resources.use(openDatabase(path));
     const id = bytesToHex(runtime.random.bytes(ID_BYTES));
-    return new ClusterRestore({ id, db, past, streams, only, clock, signal });
+    return new ClusterRestore({
+      id,
+      db,
+      past,
+      streams,
+      only,
+      clock,
+      signal,
+      confirm: mayMigrate ? confirm : undefined,
+    });
   };
-  createRestore(signal);
+  // This restore only checks the tables, and assumes that the real one will get the lease.
+  createRestore(signal, () => Promise.resolve());
   return { name, dbPath, site, broker, store, recoveryPoint, stale, pastPath: path, unimported, createRestore };
 }
 
@@ -204,7 +223,7 @@ async function shareUploads(context: CommandContext, plans: readonly RestorePlan
 /** Holds the write lease if the cluster uses it, so that no confirmed write is overridden without being in the snapshot. */
 async function underWriteLease<T>(
   { site, runtime: { clock, log }, signal }: CommandContext,
-  action: (signal: AbortSignal) => Promise<T>,
+  action: (signal: AbortSignal, confirm?: Confirm) => Promise<T>,
 ): Promise<T> {
   const place = findDatabase(site.main, false);
   if (readStatusFile(place)?.lease === undefined) return await action(signal);
@@ -214,7 +233,10 @@ async function underWriteLease<T>(
       if (!(error instanceof NodeAbsentError)) throw error;
       log.warn("restoring without the write lease, because this node runs inside a program", {});
     });
-    const result = await action(AbortSignal.any([signal, ...hold === undefined ? [] : [hold.lost]]));
+    const result = await action(
+      AbortSignal.any([signal, ...hold === undefined ? [] : [hold.lost]]),
+      hold ? () => hold.confirm(signal) : undefined,
+    );
     await hold?.release(signal);
     return result;
   } finally {
@@ -228,11 +250,12 @@ async function applyPlans(
   context: CommandContext,
   plans: readonly RestorePlan[],
   only: readonly string[],
+  confirm: Confirm,
 ): Promise<ClusterRestoreResult> {
   const { runtime, signal } = context;
   // A migration may have run while the command waited for the lease.
   const restores = await mapDatabases(plans, async (plan) => {
-    const restore = plan.createRestore(signal);
+    const restore = plan.createRestore(signal, confirm);
     await restore.waitUntilCaughtUp();
     return restore;
   });
@@ -255,7 +278,11 @@ async function applyPlans(
   const reports = plans.map(({ name, dbPath, broker, recoveryPoint, stale, unimported }, index) => {
     const finishing = runs[index]!.then(async (changed) => {
       const overridden = await restores[index]!.waitForBarriers(() => waitForRunningNodes(broker, runtime, signal));
-      const skipped = only.length > 0 ? [] : findSkippedTables(recoveryPoint.snapshot, saved[index]!, stale);
+      const skipped = only.length > 0
+        ? []
+        : findSkippedTables(recoveryPoint.snapshot, saved[index]!, stale).filter((table) =>
+          !(restores[index]!.restoresSchema && isUncapturedHistoryTable(table))
+        );
       return describeRestore(recoveryPoint, { changed, overridden, skipped, unimported, previous: saved[index]!.id });
     });
     return reportFailure(name, finishing.catch((error) => Promise.reject(toCommandError(dbPath, error))));

@@ -40,10 +40,7 @@ export async function schema(
     if (drop !== undefined || decide) await requireReplicated(broker);
     if (drop !== undefined) await confirmDrop(registry, drop);
     if (decide) {
-      using db = openDatabase(findDatabase(context.dbPath, false).dbPath, {
-        readOnly: true,
-        busyTimeoutMs: BUSY_TIMEOUT_MS,
-      });
+      using db = openDatabase(findDatabase(context.dbPath, false).dbPath, { busyTimeoutMs: BUSY_TIMEOUT_MS });
       await decideSchema(registry, db, (size) => context.runtime.random.bytes(size));
     }
     if (drop !== undefined) return { text: `All nodes will drop ${drop}.`, json: { drop } };

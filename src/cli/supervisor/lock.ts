@@ -8,6 +8,7 @@ import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
 import type { CommandContext } from "../commands/context.ts";
+import { releaseWithProgress, watchRenames } from "./lock_migration.ts";
 import { acquireWithLease, stopWhenWanted } from "./lock_worker.ts";
 import type { Report } from "../commands/output.ts";
 import { isAlive } from "./process_guard.ts";
@@ -15,9 +16,7 @@ import { Application } from "./application.ts";
 
 /** How long `marmot lock` waits for a node that is starting or being replaced. */
 const NODE_TIMEOUT_MS = 10_000;
-/** How long it waits for the confirmation, which for a migration can follow a large transfer. */
-const CONFIRM_TIMEOUT_MS = 600_000;
-/** The same for a long-running command, whose supervisor does not wait long. */
+/** How long it waits for the confirmation of a long-running command, whose supervisor does not wait long. */
 const HANDOVER_TIMEOUT_MS = 3_000;
 /** A node that takes this long to end a canceled call or a handover is hung. */
 const HUNG_NODE_MS = HANDOVER_TIMEOUT_MS + 1_000;
@@ -66,7 +65,8 @@ function markAsLocked({ folder }: NodePlace, name: string | undefined): NodeJS.P
 }
 
 /** Returns the command's exit code. @throws MarmotError if the command did not run, or its success is not confirmed */
-async function runUnderLease(place: NodePlace, application: Application, { clock, log }: Runtime): Promise<number> {
+async function runUnderLease(place: NodePlace, application: Application, runtime: Runtime): Promise<number> {
+  const { clock, log } = runtime;
   const { stop } = application;
   const absent = () => new MarmotError(`Cannot acquire the write lease: ${describeAbsence(place)}.`, EXIT.failure);
   if (!isRunning(place)) throw absent();
@@ -77,9 +77,11 @@ async function runUnderLease(place: NodePlace, application: Application, { clock
     stop.throwIfAborted();
     throw error instanceof NodeAbsentError ? absent() : error;
   }).finally(() => clearTimeout(notice));
+  const explainFailure = watchRenames(place, runtime, stop);
   const code = stop.aborted ? EXIT.failure : await application.run(hold.lost);
   try {
-    await hold.release(AbortSignal.any([stop, AbortSignal.timeout(CONFIRM_TIMEOUT_MS)]));
+    await releaseWithProgress(hold, place, runtime, stop);
+    if (code !== EXIT.ok) await explainFailure();
   } catch (error) {
     if (code === EXIT.ok || hold.lost.aborted) throw error;
     log.error(errorMessage(error));

@@ -88,6 +88,8 @@ export class Applier {
   readonly parkedTables: ParkedTables;
   /** Rows received and published since this applier was created. */
   readonly rowCounters = new RowCounters();
+  /** True while the tables have a migration that the cluster lacks. */
+  hasPendingMigration = false;
   private readonly shards: ShardState[];
   /** The shards that have a partially applied batch. */
   private readonly partialShards: Set<number>;
@@ -226,6 +228,7 @@ export class Applier {
     const { message, verdict } = delivery;
     if (!verdict.accepted) return true;
     progress.lastAccepted.set(message.origin, verdict.seen!);
+    for (const closed of verdict.closed ?? []) progress.lastAccepted.set(...closed);
     if (verdict.revoked !== undefined) {
       progress.lastAccepted.set(...verdict.revoked);
       // The former holder may have to rewind, and must not apply later changes under its pending entries.
@@ -335,12 +338,15 @@ export class Applier {
     delivery: Delivery,
     tx: ApplyTransaction,
   ): void {
-    const { message: { origin }, sequence, time } = delivery;
+    const { message: { origin, nonce }, sequence, time } = delivery;
     this.mapping.installed.ids?.observeIds(changes);
-    const target = this.mapping.resolve(changes);
+    // A migration has seen this node's earlier changes, so writing them again could undo it.
+    if (this.hasPendingMigration && nonce === this.options.nonce) return;
+    const target = this.hasPendingMigration ? this.mapping.resolveMissed(changes) : this.mapping.resolve(changes);
     const runs = localEntries?.splitIntoRuns(changes) ??
       [{ changes: changes.changes, wasPending: false, isInTable: false }];
     for (const { changes: rows, wasPending, isInTable } of runs) {
+      if (this.hasPendingMigration && wasPending) continue;
       const run = { ...changes, changes: rows };
       if (this.parkedTables.parkIfNeeded(run, target, origin, wasPending)) continue;
       if (target.kind === "skip") {

@@ -21,6 +21,7 @@ import {
   OP_UPDATE,
   type SqlValue,
   type TableChanges,
+  type TableShape,
 } from "../../wire/change.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
 import { KEEP } from "../../wire/patch.ts";
@@ -451,8 +452,8 @@ function matchesRow({ op, values }: Change, row: readonly SqlValue[], { carried 
  * repair may undo such a change on every node. An upsert is the losing row. For a delete, the key is the winning row.
  * The ID depends only on the row's key, so the log keeps its last change, however many nodes skip it.
  */
-function describeSkippedChange(
-  { table, columns, key, fingerprint, affinities }: TableChanges,
+export function describeSkippedChange(
+  { table, columns, key, fingerprint, affinities }: TableShape,
   { op, values, omitted }: Change,
   source: ChangeSource,
   nodeId: string,

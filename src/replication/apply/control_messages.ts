@@ -72,6 +72,8 @@ export function decodeItems(kind: MessageKind, payload: Uint8Array): FrameItem[]
   switch (kind) {
     case "changes":
       return decodeFrame(payload).map(classifyTable);
+    case "image":
+      return [];
     case "question": {
       const { head: header, body } = decodePayload(payload, isRepairRequest);
       return [{ kind: "repair request", header, digests: readDigests(body) }];

@@ -89,7 +89,7 @@ export class MessagePreparer {
     let [changes, bytes] = [0, 0];
     [this.previouslyDecoded, this.decoded] = [this.decoded, new Map()];
     for (const [shard, delivery] of interleaveQueues(queues)) {
-      const isExclusive = delivery.message.kind !== "changes";
+      const isExclusive = delivery.message.kind !== "changes" && delivery.message.kind !== "image";
       if (isExclusive && prepared.length > 0) break;
       if (changes >= limits.maxChanges || bytes >= MAX_TRANSACTION_BYTES || prepared.length >= this.messageLimit) break;
       const frames = completesBatch(delivery) ? this.prepareFrames(shard, delivery) : [];

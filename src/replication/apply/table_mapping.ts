@@ -1,6 +1,7 @@
 /**
  * Maps the origin's table and columns to the local schema, and decides whether changes are written, skipped or parked.
  */
+import { markReplaced } from "../../sqlite/metadata/pending_migration.ts";
 import { type Change, NO_AFFINITY, OP_DELETE, type SqlValue, type TableShape } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { ProblemCode } from "../../core/problems.ts";
@@ -226,6 +227,24 @@ export class TableMapping {
     let target = this.targets.get(key);
     if (target === undefined) this.targets.set(key, target = this.computeTarget(shape, originSchemaKnown));
     return target;
+  }
+
+  /**
+   * Like `resolve`, for changes that this node's pending migration has missed. Those that would be lost silently are
+   * parked, so that the export applies or reports them. The caller must hold the write lock.
+   */
+  resolveMissed(shape: TableShape): ApplyTarget {
+    const target = this.resolve(shape);
+    const known = this.installed.names.resolveTable(shape.table);
+    const unfit = park(known?.name ?? shape.table, "a local migration has dropped the table or changed its key");
+    if (target.kind === "skip") return target.isConflict || known?.state === "dropped" ? unfit : target;
+    if (target.kind === "park") return target;
+    const { local: { table, log }, mapping: { upsertKey, translator } } = target;
+    // Entries can yield to these changes, and then no longer name all rows that the migration has written.
+    if (log.lowest() !== undefined) markReplaced(this.db, table.name);
+    const hasSameType = (column: number, i: number) =>
+      shape.affinities[upsertKey[i]!]!.endsWith(table.affinities[column]!);
+    return translator !== undefined || table.keyIndexes.every(hasSameType) ? target : unfit;
   }
 
   private computeTarget(shape: TableShape, originSchemaKnown: boolean): ApplyTarget {

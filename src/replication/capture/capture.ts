@@ -33,6 +33,8 @@ const BUSY_SCAN_INTERVAL_MS = 5;
 const ENTRIES_PER_CLOCK_CHECK = 64;
 /** The backlog written while Marmot was stopped forms one batch, unless it has more changes than this. */
 const MAX_BACKLOG_CHANGES = 100_000;
+/** A change log that grows by this many rows at once is faster to send as an image. An update can log two rows. */
+export const BULK_ENTRIES = 100_000;
 /** The default frame size before compression. */
 const FRAME_BYTES = 512 * 1024;
 /** A patch omits unchanged values of this size. It carries smaller ones, so that the conflict log can show them. */
@@ -83,7 +85,12 @@ export class Capture {
   private readonly restores: RestoreBarrierStore;
   readonly backlog = new PublishBacklog();
   private isHolding = false;
+  /** Set by a scan that has found BULK_ENTRIES in one log. */
+  hasBulkChanges = false;
   private isFirstScan = true;
+  /** Set where images may be used. Reading a huge log only to count it would stop the lease's heartbeats. */
+  skipsCounting = false;
+  private wasReset = false;
   private splitBacklogChanges = 0;
   private scannedAt = 0;
   private readonly maxBatchChanges: number;
@@ -137,6 +144,14 @@ export class Capture {
     this.placements = placements;
     for (const name of [...this.scannedTo.keys()]) if (!tables.has(name)) this.forgetTable(name);
     this.version = version;
+  }
+
+  /** Forgets all positions, because another connection has rewritten the change logs. */
+  reset(): void {
+    for (const table of [...this.scannedTo.keys()]) this.forgetTable(table);
+    for (const shard of this.readers.keys()) this.restart(shard);
+    this.isFirstScan = this.wasReset = true;
+    this.hasBulkChanges = false;
   }
 
   /** Accepts a new schema version that does not affect capture. */
@@ -199,7 +214,11 @@ export class Capture {
       mark.ends.set(name, seq);
       const { log } = this.sources.get(name)!;
       // On the first scan, everything before the oldest pending entry has already been published.
-      mark.changes += this.isFirstScan ? seq + 1 - (log.lowest() ?? seq + 1) : log.countLogged(scannedSeq, seq);
+      const rows = this.isFirstScan ? seq + 1 - (log.lowest() ?? seq + 1) : seq - scannedSeq;
+      this.hasBulkChanges ||= rows >= BULK_ENTRIES;
+      mark.changes += this.isFirstScan || (rows >= BULK_ENTRIES && this.skipsCounting)
+        ? rows
+        : log.countLogged(scannedSeq, seq);
     }
     return mark;
   }
@@ -307,7 +326,7 @@ export class Capture {
   }
 
   private addMark(mark: Mark): void {
-    if (this.isFirstScan && mark.changes > MAX_BACKLOG_CHANGES && this.exceedsBacklogLimit(mark)) {
+    if (this.isFirstScan && !this.wasReset && mark.changes > MAX_BACKLOG_CHANGES && this.exceedsBacklogLimit(mark)) {
       const splitMarks: Mark[] = [];
       for (const [table, end] of mark.ends) {
         const lowest = this.sources.get(table)!.log.lowest() ?? end;

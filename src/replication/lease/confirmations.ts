@@ -10,12 +10,12 @@ import { OutcomeUnknownError } from "../../core/write_lease_interface.ts";
 import type { SchemaReplicator } from "../../schema/replicator.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import type { LastAccepted } from "../../wire/acceptance.ts";
-import type { LeaseCapture, LeaseEngine } from "./context.ts";
+import type { LeaseCapture, LeaseEngine, LeaseMigrations } from "./context.ts";
 import { RequestMigrations } from "./request_migrations.ts";
 import type { MessageNumber } from "../stream/publisher.ts";
-import type { ConfirmationRequest, NodeWriteLease } from "./write_lease.ts";
+import { type ConfirmationRequest, isCommand, type NodeWriteLease, type Work } from "./write_lease.ts";
 
-/** A migration keeps the lease for at most this long while other nodes receive it. */
+/** How long work waits for a migration that makes no progress, or that goes through the registry. */
 const MAX_MIGRATION_WAIT_MS = 60_000;
 /** With local schemas, the other nodes may first need the migration themselves, so stop before their requests fail. */
 const MAX_LOCAL_MIGRATION_WAIT_MS = 30_000;
@@ -30,7 +30,8 @@ type Progress =
 interface Pending {
   readonly request: ConfirmationRequest;
   readonly outcome: PromiseWithResolvers<number>;
-  readonly since: number;
+  /** The time of the request, or of the last progress of a migration that it waits for. */
+  since: number;
   /** The number of scans, and the last message sent, at the time of the request. */
   readonly scans: number;
   readonly sentBefore: MessageNumber | undefined;
@@ -44,6 +45,7 @@ export interface ConfirmationOptions {
   readonly schema: SchemaReplicator;
   readonly capture: LeaseCapture;
   readonly lease: NodeWriteLease;
+  readonly migrations: LeaseMigrations;
 }
 
 export class Confirmations {
@@ -64,6 +66,18 @@ export class Confirmations {
   /** True while leased writes await confirmation. */
   get hasLeased(): boolean {
     return this.pending.some(({ request }) => request.kind === "leased");
+  }
+
+  /** True if a command or a request is running that has not asked for a confirmation. */
+  get hasUnfinishedWork(): boolean {
+    const confirming = this.listWork();
+    return this.options.lease.running.values().some((work) =>
+      (isCommand(work) || work.use === "request") && !confirming.includes(work)
+    );
+  }
+
+  private listWork(): Work[] {
+    return this.pending.flatMap(({ request }) => request.kind === "leased" ? request.work ?? [] : []);
   }
 
   /** True if a confirmation is waiting for the next scan. */
@@ -121,6 +135,10 @@ export class Confirmations {
       if (pending.request.kind === "barrier" && pending.progress.stage === "scanning") {
         pending.progress = { stage: "published", epoch };
       }
+      if (this.options.migrations.isPending && ["scanning", "publishing"].includes(pending.progress.stage)) {
+        this.awaitImage(pending, now);
+        continue;
+      }
       if (pending.progress.stage === "scanning" && scans > pending.scans && !this.awaitsMigration(pending, now)) {
         pending.progress = { stage: "publishing", epoch, ends: unread ??= capture.listUnreadEnds(0) };
         if (pending.request.kind === "leased") this.leasedEnds = pending.progress;
@@ -132,10 +150,18 @@ export class Confirmations {
     }
   }
 
-  /** True while a command of `marmot lock` runs or awaits its confirmation. Workers run always, so they do not count. */
+  /** True while a command of `marmot lock` runs or awaits its confirmation. */
   private get hasCommand(): boolean {
-    const ended = this.pending.flatMap(({ request }) => request.kind === "leased" ? request.work ?? [] : []);
-    return [...this.options.lease.running, ...ended].some(({ use, worker }) => use === "command" && !worker);
+    return [...this.options.lease.running, ...this.listWork()].some(isCommand);
+  }
+
+  /** The image contains the work's rows. Work that gives up stays in the list, so that the lease is not released. */
+  private awaitImage(pending: Pending, now: number): void {
+    pending.progress = { stage: "scanning" };
+    pending.since = Math.max(pending.since, this.options.migrations.progressAt);
+    if (now - pending.since < MAX_MIGRATION_WAIT_MS) return;
+    const cause = "the migration makes no progress; `marmot status` shows why";
+    pending.outcome.reject(new OutcomeUnknownError("aborted", cause));
   }
 
   /** Replicated schema changes, and rows written while a table had no triggers, bypass the change logs. */

@@ -27,3 +27,26 @@ export interface LeaseCapture {
   requestScan(): void;
   requestImmediateScan(): void;
 }
+
+/** See migration/migrations.ts. */
+export interface LeaseMigrations {
+  /** True while this database has a migration that the cluster lacks. No work starts, and none is confirmed. */
+  readonly isPending: boolean;
+  /** True while that migration may still be left to the registry. */
+  readonly isUndecided: boolean;
+  readonly needsLease: boolean;
+  /** True while another node's migration keeps this node from applying later messages. */
+  readonly isApplying: boolean;
+  /** The last time at which a migration has advanced. */
+  readonly progressAt: number;
+  /** Sends the messages that are due. Call it during this node's turn, between batches. */
+  advance(now: number, turn: MigrationTurn): void;
+}
+
+export interface MigrationTurn {
+  readonly ticket: number;
+  /** True if a command or a request that may have further steps is running. */
+  readonly isWorkRunning: boolean;
+  /** True if other work waits for the migration. */
+  readonly isAwaited: boolean;
+}

@@ -90,7 +90,7 @@ export class DiscardedRows {
     this.store(conflicts);
   }
 
-  private store(conflicts: readonly Conflict[]): void {
+  store(conflicts: readonly Conflict[]): void {
     let { entries, bytes } = this.conflicts.getRemainingCapacity();
     const lines: string[] = [];
     for (const conflict of conflicts) {

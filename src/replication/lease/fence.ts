@@ -9,7 +9,7 @@ import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { readSettledTicket, writeSettledTicket } from "../../sqlite/metadata/rewind_state.ts";
 import { listOpenTickets } from "../../wire/lease_records.ts";
-import type { LeaseEngine } from "./context.ts";
+import type { LeaseEngine, LeaseMigrations } from "./context.ts";
 import type { CommitWindowRunner } from "../repair/context.ts";
 import type { NodeWriteLease } from "./write_lease.ts";
 
@@ -20,6 +20,7 @@ export interface FenceOptions {
   readonly problems: Problems;
   readonly lease: NodeWriteLease;
   readonly engine: LeaseEngine;
+  readonly migrations: LeaseMigrations;
   readonly inCommitWindow: CommitWindowRunner;
   /** Starts the rewind, which ends this session. Returns the reason if it cannot start. */
   readonly rewind: () => string | undefined;
@@ -73,7 +74,7 @@ export class Fence {
 
   /** Resumes or rewinds a fenced node. Returns the time until the next call is due, in milliseconds. */
   step(): number {
-    const { db, lease, engine, rewind } = this.options;
+    const { db, lease, engine, migrations, rewind } = this.options;
     if (!this.isFenced) return Infinity;
     if (lease.running.size > 0) {
       this.rewinding.raise("work that began under the lease is still running; replication resumes when it has ended");
@@ -81,8 +82,9 @@ export class Fence {
     }
     if (lease.mayHaveUnconfirmed) {
       // A resync is restoring the rows, or an installation may still find rows that were written without triggers.
-      const isBusy = engine.publishers.length === 0 || schemaVersion(db) !== engine.installed.version;
-      if (isBusy || this.hasLocalChanges()) {
+      const isBusy = engine.publishers.length === 0 || schemaVersion(db) !== engine.installed.version ||
+        migrations.isUndecided;
+      if (isBusy || migrations.isPending || this.hasLocalChanges()) {
         const reason = isBusy ? undefined : rewind();
         // A local undo is already complete.
         if (this.isRewinding) this.rewinding.raise(reason ?? "restoring the rows of unconfirmed writes");

@@ -83,10 +83,15 @@ export class HolderLiveness {
     const { lease, engine, link: { broker } } = this.options;
     const [holder] = queue;
     const place = queue.findIndex(({ origin }) => origin === engine.nodeId);
-    const mustBeat = isKeepingLease && (queue.length > 1 || holder!.use === "exclusive");
-    const mustWatch = holder !== undefined && (place > 0 || place < 0 && now < this.watchUntil);
+    // All nodes wait for a migration, because they publish nothing until it ends.
+    const isMigrating = holder?.isMigrating;
+    const mustBeat = isKeepingLease && (queue.length > 1 || isMigrating || holder!.use === "exclusive");
+    const mustWatch = holder !== undefined && (place > 0 || place < 0 && (isMigrating || now < this.watchUntil));
     if (!mustBeat || this.heartbeat?.ticket !== holder!.ticket) this.heartbeat = undefined;
-    if (!mustWatch || this.watch?.holder.ticket !== holder.ticket || this.watch.holder.use !== holder.use) {
+    if (
+      !mustWatch || this.watch?.holder.ticket !== holder.ticket || this.watch.holder.use !== holder.use ||
+      this.watch.holder.isMigrating !== isMigrating
+    ) {
       this.watch = undefined;
     }
     if (broker === undefined || !(mustBeat || mustWatch)) return Infinity;

@@ -22,6 +22,7 @@ import type { LastAccepted } from "../../wire/acceptance.ts";
 import { type LeaseRecord, listOpenTickets, type OpenTicket } from "../../wire/lease_records.ts";
 import type { MessageNumber } from "../stream/publisher.ts";
 import { type ConfirmationOptions, Confirmations } from "./confirmations.ts";
+import type { LeaseMigrations } from "./context.ts";
 import { Fence, type FenceOptions } from "./fence.ts";
 import { HolderLiveness, type HolderLivenessOptions } from "./holder_liveness.ts";
 import { type LateCommitOptions, LateCommits } from "./late_commits.ts";
@@ -34,7 +35,7 @@ import { SchemaHandover } from "./schema_handover.ts";
 import { computeAuxiliaryPolicy, computeMainPolicy, decideTicket, LINGER_MS, type TicketPolicy } from "./ticket.ts";
 import { Turn } from "./turn.ts";
 import { type WriteFault, WriteFaults } from "./write_faults.ts";
-import type { ConfirmationRequest, LeaseSession } from "./write_lease.ts";
+import { type ConfirmationRequest, isCommand, type LeaseSession } from "./write_lease.ts";
 
 /** The polling interval for a confirmation that waits for a migration. */
 const MIGRATION_POLL_MS = 1_000;
@@ -58,6 +59,7 @@ interface Intent extends MessageNumber {
 export class LeaseProtocol implements LeaseSession {
   readonly reads: ReadWaiters;
   readonly fence: Fence;
+  readonly migrations: LeaseMigrations;
   readonly wake: () => void;
   private readonly confirmations: Confirmations;
   private readonly obstacles: Obstacles;
@@ -86,6 +88,7 @@ export class LeaseProtocol implements LeaseSession {
 
   constructor(private readonly options: LeaseProtocolOptions) {
     this.wake = options.wake;
+    this.migrations = options.migrations;
     this.fence = new Fence(options);
     this.obstacles = new Obstacles(options);
     this.offers = new Offers(options);
@@ -288,7 +291,7 @@ export class LeaseProtocol implements LeaseSession {
     this.followTurn(now);
     const fence = engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.fence;
     if (fence !== undefined && fence.epoch === engine.publishers[0]?.epoch) {
-      engine.restartPublishers("the write lease was revoked");
+      engine.restartPublishers("a revocation or a migration has closed the epoch");
       this.wake();
     }
     const isGrantQueued = this.turn !== undefined && !this.isApplied(this.turn);
@@ -324,7 +327,8 @@ export class LeaseProtocol implements LeaseSession {
       this.handledFence = lease.reportedRevocation = revokedTicket;
     }
     if (revokedTicket <= this.fence.settledTicket || !lease.mayHaveUnconfirmed) return;
-    const hasMigrated = engine.installed.version !== (this.admittedVersion ?? engine.installed.version);
+    const hasMigrated = !this.migrations.isPending &&
+      engine.installed.version !== (this.admittedVersion ?? engine.installed.version);
     const detail = hasMigrated ? " during a migration, whose schema changes remain even if its rows are undone" : "";
     const error = new OutcomeUnknownError("revoked", `this node's write lease was revoked${detail}`);
     lease.loseAll(error);
@@ -345,6 +349,7 @@ export class LeaseProtocol implements LeaseSession {
       this.lastTicket = holder.ticket;
       this.schemaHandover.beginTurn();
     }
+    for (const { progressAt } of lease.site.listMigrations()) this.turn.recordMigration(progressAt);
     this.turn.recordProgress(now, this.needsApplyToRelease(now) ? engine.applier.cursor(0).sequence : undefined);
   }
 
@@ -354,7 +359,7 @@ export class LeaseProtocol implements LeaseSession {
       this.options;
     if (lease.running.size > 0 || subscriber === undefined) return false;
     if (subscriber.stopped.reason !== undefined) return true;
-    if (capture.isHoldingForMigration || schema.getApplyDelayMs(now) > 0) return false;
+    if (this.migrations.isPending || capture.isHoldingForMigration || schema.getApplyDelayMs(now) > 0) return false;
     return subscriber.queue.length > 0 && (publisher?.kind !== "ready" || !this.confirmations.areLeasedWritesSent);
   }
 
@@ -408,7 +413,21 @@ export class LeaseProtocol implements LeaseSession {
     this.confirmations.assignMessages(publisher!.lastSent!, () => hasRoom ? this.send() : undefined);
     // An unchanged auxiliary is confirmed by a message that has been accepted already.
     if (this.options.lease.site.isAuxiliary) this.resolveConfirmations();
-    return this.confirmations.isEmpty ? delayMs : Math.min(delayMs, MIGRATION_POLL_MS);
+    this.advanceMigration(now, this.intent);
+    return this.confirmations.isEmpty && !this.hasMigration ? delayMs : Math.min(delayMs, MIGRATION_POLL_MS);
+  }
+
+  /** True if any database that this lease covers has a pending migration. */
+  private get hasMigration(): boolean {
+    return this.options.lease.site.listMigrations().some(({ isPending }) => isPending);
+  }
+
+  private advanceMigration(now: number, intent: Intent): void {
+    const { confirmations, options: { lease } } = this;
+    const turn = this.migrations.isPending || this.queue[0]?.isMigrating ? this.findOpenTurn(intent) : undefined;
+    if (turn === undefined || !this.schemaHandover.confirmKnown()) return;
+    const isAwaited = lease.site.hasWaiters || this.queue.length > 1 || !confirmations.isEmpty;
+    this.migrations.advance(now, { ticket: turn.ticket, isWorkRunning: confirmations.hasUnfinishedWork, isAwaited });
   }
 
   private send(lease?: LeaseRecord): MessageNumber {
@@ -437,6 +456,10 @@ export class LeaseProtocol implements LeaseSession {
     if (turn === undefined || this.obstacles.isBlocked || turn.getPhase(now, this.fence.settledTicket) === "over") {
       return;
     }
+    // Work that waits here can be rejected safely. An auxiliary's waiters have passed the main lease already.
+    if (!lease.site.isAuxiliary && this.hasMigration) return;
+    // Behind a command's long transaction, a request would only run into the application's busy timeout.
+    if (lease.running.values().some(isCommand) && lease.site.findFault(now) === "locked") return;
     if (!this.schemaHandover.confirmKnown()) return;
     const remainingMs = this.liveness.getExclusiveMs(now);
     if (engine.applier.isPartiallyApplied || (intent.use === "exclusive" && remainingMs <= 0)) return;
@@ -478,12 +501,15 @@ export class LeaseProtocol implements LeaseSession {
 
   /** Requests or releases the lease as the local work requires. Returns the time until the next call is due. */
   private updateTicket(now: number, intent: Intent): number {
-    const { running, isStopping } = this.options.lease;
+    const { running, isStopping, site } = this.options.lease;
+    const isMigrating = site.listMigrations().some(({ needsLease }) => needsLease);
     const decision = decideTicket({
       use: intent.use,
       phase: this.findOpenTurn(intent)?.getPhase(now, this.fence.settledTicket) ?? "pending",
-      running: Array.from(running, ({ use }) => use),
-      waiting: this.obstacles.isBlocked ? [] : this.offers.listClaimants().map(({ use }) => use),
+      running: [...Array.from(running, ({ use }) => use), ...isMigrating ? ["command" as const] : []],
+      waiting: this.obstacles.isBlocked || (!site.isAuxiliary && this.hasMigration)
+        ? []
+        : this.offers.listClaimants().map(({ use }) => use),
       areWritesSent: this.confirmations.areLeasedWritesSent,
       isStopping,
     }, this.computePolicy(now));

@@ -20,6 +20,8 @@ export const SHARED_TIMES = { heartbeatMs: 1_000, probeMs: 500, silenceMs: 3_000
 const EXCLUSIVE_TIMES = { heartbeatMs: 3_000, probeMs: 2_000, silenceMs: 15_000, recoveryMs: 6_000 };
 const getTimes = (use: LeaseUse) => use === "exclusive" ? EXCLUSIVE_TIMES : SHARED_TIMES;
 
+/** Revoking a migration wastes all of its work, and its disk writes can stall the holder for seconds. */
+const MIGRATION_SILENCE_MS = 15_000;
 /** An exclusive holder stops its application after this time without a heartbeat, before a standby starts its own. */
 export const EXCLUSIVE_TIMEOUT_MS = 12_000;
 /** Turns that are shorter than this need no heartbeat, unless they are exclusive. */
@@ -125,7 +127,8 @@ export class HolderWatch {
   step(now: number, broker: Broker): number {
     if (now < this.nextProbeAt) return this.nextProbeAt - now;
     const { runtime: { clock, log }, wake } = this.options;
-    const { probeMs, silenceMs, recoveryMs } = getTimes(this.holder.use);
+    const { probeMs, silenceMs: usualMs, recoveryMs } = getTimes(this.holder.use);
+    const silenceMs = this.holder.isMigrating ? MIGRATION_SILENCE_MS : usualMs;
     this.nextProbeAt = Infinity;
     this.probe(now, broker).catch((error) => {
       log.debug("failed to check the write lease's holder", { error: String(error) });

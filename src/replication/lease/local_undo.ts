@@ -4,6 +4,7 @@ import { countDiscard } from "../../sqlite/changelog/change_log.ts";
 import type { OldRow } from "../../sqlite/changelog/undo_log.ts";
 import { BusyError } from "../../sqlite/driver/connection.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
+import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import { writeSettledTicket } from "../../sqlite/metadata/rewind_state.ts";
 import { RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
 import { applyChanges } from "../apply/pipeline.ts";
@@ -26,6 +27,7 @@ export function undoPendingEntries(
   ticket: number,
 ): string | undefined {
   if (applier.isPartiallyApplied) return "a batch is partially applied";
+  if (readPendingMigration(db) !== undefined) return "a migration was not committed";
   if (readGaps(db).length > 0) return "a table was written without capture triggers";
   if (mapping.mirrors.length > 0) applier.applyOutOfBand(() => mapping.captureVirtualTables());
   const listPending = () => [...mapping.logs.values()].filter((log) => log.lowest() !== undefined);

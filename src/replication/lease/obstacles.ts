@@ -2,7 +2,7 @@
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { LeaseUnavailableError, type UnavailableReason } from "../../core/write_lease_interface.ts";
 import type { SchemaReplicator } from "../../schema/replicator.ts";
-import type { LeaseEngine, LeaseLink } from "./context.ts";
+import type { LeaseEngine, LeaseLink, LeaseMigrations } from "./context.ts";
 import type { Obstacle } from "./obstacle.ts";
 import type { NodeWriteLease } from "./write_lease.ts";
 
@@ -33,6 +33,7 @@ export interface ObstacleOptions {
   readonly engine: LeaseEngine;
   readonly schema: SchemaReplicator;
   readonly link: LeaseLink;
+  readonly migrations: LeaseMigrations;
   readonly shards: number;
   readonly isReadOnly: boolean;
   /** Returns the nodes that cannot read lease records, or undefined if the broker is not connected yet. */
@@ -103,7 +104,7 @@ export class Obstacles {
   }
 
   private findLocalObstacle(isRewinding: boolean): Obstacle | undefined {
-    const { engine, schema, link, shards, isReadOnly } = this.options;
+    const { engine, schema, link, migrations, shards, isReadOnly } = this.options;
     if (shards > 1) {
       return unsupported(
         `it needs one shard, and this cluster has ${shards}. Restore a snapshot into a new cluster without --shards.`,
@@ -116,6 +117,9 @@ export class Obstacles {
     if (stopped !== undefined) return lasting("not ready", stopped);
     if (engine.publishers[0]?.kind !== "ready") {
       return { ...temporary("this node is catching up. Try again."), graceMs: CATCH_UP_GRACE_MS };
+    }
+    if (migrations.isApplying || (migrations.isPending && !engine.applier.parkedTables.isEmpty)) {
+      return { ...temporary("this node is applying a migration. Try again."), graceMs: CATCH_UP_GRACE_MS };
     }
     if (!engine.applier.parkedTables.isEmpty) {
       const { table, reason } = engine.parkedTables[0]!;

@@ -1,10 +1,12 @@
 /** Lets reads wait until other nodes' changes are in the tables, up to a stream sequence. */
 import type { Delivery } from "../../wire/acceptance.ts";
-import type { LeaseEngine, LeaseLink } from "./context.ts";
+import { commitsMigration } from "../../wire/image_codec.ts";
+import type { LeaseEngine, LeaseLink, LeaseMigrations } from "./context.ts";
 
 export interface ReadWaiterOptions {
   readonly engine: LeaseEngine;
   readonly link: LeaseLink;
+  readonly migrations: LeaseMigrations;
   readonly nonce: string;
   /** Returns true while the node applies nothing because it rewinds. */
   readonly isRewinding: () => boolean;
@@ -32,10 +34,17 @@ export class ReadWaiters {
     return link.subscribers[0]?.received ?? engine.applier.cursor(0).sequence;
   }
 
+  /** What a read waits for unless its client has written later. A migration can take long, so the read precedes it. */
+  private get horizon(): number {
+    const { link, migrations } = this.options;
+    const commit = migrations.isApplying ? link.subscribers[0]?.queue.find(commitsMigration) : undefined;
+    return commit === undefined ? this.received : commit.sequence - 1;
+  }
+
   /** This process's own changes are in the tables already, and a message without a frame changes no rows. */
   private readonly changesRows = ({ message, verdict }: Delivery): boolean =>
     verdict.accepted && message.last && message.nonce !== this.options.nonce &&
-    (message.frame.length > 0 || message.part > 1);
+    (message.kind === "image" ? message.lease !== undefined : message.frame.length > 0 || message.part > 1);
 
   private hasApplied(sequence: number): boolean {
     const next = this.options.link.subscribers[0]?.queue.find(this.changesRows);
@@ -48,15 +57,21 @@ export class ReadWaiters {
     return !this.isClosed && engine.applier.parkedTables.isEmpty && !isRewinding();
   }
 
+  /** A pending migration applies its parked changes before long. */
+  private get isHopeless(): boolean {
+    const { migrations, isRewinding } = this.options;
+    return !this.matchesCursor && (this.isClosed || isRewinding() || !migrations.isPending);
+  }
+
   /** Returns true if everything received is applied, and so is the stream up to `sequence` if one is given. */
   hasReached(sequence: number | undefined): boolean {
-    return (sequence === undefined || this.matchesCursor) && this.hasApplied(Math.max(sequence ?? 0, this.received));
+    return (sequence === undefined || this.matchesCursor) && this.hasApplied(Math.max(sequence ?? 0, this.horizon));
   }
 
   /** Waits for the condition of `hasReached` as of now. Resolves with false if that is not possible. */
   wait(sequence: number | undefined, signal: AbortSignal): Promise<boolean> {
     if (this.hasReached(sequence)) return Promise.resolve(true);
-    if (signal.aborted || !this.matchesCursor) return Promise.resolve(false);
+    if (signal.aborted || this.isHopeless) return Promise.resolve(false);
     const { promise, resolve } = Promise.withResolvers<boolean>();
     const abort = () => finish(false);
     const finish = (hasReached: boolean) => {
@@ -64,7 +79,7 @@ export class ReadWaiters {
       signal.removeEventListener("abort", abort);
       resolve(hasReached);
     };
-    const waiter = { sequence: Math.max(sequence ?? 0, this.received), finish };
+    const waiter = { sequence: Math.max(sequence ?? 0, this.horizon), finish };
     this.waiters.add(waiter);
     signal.addEventListener("abort", abort, { once: true });
     this.options.wake();
@@ -83,8 +98,8 @@ export class ReadWaiters {
   /** Ends the waits that are over. Call it after applying. */
   step(): void {
     for (const { sequence, finish } of this.waiters) {
-      if (!this.matchesCursor) finish(false);
-      else if (this.hasApplied(sequence)) finish(true);
+      if (this.isHopeless) finish(false);
+      else if (this.matchesCursor && this.hasApplied(sequence)) finish(true);
     }
   }
 

@@ -7,10 +7,12 @@
  */
 import type { LastAccepted } from "../../wire/acceptance.ts";
 import type { LeaseRecord, OpenTicket } from "../../wire/lease_records.ts";
+import type { LeaseMigrations } from "./context.ts";
 import type { Obstacle } from "./obstacle.ts";
 import type { WriteFault } from "./write_faults.ts";
 
 export interface LinkedSession {
+  readonly migrations: LeaseMigrations;
   findLocalObstacle(now: number): Obstacle | undefined;
   findLocalFault(now: number): WriteFault | undefined;
   wake(): void;
@@ -18,6 +20,7 @@ export interface LinkedSession {
 
 interface LinkedLease {
   readonly session: LinkedSession;
+  readonly waiters: ReadonlySet<unknown>;
   readonly counters: { readonly rewinds: number };
   confirmUnleased(signal: AbortSignal): Promise<unknown>;
 }
@@ -76,9 +79,18 @@ export class SiteLink {
     return this.listAll().find((link) => link !== this && link.files !== undefined)?.files?.storeNew();
   }
 
+  /** The migrations of this database and, for the main one, of its auxiliaries, which need the main lease too. */
+  listMigrations(): LeaseMigrations[] {
+    return [this, ...this.auxiliaries.keys()].map(({ lease }) => lease.session.migrations);
+  }
+
   private listAll(): SiteLink[] {
     const main = this.main ?? this;
     return [main, ...main.auxiliaries.keys()];
+  }
+
+  get hasWaiters(): boolean {
+    return this.listAll().some(({ lease }) => lease.waiters.size > 0);
   }
 
   get isAuxiliary(): boolean {

@@ -40,6 +40,11 @@ export class Turn {
     else if (this.stuck?.cursor !== stuckCursor) this.stuck = { cursor: stuckCursor, since: now };
   }
 
+  /** A migration that advances keeps the lease, as running work does. */
+  recordMigration(progressAt: number): void {
+    this.lastRunningAt = Math.max(this.lastRunningAt, progressAt);
+  }
+
   /** A turn that is over takes no more work. It does not expire while a command or an exclusive application runs. */
   getPhase(now: number, settledTicket: number): TurnPhase {
     if (this.ticket <= settledTicket) return "over";

@@ -49,6 +49,11 @@ export interface Work extends FollowOptions {
   readonly lost: AbortController;
 }
 
+/** Returns true for a command of `marmot lock`. Workers run always, so they do not count. */
+export function isCommand({ use, worker }: Work): boolean {
+  return use === "command" && !worker;
+}
+
 interface Ending {
   readonly since: number;
   readonly finish: () => void;

@@ -250,7 +250,7 @@ export class Publisher {
     return true;
   }
 
-  private get maxMessageBytes(): number {
+  get maxMessageBytes(): number {
     const { stream, clock } = this.options;
     const leasedBytes = Math.max(this.leasedMessageBytes, this.capacity.getMessageBytes(clock.now()));
     return Math.min(stream.maxPayload, MAX_MESSAGE_BYTES, this.windowBytes / 2, leasedBytes);
@@ -261,7 +261,10 @@ export class Publisher {
     if (this.state.kind !== "ready") throw new Error("Cannot publish: the publisher has not started");
     if (this.held !== undefined && part.lease?.kind === "release") return this.sendHeld(part.lease);
     this.sendHeld();
-    const maxFragmentBytes = Math.max(1, Math.floor(this.maxMessageBytes - MAX_HEADER_BYTES));
+    // The sender of an image has sized its chunks, and receivers expect them whole.
+    const maxFragmentBytes = part.kind === "image"
+      ? part.frame.length
+      : Math.max(1, Math.floor(this.maxMessageBytes - MAX_HEADER_BYTES));
     const version = part.kind === undefined ? describeVersion(part.frame) : {};
     for (let offset = 0; offset === 0 || offset < part.frame.length; offset += maxFragmentBytes) {
       const frame = part.frame.subarray(offset, offset + maxFragmentBytes);

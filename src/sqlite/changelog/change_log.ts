@@ -500,3 +500,13 @@ export function clearChangeLogs(db: Database): void {
   db.exec(`UPDATE ${COLUMNS_TABLE} SET filled_to = NULL`);
   clearInitialEntries(db);
 }
+
+/** Deletes a table's entries up to `seq`. Emptying a table is many times faster than deleting most of its rows. */
+export function deleteEntriesThrough(db: Database, table: string, seq: number): void {
+  const log = `main.${id(logName(table))}`;
+  db.exec(`CREATE TEMP TABLE marmot_newer AS SELECT * FROM ${log} WHERE seq > ${seq};
+    DELETE FROM ${log};
+    INSERT INTO ${log}(seq, op, stamp) VALUES (${seq}, 0, 0);
+    INSERT INTO ${log} SELECT * FROM temp.marmot_newer;
+    DROP TABLE temp.marmot_newer`);
+}

@@ -44,7 +44,8 @@ export function findRecreatedColumns(previous: readonly string[], columns: reado
 
 /** Renames, alters and repairs change logs. Methods take the name of the logged table, not the name of its log. */
 export class ChangeLogMigrator {
-  constructor(private readonly db: Database) {}
+  /** @param needsValues false if the entries will only show which rows have changed */
+  constructor(private readonly db: Database, private readonly needsValues = true) {}
 
   has(table: string): boolean {
     const sql = "SELECT 1 FROM main.sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE";
@@ -107,7 +108,7 @@ export class ChangeLogMigrator {
       }) END`;
     });
     // In a counted table, the new values are part of the key. See install/identity_change.ts.
-    if (values.length > 0 && !isCounted(table)) {
+    if (values.length > 0 && !isCounted(table) && this.needsValues) {
       this.db.exec(`UPDATE ${log} SET ${values.join(", ")} WHERE ${IS_UPSERT}`);
       // A patch includes a new column if the application has given it a value, which the old triggers did not log.
       const previous = addedIndexes.map((index) => {
@@ -213,7 +214,7 @@ export class ChangeLogMigrator {
    * would overwrite the row when it is read back. An emptied table is skipped, because it must not delete rows elsewhere.
    */
   recaptureAfterGap(table: Table, isMerged = false): void {
-    if (this.isEmpty(table.name)) return;
+    if (!this.needsValues || this.isEmpty(table.name)) return;
     if (this.db.prepare(`SELECT 1 FROM main.${id(table.name)} LIMIT 1`).get() !== undefined) {
       this.recaptureStaleRows(table, 0, isMerged ? "stale" : undefined);
     }
@@ -227,6 +228,7 @@ export class ChangeLogMigrator {
    * @param previousConstraints The constraints in effect when the entries were logged, as returned by `constraintName`.
    */
   recaptureDisplacedRows(table: Table, previousConstraints: readonly string[]): void {
+    if (!this.needsValues) return;
     const stored = new Set(table.columns.map(id));
     // Without COLLATE BINARY, DISTINCT would need the columns' collations, which may be application-defined.
     const values = table.columns.map((column) => `${rowValueSql(column)} COLLATE BINARY`).join(", ");

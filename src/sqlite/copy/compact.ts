@@ -91,7 +91,8 @@ function listTriggers({ triggers }: Schema, table: string): TableToEmpty["trigge
   return own.sort((a, b) => a.order - b.order).map(({ name, sql }) => ({ name, sql }));
 }
 
-function listFullTextIndexes(db: Database): { readonly name: string; readonly content: string }[] {
+/** Lists the full-text indexes that have external content. */
+export function listFullTextIndexes(db: Database): { readonly name: string; readonly content: string }[] {
   const virtual = db.prepare("SELECT name, sql FROM main.sqlite_schema WHERE sql LIKE 'create virtual table%'").all();
   return virtual.flatMap(([name, sql]) => {
     const [, single, double, plain] = FTS_CONTENT_PATTERN.exec(String(sql)) ?? [];

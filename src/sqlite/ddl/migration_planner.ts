@@ -243,7 +243,7 @@ function canAddColumn({ tokens }: TableClause): boolean {
  * Returns a rowid alias that is valid in all the tables, or undefined if the rowid cannot or need not be copied. A
  * rebuild must preserve rowids because FTS5 indexes refer to rows by them.
  */
-function findRowidAlias({ db }: ScratchDatabase, ...tables: readonly string[]): string | undefined {
+export function findRowidAlias({ db }: { readonly db: Database }, ...tables: readonly string[]): string | undefined {
   const isKey = db.prepare(
     "SELECT count(*) = 1 AND max(type = 'INTEGER' COLLATE NOCASE) FROM pragma_table_info(?) WHERE pk > 0",
   );

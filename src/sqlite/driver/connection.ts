@@ -256,7 +256,7 @@ export function describeWriteError(error: Error): string {
  * attempts, because a continuous writer releases the lock for only microseconds.
  */
 export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", body: () => T, attempts = 1): T {
-  if (kind === "DEFERRED" && blockingConnections.has(db)) return body();
+  if (enclosedConnections.has(db) || (kind === "DEFERRED" && blockingConnections.has(db))) return body();
   begin(db, kind, attempts);
   let release: (() => void) | undefined;
   try {
@@ -275,6 +275,21 @@ export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", bod
   } finally {
     release?.();
   }
+}
+
+/** The connections that are inside `enclosingTransaction`. */
+const enclosedConnections = new WeakSet<Database>();
+
+/** Runs a write transaction that absorbs those that `body` starts. If one of them fails, `body` must fail too. */
+export function enclosingTransaction<T>(db: Database, body: () => T): T {
+  return transaction(db, "IMMEDIATE", () => {
+    enclosedConnections.add(db);
+    try {
+      return body();
+    } finally {
+      enclosedConnections.delete(db);
+    }
+  });
 }
 
 /** The connections that are inside `blockWriters`. */

@@ -24,6 +24,12 @@ import type { IdSequences } from "../metadata/id_partitions.ts";
 import { readInclusions, recordInclusion } from "../metadata/included_tables.ts";
 import { type ColumnFallback, installFallbackRow, isFallbackTableEmpty } from "../changelog/column_fallback.ts";
 import { recordInitialEntries } from "../changelog/initial_entries.ts";
+import {
+  markReplaced,
+  mayCopyMigrations,
+  recordStatements,
+  updatePendingMigration,
+} from "../metadata/pending_migration.ts";
 import { FIRST_INSTALL_KEY, type InstalledState, type InstallNote, isPartlyInstalled } from "./installed_state.ts";
 import { ChangeLogMigrator, type ColumnRename, findRecreatedColumns } from "../changelog/log_migration.ts";
 import { type KnownTable, SchemaHistory } from "../metadata/schema_history.ts";
@@ -121,6 +127,11 @@ export interface InstallRequest extends MirrorRequest {
   readonly ids?: IdSequences;
   /** A schema change from another node, to be applied in the same transaction. */
   readonly change?: SchemaChange | undefined;
+  /**
+   * Records the application's schema changes as a pending migration, where the cluster may copy them. With "copied" it
+   * certainly will, so the rows are not prepared for publishing.
+   */
+  readonly migrations?: "tracked" | "copied" | undefined;
 }
 
 export interface SchemaChange extends Pick<MigrationPlan, "rebuilt"> {
@@ -154,11 +165,14 @@ export function install(
   const read = () => ({ schema: readRequestedSchema(db, request), version: schemaVersion(db) });
   const before = transaction(db, "DEFERRED", read);
   return transaction(db, "IMMEDIATE", () => {
+    const isMigration = request.migrations !== undefined && mayCopyMigrations(db) && recordStatements(db);
+    const migrations = isMigration ? request.migrations : undefined;
+    if (migrations === "copied") updatePendingMigration(db, () => ({ route: "image only" }));
     if (request.change !== undefined) migrateWithMirrors(db, request.change.apply);
     installMirrors(db, request.patterns, request);
     let { schema } = schemaVersion(db) === before.version ? before : read();
     if (enforceAutoincrementPolicy(db, schema, request.patterns)) schema = read().schema;
-    return new Installation(db, request, schema).run(maxStatements);
+    return new Installation(db, { ...request, migrations }, schema).run(maxStatements);
   });
 }
 
@@ -220,7 +234,7 @@ class Installation {
   private readonly rejected: SkippedTable[] = [];
 
   constructor(private readonly db: Database, private readonly request: InstallRequest, private schema: Schema) {
-    this.logs = new ChangeLogMigrator(db);
+    this.logs = new ChangeLogMigrator(db, request.migrations !== "copied");
     this.hasUndo = request.undo === true || hasUndoObjects(schema);
     this.triggers = groupTriggersByTable(this.schema);
   }
@@ -250,6 +264,10 @@ class Installation {
     }
     this.fallbackColumns = installFallbackRow(this.db, included);
     this.migrateRenamedTables();
+    if (this.request.migrations !== undefined) {
+      const follow = (table: string) => this.renames.get(table) ?? table;
+      updatePendingMigration(this.db, ({ replaced }) => ({ replaced: replaced.map(follow) }));
+    }
     const skipped = this.schema.skipped.filter(({ isShadow }) => !isShadow);
     this.excluded = explainVirtualTables(this.db, skipped, this.request.patterns, areMirrorsEnabled(this.db));
     this.remainingTables = new Map(this.schema.tables);
@@ -531,6 +549,9 @@ class Installation {
       rebuilt === undefined;
     // A table that reuses the name of a renamed or dropped table is a different table.
     const isNew = known === undefined || known.state === "renamed" || known.state === "dropped";
+    if (this.request.migrations && (hadNoTriggers || !hasLog || recreated.length > 0)) {
+      markReplaced(this.db, table.name);
+    }
     if (isFirstInstall ? this.request.backfill && isNew : isNew && hadNoTriggers) {
       this.logAllRows(table, isFirstInstall);
     }
@@ -588,6 +609,7 @@ class Installation {
 
   private logAllRows(table: Table, isFirstInstall: boolean): void {
     if (this.adoptsMirrors && isMirror(table.name)) return;
+    if (this.request.migrations === "copied") return this.addNote("tableAdded", table.name);
     if (this.request.readOnly) {
       if (hasRows(this.db, table.name)) this.openGap(table.name, "its rows were written on a read-only replica");
       return;
@@ -616,6 +638,8 @@ class Installation {
   private openGap(table: string, cause: string): void {
     const gap = { table, id: this.request.newId(GAP_ID_DIGITS), logged: this.logs.highest(table) };
     recordGap(this.db, gap, this.request.shards);
+    // The table will normally be copied instead, which needs no warning.
+    if (this.request.migrations !== undefined) return;
     const reason = `${cause}; it will be compared with another node's table, and any differences will be repaired`;
     this.addNote("captureResumed", table, reason);
   }

@@ -84,6 +84,9 @@ export class ChangeFeedTable {
   useSchema(installed: InstalledState): void {
     this.installed = installed;
     this.finders = new Map();
+    // A migration records its entry on another connection.
+    this.enabled = undefined;
+    this.notifyListeners();
   }
 
   /** Returns true if the table, under its current or a former name, is captured and can appear in the feed. */
@@ -112,6 +115,11 @@ export class ChangeFeedTable {
       this.writeEntry();
       return result;
     };
+  }
+
+  /** Records an entry that only names tables. The caller must hold the write lock. */
+  recordTables(tables: readonly Table[]): void {
+    this.withRecording(() => tables.forEach((table) => this.trackKeys(table, [])))();
   }
 
   /** Adds keys to the current transaction's entry if the feed is enabled. */

@@ -46,6 +46,8 @@ export interface ProcessOptions {
 
 class InstrumentedNode extends RunningNode {
   protected override readonly frameBytes: number | undefined;
+  /** The oracle models row changes, not images. tests/property/migration_histories.test.ts covers those. */
+  protected override readonly copiesMigrations = false;
 
   constructor(nodeOptions: NodeOptions, place: NodePlace, lock: NodeLock, private readonly process: SimulatedProcess) {
     super(nodeOptions, place, lock);

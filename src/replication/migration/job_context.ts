@@ -1,0 +1,53 @@
+/** Defines what the jobs of a migration share. Each job has its own connection, on which triggers work normally. */
+import { randomBytes } from "node:crypto";
+import type { Database } from "../../core/database_interface.ts";
+import type { EventCode } from "../../core/events.ts";
+import type { LogFields } from "../../core/runtime_interface.ts";
+import type { AgreedSchema } from "../../schema/cluster_schema.ts";
+import { readMetadata, writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
+import { BusyError, enclosingTransaction } from "../../sqlite/driver/connection.ts";
+import type { ImageContents } from "../../sqlite/image/image_file.ts";
+import { install, type InstallRequest } from "../../sqlite/install/install.ts";
+import type { InstalledState } from "../../sqlite/install/installed_state.ts";
+import { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
+
+export interface JobSettings {
+  readonly dbPath: string;
+  /** The directory for the image and for rows that exceed the conflict log. */
+  readonly folder: string;
+  readonly request: Pick<InstallRequest, "patterns" | "rowidTables" | "readOnly">;
+}
+
+export interface JobContext extends JobSettings {
+  readonly db: Database;
+  /** For the node to record once the job has succeeded. */
+  readonly events: [EventCode, LogFields][];
+}
+
+/** The manifest of a migration's image. */
+export interface MigrationContents extends ImageContents {
+  readonly after: AgreedSchema;
+}
+
+export function installInJob({ db, request }: JobContext, options: Partial<InstallRequest> = {}): InstalledState {
+  const newId = (digits: number) => bytesToHex(randomBytes(digits / 2));
+  const defaults = { backfill: false, shards: 1, newId, lastScannedSeq: () => 0, ids: new IdSequences(db) };
+  return install(db, { ...request, ...defaults, ...options });
+}
+
+/** @throws BusyError if the application has changed the schema since the node last installed it */
+export function requireInstalled(db: Database): void {
+  if (readMetadata(db, "schema") !== String(schemaVersion(db))) throw new BusyError("the schema is changing");
+}
+
+/** Runs one write transaction, whose DDL must leave all triggers installed. */
+export function writeInJob<T>({ db }: JobContext, body: () => T): T {
+  return enclosingTransaction(db, () => {
+    requireInstalled(db);
+    const result = body();
+    writeMetadata(db, "schema", String(schemaVersion(db)));
+    return result;
+  });
+}

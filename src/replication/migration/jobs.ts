@@ -1,0 +1,90 @@
+/** Runs one migration job at a time, retries failures, and makes the engine read the database again afterwards. */
+import { errorMessage } from "../../core/errors.ts";
+import type { Condition, Problems } from "../../core/problems.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { sqliteProblem } from "../../sqlite/driver/connection.ts";
+import type { JobSettings } from "./job_context.ts";
+import { type JobInput, type JobName, type JobResult, needsThread, runJob, runJobInThread } from "./job_thread.ts";
+
+/** How long a job on the main thread waits for the application's lock, and the delay before it tries again. */
+const BUSY_MS = 20;
+const FAILURE_RETRY_MS = 10_000;
+
+export interface MigrationJobsOptions {
+  readonly settings: JobSettings;
+  readonly runtime: Pick<Runtime, "clock" | "log">;
+  readonly problems: Problems;
+  /** Discards what the engine has cached about the schema and the change logs. Throws if the database is locked. */
+  readonly reload: () => void;
+  readonly wake: () => void;
+}
+
+export class MigrationJobs {
+  /** The running job. The loop leaves the database alone until it has ended. */
+  current: JobName | undefined;
+  /** Resolves when no job is running. */
+  idle: Promise<unknown> = Promise.resolve();
+  readonly failing: Condition;
+  private retryAt = -Infinity;
+  private needsReload = false;
+
+  constructor(private readonly options: MigrationJobsOptions) {
+    this.failing = options.problems.condition({ subject: "node", message: "migration cannot continue; retrying" });
+  }
+
+  /** True if the engine's view of the database may be outdated. */
+  get isBusy(): boolean {
+    return this.current !== undefined || this.needsReload;
+  }
+
+  /** True during the delay after a failure. */
+  get isBackingOff(): boolean {
+    return this.failing.reason !== undefined && this.options.runtime.clock.now() < this.retryAt;
+  }
+
+  /** Throws if the database is locked. */
+  reloadIfNeeded(): void {
+    if (this.current !== undefined || !this.needsReload) return;
+    this.options.reload();
+    this.needsReload = false;
+  }
+
+  /** Starts a job unless it must wait. The caller keeps calling until `onResult` has been called. */
+  start<Name extends JobName>(
+    name: Name,
+    input: JobInput<Name>,
+    onResult: (result: JobResult<Name>) => void,
+    imageBytes = 0,
+  ): void {
+    const { clock } = this.options.runtime;
+    if (this.isBusy || clock.now() < this.retryAt) return;
+    this.idle = this.run(name, input, imageBytes, onResult).then(() => this.failing.clear(), (error) => {
+      const problem = sqliteProblem(error);
+      this.retryAt = clock.now() + (problem === "busy" ? BUSY_MS : FAILURE_RETRY_MS);
+      if (problem !== "busy") this.failing.raise(errorMessage(error), { job: name, stack: error.stack });
+    });
+  }
+
+  async run<Name extends JobName>(
+    name: Name,
+    input: JobInput<Name>,
+    imageBytes: number,
+    onResult?: (result: JobResult<Name>) => void,
+  ): Promise<void> {
+    const { settings, problems, wake, runtime: { clock, log } } = this.options;
+    const job = { ...settings, name, input };
+    this.current = name;
+    const start = clock.now();
+    try {
+      const isLarge = needsThread([settings.dbPath, `${settings.dbPath}-wal`], imageBytes);
+      const { result, events } = isLarge ? await runJobInThread(job) : runJob(job, BUSY_MS);
+      for (const event of events) problems.recordEvent(...event);
+      log.debug("migration job completed", { job: name, ms: Math.round(clock.now() - start) });
+      onResult?.(result);
+    } finally {
+      this.current = undefined;
+      this.needsReload = true;
+      wake();
+    }
+  }
+}

@@ -1,0 +1,179 @@
+/**
+ * Handles the writes that a migration has not seen: the changes that its origin had missed, and a receiver's pending
+ * entries. Each is kept if it fits the migrated table, and otherwise goes to the conflict log.
+ */
+import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
+import { type ClassifiedEntry, deleteEntriesThrough } from "../../sqlite/changelog/change_log.ts";
+import { ChangeLogMigrator } from "../../sqlite/changelog/log_migration.ts";
+import { OP_WITHDRAWN } from "../../sqlite/changelog/update_classifier.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { fitChange, type NamedChange, type NamedValue } from "../../sqlite/image/fit_change.ts";
+import { LocalEffects, refillVirtualTables } from "../../sqlite/image/local_effects.ts";
+import type { InstalledState } from "../../sqlite/install/installed_state.ts";
+import { readPositions } from "../../sqlite/metadata/cursors.ts";
+import { ParkedChangeStore } from "../../sqlite/metadata/parked_changes.ts";
+import { markReplaced } from "../../sqlite/metadata/pending_migration.ts";
+import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
+import {
+  type Change,
+  isIdenticalValue,
+  OP_DELETE,
+  OP_INSERT,
+  type SqlValue,
+  type TableChanges,
+  type TableShape,
+} from "../../wire/change.ts";
+import { COUNT_COLUMN } from "../../wire/counted_rows.ts";
+import { KEEP } from "../../wire/patch.ts";
+import { serializeKey } from "../../wire/row_key.ts";
+import { describeSkippedChange } from "../apply/conflict_recorder.ts";
+import type { Conflict } from "../../sqlite/metadata/conflicts.ts";
+import { TableMapping } from "../apply/table_mapping.ts";
+import { DiscardedRows } from "../lease/discarded_rows.ts";
+import { createDelete, createUpsert } from "../repair/table_diff.ts";
+import type { JobContext } from "./job_context.ts";
+
+/** A table's pending entries, which `takeEntries` has removed from its change log. */
+export interface TakenEntries {
+  readonly shape: TableShape;
+  readonly entries: readonly ClassifiedEntry[];
+}
+
+export class LateWrites {
+  readonly effects: LocalEffects;
+  private readonly mapping: TableMapping;
+  private readonly discarded: DiscardedRows;
+  private readonly misfits = new Map<string, Conflict>();
+
+  constructor(private readonly context: JobContext, private readonly installed: InstalledState) {
+    const { db, folder, request } = context;
+    this.mapping = new TableMapping(db, installed, request.patterns, new ChangeFeedTable(db));
+    // The mapping has set up the connection for apply, which silences the capture triggers.
+    db.setAuthorizer(null);
+    for (const { rows } of this.mapping.mirrors) rows.dropTriggers();
+    this.discarded = new DiscardedRows(db, this.mapping, folder);
+    this.effects = new LocalEffects(db, installed);
+  }
+
+  /** Empties a change log. @param limit a longer log belongs to a migration, and its entries are not returned */
+  takeEntries(table: string, limit: number): TakenEntries[] {
+    const log = this.mapping.logs.get(table);
+    const lowest = log?.lowest();
+    if (log === undefined || lowest === undefined) return [];
+    const entries = log.highest() - lowest < limit ? [...log.readEntries(0, log.highest())] : [];
+    deleteEntriesThrough(this.context.db, table, log.highest());
+    return [{ shape: log.shape, entries: entries.filter(({ op }) => op < OP_WITHDRAWN) }];
+  }
+
+  /** Writes entries again, so that they are logged under the new schema. An update yields to the image's values. */
+  rewriteEntries({ shape, entries }: TakenEntries, isDiscarded: boolean): void {
+    this.effects.write(shape.table, "captured", () => {
+      for (const entry of entries) {
+        const named = isDiscarded ? undefined : nameEntry(shape, entry);
+        if (named === undefined || !this.fit(shape.table, named)) this.rejectEntry(shape, entry);
+      }
+    });
+    refillVirtualTables(this.context.db, ({ mirror }) => mirror === shape.table);
+  }
+
+  /** After a patch, logs the pending rows again that it has changed, because their entries would undo that elsewhere. */
+  correctEntries(name: string): void {
+    const { context: { db }, installed } = this;
+    const [table, log] = [installed.captured.get(name)!, this.mapping.logs.get(name)!];
+    if (log.lowest() === undefined) return;
+    const keyOf = ({ values }: ClassifiedEntry) => table.keyIndexes.map((index) => values[index]!);
+    const newest = new Map<string, ClassifiedEntry>();
+    for (const entry of log.readEntries(0, log.highest())) {
+      if (entry.op < OP_WITHDRAWN) newest.set(serializeKey(keyOf(entry), table.collations), entry);
+    }
+    const finder = new RowFinder(db, table, installed.schema.encoding);
+    for (const entry of newest.values()) {
+      const row = finder.read(keyOf(entry));
+      const hasValues = row && listWritten(entry).every((index) => isIdenticalValue(row[index]!, entry.values[index]!));
+      if (entry.op === OP_DELETE ? row !== undefined : !hasValues) this.rejectEntry(log.shape, entry);
+    }
+    new ChangeLogMigrator(db).recaptureStaleRows(table, 0);
+  }
+
+  /** Applies all parked changes, whose tables must then be copied. */
+  applyParked(): void {
+    const { db } = this.context;
+    const store = new ParkedChangeStore(db);
+    for (const table of store.tables.keys()) {
+      this.effects.write(table, "uncaptured", () => {
+        for (let [batch] = store.readOldest(table, 1); batch !== undefined; [batch] = store.readOldest(table, 1)) {
+          for (const changes of batch.tables) this.applyChanges(table, changes, batch.origin);
+          store.removeOldest(table, [batch]);
+        }
+      });
+      refillVirtualTables(db, ({ mirror }) => fold(mirror) === table);
+      markReplaced(db, table);
+    }
+  }
+
+  private applyChanges(table: string, shape: TableChanges, origin: string): void {
+    const { names, captured } = this.installed;
+    const present = new Set(captured.get(table)?.columns.map(fold));
+    const columns = shape.columns.map((column) => names.resolveColumn(table, column, present) ?? column);
+    for (const change of shape.changes.filter(({ isWithdrawn }) => !isWithdrawn)) {
+      if (!this.fit(table, nameChange({ ...shape, columns }, change))) this.reject(shape, change, origin);
+    }
+  }
+
+  private fit(name: string, change: NamedChange): boolean {
+    const { captured, schema } = this.installed;
+    const table = captured.get(fold(name));
+    return table !== undefined && fitChange(this.context.db, table, schema.encoding, change);
+  }
+
+  private rejectEntry(shape: TableShape, { op, values }: ClassifiedEntry): void {
+    const change = op === OP_DELETE ? createDelete(shape.key.map((index) => values[index]!)) : createUpsert(values);
+    this.reject(shape, change, this.installed.nodeId);
+  }
+
+  private reject(shape: TableShape, change: Change, node: string): void {
+    const time = readPositions(this.context.db).get(0)?.time ?? 0;
+    const conflict = describeSkippedChange(shape, change, { node, time }, this.installed.nodeId);
+    this.misfits.set(conflict.id, conflict);
+  }
+
+  /** Stores the conflicts, and reports what needs an operator. */
+  finish(): void {
+    const { context: { events }, discarded, effects: { outdated } } = this;
+    const misfits = [...this.misfits.values()];
+    discarded.store(misfits);
+    for (const [table, rows] of Map.groupBy(misfits, ({ table }) => table)) {
+      events.push(["rowsDoNotFit", { table, rows: rows.length }]);
+    }
+    if (discarded.overflowed.size > 0) events.push(["rewindOverflowed", { rows: discarded.overflowed.size }]);
+    for (const table of outdated) events.push(["localTableOutdated", { table }]);
+  }
+}
+
+function listWritten({ values, before }: ClassifiedEntry): number[] {
+  return [...values.keys()].filter((index) =>
+    before === undefined || !isIdenticalValue(before[index]!, values[index]!)
+  );
+}
+
+function pick({ columns }: TableShape, values: readonly SqlValue[], indexes: readonly number[]): NamedValue[] {
+  return indexes.filter((index) => columns[index] !== COUNT_COLUMN).map((index) => [columns[index]!, values[index]!]);
+}
+
+/** Returns undefined for an update without a before-image, which might replace a confirmed value. */
+function nameEntry(shape: TableShape, entry: ClassifiedEntry): NamedChange | undefined {
+  const where = pick(shape, entry.values, shape.key);
+  if (entry.op === OP_DELETE) return { op: "delete", where, values: [] };
+  const written = listWritten(entry);
+  const values = pick(shape, entry.values, written);
+  if (entry.op === OP_INSERT) return { op: "insert", where, values };
+  return entry.before && { op: "update", where: [...where, ...pick(shape, entry.before, written)], values };
+}
+
+function nameChange(shape: TableShape, { op, values, patch }: Change): NamedChange {
+  if (op === OP_DELETE) {
+    return { op: "delete", where: shape.key.map((index, i) => [shape.columns[index]!, values[i]!]), values: [] };
+  }
+  const written = pick(shape, values, [...values.keys()].filter((index) => patch?.[index] !== KEEP));
+  return { op: patch === undefined ? "upsert" : "update", where: pick(shape, values, shape.key), values: written };
+}

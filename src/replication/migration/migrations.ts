@@ -1,0 +1,278 @@
+/**
+ * Decides whether a local change is published as an image, and when. The replication loop and the lease protocol consult
+ * this class. See docs/internals/migrations.md.
+ */
+import type { Database } from "../../core/database_interface.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { readLocalSchema } from "../../schema/admin.ts";
+import { readAppliedSchema } from "../../schema/cluster_schema.ts";
+import { findRetainedTables, omitTables } from "../../schema/reconcile.ts";
+import type { SchemaReplicator } from "../../schema/replicator.ts";
+import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { haveSameMigrations } from "../../sqlite/ddl/migration_tables.ts";
+import type { SchemaState } from "../../sqlite/ddl/three_way_merge.ts";
+import { transaction } from "../../sqlite/driver/connection.ts";
+import { listChangedTables } from "../../sqlite/image/schema_step.ts";
+import type { InstallNote } from "../../sqlite/install/installed_state.ts";
+import {
+  APPLIED_IMAGE_KEY,
+  deletePendingMigration,
+  type PendingMigration,
+  readPendingMigration,
+  updatePendingMigration,
+} from "../../sqlite/metadata/pending_migration.ts";
+import type { NodeStatus } from "../../state/status.ts";
+import { commitsMigration } from "../../wire/image_codec.ts";
+import { findMigratingNode } from "../../wire/lease_records.ts";
+import type { LeaseCapture, LeaseEngine, LeaseLink, LeaseMigrations, MigrationTurn } from "../lease/context.ts";
+import type { NodeWriteLease } from "../lease/write_lease.ts";
+import type { CommitWindowRunner } from "../repair/context.ts";
+import { needsThread } from "./job_thread.ts";
+import { MigrationJobs, type MigrationJobsOptions } from "./jobs.ts";
+import { findUncopyable } from "./origin_jobs.ts";
+import { locateImage, removeImage } from "./packed_image.ts";
+import { MigrationReceiver, type ReceiverOptions } from "./receiver.ts";
+import { MigrationSender } from "./sender.ts";
+
+const POLL_INTERVAL_MS = 50;
+/** Without the lease, nothing shows where a migration ends. It counts as finished this long after its last step. */
+const QUIET_MS = 1_000;
+/**
+ * Work that keeps running for this long after its last schema change is published in steps if other writes wait for it.
+ * The proxy lets a request wait for longer than this.
+ */
+const MAX_WORK_WAIT_MS = 20_000;
+
+export interface MigrationsOptions extends Omit<MigrationJobsOptions, "runtime">, Pick<ReceiverOptions, "resync"> {
+  readonly db: Database;
+  readonly runtime: Runtime;
+  readonly engine: LeaseEngine & { readonly tracksMigrations: boolean; isPublishingPaused: boolean };
+  readonly schema: SchemaReplicator;
+  readonly link: LeaseLink;
+  readonly capture: LeaseCapture & { readonly isScanned: boolean };
+  readonly lease: NodeWriteLease;
+  readonly inCommitWindow: CommitWindowRunner;
+  /** Returns whether every node reads images, or undefined while that is being checked. */
+  readonly maySendImages: () => boolean | undefined;
+}
+
+export class Migrations implements LeaseMigrations {
+  readonly jobs: MigrationJobs;
+  readonly receiver: MigrationReceiver;
+  private readonly sender: MigrationSender;
+  private pending: PendingMigration | undefined;
+  /** The number of scans and the schema version at which `pending` was read. */
+  private readAt = "";
+  private appliedImage: string | undefined;
+  /** The `statements` for which the route was chosen, and the time of that. */
+  private decided: { readonly statements: number; readonly at: number } | undefined;
+  /** True while the current local changes are left to the registry. */
+  private isDeclined = false;
+  private withdrawnInEpoch: number | undefined;
+  private workedAt = -Infinity;
+  private mayHaveFiles = true;
+
+  constructor(private readonly options: MigrationsOptions) {
+    const reload = () => {
+      options.reload();
+      this.load();
+    };
+    const jobs = this.jobs = new MigrationJobs({ ...options, reload });
+    const receiver = this.receiver = new MigrationReceiver({ ...options, jobs });
+    this.sender = new MigrationSender({ ...options, jobs, receiver });
+  }
+
+  get isPending(): boolean {
+    const { engine, capture, schema } = this.options;
+    return this.pending !== undefined ||
+      (engine.tracksMigrations && schema.isReplicated && capture.isHoldingForMigration);
+  }
+
+  get isUndecided(): boolean {
+    return this.pending?.route === "undecided";
+  }
+
+  /** True if the schema replicator may propose this node's changes. */
+  get usesRegistry(): boolean {
+    return !this.options.engine.tracksMigrations || (this.isDeclined && this.isLoaded && this.pending === undefined);
+  }
+
+  get isApplying(): boolean {
+    const { link, engine } = this.options;
+    if (this.receiver.isBlocked) return true;
+    const commit = this.migratingNode && link.subscribers[0]?.queue.find(commitsMigration);
+    return !!commit && commit.message.origin !== engine.nodeId;
+  }
+
+  get needsLease(): boolean {
+    const { lease, schema, runtime: { clock } } = this.options;
+    if (this.decided === undefined || this.isApplying) return false;
+    if (lease.mayHaveUnconfirmed) return true;
+    const isQuiet = clock.now() >= this.decided.at + QUIET_MS && schema.getApplyDelayMs(clock.now()) === 0;
+    return !this.jobs.isBackingOff && (isQuiet || this.migratingNode === this.options.engine.nodeId);
+  }
+
+  get progressAt(): number {
+    if (this.jobs.current !== undefined && this.jobs.failing.reason === undefined) {
+      this.workedAt = this.options.runtime.clock.now();
+    }
+    return Math.max(this.workedAt, this.receiver.arrived?.at ?? -Infinity);
+  }
+
+  /** The node whose announcement has been applied, and whose commit has not. */
+  get migratingNode(): string | undefined {
+    return findMigratingNode(this.options.engine.applier.getAcceptanceState(0));
+  }
+
+  status(): Pick<NodeStatus, "migration"> {
+    const node = this.migratingNode ?? (this.isPending ? this.options.engine.nodeId : undefined);
+    if (node === undefined) return {};
+    const { jobs, receiver: { arrived, isBlocked } } = this;
+    const [bytes, totalBytes] = [arrived?.bytes ?? 0, arrived?.packedBytes ?? 0];
+    const { link, engine: { publishers: [publisher] } } = this.options;
+    const isOffline = !link.isConnected || publisher?.failing.reason !== undefined;
+    const phase = isBlocked || isOffline || jobs.failing.reason !== undefined
+      ? "blocked"
+      : arrived === undefined
+      ? (jobs.current === undefined ? "waiting" : "exporting")
+      : (bytes < totalBytes ? "transferring" : "applying");
+    return { migration: { node, phase, bytes, totalBytes } };
+  }
+
+  /** Installs a changed schema in a thread if that may take long. Returns false if the caller must install it. */
+  installInThread(onNotes: (notes: readonly InstallNote[]) => void): boolean {
+    const { engine, schema, lease, link, settings, maySendImages } = this.options;
+    if (!engine.tracksMigrations || !schema.isReplicated || !link.isConnected) return false;
+    // The work depends on how much the migration has written. A small one may be about to drop a renamed column.
+    if (!needsThread([`${settings.dbPath}-wal`])) return false;
+    const isSupported = maySendImages();
+    if (isSupported === undefined) return true;
+    const scanned = new Map(engine.mapping.logs.keys().map((table) => [table, engine.capture.getScannedSeq(table)]));
+    const mayCopy = isSupported && lease.mayHaveUnconfirmed === true && !schema.isOutdated;
+    this.jobs.start("installMigration", { scanned, mayCopy }, onNotes);
+    return true;
+  }
+
+  /**
+   * Call it between scanning and publishing. Throws if the database is locked.
+   * @returns the time until the next call is due, in milliseconds
+   */
+  step(now: number): number {
+    const { engine, capture, settings } = this.options;
+    if (engine.tracksMigrations && !this.isLoaded) this.load();
+    if (engine.tracksMigrations && !capture.isHoldingForMigration) {
+      if (this.pending === undefined) this.detectChanges();
+      if (this.pending !== undefined) this.chooseRoute(this.pending, now);
+    }
+    const { migratingNode } = this;
+    engine.isPublishingPaused = this.pending !== undefined;
+    if (this.decided !== undefined && engine.publishers[0]?.kind === "ready" && !engine.capture.isBetweenBatches(0)) {
+      engine.restartPublishers("a migration has interrupted a batch");
+    }
+    if (migratingNode !== undefined) this.mayHaveFiles = true;
+    else if (this.mayHaveFiles && !this.options.link.subscribers[0]?.queue.length) {
+      removeImage(locateImage(settings.folder));
+      this.receiver.arrived = undefined;
+      this.mayHaveFiles = false;
+    }
+    return this.pending !== undefined || migratingNode !== undefined ? POLL_INTERVAL_MS : Infinity;
+  }
+
+  private get isLoaded(): boolean {
+    return this.readAt === this.describeScan();
+  }
+
+  private describeScan(): string {
+    return `${this.options.capture.scans} ${this.options.engine.installed.version}`;
+  }
+
+  private load(): void {
+    const { db, engine } = this.options;
+    const pending = readPendingMigration(db);
+    const appliedImage = pending && readMetadata(db, APPLIED_IMAGE_KEY);
+    if (pending === undefined || appliedImage !== this.appliedImage) this.sender.reset();
+    if (pending === undefined) this.decided = undefined;
+    else this.withdrawnInEpoch = undefined;
+    [this.pending, this.appliedImage, this.readAt] = [pending, appliedImage, this.describeScan()];
+    engine.applier.hasPendingMigration = pending !== undefined;
+  }
+
+  private write(change: () => void): void {
+    const { db, inCommitWindow } = this.options;
+    inCommitWindow(() => transaction(db, "IMMEDIATE", change));
+    this.load();
+  }
+
+  /** Finds the migrations that have no DDL: new migration history, and leased changes to very many rows. */
+  private detectChanges(): void {
+    const { db, engine: { capture }, schema, lease } = this.options;
+    if (!schema.hasLocalChanges) this.isDeclined = false;
+    const isBulk = capture.hasBulkChanges && schema.isReplicated && lease.mayHaveUnconfirmed;
+    if (isBulk || (schema.hasLocalChanges && !this.isDeclined)) {
+      this.write(() => updatePendingMigration(db, () => ({})));
+    }
+    capture.hasBulkChanges = false;
+  }
+
+  private chooseRoute(pending: PendingMigration, now: number): void {
+    const { db, schema, maySendImages, runtime: { log } } = this.options;
+    const { statements, route } = pending;
+    const isDecided = this.decided?.statements === statements;
+    if (route !== "image only" && !this.sender.hasImage && pending.exported === undefined) {
+      const isSupported = isDecided || (schema.isKnown ? schema.isReplicated && maySendImages() : undefined);
+      if (isSupported === undefined) return;
+      const isImpossible = !isSupported || this.isOnStandby || (schema.isOutdated && schema.hasMismatch);
+      const reason = isImpossible || isDecided ? undefined : findUncopyable(db, pending.replaced);
+      if (isImpossible || reason !== undefined || (route === "undecided" && !this.mayHaveEffect(pending))) {
+        this.write(() => deletePendingMigration(db));
+        this.isDeclined = true;
+        if (reason !== undefined) log.warn("cannot copy the tables of a migration to other nodes", { reason });
+        return;
+      }
+    }
+    if (isDecided) return;
+    if (route === "undecided") this.write(() => updatePendingMigration(db, () => ({ route: "image" })));
+    this.decided = { statements, at: this.workedAt = now };
+  }
+
+  /** True if an exclusive application on another node keeps the lease for good. */
+  private get isOnStandby(): boolean {
+    const { holder, mayHaveUnconfirmed } = this.options.lease;
+    return holder?.use === "exclusive" && !holder.isLocal && !mayHaveUnconfirmed;
+  }
+
+  /**
+   * Returns false for VACUUM, for an application that recreates its views at each start, and for the AUTOINCREMENT that
+   * `doctor --fix` adds on all nodes at once.
+   */
+  private mayHaveEffect({ statements, replaced, isComplete }: PendingMigration): boolean {
+    const { db, lease, schema } = this.options;
+    if (isComplete || replaced.length > 0) return true;
+    if (lease.mayHaveUnconfirmed && (statements > 1 || (statements === 0 && !schema.hasLocalChanges))) return true;
+    const [base, local] = [readAppliedSchema(db), readLocalSchema(db)];
+    const strip = ({ objects, names }: SchemaState) => {
+      return { names, objects: objects.map((one) => ({ ...one, sql: one.sql.replace(/\sAUTOINCREMENT\b/i, "") })) };
+    };
+    const step = { before: strip(base), after: strip(omitTables(local, findRetainedTables(local, base))) };
+    return listChangedTables(step).size > 0 || local.userVersion !== (base.userVersion ?? 0) ||
+      !haveSameMigrations(local.ledgers, base.ledgers);
+  }
+
+  advance(now: number, { ticket, isWorkRunning, isAwaited }: MigrationTurn): void {
+    const { engine, schema, capture } = this.options;
+    if (this.jobs.isBusy) return;
+    if (this.needsLease) {
+      const isOver = !isWorkRunning || this.pending!.statements === 0 && !schema.hasLocalChanges ||
+        isAwaited && now >= this.decided!.at + MAX_WORK_WAIT_MS;
+      if (!isOver) this.workedAt = now;
+      const isCurrent = capture.isScanned && !capture.isHoldingForMigration && !schema.isOutdated;
+      return this.sender.advance(ticket, isOver && isCurrent);
+    }
+    const { epoch } = engine.publishers[0]!;
+    const isAbandoned = !this.isPending &&
+      findMigratingNode(this.options.link.subscribers[0]!.origins) === engine.nodeId;
+    if (!isAbandoned || this.withdrawnInEpoch === epoch) return;
+    this.withdrawnInEpoch = epoch;
+    this.sender.withdraw();
+  }
+}

@@ -1,0 +1,152 @@
+/** The jobs that a migration's origin runs: installing the new schema, exporting the image and acknowledging it. */
+import { rmSync } from "node:fs";
+import type { Database } from "../../core/database_interface.ts";
+import { UnsupportedSchemaError } from "../../core/errors.ts";
+import { isMirror } from "../../core/table_filter.ts";
+import { readLocalSchema } from "../../schema/admin.ts";
+import { decodeSchema, encodeSchema, readAppliedSchema, writeAppliedSchema } from "../../schema/cluster_schema.ts";
+import { buildProposal } from "../../schema/reconcile.ts";
+import { writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { deleteEntriesThrough, readPendingMarks } from "../../sqlite/changelog/change_log.ts";
+import { clearInitialEntries } from "../../sqlite/changelog/initial_entries.ts";
+import { haveSameMigrations } from "../../sqlite/ddl/migration_tables.ts";
+import { readSchemaObjects } from "../../sqlite/ddl/schema_objects.ts";
+import { findTableOrigins, writeStableIds } from "../../sqlite/ddl/stable_ids.ts";
+import { enclosingTransaction, isStatementRejected } from "../../sqlite/driver/connection.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import {
+  canPatch,
+  exportPatch,
+  exportTable,
+  findSuspectColumns,
+  readAffinities,
+} from "../../sqlite/image/export_rows.ts";
+import { createImage } from "../../sqlite/image/image_file.ts";
+import { chooseCopiedTables, identifyByName, listChangedTables, planTables } from "../../sqlite/image/schema_step.ts";
+import type { InstallNote } from "../../sqlite/install/installed_state.ts";
+import { invalidateUndo } from "../../sqlite/install/undo_install.ts";
+import { deleteTableGaps, readGaps } from "../../sqlite/metadata/capture_gaps.ts";
+import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
+import { readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
+import {
+  APPLIED_IMAGE_KEY,
+  deletePendingMigration,
+  type ExportedState,
+  type PendingMigration,
+  readPendingMigration,
+} from "../../sqlite/metadata/pending_migration.ts";
+import { readFormerSchema } from "../../sqlite/metadata/schema_history_sync.ts";
+import type { ImageHeader } from "../../wire/image_codec.ts";
+import { installInJob, type JobContext, type MigrationContents, requireInstalled, writeInJob } from "./job_context.ts";
+import { LateWrites } from "./late_writes.ts";
+import { locateImage, packImage } from "./packed_image.ts";
+
+/** Returns the reason if a receiver could not create the changed tables, for example for lack of a collation. */
+export function findUncopyable(db: Database, replaced: readonly string[]): string | undefined {
+  const step = { before: identifyByName(readAppliedSchema(db).objects), after: identifyByName(readSchemaObjects(db)) };
+  try {
+    planTables(step, listChangedTables(step).union(new Set(replaced)));
+    return undefined;
+  } catch (error) {
+    if (error instanceof UnsupportedSchemaError || isStatementRejected(error)) return error.message;
+    throw error;
+  }
+}
+
+export interface InstallJob {
+  /** See `InstallRequest.lastScannedSeq`. */
+  readonly scanned: ReadonlyMap<string, number>;
+  /** True if the cluster is certain to accept an image. */
+  readonly mayCopy: boolean;
+}
+
+export function installMigration(context: JobContext, { scanned, mayCopy }: InstallJob): readonly InstallNote[] {
+  return enclosingTransaction(context.db, () => {
+    const migrations = mayCopy && findUncopyable(context.db, []) === undefined ? "copied" : "tracked";
+    return installInJob(context, { migrations, lastScannedSeq: (table) => scanned.get(fold(table)) ?? 0 }).notes;
+  });
+}
+
+export function exportMigration(context: JobContext, id: number): { header: ImageHeader; exported: ExportedState } {
+  const { db, folder } = context;
+  const paths = locateImage(folder);
+  writeInJob(context, () => {
+    // A rename that follows the export must keep the IDs that the other nodes will know.
+    writeStableIds(db, readLocalSchema(db).names);
+    if (readParkedTables(db).length === 0) return;
+    const late = new LateWrites(context, installInJob(context));
+    late.applyParked();
+    late.finish();
+  });
+  try {
+    let exported!: ExportedState;
+    createImage(db, paths.unpacked, () => {
+      requireInstalled(db);
+      const pending = readPendingMigration(db)!;
+      const ends = [...readPendingMarks(db).ends].map(([table, seq]) => [fold(table), Number(seq)] as const);
+      const contents = exportContents(db, pending, new Map(ends));
+      exported = { id, statements: pending.statements, ends, schema: encodeSchema(contents.after) };
+      return contents;
+    });
+    return { header: packImage(paths.unpacked, paths.outgoing, id), exported };
+  } finally {
+    rmSync(paths.unpacked, { force: true });
+  }
+}
+
+function exportContents(db: Database, pending: PendingMigration, ends: ReadonlyMap<string, number>): MigrationContents {
+  const [base, local] = [readAppliedSchema(db), readLocalSchema(db)];
+  const proposal = buildProposal(local, base, { formerly: readFormerSchema(db) });
+  const dropped = proposal.dropped.map((table) =>
+    base.dropped.includes(table) ? table : { ...table, isConfirmed: true }
+  );
+  const after = { ...proposal, dropped, streamed: proposal.version };
+  const before = { objects: base.objects, names: base.names };
+  const origins = findTableOrigins(before.names, after.names, {});
+  const captured = readCapturedTables(db).tables.filter(({ name }) => isMirror(name) || fold(name) in after.names);
+  const shared = new Set([...captured.map(({ name }) => fold(name)), ...Object.keys(local.ledgers)]);
+  const histories = haveSameMigrations(local.ledgers, base.ledgers) ? [] : Object.keys(local.ledgers);
+  const replaced = new Set(
+    pending.isComplete ? shared : [...pending.replaced, ...readGaps(db).map(({ table }) => table), ...histories],
+  );
+  const patches = captured.flatMap((table) => {
+    const name = fold(table.name);
+    if (replaced.has(name)) return [];
+    const added = table.columns.filter((column) =>
+      after.names[name]?.columns[fold(column)] !== undefined && !origins.get(name)?.columns.has(fold(column))
+    );
+    const suspects = pending.statements > 1 && !isMirror(name) ? findSuspectColumns(db, table, added) : [];
+    if (!ends.has(name) && suspects.length === 0) return [];
+    if (!canPatch(db, table)) replaced.add(name);
+    return { name, table, added, suspects };
+  });
+  const copied = chooseCopiedTables({ before, after }, shared, replaced);
+  return {
+    before: pending.isComplete ? undefined : before,
+    after,
+    userVersion: pending.isComplete || local.userVersion !== base.userVersion ? local.userVersion : undefined,
+    copied: [...copied].map((name) => exportTable(db, name)),
+    patched: patches.filter(({ name }) => !copied.has(name))
+      .map(({ table, added, suspects }) => exportPatch(db, table, added, suspects)),
+    affinities: readAffinities(db),
+  };
+}
+
+/** Deletes the entries that a committed image contains. Returns false if the file has lost that migration. */
+export function acknowledgeMigration(context: JobContext, id: number): boolean {
+  const { db } = context;
+  return writeInJob(context, () => {
+    const pending = readPendingMigration(db);
+    if (pending?.exported?.id !== id) return false;
+    writeAppliedSchema(db, decodeSchema(pending.exported.schema));
+    writeMetadata(db, APPLIED_IMAGE_KEY, String(id));
+    // Further DDL may have moved the entries, so the next image contains them again.
+    if (pending.statements !== pending.exported.statements) return true;
+    for (const [table, end] of pending.exported.ends) deleteEntriesThrough(db, table, end);
+    for (const { table } of readGaps(db)) deleteTableGaps(db, table);
+    clearInitialEntries(db);
+    invalidateUndo(db, readCapturedTables(db).tables);
+    deletePendingMigration(db);
+    return true;
+  });
+}

@@ -1,0 +1,106 @@
+/** Stores the chunks of an image as they arrive, and lets apply pass its commit once the migration has taken effect. */
+import { readFreeBytes } from "../../runtime/free_space.ts";
+import type { Database } from "../../core/database_interface.ts";
+import { formatBytes } from "../../core/format.ts";
+import type { Condition, Problems } from "../../core/problems.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { APPLIED_IMAGE_KEY, readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
+import type { Delivery } from "../../wire/acceptance.ts";
+import { commitsMigration, decodeChunk, type ImageChunk, type ImageHeader } from "../../wire/image_codec.ts";
+import type { LeaseEngine } from "../lease/context.ts";
+import type { JobSettings } from "./job_context.ts";
+import type { MigrationJobs } from "./jobs.ts";
+import { locateImage, writeRange } from "./packed_image.ts";
+
+/** Applying needs room for the unpacked image, its rows in the WAL, and their place in the database. */
+const COPIES_ON_DISK = 3;
+
+export interface ReceiverOptions {
+  readonly db: Database;
+  readonly settings: JobSettings;
+  readonly runtime: Pick<Runtime, "clock" | "log">;
+  readonly problems: Problems;
+  readonly engine: LeaseEngine;
+  readonly jobs: MigrationJobs;
+  /** Requests a resync. Returns the reason if that is not possible yet. */
+  readonly resync: (reason: string) => string | undefined;
+}
+
+export class MigrationReceiver {
+  /** How much of an image the stream has accepted, until it is committed. It may be this node's own. */
+  arrived: (ImageHeader & { readonly bytes: number; readonly at: number }) | undefined;
+  private storedSequence = 0;
+  /** The reason why the next migration cannot be applied to this database. */
+  private objection: string | undefined;
+  private readonly blocked: Condition;
+
+  constructor(private readonly options: ReceiverOptions) {
+    this.blocked = options.problems.condition({ subject: "node", message: "cannot apply another node's migration" });
+  }
+
+  get isBlocked(): boolean {
+    return this.blocked.reason !== undefined;
+  }
+
+  /** Returns the start of the queue that apply may process now. */
+  admit(queue: readonly Delivery[]): readonly Delivery[] {
+    for (const [index, delivery] of queue.entries()) {
+      if (delivery.message.kind !== "image" || !delivery.verdict.accepted) continue;
+      const chunk = decodeChunk(delivery.message.frame);
+      const isOwn = delivery.message.origin === this.options.engine.nodeId;
+      const isDone = commitsMigration(delivery)
+        ? index === 0 && this.commit(chunk, isOwn)
+        : delivery.sequence <= this.storedSequence || this.store(chunk, isOwn);
+      if (!isDone) return queue.slice(0, index);
+      this.storedSequence = Math.max(this.storedSequence, delivery.sequence);
+    }
+    return queue;
+  }
+
+  private store({ offset, data, ...header }: ImageChunk, isOwn: boolean): boolean {
+    const { settings, runtime: { clock } } = this.options;
+    if (!isOwn) {
+      if (offset === 0 && !this.hasRoom(header.packedBytes + COPIES_ON_DISK * header.unpackedBytes)) return false;
+      writeRange(locateImage(settings.folder).incoming, offset, data);
+    }
+    this.arrived = { ...header, bytes: offset + data.length, at: clock.now() };
+    return true;
+  }
+
+  private hasRoom(neededBytes: number): boolean {
+    const { folder } = this.options.settings;
+    const hasRoom = readFreeBytes(folder) >= neededBytes;
+    if (hasRoom) this.blocked.clear();
+    else {
+      this.blocked.raise(
+        `a migration needs ${
+          formatBytes(neededBytes)
+        } of free disk space at ${folder}. This node keeps its old schema ` +
+          "and rows, and continues when you have deleted files or enlarged the volume",
+      );
+    }
+    return hasRoom;
+  }
+
+  /** Returns true if the migration has taken effect. Otherwise it starts the job for that. */
+  private commit({ id, packedBytes, unpackedBytes }: ImageHeader, isOwn: boolean): boolean {
+    const { db, jobs, resync, runtime: { log } } = this.options;
+    if (readMetadata(db, APPLIED_IMAGE_KEY) === String(id)) return !jobs.isBusy;
+    if (this.objection !== undefined) {
+      const reason = `a migration cannot be applied, because ${this.objection}`;
+      this.blocked.raise(`${reason}. ${resync(reason) ?? "The node resyncs, unless it runs with --no-heal"}`);
+    } else if (isOwn) {
+      jobs.start("acknowledgeMigration", id, (isKnown) => {
+        if (isKnown) log.info("published schema change to the cluster", { bytes: packedBytes });
+        else this.objection = "the database was rolled back after this node had published it";
+      });
+    } else if (readPendingMigration(db)?.route !== "undecided" && this.hasRoom(COPIES_ON_DISK * unpackedBytes)) {
+      jobs.start("applyMigration", { id, packedBytes, unpackedBytes }, (objection) => {
+        this.objection = objection;
+        if (objection === undefined) log.info("applied schema change from another node", { bytes: packedBytes });
+      }, unpackedBytes);
+    }
+    return false;
+  }
+}

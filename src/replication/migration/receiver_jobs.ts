@@ -1,0 +1,169 @@
+/** The jobs that give a database another node's schema and rows, from a migration's image or from a snapshot. */
+import { rmSync } from "node:fs";
+import { join } from "node:path";
+import type { Database } from "../../core/database_interface.ts";
+import { UnsupportedSchemaError } from "../../core/errors.ts";
+import { renameDurably } from "../../runtime/atomic_file.ts";
+import { readLocalSchema } from "../../schema/admin.ts";
+import { readAppliedSchema, writeAppliedSchema } from "../../schema/cluster_schema.ts";
+import { findRetainedTables, omitTables } from "../../schema/reconcile.ts";
+import { writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
+import { countDiscard, countPending } from "../../sqlite/changelog/change_log.ts";
+import { ChangeLogMigrator } from "../../sqlite/changelog/log_migration.ts";
+import { readStableIds, writeStableIds } from "../../sqlite/ddl/stable_ids.ts";
+import { writeUserVersion } from "../../sqlite/ddl/user_version.ts";
+import { BusyError, canTakeWriteLock, isStatementRejected, openDatabase } from "../../sqlite/driver/connection.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { attachImage, readImageContents } from "../../sqlite/image/image_file.ts";
+import { patchTable, replaceTables, writeAffinities } from "../../sqlite/image/import_rows.ts";
+import { identifyByName, listChangedTables } from "../../sqlite/image/schema_step.ts";
+import { exportTables, listDifferingTables, planImage } from "../../sqlite/image/whole_tables.ts";
+import { readInstalledState } from "../../sqlite/install/installed_state.ts";
+import { invalidateUndo } from "../../sqlite/install/undo_install.ts";
+import { deleteTableGaps, readGaps } from "../../sqlite/metadata/capture_gaps.ts";
+import { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
+import { deleteParkedChanges, readParkedOrigins, readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
+import {
+  APPLIED_IMAGE_KEY,
+  readPendingMigration,
+  updatePendingMigration,
+} from "../../sqlite/metadata/pending_migration.ts";
+import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
+import type { ImageHeader } from "../../wire/image_codec.ts";
+import { BULK_ENTRIES } from "../capture/capture.ts";
+import { installInJob, type JobContext, type MigrationContents, writeInJob } from "./job_context.ts";
+import { LateWrites } from "./late_writes.ts";
+import { locateImage, unpackImage } from "./packed_image.ts";
+
+/** Keeps the tables of the last local migration that the cluster did not accept. */
+const DISCARDED_FILE = "discarded-migration.db";
+
+/** Applies a received image in one transaction. Returns the reason, with nothing changed, if it needs a resync. */
+export function applyMigration(context: JobContext, header: ImageHeader): string | undefined {
+  const { db, folder } = context;
+  const paths = locateImage(folder);
+  if (!canTakeWriteLock(db)) throw new BusyError("database is locked");
+  try {
+    if (!unpackImage(paths.incoming, paths.unpacked, header)) return "its image is incomplete on this node";
+    using _image = attachImage(db, paths.unpacked);
+    const contents = readImageContents<MigrationContents>(db);
+    return writeInJob(context, () => {
+      const objection = findObjection(db, contents);
+      if (objection !== undefined) return objection;
+      writeImage(context, contents, false);
+      writeMetadata(db, APPLIED_IMAGE_KEY, String(header.id));
+    });
+  } catch (error) {
+    if (error instanceof UnsupportedSchemaError || isStatementRejected(error)) return error.message;
+    throw error;
+  } finally {
+    rmSync(paths.unpacked, { force: true });
+  }
+}
+
+/** An image builds on the tables that it does not copy, and cannot be merged with another migration of its tables. */
+function findObjection(db: Database, contents: MigrationContents): string | undefined {
+  const { before, after } = contents;
+  const pending = readPendingMigration(db);
+  const rival = "this node has run a migration at the same time";
+  if (before === undefined) return pending && rival;
+  const copied = new Set(contents.copied.map(({ name }) => fold(name)));
+  const touched = listChangedTables({ before, after }).union(copied);
+  for (const { name } of contents.patched) touched.add(fold(name));
+  const [applied, local] = [readAppliedSchema(db), readLocalSchema(db)];
+  const own = omitTables(local, findRetainedTables(local, applied));
+  const differing = listChangedTables({ before: identifyByName(before.objects), after: identifyByName(own.objects) });
+  if (pending !== undefined) {
+    const hasHistory = contents.userVersion !== undefined ||
+      Object.keys(after.ledgers).some((name) => copied.has(name));
+    if (hasHistory || !touched.isDisjointFrom(differing.union(new Set(pending.replaced)))) return rival;
+  }
+  const incomplete = [...readParkedTables(db), ...readGaps(db)].map(({ table }) => fold(table));
+  const isBehind = applied.version < after.version - 1;
+  const table = [...differing].find((name) => isBehind || touched.has(name)) ??
+    incomplete.find((name) => touched.has(name) && !copied.has(name) && name in after.names);
+  return table && `table ${table} is not in the state that it builds on`;
+}
+
+function writeImage(context: JobContext, contents: MigrationContents, discardsEntries: boolean): void {
+  const { db, request: { patterns } } = context;
+  const { step, plan, copied } = planImage(db, contents, patterns);
+  const kept = new Set(plan.origins.values().map(({ table }) => table));
+  const emptied = [...plan.scope.difference(kept)];
+  const earlier = new LateWrites(context, readInstalledState(db));
+  const taken = emptied.flatMap((table) => earlier.takeEntries(table, discardsEntries ? BULK_ENTRIES : Infinity));
+  const rebuilt = new Map([...plan.scope].map((name) => {
+    const origin = plan.origins.get(name);
+    const columns = [...origin?.columns ?? []].map(([column, oldColumn]) => [oldColumn, column] as const);
+    return [name, { oldName: origin?.table ?? name, columns }];
+  }));
+  const apply = () => {
+    const logs = new ChangeLogMigrator(db);
+    for (const table of emptied) {
+      deleteParkedChanges(db, table, readParkedOrigins(db, table).newestId);
+      // A renamed table brings its own log.
+      if (plan.origins.has(table) && logs.has(table)) logs.drop(table);
+    }
+    replaceTables(db, step, plan, copied);
+  };
+  const installed = installInJob(context, { change: { apply, rebuilt } });
+  for (const table of plan.scope) deleteTableGaps(db, table);
+  writeAffinities(db, contents.affinities, plan.scope);
+
+  const late = new LateWrites(context, installed);
+  const patched = contents.patched.filter(({ name }) => installed.captured.has(fold(name)));
+  for (const { name } of copied) late.effects.recordCopy(name);
+  for (const table of patched) {
+    late.effects.write(table.name, "uncaptured", () => patchTable(db, table));
+    late.correctEntries(fold(table.name));
+  }
+  for (const entries of taken) late.rewriteEntries(entries, discardsEntries);
+  late.finish();
+  new IdSequences(db).install(installed.captured.values(), installed.names);
+  if (installed.hasUndo) invalidateUndo(db, installed.captured.values());
+  const written = [...copied, ...patched].flatMap(({ name }) => installed.captured.get(fold(name)) ?? []);
+  new ChangeFeedTable(db).recordTables(written);
+
+  if (contents.userVersion !== undefined) writeUserVersion(db, contents.userVersion);
+  const unaffected = Object.entries(readStableIds(db)).filter(([name]) => !plan.scope.has(name));
+  const own = readPendingMigration(db) === undefined || discardsEntries ? {} : Object.fromEntries(unaffected);
+  writeStableIds(db, { ...Object.fromEntries(unaffected), ...contents.after.names, ...own });
+  writeAppliedSchema(db, contents.after);
+}
+
+/**
+ * Starts a resync by replacing the tables whose definitions differ from a snapshot's, and those of a pending migration.
+ * The resync then compares the others.
+ */
+export function adoptSchema(context: JobContext, job: { snapshotPath: string; discardsEntries: boolean }): void {
+  const { db, folder, events } = context;
+  using snapshot = openDatabase(job.snapshotPath);
+  const version = schemaVersion(db);
+  const pending = readPendingMigration(db);
+  const bulky = countPending(db).filter(({ entries }) => 2 * entries >= BULK_ENTRIES).map(({ table }) => fold(table));
+  const replaced = listDifferingTables(db, snapshot).union(new Set(pending && [...pending.replaced, ...bulky]));
+  const { unpacked } = locateImage(folder);
+  try {
+    // A resync that starts over must not replace the saved tables with the cluster's.
+    if (pending !== undefined && !pending.isDiscarded) {
+      const file = join(folder, DISCARDED_FILE);
+      exportTables(db, unpacked, replaced);
+      renameDurably(unpacked, file);
+      events.push(["migrationDiscarded", { file }]);
+    }
+    const contents = exportTables(snapshot, unpacked, replaced);
+    const after = { ...readAppliedSchema(snapshot), objects: contents.after.objects };
+    using _image = attachImage(db, unpacked);
+    writeInJob(context, () => {
+      if (schemaVersion(db) !== version) throw new BusyError("the schema is changing");
+      if (pending !== undefined) updatePendingMigration(db, () => ({ isDiscarded: true, route: "image only" }));
+      if (job.discardsEntries) countDiscard(db);
+      writeImage(context, { ...contents, after }, job.discardsEntries);
+      writeAppliedSchema(db, readAppliedSchema(snapshot));
+      writeStableIds(db, readStableIds(snapshot));
+    });
+  } finally {
+    rmSync(unpacked, { force: true });
+  }
+}

@@ -1,0 +1,110 @@
+/** Publishes this node's pending migration during its turn: the announcement, the image's chunks and the commit. */
+import type { Database } from "../../core/database_interface.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { transaction } from "../../sqlite/driver/connection.ts";
+import { type ExportedState, updatePendingMigration } from "../../sqlite/metadata/pending_migration.ts";
+import type { MessageKind } from "../../wire/change.ts";
+import { encodeChunk, type ImageHeader, MAX_CHUNK_HEADER_BYTES } from "../../wire/image_codec.ts";
+import type { LeaseRecord } from "../../wire/lease_records.ts";
+import { MAX_HEADER_BYTES } from "../../wire/message_codec.ts";
+import type { LeaseEngine } from "../lease/context.ts";
+import type { MessageNumber } from "../stream/publisher.ts";
+import type { JobSettings } from "./job_context.ts";
+import type { MigrationJobs } from "./jobs.ts";
+import { locateImage, readRange } from "./packed_image.ts";
+import type { MigrationReceiver } from "./receiver.ts";
+
+/** Random IDs of this size fit in a varint. */
+const ID_BYTES = 6;
+
+export interface SenderOptions {
+  readonly db: Database;
+  readonly settings: JobSettings;
+  readonly runtime: Pick<Runtime, "random">;
+  readonly engine: LeaseEngine;
+  readonly jobs: MigrationJobs;
+  readonly receiver: MigrationReceiver;
+}
+
+interface Outgoing {
+  readonly header: ImageHeader;
+  readonly exported: ExportedState;
+  isRecorded: boolean;
+  /** The next byte to send in the current epoch, or "committed" after the last message. */
+  offset: number | "committed";
+}
+
+export class MigrationSender {
+  private announcement: (MessageNumber & { readonly ticket: number }) | undefined;
+  private outgoing: Outgoing | undefined;
+
+  constructor(private readonly options: SenderOptions) {}
+
+  get hasImage(): boolean {
+    return this.outgoing !== undefined;
+  }
+
+  /** Call it when the migration has been committed or given up. */
+  reset(): void {
+    this.announcement = this.outgoing = undefined;
+  }
+
+  /**
+   * Sends what is due. The node must have applied the grant of `ticket`, and its publisher must be between batches.
+   * Throws if the database is locked.
+   */
+  advance(ticket: number, mayExport: boolean): void {
+    const { engine: { publishers: [publisher], applier, nodeId }, receiver: { arrived } } = this.options;
+    // Other nodes may have written between two turns.
+    if (this.announcement?.ticket !== ticket) this.reset();
+    if (this.announcement === undefined || this.announcement.epoch !== publisher!.epoch) {
+      // A new epoch starts with everything applied, so `arrived` shows which chunks were lost.
+      if (this.outgoing) this.outgoing.offset = arrived?.id === this.outgoing.header.id ? arrived.bytes : 0;
+      this.send("changes", new Uint8Array(0), { kind: "migrate" });
+      this.announcement = { ...publisher!.lastSent!, ticket };
+    }
+    // The image must contain the other nodes' changes that precede the announcement.
+    if (applier.getLastAccepted(0, nodeId)!.number < this.announcement.number) return;
+    if (this.outgoing !== undefined) this.sendChunks(this.outgoing);
+    else if (mayExport) this.export();
+  }
+
+  /** Lets the other nodes publish again after an announcement that no image will follow. */
+  withdraw(): void {
+    this.send("changes", new Uint8Array(0), { kind: "migrated" });
+  }
+
+  private export(): void {
+    const { jobs, runtime: { random } } = this.options;
+    const id = random.bytes(ID_BYTES).reduce((id, byte) => id * 256 + byte, 0);
+    jobs.start("exportMigration", id, (image) => this.outgoing = { ...image, isRecorded: false, offset: 0 });
+  }
+
+  private sendChunks(outgoing: Outgoing): void {
+    const { db, settings, engine } = this.options;
+    const { header, exported } = outgoing;
+    const publisher = engine.publishers[0]!;
+    while (outgoing.offset !== "committed" && publisher.canSend) {
+      const { offset } = outgoing;
+      if (offset < header.packedBytes) {
+        const length = Math.floor(publisher.maxMessageBytes) - MAX_HEADER_BYTES - MAX_CHUNK_HEADER_BYTES;
+        const data = readRange(locateImage(settings.folder).outgoing, offset, length);
+        // The file was deleted, so export the image again.
+        if (data.length === 0) return this.reset();
+        this.send("image", encodeChunk({ ...header, offset, data }));
+        outgoing.offset += data.length;
+        continue;
+      }
+      // After a power failure, this record proves that the file still has everything in the image.
+      if (!outgoing.isRecorded) transaction(db, "IMMEDIATE", () => updatePendingMigration(db, () => ({ exported })));
+      outgoing.isRecorded = true;
+      this.send("image", encodeChunk({ ...header, offset, data: new Uint8Array(0) }), { kind: "migrated" });
+      outgoing.offset = "committed";
+    }
+  }
+
+  private send(kind: MessageKind, frame: Uint8Array, lease?: LeaseRecord): void {
+    const { publishers: [publisher], applier } = this.options.engine;
+    publisher!.send({ kind, frame, base: applier.cursor(0).sequence, last: true, lease });
+  }
+}

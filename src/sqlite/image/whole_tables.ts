@@ -1,0 +1,47 @@
+/** Makes an image of whole tables, for databases that share no history of migrations: in a resync or a restore. */
+import type { Database } from "../../core/database_interface.ts";
+import { isExcludedByUser, isMigrationHistoryTable, type TablePatterns } from "../../core/table_filter.ts";
+import { readMigrationHistories } from "../ddl/migration_tables.ts";
+import { readSchemaObjects } from "../ddl/schema_objects.ts";
+import { readUserVersion } from "../ddl/user_version.ts";
+import { fold, id } from "../driver/quote.ts";
+import { readCapturedTables } from "../metadata/id_partitions.ts";
+import { readMirroredTables } from "../mirror/virtual_tables.ts";
+import { exportTable, readAffinities } from "./export_rows.ts";
+import { type CopiedTable, createImage, type ImageContents } from "./image_file.ts";
+import { identifyByName, listChangedTables, planTables, type SchemaStep, type TablePlan } from "./schema_step.ts";
+
+/** Returns the folded names of the tables, mirrors and views that are not defined alike in both databases. */
+export function listDifferingTables(db: Database, other: Database): Set<string> {
+  const step = { before: identifyByName(readSchemaObjects(db)), after: identifyByName(readSchemaObjects(other)) };
+  const listMirrors = (db: Database) => new Set(readMirroredTables(db).map(({ mirror }) => fold(mirror)));
+  return listChangedTables(step).union(listMirrors(db).symmetricDifference(listMirrors(other)));
+}
+
+/** Creates an image with the schema, the migration history and those of the tables that are replicated. */
+export function exportTables(db: Database, path: string, tables: ReadonlySet<string>): ImageContents {
+  return createImage(db, path, () => {
+    const after = identifyByName(readSchemaObjects(db));
+    const captured = new Set(readCapturedTables(db).tables.map(({ name }) => fold(name)));
+    const histories = readMigrationHistories(db, Object.keys(after.names), (name) => captured.has(name));
+    const copied = [...captured.intersection(tables), ...Object.keys(histories)].map((name) => exportTable(db, name));
+    return { after, userVersion: readUserVersion(db), copied, patched: [], affinities: readAffinities(db) };
+  });
+}
+
+/** Returns the arguments for `replaceTables`. A table that this node excludes keeps its own rows. */
+export function planImage(
+  db: Database,
+  { before, after, copied: all }: ImageContents,
+  patterns: TablePatterns,
+): { step: SchemaStep; plan: TablePlan; copied: CopiedTable[] } {
+  const step = before === undefined
+    ? { before: identifyByName(readSchemaObjects(db)), after: identifyByName(after.objects) }
+    : { before, after };
+  const copied = all.filter(({ name }) => !isExcludedByUser(name, patterns) || isMigrationHistoryTable(name));
+  return { step, plan: planTables(step, new Set(copied.map(({ name }) => fold(name)))), copied };
+}
+
+export function countTableRows(db: Database, table: string): number {
+  return Number(db.prepare(`SELECT count(*) FROM main.${id(table)}`).get()![0]);
+}

@@ -1,0 +1,100 @@
+/** Stores what a node knows about its own migration until the cluster has it. See docs/internals/migrations.md. */
+import type { Database } from "../../core/database_interface.ts";
+import { findMigratingNode } from "../../wire/lease_records.ts";
+import {
+  GAPS_TABLE,
+  hasInternalTables,
+  NODE_TABLE,
+  readMetadata,
+  TABLES_TABLE,
+  writeMetadata,
+} from "../catalog/internal_tables.ts";
+import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
+import { UNDO_TABLE } from "../changelog/undo_triggers.ts";
+import { fold } from "../driver/quote.ts";
+import { CursorStore, readOrigins } from "./cursors.ts";
+
+const PENDING_KEY = "pending migration";
+/** Metadata key for the ID of the last image that has taken effect in this database. */
+export const APPLIED_IMAGE_KEY = "applied image";
+/** Metadata key of the cluster schema that this node last applied. */
+export const APPLIED_SCHEMA_KEY = "schema_agreed";
+
+/** Stored as JSON. */
+export interface PendingMigration {
+  /** The number of the application's DDL statements. It is 0 if only rows or the migration history have changed. */
+  readonly statements: number;
+  /** The folded names of the tables whose change logs do not explain their rows. */
+  readonly replaced: readonly string[];
+  /**
+   * "undecided": it may still turn out to change nothing, or to need the registry. "image": it will be sent as an image.
+   * "image only": the change logs were not migrated, so there is no other way.
+   */
+  readonly route: "undecided" | "image" | "image only";
+  /** Set by `marmot schema --decide`: the image has every table, and assumes nothing about its receivers. */
+  readonly isComplete?: boolean | undefined;
+  /** Set once a resync has saved the tables and begun to replace them. */
+  readonly isDiscarded?: boolean | undefined;
+  /** The latest image, with `statements` and the end of each change log when it was exported. */
+  readonly exported?: ExportedState | undefined;
+}
+
+export interface ExportedState {
+  readonly id: number;
+  readonly statements: number;
+  readonly ends: readonly (readonly [table: string, seq: number])[];
+  /** The encoded cluster schema that the image commits. */
+  readonly schema: string;
+}
+
+export function readPendingMigration(db: Database): PendingMigration | undefined {
+  const text = readMetadata(db, PENDING_KEY);
+  return text === undefined ? undefined : JSON.parse(text);
+}
+
+/** Starts a pending migration if there is none. The caller must hold the write lock. */
+export function updatePendingMigration(
+  db: Database,
+  change: (pending: PendingMigration) => Partial<PendingMigration>,
+): void {
+  const pending = readPendingMigration(db) ?? { statements: 0, replaced: [], route: "undecided" };
+  writeMetadata(db, PENDING_KEY, JSON.stringify({ ...pending, ...change(pending) }));
+}
+
+export function markReplaced(db: Database, table: string): void {
+  updatePendingMigration(db, ({ replaced }) => ({ replaced: [...new Set([...replaced, fold(table)])] }));
+}
+
+export function deletePendingMigration(db: Database): void {
+  db.prepare(`DELETE FROM ${NODE_TABLE} WHERE name = ?`).run(PENDING_KEY);
+}
+
+/** Returns true if the node has used both the write lease and a replicated schema. */
+export function mayCopyMigrations(db: Database): boolean {
+  const hasTable = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?");
+  return hasTable.get(UNDO_TABLE) !== undefined && hasInternalTables(db) &&
+    readMetadata(db, APPLIED_SCHEMA_KEY) !== undefined;
+}
+
+/** Adds the schema changes since the last installation to the pending migration. Returns false if there are none. */
+export function recordStatements(db: Database): boolean {
+  const count = schemaVersion(db) - Number(readMetadata(db, "schema") ?? schemaVersion(db));
+  if (count !== 0) updatePendingMigration(db, ({ statements }) => ({ statements: statements + Math.abs(count) }));
+  return count !== 0;
+}
+
+/** Returns true if a copy of the database would have an uncommitted migration, or lack the start of an image. */
+export function isInMigration(db: Database): boolean {
+  return readPendingMigration(db) !== undefined || findMigratingNode(new CursorStore(db).readOrigins(0)) !== undefined;
+}
+
+/** Lists the tables whose uncaptured rows still need a comparison with another node, because no image will carry them. */
+export function listUnrepairedTables(db: Database): string[] {
+  // Version 0.1 had no gaps.
+  const hasGaps = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}gaps`) !== undefined;
+  if (!hasGaps || readOrigins(db).length < 2 || readPendingMigration(db) !== undefined) return [];
+  const captured = `SELECT lower(name) FROM ${TABLES_TABLE} WHERE state = 'captured'`;
+  return db.prepare(`SELECT DISTINCT table_name FROM ${GAPS_TABLE} WHERE table_name IN (${captured})`).all().map(
+    String,
+  );
+}

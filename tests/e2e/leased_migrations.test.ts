@@ -1,0 +1,206 @@
+/** Tests migrations that are copied as images, with failures, missed writes and large tables. */
+import assert from "node:assert/strict";
+import { randomBytes } from "node:crypto";
+import { rm, writeFile } from "node:fs/promises";
+import { test } from "node:test";
+import { listConflicts } from "../../src/node/admin/conflicts.ts";
+import { confirmDrop, decideSchema, readClusterSchema } from "../../src/schema/admin.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { waitUntil } from "../harness/cluster.ts";
+import { LimitedDisk } from "../harness/disk.ts";
+import { describeDatabase, type MigratingNode, openApplication, startMigratingCluster } from "../harness/migrating_cluster.ts";
+import { purgeStream } from "../harness/nats.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const numbers = (count: number) => `WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ${count})`;
+const SHOP = `CREATE TABLE price(id INTEGER PRIMARY KEY, amount INT NOT NULL, note TEXT);
+  ${numbers(20)} INSERT INTO price SELECT i, i, 'note ' || i FROM n;
+  CREATE TABLE device(name TEXT NOT NULL PRIMARY KEY, owner TEXT);
+  CREATE TABLE coupon(code TEXT NOT NULL PRIMARY KEY)`;
+const rebuild = (table: string, columns: string, values: string) =>
+  `BEGIN IMMEDIATE; CREATE TABLE new__${table}(${columns}); INSERT INTO new__${table} SELECT ${values} FROM ${table};
+  DROP TABLE ${table}; ALTER TABLE new__${table} RENAME TO ${table}; COMMIT`;
+const TO_CENTS = rebuild("price", "id INTEGER PRIMARY KEY, amount INT NOT NULL UNIQUE, note TEXT", "id, 100 * amount, note");
+/** Adds a table that cannot be compressed. */
+const ADD_PHOTO = `CREATE TABLE photo(id INT PRIMARY KEY, data);
+  INSERT INTO photo VALUES (1, x'${randomBytes(1_000_000).toString("hex")}')`;
+
+const isTransferring = ({ node }: MigratingNode) => node.status().migration?.phase === "transferring";
+const listSkipped = async ({ path }: MigratingNode) => (await listConflicts(path, {})).map(({ table }) => table).sort();
+
+test("other nodes see nothing of a command's steps until it ends, and then what it committed before failing", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  const { nodes: [a, b], plain } = cluster;
+  const steps = [TO_CENTS, "INSERT INTO device VALUES ('phone', 'ann'); DROP TABLE coupon"];
+  const failing = a.node.withWriteLease(async () => {
+    for (const step of steps) {
+      a.app.exec(step);
+      await cluster.until("the migration is announced", () => b.node.status().migration !== undefined);
+      assert.deepEqual(describeDatabase(b.app), describeDatabase(plain));
+    }
+    throw new Error("the third step failed");
+  });
+  await assert.rejects(failing, /third step/);
+  plain.exec(steps.join(";"));
+  await cluster.assertEqual();
+
+  await using stack = new AsyncDisposableStack();
+  const { registry } = stack.adopt(await a.connect(), (broker) => broker.close());
+  await waitUntil("the registry follows", async () => (await readClusterSchema(registry)).agreed.dropped.length > 0);
+  await confirmDrop(registry, "coupon");
+  await assert.rejects(confirmDrop(registry, "price"), /no unconfirmed drop/);
+});
+
+test("a holder that is cut off during the transfer returns to the cluster's state and keeps its own aside", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  const { nodes: [a, b] } = cluster;
+  a.link.bytesPerSecond = 100_000;
+  const migrating = assert.rejects(a.lock(`${TO_CENTS}; ${ADD_PHOTO}; DROP TABLE coupon`), /Cannot confirm/);
+  await cluster.until("the transfer has begun", () => isTransferring(b));
+  a.setOffline(true);
+  await cluster.migrate(b, "UPDATE price SET amount = amount + 1; INSERT INTO coupon VALUES ('SALE')");
+  a.link.bytesPerSecond = Infinity;
+  a.setOffline(false);
+  await migrating;
+  await cluster.assertEqual();
+  const saved = openApplication(`${a.path}-marmot/discarded-migration.db`);
+  assert.equal(saved.prepare("SELECT max(amount) AS most FROM __marmot__rows_price").get()!.most, 2_000);
+  saved.close();
+  await cluster.migrate(a, TO_CENTS);
+  await cluster.assertEqual();
+});
+
+test("a transfer continues after its origin reconnects, a receiver restarts and the schema changes again", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  const { nodes: [a, b], plain } = cluster;
+  a.link.bytesPerSecond = 200_000;
+  const migrating = cluster.migrate(a, ADD_PHOTO);
+  await cluster.until("the transfer has begun", () => isTransferring(b));
+  a.link.cut();
+  for (const db of [a.app, plain]) db.exec("ALTER TABLE photo RENAME TO picture; UPDATE price SET note = NULL");
+  await b.stop();
+  await b.start();
+  a.link.bytesPerSecond = Infinity;
+  await migrating;
+  await cluster.assertEqual();
+  assert.ok(!b.events.includes("resync_started"));
+});
+
+test("a migration without the lease keeps the confirmed rows that it missed, or reports them", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  const { nodes: [a, b], plain } = cluster;
+  await a.stop();
+  const fitting = `INSERT INTO device VALUES ('phone', 'ann'), ('watch', 'ann'); UPDATE device SET owner = 'bob';
+    DELETE FROM device WHERE name = 'watch'; INSERT INTO price(id, amount) VALUES (21, 21)`;
+  await b.lock(`${fitting}; INSERT INTO device VALUES ('nobody''s', NULL); INSERT INTO coupon VALUES ('SALE')`);
+  const migration = `${rebuild("device", "name TEXT NOT NULL, owner TEXT NOT NULL, PRIMARY KEY(name, owner)", "*")};
+    DROP TABLE coupon; ALTER TABLE price ADD COLUMN cents INT; UPDATE price SET cents = 100 * amount`;
+  a.app.exec(migration);
+  await a.start();
+  plain.exec(`${migration}; ${fitting}`);
+  await cluster.assertEqual();
+  assert.deepEqual(await listSkipped(a), ["coupon", "device"]);
+  assert.ok(a.events.includes("rows_do_not_fit"));
+});
+
+test("a migration that all nodes run at once takes effect once", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  for (const db of [cluster.plain, ...cluster.nodes.map(({ app }) => app)]) db.exec(TO_CENTS);
+  await cluster.assertEqual();
+  assert.equal(cluster.nodes.filter(({ events }) => events.includes("migration_discarded")).length, 2);
+});
+
+test("migrations of different tables without the lease both take effect", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  const { nodes: [a, b], plain } = cluster;
+  for (const db of [plain, a.app]) db.exec(TO_CENTS);
+  for (const db of [plain, b.app]) db.exec("ALTER TABLE coupon RENAME TO voucher; INSERT INTO voucher VALUES ('SALE')");
+  await cluster.assertEqual();
+});
+
+test("a receiver's pending writes are kept if they fit, and are otherwise logged", async () => {
+  await using cluster = await startMigratingCluster(`${SHOP}; INSERT INTO device VALUES ('phone', 'ann')`);
+  const { nodes: [a, b], plain } = cluster;
+  await b.stop();
+  const fitting = `INSERT INTO price VALUES (21, 21, 'new'); UPDATE price SET note = 'edited' WHERE id = 1;
+    DELETE FROM price WHERE id = 2; INSERT INTO device VALUES ('watch', 'bob')`;
+  b.app.exec(`${fitting}; INSERT INTO price VALUES (22, 300, 'taken'); UPDATE price SET amount = 0 WHERE id = 4;
+    UPDATE device SET owner = 'bob'; INSERT INTO coupon VALUES ('SALE')`);
+  await cluster.migrate(a, `${TO_CENTS}; DROP TABLE coupon; UPDATE device SET owner = upper(owner)`);
+  await b.start();
+  plain.exec(fitting);
+  await cluster.assertEqual();
+  assert.deepEqual(await listSkipped(b), ["coupon", "device", "price", "price"]);
+});
+
+test("a node that has missed an expired migration resyncs with the schema and keeps its own write", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  const { nodes: [a, b], plain } = cluster;
+  await b.stop();
+  await cluster.migrate(a, `${TO_CENTS}; DROP TABLE coupon; PRAGMA user_version = 2`);
+  await cluster.assertEqual();
+  await purgeStream(cluster.server);
+  for (const db of [plain, b.app]) db.exec("INSERT INTO price VALUES (21, 21, 'offline')");
+  await b.start();
+  await cluster.assertEqual();
+});
+
+test("an update of very many rows sends only the changed column, and the change feed names its table", async () => {
+  await using cluster = await startMigratingCluster("CREATE TABLE post(id INTEGER PRIMARY KEY, score INT, body BLOB)");
+  const { nodes: [a, b] } = cluster;
+  await a.lock(`${numbers(100_000)} INSERT INTO post SELECT i, i, randomblob(200) FROM n`);
+  await b.lock("");
+  const feed = b.node.changes({ heartbeatMs: 600_000 })[Symbol.asyncIterator]();
+  await feed.next();
+  const sentBefore = a.link.bytesToTarget;
+  await a.lock("BEGIN IMMEDIATE; UPDATE post SET score = -score; DELETE FROM post WHERE id % 10 = 0; COMMIT");
+  assert.ok(a.link.bytesToTarget - sentBefore < 2_000_000);
+  assert.deepEqual((await feed.next()).value.changes, [{ table: "post", key: null, row: null }]);
+  await a.lock("ALTER TABLE post ADD COLUMN rank INT; UPDATE post SET rank = id % 7");
+  const summary = "SELECT count(*) || sum(score) || sum(rank) || hex(max(body)) FROM post";
+  await b.node.withWriteLease(() => assert.deepEqual(b.column(summary), a.column(summary)));
+  assert.deepEqual(b.column("SELECT count(*) FROM post WHERE score = -id AND rank = id % 7"), [90_000]);
+});
+
+test("search indexes, excluded tables and read-only replicas follow a migration", async () => {
+  const index = `CREATE TRIGGER indexed AFTER INSERT ON price
+    BEGIN INSERT INTO search(rowid, note) VALUES (NEW.id, NEW.note); END; INSERT INTO search(search) VALUES ('rebuild')`;
+  const schema = `${SHOP}; CREATE VIRTUAL TABLE search USING fts5(note, content=price, content_rowid=id); ${index}`;
+  await using cluster = await startMigratingCluster(schema, [{}, { exclude: ["coupon"] }, { readOnly: true }]);
+  const { nodes: [a, b, c] } = cluster;
+  b.app.exec("INSERT INTO coupon VALUES ('local')");
+  await a.lock(`${TO_CENTS}; UPDATE price SET note = 'cheap' WHERE id = 1; ${index}`);
+  await a.lock(`${rebuild("coupon", "code TEXT NOT NULL PRIMARY KEY, uses INT", "code, 0")};
+    INSERT INTO price VALUES (21, 21, 'cheap')`);
+  for (const node of [b, c]) {
+    await cluster.until("both rows are found", () => node.column("SELECT rowid FROM search('cheap')").join() === "1,21");
+  }
+  assert.deepEqual(b.column("SELECT code FROM coupon WHERE uses ISNULL"), ["local"]);
+  assert.throws(() => c.app.exec("DELETE FROM price"), /read-only/);
+});
+
+test("deciding the schema also replaces the rows in which other nodes differ", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  const { nodes: [a, b] } = cluster;
+  b.app.exec("BEGIN; UPDATE price SET amount = 0; UPDATE __marmot__price_change_log SET op = 0; COMMIT");
+  await using stack = new AsyncDisposableStack();
+  const { registry } = stack.adopt(await a.connect(), (broker) => broker.close());
+  await decideSchema(registry, stack.use(openDatabase(a.path, { busyTimeoutMs: 5_000 })), randomBytes);
+  await cluster.assertEqual();
+});
+
+test("a receiver without disk space keeps its old state, says what it needs and holds up nobody", async (t) => {
+  await using folder = await tempFolder();
+  await using disk = await LimitedDisk.mount(folder.file("disk"), 32_000_000);
+  if (disk === undefined) return t.skip("mounting a tmpfs is not permitted");
+  await using cluster = await startMigratingCluster(SHOP, [{}, { dbPath: `${disk.path}/b.db` }]);
+  const { nodes: [a, b, c] } = cluster;
+  const before = describeDatabase(b.app);
+  await writeFile(`${disk.path}/other`, new Uint8Array(28_500_000));
+  await cluster.migrate(a, `${TO_CENTS}; ${ADD_PHOTO}`);
+  await cluster.until("the node reports it", () => /needs 4\.\d+ MB of free disk/.test(b.node.status().stops.join()));
+  await cluster.migrate(c, "INSERT INTO coupon VALUES ('SALE')");
+  assert.deepEqual(describeDatabase(b.app), before);
+  await rm(`${disk.path}/other`);
+  await cluster.assertEqual();
+});
