@@ -30,7 +30,7 @@ export type ColumnValue = null | number | bigint | string | Uint8Array;
 /** A row that another node inserted, updated or deleted. */
 export interface ArrivedChange {
   readonly table: string;
-  /** The primary key by column name. Null if more than 100,000 rows changed at once; reread the table in that case. */
+  /** The primary key by column name. Null after a migration or a change to very many rows; reread the table in that case. */
   readonly key: Readonly<Record<string, ColumnValue>> | null;
   /** The current row by column name, which may be newer than this change. Null if the row has been deleted. */
   readonly row: Readonly<Record<string, ColumnValue>> | null;
