@@ -8,6 +8,8 @@ export type LeaseUse = typeof LEASE_USES[number];
 
 /** How work follows the lease instead of moving it. */
 export interface FollowOptions {
+  /** For a site's auxiliary, true if the work is a worker under the main lease. */
+  readonly followsWorker?: boolean | undefined;
   /** Fails with "moved" as soon as another node offers to run the request. */
   readonly mayForward?: boolean | undefined;
   /** For a request of another node. It fails with "moved" unless this node holds this ticket. */

@@ -18,7 +18,7 @@ import type { Broker } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { readAppliedSchema } from "../schema/cluster_schema.ts";
 import { readDatabaseSize } from "../sqlite/driver/pragmas.ts";
-import { deletePendingMigration } from "../sqlite/metadata/pending_migration.ts";
+import { deletePendingMigration, readPendingMigration } from "../sqlite/metadata/pending_migration.ts";
 import { type NodePlace, removeDatabase, removeDatabaseGradually } from "../state/data_directory.ts";
 import {
   decideRecovery,
@@ -166,8 +166,7 @@ export class Resync {
 
   /** Work that is still running could write after the rows are restored, so a resync then keeps the pending entries. */
   private mustRewind({ lease, migrations }: Replication): boolean {
-    const hasMigrated = migrations.isPending && !migrations.isUndecided;
-    return (lease.isRewinding || hasMigrated) && this.options.lease.running.size === 0;
+    return (lease.isRewinding || migrations.isDecided) && this.options.lease.running.size === 0;
   }
 
   private async handleTruncation(broker: Broker, reason: string): Promise<void> {
@@ -236,7 +235,8 @@ export class Resync {
       return void problems.recordEvent("streamReinitialized", { streams: reinitialized.join(", ") });
     }
     if (await skipToReinitializedStart({ db, broker, write })) return void problems.recordEvent("streamResumed", {});
-    await pollUntil(() => !replication.migrations.isUndecided, DECISION_POLL_MS, runtime.clock, signal);
+    const { migrations } = replication;
+    await pollUntil(() => !migrations.isPending || migrations.isDecided, DECISION_POLL_MS, runtime.clock, signal);
     if (readGaps(db).length > 0 && !isResyncInProgress(db) && !this.options.readOnly && !this.mustRewind(replication)) {
       return "this node has rows that were written without capture triggers and have not been replicated";
     }
@@ -265,9 +265,9 @@ export class Resync {
   /** Migrations in the stream are not in the registry, so a node that skips or discards one needs the copy's schema. */
   private async adoptSchema(db: Database, replication: Replication, copy: Database): Promise<void> {
     const { place, retryDatabase } = this.options;
-    const { engine, migrations: { jobs, isPending } } = replication;
+    const { engine, migrations: { jobs, isDecided } } = replication;
     const { streamed } = await retryDatabase(() => readAppliedSchema(db));
-    if (!isPending && streamed === readAppliedSchema(copy).streamed) return;
+    if (!isDecided && streamed === readAppliedSchema(copy).streamed) return;
     await this.applyTransaction(replication, (work) => {
       markResyncStarted(db);
       this.acknowledge(engine, copy, work);
@@ -316,7 +316,7 @@ export class Resync {
       rewind?.finish(work);
       if (rewind !== undefined) writeSettledTicket(db, fence.revokedTicket);
       adoptSnapshotMetadata(db, copy);
-      deletePendingMigration(db);
+      if (readPendingMigration(db)?.isDiscarded) deletePendingMigration(db);
       // The skipped messages may have changed the rows of pending entries.
       for (const undo of engine.mapping.undoLogs.values()) undo.invalidate();
     });

@@ -6,6 +6,7 @@ import { errorMessage } from "../core/errors.ts";
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { RowDifference, VerificationResult } from "../replication/repair/verification.ts";
 import type { Engine } from "../replication/engine.ts";
+import { fold } from "../sqlite/driver/quote.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { msSince, type Problems } from "../core/problems.ts";
 import { BacklogTracker } from "../cluster/backlog_tracker.ts";

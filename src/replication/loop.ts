@@ -11,6 +11,7 @@ import { SchemaReplicator } from "../schema/replicator.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
 import { BusyError } from "../sqlite/driver/connection.ts";
+import { isSchemaInstalled } from "../sqlite/install/installed_state.ts";
 import { deleteParkedChanges } from "../sqlite/metadata/parked_changes.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { MetadataBackup } from "../state/metadata_backup.ts";
@@ -200,14 +201,18 @@ export class Replication {
       link,
       capture,
       inCommitWindow,
+      commits: this.commits,
       settings: { dbPath, folder, request: { patterns: { include, exclude, fixedColumns }, rowidTables, readOnly } },
       maySendImages: options.maySendImages ?? (() => false),
       wake: () => this.alarm.ring(),
       resync: (reason) => options.leftBehind(reason, false),
       reload: () => {
         engine.forgetLogs();
-        capture.install();
-        engine.scan();
+        // A further step of the application goes through the usual hold instead.
+        if (isSchemaInstalled(options.db)) {
+          capture.install();
+          engine.scan();
+        }
         schema.reload(options.runtime.clock.now());
         capture.requestImmediateScan();
       },

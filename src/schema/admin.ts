@@ -66,15 +66,16 @@ export async function setSchemaMode(registry: Registry, mode: SchemaMode): Promi
 
 /**
  * Confirms that a table dropped on one node should be dropped on all nodes.
+ * @param applied this node's schema, which the registry may not have followed yet
  * @throws MarmotError (usage) if the table has no unconfirmed drop
  */
-export async function confirmDrop(registry: Registry, table: string): Promise<void> {
+export async function confirmDrop(registry: Registry, table: string, applied?: AgreedSchema): Promise<void> {
   const isTarget = ({ name, isConfirmed }: AgreedSchema["dropped"][number]) => name === fold(table) && !isConfirmed;
   await SCHEMA_KEY.update(registry, (agreed) => {
     if (!agreed.dropped.some(isTarget)) {
       // A migration under the write lease confirms its drops itself.
-      const isGone = agreed.dropped.some(({ name }) => name === fold(table));
-      if (isGone && agreed.streamed !== undefined) return undefined;
+      const confirmed = [agreed, applied].flatMap((schema) => schema?.streamed === undefined ? [] : schema.dropped);
+      if (confirmed.some(({ name }) => name === fold(table))) return undefined;
       const unconfirmed = agreed.dropped.filter(({ isConfirmed }) => !isConfirmed).map(({ name }) => name).join(", ");
       throw new MarmotError(
         `Cannot drop ${table} on all nodes: it has no unconfirmed drop. Run DROP TABLE on one node first. ` +

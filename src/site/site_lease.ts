@@ -164,7 +164,12 @@ class SiteHold implements LeaseHold {
 
   extend({ lease, hooks }: LeasedAuxiliary): void {
     const { use, holdLimitMs, bodyBytes } = this.options;
-    const acquired = lease.acquire({ use, holdLimitMs, signal: this.lost }).then((hold) => {
+    const acquired = lease.acquire({
+      use,
+      holdLimitMs,
+      signal: this.lost,
+      followsWorker: this.options.worker !== undefined,
+    }).then((hold) => {
       this.held.push(hold);
       this.follow(hold);
       return hooks && untilAborted(hooks.afterCatchUp(this.lost, bodyBytes), this.lost);

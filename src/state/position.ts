@@ -6,6 +6,7 @@ import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { formatPosition, matchPosition, type Position } from "../core/position.ts";
 
+import { isSchemaInstalled } from "../sqlite/install/installed_state.ts";
 import { listUnrepairedTables, readPendingMigration } from "../sqlite/metadata/pending_migration.ts";
 import { findDatabase, isRunning, toCommandError } from "./data_directory.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
@@ -14,7 +15,7 @@ import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readPartiallyAppliedShards, readPositions } from "../sqlite/metadata/cursors.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { readParkedTables } from "../sqlite/metadata/parked_changes.ts";
-import { schemaVersion } from "../sqlite/catalog/introspect.ts";
+
 import { findUncapturedRows, type UncapturedRows } from "../sqlite/mirror/install_mirrors.ts";
 
 export { formatPosition, type Position };
@@ -97,7 +98,7 @@ export async function waitUntilPublished(dbPath: string, options: WaitOptions): 
   let uncaptured: UncapturedRows[] | undefined;
   return await pollDatabase(dbPath, options, (db) => {
     // A newly created table has no capture triggers until the node loads the new schema.
-    if (readMetadata(db, "schema") !== String(schemaVersion(db))) return "the node has not loaded the new schema yet";
+    if (!isSchemaInstalled(db)) return "the node has not loaded the new schema yet";
     const incomplete = describeIncomplete(db);
     if (incomplete !== undefined) return incomplete;
     if (uncaptured?.length !== 0) uncaptured = findUncapturedRows(db, uncaptured);

@@ -8,7 +8,12 @@ import { confirmDrop, decideSchema, readClusterSchema } from "../../src/schema/a
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { LimitedDisk } from "../harness/disk.ts";
-import { describeDatabase, type MigratingNode, openApplication, startMigratingCluster } from "../harness/migrating_cluster.ts";
+import {
+  describeDatabase,
+  type MigratingNode,
+  openApplication,
+  startMigratingCluster,
+} from "../harness/migrating_cluster.ts";
 import { purgeStream } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -20,7 +25,11 @@ const SHOP = `CREATE TABLE price(id INTEGER PRIMARY KEY, amount INT NOT NULL, no
 const rebuild = (table: string, columns: string, values: string) =>
   `BEGIN IMMEDIATE; CREATE TABLE new__${table}(${columns}); INSERT INTO new__${table} SELECT ${values} FROM ${table};
   DROP TABLE ${table}; ALTER TABLE new__${table} RENAME TO ${table}; COMMIT`;
-const TO_CENTS = rebuild("price", "id INTEGER PRIMARY KEY, amount INT NOT NULL UNIQUE, note TEXT", "id, 100 * amount, note");
+const TO_CENTS = rebuild(
+  "price",
+  "id INTEGER PRIMARY KEY, amount INT NOT NULL UNIQUE, note TEXT",
+  "id, 100 * amount, note",
+);
 /** Adds a table that cannot be compressed. */
 const ADD_PHOTO = `CREATE TABLE photo(id INT PRIMARY KEY, data);
   INSERT INTO photo VALUES (1, x'${randomBytes(1_000_000).toString("hex")}')`;
@@ -92,14 +101,16 @@ test("a migration without the lease keeps the confirmed rows that it missed, or 
   await a.stop();
   const fitting = `INSERT INTO device VALUES ('phone', 'ann'), ('watch', 'ann'); UPDATE device SET owner = 'bob';
     DELETE FROM device WHERE name = 'watch'; INSERT INTO price(id, amount) VALUES (21, 21)`;
-  await b.lock(`${fitting}; INSERT INTO device VALUES ('nobody''s', NULL); INSERT INTO coupon VALUES ('SALE')`);
+  await b.lock(`${fitting}; INSERT INTO device VALUES ('nobody''s', NULL); INSERT INTO coupon VALUES ('SALE');
+    UPDATE price SET note = 'dropped' WHERE id = 1`);
   const migration = `${rebuild("device", "name TEXT NOT NULL, owner TEXT NOT NULL, PRIMARY KEY(name, owner)", "*")};
-    DROP TABLE coupon; ALTER TABLE price ADD COLUMN cents INT; UPDATE price SET cents = 100 * amount`;
+    DROP TABLE coupon; ALTER TABLE price ADD COLUMN cents INT; UPDATE price SET cents = 100 * amount;
+    ALTER TABLE price DROP COLUMN note`;
   a.app.exec(migration);
   await a.start();
   plain.exec(`${migration}; ${fitting}`);
   await cluster.assertEqual();
-  assert.deepEqual(await listSkipped(a), ["coupon", "device"]);
+  assert.deepEqual(await listSkipped(a), ["coupon", "device", "price"]);
   assert.ok(a.events.includes("rows_do_not_fit"));
 });
 
@@ -148,7 +159,7 @@ test("a node that has missed an expired migration resyncs with the schema and ke
 test("an update of very many rows sends only the changed column, and the change feed names its table", async () => {
   await using cluster = await startMigratingCluster("CREATE TABLE post(id INTEGER PRIMARY KEY, score INT, body BLOB)");
   const { nodes: [a, b] } = cluster;
-  await a.lock(`${numbers(100_000)} INSERT INTO post SELECT i, i, randomblob(200) FROM n`);
+  await a.lock(`${numbers(100_000)} INSERT INTO post SELECT i, i, hex(randomblob(20)) || printf('%.160c', 'x') FROM n`);
   await b.lock("");
   const feed = b.node.changes({ heartbeatMs: 600_000 })[Symbol.asyncIterator]();
   await feed.next();
@@ -173,10 +184,32 @@ test("search indexes, excluded tables and read-only replicas follow a migration"
   await a.lock(`${rebuild("coupon", "code TEXT NOT NULL PRIMARY KEY, uses INT", "code, 0")};
     INSERT INTO price VALUES (21, 21, 'cheap')`);
   for (const node of [b, c]) {
-    await cluster.until("both rows are found", () => node.column("SELECT rowid FROM search('cheap')").join() === "1,21");
+    await cluster.until(
+      "both rows are found",
+      () => node.column("SELECT rowid FROM search('cheap')").join() === "1,21",
+    );
   }
   assert.deepEqual(b.column("SELECT code FROM coupon WHERE uses ISNULL"), ["local"]);
   assert.throws(() => c.app.exec("DELETE FROM price"), /read-only/);
+});
+
+test("a table that other nodes cannot create leaves them replicating", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  const { nodes: [a, b] } = cluster;
+  a.app.function("own", { deterministic: true }, (value) => value);
+  await a.lock("CREATE TABLE checked(id INT PRIMARY KEY CHECK (own(id))); INSERT INTO coupon VALUES ('SALE')");
+  await cluster.until("the row arrives", () => b.column("SELECT code FROM coupon").length === 1);
+  assert.ok(a.log.entries.some(({ level, fields }) => level === "warn" && /function: own/.test(`${fields.reason}`)));
+});
+
+test("a search index can return to earlier columns that another node had replaced", async () => {
+const create = (columns: string) => `CREATE VIRTUAL TABLE search USING fts5(${columns}); INSERT INTO search(a) VALUES (1)`;
+await using cluster = await startMigratingCluster(create("a"));
+const { nodes: [a, b] } = cluster;
+await cluster.migrate(a, `DROP TABLE search; ${create("a, b")}`);
+await cluster.migrate(b, `DROP TABLE search; ${create("a")}`);
+await cluster.assertEqual();
+assert.deepEqual(b.log.entries.filter(({ level }) => level === "error"), []);
 });
 
 test("deciding the schema also replaces the rows in which other nodes differ", async () => {
@@ -203,4 +236,21 @@ test("a receiver without disk space keeps its old state, says what it needs and 
   assert.deepEqual(describeDatabase(b.app), before);
   await rm(`${disk.path}/other`);
   await cluster.assertEqual();
+});
+
+test("a read waits for a migration only if its client has written since", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  const { nodes: [a, b] } = cluster;
+  const { position: earlier } = await (await a.node.writeLease.acquire({ use: "request" })).release();
+  const hold = await a.node.writeLease.acquire({ use: "request" });
+  a.app.exec(TO_CENTS);
+  await cluster.until("the migration is announced", () => b.node.status().migration !== undefined);
+  b.app.exec("BEGIN IMMEDIATE");
+  const { position } = await hold.release();
+  await cluster.until("the commit has arrived", () => b.node.status().shards[0]!.end >= Number(position.split("-")[1]));
+  const lease = b.node.writeLease;
+  assert.deepEqual([lease.isCaughtUp(), lease.isCaughtUp(earlier), lease.isCaughtUp(position)], [true, true, false]);
+  b.app.exec("ROLLBACK");
+  assert.ok(await lease.catchUp({ position, signal: AbortSignal.timeout(60_000) }));
+  assert.deepEqual(b.column("SELECT max(amount) FROM price"), [2_000]);
 });

@@ -18,8 +18,10 @@ const RELEASE = `BEGIN IMMEDIATE; CREATE TABLE new__price(id INTEGER PRIMARY KEY
 
 const test = isolatedClusterTests({ nodes: 2, prepare: SCHEMA, args: ["--schema", "replicated"] });
 
-const marmot = (command: string, { path }: TestNode, ...args: string[]) => runProgram([...marmotCommand(), command, path, ...args]);
-const lock = (node: TestNode, sql: string) => marmot("lock", node, "--", "sqlite3", "-cmd", ".timeout 20000", node.path, sql);
+const marmot = (command: string, { path }: TestNode, ...args: string[]) =>
+  runProgram([...marmotCommand(), command, path, ...args]);
+const lock = (node: TestNode, sql: string) =>
+  marmot("lock", node, "--", "sqlite3", "-cmd", ".timeout 20000", node.path, sql);
 
 async function succeed(running: ReturnType<typeof runProgram>) {
   const { code, stdout, stderr } = await running;
@@ -48,7 +50,7 @@ test("a cluster restore undoes a mistaken drop and a whole release, and can itse
   await succeed(lock(b, RELEASE));
   await succeed(marmot("wait", b, "--nodes", "all", "--timeout", "90s"));
   const released = describe(a);
-  assert.deepEqual(await a.app.run("SELECT cents FROM price WHERE cents = 700").then(({ length }) => length), 1);
+  assert.equal(Number(await a.app.value("SELECT cents FROM price")), 700);
   await succeed(marmot("schema", b, "--drop", "coupon"));
 
   const restore = (...args: string[]) => succeed(marmot("restore", a, "--store", store, "--cluster", ...args));
@@ -59,6 +61,9 @@ test("a cluster restore undoes a mistaken drop and a whole release, and can itse
   await restore("--snapshot", /--snapshot (\S+)/.exec(output)![1]!);
   assert.deepEqual(describe(b), { ...released, coupon: before.coupon });
 
+  const script =
+    'db=$1; shift; sqlite3 -cmd ".timeout 20000" "$db" "DROP TABLE added" && "$@" schema "$db" --drop added && "$@" wait "$db"';
+  await succeed(marmot("lock", b, "--", "sh", "-c", script, "sh", b.path, ...marmotCommand()));
   const failed = await lock(b, "ALTER TABLE price RENAME note TO old; SELECT no_such_column");
   assert.match(failed.stderr, /run the DROP COLUMN again/);
   assert.match((await marmot("doctor", b)).stdout, /mostly of free pages[^]*VACUUM/);

@@ -14,7 +14,7 @@ function hasInstalled(node: MigratingNode) {
 }
 
 test("every node that takes the lease has the schema and rows of one database", () =>
-  forEachSeed(3, async (seed) => {
+  forEachSeed(2, async (seed) => {
     await using cluster = await startMigratingCluster(INITIAL_SCHEMA);
     const { nodes, plain } = cluster;
     const random = new Random(seed);

@@ -27,6 +27,20 @@ export async function findStaleTables(
   return await new TableReports(store, snapshot.cluster, signal).findIncomplete(snapshot, at);
 }
 
+export interface ReplayResult {
+  /** The tables whose changes could not be applied, because they need a different schema. */
+  readonly behind: readonly string[];
+  /** True if the archive has the images of the migrations since the snapshot. */
+  readonly hasMigrated: boolean;
+}
+
+/** Omits the tables that were reported only for migrations that the replay has repeated. */
+export function omitMigrated(stale: readonly IncompleteTable[], { hasMigrated }: ReplayResult): IncompleteTable[] {
+  return stale.filter(({ table, cause }) =>
+    !(hasMigrated && (cause === "schema" || cause === "gap" || isUncapturedHistoryTable(table)))
+  );
+}
+
 /** Combines stale tables and tables with parked changes into a sorted list with one entry per table. */
 export function mergeIncomplete(stale: readonly IncompleteTable[], parked: readonly string[]): IncompleteTable[] {
   const all = [

@@ -14,6 +14,7 @@ import { locateImage, writeRange } from "../../replication/migration/packed_imag
 import { createDirectoryDurably } from "../../runtime/atomic_file.ts";
 import { commitsMigration, decodeChunk } from "../../wire/image_codec.ts";
 import { SegmentDamagedError } from "../archive/archive.ts";
+import type { ReplayResult } from "./completeness.ts";
 import { readArchivedMessages, type RecoveryPoint } from "./recovery_points.ts";
 import type { ArchiveEntry, Positions } from "../archive/segment.ts";
 import { clearChangeLogs } from "../../sqlite/changelog/change_log.ts";
@@ -39,14 +40,13 @@ const REPLAY_LIMITS: ApplyLimits = {
 /**
  * Applies the archived messages to the database at `path`.
  * @param path A downloaded snapshot that still has Marmot's internal tables.
- * @returns The tables whose changes were parked because they need a different schema.
  * @throws MarmotError (refused) if the archive is damaged or incomplete.
  */
 export async function replayArchive(
   path: string,
   messages: NonNullable<RecoveryPoint["messages"]>,
   runtime: Pick<Runtime, "clock" | "log" | "random">,
-): Promise<string[]> {
+): Promise<ReplayResult> {
   using db = openDatabase(path);
   try {
     disableCheckConstraints(db);
@@ -54,7 +54,8 @@ export async function replayArchive(
     const from = messages.to.map((_, shard) => cursors.get(shard) ?? { sequence: 0, digest: null });
     const replayer = new Replayer(db, from, runtime);
     await replayer.run(messages);
-    return [...readParkedTables(db).map(({ table }) => table), ...replayer.unmigrated];
+    const behind = [...readParkedTables(db).map(({ table }) => table), ...replayer.unmigrated];
+    return { behind, hasMigrated: replayer.hasMigrated };
   } catch (error) {
     if (!(error instanceof SegmentDamagedError)) throw error;
     const advice = "Specify an earlier time with --at, or use --snapshot. `marmot restore --list` shows the choices.";
@@ -67,6 +68,7 @@ export async function replayArchive(
 class Replayer {
   /** All tables, if the archive has a migration that does not fit the snapshot. */
   readonly unmigrated = new Set<string>();
+  hasMigrated = false;
   private readonly settings: JobSettings;
   private readonly engine: Engine;
   private readonly acceptance: readonly Acceptance[];
@@ -137,6 +139,7 @@ class Replayer {
     if (!commitsMigration(delivery)) return;
     this.applyQueues();
     const { result: reason } = runJob({ ...this.settings, name: "applyMigration", input: header }, 0);
+    this.hasMigrated = reason === undefined;
     if (reason === undefined) return this.install();
     this.runtime.log.warn("cannot replay a migration", { reason });
     for (const table of this.engine.installed.captured.keys()) this.unmigrated.add(table);

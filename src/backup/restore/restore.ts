@@ -13,7 +13,7 @@ import type { Store } from "../../core/store_interface.ts";
 import { damagedSnapshotError, type Manifest, readChunkList } from "../snapshot/manifest.ts";
 import { findRecoveryPoint, type RecoveryPoint, type RecoveryTarget } from "./recovery_points.ts";
 import type { IncompleteTable } from "../snapshot/table_reports.ts";
-import { findStaleTables, mergeIncomplete } from "./completeness.ts";
+import { findStaleTables, mergeIncomplete, omitMigrated, type ReplayResult } from "./completeness.ts";
 import { downloadChunks, type TransferContext } from "../snapshot/chunks.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
 
@@ -39,8 +39,8 @@ export interface RestoreOptions {
   readonly point?: RecoveryPoint;
   /** Replaces an existing database, provided that it is not in use. */
   readonly force: boolean;
-  /** Applies archived messages to the downloaded snapshot. Returns the tables with parked changes. */
-  readonly replay: (tempPath: string, messages: NonNullable<RecoveryPoint["messages"]>) => Promise<readonly string[]>;
+  /** Applies archived messages to the downloaded snapshot. */
+  readonly replay: (tempPath: string, messages: NonNullable<RecoveryPoint["messages"]>) => Promise<ReplayResult>;
   /** Called with the restored database before Marmot's internal tables are removed. */
   readonly inspect?: (tempPath: string) => void;
   readonly runtime: Pick<Runtime, "clock" | "log">;
@@ -68,9 +68,9 @@ export async function restoreToFile(options: RestoreOptions): Promise<RestoreRes
   const { snapshot, messages } = point;
   checkDestination(to, force);
   const stale = await findStaleTables(store, snapshot, options.target, signal);
-  let { behind } = snapshot;
+  let replayed: ReplayResult = { behind: snapshot.behind, hasMigrated: false };
   await downloadSnapshot(to, snapshot, { store, ...runtime, signal }, async (tempPath) => {
-    if (messages !== undefined) behind = await options.replay(tempPath, messages);
+    if (messages !== undefined) replayed = await options.replay(tempPath, messages);
     options.inspect?.(tempPath);
     removeInternalTables(tempPath);
     await withProgress(
@@ -82,7 +82,8 @@ export async function restoreToFile(options: RestoreOptions): Promise<RestoreRes
     if (old !== undefined) copyPermissions(old, tempPath, runtime.log);
     prepareReplacement(to, snapshot.id, runtime.log);
   });
-  return { ...point, behind, incomplete: mergeIncomplete(stale, behind) };
+  const { behind } = replayed;
+  return { ...point, behind, incomplete: mergeIncomplete(omitMigrated(stale, replayed), behind) };
 }
 
 /** Predicts the result of a restore without downloading the snapshot, so without the changes that replay would park. */

@@ -42,7 +42,7 @@ import {
   readSchemaText,
   upgradeInternalTables,
 } from "../../sqlite/catalog/internal_tables.ts";
-import { isPartlyInstalled } from "../../sqlite/install/installed_state.ts";
+import { isPartlyInstalled, isSchemaInstalled } from "../../sqlite/install/installed_state.ts";
 import { configureTemporaryCopy, journalMode, readDatabaseSize } from "../../sqlite/driver/pragmas.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { installReadOnlyTriggers } from "../../sqlite/changelog/read_only_triggers.ts";
@@ -280,8 +280,7 @@ function waitForCompleteBatch(source: Database, isSourceRunning: () => boolean, 
 }
 
 function waitForMigration(source: Database, isSourceRunning: () => boolean, options: CloneOptions): Promise<true> {
-  const isInstalled = () =>
-    !mayCopyMigrations(source) || readMetadata(source, "schema") === String(schemaVersion(source));
+  const isInstalled = () => !mayCopyMigrations(source) || isSchemaInstalled(source);
   return waitFor(() => (isInstalled() && !isInMigration(source)) || undefined, isSourceRunning, options, {
     problem: "a migration has not reached all nodes",
     waiting: "waiting for a migration to end",

@@ -40,10 +40,14 @@ export async function loadContext(flags: Flags): Promise<CommandContext> {
   const effective = await readConfig(flags, ENVIRONMENT);
   for (const warning of effective.warnings) printError(warning);
   const log = createCommandLog(effective);
+  const [runtime, { dbPath }] = [systemRuntime(log), effective.config];
+  if (dbPath !== undefined && Object.keys(process.env).some((name) => name.startsWith("__MARMOT_LOCK_"))) {
+    await (await import("./locked_script.ts")).publishScriptMigration(dbPath, runtime.clock);
+  }
   let signal: AbortSignal | undefined;
   return {
     effective,
-    runtime: systemRuntime(log),
+    runtime,
     get dbPath() {
       return requireDatabase(effective);
     },

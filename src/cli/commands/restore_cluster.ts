@@ -19,7 +19,7 @@ import {
 import type { SiteDatabase, SiteLayout } from "../../state/site_file.ts";
 import { readStatusFile } from "../../state/status.ts";
 import { ChannelClient, NodeAbsentError } from "../../channel/client.ts";
-import { findStaleTables, formatIncomplete, mergeIncomplete } from "../../backup/restore/completeness.ts";
+import { findStaleTables, formatIncomplete, mergeIncomplete, omitMigrated } from "../../backup/restore/completeness.ts";
 import { diffTables, type IncompleteTable } from "../../backup/snapshot/table_reports.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { replayArchive } from "../../backup/restore/replay.ts";
@@ -166,7 +166,8 @@ async function planRestore(
   requireSameCluster(dbPath, recoveryPoint, store);
   const { snapshot, messages } = recoveryPoint;
   const stale = await findStaleTables(store, snapshot, wanted, signal);
-  requireComplete(mergeIncomplete(stale, snapshot.behind), snapshot, only);
+  // Only the replay shows whether the archive has the migrations that made tables stale.
+  requireComplete(mergeIncomplete(messages === undefined ? stale : [], snapshot.behind), snapshot, only);
   const folder = join(place.folder, `restored-${snapshot.id}`);
   const path = join(folder, "past.db");
   createDirectoryDurably(folder);
@@ -174,8 +175,9 @@ async function planRestore(
   removeDatabase(path);
   resources.defer(() => removeDatabaseGradually(path, clock, signal));
   await downloadSnapshot(path, snapshot, { store, ...runtime, signal }, async (tempPath) => {
-    const parked = messages === undefined ? [] : await replayArchive(tempPath, messages, runtime);
-    requireComplete(mergeIncomplete([], parked), snapshot, only);
+    if (messages === undefined) return;
+    const replayed = await replayArchive(tempPath, messages, runtime);
+    requireComplete(mergeIncomplete(omitMigrated(stale, replayed), replayed.behind), snapshot, only);
   });
   const unimported = holdsUploads(site) ? await stageUploads(context, store, path, recoveryPoint) : [];
   const mayMigrate = await SCHEMA_MODE_KEY.get(broker.registry) === "replicated" &&

@@ -5,7 +5,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { textKey } from "../../core/registry_client.ts";
 import { findDatabase, withDatabase } from "../../state/data_directory.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
-import type { SchemaMode } from "../../schema/cluster_schema.ts";
+import { readAppliedSchema, type SchemaMode } from "../../schema/cluster_schema.ts";
 import { type ClusterSchema, confirmDrop, decideSchema, readClusterSchema, setSchemaMode } from "../../schema/admin.ts";
 import { BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
 import { readOrigins } from "../../sqlite/metadata/cursors.ts";
@@ -38,7 +38,9 @@ export async function schema(
     if (mode === "replicated") await requireReplicationSupport(context, broker);
     if (mode !== undefined) await setSchemaMode(registry, mode);
     if (drop !== undefined || decide) await requireReplicated(broker);
-    if (drop !== undefined) await confirmDrop(registry, drop);
+    if (drop !== undefined) {
+      await confirmDrop(registry, drop, withDatabase(context.dbPath, { readOnly: true }, readAppliedSchema));
+    }
     if (decide) {
       using db = openDatabase(findDatabase(context.dbPath, false).dbPath, { busyTimeoutMs: BUSY_TIMEOUT_MS });
       await decideSchema(registry, db, (size) => context.runtime.random.bytes(size));

@@ -1,5 +1,4 @@
 /** `marmot lock` and `marmot run --exclusive`: run a command while the node holds the write lease or a named lock. */
-import { createHash } from "node:crypto";
 import process from "node:process";
 import { ChannelClient, NodeAbsentError, type RemoteHold } from "../../channel/client.ts";
 import type { Claim } from "../../channel/protocol.ts";
@@ -8,10 +7,10 @@ import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
 import type { CommandContext } from "../commands/context.ts";
+import { findEnclosingLock } from "../commands/locked_script.ts";
 import { releaseWithProgress, watchRenames } from "./lock_migration.ts";
 import { acquireWithLease, stopWhenWanted } from "./lock_worker.ts";
 import type { Report } from "../commands/output.ts";
-import { isAlive } from "./process_guard.ts";
 import { Application } from "./application.ts";
 
 /** How long `marmot lock` waits for a node that is starting or being replaced. */
@@ -51,12 +50,9 @@ export async function lock(
  * Returns the environment variable that tells the command's descendants which process holds this lock.
  * @throws MarmotError if this process is such a descendant, which would wait for itself
  */
-function markAsLocked({ folder }: NodePlace, name: string | undefined): NodeJS.ProcessEnv {
-  const variable = `__MARMOT_LOCK_${
-    createHash("sha256").update(JSON.stringify([folder, name])).digest("hex").slice(0, 16)
-  }`;
-  const holder = Number(process.env[variable]);
-  if (!(holder > 0 && isAlive(holder))) return { [variable]: String(process.pid) };
+function markAsLocked(place: NodePlace, name: string | undefined): NodeJS.ProcessEnv {
+  const { variable, holder } = findEnclosingLock(place, name);
+  if (holder === undefined) return { [variable]: String(process.pid) };
   throw new MarmotError(
     `Cannot acquire ${name === undefined ? "the write lease" : "the lock"}: this command already runs under it ` +
       `(process ${holder}), and would wait for itself. Remove the inner \`marmot lock\`.`,

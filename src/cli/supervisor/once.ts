@@ -4,15 +4,18 @@
  * that arrives after the command has finished runs it again.
  */
 import { createHash } from "node:crypto";
+import { untilAborted } from "../../core/async.ts";
 import type { Broker, Registry } from "../../core/broker_interface.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { pollUntil, retryBroker } from "../../core/retry.ts";
 import { type Heartbeat, withHeartbeat } from "../../core/heartbeat.ts";
 import { jsonKey, type RegistryKey } from "../../core/registry_client.ts";
 import { readClusterSchema, reportSchema } from "../../schema/admin.ts";
+import { readAppliedSchema } from "../../schema/cluster_schema.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { openAuxiliaryBroker } from "../../cluster/site_databases.ts";
+import { mayCopyMigrations } from "../../sqlite/metadata/pending_migration.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { listStartedAuxiliaries } from "../../state/site_file.ts";
 import { readStatusFile } from "../../state/status.ts";
@@ -24,6 +27,7 @@ const HEARTBEAT_INTERVAL_MS = 3_000;
 /** Another node may take over the lease after this long without a heartbeat. */
 export const LEASE_TIMEOUT_MS = 15_000;
 const BROKER_TIMEOUT_MS = 15_000;
+const MIGRATION_CHECK_MS = 3_000;
 
 interface WaitContext {
   readonly clock: Clock;
@@ -136,6 +140,28 @@ export async function waitUntilCaughtUp(
     await waitForDatabase({ dbPath, status }, await openAuxiliaryBroker(broker, name), context);
   });
   await Promise.all([waitForDatabase(node, broker, context), ...auxiliaries]);
+}
+
+/**
+ * Returns true if the cluster has a migration that this node has yet to apply. An application that migrates at startup
+ * would repeat it. Reads must not depend on the broker, so an unreachable one counts as false.
+ */
+export async function lacksMigration(
+  dbPath: string,
+  broker: Broker | undefined,
+  { clock, log }: Runtime,
+  stop: AbortSignal,
+): Promise<boolean> {
+  const signal = AbortSignal.any([stop, AbortSignal.timeout(MIGRATION_CHECK_MS)]);
+  try {
+    using db = openDatabase(dbPath, { readOnly: true, busyTimeoutMs: POLL_INTERVAL_MS });
+    if (broker === undefined || !mayCopyMigrations(db)) return false;
+    const { agreed } = await untilAborted(retryBroker(() => readClusterSchema(broker.registry), clock, signal), signal);
+    return (agreed.streamed ?? 0) > (readAppliedSchema(db).streamed ?? 0);
+  } catch (error) {
+    log.info("starting the application without a check for missed migrations", { reason: errorMessage(error) });
+    return false;
+  }
 }
 
 async function waitForDatabase(

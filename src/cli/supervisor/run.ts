@@ -23,7 +23,7 @@ import { runWhileHeld } from "./lock.ts";
 import { openChannel } from "./channel.ts";
 import { startConfiguredProxy } from "./proxy.ts";
 import { isLocked, type LocalNode, type Replicator, Standby, startOrStandBy } from "./standby.ts";
-import { CommandLease, waitUntilCaughtUp } from "./once.ts";
+import { CommandLease, lacksMigration, waitUntilCaughtUp } from "./once.ts";
 
 /**
  * How long to wait for the final changes to be published after a signal. `docker stop` kills the process after ten
@@ -201,7 +201,9 @@ async function runUntilStopped(
   service.ready(`Capturing ${node.dbPath}`);
   if (once) return await runOnce({ application: application!, node, broker, runtime });
   if (application !== undefined) {
-    if (isNew || wasRestored) await waitForInitialSync(node, broker, runtime, stop);
+    if (isNew || wasRestored || await lacksMigration(node.dbPath, broker(), runtime, stop)) {
+      await waitForInitialSync(node, broker, runtime, stop);
+    }
     if (!stop.aborted) return await runWithApplication(application, node, services, options, runtime);
   }
   const failure = await Promise.race([waitForAbort(stop), node.failed, ...proxy ? [proxy.failed] : []]);

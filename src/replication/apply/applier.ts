@@ -25,7 +25,7 @@ import { RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
-import type { TableMapping } from "./table_mapping.ts";
+import { selectDroppedValues, type TableMapping } from "./table_mapping.ts";
 import { ApplyTransaction, RowCounters, ShardProgress } from "./transaction.ts";
 import { type NotAppliedListener, ParkedTables } from "./parked_tables.ts";
 import { PendingUpdates } from "./pending_updates.ts";
@@ -357,6 +357,10 @@ export class Applier {
         const kind = this.classifyOrigin(origin, isReplayed, shard, sequence);
         const priority = kind === "remote" ? this.options.findPriority(delivery) : undefined;
         applyChanges(tx, rows, target, { kind, node: origin, time, priority });
+        if (this.hasPendingMigration) {
+          // The migration may have converted a dropped column, and has not seen these values.
+          this.conflictRecorder.recordSkipped(selectDroppedValues(run, target.mapping), { node: origin, time });
+        }
       }
     }
   }

@@ -2,7 +2,14 @@
  * Maps the origin's table and columns to the local schema, and decides whether changes are written, skipped or parked.
  */
 import { markReplaced } from "../../sqlite/metadata/pending_migration.ts";
-import { type Change, NO_AFFINITY, OP_DELETE, type SqlValue, type TableShape } from "../../wire/change.ts";
+import {
+  type Change,
+  NO_AFFINITY,
+  OP_DELETE,
+  type SqlValue,
+  type TableChanges,
+  type TableShape,
+} from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { ProblemCode } from "../../core/problems.ts";
 import { getExclusionReason, isMirror, type TablePatterns } from "../../core/table_filter.ts";
@@ -27,6 +34,7 @@ import { MirrorTracker } from "../../sqlite/mirror/mirror_tracker.ts";
 import { readMirroredTables } from "../../sqlite/mirror/virtual_tables.ts";
 import { UndoLog } from "../../sqlite/changelog/undo_log.ts";
 import { supportsUndo } from "../../sqlite/changelog/undo_triggers.ts";
+import { KEEP } from "../../wire/patch.ts";
 
 export const MISSING_TABLE_REASON = "the table does not exist on this node";
 const UNMATCHED_ROWS_REASON = "the origin node identifies the table's rows by different columns; run the " +
@@ -82,6 +90,17 @@ export function listCarried({ omitted }: Change, { carried }: ColumnMapping): Ca
   if (omitted === undefined) return carried;
   const isCarried = (_: number, i: number) => !omitted.includes(carried.valueIndexes[i]!);
   return { columns: carried.columns.filter(isCarried), valueIndexes: carried.valueIndexes.filter(isCarried) };
+}
+
+/** Returns the changes that give a value to a column that the local table no longer has. */
+export function selectDroppedValues(run: TableChanges, { carried }: ColumnMapping): TableChanges {
+  const dropped = [...run.columns.keys()].filter((i) =>
+    !carried.valueIndexes.includes(i) && run.columns[i] !== COUNT_COLUMN
+  );
+  const changes = run.changes.filter(({ op, values, patch }) =>
+    op !== OP_DELETE && dropped.some((i) => values[i] !== null && patch?.[i] !== KEEP)
+  );
+  return { ...run, changes };
 }
 
 /** Returns the primary key of the changed row, in local key column order. */

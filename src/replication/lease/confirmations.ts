@@ -33,7 +33,7 @@ interface Pending {
   /** The time of the request, or of the last progress of a migration that it waits for. */
   since: number;
   /** The number of scans, and the last message sent, at the time of the request. */
-  readonly scans: number;
+  scans: number;
   readonly sentBefore: MessageNumber | undefined;
   progress: Progress;
 }
@@ -126,7 +126,7 @@ export class Confirmations {
 
   /** Follows the scan and the publication. `epoch` is the publisher's; a new one repeats the publication. */
   advance(epoch: number, now: number): void {
-    const { engine: { capture }, capture: { scans } } = this.options;
+    const { engine: { capture }, capture: { scans }, migrations } = this.options;
     let unread: ReadonlyMap<string, number> | undefined;
     for (const pending of this.pending) {
       if (pending.progress.stage !== "scanning" && pending.progress.epoch !== epoch) {
@@ -135,7 +135,9 @@ export class Confirmations {
       if (pending.request.kind === "barrier" && pending.progress.stage === "scanning") {
         pending.progress = { stage: "published", epoch };
       }
-      if (this.options.migrations.isPending && ["scanning", "publishing"].includes(pending.progress.stage)) {
+      if (
+        (migrations.isPending || migrations.isApplying) && ["scanning", "publishing"].includes(pending.progress.stage)
+      ) {
         this.awaitImage(pending, now);
         continue;
       }
@@ -158,6 +160,8 @@ export class Confirmations {
   /** The image contains the work's rows. Work that gives up stays in the list, so that the lease is not released. */
   private awaitImage(pending: Pending, now: number): void {
     pending.progress = { stage: "scanning" };
+    // A migration can discard what earlier scans have found.
+    pending.scans = this.options.capture.scans;
     pending.since = Math.max(pending.since, this.options.migrations.progressAt);
     if (now - pending.since < MAX_MIGRATION_WAIT_MS) return;
     const cause = "the migration makes no progress; `marmot status` shows why";

@@ -50,8 +50,8 @@ export interface Work extends FollowOptions {
 }
 
 /** Returns true for a command of `marmot lock`. Workers run always, so they do not count. */
-export function isCommand({ use, worker }: Work): boolean {
-  return use === "command" && !worker;
+export function isCommand({ use, worker, followsWorker }: Work): boolean {
+  return use === "command" && !worker && !followsWorker;
 }
 
 interface Ending {
@@ -144,12 +144,13 @@ export class NodeWriteLease implements WriteLease {
 
   /** Starts a waiter's work. The node must hold the lease. */
   admit(waiter: Waiter, schemaVersion: number): void {
-    const { use, holdLimitMs, since, outcome, ticket, worker } = waiter;
+    const { use, holdLimitMs, since, outcome, ticket, worker, followsWorker } = waiter;
     const work: Work = {
       use,
       holdLimitMs,
       ticket,
       worker,
+      followsWorker,
       since: this.clock.now(),
       schemaVersion,
       lost: new AbortController(),

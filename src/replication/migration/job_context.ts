@@ -4,12 +4,12 @@ import type { Database } from "../../core/database_interface.ts";
 import type { EventCode } from "../../core/events.ts";
 import type { LogFields } from "../../core/runtime_interface.ts";
 import type { AgreedSchema } from "../../schema/cluster_schema.ts";
-import { readMetadata, writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { BusyError, enclosingTransaction } from "../../sqlite/driver/connection.ts";
 import type { ImageContents } from "../../sqlite/image/image_file.ts";
 import { install, type InstallRequest } from "../../sqlite/install/install.ts";
-import type { InstalledState } from "../../sqlite/install/installed_state.ts";
+import { type InstalledState, isSchemaInstalled } from "../../sqlite/install/installed_state.ts";
 import { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 
@@ -39,7 +39,7 @@ export function installInJob({ db, request }: JobContext, options: Partial<Insta
 
 /** @throws BusyError if the application has changed the schema since the node last installed it */
 export function requireInstalled(db: Database): void {
-  if (readMetadata(db, "schema") !== String(schemaVersion(db))) throw new BusyError("the schema is changing");
+  if (!isSchemaInstalled(db)) throw new BusyError("the schema is changing");
 }
 
 /** Runs one write transaction, whose DDL must leave all triggers installed. */

@@ -42,6 +42,10 @@ export class MigrationJobs {
     return this.failing.reason !== undefined && this.options.runtime.clock.now() < this.retryAt;
   }
 
+  requestReload(): void {
+    this.needsReload = true;
+  }
+
   /** Throws if the database is locked. */
   reloadIfNeeded(): void {
     if (this.current !== undefined || !this.needsReload) return;

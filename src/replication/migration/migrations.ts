@@ -16,7 +16,7 @@ import { listChangedTables } from "../../sqlite/image/schema_step.ts";
 import type { InstallNote } from "../../sqlite/install/installed_state.ts";
 import {
   APPLIED_IMAGE_KEY,
-  deletePendingMigration,
+  
   type PendingMigration,
   readPendingMigration,
   updatePendingMigration,
@@ -29,7 +29,7 @@ import type { NodeWriteLease } from "../lease/write_lease.ts";
 import type { CommitWindowRunner } from "../repair/context.ts";
 import { needsThread } from "./job_thread.ts";
 import { MigrationJobs, type MigrationJobsOptions } from "./jobs.ts";
-import { findUncopyable } from "./origin_jobs.ts";
+import { abandonImage, findUncopyable } from "./origin_jobs.ts";
 import { locateImage, removeImage } from "./packed_image.ts";
 import { MigrationReceiver, type ReceiverOptions } from "./receiver.ts";
 import { MigrationSender } from "./sender.ts";
@@ -38,10 +38,11 @@ const POLL_INTERVAL_MS = 50;
 /** Without the lease, nothing shows where a migration ends. It counts as finished this long after its last step. */
 const QUIET_MS = 1_000;
 /**
- * Work that keeps running for this long after its last schema change is published in steps if other writes wait for it.
- * The proxy lets a request wait for longer than this.
+ * Work that never ends must not stop all writes. If others wait, its migration is published once it has not written for
+ * the first of these times, or at the second time after its last schema change.
  */
-const MAX_WORK_WAIT_MS = 20_000;
+const MAX_IDLE_MS = 20_000;
+const MAX_WRITING_MS = 600_000;
 
 export interface MigrationsOptions extends Omit<MigrationJobsOptions, "runtime">, Pick<ReceiverOptions, "resync"> {
   readonly db: Database;
@@ -51,6 +52,7 @@ export interface MigrationsOptions extends Omit<MigrationJobsOptions, "runtime">
   readonly link: LeaseLink;
   readonly capture: LeaseCapture & { readonly isScanned: boolean };
   readonly lease: NodeWriteLease;
+  readonly commits: { readonly lastAppCommitAt: number };
   readonly inCommitWindow: CommitWindowRunner;
   /** Returns whether every node reads images, or undefined while that is being checked. */
   readonly maySendImages: () => boolean | undefined;
@@ -90,6 +92,11 @@ export class Migrations implements LeaseMigrations {
 
   get isUndecided(): boolean {
     return this.pending?.route === "undecided";
+  }
+
+  /** True if the tables have a migration that only an image can publish. */
+  get isDecided(): boolean {
+    return this.pending !== undefined && !this.isUndecided;
   }
 
   /** True if the schema replicator may propose this node's changes. */
@@ -190,9 +197,11 @@ export class Migrations implements LeaseMigrations {
     const { db, engine } = this.options;
     const pending = readPendingMigration(db);
     const appliedImage = pending && readMetadata(db, APPLIED_IMAGE_KEY);
-    if (pending === undefined || appliedImage !== this.appliedImage) this.sender.reset();
-    if (pending === undefined) this.decided = undefined;
-    else this.withdrawnInEpoch = undefined;
+    if (pending === undefined || appliedImage !== this.appliedImage) {
+      this.sender.reset();
+      this.decided = undefined;
+    }
+    if (pending !== undefined) this.withdrawnInEpoch = undefined;
     [this.pending, this.appliedImage, this.readAt] = [pending, appliedImage, this.describeScan()];
     engine.applier.hasPendingMigration = pending !== undefined;
   }
@@ -201,6 +210,7 @@ export class Migrations implements LeaseMigrations {
     const { db, inCommitWindow } = this.options;
     inCommitWindow(() => transaction(db, "IMMEDIATE", change));
     this.load();
+    this.options.wake();
   }
 
   /** Finds the migrations that have no DDL: new migration history, and leased changes to very many rows. */
@@ -218,13 +228,14 @@ export class Migrations implements LeaseMigrations {
     const { db, schema, maySendImages, runtime: { log } } = this.options;
     const { statements, route } = pending;
     const isDecided = this.decided?.statements === statements;
-    if (route !== "image only" && !this.sender.hasImage && pending.exported === undefined) {
+    if (!this.sender.hasImage && pending.exported === undefined && !pending.isDiscarded) {
       const isSupported = isDecided || (schema.isKnown ? schema.isReplicated && maySendImages() : undefined);
       if (isSupported === undefined) return;
       const isImpossible = !isSupported || this.isOnStandby || (schema.isOutdated && schema.hasMismatch);
       const reason = isImpossible || isDecided ? undefined : findUncopyable(db, pending.replaced);
       if (isImpossible || reason !== undefined || (route === "undecided" && !this.mayHaveEffect(pending))) {
-        this.write(() => deletePendingMigration(db));
+        this.write(() => abandonImage(db));
+        if (route === "image only") this.jobs.requestReload();
         this.isDeclined = true;
         if (reason !== undefined) log.warn("cannot copy the tables of a migration to other nodes", { reason });
         return;
@@ -259,11 +270,12 @@ export class Migrations implements LeaseMigrations {
   }
 
   advance(now: number, { ticket, isWorkRunning, isAwaited }: MigrationTurn): void {
-    const { engine, schema, capture } = this.options;
+    const { engine, schema, capture, commits } = this.options;
     if (this.jobs.isBusy) return;
     if (this.needsLease) {
-      const isOver = !isWorkRunning || this.pending!.statements === 0 && !schema.hasLocalChanges ||
-        isAwaited && now >= this.decided!.at + MAX_WORK_WAIT_MS;
+      const isBulk = this.pending!.statements === 0 && !schema.hasLocalChanges;
+      const deadline = Math.min(commits.lastAppCommitAt + MAX_IDLE_MS, this.decided!.at + MAX_WRITING_MS);
+      const isOver = !isWorkRunning || isBulk || this.pending!.isFinished === true || (isAwaited && now >= deadline);
       if (!isOver) this.workedAt = now;
       const isCurrent = capture.isScanned && !capture.isHoldingForMigration && !schema.isOutdated;
       return this.sender.advance(ticket, isOver && isCurrent);

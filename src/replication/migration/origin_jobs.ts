@@ -1,4 +1,5 @@
 /** The jobs that a migration's origin runs: installing the new schema, exporting the image and acknowledging it. */
+import { randomBytes } from "node:crypto";
 import { rmSync } from "node:fs";
 import type { Database } from "../../core/database_interface.ts";
 import { UnsupportedSchemaError } from "../../core/errors.ts";
@@ -9,6 +10,7 @@ import { buildProposal } from "../../schema/reconcile.ts";
 import { writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { deleteEntriesThrough, readPendingMarks } from "../../sqlite/changelog/change_log.ts";
 import { clearInitialEntries } from "../../sqlite/changelog/initial_entries.ts";
+import { ChangeLogMigrator } from "../../sqlite/changelog/log_migration.ts";
 import { haveSameMigrations } from "../../sqlite/ddl/migration_tables.ts";
 import { readSchemaObjects } from "../../sqlite/ddl/schema_objects.ts";
 import { findTableOrigins, writeStableIds } from "../../sqlite/ddl/stable_ids.ts";
@@ -22,10 +24,16 @@ import {
   readAffinities,
 } from "../../sqlite/image/export_rows.ts";
 import { createImage } from "../../sqlite/image/image_file.ts";
-import { chooseCopiedTables, identifyByName, listChangedTables, planTables } from "../../sqlite/image/schema_step.ts";
+import {
+  chooseCopiedTables,
+  countNeededStatements,
+  identifyByName,
+  listChangedTables,
+  planTables,
+} from "../../sqlite/image/schema_step.ts";
 import type { InstallNote } from "../../sqlite/install/installed_state.ts";
 import { invalidateUndo } from "../../sqlite/install/undo_install.ts";
-import { deleteTableGaps, readGaps } from "../../sqlite/metadata/capture_gaps.ts";
+import { deleteTableGaps, readGaps, recordGap } from "../../sqlite/metadata/capture_gaps.ts";
 import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import {
@@ -34,8 +42,10 @@ import {
   type ExportedState,
   type PendingMigration,
   readPendingMigration,
+  updatePendingMigration,
 } from "../../sqlite/metadata/pending_migration.ts";
 import { readFormerSchema } from "../../sqlite/metadata/schema_history_sync.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
 import type { ImageHeader } from "../../wire/image_codec.ts";
 import { installInJob, type JobContext, type MigrationContents, requireInstalled, writeInJob } from "./job_context.ts";
 import { LateWrites } from "./late_writes.ts";
@@ -50,6 +60,19 @@ export function findUncopyable(db: Database, replaced: readonly string[]): strin
   } catch (error) {
     if (error instanceof UnsupportedSchemaError || isStatementRejected(error)) return error.message;
     throw error;
+  }
+}
+
+/** Leaves the pending migration to the registry. Rows that were not prepared for publishing then need a repair. */
+export function abandonImage(db: Database): void {
+  const { route, replaced } = readPendingMigration(db)!;
+  deletePendingMigration(db);
+  if (route !== "image only") return;
+  const logs = new ChangeLogMigrator(db);
+  for (const { name: table } of readCapturedTables(db).tables) {
+    if (logs.isEmpty(table) && !replaced.includes(fold(table))) continue;
+    deleteEntriesThrough(db, table, logs.highest(table));
+    recordGap(db, { table, id: bytesToHex(randomBytes(8)), logged: logs.highest(table) }, 1);
   }
 }
 
@@ -109,13 +132,15 @@ function exportContents(db: Database, pending: PendingMigration, ends: ReadonlyM
   const replaced = new Set(
     pending.isComplete ? shared : [...pending.replaced, ...readGaps(db).map(({ table }) => table), ...histories],
   );
+  // Dropping a column and adding it again takes two statements.
+  const mayHideColumns = pending.statements >= countNeededStatements({ before, after }) + 2;
   const patches = captured.flatMap((table) => {
     const name = fold(table.name);
     if (replaced.has(name)) return [];
     const added = table.columns.filter((column) =>
       after.names[name]?.columns[fold(column)] !== undefined && !origins.get(name)?.columns.has(fold(column))
     );
-    const suspects = pending.statements > 1 && !isMirror(name) ? findSuspectColumns(db, table, added) : [];
+    const suspects = mayHideColumns && !isMirror(name) ? findSuspectColumns(db, table, added) : [];
     if (!ends.has(name) && suspects.length === 0) return [];
     if (!canPatch(db, table)) replaced.add(name);
     return { name, table, added, suspects };
@@ -140,6 +165,7 @@ export function acknowledgeMigration(context: JobContext, id: number): boolean {
     if (pending?.exported?.id !== id) return false;
     writeAppliedSchema(db, decodeSchema(pending.exported.schema));
     writeMetadata(db, APPLIED_IMAGE_KEY, String(id));
+    updatePendingMigration(db, () => ({ exported: undefined }));
     // Further DDL may have moved the entries, so the next image contains them again.
     if (pending.statements !== pending.exported.statements) return true;
     for (const [table, end] of pending.exported.ends) deleteEntriesThrough(db, table, end);

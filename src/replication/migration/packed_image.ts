@@ -1,6 +1,6 @@
 /**
  * Stores a migration's image in the data directory. It travels packed: as blocks that each have a 4-byte length, a 4-byte
- * CRC-32 of the image's ID and their content, and a zstd frame.
+ * CRC-32 of the image's ID and their zstd frame, and that frame.
  */
 import { Buffer } from "node:buffer";
 import { closeSync, constants as flags, openSync, readSync, rmSync, writeSync } from "node:fs";
@@ -71,7 +71,7 @@ export function unpackImage(from: string, to: string, { id, packedBytes, unpacke
     const header = readRange(from, offset, BLOCK_HEADER_BYTES);
     if (header.length < BLOCK_HEADER_BYTES) return false;
     const frame = readRange(from, offset + header.length, Math.min(2 * BLOCK_BYTES, header.readUInt32LE(0)));
-    if (computeChecksum(id, frame) !== header.readUInt32LE(4)) return false;
+    if (frame.length !== header.readUInt32LE(0) || computeChecksum(id, frame) !== header.readUInt32LE(4)) return false;
     const content = zstdDecompressSync(frame, { maxOutputLength: BLOCK_BYTES, chunkSize: BLOCK_BYTES });
     writeRange(to, written, content);
     offset += header.length + frame.length;

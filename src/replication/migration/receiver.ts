@@ -48,7 +48,9 @@ export class MigrationReceiver {
     for (const [index, delivery] of queue.entries()) {
       if (delivery.message.kind !== "image" || !delivery.verdict.accepted) continue;
       const chunk = decodeChunk(delivery.message.frame);
-      const isOwn = delivery.message.origin === this.options.engine.nodeId;
+      // A database that was replaced by an older copy receives its own migration like any other.
+      const { nodeId, applier } = this.options.engine;
+      const isOwn = delivery.message.origin === nodeId && applier.hasPendingMigration;
       const isDone = commitsMigration(delivery)
         ? index === 0 && this.commit(chunk, isOwn)
         : delivery.sequence <= this.storedSequence || this.store(chunk, isOwn);

@@ -157,7 +157,7 @@ export function adoptSchema(context: JobContext, job: { snapshotPath: string; di
     using _image = attachImage(db, unpacked);
     writeInJob(context, () => {
       if (schemaVersion(db) !== version) throw new BusyError("the schema is changing");
-      if (pending !== undefined) updatePendingMigration(db, () => ({ isDiscarded: true, route: "image only" }));
+      if (pending !== undefined) updatePendingMigration(db, () => ({ isDiscarded: true }));
       if (job.discardsEntries) countDiscard(db);
       writeImage(context, { ...contents, after }, job.discardsEntries);
       writeAppliedSchema(db, readAppliedSchema(snapshot));

@@ -44,7 +44,8 @@ export function replaceTables(db: Database, step: SchemaStep, plan: TablePlan, c
   runMigration(db, plan.statements);
   for (const table of copied) {
     if (table.mirrorSql !== undefined) db.exec(`DROP TABLE IF EXISTS main.${id(table.name)}; ${table.mirrorSql}`);
-    insertRows(db, table, "ABORT");
+    // Unlike ABORT, FAIL needs no statement journal. An error ends the transaction anyway.
+    insertRows(db, table, "FAIL");
   }
   const existing = new Set(readSchemaObjects(db).map(objectKey));
   const missing = wanted.filter((object) => !existing.has(objectKey(object)));
@@ -58,7 +59,7 @@ export function replaceTables(db: Database, step: SchemaStep, plan: TablePlan, c
   refillVirtualTables(db, ({ name, mirror }) => filled.has(fold(name)) || filled.has(fold(mirror)));
 }
 
-function insertRows(db: Database, { name, columns, counter }: CopiedTable, onConflict: "ABORT" | "REPLACE"): void {
+function insertRows(db: Database, { name, columns, counter }: CopiedTable, onConflict: "FAIL" | "REPLACE"): void {
   db.exec(`INSERT OR ${onConflict} INTO main.${id(name)}(${list(columns)}) SELECT * FROM ${imageTable("rows", name)}`);
   if (counter === undefined || readNextIds(db).size === 0) return;
   db.prepare("UPDATE main.sqlite_sequence SET seq = max(seq, ?) WHERE name = ?").run(BigInt(counter), name);
@@ -78,7 +79,7 @@ export function patchTable(db: Database, table: PatchedTable): void {
     const valuesOf = (row: string) => updated.map((column) => `${row}.${id(column)}`);
     const isSameRow = key.map((column, i) => `t.${id(column)}${keyCollates[i]} = +u.${id(column)}`).join(" AND ");
     db.exec(
-      `UPDATE OR REPLACE ${target} SET (${list(updated)}) = (${valuesOf("u").join()}) FROM ${updates} AS u ` +
+      `UPDATE OR FAIL ${target} SET (${list(updated)}) = (${valuesOf("u").join()}) FROM ${updates} AS u ` +
         `WHERE ${isSameRow} AND ${differsSql(valuesOf("t"), valuesOf("u"))}`,
     );
   }

@@ -4,7 +4,7 @@ import { type MigrationPlan, planMigration, type TableOrigin } from "../ddl/migr
 import { isVirtualTable, parseTable } from "../ddl/normalize.ts";
 import { diffObjects, normalizeObjects, objectKey, type SchemaObject } from "../ddl/schema_objects.ts";
 import { ScratchDatabase } from "../ddl/scratch_database.ts";
-import { findTableOrigins, type TableIds } from "../ddl/stable_ids.ts";
+import { findTableOrigins } from "../ddl/stable_ids.ts";
 import type { SchemaState } from "../ddl/three_way_merge.ts";
 import { fold } from "../driver/quote.ts";
 
@@ -26,11 +26,14 @@ export function identifyByName(objects: readonly SchemaObject[]): SchemaState {
   return { objects, names: Object.fromEntries(names) };
 }
 
-/** Lists both versions of the objects that differ. Tables that have swapped names differ even if they look alike. */
+/** Lists both versions of the objects that differ. That includes a table or column that has taken the name of another. */
 export function listChangedObjects({ before, after }: SchemaStep): SchemaObject[] {
   const changed = new Set(diffObjects(normalizeObjects(before.objects), normalizeObjects(after.objects)));
-  const identify = (table?: TableIds) => table && [table.id, ...Object.entries(table.columns).sort()].join();
-  const isAnother = (table: string) => identify(before.names[table]) !== identify(after.names[table]);
+  const isAnother = (table: string) => {
+    const [old, now] = [before.names[table], after.names[table]];
+    return old?.id !== now?.id ||
+      Object.entries(old?.columns ?? {}).some(([name, id]) => (now!.columns[name] ?? id) !== id);
+  };
   return [...before.objects, ...after.objects].filter((object) =>
     changed.has(objectKey(object)) || isAnother(fold(object.table))
   );
@@ -72,7 +75,8 @@ export function planTables(step: SchemaStep, copied: ReadonlySet<string>): Table
       scope.has(name) && !copied.has(name) && isStored(before, table) && isStored(after, name)
     ),
   );
-  using _validation = new ScratchDatabase(select(after));
+  const virtual = after.objects.filter(({ name, sql }) => scope.has(fold(name)) && isVirtualTable(sql));
+  using _validation = new ScratchDatabase([...select(after), ...virtual]);
   const target = select(after).filter((object) =>
     object.type === "table" || (origins.has(fold(object.table)) && !changed.includes(object))
   );
@@ -101,4 +105,15 @@ export function chooseCopiedTables(
     if (rebuilt.size === 0) return copied;
     copied = copied.union(rebuilt);
   }
+}
+
+/** Returns a lower bound for the number of DDL statements between two schemas. */
+export function countNeededStatements({ before, after }: SchemaStep): number {
+  const origins = findTableOrigins(before.names, after.names, {});
+  const existing = new Set(before.objects.map(objectKey));
+  return after.objects.filter((object) => {
+    if (object.type !== "table") return !existing.has(objectKey(object));
+    const name = fold(object.name);
+    return origins.get(name)?.columns.size !== Object.keys(after.names[name]!.columns).length;
+  }).length;
 }

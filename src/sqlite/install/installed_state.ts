@@ -105,3 +105,8 @@ export function needsReinstall(db: Database, { names, schema }: InstalledState):
     return isExpected && !captured.has(fold(String(name)));
   });
 }
+
+/** Returns false if the application has changed the schema since the last installation. */
+export function isSchemaInstalled(db: Database): boolean {
+  return readMetadata(db, "schema") === String(schemaVersion(db));
+}

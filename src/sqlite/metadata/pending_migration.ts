@@ -28,11 +28,13 @@ export interface PendingMigration {
   readonly replaced: readonly string[];
   /**
    * "undecided": it may still turn out to change nothing, or to need the registry. "image": it will be sent as an image.
-   * "image only": the change logs were not migrated, so there is no other way.
+   * "image only": the change logs were not migrated, so their entries cannot be published.
    */
   readonly route: "undecided" | "image" | "image only";
   /** Set by `marmot schema --decide`: the image has every table, and assumes nothing about its receivers. */
   readonly isComplete?: boolean | undefined;
+  /** Set if the command that is still running waits for the migration. */
+  readonly isFinished?: boolean | undefined;
   /** Set once a resync has saved the tables and begun to replace them. */
   readonly isDiscarded?: boolean | undefined;
   /** The latest image, with `statements` and the end of each change log when it was exported. */

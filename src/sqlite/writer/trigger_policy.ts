@@ -10,6 +10,7 @@ import { constants } from "node:sqlite";
 import { errorMessage } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { isStatementRejected } from "../driver/connection.ts";
+import { editSchemaTable } from "../driver/pragmas.ts";
 import { parseGeneratedExpressions, parseIndexSql } from "../catalog/sql_scanner.ts";
 import { isPartitionTrigger } from "../metadata/id_partitions.ts";
 import { fold, id } from "../driver/quote.ts";
@@ -332,9 +333,12 @@ export class TriggerPolicy {
   }
 
   private dropGuards(): void {
-    const guards = this.db.prepare("SELECT name FROM temp.sqlite_schema WHERE type = 'trigger'").all();
-    // A trigger is still listed, but cannot be found, if another connection dropped or renamed its table.
-    for (const [name] of guards) this.db.exec(`DROP TRIGGER IF EXISTS temp.${id(String(name))}`);
+    const { db } = this;
+const guards = db.prepare("SELECT name FROM temp.sqlite_schema WHERE type = 'trigger'");
+for (const [name] of guards.all()) db.exec(`DROP TRIGGER IF EXISTS temp.${id(String(name))}`);
+// A trigger is still listed, but cannot be found, if another connection dropped or renamed its table. It would
+// collide with that of a new table of the same name.
+if (guards.all().length > 0) editSchemaTable(db, () => db.exec("DELETE FROM temp.sqlite_schema WHERE type = 'trigger'"));
   }
 
   /**

@@ -1,5 +1,7 @@
 /** Tests how the proxy treats clients that leave, and an application that starts, hangs or stops. */
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { mkdirSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { ChannelClient } from "../../../src/channel/client.ts";
 import { ProxyContext } from "../../../src/proxy/context.ts";
@@ -177,4 +179,25 @@ test("reads that wait for an unreachable position do not keep a write out", asyn
   assert.equal(await context.queue("write", 60_000, () => Promise.resolve("admitted")), "admitted");
   resolve();
   await Promise.all(reads);
+});
+
+test("a read's wait for its position outlasts a migration that advances, and a write's wait for the lease does not", async () => {
+  await using site = await startSite();
+  const { dbPath, folder } = site.settings;
+  writeFileSync(dbPath, "");
+  mkdirSync(`${dbPath}-marmot`);
+  const report = (phase: string) =>
+    writeFileSync(`${dbPath}-marmot/status.json`, JSON.stringify({ migration: { phase } }));
+  report("applying");
+  const node = new ChannelClient(folder, systemClock);
+  const context = new ProxyContext(site.settings, node, systemClock, site.log);
+  const ended: string[] = [];
+  const wait = (kind: "read" | "write", ms: number) =>
+    context.queue(kind, ms, (signal) => once(signal, "abort")).then(() => ended.push(kind));
+  const reading = wait("read", 5);
+  await wait("write", 100);
+  report("blocked");
+  await reading;
+  assert.deepEqual(ended, ["write", "read"]);
+  node.close();
 });

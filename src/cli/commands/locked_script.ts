@@ -1,0 +1,51 @@
+/** Recognizes a command that a script runs under `marmot lock`, and publishes that script's migration first. */
+import { createHash } from "node:crypto";
+import { existsSync } from "node:fs";
+import process from "node:process";
+import type { Clock } from "../../core/runtime_interface.ts";
+import { COMMAND_BUSY_TIMEOUT_MS, openDatabase, transaction } from "../../sqlite/driver/connection.ts";
+import { isSchemaInstalled } from "../../sqlite/install/installed_state.ts";
+import {
+  mayCopyMigrations,
+  readPendingMigration,
+  updatePendingMigration,
+} from "../../sqlite/metadata/pending_migration.ts";
+import { findDatabase, type NodePlace } from "../../state/data_directory.ts";
+import { findAdvancingMigration } from "../../state/migration_status.ts";
+import { pollDatabase } from "../../state/position.ts";
+import { readSite, selectStarted } from "../../state/site_file.ts";
+import { isAlive } from "../supervisor/process_guard.ts";
+
+const STALL_TIMEOUT_MS = 60_000;
+
+/** Returns the environment variable that names a lock's holder, and that process if this one is its descendant. */
+export function findEnclosingLock({ folder }: NodePlace, name?: string): { variable: string; holder?: number } {
+  const digest = createHash("sha256").update(JSON.stringify([folder, name])).digest("hex").slice(0, 16);
+  const variable = `__MARMOT_LOCK_${digest}`;
+  const holder = Number(process.env[variable]);
+  return holder > 0 && isAlive(holder) ? { variable, holder } : { variable };
+}
+
+/** The node holds a migration back until its script ends, so a snapshot or a wait in that script would never end. */
+export async function publishScriptMigration(dbPath: string, clock: Clock): Promise<void> {
+  const site = readSite(dbPath);
+  if (!existsSync(site.main) || findEnclosingLock(findDatabase(site.main, false)).holder === undefined) return;
+  const options = { clock, timeoutMs: STALL_TIMEOUT_MS, extendsOnProgress: true, signal: new AbortController().signal };
+  for (const path of [site.main, ...selectStarted(site).map(({ dbPath }) => dbPath)]) {
+    await pollDatabase(path, options, (db) => {
+      if (!mayCopyMigrations(db)) return {};
+      if (!isSchemaInstalled(db)) return "the node has not loaded the new schema yet";
+      const pending = readPendingMigration(db);
+      if (pending === undefined) return {};
+      if (!pending.isFinished) markFinished(path);
+      return findAdvancingMigration(path) ? `a migration was advancing at ${clock.now()}` : "a migration is blocked";
+    });
+  }
+}
+
+function markFinished(dbPath: string): void {
+  using db = openDatabase(dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS });
+  transaction(db, "IMMEDIATE", () => {
+    if (readPendingMigration(db) !== undefined) updatePendingMigration(db, () => ({ isFinished: true }));
+  });
+}
