@@ -207,7 +207,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "e2e/crash",
     "e2e/fts",
     "e2e/http",
-"e2e/locked_migrations",
+    "e2e/locked_migrations",
     "e2e/lock",
     "e2e/proxy",
     "e2e/proxy_bodies",
@@ -221,7 +221,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
   ],
   "dist/marmot-bun": [
     "cluster/backpressure",
-"e2e/locked_migrations",
+    "e2e/locked_migrations",
     "e2e/proxy_bodies",
     "e2e/runtime_conformance",
     "e2e/smoke",

@@ -83,10 +83,14 @@ export function encodeMessage(message: Message): Uint8Array {
 
 /** Returns the lowest version that can express the message, so that older nodes keep replicating. */
 function chooseVersion({ kind, lease, omitsValues, hasPatches }: Message): number {
-  if (kind === "image" || lease?.kind === "migrate" || lease?.kind === "migrated") return LATEST_VERSION;
+  if (belongsToMigration({ kind, lease })) return LATEST_VERSION;
   if (kind !== "changes") return MESSAGE_VERSION;
   if (lease !== undefined || omitsValues) return LEASE_VERSION;
   return hasPatches ? PATCHES_VERSION : CHANGES_VERSION;
+}
+
+function belongsToMigration({ kind, lease }: Pick<Message, "kind" | "lease">): boolean {
+  return kind === "image" || lease?.kind === "migrate" || lease?.kind === "migrated";
 }
 
 /** Returns true if the bytes have a valid message checksum, regardless of the message version. */
@@ -116,10 +120,7 @@ export function decodeMessage(bytes: Uint8Array): Message {
   const flags = reader.byte();
   const leaseFlag = version >= LEASE_VERSION ? flags & FLAG_LEASE : 0;
   const kind = MESSAGE_KINDS[Math.floor((flags - leaseFlag) / KIND_MULTIPLIER)];
-  const hasKind = kind === "image"
-    ? version === LATEST_VERSION
-    : (kind === "changes") === (version !== MESSAGE_VERSION);
-  if (kind === undefined || !hasKind) {
+  if (kind === undefined || (kind === "changes" || kind === "image") !== (version !== MESSAGE_VERSION)) {
     throw malformedMessage(`unknown flags ${flags}`);
   }
   const origin = toHex(reader.raw(ORIGIN_BYTES));
@@ -131,6 +132,9 @@ export function decodeMessage(bytes: Uint8Array): Message {
   const last = (flags & FLAG_LAST) !== 0;
   const continues = (flags & FLAG_CONTINUES) !== 0;
   const lease = leaseFlag === 0 ? undefined : readLeaseRecord(reader);
+  if (belongsToMigration({ kind, lease }) !== (version === LATEST_VERSION)) {
+    throw malformedMessage(`its contents do not match version ${version}`);
+  }
   const frame = reader.raw(reader.remaining);
   const message = { kind, origin, nonce, epoch, number, base, part, last, continues, frame };
   if (lease !== undefined) return { ...message, lease };

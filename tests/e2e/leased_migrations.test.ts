@@ -203,13 +203,14 @@ test("a table that other nodes cannot create leaves them replicating", async () 
 });
 
 test("a search index can return to earlier columns that another node had replaced", async () => {
-const create = (columns: string) => `CREATE VIRTUAL TABLE search USING fts5(${columns}); INSERT INTO search(a) VALUES (1)`;
-await using cluster = await startMigratingCluster(create("a"));
-const { nodes: [a, b] } = cluster;
-await cluster.migrate(a, `DROP TABLE search; ${create("a, b")}`);
-await cluster.migrate(b, `DROP TABLE search; ${create("a")}`);
-await cluster.assertEqual();
-assert.deepEqual(b.log.entries.filter(({ level }) => level === "error"), []);
+  const create = (columns: string) =>
+    `CREATE VIRTUAL TABLE search USING fts5(${columns}); INSERT INTO search(a) VALUES (1)`;
+  await using cluster = await startMigratingCluster(create("a"));
+  const { nodes: [a, b] } = cluster;
+  await cluster.migrate(a, `DROP TABLE search; ${create("a, b")}`);
+  await cluster.migrate(b, `DROP TABLE search; ${create("a")}`);
+  await cluster.assertEqual();
+  assert.deepEqual(b.log.entries.filter(({ level }) => level === "error"), []);
 });
 
 test("deciding the schema also replaces the rows in which other nodes differ", async () => {

@@ -27,7 +27,9 @@ export class RandomMigrations {
   /** Runs a random transaction on the database, and returns its SQL. */
   run(kind: "write" | "step"): string {
     for (;;) {
-      const sql = `BEGIN IMMEDIATE; ${this.random.pick(kind === "write" ? this.listWrites() : this.listSteps())}; COMMIT`;
+      const sql = `BEGIN IMMEDIATE; ${
+        this.random.pick(kind === "write" ? this.listWrites() : this.listSteps())
+      }; COMMIT`;
       try {
         this.db.exec(sql);
         return sql;
@@ -77,7 +79,8 @@ export class RandomMigrations {
     const object = random.pick(
       this.list("SELECT type || ' ' || name FROM sqlite_schema WHERE type <> 'table' AND sql NOTNULL ORDER BY 1"),
     );
-    const rebuild = `CREATE TABLE new__${table}${definition}; INSERT INTO new__${table} SELECT ${converted} FROM ${table};
+    const rebuild =
+      `CREATE TABLE new__${table}${definition}; INSERT INTO new__${table} SELECT ${converted} FROM ${table};
       DROP TABLE ${table}; ALTER TABLE new__${table} RENAME TO ${table}`;
     return [
       `${alter} ADD COLUMN ${added} ${random.pick(TYPES)}`,

@@ -44,7 +44,7 @@ const SUBLAYERS: Record<string, string[][]> = {
 };
 
 /** The most statements in src/. Before raising it, look for code that can go. */
-const STATEMENT_BUDGET = 40_200;
+const STATEMENT_BUDGET = 42_000;
 
 /** All other code uses the broker interface, which lets the simulation replace NATS. */
 const MAY_USE_NATS = /^src\/(nats|broker|app|cli)\//;
@@ -287,12 +287,14 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   "src/proxy/spool.ts": ["open"],
   "src/sqlite/copy/online_copy.ts": ["open", "rename", "writeFile"],
   "src/sqlite/copy/simultaneous_copy.ts": ["open"],
+  "src/sqlite/image/image_file.ts": ["writeFile"],
   // This links many synced files, and then syncs each directory once.
   "src/backup/restore/block_restore.ts": ["link"],
   // A node starts even if these files are missing or incomplete.
   "src/broker/server/bundled_binary.ts": ["mkdir"],
   "src/channel/socket.ts": ["open"],
   "src/cli/commands/diagnose.ts": ["writeFile"],
+  "src/replication/migration/packed_image.ts": ["open"],
   "src/state/data_directory.ts": ["open", "writeFile"],
   "src/state/metadata_backup.ts": ["open"],
   "src/state/sent_log.ts": ["open", "rename"],

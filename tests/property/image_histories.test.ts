@@ -3,7 +3,11 @@ import assert from "node:assert/strict";
 import { renameSync } from "node:fs";
 import { test } from "node:test";
 import { installInJob } from "../../src/replication/migration/job_context.ts";
-import { acknowledgeMigration, exportMigration, installMigration } from "../../src/replication/migration/origin_jobs.ts";
+import {
+  acknowledgeMigration,
+  exportMigration,
+  installMigration,
+} from "../../src/replication/migration/origin_jobs.ts";
 import { locateImage } from "../../src/replication/migration/packed_image.ts";
 import { applyMigration } from "../../src/replication/migration/receiver_jobs.ts";
 import { readLocalSchema } from "../../src/schema/admin.ts";
@@ -39,7 +43,14 @@ test("an image gives its receiver the schema and rows of a plain database", () =
     const mergePolicy = { mode: random.pick(["column", "column", "row"] as const), tables: [] };
     const nodes = ["a.db", "b.db"].map((name) => {
       const [dbPath, app] = [folder.file(name), open(folder.file(name))];
-      const node = { app, db: stack.use(openDatabase(dbPath)), dbPath, folder: folder.path, request: REQUEST, events: [] };
+      const node = {
+        app,
+        db: stack.use(openDatabase(dbPath)),
+        dbPath,
+        folder: folder.path,
+        request: REQUEST,
+        events: [],
+      };
       node.db.exec("PRAGMA synchronous = OFF");
       installInJob(node, { undo: true, keylessTables: true, mergePolicy });
       return node;

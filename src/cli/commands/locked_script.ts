@@ -14,7 +14,7 @@ import { findDatabase, type NodePlace } from "../../state/data_directory.ts";
 import { findAdvancingMigration } from "../../state/migration_status.ts";
 import { pollDatabase } from "../../state/position.ts";
 import { readSite, selectStarted } from "../../state/site_file.ts";
-import { isAlive } from "../supervisor/process_guard.ts";
+import { sendSignal } from "../../runtime/process_tree.ts";
 
 const STALL_TIMEOUT_MS = 60_000;
 
@@ -23,7 +23,7 @@ export function findEnclosingLock({ folder }: NodePlace, name?: string): { varia
   const digest = createHash("sha256").update(JSON.stringify([folder, name])).digest("hex").slice(0, 16);
   const variable = `__MARMOT_LOCK_${digest}`;
   const holder = Number(process.env[variable]);
-  return holder > 0 && isAlive(holder) ? { variable, holder } : { variable };
+  return holder > 0 && sendSignal(holder, 0) ? { variable, holder } : { variable };
 }
 
 /** The node holds a migration back until its script ends, so a snapshot or a wait in that script would never end. */

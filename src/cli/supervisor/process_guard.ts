@@ -81,7 +81,3 @@ async function terminate(tree: ProcessTree): Promise<void> {
     pollUntil(() => !tree.signal(signal), POLL_INTERVAL_MS, systemClock, never, GRACE_MS);
   if (tree.signal("SIGTERM") && !await repeatUntilGone(0)) await repeatUntilGone("SIGKILL");
 }
-
-export function isAlive(pid: number): boolean {
-  return sendSignal(pid, 0);
-}

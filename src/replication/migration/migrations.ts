@@ -16,7 +16,6 @@ import { listChangedTables } from "../../sqlite/image/schema_step.ts";
 import type { InstallNote } from "../../sqlite/install/installed_state.ts";
 import {
   APPLIED_IMAGE_KEY,
-  
   type PendingMigration,
   readPendingMigration,
   updatePendingMigration,
@@ -172,6 +171,8 @@ export class Migrations implements LeaseMigrations {
       if (this.pending !== undefined) this.chooseRoute(this.pending, now);
     }
     const { migratingNode } = this;
+    // The main lease follows an auxiliary's migration, up to and including its end.
+    if (engine.isPublishingPaused) this.options.lease.site.wakeMain();
     engine.isPublishingPaused = this.pending !== undefined;
     if (this.decided !== undefined && engine.publishers[0]?.kind === "ready" && !engine.capture.isBetweenBatches(0)) {
       engine.restartPublishers("a migration has interrupted a batch");

@@ -7,7 +7,9 @@ import type { MessageKind } from "../../wire/change.ts";
 import { encodeChunk, type ImageHeader, MAX_CHUNK_HEADER_BYTES } from "../../wire/image_codec.ts";
 import type { LeaseRecord } from "../../wire/lease_records.ts";
 import { MAX_HEADER_BYTES } from "../../wire/message_codec.ts";
+import { FilesGate } from "../capture/files_gate.ts";
 import type { LeaseEngine } from "../lease/context.ts";
+import type { NodeWriteLease } from "../lease/write_lease.ts";
 import type { MessageNumber } from "../stream/publisher.ts";
 import type { JobSettings } from "./job_context.ts";
 import type { MigrationJobs } from "./jobs.ts";
@@ -20,16 +22,20 @@ const ID_BYTES = 6;
 export interface SenderOptions {
   readonly db: Database;
   readonly settings: JobSettings;
-  readonly runtime: Pick<Runtime, "random">;
+  readonly runtime: Pick<Runtime, "clock" | "log" | "random">;
   readonly engine: LeaseEngine;
+  readonly lease: Pick<NodeWriteLease, "site">;
   readonly jobs: MigrationJobs;
   readonly receiver: MigrationReceiver;
+  readonly wake: () => void;
 }
 
 interface Outgoing {
   readonly header: ImageHeader;
   readonly exported: ExportedState;
   isRecorded: boolean;
+  /** Like other rows, the image must not precede the files that it names. */
+  readonly files: FilesGate;
   /** The next byte to send in the current epoch, or "committed" after the last message. */
   offset: number | "committed";
 }
@@ -75,9 +81,16 @@ export class MigrationSender {
   }
 
   private export(): void {
-    const { jobs, runtime: { random } } = this.options;
+    const { jobs, lease: { site }, runtime, runtime: { random }, wake } = this.options;
+    // The export fixes the rows, so the gate has no later ones to hold back.
+    const files = new FilesGate({
+      runtime,
+      site,
+      wake,
+      engine: { capture: { holdLaterMarks() {}, isHeld: () => false } },
+    });
     const id = random.bytes(ID_BYTES).reduce((id, byte) => id * 256 + byte, 0);
-    jobs.start("exportMigration", id, (image) => this.outgoing = { ...image, isRecorded: false, offset: 0 });
+    jobs.start("exportMigration", id, (image) => this.outgoing = { ...image, files, isRecorded: false, offset: 0 });
   }
 
   private sendChunks(outgoing: Outgoing): void {
@@ -95,6 +108,7 @@ export class MigrationSender {
         outgoing.offset += data.length;
         continue;
       }
+      if (!outgoing.files.isOpen()) return;
       // After a power failure, this record proves that the file still has everything in the image.
       if (!outgoing.isRecorded) transaction(db, "IMMEDIATE", () => updatePendingMigration(db, () => ({ exported })));
       outgoing.isRecorded = true;

@@ -334,11 +334,13 @@ export class TriggerPolicy {
 
   private dropGuards(): void {
     const { db } = this;
-const guards = db.prepare("SELECT name FROM temp.sqlite_schema WHERE type = 'trigger'");
-for (const [name] of guards.all()) db.exec(`DROP TRIGGER IF EXISTS temp.${id(String(name))}`);
-// A trigger is still listed, but cannot be found, if another connection dropped or renamed its table. It would
-// collide with that of a new table of the same name.
-if (guards.all().length > 0) editSchemaTable(db, () => db.exec("DELETE FROM temp.sqlite_schema WHERE type = 'trigger'"));
+    const guards = db.prepare("SELECT name FROM temp.sqlite_schema WHERE type = 'trigger'");
+    for (const [name] of guards.all()) db.exec(`DROP TRIGGER IF EXISTS temp.${id(String(name))}`);
+    // A trigger is still listed, but cannot be found, if another connection dropped or renamed its table. It would
+    // collide with that of a new table of the same name.
+    if (guards.all().length > 0) {
+      editSchemaTable(db, () => db.exec("DELETE FROM temp.sqlite_schema WHERE type = 'trigger'"));
+    }
   }
 
   /**

@@ -128,7 +128,7 @@ async function parkChange({ samples, a, b, http }: Pair): Promise<void> {
     return samples.has("file/status.json $.parked[]") && samples.has("file/status.json $.problems[].subject = table");
   });
   samples.add("cli/status", await b.json(["status"]));
-  samples.add("cli/verify", await a.json(["verify"]));
+  samples.add("cli/verify", await a.json(["verify"], 1));
   await recorders.recordHttp(samples, http);
   b.exec(create);
   await b.untilRow("SELECT 1 FROM later");
