@@ -64,6 +64,10 @@ export interface Calls {
   openMailbox(argument: { readonly address: string; readonly isAccepting: boolean } & Abilities): number | null;
   closeMailbox(argument: null): null;
   report(argument: ProxyReport): null;
+  /** Returns false on a standby, which runs no application. */
+  reload(argument: null): boolean;
+  /** Announces a proxy that listens on the node's address as soon as that is free. */
+  awaitAddress(argument: null): null;
 }
 
 export interface OutgoingMail {

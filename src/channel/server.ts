@@ -34,6 +34,7 @@ export interface ChannelServices {
   findHealthProblem(): string | undefined;
   hasNewFiles?(question: NewFilesQuestion): Promise<boolean> | undefined;
   onProxyReport(report: ProxyReport): void;
+  reload?(): Promise<boolean>;
   onClose?(): void;
 }
 
@@ -75,6 +76,11 @@ export class ChannelServer {
       channel.listener.close();
       throw error;
     }
+  }
+
+  /** True if another process waits to take over the proxy's address. */
+  get hasSuccessor(): boolean {
+    return this.clients.values().some(({ awaitsAddress }) => awaitsAddress);
   }
 
   /** Leaves all waiting and future claims to the process that takes over. */
@@ -121,6 +127,7 @@ class Holds {
 
 /** Serves one connection. */
 class Client {
+  awaitsAddress = false;
   private readonly calls = new Map<number, AbortController>();
   private readonly held = new Map<number, { readonly claim: Claim; readonly hold: Hold }>();
   private readonly replies = new Set<Promise<void>>();
@@ -217,7 +224,14 @@ class Client {
       case "closeMailbox":
         this.closeMailbox();
         return null;
+      case "reload":
+        return await this.services.reload?.() ?? false;
+      case "awaitAddress":
+        this.awaitsAddress = true;
+        return null;
       case "report":
+        // Only a proxy that listens sends reports.
+        this.awaitsAddress = false;
         this.services.onProxyReport(message.argument);
         return null;
       default:

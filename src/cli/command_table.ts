@@ -34,13 +34,15 @@ function defineRunCommand(name: "run" | "serve", texts: Pick<CommandDefinition, 
     options: {
       once: flag("if several nodes use --once at the same time, run the command on only one; for migrations"),
       exclusive: flag("run the application on one node at a time, and on another one if that node fails"),
+      restart: flag("restart the application when it exits or on `marmot reload`, while the node keeps running"),
     },
     acceptsTrailing: true,
     withoutJson: true,
-    parse({ options: { once, exclusive }, databases, trailing: program }) {
+    parse({ options: { once, exclusive, restart }, databases, trailing: program }) {
       if (once && exclusive) throw usageError("Cannot use --once with --exclusive. Use only one of them.");
+      if (once && restart) throw usageError("Cannot use --once with --restart. Use only one of them.");
       if (!(once || exclusive) || program.length > 0) {
-        return { program, once, exclusive, ...databases.length > 0 && { databases } };
+        return { program, once, exclusive, ...restart && { restart }, ...databases.length > 0 && { databases } };
       }
       const flag = once ? "--once" : "--exclusive";
       throw usageError(
@@ -79,7 +81,7 @@ Example:
     description: "run an application alongside the node",
     notes: `
 The application starts once the database exists and change capture is installed. Signals are forwarded to it. When it
-exits, Marmot publishes the remaining changes and exits with the application's exit code.
+exits, Marmot publishes the remaining changes and exits with the application's exit code, unless --restart is given.
 
 If another Marmot process is replicating the database, the application starts anyway, and this process takes over when
 the other one stops.
@@ -91,6 +93,20 @@ Examples:
   marmot run --db-path /data/app.db --join /run/secrets/invitation -- node server.js
   marmot run app.db --proxy 0.0.0.0:8080 --proxy-target http://127.0.0.1:3000 -- node server.js
 `,
+  }),
+
+  reload: defineCommand({
+    description: "restart the application, and wait until it answers",
+    group: "application",
+    notes: `
+The node must run with --restart. It keeps running, and requests wait or go to other nodes. The exit code is ${EXIT.failure} if the
+new process exits, answers with status 500 or is not ready within a minute. Marmot's configuration is not read again.
+
+Example:
+  marmot reload app.db
+`,
+    withoutJson: true,
+    run: async (_, flags) => (await import("./supervisor/reload.ts")).reload(await loadMainContext(flags)),
   }),
 
   lock: defineCommand({

@@ -12,6 +12,8 @@ export interface FollowOptions {
   readonly followsWorker?: boolean | undefined;
   /** Fails with "moved" as soon as another node offers to run the request. */
   readonly mayForward?: boolean | undefined;
+  /** Keeps waiting until the broker has been unreachable for this long, instead of a few seconds. */
+  readonly maxOutageMs?: number | undefined;
   /** For a request of another node. It fails with "moved" unless this node holds this ticket. */
   readonly ticket?: number | undefined;
   /** For a command that waits while another node runs workers, and ends when another node needs the lease. */

@@ -18,6 +18,8 @@ const CONNECT_INTERVAL_MS = 50;
 const SILENCE_MS = 10_000;
 /** How long reads go to the address that the target's name had, as they also do on a reused connection. */
 const RESOLVED_MS = 5_000;
+/** Applications log or mail each server error, so a probe that gets one is not repeated sooner. */
+const ERROR_INTERVAL_MS = 1_000;
 
 export const APPLICATION_PROBLEMS: Record<Exclude<ApplicationState, "up">, string> = {
   starting: "the application has not answered yet",
@@ -28,13 +30,17 @@ export const APPLICATION_PROBLEMS: Record<Exclude<ApplicationState, "up">, strin
 
 /** The application has not seen the request. */
 class RefusedError extends HttpError {
-  constructor(cause: unknown) {
+  constructor(cause?: unknown) {
     super(503, APPLICATION_PROBLEMS.down, { cause });
   }
 }
 
 export class ApplicationMonitor {
   onChange: ((previous: ApplicationState) => void) | undefined;
+  /** The latest server error with which an unchecked process has answered the probe. */
+  startError: { readonly status: number; readonly at: number } | undefined;
+  /** With --restart, a process gets requests only after it has answered a probe, and until it is about to stop. */
+  private process: "unchecked" | "serving" | "stopping" = "serving";
   private current: ApplicationState = "starting";
   private startedAt: number;
   private answeredAt = -Infinity;
@@ -68,6 +74,17 @@ export class ApplicationMonitor {
     if (this.current === "standby") this.expectedUntil = this.clock.now() + RESTART_MS;
   }
 
+  /** Holds new requests until another process serves them. */
+  hold(process: "unchecked" | "stopping"): void {
+    const isNewStart = this.process !== "unchecked";
+    this.process = process;
+    this.startError = undefined;
+    if (!isNewStart || this.current === "standby") return;
+    this.startedAt = this.clock.now();
+    this.expectedUntil = this.startedAt + START_MS;
+    this.change("starting");
+  }
+
   /** Ends all waits and probes. */
   stop(): void {
     this.stopped.abort();
@@ -78,7 +95,11 @@ export class ApplicationMonitor {
    * @param sends what the connection will carry to the application. A few kilobytes of body count as "heads".
    * @throws HttpError (503)
    */
-  async connect(sends: "heads" | "bodies" = "bodies"): Promise<Connection> {
+  connect(sends: "heads" | "bodies" = "bodies"): Promise<Connection> {
+    return this.process === "serving" ? this.open(sends) : Promise.reject(new RefusedError());
+  }
+
+  private async open(sends: "heads" | "bodies"): Promise<Connection> {
     try {
       const isCheap = sends === "heads" && HAS_DENO_SOCKETS;
       const connection = await (isCheap ? this.openCheaply() : Connection.open(this.target, true));
@@ -94,7 +115,7 @@ export class ApplicationMonitor {
   recordAnswer(host?: string): void {
     this.answeredAt = this.clock.now();
     this.host = host ?? this.host;
-    if (this.current !== "standby") this.change("up");
+    if (this.current !== "standby" && this.process === "serving") this.change("up");
   }
 
   /** @throws HttpError (503) if this node remains a standby */
@@ -109,7 +130,7 @@ export class ApplicationMonitor {
   async whenAccepting<T>(action: () => Promise<T>): Promise<T> {
     const deadline = this.current === "starting" ? this.clock.now() + START_MS : -Infinity;
     for (;;) {
-      while (this.refusal !== undefined && this.mayWait(deadline)) {
+      while ((this.refusal !== undefined || this.process !== "serving") && this.mayWait(deadline)) {
         await (this.reconnecting ??= this.reconnect().finally(() => this.reconnecting = undefined));
       }
       try {
@@ -124,6 +145,7 @@ export class ApplicationMonitor {
   async check(): Promise<void> {
     if (this.current === "standby" || this.stopped.signal.aborted) return;
     const now = this.clock.now();
+    if (this.process === "stopping" || now - (this.startError?.at ?? -Infinity) < ERROR_INTERVAL_MS) return;
     if (this.probing !== undefined && now - this.probing.since >= SILENCE_MS) {
       if (this.answeredAt < this.probing.since) this.recordFailure("hung");
       this.probing.connection?.destroy();
@@ -155,21 +177,30 @@ export class ApplicationMonitor {
     return connection;
   }
 
-  /** Any response counts, including 404. Unlike a page of the site, this path is unlikely to be slow or to write. */
+  /** A 404 counts as an answer. Unlike a page of the site, this path is unlikely to be slow or to write. */
   private async probe(since: number): Promise<void> {
-    // `connect` records its failure.
-    const connection = await this.connect().catch(() => undefined);
+    // `open` records its failure.
+    const connection = await this.open("bodies").catch(() => undefined);
     if (connection === undefined) return;
     this.probing!.connection = connection;
     const fields = `Host: ${this.host}\r\nUser-Agent: Marmot\r\nConnection: close\r\n`;
     void connection.write(toBytes(`GET ${HEALTH_PATH} HTTP/1.1\r\n${fields}\r\n`));
     const head = await readResponseHead(connection, "GET").catch(() => undefined);
-    if (head !== undefined) this.recordAnswer();
+    if (head !== undefined) this.recordProbe(head.status);
     else if (this.answeredAt < since && this.current !== "hung") this.recordFailure("down");
     // Closing with unread data would reset the connection, which applications log as an error.
     connection.endWriting();
     while (await connection.read() !== undefined);
     connection.destroy();
+  }
+
+  private recordProbe(status: number): void {
+    if (this.process === "unchecked") {
+      this.startError = status < 500 ? undefined : { status, at: this.clock.now() };
+      if (this.startError !== undefined) return this.recordFailure("down");
+      this.process = "serving";
+    }
+    this.recordAnswer();
   }
 
   private async reconnect(): Promise<void> {

@@ -7,6 +7,7 @@ import { RouteRules } from "../config/route_rules.ts";
 import { Alarm, sleepUnlessAborted, untilAborted } from "../core/async.ts";
 import { errorMessage } from "../core/errors.ts";
 import { type ApplicationState, PROXY_OUTCOMES, type ProxyOutcome } from "../core/proxy_report.ts";
+import { pollUntil } from "../core/retry.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
 import { APPLICATION_PROBLEMS, HEALTH_PATH } from "./application.ts";
@@ -21,7 +22,7 @@ import { HttpError, readRequestHead } from "./http.ts";
 import { Reads, RESYNC_PROBLEM } from "./reads.ts";
 import { RecentFailures } from "./recent_failures.ts";
 import { ResponseTimes } from "./response_times.ts";
-import type { ProxySettings } from "./settings.ts";
+import { LEAVE_MS, type ProxySettings } from "./settings.ts";
 import { StandbyRequests } from "./standby.ts";
 import { acquire, runWrite } from "./writes.ts";
 
@@ -41,6 +42,11 @@ const CLOSE_GRACE_MS = 100;
 /** How long a shutdown waits for uploads, and for one that makes no progress. */
 const UPLOAD_DRAIN_MS = 30_000;
 const UPLOAD_STALL_MS = 3_000;
+/** After this long without a health check, no balancer would notice its failure in time. */
+const MAX_CHECK_INTERVAL_MS = 2_000;
+/** How long running requests delay a reload. */
+const RELOAD_GRACE_MS = 5_000;
+const NEVER = new AbortController().signal;
 
 interface TimedClient extends Client {
   /** The connection's progress at the last sweep, and when it last changed. */
@@ -66,6 +72,10 @@ export class ProxyServer {
   private receivedRequests = 0;
   private server: Server | undefined;
   private isDraining = false;
+  private isLeaving = false;
+  private healthCheckedAt = -Infinity;
+  /** The clients whose request this node's application is serving, or is about to. */
+  private readonly served = new Set<Client>();
   private readonly readFailures = new RecentFailures("read", () => this.clock.now());
   private readonly writeFailures = new RecentFailures("write", () => this.clock.now());
   private readonly readTimes = new ResponseTimes();
@@ -108,6 +118,10 @@ export class ProxyServer {
       if (startingMs === SLOW_START_MS) {
         this.log.info("waiting for the application to answer at --proxy-target", { target: `${host}:${port}` });
       }
+      if (application.startError !== undefined) {
+        const reason = `it answers GET ${HEALTH_PATH} with ${application.startError.status}, and must answer below 500`;
+        this.context.warn("the application gets no requests yet", reason);
+      }
       void application.check();
     }
   }
@@ -119,11 +133,45 @@ export class ProxyServer {
     await context.limit(HEALTH_TIMEOUT_MS, (signal) => context.awaitReply(context.node.call("progress", null), signal))
       .catch((error) => this.log.debug("the proxy has not reached the node yet", { reason: errorMessage(error) }));
     const server = createServer({ allowHalfOpen: true }, (socket) => this.accept(socket));
-    await once(server.listen({ host: listen.host, port: listen.port, backlog: LISTEN_BACKLOG }), "listening");
+    try {
+      await once(server.listen({ host: listen.host, port: listen.port, backlog: LISTEN_BACKLOG }), "listening");
+    } catch (error) {
+      context.node.call("awaitAddress", null).catch(() => {/* A node that is absent or old has no use for it. */});
+      throw error;
+    }
     server.on("error", (error) => this.context.warn("the proxy cannot accept a connection", errorMessage(error)));
     this.server = server;
     context.application.expectStart();
     this.updateOffer();
+  }
+
+  /** Fails the health check but serves on, because a balancer's connection that meets a closing socket is reset. */
+  async leaveBalancer(): Promise<void> {
+    this.isLeaving = true;
+    const isUnnoticed = () =>
+      this.context.application.state !== "up" || this.clock.now() - this.healthCheckedAt > MAX_CHECK_INTERVAL_MS;
+    await pollUntil(isUnnoticed, CLOSE_GRACE_MS, this.clock, NEVER, LEAVE_MS);
+  }
+
+  /** Holds new requests for the application's next process, and waits for those that the present one is serving. */
+  async holdRequests(): Promise<void> {
+    this.context.application.hold("stopping");
+    this.isLeaving = false;
+    await pollUntil(() => ![...this.served].some(isBusy), CLOSE_GRACE_MS, this.clock, NEVER, RELOAD_GRACE_MS);
+    // An application that stops gracefully would wait for these connections.
+    for (const client of this.served) if (!isBusy(client)) client.connection.destroy();
+    this.context.upstream.closeIdle();
+  }
+
+  /** Holds requests until a new process of the application has answered a probe. */
+  expectProcess(): void {
+    this.context.application.hold("unchecked");
+  }
+
+  async checkApplication(): Promise<{ readonly isUp: boolean; readonly errorStatus: number | undefined }> {
+    const { application } = this.context;
+    await application.check();
+    return { isUp: application.state === "up", errorStatus: application.startError?.status };
   }
 
   /** Stops listening, and waits for the running requests. The signal ends the wait, except for uploads, but no request. */
@@ -177,7 +225,10 @@ export class ProxyServer {
     const connection = new Connection(tunnel, true);
     this.track({ connection, address, isTrusted, phase: "response", isLast: true }, async (client) => {
       tunnel.isEndless = () => client.phase === "stream";
-      const isServed = await serveForwarded(this.context, client, ticket, (...failure) => this.fail(...failure));
+      const isServed = await this.whileServed(
+        client,
+        serveForwarded(this.context, client, ticket, this.fail.bind(this)),
+      );
       if (!isServed) return tunnel.abort("refuse");
       this.receivedRequests++;
       if (client.hasSucceeded) this.successfulWrites++;
@@ -244,6 +295,7 @@ export class ProxyServer {
     const { method, target, framing } = exchange.request;
     if ((target === HEALTH_PATH || target.startsWith(`${HEALTH_PATH}?`)) && framing === 0) {
       const problem = await this.findHealthProblem();
+      this.healthCheckedAt = this.clock.now();
       return await exchange.reply(problem === undefined ? 200 : 503, problem ?? "ok");
     }
     try {
@@ -266,7 +318,14 @@ export class ProxyServer {
   private async dispatch(exchange: Exchange, kind: "read" | "write"): Promise<void> {
     if (this.isStandby && await this.standby?.serve(exchange, kind)) return;
     if (kind === "write") await this.serveWrite(exchange);
-    else await this.context.application.whenAccepting(() => this.reads.serve(exchange));
+    else {await this.context.application.whenAccepting(() =>
+        this.whileServed(exchange.client, this.reads.serve(exchange))
+      );}
+  }
+
+  private whileServed<T>(client: Client, serving: Promise<T>): Promise<T> {
+    this.served.add(client);
+    return serving.finally(() => this.served.delete(client));
   }
 
   private serveWrite(exchange: Exchange): Promise<void> {
@@ -274,7 +333,10 @@ export class ProxyServer {
     const serveLocally = (mayForward: boolean) =>
       context.application.whenAccepting(async () => {
         const hold = await acquire(context, { mayForward, bodyBytes: exchange.body?.length });
-        await runWrite(context, exchange, hold, (error) => this.fail(exchange, error));
+        await this.whileServed(
+          exchange.client,
+          runWrite(context, exchange, hold, (error) => this.fail(exchange, error)),
+        );
         if (exchange.client.hasSucceeded) this.successfulWrites++;
       });
     return sender === undefined ? serveLocally(false) : sender.serve(exchange, serveLocally);
@@ -308,6 +370,7 @@ export class ProxyServer {
   private async findHealthProblem(): Promise<string | undefined> {
     const { context, clock } = this;
     if (this.isStandby) return APPLICATION_PROBLEMS.standby;
+    if (this.isLeaving) return "the application is about to stop";
     if (this.reads.stamps.read().resync === undefined) return RESYNC_PROBLEM;
     const { application } = context;
     const [listening, , node] = await context.limit(HEALTH_TIMEOUT_MS, (signal) =>

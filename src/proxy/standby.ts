@@ -33,11 +33,12 @@ export class StandbyRequests {
   /** Returns the active node's offer. Call it every second, so that a takeover is noticed without requests. */
   async observe(): Promise<Offer | undefined> {
     const offer = await this.sender.findOffer();
-    if (offer === undefined) return undefined;
-    if (this.active !== undefined && this.active.ticket !== offer.ticket) {
+    // A reload interrupts the offer and the health check without changing the ticket.
+    if (this.active !== undefined && this.active.ticket !== offer?.ticket) {
       this.forwardsUntil = this.context.clock.now() + BALANCER_DELAY_MS;
     }
-    return this.active = offer;
+    this.active = offer ?? this.active;
+    return offer;
   }
 
   /**

@@ -22,9 +22,12 @@ export interface ProxyStart {
   readonly waitsForAddress: boolean;
 }
 
-type Command = { readonly isStandby: boolean } | { readonly drainMs: number };
+type Method = "leaveBalancer" | "holdRequests" | "expectProcess" | "checkApplication";
+type Request = { readonly method: Method } | { readonly drainMs: number };
+type Command = { readonly isStandby: boolean } | Request & { readonly id: number };
 type Event =
-  | { readonly type: "started" | "drained" }
+  | { readonly type: "started" }
+  | { readonly type: "reply"; readonly id: number; readonly result: unknown }
   | { readonly type: "failed"; readonly message: string }
   | { readonly type: "log"; readonly level: "debug" | "info" | "warn" | "error"; readonly args: [string, LogFields?] };
 
@@ -32,6 +35,8 @@ export interface Proxy {
   /** Resolves if the proxy stops working. */
   readonly failed: Promise<MarmotError>;
   setStandby(isStandby: boolean): void;
+  /** Calls a method of the thread's server. The result is undefined if the proxy has failed. */
+  call<Name extends Method>(method: Name): Promise<Awaited<ReturnType<ProxyServer[Name]>> | undefined>;
   /** Stops accepting requests, and waits at most `timeoutMs` for the running ones, which continue until `close`. */
   drain(timeoutMs: number): Promise<void>;
   /** Ends the thread. Call it after the node has stopped, which otherwise releases the lease of unfinished writes. */
@@ -43,14 +48,14 @@ export async function startProxy(start: ProxyStart, log: Log): Promise<Proxy> {
   recoverWorkingDirectory();
   const worker = new Worker(new URL(import.meta.url), { workerData: { proxy: start } });
   const started = Promise.withResolvers<undefined>();
-  /** The worker answers the calls of `drain` in order. */
-  const drains: (() => void)[] = [];
+  const replies = new Map<number, (result: unknown) => void>();
+  let lastId = 0;
   const { promise: failed, resolve: fail } = Promise.withResolvers<MarmotError>();
   worker.on("message", (event: Event) => {
     if (event.type === "log") log[event.level](...event.args);
     else if (event.type === "failed") fail(new MarmotError(event.message, EXIT.usage));
     else if (event.type === "started") started.resolve(undefined);
-    else drains.shift()?.();
+    else replies.get(event.id)?.(event.result);
   });
   worker.on("error", (cause) => {
     fail(new MarmotError(`Cannot continue serving --proxy: ${errorMessage(cause)}`, EXIT.failure, { cause }));
@@ -62,14 +67,18 @@ export async function startProxy(start: ProxyStart, log: Log): Promise<Proxy> {
     throw failure;
   }
   const post = (command: Command) => worker.postMessage(command);
+  const send = async <Result>(request: Request): Promise<Result | undefined> => {
+    const id = ++lastId;
+    post({ ...request, id });
+    const reply = new Promise((resolve) => replies.set(id, resolve)).finally(() => replies.delete(id));
+    return await Promise.race([reply as Promise<Result>, failed.then(() => undefined)]);
+  };
   return {
     failed,
     close,
     setStandby: (isStandby) => post({ isStandby }),
-    async drain(drainMs) {
-      post({ drainMs });
-      await Promise.race([new Promise<void>((resolve) => drains.push(resolve)), failed]);
-    },
+    call: (method) => send({ method }),
+    drain: (drainMs) => send<void>({ drainMs }),
   };
 }
 
@@ -83,10 +92,11 @@ async function runWorker({ settings, isStandby, waitsForAddress }: ProxyStart, p
   const server = new ProxyServer(settings, systemClock, log);
   server.isStandby = isStandby;
   const closing = new AbortController();
-  port.on("message", (command: Command) => {
+  port.on("message", async (command: Command) => {
     if ("isStandby" in command) return void (server.isStandby = command.isStandby);
-    closing.abort();
-    void server.drain(AbortSignal.timeout(command.drainMs)).then(() => post({ type: "drained" }));
+    if ("drainMs" in command) closing.abort();
+    const result = "method" in command ? server[command.method]() : server.drain(AbortSignal.timeout(command.drainMs));
+    post({ type: "reply", id: command.id, result: await result });
   });
   void server.watchApplication(closing.signal);
   const address = `${settings.listen.host}:${settings.listen.port}`;

@@ -21,6 +21,8 @@ import { WriteWatch } from "./write_watch.ts";
 /** The longest wait for the lease or a confirmation, unless a request on another node may hold the lease longer. */
 const MIN_TIMEOUT_MS = 35_000;
 const HANDOVER_MS = 5_000;
+/** Covers the planned outages: a broker's restart in a takeover, and the brokers' forming a cluster. */
+const MAX_OUTAGE_MS = 30_000;
 /** A confirmation also gets the time to replicate the request's body at this rate. */
 const MIN_UPLOAD_BYTES_PER_MS = 1_000;
 /** A response that takes longer to arrive is streamed, which needs a second confirmation. */
@@ -81,7 +83,8 @@ export async function acquire(
   isForwarded = false,
 ): Promise<RemoteHold | undefined> {
   const { node, settings } = context;
-  const claim = { use: "request", holdLimitMs: settings.maxHoldMs, ...options } as const;
+  const maxOutageMs = settings.acceptsOffline ? 0 : MAX_OUTAGE_MS;
+  const claim = { use: "request", holdLimitMs: settings.maxHoldMs, maxOutageMs, ...options } as const;
   const attempt = (signal: AbortSignal) =>
     node.acquire(claim, signal).catch((error) => {
       throw isForwarded && error instanceof NodeAbsentError

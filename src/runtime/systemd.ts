@@ -11,7 +11,8 @@ import { recoverWorkingDirectory } from "./working_directory.ts";
 const NOTIFY_TIMEOUT_MS = 10_000;
 
 export interface ServiceManager {
-  /** Reports that the node is capturing changes. `status` is one line for `systemctl status`. */
+  readonly isListening: boolean;
+  /** Reports that the service has started. `status` is one line for `systemctl status`. */
   ready(status: string): void;
   stopping(): void;
 }
@@ -23,6 +24,7 @@ export function createServiceManager(log: Log): ServiceManager {
     if (socket !== undefined && socket !== "") notify(socket, assignments, log);
   };
   return {
+    isListening: Boolean(socket),
     ready: (status) => send("READY=1", `STATUS=${status}`),
     stopping: () => send("STOPPING=1", "STATUS=Stopping"),
   };

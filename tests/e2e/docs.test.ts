@@ -102,6 +102,7 @@ test("the command-line reference's commands and exit codes match the help", asyn
     "lock",
     "merge",
     "nodes",
+    "reload",
     "restore",
     "run",
     "schema",

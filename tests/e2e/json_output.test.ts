@@ -9,8 +9,8 @@ import { freePort } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
-/** `run` prints only a log, which has --log-format, `lock` the output of its command, and `completion` a script. */
-const WITHOUT_JSON = ["serve", "run", "lock", "completion"];
+/** These print a log, the output of a command or a script, or report through their exit code. */
+const WITHOUT_JSON = ["serve", "run", "reload", "lock", "completion"];
 
 /** Runs commands on the first node's database and records their names. */
 function createRunner({ a, folder }: Cluster) {

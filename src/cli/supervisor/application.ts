@@ -26,7 +26,7 @@ export class Application {
   /** Delays the first signal that asks the application to exit. */
   beforeTermination: (() => Promise<void>) | undefined;
 
-  /** @param addedEnv environment variables that the application gets in addition to Marmot's */
+  /** @param addedEnv changes to the environment that the application inherits; undefined removes a variable */
   constructor(
     private readonly command: readonly string[],
     private readonly log: Log,
@@ -63,7 +63,8 @@ export class Application {
     let resume: (() => void) | undefined;
     try {
       // The child inherits the environment, except for the invitation, which is a secret.
-      const { MARMOT_JOIN: _, ...env } = { ...process.env, ...this.addedEnv };
+      const variables = Object.entries({ ...process.env, ...this.addedEnv, MARMOT_JOIN: undefined });
+      const env = Object.fromEntries(variables.filter(([, value]) => value !== undefined));
       using substitute = recoverWorkingDirectory() ? undefined : this.substituteDirectory();
       const options = { env, detached, cwd: substitute?.path };
       const paused = cancel && spawnPaused(this.command, options);

@@ -26,6 +26,7 @@ export async function openChannel(
   started: StartedNode,
   runtime: Runtime,
   hasRunBefore: boolean,
+  reload: () => Promise<boolean>,
 ): Promise<ChannelServer | undefined> {
   const { node } = started;
   const { clock, log } = runtime;
@@ -47,6 +48,7 @@ export async function openChannel(
       hasNewFiles: (question) =>
         started.site?.runningAuxiliaries.find(({ hooks }) => hooks)?.hooks?.hasNewFiles?.(question),
       onProxyReport: (report) => observer.record(report),
+      reload,
       onClose: () => closed.abort(),
     };
     return await ChannelServer.open(place.folder, services, log, hasRunBefore);

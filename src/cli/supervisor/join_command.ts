@@ -18,12 +18,13 @@ interface NodeCommand {
   /** The databases after the main one. */
   readonly databases: readonly string[];
   readonly exclusive: boolean;
+  readonly restart?: boolean;
   readonly program: readonly string[];
 }
 
 /** Paths stay as they were typed, so that they still agree with those in the application's arguments. */
 export function formatJoinCommand(
-  { command, databases, exclusive, program }: NodeCommand,
+  { command, databases, exclusive, restart, program }: NodeCommand,
   flags: Flags,
   { config, origins }: EffectiveConfig,
 ): string {
@@ -35,6 +36,7 @@ export function formatJoinCommand(
     if (typeof value === "boolean") return [`--${value ? "" : "no-"}${option.flag}`];
     return [value].flat().flatMap((one) => [`--${option.flag}`, String(one)]);
   });
+  if (restart) options.push("--restart");
   // An operand counts as a path only if it has a dot or a slash.
   const paths = [String(flags.dbPath ?? config.dbPath), ...databases].map((path) =>
     /[./]/.test(path) ? path : `./${path}`

@@ -12,6 +12,7 @@ import { releaseWithProgress, watchRenames } from "./lock_migration.ts";
 import { acquireWithLease, stopWhenWanted } from "./lock_worker.ts";
 import type { Report } from "../commands/output.ts";
 import { Application } from "./application.ts";
+import type { Restarter } from "./restarter.ts";
 
 /** How long `marmot lock` waits for a node that is starting or being replaced. */
 const NODE_TIMEOUT_MS = 10_000;
@@ -103,6 +104,8 @@ export interface Singleton {
   readonly claim: Claim;
   readonly application: Application;
   readonly runtime: Runtime;
+  /** If given, an application that exits gives up the claim and stands by again. */
+  readonly restarter?: Restarter | undefined;
   /** Stops the application for good. */
   readonly failed?: AbortSignal;
   /** Called before the application starts, and as soon as it has exited or the claim is lost. */
@@ -139,7 +142,8 @@ export async function runWhileHeld(singleton: Singleton): Promise<number | undef
     const isInterrupted = () => hold.lost.aborted || hold.wanted?.aborted;
     const code = stop.aborted || isInterrupted() ? undefined : await runActive(singleton, hold, failed);
     const wasCutShort = hold.lost.aborted && code === EXIT.ok;
-    const isFinished = !isInterrupted() || application.isTerminating || stop.aborted;
+    const hasExited = !isInterrupted();
+    const isFinished = (hasExited && singleton.restarter === undefined) || application.isTerminating || stop.aborted;
     if (isFinished) singleton.onFinished?.();
     const releasing = hold.release(AbortSignal.timeout(HANDOVER_TIMEOUT_MS));
     await untilAborted(releasing, AbortSignal.timeout(HUNG_NODE_MS)).catch((error) => {
@@ -148,6 +152,7 @@ export async function runWhileHeld(singleton: Singleton): Promise<number | undef
       }
     });
     if (isFinished) return wasCutShort ? undefined : code;
+    if (hasExited) await singleton.restarter?.backOff(code!, failed);
   }
 }
 
@@ -163,7 +168,7 @@ async function runActive(singleton: Singleton, hold: RemoteHold, failed: AbortSi
   lost.addEventListener("abort", onLost);
   try {
     using handover = stopWhenWanted(hold, application, log);
-    return await application.run(AbortSignal.any([lost, failed, handover.overdue]));
+    return await (singleton.restarter ?? application).run(AbortSignal.any([lost, failed, handover.overdue]));
   } finally {
     lost.removeEventListener("abort", onLost);
     singleton.onActive?.(false);

@@ -1,5 +1,6 @@
 /** `marmot --db-path FILE` and `marmot run`: runs a node until it is stopped or its application exits. */
 import { existsSync } from "node:fs";
+import { sleepUnlessAborted } from "../../core/async.ts";
 import { EXIT, type MarmotError } from "../../core/errors.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import type { HttpServer } from "../../http/server.ts";
@@ -22,6 +23,7 @@ import type { Proxy } from "../../proxy/thread.ts";
 import { runWhileHeld } from "./lock.ts";
 import { openChannel } from "./channel.ts";
 import { startConfiguredProxy } from "./proxy.ts";
+import { reloadError, Restarter } from "./restarter.ts";
 import { isLocked, type LocalNode, type Replicator, Standby, startOrStandBy } from "./standby.ts";
 import { CommandLease, lacksMigration, waitUntilCaughtUp } from "./once.ts";
 
@@ -39,14 +41,16 @@ const BRIEF_DRAIN_MS = 1_000;
 /** How long running requests delay the application's stop signal, or the exit after its crash. */
 const REQUEST_GRACE_MS = 5_000;
 const POLL_INTERVAL_MS = 100;
+const READY_INTERVAL_MS = 500;
 
 interface RunOptions
   extends Pick<StartRequest, "given" | "reconfigure" | "overrides" | "auxiliaries" | "isSite" | "joinCommand"> {
   readonly dbPath: string;
   readonly log: Log;
   readonly stop: AbortSignal;
-  /** The application to run as a child process. The node stops when it exits. */
+  /** The application to run as a child process. Without `restart`, the node stops when it exits. */
   readonly application: Application | undefined;
+  readonly restart: boolean;
   /** Run the application on only one of the nodes that start it concurrently. */
   readonly once: boolean;
   /** Run the application only while this node holds the write lease. */
@@ -66,6 +70,7 @@ interface Replica extends Pick<StartedNode, "broker"> {
 interface Services {
   proxy?: Proxy | undefined;
   channel?: ChannelServer | undefined;
+  restarter?: Restarter;
 }
 
 /**
@@ -84,7 +89,7 @@ export async function runNode(options: RunOptions): Promise<number> {
   const start = async (signal: AbortSignal): Promise<LocalNode> => {
     const started = await startNode(options, runtime, signal);
     http?.attachNode(started);
-    services.channel = await openChannel(started, runtime, !isFirstStart);
+    services.channel = await openChannel(started, runtime, !isFirstStart, () => reload(services, options));
     if (options.isSite || given.config.proxy !== undefined) {
       await watchForStrayWrites(started, given.config.files, runtime, stop);
     }
@@ -110,6 +115,18 @@ export async function runNode(options: RunOptions): Promise<number> {
     await services.proxy?.close();
     await http?.close();
   }
+}
+
+async function reload({ restarter }: Services, { application, restart }: RunOptions): Promise<boolean> {
+  if (restarter !== undefined) return await restarter.reload();
+  if (application === undefined) throw reloadError("this node was started without a command");
+  throw reloadError(restart ? "the node is still starting. Try again" : "the node was started without --restart");
+}
+
+/** The balancer keeps a node whose requests have nowhere else to go, or whose address another process takes over. */
+async function stopServing({ proxy, channel }: Services, isExclusive: boolean, drainMs: number): Promise<void> {
+  if (!isExclusive && !channel?.hasSuccessor) await proxy?.call("leaveBalancer");
+  await proxy?.drain(drainMs);
 }
 
 /** During a rolling deploy, the next process has requests running under this node's lease. They finish first. */
@@ -198,7 +215,9 @@ async function runUntilStopped(
   const { proxy } = services;
   void runMemoryTrimmer(runtime.clock, stop);
   const service = createServiceManager(log);
-  service.ready(`Capturing ${node.dbPath}`);
+  if (service.isListening && proxy !== undefined && application !== undefined && !options.exclusive) {
+    void waitUntilUp(proxy, runtime, stop).then((isUp) => isUp && service.ready(`Serving ${node.dbPath}`));
+  } else service.ready(`Capturing ${node.dbPath}`);
   if (once) return await runOnce({ application: application!, node, broker, runtime });
   if (application !== undefined) {
     if (isNew || wasRestored || await lacksMigration(node.dbPath, broker(), runtime, stop)) {
@@ -209,10 +228,18 @@ async function runUntilStopped(
   const failure = await Promise.race([waitForAbort(stop), node.failed, ...proxy ? [proxy.failed] : []]);
   service.stopping();
   if (failure !== undefined) log.error(failure.message);
-  await proxy?.drain(options.drainMs);
+  await stopServing(services, false, options.drainMs);
   await node.stop();
   log.info("stopped", { db: dbPath });
   return failure?.exitCode ?? EXIT.ok;
+}
+
+/** Returns false if Marmot stops before the application has answered. */
+async function waitUntilUp(proxy: Proxy, { clock }: Runtime, stop: AbortSignal): Promise<boolean> {
+  while (await sleepUnlessAborted(clock, READY_INTERVAL_MS, stop)) {
+    if ((await proxy.call("checkApplication"))?.isUp) return true;
+  }
+  return false;
 }
 
 /**
@@ -241,27 +268,29 @@ async function waitForInitialSync(
 }
 
 /**
- * Runs the application and then publishes its final changes. Unless it is exclusive, the application keeps running even
- * if the node fails.
+ * Runs the application and then publishes its final changes. A site stops if its node fails, so that its service manager
+ * notices. With plain replication, the application continues on its local database.
  */
 async function runWithApplication(
   application: Application,
   node: Replicator,
   services: Services,
-  { exclusive, drainMs }: RunOptions,
+  { exclusive, restart, isSite, drainMs }: RunOptions,
   runtime: Runtime,
 ): Promise<number> {
   const { log } = runtime;
   const { proxy } = services;
   const failed = new AbortController();
-  const report = (failure: MarmotError, isFatal: boolean) => {
+  const needsNode = isSite || exclusive || restart || proxy !== undefined;
+  void Promise.race([node.failed, ...proxy ? [proxy.failed] : []]).then((failure) => {
     log.error(failure.message);
-    if (isFatal) failed.abort(failure);
-  };
-  void node.failed.then((failure) => report(failure, exclusive));
-  void proxy?.failed.then((failure) => report(failure, true));
-  application.beforeTermination = proxy && (() => proxy.drain(REQUEST_GRACE_MS));
-  const code = !exclusive ? await application.run(proxy && failed.signal) : await runWhileHeld({
+    if (needsNode) failed.abort(failure);
+  });
+  application.beforeTermination = () => stopServing(services, exclusive, REQUEST_GRACE_MS);
+  const restarter = restart ? services.restarter = new Restarter(application, proxy, exclusive, runtime) : undefined;
+  const run = () => restarter?.keepRunning(failed.signal) ?? application.run(needsNode ? failed.signal : undefined);
+  const code = !exclusive ? await run() : await runWhileHeld({
+    restarter,
     place: findDatabase(node.dbPath, false),
     claim: { use: "exclusive" },
     application,
@@ -274,7 +303,7 @@ async function runWithApplication(
   log.info("application exited", { code });
   // Slow clients may still be receiving spooled responses.
   await proxy?.drain(application.isTerminating ? drainMs : REQUEST_GRACE_MS);
-  await publishFinalChanges(application, node, log);
+  await Promise.race([publishFinalChanges(application, node, log), node.failed]);
   await node.stop();
   return failed.signal.aborted ? (failed.signal.reason as MarmotError).exitCode : code ?? EXIT.ok;
 }

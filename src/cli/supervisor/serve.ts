@@ -5,6 +5,7 @@ import type { Flags } from "../../config/load.ts";
 import type { Config } from "../../config/options.ts";
 import { withServeDefaults } from "../../config/serve_defaults.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { LEAVE_MS } from "../../proxy/settings.ts";
 import { createStopSignal, ENVIRONMENT } from "../commands/context.ts";
 import { ignoreControlSignals } from "./control_signals.ts";
 import { createCommandLog, type Report } from "../commands/output.ts";
@@ -19,6 +20,8 @@ interface RunRequest {
   readonly once: boolean;
   /** The application runs on one node at a time, which holds the write lease. */
   readonly exclusive: boolean;
+  /** The application is started again when it exits. */
+  readonly restart?: boolean;
 }
 
 /** How long a stopping proxy waits for running requests, unless --proxy-max-hold allows longer ones. */
@@ -26,13 +29,13 @@ const MIN_DRAIN_MS = 30_000;
 
 /** Takes from the configuration what the command line omits. @throws MarmotError (usage) */
 function completeRequest(request: RunRequest, config: Config): Required<RunRequest> {
-  const { once, databases = config.databases } = request;
+  const { once, restart = false, databases = config.databases } = request;
   const program = request.program.length > 0 ? request.program : config.command;
   const exclusive = request.exclusive || (config.exclusive && !once);
   if (exclusive && program.length === 0) {
     throw new MarmotError("Cannot use exclusive without a command. Set command, or put one after --.", EXIT.usage);
   }
-  return { program, once, exclusive, databases };
+  return { program, once, exclusive, restart, databases };
 }
 
 /** Runs a node and, if configured, its HTTP server and application. All output goes to the log. */
@@ -49,17 +52,19 @@ export async function run(
   const log = createCommandLog(given);
   for (const warning of given.warnings) log.warn(warning);
   const dbPath = requireDatabase(given);
-  const { program, once, exclusive, databases } = completeRequest(request, given.config);
-  const application = program.length === 0 ? undefined : new Application(program, log);
+  const { program, once, exclusive, restart, databases } = completeRequest(request, given.config);
+  const hasProxy = given.config.proxy !== undefined;
+  // Gunicorn, Puma and PHP-FPM would report their own start and stop to systemd as those of the service.
+  const env = hasProxy || restart ? { NOTIFY_SOCKET: undefined } : {};
+  const application = program.length === 0 ? undefined : new Application(program, log, env);
   if (application === undefined) ignoreControlSignals();
   const drainMs = Math.max(MIN_DRAIN_MS, given.config.proxyMaxHold);
-  const stop = application?.stop ?? createStopSignal(log, given.config.proxy === undefined ? 0 : drainMs);
+  const stop = application?.stop ?? createStopSignal(log, hasProxy ? drainMs + LEAVE_MS : 0);
   const isNew = !given.config.create && !existsSync(dbPath);
   const { runNode } = await import("./run.ts");
   const auxiliaries = (await import("../../site/auxiliary.ts")).listAuxiliaries(dbPath, databases);
   const { formatJoinCommand } = await import("./join_command.ts");
   const isSite = command === "serve" || auxiliaries.length > 0 || given.config.files.length > 0;
-  const hasProxy = given.config.proxy !== undefined;
   if (command === "serve" && !hasProxy && !once && !exclusive && !given.config.readOnly) {
     log.warn(
       "without --proxy, no write is protected: writes on two nodes can conflict, and a lost machine loses its last ones",
@@ -73,13 +78,14 @@ export async function run(
     auxiliaries,
     isSite,
     joinCommand: isSite || hasProxy
-      ? formatJoinCommand({ command, databases, exclusive, program }, flags, given)
+      ? formatJoinCommand({ command, databases, exclusive, restart, program }, flags, given)
       : undefined,
     log,
     stop,
     application,
     once,
     exclusive,
+    restart,
     isNew,
     drainMs,
   };

@@ -93,6 +93,7 @@ export class Obstacles {
     const remainingMs = this.current!.since + obstacle.graceMs - now;
     for (const waiter of remainingMs > 0 ? [] : lease.waiters) {
       if (!obstacle.fails.includes(waiter.use)) continue;
+      if (obstacle.reason === "unreachable" && now - this.current!.since < (waiter.maxOutageMs ?? 0)) continue;
       lease.reject(waiter, new LeaseUnavailableError(obstacle.reason, obstacle.cause));
     }
     return remainingMs > 0 ? Math.min(remainingMs, VERSION_RETRY_MS) : VERSION_RETRY_MS;

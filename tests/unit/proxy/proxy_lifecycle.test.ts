@@ -201,3 +201,39 @@ test("a read's wait for its position outlasts a migration that advances, and a w
   assert.deepEqual(ended, ["write", "read"]);
   node.close();
 });
+
+test("a node that leaves its balancer fails the health check, but still serves", async () => {
+  await using site = await startSite();
+  const check = async () => (await site.send("GET /.marmot/health HTTP/1.0\r\n\r\n")).receive();
+  const { client, server } = await site.forward(GET + GET);
+  await server.send(OK);
+  await client.receive("ok");
+  assert.match(await check(), /^HTTP\/1.1 200 /);
+  const leaving = site.proxy.leaveBalancer();
+  assert.match(await check(), /^HTTP\/1.1 503 .*about to stop/s);
+  await server.receiveHead();
+  await server.send(OK);
+  assert.match(await client.receive("ok"), /^HTTP\/1.1 200 /);
+  site.skip(3_000);
+  await leaving;
+});
+
+test("a restarted application gets no request until it answers a probe without a server error", async () => {
+  await using site = await startSite();
+  site.proxy.expectProcess();
+  const client = await site.send(POST);
+  for (const [status, isUp] of [[500, false], [404, true]] as const) {
+    site.skip(1_000);
+    const checking = site.proxy.checkApplication();
+    const probe = await site.application.accept();
+    assert.match(await probe.receiveHead(), /^GET \/.marmot\/health /);
+    assert.equal(site.lease.holdCount, 0);
+    await probe.send(`HTTP/1.1 ${status} Status\r\nContent-Length: 0\r\n\r\n`);
+    probe.connection.end();
+    assert.deepEqual(await checking, { isUp, errorStatus: isUp ? undefined : status });
+  }
+  let server = await site.application.accept();
+  while (await server.receiveHead() === "") server = await site.application.accept();
+  await server.send(OK);
+  assert.match(await client.receiveHead(), /^HTTP\/1.1 200 /);
+});

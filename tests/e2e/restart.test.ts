@@ -1,0 +1,134 @@
+/** Tests --restart and `marmot reload`, and what systemd learns about a site's application. */
+import assert from "node:assert/strict";
+import { writeFileSync } from "node:fs";
+import { join } from "node:path";
+import process from "node:process";
+import { test } from "node:test";
+import { Kvm } from "@nats-io/kv";
+import { connect } from "@nats-io/transport-node";
+import { EXIT } from "../../src/core/errors.ts";
+import { quoteShellWord } from "../../src/core/format.ts";
+import { type Cluster, startCluster, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { freePort } from "../harness/nats.ts";
+import { runProgram, startProgram } from "../harness/process.ts";
+import { request } from "../harness/raw_http.ts";
+import { marmotCommand, PROJECT, scriptCommand } from "../harness/runtime.ts";
+import { haveProgram } from "../harness/skip.ts";
+
+const prepare = "PRAGMA journal_mode = WAL; CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT)";
+const WORKING = `exec ${scriptCommand("tests/harness/issue_tracker.ts").map(quoteShellWord).join(" ")} "$@"`;
+const CRASHING = 'echo "socket: ${NOTIFY_SOCKET-none}"; exit 2';
+
+async function startStopped(nodes: number): Promise<Cluster> {
+  const cluster = await startCluster({ nodes, prepare });
+  await Promise.all(cluster.nodes.map((node) => node.stop()));
+  return cluster;
+}
+
+const runCommand = (...words: string[]) => runProgram([...marmotCommand(), ...words]);
+
+async function serve(node: TestNode, flags: readonly string[], release = WORKING, env: Record<string, string> = {}) {
+  const [port, target, script] = [await freePort(), await freePort(), `${node.path}.sh`];
+  writeFileSync(script, release);
+  const proxy = ["--proxy", `127.0.0.1:${port}`, "--proxy-target", `http://127.0.0.1:${target}`];
+  const words = ["serve", node.path, ...node.args, ...proxy, ...flags, "--", "sh", script, node.path, `${target}`];
+  const marmot = await startProgram([...marmotCommand(), ...words], { env });
+  await marmot.waitFor("proxy is listening");
+  return {
+    port,
+    marmot,
+    deploy(release: string) {
+      writeFileSync(script, release);
+      return runCommand("reload", node.path);
+    },
+    waitUntilHealthy: () =>
+      waitUntil("the proxy is healthy", async () => (await request(port, "GET /.marmot/health")).status === 200),
+    [Symbol.asyncDispose]: async () => void await marmot.kill(),
+  };
+}
+
+test("requests and locks outlast a broken release, its rollback and a crash", async () => {
+  await using cluster = await startStopped(1);
+  await using site = await serve(cluster.a, ["--restart"]);
+  await site.waitUntilHealthy();
+  const running = request(site.port, "POST /new/3000", "running");
+  await site.marmot.waitFor("delaying running");
+  const failed = await site.deploy(CRASHING);
+  assert.match(failed.stderr, /exited with code 2/);
+  assert.equal(failed.code, 1);
+  assert.equal((await running).status, 303);
+  assert.equal((await request(site.port, "GET /.marmot/health")).status, 503);
+  assert.equal((await runCommand("lock", cluster.a.path, "--", "sleep", "1")).code, 0);
+
+  const held = request(site.port, "POST /new", "held");
+  assert.equal((await site.deploy(WORKING)).code, 0);
+  assert.equal((await held).status, 303);
+
+  const from = site.marmot.output.length;
+  process.kill(Number([...site.marmot.output.matchAll(/tracker (\d+) is/g)].at(-1)![1]), "SIGKILL");
+  await site.marmot.waitFor("restarting it", { from });
+  assert.equal((await request(site.port, "GET /issue/2")).body, "held");
+  site.marmot.signal("SIGTERM");
+  assert.equal((await site.marmot.exited).code, 143);
+});
+
+test("an exclusive application keeps its lease through a reload, and gives it up with a broken release", async () => {
+  await using cluster = await startStopped(2);
+  await using active = await serve(cluster.a, ["--restart", "--exclusive"]);
+  await active.waitUntilHealthy();
+  await using standby = await serve(cluster.b, ["--restart", "--exclusive"]);
+  await standby.marmot.waitFor("standing by");
+  assert.match((await standby.deploy(WORKING)).stdout, /standby/);
+  assert.equal((await active.deploy(WORKING)).code, 0);
+  assert.doesNotMatch(standby.marmot.output, /tracker/);
+  assert.equal((await active.deploy(CRASHING)).code, 1);
+  await standby.waitUntilHealthy();
+  assert.equal((await request(standby.port, "POST /new", "moved")).status, 303);
+  assert.match((await request(active.port, "GET /.marmot/health")).body, /standby/);
+});
+
+test("systemd's service is ready only once the application answers", async (context) => {
+  if (!await haveProgram(context, ["systemd-notify", "--version"])) return;
+  await using cluster = await startStopped(1);
+  const socket = `${cluster.a.path}.notify`;
+  await using manager = await startProgram(["python3", join(PROJECT, "tests/harness/notify_socket.py"), socket]);
+  await manager.waitFor("listening");
+  await using site = await serve(cluster.a, ["--restart"], CRASHING, { NOTIFY_SOCKET: socket });
+  await site.marmot.waitFor(/(socket: none.*){4}/s);
+  assert.doesNotMatch(manager.output, /READY/);
+  await site.deploy(WORKING);
+  await manager.waitFor("READY=1");
+});
+
+test("a write waits through a broker outage that fails a command", async () => {
+  await using cluster = await startStopped(1);
+  await using site = await serve(cluster.a, []);
+  assert.equal((await request(site.port, "POST /new", "before")).status, 303);
+  await cluster.server!.stop();
+  await site.marmot.waitFor("broker unreachable");
+  const held = request(site.port, "POST /new", "held");
+  assert.match((await runCommand("lock", cluster.a.path, "--", "true")).stderr, /broker is unreachable/);
+  await cluster.server!.restart();
+  assert.equal((await held).status, 303);
+});
+
+test("a site stops its application and exits when its node has a fatal error", async () => {
+  await using cluster = await startStopped(1);
+  await using site = await serve(cluster.a, ["--restart"]);
+  await site.waitUntilHealthy();
+  const [, id] = await site.marmot.waitFor(/ capturing node=(\w+).* connected broker=/s);
+  const connection = await connect({ servers: cluster.server!.url });
+  const registry = await new Kvm(connection).open("marmot-changes-registry");
+  await registry.put(`lease.${id}`, JSON.stringify({ nonce: "other", holder: "a clone" }));
+  await connection.close();
+  await site.marmot.waitFor(/has the same identity.*application exited/s);
+  assert.equal((await site.marmot.exited).code, EXIT.conflict);
+});
+
+test("a reload names what it lacks", async () => {
+  await using cluster = await startStopped(1);
+  assert.match((await runCommand("reload", cluster.a.path)).stderr, /Marmot is not running/);
+  await using site = await serve(cluster.a, []);
+  assert.match((await site.deploy(WORKING)).stderr, /without --restart/);
+  assert.equal((await runCommand("serve", cluster.a.path, "--restart", "--once", "--", "true")).code, 2);
+});
