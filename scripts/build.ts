@@ -101,6 +101,7 @@ async function createArchive(
   program: string,
 ): Promise<ArtifactInfo> {
   const title = `marmot-${VERSION}-${target.name}`;
+  const units = ["marmot", "marmot-site", "marmot-worker", "marmot-cron"].map((name) => `${name}@.service`);
   const files = [
     [program, target.platform === "win32" ? "marmot.exe" : "marmot"],
     [`${stem}.notices.txt`, "NOTICES.txt"],
@@ -108,7 +109,7 @@ async function createArchive(
     ...["LICENSE", "CHANGELOG.md", "docs/config.toml"].map((
       path,
     ) => [path, path.replace(/.*\//, "")]),
-    ...(target.platform === "linux" ? [["packaging/marmot@.service", "marmot@.service"]] : []),
+    ...(target.platform === "linux" ? units.map((unit) => [`packaging/${unit}`, unit]) : []),
   ];
   const extension = target.platform === "win32" ? ".zip" : runtime === "bun" ? ".tar.xz" : ".tar.gz";
   const archive = join(DIST, `${title}${extension}`);

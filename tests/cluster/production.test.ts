@@ -4,7 +4,7 @@ import { appendFileSync, copyFileSync, mkdirSync, readFileSync, writeFileSync } 
 import { join } from "node:path";
 import { test } from "node:test";
 import { waitUntil } from "../harness/cluster.ts";
-import { blocksOf, readDocument } from "../harness/documents.ts";
+import { blocksOf, readDocument, shellCommand } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
 import type { Program } from "../harness/process.ts";
 import { PROJECT } from "../harness/runtime.ts";
@@ -14,25 +14,40 @@ const GUIDE = readDocument("docs/guides/production.md").replaceAll("10.0.0.9", "
   "10.0.0.",
   "10.77.0.",
 );
-const [INVITE, TEST_BACKUP, MIGRATE, WORKER, CRON, FORGET] = blocksOf(GUIDE).flat() as [string, ...string[]];
+const findCommand = (text: string) => blocksOf(GUIDE).flat().find((line) => line.includes(text))!;
+const [INVITE, TEST_BACKUP, FORGET] = [findCommand("invite"), findCommand("--restore"), findCommand("forget")];
+const MIGRATE = /marmot lock [^"]*/.exec(findCommand("migrate up"))![0].replace("releases/$new", "current");
+const [SERVICE, WORKER, CRON] = [readCommand("site"), readCommand("worker"), readCommand("cron")];
+const JOB = /marmot .*/.exec(blocksOf(GUIDE, "crontab")[0]![0]!)![0];
 const CONFIG = `${blocksOf(GUIDE, "toml")[0]!.join("\n")}\n`;
-const JOIN = /^Environment=(.*)/m.exec(GUIDE)![1]!.replace("/srv/shop/", "");
-const SERVICE = /^ExecStart=\/usr\/local\/bin\/(.*)/m.exec(GUIDE)![1]!.replace("/etc/marmot/", "");
+const JOIN = blocksOf(GUIDE, "ini")[0]![0]!.replace("/srv/shop/", "");
 const CURL = "curl --cacert cert.pem --resolve shop.test:443:127.0.0.1 https://shop.test";
 const PATIENCE_MS = 180_000;
+
+function readCommand(unit: string): string {
+  const [, command] = /^ExecStart=\/usr\/local\/bin\/(.*)/m.exec(readDocument(`packaging/marmot-${unit}@.service`))!;
+  return command!.replace("/etc/marmot/%i", "shop").replaceAll("%j", unit);
+}
 
 function install({ folder }: Machine, inviter?: Machine): void {
   const store = join(folder, "..", "store");
   mkdirSync(store, { recursive: true });
+  mkdirSync(join(folder, "current"));
   writeFileSync(join(folder, "shop.toml"), CONFIG.replaceAll("/srv/shop", folder).replace("/mnt/backup/shop", store));
   appendFileSync(join(folder, "shop.toml"), 'replace_after = "30s"\n');
   const tracker = readFileSync(join(PROJECT, "examples", "tracker.py"), "utf8");
   const echo = '        if self.path == "/headers": return self.respond(200, str(self.headers))\n';
-  writeFileSync(join(folder, "tracker.py"), tracker.replace(/def do_GET.*\n/, `$&${echo}`));
+  writeFileSync(join(folder, "current", "tracker.py"), tracker.replace(/def do_GET.*\n/, `$&${echo}`));
   if (inviter !== undefined) copyFileSync(join(inviter.folder, "invitation"), join(folder, "invitation"));
-  for (const [name, rest] of [["cleanup", ""], ["worker", "echo working; exec sleep 600"]] as const) {
-    const update = `sqlite3 -cmd '.timeout 20000' app.db "UPDATE issue SET status = '${name}'"`;
-    writeFileSync(join(folder, name), `#!/bin/sh -e\n${update}\n${rest}\n`, { mode: 0o755 });
+  const sqlite = "sqlite3 -cmd '.timeout 20000' app.db";
+  const scripts = {
+    migrate: `${sqlite} 'ALTER TABLE issue ADD COLUMN status TEXT'`,
+    cleanup: `${sqlite} "UPDATE issue SET status = 'cleanup'"`,
+    worker: `${sqlite} "UPDATE issue SET status = 'worker'"; echo working; exec sleep 600`,
+    cron: shellCommand([JOB]).at(-1),
+  };
+  for (const [name, script] of Object.entries(scripts)) {
+    writeFileSync(join(folder, "current", name), `#!/bin/bash -e\n${script}\n`, { mode: 0o755 });
   }
 }
 
@@ -95,7 +110,7 @@ test("the production recipe serves, backs up, migrates, runs jobs and replaces a
     await start(machine);
   }
   await waitForBrokers(a);
-  await a.run(TEST_BACKUP!);
+  await a.run(TEST_BACKUP);
 
   programs.use(await startBalancer(balancer));
   await balancer.run(`${CURL} -f --retry 30 --retry-connrefused`);
@@ -103,13 +118,14 @@ test("the production recipe serves, backs up, migrates, runs jobs and replaces a
   const post = (title: string) => balancer.run(`echo ${title} | ${CURL} -F title=${title} -F file=@-`);
   assert.equal(await post("before"), "#1 before");
 
-  await b.run(MIGRATE!);
+  await b.run(MIGRATE);
+  await b.run("marmot reload app.db");
   await start(a);
   await waitForBrokers(a);
-  await c.run(CRON!.replace("supercronic crontab", "./cleanup"));
+  await c.run(CRON);
   assert.deepEqual(c.query("SELECT status FROM issue"), ["cleanup"]);
   {
-    await using worker = await b.spawn(WORKER!);
+    await using worker = await b.spawn(WORKER);
     await worker.waitFor("working");
     assert.equal(await post("during"), "#2 during");
   }
@@ -120,7 +136,7 @@ test("the production recipe serves, backs up, migrates, runs jobs and replaces a
   const [, node] = await services.get(c)!.waitFor(/ capturing node=(\w{8})/);
   await services.get(c)!.stop();
   await waitForBrokers(a);
-  await a.run(FORGET!.replace("NODE", node!));
+  await a.run(FORGET.replace("NODE", node!));
   assert.equal(await post("after"), "#3 after");
   assert.equal(await spare.run("curl '127.0.0.1:8080/?q=during' 127.0.0.1:8080/files/1"), "#2 during\nbefore");
   assert.deepEqual(spare.query("SELECT status FROM issue WHERE number = 1"), ["worker"]);

@@ -91,3 +91,16 @@ test("the unit passes the verification and security checks of systemd-analyze", 
   const security = await runProgram(["systemd-analyze", "security", "--no-pager", "--offline=true", threshold, unit]);
   assert.equal(security.code, 0, security.stdout + security.stderr);
 });
+
+test("a site's units are valid, and impose no mount, umask or final exit code 2 on the application", async (context) => {
+  if (!await haveProgram(context, ["systemd-analyze", "--version"])) return;
+  await using folder = await tempFolder();
+  for (const name of ["marmot-site@.service", "marmot-worker@.service", "marmot-cron@.service"]) {
+    const text = await readFile(join(PROJECT, "packaging", name), "utf8");
+    assert.doesNotMatch(text, /^(UMask=|ReadWritePaths=|RestartPreventExitStatus=.*\b2\b)/m);
+    const unit = folder.file(name);
+    await writeFile(unit, text.replaceAll(INSTALLED_PATH, "/bin/true"));
+    const verified = await runProgram(["systemd-analyze", "verify", "--man=no", "--recursive-errors=no", unit]);
+    assert.deepEqual([verified.code, verified.stdout + verified.stderr], [0, ""]);
+  }
+});

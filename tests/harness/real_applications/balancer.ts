@@ -21,6 +21,8 @@ export async function startBalancer({ deployment, log }: ScenarioContext, option
   const { program, env } = await ensureHaproxy(log);
   const [example = []] = blocksOf(readDocument("docs/guides/production.md"), "haproxy");
   const lines = example.filter((line) => hasHealthRoute || !line.includes("httpchk"))
+    // The checks know each node under one name.
+    .filter((line) => !line.includes(" backup "))
     // The clients speak plain HTTP.
     .map((line) => line.replace(/ ssl crt .*/, ""));
   const locate = (node: NodeName) => {
