@@ -13,6 +13,11 @@ env:
   DENO: deno@2.9.6
 
 jobs:
+  check:
+    uses: ./.github/workflows/ci.yml
+    with:
+      release: true
+
   build:
     strategy:
       fail-fast: false
@@ -117,7 +122,7 @@ jobs:
             dist/manifest-*.json
 
   publish:
-    needs: build
+    needs: [check, build]
     if: github.ref_type == 'tag'
     runs-on: ubuntu-24.04
     permissions:

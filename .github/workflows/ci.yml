@@ -1,0 +1,43 @@
+# Runs .ci/run for each push and pull request. The release workflow calls it to run .ci/run --release.
+name: ci
+on:
+  push:
+    branches: ["**"]
+  pull_request:
+  workflow_call:
+    inputs:
+      release:
+        type: boolean
+        default: false
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: ${{ inputs.release && 300 || 90 }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The history selects this commit's part of the soak suite, and has the previous release.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 24
+      - uses: actions/setup-go@v5
+        with:
+          go-version: "1.26"
+          cache: false
+
+      # Root installs packages, and runs the tests that switch users, mount file systems or create networks.
+      - name: Check
+        run: sudo env "PATH=$PATH" .ci/run ${{ inputs.release && '--release' || '' }}
+
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: test-results
+          path: .test-results
+          include-hidden-files: true
