@@ -67,6 +67,12 @@ export function isBrokerOutage({ subject, stands, code }: Problem): boolean {
   return subject === "broker" ? stands : code === "stream_unavailable";
 }
 
+/** Returns the broker's outage and the stall that it causes. Neither keeps a node from serving reads. */
+export function listOutageProblems(problems: readonly Problem[]): Problem[] {
+  if (!problems.some(isBrokerOutage)) return [];
+  return problems.filter((problem) => isBrokerOutage(problem) || problem.code === "backlog_stalled");
+}
+
 export interface EventCount {
   /** A short identifier, such as "table_added". Absent if the node runs version 0.3 or older. */
   readonly code?: string;

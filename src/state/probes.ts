@@ -3,7 +3,7 @@
  * depend on the broker or on a migration, because the orchestrator may be waiting for this node before it starts the
  * other brokers or the application that migrates. They do not query the database, which that application may lock.
  */
-import type { Problem } from "../core/problems.ts";
+import { listOutageProblems, type Problem } from "../core/problems.ts";
 import type { Clock } from "../core/runtime_interface.ts";
 import { findDatabase, isRunning } from "./data_directory.ts";
 import { describeBacklog, readBacklogReport } from "./file_backlog.ts";
@@ -55,5 +55,8 @@ function findLocalProblem({ problems = [] }: NodeStatus): Problem | undefined {
   const blocking = problems.filter(({ stands }) => stands);
   // During an outage, the shards also report that they cannot publish or subscribe.
   const isOutage = blocking.some(({ subject }) => subject === "broker");
-  return blocking.find(({ subject }) => subject === "node" || (subject === "shard" && !isOutage));
+  const outage = listOutageProblems(blocking);
+  return blocking.find((problem) =>
+    problem.subject === "node" ? !outage.includes(problem) : problem.subject === "shard" && !isOutage
+  );
 }

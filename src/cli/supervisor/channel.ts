@@ -6,6 +6,7 @@ import { ProxyObserver } from "../../cluster/proxy_observer.ts";
 import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
 import { BrokerUnreachableError, errorMessage } from "../../core/errors.ts";
 import { formatPosition } from "../../core/position.ts";
+import { listOutageProblems } from "../../core/problems.ts";
 import { pollUntil, retryBroker } from "../../core/retry.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import type { Node } from "../../node/node.ts";
@@ -79,11 +80,13 @@ function createHealthCheck(node: Node, hooks: AuxiliaryHooks | undefined, clock:
   /** The files of the first goal. On a busy site, later ones are always on their way. */
   let files: "unchecked" | "writing" | "written" = "unchecked";
   return () => {
-    const { connected, stops, parked, lease, shards: [shard] } = node.status();
-    if (stops.length > 0 || parked.length > 0 || shard?.stopped || lease?.rewinding) {
+    const { connected, stops, parked, lease, problems = [], shards: [shard] } = node.status();
+    const outage = listOutageProblems(problems).map(({ reason }) => reason);
+    const isStopped = [...stops, shard?.stopped].some((reason) => reason && !outage.includes(reason));
+    if (isStopped || parked.length > 0 || lease?.rewinding) {
       return "this node cannot apply changes; `marmot status` shows why";
     }
-    if (!connected || shard === undefined) return undefined;
+    if (!connected || outage.length > 0 || shard === undefined) return undefined;
     goal ??= { sequence: shard.end, deadline: -Infinity };
     const sequence = Math.min(goal.sequence, shard.end);
     // The cursor can stay behind lease records, which change no rows.
