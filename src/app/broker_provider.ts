@@ -4,16 +4,17 @@
  */
 import { readFileSync } from "node:fs";
 import { hostname } from "node:os";
+import { untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import type { Config } from "../config/options.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { parseHostPort } from "../config/value_parsers.ts";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
 import { quoteShellWord } from "../core/format.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { type BrokerOptions, connectBroker, type NatsBroker } from "../nats/jetstream_broker.ts";
 import type { NatsAuth } from "../nats/credentials.ts";
-import { isCertificateUntrusted } from "../nats/errors.ts";
+import { classifyConnectError, isCertificateUntrusted } from "../nats/errors.ts";
 import { requireValidClock } from "../broker/gateway/client.ts";
 import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { readFreeBytes } from "../broker/server/disk_space.ts";
@@ -31,7 +32,7 @@ export interface BrokerProvider {
    * Connects to the broker. Rejects with BrokerUnreachableError if a retry may succeed, or another MarmotError if not.
    */
   readonly connect: (place: NodePlace, signal: AbortSignal) => Promise<Broker>;
-  /** Stops the embedded broker if it is running. */
+  /** Stops the embedded broker if it is running. Closing a connection does not, because other nodes depend on it. */
   readonly close: () => Promise<void>;
 }
 
@@ -127,13 +128,13 @@ class EmbeddedBrokerProvider {
   async connect(place: NodePlace, signal: AbortSignal): Promise<Broker> {
     const { config } = this.effective;
     rejectTlsInAutoCluster(config, place);
-    const { server, monitor } = await unlessAborted(signal, this.#embedded.start(place), () => {});
+    const { server, monitor } = await untilAborted(this.#embedded.start(place), signal);
     const { credentialsFile } = server;
     const auth: NatsAuth = { kind: "credentials", file: credentialsFile };
     await monitor?.requireQuorum();
     const options = { ...buildBrokerOptions(this.effective), urls: [server.url], auth, tls: server.tls };
     const broker = await connectUnlessAborted(options, this.log, signal).catch(async (error) => {
-      throw await monitor?.explainError(error) ?? error;
+      throw await monitor?.explainError(error) ?? (config.leafUrl.length > 0 ? error : explainOwnBrokerError(error));
     });
     const caFile = server.tls?.caFile;
     this.announce(
@@ -148,16 +149,20 @@ class EmbeddedBrokerProvider {
       server: () => this.#embedded.name,
       freeBytes: async () => config.leafUrl.length > 0 ? undefined : await readFreeBytes(place.folder),
       onTrouble: (listener) => this.#embedded.trouble.subscribe(listener),
-      close: async () => {
-        await broker.close();
-        await this.close();
-      },
     };
   }
 
   close(): Promise<void> {
     return this.#embedded.close();
   }
+}
+
+/** Replaces the advice to check an address that the operator has never configured. */
+function explainOwnBrokerError(error: unknown): unknown {
+  if (!(error instanceof BrokerUnreachableError)) return error;
+  const { state } = classifyConnectError(error.cause ?? error);
+  const message = `Cannot use this node's broker yet: ${state}. Check the machine's CPU load and disk.`;
+  return new BrokerUnreachableError(message, { cause: error });
 }
 
 function buildBrokerOptions({ config, origins }: EffectiveConfig): Omit<BrokerOptions, "urls"> {
@@ -236,19 +241,9 @@ function buildAdvertisedUrl({ url, tls, certificate }: EmbeddedServer, { listen 
 
 function connectUnlessAborted(options: BrokerOptions, log: Log, signal: AbortSignal): Promise<NatsBroker> {
   signal.throwIfAborted();
-  return unlessAborted(signal, connectBroker(options, log), (late) => void late.close());
-}
-
-/**
- * Waits for `work`, or rejects with the signal's reason if it is aborted first. A late result is passed to `discard`.
- */
-function unlessAborted<T>(signal: AbortSignal, work: Promise<T>, discard: (late: T) => void): Promise<T> {
-  return new Promise((resolve, reject) => {
-    const abort = () => {
-      reject(signal.reason);
-      work.then(discard, () => {});
-    };
-    signal.addEventListener("abort", abort, { once: true });
-    work.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
+  const connecting = connectBroker(options, log);
+  return untilAborted(connecting, signal).catch((error) => {
+    connecting.then((late) => late.close(), () => {/* The caller gets this error, or has stopped waiting. */});
+    throw error;
   });
 }

@@ -15,6 +15,7 @@ import { findTakeoverNode } from "../broker/autocluster/candidates.ts";
 import { ClusterMonitor, QuorumStatus } from "../broker/server/cluster_monitor.ts";
 import type { HostPort } from "../broker/server/server_config.ts";
 import { getBrokerFiles, loadOrCreatePublicKey, readBrokerState, writeBrokerState } from "../broker/server/files.ts";
+import { reservePort } from "../broker/server/ports.ts";
 import { DEFAULT_LISTEN, type EmbeddedServer, type ServerOptions, startServer } from "../broker/server/supervisor.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { supportsKeys } from "../core/registry_client.ts";
@@ -53,6 +54,7 @@ export class EmbeddedBroker {
   #gateway: Gateway | undefined;
   #exchange: AddressExchange | undefined;
   #seed: ClusterSeed | undefined;
+  #portReservation: Disposable | undefined;
   /** Aborts a startup, which can be slow if the server has gigabytes of streams to read. */
   #abortStartup = new AbortController();
 
@@ -66,7 +68,11 @@ export class EmbeddedBroker {
     if (this.#running !== undefined) return this.#running;
     if (this.#starting === undefined) {
       this.#abortStartup = new AbortController();
-      this.#starting = this.#checkStaleBroker(folder).then(() => this.#launch(folder));
+      this.#starting = this.#checkStaleBroker(folder).then(async () => {
+        const running = await this.#launch(folder);
+        this.#portReservation = await reservePort(parseServerAddress(running.server).port);
+        return running;
+      });
     }
     try {
       const running = this.#running = await this.#starting;
@@ -110,11 +116,12 @@ export class EmbeddedBroker {
     this.#gateway?.revocations.follow({ registry, key, name: formatNodeName(dbPath), isSeed: true });
   }
 
-  /** Starts watching for two other nodes with which to form a cluster. Call this once the node is connected. */
+  /** Starts watching for two other nodes with which to form a cluster. Call this for each new connection. */
   startSeed({ folder, dbPath }: NodePlace, registry: Registry): void {
     // Even if growth is disabled, the seed of an existing cluster must keep publishing the members that it admits.
     if (!this.options.canGrow && new ClusterPlanStore(folder).read()?.ready !== true) return;
     if (!supportsKeys(registry)) return;
+    this.#seed?.follow(registry);
     this.#seed ??= new ClusterSeed({
       folder,
       name: formatNodeName(dbPath),
@@ -144,6 +151,8 @@ export class EmbeddedBroker {
     // Close the gateway last, because the other brokers connect through it while this broker hands over its streams.
     await running?.stop();
     await gateway?.close();
+    this.#portReservation?.[Symbol.dispose]();
+    this.#portReservation = undefined;
   }
 
   /**
@@ -180,13 +189,17 @@ export class EmbeddedBroker {
       const key = await loadOrCreatePublicKey(files.credentials);
       const state = readBrokerState(files);
       if (state !== undefined && state.mode !== "moved") writeBrokerState(files, { ...state, mode: "moved" });
-      const previousAddress = { ...DEFAULT_LISTEN, port: state?.port ?? DEFAULT_LISTEN.port };
+      const previousPort = state?.port ?? DEFAULT_LISTEN.port;
       const admitted = () => new GatewayStore(folder).members().map((member) => member.key);
       const users = () => [...new Set([...new ClusterPlanStore(folder).read()?.users ?? [], ...admitted()])];
-      const options = { folder, key, plan, program: serverOptions.program, listen: listen ?? previousAddress, users };
+      const options = { folder, key, plan, program: serverOptions.program, listen, previousPort, users };
       const exchange = this.#openExchange(folder, key);
       const locate = (member: BrokerCandidate) => exchange.listAddresses(member);
       const broker = await ClusterBroker.start({ ...options, locate }, this.log);
+      const { port } = parseServerAddress(broker.server);
+      if (state !== undefined && listen === undefined && port !== previousPort) {
+        writeBrokerState(files, { ...state, mode: "moved", port });
+      }
       broker.monitor.quorumStatus.subscribe((reason) => this.trouble.update(reason));
       return broker;
     }

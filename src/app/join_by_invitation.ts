@@ -2,12 +2,11 @@
 import { createHash } from "node:crypto";
 import { existsSync, rmSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
-import { nkeys } from "@nats-io/transport-node";
 import type { Broker } from "../core/broker_interface.ts";
 import { findEmbeddedOnlyOptions } from "../config/validate.ts";
 import { type EffectiveConfig, nameAsGiven } from "../config/effective.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
-import { readIfExists, readOptionFile } from "../runtime/files.ts";
+import { readOptionFile } from "../runtime/files.ts";
 import { type DatabasePaths, resolveDatabasePaths } from "../state/database_paths.ts";
 import { type MemberFile, readFormerInvitation, readMemberFile, retireMemberFile } from "../state/membership_file.ts";
 import {
@@ -23,6 +22,7 @@ import {
   resemblesInvitation,
 } from "../broker/gateway/invitation.ts";
 import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
+import { loadOrCreatePublicKey } from "../broker/server/files.ts";
 import { isRunning, removeDatabase } from "../state/data_directory.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { cloneFromCluster, isEmptyFile } from "../backup/transfer/clone_from_cluster.ts";
@@ -31,20 +31,15 @@ import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { connectServer } from "./broker_provider.ts";
 import { AUTHORITY_FILE, saveMembership } from "./known_gateways.ts";
 import { setDataDirectoryAside } from "../site/previous_cluster.ts";
-import { createDirectoryDurably, renameDurably, writeFileAtomic } from "../runtime/atomic_file.ts";
-import { retry, retryBroker, type RetryPolicy } from "../core/retry.ts";
+import { createDirectoryDurably, renameDurably } from "../runtime/atomic_file.ts";
+import { systemRuntime } from "../runtime/system_runtime.ts";
+import { retry, type RetryPolicy, waitForBroker } from "../core/retry.ts";
 
 /** The file in the data directory that contains the member's private key. */
 export const KEY_FILE = "member.nkey";
 const STANDARD_INPUT = 0;
-/** How long to retry a rejected connection. The broker rejects a new member until it has loaded the member's key. */
-const REJECTION_GRACE_MS = 10_000;
-/**
- * How long to wait before warning of an unreachable broker. A broker that has just started needs time to read its
- * streams.
- */
-const WARN_AFTER_MS = 3_000;
-const WARN_INTERVAL_MS = 60_000;
+/** The broker rejects a new member until it has loaded its key. Counting responses gives a slow broker more time. */
+const MAX_REJECTIONS = 8;
 const RETRY_INTERVAL_MS = 250;
 
 /** The connection settings of a cluster member. */
@@ -89,7 +84,12 @@ export async function resolveMembership(
   if (leavesCluster) requireAbandoned({ dbPath, folder });
   createDirectoryDurably(folder);
   try {
-    const { key, addresses, flags } = await redeemInvitation(invitation, { dbPath, folder }, log, signal);
+    const { key, addresses, flags } = await redeemInvitation(
+      invitation,
+      { dbPath, folder },
+      systemRuntime(log),
+      signal,
+    );
     if (leavesCluster) setDataDirectoryAside(folder, { keep: KEY_FILE, last: basename(plans.path) }, log);
     const undo = saveMembership(folder, invitation, { key, invitation: invitationHash, addresses, flags });
     log.info("joined the cluster", { broker: addresses[0] });
@@ -119,26 +119,28 @@ export function passOnKey(dbPath: string, name: string): void {
 async function redeemInvitation(
   invitation: Invitation,
   { dbPath, folder }: DatabasePaths,
-  log: Log,
+  runtime: Runtime,
   signal: AbortSignal,
 ): Promise<Membership & { readonly key: string }> {
   const keyFile = join(folder, KEY_FILE);
-  for (let isKeyReplaced = false;;) {
-    const key = loadOrCreatePublicKey(keyFile);
-    try {
-      return { key, ...await requestMembership(invitation, key, dbPath, signal) };
-    } catch (error) {
-      if (error instanceof RevokedKeyError && !isKeyReplaced) {
-        log.info("this node's key was revoked; joining with a new key");
-        // A broker role that the node had belongs to the old key.
-        new ClusterPlanStore(folder).retire();
-        rmSync(keyFile);
-        isKeyReplaced = true;
-      } else if (error instanceof GatewayUnavailableError && readMemberFile(folder) === undefined) {
-        // The gateway waits several seconds before it sends this response, which paces the retries.
-        log.warn("cannot join yet; retrying", { reason: error.message });
-      } else throw error;
-    }
+  const request = async () => {
+    // Because retries reuse the key, they count as a single use of the invitation.
+    const key = await loadOrCreatePublicKey(keyFile);
+    return { key, ...await requestMembership(invitation, key, dbPath, signal) };
+  };
+  // A member continues with the gateways that it knows.
+  const isTransient = (error: unknown) =>
+    error instanceof GatewayUnavailableError && readMemberFile(folder) === undefined;
+  const redeem = () => waitForBroker("cannot join yet; retrying", request, runtime, signal, isTransient);
+  try {
+    return await redeem();
+  } catch (error) {
+    if (!(error instanceof RevokedKeyError)) throw error;
+    runtime.log.info("this node's key was revoked; joining with a new key");
+    // A broker role that the node had belongs to the old key.
+    new ClusterPlanStore(folder).retire();
+    rmSync(keyFile);
+    return await redeem();
   }
 }
 
@@ -230,17 +232,6 @@ function readInvitationFile(path: string): Uint8Array {
 }
 
 /**
- * Returns the node's public key, creating the key file on first use. Because retries reuse the key, they count as a
- * single use of the invitation.
- */
-function loadOrCreatePublicKey(file: string): string {
-  const savedSeed = readIfExists(file)?.trim();
-  const pair = savedSeed === undefined ? nkeys.createUser() : nkeys.fromSeed(new TextEncoder().encode(savedSeed));
-  if (savedSeed === undefined) writeFileAtomic(file, `${new TextDecoder().decode(pair.getSeed())}\n`);
-  return pair.getPublicKey();
-}
-
-/**
  * Downloads the database from the cluster if a member's file is missing or empty, as on its first start.
  * @param admit can reject the node before the download, and before it offers to run a broker
  */
@@ -254,35 +245,28 @@ export async function downloadMemberDatabase(
   if (existsSync(dbPath) && !isEmptyFile(dbPath)) return;
   // Remove any leftover WAL or journal, as SQLite does when the database is missing.
   if (!existsSync(dbPath)) removeDatabase(dbPath);
-  const broker = await connectNewMember(effective, runtime, signal);
-  try {
-    if (admit !== undefined) await retryBroker(() => admit(broker), runtime.clock, signal);
-    await cloneFromCluster(broker, dbPath, runtime, signal);
-  } finally {
-    await broker.close();
-  }
+  await waitForBroker(
+    "waiting for a broker to download the database from",
+    async () => {
+      const broker = await connectNewMember(effective, runtime, signal);
+      try {
+        await admit?.(broker);
+        await cloneFromCluster(broker, dbPath, runtime, signal);
+      } finally {
+        await broker.close();
+      }
+    },
+    runtime,
+    signal,
+  );
 }
 
-/**
- * Connects to the broker, waiting indefinitely while it is unreachable, as a running node does.
- * @throws MarmotError if the broker rejects this node
- */
-async function connectNewMember(
-  effective: EffectiveConfig,
-  { clock, log }: Runtime,
-  signal: AbortSignal,
-): Promise<Broker> {
-  const start = clock.now();
-  let nextWarningAt = start + WARN_AFTER_MS;
-  const policy: RetryPolicy = (error) => {
-    const isUnreachable = error instanceof BrokerUnreachableError;
-    const isRejected = error instanceof MarmotError && error.exitCode === EXIT.broker;
-    if (!isUnreachable && !(isRejected && clock.now() - start <= REJECTION_GRACE_MS)) return undefined;
-    if (isUnreachable && clock.now() >= nextWarningAt) {
-      log.warn("waiting for a broker to download the database from", { reason: error.message });
-      nextWarningAt = clock.now() + WARN_INTERVAL_MS;
-    }
-    return RETRY_INTERVAL_MS;
+/** Connects to the broker. @throws MarmotError if it is unreachable, or keeps rejecting this node */
+function connectNewMember(effective: EffectiveConfig, { clock, log }: Runtime, signal: AbortSignal): Promise<Broker> {
+  const policy: RetryPolicy = (error, attempt) => {
+    const isRejected = error instanceof MarmotError && error.exitCode === EXIT.broker &&
+      !(error instanceof BrokerUnreachableError);
+    return isRejected && attempt < MAX_REJECTIONS ? RETRY_INTERVAL_MS : undefined;
   };
-  return await retry(() => connectServer(effective, log, signal), policy, clock, signal);
+  return retry(() => connectServer(effective, log, signal), policy, clock, signal);
 }

@@ -7,6 +7,7 @@ import { readRegistryClusterId } from "../cluster/membership.ts";
 import type { Config } from "../config/options.ts";
 import { formatLeaseHolder, isRunning, removeDatabase } from "../state/data_directory.ts";
 import { listPeerNames } from "../cluster/node_directory.ts";
+import { waitForBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { cloneFromCluster } from "../backup/transfer/clone_from_cluster.ts";
 import { findCachedSnapshot } from "../backup/snapshot/broker_cache.ts";
@@ -24,16 +25,23 @@ export async function recoverMissingDatabase(
 ): Promise<void> {
   const place = { ...resolveDatabasePaths(dbPath!), created: false };
   if (create || !heal || existsSync(place.dbPath) || !hasJoinInfo(place.folder) || isRunning(place)) return;
-  const broker = await provider.connect(place, signal);
-  try {
-    if (!await hasOtherCopy(broker, formatLeaseHolder(place), signal)) return;
-    runtime.log.warn(MISSING_DATABASE_MESSAGE, { db: place.dbPath });
-    // Remove any leftover WAL or journal, as SQLite does when the database is missing.
-    removeDatabase(place.dbPath);
-    await cloneFromCluster(broker, place.dbPath, runtime, signal);
-  } finally {
-    await broker.close();
-  }
+  await waitForBroker(
+    "waiting for a broker to download the database from",
+    async () => {
+      const broker = await provider.connect(place, signal);
+      try {
+        if (!await hasOtherCopy(broker, formatLeaseHolder(place), signal)) return;
+        runtime.log.warn(MISSING_DATABASE_MESSAGE, { db: place.dbPath });
+        // Remove any leftover WAL or journal, as SQLite does when the database is missing.
+        removeDatabase(place.dbPath);
+        await cloneFromCluster(broker, place.dbPath, runtime, signal);
+      } finally {
+        await broker.close();
+      }
+    },
+    runtime,
+    signal,
+  );
 }
 
 /**

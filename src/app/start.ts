@@ -9,10 +9,11 @@ import type { Flags } from "../config/load.ts";
 import type { Config } from "../config/options.ts";
 import { parseStoredFlags } from "../config/stored_flags.ts";
 import type { Broker } from "../core/broker_interface.ts";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { BrokerUnreachableError, ClusterNotFormedError, EXIT, MarmotError } from "../core/errors.ts";
+import { waitForBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
-import { type Node, type NodeOptions, startNode } from "../node/node.ts";
+import { type Node, type NodeOptions, startNode, type StartupOptions } from "../node/node.ts";
 import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
 import { createFilesDatabase } from "../site/files_database.ts";
 import { withGatewayOptions } from "./gateway_options.ts";
@@ -73,6 +74,8 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
   const isMainNew = !hasFile(dbPath);
   const checksName = request.isSite === true && isNewNode(dbPath);
   const joined = await resolveMembership(given, runtime.log, signal);
+  // An external server that this node has never reached is more likely to be misconfigured than slow.
+  const waitsForBroker = given.config.natsUrl.length + given.config.leafUrl.length === 0;
   let provider: BrokerProvider | undefined;
   let site: Site | undefined;
   let closing: Promise<void> | undefined;
@@ -103,7 +106,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       signal,
     };
     site = new Site(options, auxiliaries, { hasProxy: config.proxy !== undefined, isMainNew });
-    const started = await startFromOptions(options, close, (options) => site!.start(options, close));
+    const started = await startFromOptions({ ...options, waitsForBroker }, close, (main) => site!.start(main, close));
     saveSettings(started.node.dbPath, { ...effective, joinCommand: request.joinCommand }, runtime.log);
     return { ...started, site, wasRestored: started.wasRestored || site.hasFetched };
   } catch (error) {
@@ -128,14 +131,20 @@ function prepareDirectories({ given, auxiliaries = [], runtime }: StartRequest):
 
 /** Starts a node on a broker that the caller provides. @throws MarmotError */
 export async function startFromOptions(
-  options: NodeOptions & { readonly startOver?: boolean },
+  options: NodeOptions & { readonly startOver?: boolean; readonly waitsForBroker?: boolean },
   close: StartedNode["close"] = () => Promise.resolve(),
-  start: (options: NodeOptions) => Promise<Node> = (options) => startNode(options, { beforeUnlock: close }),
+  start: (options: StartupOptions) => Promise<Node> = (options) => startNode(options, { beforeUnlock: close }),
 ): Promise<StartedNode> {
-  const wasRestored = !options.startOver && await restoreOnStart(options);
+  // A node starts without a cluster that is still forming, because the other machines may be waiting for it.
+  const isTransient = (error: unknown) =>
+    options.waitsForBroker === true && error instanceof BrokerUnreachableError &&
+    !(error instanceof ClusterNotFormedError);
+  const withRetries = (open: NodeOptions["connect"]): NodeOptions["connect"] => (place, signal) =>
+    waitForBroker("waiting for the broker", () => open(place, signal), options.runtime, signal, isTransient);
+  const wasRestored = !options.startOver && await restoreOnStart({ ...options, connect: withRetries(options.connect) });
   let broker: Broker | undefined;
   const connect: NodeOptions["connect"] = async (place, signal) => broker = await options.connect(place, signal);
-  const node = await start({ ...options, connect });
+  const node = await start({ ...options, connect, connectFirst: withRetries(connect) });
   return { node, broker: () => broker, store: options.snapshots?.store, wasRestored, close };
 }
 

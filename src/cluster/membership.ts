@@ -17,7 +17,7 @@ import { openDatabase } from "../sqlite/driver/connection.ts";
 import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
 import { getExclusionReason, type TablePatterns } from "../core/table_filter.ts";
-import { retryBroker } from "../core/retry.ts";
+import { waitForBroker } from "../core/retry.ts";
 import { jsonKey, runWatchLoop, supportsKeys } from "../core/registry_client.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
@@ -47,8 +47,6 @@ const CLUSTER_ID_METADATA_KEY = "cluster";
 const INITIAL_DIGESTS_METADATA_KEY = "began";
 /** If the first node's rows cannot be read within this time, only clones can join. */
 const INITIAL_READ_TIMEOUT_MS = 10_000;
-/** A new node fails to start if a broker that it has reached then stays unreachable for this long. */
-const BROKER_TIMEOUT_MS = 60_000;
 /** The cluster entry is polled as well as watched, because a notification can be lost. */
 const SETTING_POLL_INTERVAL_MS = 30_000;
 /** Maximum number of message bytes to read at a time. */
@@ -177,10 +175,11 @@ export class Membership {
       const cluster = await CLUSTER_KEY.get(broker.registry);
       return supportsKeys(broker.registry) && (cluster === undefined ? keyless : cluster.keyless === true);
     };
-    this.keylessTables = await retryBroker(isKeyless, this.runtime.clock, this.signal, BROKER_TIMEOUT_MS);
+    const waiting = "waiting for the broker to admit this node";
+    this.keylessTables = await waitForBroker(waiting, isKeyless, this.runtime, this.signal);
     const reader = this.reader = await this.newReader(db);
     const admit = () => this.admit(broker, () => this.readWithTimeout(reader), () => this.readUntilStable(reader));
-    await retryBroker(admit, this.runtime.clock, this.signal, BROKER_TIMEOUT_MS);
+    await waitForBroker(waiting, admit, this.runtime, this.signal);
   }
 
   /**

@@ -1,8 +1,11 @@
 /** Retry and polling loops. Each takes a clock, so tests and the simulation control its timing. */
-import { BrokerUnreachableError } from "./errors.ts";
-import type { Clock } from "./runtime_interface.ts";
+import { BrokerUnreachableError, errorMessage } from "./errors.ts";
+import { LogThrottle } from "./log_throttle.ts";
+import type { Clock, Runtime } from "./runtime_interface.ts";
 
 const BROKER_RETRY_MS = 1_000;
+const MAX_BROKER_RETRY_MS = 4_000;
+const WARNING_INTERVAL_MS = 60_000;
 
 /**
  * Returns the delay in milliseconds before the next attempt, or undefined to rethrow the error.
@@ -38,6 +41,30 @@ export function retryBroker<T>(
   const deadline = clock.now() + timeoutMs;
   const policy: RetryPolicy = (error) =>
     error instanceof BrokerUnreachableError && clock.now() < deadline ? BROKER_RETRY_MS : undefined;
+  return retry(request, policy, clock, signal);
+}
+
+/**
+ * Retries a step of a node's start without a deadline, because exiting would not make the broker any faster. The node
+ * has no status yet, so the log shows the problem.
+ * @param message says what the node is waiting for
+ */
+export function waitForBroker<T>(
+  message: string,
+  request: () => Promise<T>,
+  { clock, log }: Pick<Runtime, "clock" | "log">,
+  signal: AbortSignal,
+  isTransient: (error: unknown) => boolean = (error) => error instanceof BrokerUnreachableError,
+): Promise<T> {
+  const warnings = new LogThrottle(WARNING_INTERVAL_MS);
+  const policy: RetryPolicy = (error, attempt) => {
+    if (signal.aborted || !isTransient(error)) return undefined;
+    const reason = errorMessage(error);
+    // One failure is normal while the brokers restart or elect a leader.
+    if (attempt === 0) log.info(message, { reason });
+    else if (warnings.shouldLog(reason, clock.now())) log.warn(message, { reason });
+    return Math.min(BROKER_RETRY_MS * 2 ** attempt, MAX_BROKER_RETRY_MS);
+  };
   return retry(request, policy, clock, signal);
 }
 

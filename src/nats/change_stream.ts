@@ -13,7 +13,7 @@ import type {
 import { StreamGapError } from "../core/errors.ts";
 import { hedgedRequest } from "./hedged_request.ts";
 import type { NatsLink } from "./connection.ts";
-import { JETSTREAM, jetStreamCode, wrapIfPermanent } from "./errors.ts";
+import { JETSTREAM, jetStreamCode, wrapStreamError } from "./errors.ts";
 import { PublishBackpressure } from "./publish_backpressure.ts";
 import { computeMaxMessageBytes } from "./stream_setup.ts";
 import { LocalSubscription } from "./local_subscription.ts";
@@ -159,9 +159,8 @@ export class JetStreamChangeStream implements ChangeStream {
     }
   }
 
-  /** Converts permanent failures into errors that name the operation and a remedy. */
-  #explain(action: string, error: unknown): unknown {
-    return this.link.rejection ?? wrapIfPermanent(action, error);
+  #explain(action: string, error: unknown): Error {
+    return this.link.rejection ?? wrapStreamError(action, error);
   }
 
   /** Waits for the catch-up slot. Returns undefined if the backlog is too small to need it. */
@@ -181,14 +180,14 @@ export class JetStreamChangeStream implements ChangeStream {
   async identity(sequence: number): Promise<MessageIdentity | undefined> {
     if (sequence < 1) return undefined;
     // Query the leader instead of using a direct get, because a lagging replica would report the message as missing.
-    const stored = await this.link.request(() => this.#getMessage(sequence));
+    const stored = await this.#readMessage(sequence);
     if (stored === undefined) return undefined;
     const digest = createHash("sha256").update(stored.data).digest("hex").slice(0, 2 * DIGEST_BYTES);
     return { digest, time: parseTimestamp(stored.timestamp) };
   }
 
   async fetch(sequence: number): Promise<Uint8Array | undefined> {
-    return (await this.link.request(() => this.#getMessage(sequence)))?.data;
+    return (await this.#readMessage(sequence))?.data;
   }
 
   async storedAt(sequence: number): Promise<number | undefined> {
@@ -198,7 +197,7 @@ export class JetStreamChangeStream implements ChangeStream {
     } catch (error) {
       // The server refused a consumer, for example because of the account's limit.
       if (jetStreamCode(error) !== undefined) return undefined;
-      throw error;
+      throw this.#explain(`read the stream ${this.name}`, error);
     }
   }
 
@@ -218,7 +217,7 @@ export class JetStreamChangeStream implements ChangeStream {
   async #findGap(wanted: number, received: number): Promise<StreamGapError | undefined> {
     const { firstSequence, lastSequence } = await this.#readStateOrRecreate();
     const inside = firstSequence <= wanted && wanted <= lastSequence;
-    if (received >= wanted && inside && await this.link.request(() => this.#getMessage(wanted)) !== undefined) {
+    if (received >= wanted && inside && await this.#readMessage(wanted) !== undefined) {
       return undefined;
     }
     return new StreamGapError(this.name, wanted, Math.max(firstSequence, received), lastSequence);
@@ -229,19 +228,19 @@ export class JetStreamChangeStream implements ChangeStream {
     try {
       return await this.state();
     } catch (error) {
-      if (jetStreamCode(error) !== JETSTREAM.streamNotFound) throw error;
+      if (jetStreamCode((error as Error).cause) !== JETSTREAM.streamNotFound) throw error;
       await this.recreate();
       return await this.state();
     }
   }
 
-  async #getMessage(sequence: number): Promise<{ data: Uint8Array; timestamp: string } | undefined> {
+  async #readMessage(sequence: number): Promise<{ data: Uint8Array; timestamp: string } | undefined> {
     try {
       const get = () => this.manager.streams.getMessage(this.name, { seq: sequence });
-      return await this.#askLeader(get) ?? undefined;
+      return await this.link.request(() => this.#askLeader(get)) ?? undefined;
     } catch (error) {
       if (jetStreamCode(error) === JETSTREAM.messageNotFound) return undefined;
-      throw error;
+      throw this.#explain(`read the stream ${this.name}`, error);
     }
   }
 }

@@ -1,7 +1,7 @@
 /** Classifies NATS errors as transient or permanent, and describes their causes and remedies. */
 import { JetStreamApiError } from "@nats-io/jetstream";
 import { errors } from "@nats-io/transport-node";
-import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
+import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 
 /** JetStream error codes, from nats-server's errors.json. */
 export const JETSTREAM = {
@@ -179,6 +179,13 @@ export function wrapIfPermanent(action: string, error: unknown): unknown {
   const isPermanent = findDeniedSubject(error) !== undefined ||
     code !== undefined && (isOutOfStorage(code, joinErrorTexts(error)) || ACCOUNT_LIMIT_CODES.has(code));
   return isPermanent ? wrapJetStreamError(action, error) : error;
+}
+
+/** Classifies the failure of a request to an existing stream. Whatever needs no operator is a BrokerUnreachableError. */
+export function wrapStreamError(action: string, error: unknown): MarmotError {
+  const wrapped = wrapIfPermanent(action, error);
+  if (wrapped instanceof MarmotError) return wrapped;
+  return new BrokerUnreachableError(`Cannot ${action}: ${errorMessage(error)}`, { cause: error });
 }
 
 /** Returns the cause and remedy of a permanent error, or undefined if a retry may succeed. */

@@ -49,6 +49,11 @@ const RETRY_DELAY_MS = 1_000;
 /** `marmot status` briefly holds the data directory's lock. Wait, so as not to mistake it for a running node. */
 const LOCK_TIMEOUT_MS = 500;
 
+export interface StartupOptions extends NodeOptions {
+  /** Replaces `connect` where the start cannot continue without a broker, and may therefore wait for one. */
+  readonly connectFirst?: NodeOptions["connect"] | undefined;
+}
+
 /** What a node knows of the site that runs it and owns its broker connection. */
 export interface NodeHost {
   /** By default, the database is alone. */
@@ -64,7 +69,7 @@ export interface NodeHost {
  * later starts, the node begins capturing immediately and connects in the background if necessary.
  * @throws MarmotError
  */
-export async function startNode(nodeOptions: NodeOptions, host?: NodeHost): Promise<RunningNode> {
+export async function startNode(nodeOptions: StartupOptions, host?: NodeHost): Promise<RunningNode> {
   const place = findDatabase(nodeOptions.dbPath, nodeOptions.create ?? DEFAULTS.create);
   requireSqlite(place);
   createDataDirectory(place);
@@ -77,7 +82,7 @@ export async function startNode(nodeOptions: NodeOptions, host?: NodeHost): Prom
   }
   const running = new RunningNode(nodeOptions, place, lock, host);
   try {
-    await running.start();
+    await running.start(nodeOptions.connectFirst);
     return running;
   } catch (error) {
     await running.stop();
@@ -171,7 +176,7 @@ export class RunningNode implements Node {
     return this.active!.replication;
   }
 
-  async start(): Promise<void> {
+  async start(connectFirst?: NodeOptions["connect"]): Promise<void> {
     new StatusFile(this.place, this.problems).markEnded();
     const session = await this.withDatabaseRetry(() => this.openSession());
     const { db } = session;
@@ -182,7 +187,7 @@ export class RunningNode implements Node {
       this.log.warn("ignoring --backfill; it publishes existing rows only at the first start");
     }
     const deferAdmission = (error: unknown) => this.membership.deferAdmission(db, error);
-    const connection = isFirstStart ? await this.connect().catch(deferAdmission) : undefined;
+    const connection = isFirstStart ? await this.connect(connectFirst).catch(deferAdmission) : undefined;
     if (connection !== undefined) await this.membership.checkAdmission(db, connection.broker);
     try {
       await this.activate(session);
@@ -350,11 +355,8 @@ export class RunningNode implements Node {
     }
   }
 
-  private async connect(): Promise<BrokerSession> {
-    const broker = await requireStreams(
-      await this.options.connect(this.place, this.shutdown.signal),
-      this.options.shards,
-    );
+  private async connect(open: NodeOptions["connect"] = this.options.connect): Promise<BrokerSession> {
+    const broker = await requireStreams(await open(this.place, this.shutdown.signal), this.options.shards);
     return this.connection = new BrokerSession(broker, this.log);
   }
 

@@ -37,6 +37,8 @@ export interface ClusterBrokerOptions {
   readonly plan: ClusterPlan;
   /** The address for local clients. Defaults to the stored port to which the gateway forwards. */
   readonly listen?: HostPort | undefined;
+  /** Replaces that default with this port, or with a free one if it is in use. */
+  readonly previousPort?: number;
   /** The path of the nats-server binary (--nats-server). */
   readonly program?: string | undefined;
   /** Returns the public nkeys to accept. Called at each start and reload. */
@@ -58,7 +60,7 @@ export class ClusterBroker {
    * Starts the broker and resolves once it accepts clients, with or without a quorum. The plan's secret must be stored.
    */
   static async start(options: ClusterBrokerOptions, log: Log): Promise<ClusterBroker> {
-    const { key, plan, program, users, locate = ({ addresses }) => addresses } = options;
+    const { key, plan, program, previousPort, users, locate = ({ addresses }) => addresses } = options;
     const folder = new ClusterPlanStore(options.folder);
     // A broker that has a store already holds the streams and needs no extra space.
     if (!existsSync(getBrokerFiles(folder.path).store)) await requireDiskSpace(options.folder, plan.bytes ?? 0);
@@ -79,8 +81,9 @@ export class ClusterBroker {
       return excludeRevokedKeys(options.folder, users());
     };
     try {
-      const listen = options.listen ?? ports.clients;
-      const server = await startServer({ folder: folder.path, program, listen, cluster, users: refreshUsers }, log);
+      const listen = options.listen ?? (previousPort === undefined ? ports.clients : undefined);
+      const settings = { folder: folder.path, program, listen, previousPort, cluster, users: refreshUsers };
+      const server = await startServer(settings, log);
       return new ClusterBroker(server, new ClusterMonitor(server, cluster, log), routeProxy, refreshRoutes);
     } catch (error) {
       await routeProxy.close();

@@ -114,12 +114,19 @@ export class ClusterSeed {
   /** True if the candidates in the registry may differ from the stored copy. */
   #haveCandidatesChanged = true;
 
-  constructor(private readonly seedOptions: ClusterSeedOptions, private readonly log: Log) {
+  constructor(private seedOptions: ClusterSeedOptions, private readonly log: Log) {
     this.#plans = new ClusterPlanStore(seedOptions.folder);
     this.#gatewayStore = new GatewayStore(seedOptions.folder);
     if (this.#plans.wasMigrationTooSlow) this.#nextAttempt = performance.now() + SLOW_RETRY_DELAY_MS;
-    BROKERS_KEY.watch(seedOptions.registry, () => this.#haveCandidatesChanged = true);
+    this.follow(seedOptions.registry);
     this.#running = this.#run();
+  }
+
+  /** Continues on the node's new connection. */
+  follow(registry: Registry): void {
+    this.seedOptions = { ...this.seedOptions, registry };
+    this.#haveCandidatesChanged = true;
+    BROKERS_KEY.watch(registry, () => this.#haveCandidatesChanged = true);
   }
 
   async close(): Promise<void> {

@@ -25,8 +25,11 @@ const PROBE_REQUEST: JoinRequest = { secret: "", key: "", name: "" };
 /** The invitation is valid, but the node must join with a new key. */
 export class RevokedKeyError extends MarmotError {}
 
-/** The gateway cannot validate invitations until it reaches its cluster. */
+/** The gateway is slow, or cannot validate invitations until it reaches its cluster. */
 export class GatewayUnavailableError extends BrokerUnreachableError {}
+
+/** Unlike a refused connection or a wrong certificate, silence does not show that the invitation is unusable. */
+class SilenceError extends Error {}
 
 export interface Membership {
   /** The gateway's addresses, starting with the one that responded. */
@@ -55,19 +58,17 @@ export async function requestMembership(
     await sendRequest(address, authority, PROBE_REQUEST, signal);
     return address;
   };
-  const createUnreachableError = (reasons: readonly string[]) =>
-    new BrokerUnreachableError(
-      `Cannot reach the inviting node (${
-        reasons.join("; ")
-      }). Check that it is running and that no firewall blocks it.`,
-    );
+  const describe = (reasons: string) =>
+    `Cannot reach the inviting node (${reasons}). Check that it is running and that no firewall blocks it.`;
   const reachedAddress = await raceStaggered(addresses, probe, () => {}).catch((error: AggregateError) => {
     signal.throwIfAborted();
-    throw createUnreachableError(error.errors.map(({ message }, index) => `${addresses[index]}: ${message}`));
+    const message = describe(error.errors.map(({ message }, index) => `${addresses[index]}: ${message}`).join("; "));
+    const mayBeSlow = error.errors.some((cause) => cause instanceof SilenceError);
+    throw mayBeSlow ? new GatewayUnavailableError(message) : new BrokerUnreachableError(message);
   });
   const response = await sendRequest(reachedAddress, authority, request, signal).catch((error: Error) => {
     signal.throwIfAborted();
-    throw createUnreachableError([`${reachedAddress}: ${error.message}`]);
+    throw new GatewayUnavailableError(describe(`${reachedAddress}: ${error.message}`));
   });
   if ("refusal" in response) {
     const message = `Cannot join the cluster: ${response.refusal}.`;
@@ -210,7 +211,7 @@ async function sendRequest(
   if (server === undefined) throw new Error("the address is not in the form HOST:PORT");
   const failure = new AbortController();
   const cancel = () => failure.abort(new Error("the request was canceled"));
-  const startTimer = () => setTimeout(() => failure.abort(new Error("no response in time")), STALL_TIMEOUT_MS);
+  const startTimer = () => setTimeout(() => failure.abort(new SilenceError("no response in time")), STALL_TIMEOUT_MS);
   let timer = startTimer();
   const restartTimer = () => {
     clearTimeout(timer);
@@ -226,6 +227,8 @@ async function sendRequest(
     restartTimer();
     stream.write(`${JSON.stringify(request)}\n`);
     return await readResponse(stream, restartTimer);
+  } catch (error) {
+    throw failure.signal.reason ?? error;
   } finally {
     clearTimeout(timer);
     signal?.removeEventListener("abort", cancel);
@@ -242,7 +245,7 @@ function readResponse(stream: Duplex, onProgress: () => void): Promise<JoinRespo
     try {
       resolve(JSON.parse(text));
     } catch {
-      reject(new Error("the connection was closed"));
+      reject(new SilenceError("the connection was closed"));
     }
   });
   return promise;

@@ -127,7 +127,7 @@ export async function loadOrCreatePublicKey(file: string): Promise<string> {
     return nkeys.fromSeed(new TextEncoder().encode(seed)).getPublicKey();
   } catch {
     throw new MarmotError(
-      `Cannot start the embedded broker: ${file} does not contain an nkey user seed (SU…). Restore the original ` +
+      `Cannot load this node's key: ${file} does not contain an nkey user seed (SU…). Restore the original ` +
         "file. If it is lost, delete this file and distribute the newly generated one to all nodes.",
       EXIT.broker,
     );

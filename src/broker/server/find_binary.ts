@@ -12,7 +12,8 @@ import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
 export const NATS_SERVER_VERSION = "2.14.5";
 /** The oldest release that --nats-server accepts. Leases need its per-key TTL. */
 export const MIN_NATS_SERVER_VERSION = "2.11.0";
-const VERSION_TIMEOUT_MS = 5_000;
+/** Only ends a program that is not nats-server. An overloaded machine can need many seconds to load the real one. */
+const VERSION_TIMEOUT_MS = 120_000;
 
 export const BINARY_NAME = platform === "win32" ? "nats-server.exe" : "nats-server";
 

@@ -1,7 +1,8 @@
 /** Finds free ports for the embedded broker and identifies the process that occupies a port. */
 import { randomInt } from "node:crypto";
+import { createSocket } from "node:dgram";
 import { createServer } from "node:net";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorCode, EXIT, MarmotError } from "../../core/errors.ts";
 import { formatHostPort, type HostPort, toConnectableAddress } from "./server_config.ts";
 import { readServerInfo } from "./server_info.ts";
 
@@ -19,26 +20,35 @@ export async function probePort({ host, port }: HostPort): Promise<string> {
   });
 }
 
-/** Returns an ephemeral port that is currently free on `host`. */
-export async function findFreePort(host: string): Promise<number> {
-  const server = createServer();
-  return await new Promise((resolve, reject) => {
-    server.once("error", reject);
-    server.listen({ host, port: 0 }, () => {
-      const address = server.address();
-      server.close(() => {
-        if (address === null || typeof address === "string") reject(new Error(`no free port on ${host}`));
-        else resolve(address.port);
-      });
+/**
+ * Keeps other Marmot processes from choosing a TCP port while its broker restarts, by binding the UDP port of the same
+ * number. Unlike a lock file, that works across users, and applies to exactly one network namespace.
+ * @returns undefined if the port is already reserved. Where UDP is not permitted, the reservation has no effect.
+ */
+export function reservePort(port: number): Promise<Disposable | undefined> {
+  const socket = createSocket("udp4");
+  return new Promise((resolve) => {
+    socket.once("error", (error) => {
+      socket.close();
+      resolve(errorCode(error) === "EADDRINUSE" ? undefined : { [Symbol.dispose]() {} });
     });
+    socket.bind(port, "127.0.0.1", () => resolve({ [Symbol.dispose]: () => void socket.close() }));
   });
+}
+
+/** Like `probePort`, but a reserved port counts as in use. */
+export async function probeUnreservedPort(address: HostPort): Promise<string> {
+  const state = await probePort(address);
+  if (state !== "free") return state;
+  using reservation = await reservePort(address.port);
+  return reservation === undefined ? "EADDRINUSE" : "free";
 }
 
 /** Returns a free port outside the ephemeral range, which stays free unless a process binds it explicitly. */
 export async function findStablePort(host: string): Promise<number> {
   for (let attempt = 0; attempt < STABLE_PORT_RANGE.count; attempt++) {
     const port = randomInt(STABLE_PORT_RANGE.first, STABLE_PORT_RANGE.first + STABLE_PORT_RANGE.count);
-    if (await probePort({ host, port }) === "free") return port;
+    if (await probeUnreservedPort({ host, port }) === "free") return port;
   }
   throw new Error(`no free port on ${host}`);
 }

@@ -38,7 +38,7 @@ import {
 import { discoverHub } from "./leaf_node.ts";
 import { stopOrphanedServers } from "./orphan_processes.ts";
 import { findExitReason, isStorageFailure, type ServerLogLine, ServerLogTail } from "./log_tail.ts";
-import { createListenError, describePortHolder, findFreePort, probePort } from "./ports.ts";
+import { createListenError, describePortHolder, findStablePort, probePort, probeUnreservedPort } from "./ports.ts";
 import { removeRunFiles, ServerProcess } from "./process.ts";
 import { LogThrottle } from "../../core/log_throttle.ts";
 import { readMemberKeys } from "./authorized_keys.ts";
@@ -66,6 +66,8 @@ export interface ServerOptions {
   readonly program?: string | undefined;
   /** The client address (--listen). Defaults to 127.0.0.1:4222, or to a free port that later starts reuse. */
   readonly listen?: HostPort | undefined;
+  /** The port to try without `listen`. Defaults to the one that is stored in `folder`. */
+  readonly previousPort?: number | undefined;
   readonly cluster?: ClusterOptions | undefined;
   readonly leaf?: LeafOptions | undefined;
   /** The address on which to accept leaf nodes. */
@@ -266,13 +268,13 @@ class SupervisedServer implements EmbeddedServer {
 
   async #chooseAddress(): Promise<HostPort> {
     const requested = this.startPlan.options.listen;
-    const previousPort = this.startPlan.state?.port;
+    const previousPort = this.startPlan.options.previousPort ?? this.startPlan.state?.port;
     const preferred = requested ?? { ...DEFAULT_LISTEN, port: previousPort ?? DEFAULT_LISTEN.port };
-    const state = await probePort(preferred);
+    const state = requested === undefined ? await probeUnreservedPort(preferred) : await probePort(preferred);
     if (state === "free") return preferred;
     const holder = state === "EADDRINUSE" ? await describePortHolder(preferred) : "";
     if (requested !== undefined || state !== "EADDRINUSE") throw createListenError(preferred, state, holder);
-    const free = { ...preferred, port: await findFreePort(preferred.host) };
+    const free = { ...preferred, port: await findStablePort(preferred.host) };
     const fields = { busy: formatHostPort(preferred), holder, now: formatHostPort(free) };
     if (previousPort === undefined) {
       this.log.info("default port is in use; embedded broker is using a different port", fields);
