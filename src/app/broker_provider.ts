@@ -5,7 +5,7 @@
 import { readFileSync } from "node:fs";
 import { hostname } from "node:os";
 import { untilAborted } from "../core/async.ts";
-import type { Broker } from "../core/broker_interface.ts";
+import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { Config } from "../config/options.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { parseHostPort } from "../config/value_parsers.ts";
@@ -18,13 +18,13 @@ import { classifyConnectError, isCertificateUntrusted } from "../nats/errors.ts"
 import { requireValidClock } from "../broker/gateway/client.ts";
 import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { readFreeBytes } from "../broker/server/disk_space.ts";
-import { formatHostPort } from "../broker/server/server_config.ts";
+import { formatHostPort, type HostPort } from "../broker/server/server_config.ts";
 import type { EmbeddedServer } from "../broker/server/supervisor.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { WILDCARD_HOSTS } from "./local_addresses.ts";
 import { buildJoinInfo, formatJoinCommands, type JoinInfo, saveJoinInfo } from "./join_info.ts";
-import { MemberBrokerProvider } from "./member_broker.ts";
-import { EmbeddedBroker, type EmbeddedBrokerOptions } from "./embedded_broker.ts";
+import { MemberBrokerProvider, type StandaloneHost } from "./member_broker.ts";
+import { EmbeddedBroker, type EmbeddedBrokerOptions, parseServerAddress } from "./embedded_broker.ts";
 import { resolveNatsAuth } from "./resolve_config.ts";
 
 export interface BrokerProvider {
@@ -53,11 +53,13 @@ export function createBrokerProvider(effective: EffectiveConfig, log: Log): Brok
   if (!effective.config.natsUrl.some(isGatewayUrl)) {
     return { connect: (place, signal) => connect(place, signal), close: () => Promise.resolve() };
   }
+  const ownBroker = { natsUrl: [], natsCredentials: undefined, natsCa: undefined, broker: "auto" as const };
   const member = new MemberBrokerProvider(
     effective,
     log,
     connect,
     (other, signal) => connectServer(other, log, signal),
+    new EmbeddedBrokerProvider({ ...effective, config: { ...effective.config, ...ownBroker } }, log, announce),
   );
   return { connect: (place, signal) => member.connect(place, signal), close: () => member.close() };
 }
@@ -105,8 +107,8 @@ export async function connectServer(effective: EffectiveConfig, log: Log, signal
 }
 
 /** Starts the embedded broker on demand and connects to it. */
-class EmbeddedBrokerProvider {
-  readonly #embedded: EmbeddedBroker;
+class EmbeddedBrokerProvider implements StandaloneHost {
+  readonly embedded: EmbeddedBroker;
 
   constructor(
     private readonly effective: EffectiveConfig,
@@ -119,7 +121,7 @@ class EmbeddedBrokerProvider {
       config.leafAddr === undefined && !(config.tlsCert !== undefined && config.listen !== undefined);
     const { flags } = buildJoinInfo(effective);
     const { replaceAfter: replaceAfterMs, advertiseAddr } = config;
-    this.#embedded = new EmbeddedBroker(
+    this.embedded = new EmbeddedBroker(
       { server: buildServerOptions(config), canGrow, replaceAfterMs, advertiseAddr, flags },
       log,
     );
@@ -128,7 +130,7 @@ class EmbeddedBrokerProvider {
   async connect(place: NodePlace, signal: AbortSignal): Promise<Broker> {
     const { config } = this.effective;
     rejectTlsInAutoCluster(config, place);
-    const { server, monitor } = await untilAborted(this.#embedded.start(place), signal);
+    const { server, monitor } = await untilAborted(this.embedded.start(place), signal);
     const { credentialsFile } = server;
     const auth: NatsAuth = { kind: "credentials", file: credentialsFile };
     await monitor?.requireQuorum();
@@ -136,24 +138,33 @@ class EmbeddedBrokerProvider {
     const broker = await connectUnlessAborted(options, this.log, signal).catch(async (error) => {
       throw await monitor?.explainError(error) ?? (config.leafUrl.length > 0 ? error : explainOwnBrokerError(error));
     });
-    const caFile = server.tls?.caFile;
-    this.announce(
-      place,
-      buildJoinInfo(this.effective, { url: buildAdvertisedUrl(server, config), credentialsFile, caFile }),
-    );
-    this.#embedded.startSeed(place, broker.registry);
-    await this.#embedded.followRevocations(place, broker.registry);
+    await this.#follow(place, server, broker.registry);
     return {
       ...broker,
       description: `embedded ${broker.description}`,
-      server: () => this.#embedded.name,
+      server: () => this.embedded.name,
       freeBytes: async () => config.leafUrl.length > 0 ? undefined : await readFreeBytes(place.folder),
-      onTrouble: (listener) => this.#embedded.trouble.subscribe(listener),
+      onTrouble: (listener) => this.embedded.trouble.subscribe(listener),
     };
   }
 
+  async adopt(place: NodePlace, registry: Registry): Promise<HostPort> {
+    const { server } = await this.embedded.start(place);
+    await this.#follow(place, server, registry);
+    return parseServerAddress(server);
+  }
+
+  /** Starts the work that needs the registry, and records how commands reach the broker. */
+  async #follow(place: NodePlace, server: EmbeddedServer, registry: Registry): Promise<void> {
+    const { credentialsFile, tls } = server;
+    const url = buildAdvertisedUrl(server, this.effective.config);
+    this.announce(place, buildJoinInfo(this.effective, { url, credentialsFile, caFile: tls?.caFile }));
+    this.embedded.startSeed(place, registry);
+    await this.embedded.followRevocations(place, registry);
+  }
+
   close(): Promise<void> {
-    return this.#embedded.close();
+    return this.embedded.close();
   }
 }
 

@@ -120,7 +120,7 @@ export class EmbeddedBroker {
   startSeed({ folder, dbPath }: NodePlace, registry: Registry): void {
     // Even if growth is disabled, the seed of an existing cluster must keep publishing the members that it admits.
     if (!this.options.canGrow && new ClusterPlanStore(folder).read()?.ready !== true) return;
-    if (!supportsKeys(registry)) return;
+    if (!supportsKeys(registry) || this.#abortStartup.signal.aborted) return;
     this.#seed?.follow(registry);
     this.#seed ??= new ClusterSeed({
       folder,
@@ -259,7 +259,7 @@ function staleDirectoryError(folder: string, successor: string, event: string): 
   );
 }
 
-function parseServerAddress({ url }: EmbeddedServer): HostPort {
+export function parseServerAddress({ url }: EmbeddedServer): HostPort {
   const { hostname, port } = new URL(url);
   return { host: hostname, port: Number(port) };
 }

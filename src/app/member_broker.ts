@@ -3,10 +3,12 @@
  * selected.
  */
 import { readFileSync } from "node:fs";
-import type { Broker } from "../core/broker_interface.ts";
+import { untilAborted } from "../core/async.ts";
+import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { BrokerUnreachableError, ClusterNotFormedError } from "../core/errors.ts";
-import { readMemberFile } from "../state/membership_file.ts";
+import { waitForBroker } from "../core/retry.ts";
+import { readMemberFile, retireMemberFile } from "../state/membership_file.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import type { NatsBroker } from "../nats/jetstream_broker.ts";
 import { findReachableGateways } from "../broker/gateway/client.ts";
@@ -15,6 +17,10 @@ import { BrokerPeer } from "../broker/autocluster/peer.ts";
 import { BROKERS_KEY, ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { readFreeBytes } from "../broker/server/disk_space.ts";
 import type { Log } from "../core/runtime_interface.ts";
+import type { HostPort } from "../broker/server/server_config.ts";
+import { addGatewayBypass } from "../nats/gateway_bypass.ts";
+import { systemRuntime } from "../runtime/system_runtime.ts";
+import type { EmbeddedBroker } from "./embedded_broker.ts";
 import { formatNodeName, getGatewayAddress, listAdvertisedAddresses } from "./local_addresses.ts";
 import { saveGateways, saveMovedGateway } from "./known_gateways.ts";
 
@@ -22,7 +28,19 @@ const REQUEST_TIMEOUT_MS = 10_000;
 /** The URL prefix of a gateway address. */
 const GATEWAY_URL_PREFIX = "marmot://";
 
+/** Runs the only broker of a cluster. */
+export interface StandaloneHost {
+  readonly embedded: EmbeddedBroker;
+  connect(place: NodePlace, signal: AbortSignal): Promise<Broker>;
+  /** Starts the broker for a node that already has a connection, and returns its client address. */
+  adopt(place: NodePlace, registry: Registry): Promise<HostPort>;
+}
+
 export class MemberBrokerProvider {
+  readonly #shutdown = new AbortController();
+  #connection: NatsBroker | undefined;
+  /** Set once the cluster has shrunk to this node. */
+  #promotion: Promise<void> | undefined;
   #peer: BrokerPeer | undefined;
 
   constructor(
@@ -34,18 +52,24 @@ export class MemberBrokerProvider {
       urls?: readonly string[],
     ) => Promise<NatsBroker>,
     private readonly connectWithConfig: (effective: EffectiveConfig, signal: AbortSignal) => Promise<NatsBroker>,
+    private readonly standalone: StandaloneHost,
   ) {}
 
   async connect(place: NodePlace, signal: AbortSignal): Promise<Broker> {
+    if (this.#promotion !== undefined) {
+      await untilAborted(this.#promotion, signal);
+      return await this.standalone.connect(place, signal);
+    }
     const peer = this.#peer ??= this.#createPeer(place);
     if (peer === undefined) return await this.connectServer(place, signal);
     await peer.start();
-    const broker = await this.#connectGateway(peer, place, signal);
+    const broker = this.#connection = await this.#connectGateway(peer, place, signal);
     peer.follow(broker);
+    const server = () => peer.server ?? this.standalone.embedded.name;
     return {
       ...broker,
-      server: () => peer.server,
-      freeBytes: async () => peer.server === undefined ? undefined : await readFreeBytes(place.folder),
+      server,
+      freeBytes: async () => server() === undefined ? undefined : await readFreeBytes(place.folder),
       onTrouble: (listener) => peer.quorumStatus.subscribe(listener),
     };
   }
@@ -98,14 +122,35 @@ export class MemberBrokerProvider {
   }
 
   async close(): Promise<void> {
-    await this.#peer?.close();
+    this.#shutdown.abort();
+    await Promise.all([this.#promotion ?? this.#peer?.close(), this.standalone.embedded.close()]);
+  }
+
+  /** Replaces the clustered broker with a standalone one, as the next start would. The node keeps its connection. */
+  async #promote(place: NodePlace, gateway: string): Promise<void> {
+    const { signal } = this.#shutdown;
+    const [peer, connection] = [this.#peer!, this.#connection!];
+    const start = async () => {
+      await peer.close();
+      signal.throwIfAborted();
+      retireMemberFile(place.folder);
+      connection.setServers([gateway]);
+      return await this.standalone.adopt(place, connection.registry);
+    };
+    const message = "cannot restart the embedded broker; retrying";
+    const address = await waitForBroker(message, start, systemRuntime(this.log), signal, () => true);
+    addGatewayBypass((target) => target === gateway ? Promise.resolve(address) : undefined, signal);
+    peer.quorumStatus.update(undefined);
+    this.standalone.embedded.trouble.subscribe((reason) => peer.quorumStatus.update(reason));
+    this.log.info("cluster shrunk; this node now runs the only broker");
   }
 
   /**
    * Creates the node's broker peer. Returns undefined if the gateway address was configured manually, without an
    * invitation.
    */
-  #createPeer({ folder, dbPath }: NodePlace): BrokerPeer | undefined {
+  #createPeer(place: NodePlace): BrokerPeer | undefined {
+    const { folder, dbPath } = place;
     const member = readMemberFile(folder);
     if (member === undefined) return undefined;
     const { config } = this.effective;
@@ -133,6 +178,11 @@ export class MemberBrokerProvider {
       saveGateways: (gateways, current) => saveGateways(folder, gateways, current),
       saveMovedGateway: (addresses) => saveMovedGateway(folder, addresses),
       readMembership: () => readMemberFile(folder),
+      onSoleMember: (gateway) => {
+        this.#promotion = this.#promote(place, gateway).catch((error) => {
+          if (!this.#shutdown.signal.aborted) throw error;
+        });
+      },
     }, this.log);
   }
 }

@@ -6,7 +6,7 @@ import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { describeIgnoredOptions, describeOverriddenOptions } from "../config/ignored_options.ts";
 import type { Flags } from "../config/load.ts";
-import type { Config } from "../config/options.ts";
+import type { Config, OptionKey } from "../config/options.ts";
 import { parseStoredFlags } from "../config/stored_flags.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { BrokerUnreachableError, ClusterNotFormedError, EXIT, MarmotError } from "../core/errors.ts";
@@ -25,6 +25,8 @@ import { restoreOnStart } from "../site/restore_on_start.ts";
 import { saveSettings } from "./saved_settings.ts";
 import { Site } from "../site/site.ts";
 import { type Auxiliary, hasFile } from "../site/auxiliary.ts";
+import { resolveDatabasePaths } from "../state/database_paths.ts";
+import { readInheritedFlags } from "../state/membership_file.ts";
 
 export interface StartRequest {
   /** The configuration as the caller specified it, without the flags of a saved membership. */
@@ -81,7 +83,8 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
   let closing: Promise<void> | undefined;
   const close = async () => await (closing ??= provider?.close());
   try {
-    const effective = joined === undefined ? given : await request.reconfigure(parseStoredFlags(joined.flags));
+    const effective =
+      await (joined === undefined ? inheritOptions(request) : request.reconfigure(parseStoredFlags(joined.flags)));
     const { config } = effective;
     for (const warning of describeOverriddenOptions(given, effective)) runtime.log.warn(warning);
     const admit = checksName ? ({ registry }: Broker) => requireMainName(registry, dbPath) : undefined;
@@ -116,6 +119,13 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     if (joined !== undefined && error instanceof WrongMainNameError) passOnKey(dbPath, error.expected);
     throw error;
   }
+}
+
+/** A member that now runs the only broker keeps its cluster's options, such as --exclude, unless it sets its own. */
+async function inheritOptions({ given, reconfigure }: StartRequest): Promise<EffectiveConfig> {
+  const flags = parseStoredFlags(readInheritedFlags(resolveDatabasePaths(requireDatabase(given)).folder));
+  const unset = Object.entries(flags).filter(([key]) => !given.origins.has(key as OptionKey));
+  return unset.length === 0 ? given : await reconfigure(Object.fromEntries(unset));
 }
 
 /** Returns the database for `--files`. Only a joining node is expected to lack a directory. */

@@ -271,7 +271,7 @@ Given the name of one of a site's databases or --files directories instead of a 
     options: { brokers: value("3|5", "with grow: number of brokers") },
     notes: `
 Examples:
-  marmot cluster shrink app.db      scale down to a single broker on the first node; applications keep running
+  marmot cluster shrink app.db      keep only the first node's broker, or this node's if the first is offline
   marmot cluster grow app.db        scale up to three brokers; --brokers 5 survives the loss of two machines
   marmot cluster take-over app.db   continue with only this node's broker after the others are permanently lost;
                                     stop Marmot on this node first and restart it afterwards

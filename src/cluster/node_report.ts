@@ -17,6 +17,7 @@ export const VERSION_6_FEATURE = "messages-6";
 export const VIRTUAL_TABLES_FEATURE = "virtual-tables";
 export const TRIGGERED_TABLES_FEATURE = "triggered-tables";
 export const FILES_2_FEATURE = "files-2";
+export const SURVIVOR_FEATURE = "shrink-survivor";
 /** These names are checked before a feature is used in the whole cluster. */
 const FEATURES = [
   "keyless",
@@ -26,6 +27,7 @@ const FEATURES = [
   TRIGGERED_TABLES_FEATURE,
   FILES_2_FEATURE,
   VERSION_6_FEATURE,
+  SURVIVOR_FEATURE,
 ];
 /** Limits the size of a report. Changes to further tables stay parked on nodes that never had them. */
 const MAX_DROPPED_TABLES = 100;

@@ -1,5 +1,5 @@
 /** Reads and writes member.json, which records how a node joined its cluster with an invitation. */
-import { existsSync, rmSync } from "node:fs";
+import { rmSync } from "node:fs";
 import { join } from "node:path";
 import { renameDurably, writeFileAtomic } from "../runtime/atomic_file.ts";
 import { readIfExists } from "../runtime/files.ts";
@@ -35,7 +35,15 @@ export function writeMemberFile(folder: string, member: MemberFile | undefined):
 
 /** Renames member.json to former-member.json when the node starts running the broker itself. */
 export function retireMemberFile(folder: string): void {
-  if (existsSync(memberPath(folder))) renameDurably(memberPath(folder), formerMemberPath(folder));
+  const member = readMemberFile(folder);
+  if (member === undefined) return;
+  writeFileAtomic(memberPath(folder), `${JSON.stringify({ ...member, inherited: member.flags })}\n`);
+  renameDurably(memberPath(folder), formerMemberPath(folder));
+}
+
+/** Returns the flags that a former member keeps. One that an older version retired has been running without them. */
+export function readInheritedFlags(folder: string): readonly string[] {
+  return JSON.parse(readIfExists(formerMemberPath(folder)) ?? "{}").inherited ?? [];
 }
 
 /** Returns the SHA-256 hash of the secret of a former member's last invitation. */

@@ -3,7 +3,6 @@
  * while the node is stopped. For an automatic cluster, `convertToStandaloneStore` finishes the work at the next start.
  */
 import { readFileSync } from "node:fs";
-import { readFile } from "node:fs/promises";
 import { GatewayStore } from "../gateway/store.ts";
 import { resetReplicaCounts } from "../server/offline_replica_reset.ts";
 import { getBrokerFiles, loadOrCreatePublicKey, readBrokerState, writeBrokerState } from "../server/files.ts";
@@ -69,19 +68,21 @@ async function planAutoClusterTakeover(
       const found = await Promise.all(others.map(isCandidateReachable));
       return others.filter((_, index) => found[index]).map(({ name }) => name);
     },
-    execute: async () => {
-      requireRewritableStore(readBrokerState(getBrokerFiles(new ClusterPlanStore(folder).path))?.serverVersion);
-      if (memberKeyFile !== undefined) writeFileAtomic(credentials, await readFile(memberKeyFile));
-      becomeSoleMember(folder, plan, key);
-    },
+    execute: () =>
+      Promise.try(() => {
+        requireRewritableStore(readBrokerState(getBrokerFiles(new ClusterPlanStore(folder).path))?.serverVersion);
+        becomeSoleMember(folder, plan, key, memberKeyFile);
+      }),
   };
 }
 
 /**
  * Reduces the stored plan to the node with this key and returns it. Also records the takeover, so that the gateway
  * reports it to the former members.
+ * @param memberKeyFile the nkey file of a node that joined by invitation, which becomes the broker's own
  */
-export function becomeSoleMember(folder: string, plan: ClusterPlan, key: string): ClusterPlan {
+export function becomeSoleMember(folder: string, plan: ClusterPlan, key: string, memberKeyFile?: string): ClusterPlan {
+  if (memberKeyFile !== undefined) writeFileAtomic(getBrokerFiles(folder).credentials, readFileSync(memberKeyFile));
   const plans = new ClusterPlanStore(folder);
   const names = new Map(plan.members.map((member) => [member.key, member.name]));
   // Nodes that were admitted by any gateway must be accepted by this one from now on.

@@ -36,6 +36,7 @@ import {
 import { BrokerSelector } from "./broker_selector.ts";
 import { findReachableAddresses, findTakeoverNode } from "./candidates.ts";
 import { BrokerReplacer } from "./replace_server.ts";
+import { isShrinkingTo, shrinkCluster } from "./shrink.ts";
 
 /** Polling covers lost change notifications. */
 const POLL_INTERVAL_MS = 5_000;
@@ -78,6 +79,11 @@ export interface BrokerPeerOptions {
   /** Stores the new addresses of a gateway and returns the addresses of all gateways. */
   saveMovedGateway(addresses: readonly string[]): readonly string[];
   readMembership(): StoredMembership | undefined;
+  /**
+   * Called once the cluster has shrunk to this node. The caller must close the peer and run a standalone broker.
+   * @param gateway the local HOST:PORT of this node's gateway
+   */
+  onSoleMember(gateway: string): void;
 }
 
 export interface KnownGateways {
@@ -343,7 +349,7 @@ export class BrokerPeer {
     return ready || this.options.isCandidate;
   }
 
-  /** Publishes this node's member report and checks for brokers that need replacing. */
+  /** Publishes this node's member report and carries out a shrink or the replacement of a broker. */
   async #maintainCluster({ server }: ClusterBroker, registry: Registry): Promise<void> {
     const { key, replaceAfterMs } = this.options;
     const topology = await publishMemberReport(registry, {
@@ -352,7 +358,14 @@ export class BrokerPeer {
       server: server.name,
       addresses: this.addresses,
     });
-    const options = { server, plans: this.#plans, replaceAfterMs, signal: this.#shutdown.signal };
+    const { signal } = this.#shutdown;
+    const gateway = this.#ownAddress;
+    if (gateway !== undefined && isShrinkingTo(key, topology)) {
+      const isAlone = await shrinkCluster({ ...this.options, server, registry, signal }, this.log);
+      if (isAlone) this.options.onSoleMember(gateway);
+      return;
+    }
+    const options = { server, plans: this.#plans, replaceAfterMs, signal };
     await (this.#replacer ??= new BrokerReplacer(options, this.log)).reconcile(topology, registry);
   }
 

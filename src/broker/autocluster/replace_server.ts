@@ -14,6 +14,7 @@ import {
   type BrokerTopology,
   type ClusterPlan,
   type ClusterPlanStore,
+  findSurvivor,
   updateTopology,
 } from "../server/cluster_topology.ts";
 import { measureDirectorySize } from "./disk_space_check.ts";
@@ -27,8 +28,8 @@ const DELIVERY_TIMEOUT_MS = 30_000;
 const REPLICA_CHECK_INTERVAL_MS = 15_000;
 /** The interval after a check that found nothing to correct. Each check makes every broker send a report. */
 const IDLE_REPLICA_CHECK_INTERVAL_MS = 60_000;
-/** How long the seed may be unresponsive before its paused streams are resumed. It may only be overloaded. */
-const SEED_TIMEOUT_MS = 10_000;
+/** How long a shrink's survivor may be silent before its paused streams are resumed. It may only be overloaded. */
+const SURVIVOR_TIMEOUT_MS = 10_000;
 
 export interface BrokerReplacerOptions {
   readonly server: EmbeddedServer;
@@ -46,8 +47,8 @@ export class BrokerReplacer {
   /** The last logged vacancy: the name of the broker to replace, or the target size. */
   #loggedVacancy = "";
   #nextReplicaCheck = 0;
-  /** The `performance.now()` time at which the seed's broker was last seen. */
-  #seedLastSeen = performance.now();
+  /** The `performance.now()` time at which the broker that would survive a shrink was last seen. */
+  #survivorLastSeen = performance.now();
   #nextResume = 0;
   /** The last logged streams that prevent the removal of a broker. */
   #loggedBlockers = "";
@@ -63,12 +64,11 @@ export class BrokerReplacer {
     this.#nextCheck = now + CHECK_INTERVAL_MS;
     const view = await this.#fetchViewAsLeader(topology);
     const isLeader = view !== undefined && view.leader === view.self;
-    if (!isLeader || view.running.includes(topology.servers[topology.cluster!.members[0]!.key] ?? "")) {
-      this.#seedLastSeen = now;
-    }
+    const survivor = topology.servers[findSurvivor(topology)!.key] ?? "";
+    if (!isLeader || view.running.includes(survivor)) this.#survivorLastSeen = now;
     if (!isLeader) return this.#offlineSince.clear();
     await this.#resumePausedStreams(now);
-    if (topology.single) return;
+    if (topology.single) return await this.#cancelAbandonedShrink(now, registry);
     const offline = view.peers.filter((name) => !view.running.includes(name));
     for (const name of this.#offlineSince.keys()) if (!offline.includes(name)) this.#offlineSince.delete(name);
     for (const name of offline) this.#offlineSince.set(name, this.#offlineSince.get(name) ?? now);
@@ -103,9 +103,16 @@ export class BrokerReplacer {
     return isComplete ? local : await this.#inspector.fetchView(false);
   }
 
-  /** Resumes streams that the seed paused for a shrink, if the seed appears to have died. */
+  /** No broker is replaced during a shrink, so the request must not outlast the node that would carry it out. */
+  async #cancelAbandonedShrink(now: number, registry: Registry): Promise<void> {
+    if (now - this.#survivorLastSeen < Math.max(SURVIVOR_TIMEOUT_MS, this.options.replaceAfterMs)) return;
+    await updateTopology(registry, (topology) => ({ ...topology, single: false, survivor: undefined }));
+    this.log.warn("shrink canceled, because the node that was to keep its broker is offline");
+  }
+
+  /** Resumes streams that were paused for a shrink, if its survivor appears to have died. */
   async #resumePausedStreams(now: number): Promise<void> {
-    if (now - this.#seedLastSeen < SEED_TIMEOUT_MS || now < this.#nextResume) return;
+    if (now - this.#survivorLastSeen < SURVIVOR_TIMEOUT_MS || now < this.#nextResume) return;
     this.#nextResume = now + REPLICA_CHECK_INTERVAL_MS;
     await resumeAllStreams(this.options.server);
   }

@@ -30,7 +30,7 @@ import {
   openJetStreamSession,
   waitForReplicas,
 } from "./migrate_streams.ts";
-import { consolidateStreams } from "./shrink.ts";
+import { isShrinkingTo, shrinkCluster } from "./shrink.ts";
 import {
   type BrokerCandidate,
   BROKERS_KEY,
@@ -45,7 +45,6 @@ import {
 } from "../server/cluster_topology.ts";
 import { measureDirectorySize } from "./disk_space_check.ts";
 import { BrokerReplacer } from "./replace_server.ts";
-import { becomeSoleMember } from "./forced_takeover.ts";
 import { CLUSTER_SIZE, computeReplicaCount } from "../../nats/replica_count.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
@@ -56,9 +55,6 @@ const FORMATION_TIMEOUT_MS = 60_000;
 const MIGRATION_TIMEOUT_MS = 5 * 60_000;
 /** How long to wait for all three replicas after the copy. After that, a quorum is sufficient, as for any message. */
 const FULL_REPLICATION_TIMEOUT_MS = 15_000;
-/** How long to wait for members to leave a shrinking cluster. An offline member finds out when it returns. */
-const LEAVE_TIMEOUT_MS = 15_000;
-const LEAVE_POLL_INTERVAL_MS = 200;
 /** The delay after the first failed attempt. It doubles after each further failure. */
 const RETRY_DELAY_MS = 60_000;
 const MAX_RETRY_DELAY_MS = 3_600_000;
@@ -179,13 +175,15 @@ export class ClusterSeed {
       const isKnown = topology.cluster?.ready === true && topology.cluster.id === plan.id;
       return isKnown ? topology : { ...topology, cluster: plan };
     });
+    // The cluster has shrunk to another node. With that plan, this broker would also restart as the only one.
+    if (!topology.cluster!.members.some(({ key }) => key === report.key)) return;
     if (JSON.stringify(topology.cluster) !== JSON.stringify(plan)) {
       this.#plans.write(topology.cluster!);
       await reload();
     }
     if (server === undefined) return;
-    if (topology.single) return await this.#shrink(server);
-    if (!this.#isFinalized) await this.#finalizeMigration(topology, folder, server);
+    if (isShrinkingTo(report.key, topology)) return await this.#shrink(report.key, server);
+    if (!this.#isFinalized && !topology.single) await this.#finalizeMigration(topology, folder, server);
     const options = { server, plans: this.#plans, replaceAfterMs, signal: this.#shutdown.signal };
     await (this.#replacer ??= new BrokerReplacer(options, this.log)).reconcile(topology, registry);
   }
@@ -221,7 +219,9 @@ export class ClusterSeed {
       );
       // A ready plan is obsolete only if the cluster was shrunk to this node or taken over by it.
       const isObsolete = !cluster.ready || topology.single || isTakenOver;
-      return isObsolete ? { ...topology, offers: remaining, cluster: undefined, informed: [] } : topology;
+      return isObsolete
+        ? { ...topology, offers: remaining, cluster: undefined, survivor: undefined, informed: [] }
+        : topology;
     });
     this.#isStalePlanCleared = true;
   }
@@ -239,41 +239,9 @@ export class ClusterSeed {
   }
 
   /** Reduces the cluster to this node's broker. */
-  async #shrink(server: EmbeddedServer): Promise<void> {
+  async #shrink(key: string, server: EmbeddedServer): Promise<void> {
     const { folder, registry } = this.seedOptions;
-    this.log.info("shrinking the cluster to one broker; moving all streams to this node");
-    const consolidated = consolidateStreams(server, this.#createDeadline(MIGRATION_TIMEOUT_MS)).then(() =>
-      readTopology(registry)
-    );
-    const { cluster, single } = await consolidated.catch((error): Partial<BrokerTopology> => {
-      const reason = String(error);
-      this.log.warn("cannot move the streams to this node's broker; retrying", { reason });
-      return {};
-    });
-    // The move failed, or an operator has requested a cluster again.
-    if (cluster === undefined || single !== true) return;
-    // From this point, the node can start alone even after a crash.
-    const reducedPlan = becomeSoleMember(folder, cluster, cluster.members[0]!.key);
-    // A member that misses this update learns of it from the gateways later.
-    await this.#dismissMembers(reducedPlan, cluster.members.slice(1)).catch(() => {});
-    await this.#restartStandalone();
-  }
-
-  /**
-   * Publishes the reduced plan and waits until the other members have acknowledged it. This may reject, because their
-   * brokers lose quorum once most of them have left.
-   */
-  async #dismissMembers(reducedPlan: ClusterPlan, others: readonly BrokerCandidate[]): Promise<void> {
-    await this.#publishPlan(reducedPlan);
-    const deadline = this.#createDeadline(LEAVE_TIMEOUT_MS);
-    for (let informed: readonly string[] = []; !others.every(({ key }) => informed.includes(key));) {
-      await sleep(LEAVE_POLL_INTERVAL_MS, undefined, { signal: deadline });
-      ({ informed } = await readTopology(this.seedOptions.registry));
-    }
-  }
-
-  async #restartStandalone(): Promise<void> {
-    this.#shutdown.signal.throwIfAborted();
+    if (!await shrinkCluster({ folder, key, server, registry, signal: this.#shutdown.signal }, this.log)) return;
     await this.#replacer?.close();
     [this.#replacer, this.#isFinalized, this.#isStalePlanCleared] = [undefined, false, false];
     await this.seedOptions.restartBroker(() => Promise.resolve());
@@ -450,7 +418,7 @@ export class ClusterSeed {
   async #publishPlan(cluster: ClusterPlan): Promise<void> {
     await updateTopology(this.seedOptions.registry, (topology) => {
       // A new cluster has a new secret, and `servers` must list only the nodes that know it.
-      return { ...topology, cluster, informed: [], servers: cluster.ready ? topology.servers : {} };
+      return { ...topology, cluster, informed: [], servers: {} };
     });
   }
 

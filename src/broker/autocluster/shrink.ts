@@ -1,5 +1,15 @@
-/** Reduces every stream to a single replica on this node's broker while nodes continue to write. */
+/** Reduces the cluster to this node's broker while nodes continue to write. */
 import { setTimeout as sleep } from "node:timers/promises";
+import type { Registry } from "../../core/broker_interface.ts";
+import type { Log } from "../../core/runtime_interface.ts";
+import {
+  type BrokerTopology,
+  type ClusterPlan,
+  findSurvivor,
+  readTopology,
+  updateTopology,
+} from "../server/cluster_topology.ts";
+import { becomeSoleMember } from "./forced_takeover.ts";
 import { ClusterInspector } from "../server/cluster_view.ts";
 import { HOLD_LEADERS_SUBJECT } from "../server/leader_gathering.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
@@ -11,6 +21,9 @@ const STEP_DOWN_SUBJECT = "$JS.API.STREAM.LEADER.STEPDOWN";
 const STEP_DOWN_TIMEOUT_MS = 3_000;
 const POLL_INTERVAL_MS = 250;
 const APPLY_POLL_INTERVAL_MS = 20;
+const CONSOLIDATE_TIMEOUT_MS = 5 * 60_000;
+/** How long to wait for the other members to leave. An offline member finds out when it returns. */
+const LEAVE_TIMEOUT_MS = 15_000;
 /** Matches buckets, which need no pause: only their leader serves reads, and only from data that it has stored. */
 const BUCKET_STREAM_PATTERN = /^(KV|OBJ)_/;
 
@@ -19,6 +32,66 @@ interface ShrinkContext extends JetStreamSession {
   readonly own: string;
   readonly overview: ClusterInspector;
   readonly signal: AbortSignal;
+}
+
+export interface ShrinkOptions {
+  /** The absolute path of the data directory, `<database>-marmot`. */
+  readonly folder: string;
+  /** This node's public nkey. */
+  readonly key: string;
+  /** The file that contains the seed of that key, if the node joined by invitation. */
+  readonly keyFile?: string;
+  readonly server: EmbeddedServer;
+  readonly registry: Registry;
+  readonly signal: AbortSignal;
+}
+
+/** Returns true if an operator has requested a single broker, on the node with this key. */
+export function isShrinkingTo(key: string, topology: BrokerTopology): boolean {
+  return topology.single && findSurvivor(topology)?.key === key;
+}
+
+/** Returns true once this broker is the only member and must restart as a standalone one, or false to try again. */
+export async function shrinkCluster(
+  { folder, key, keyFile, server, registry, signal }: ShrinkOptions,
+  log: Log,
+): Promise<boolean> {
+  const createDeadline = (ms: number) => AbortSignal.any([signal, AbortSignal.timeout(ms)]);
+  log.info("shrinking the cluster to one broker; moving all streams to this node");
+  try {
+    await consolidateStreams(server, createDeadline(CONSOLIDATE_TIMEOUT_MS));
+  } catch (error) {
+    log.warn("cannot move the streams to this node's broker; retrying", { reason: String(error) });
+    return false;
+  }
+  const topology = await readTopology(registry);
+  if (!isShrinkingTo(key, topology)) return false;
+  // From this point, the node can start alone even after a crash.
+  const reducedPlan = becomeSoleMember(folder, topology.cluster!, key, keyFile);
+  // The seed never acknowledges a plan.
+  const others = topology.cluster!.members.slice(1).map((member) => member.key).filter((other) => other !== key);
+  await dismissMembers(registry, reducedPlan, others, createDeadline(LEAVE_TIMEOUT_MS)).catch((error) =>
+    log.debug("some members will learn of the shrink from the gateway", { reason: String(error) })
+  );
+  signal.throwIfAborted();
+  return true;
+}
+
+/**
+ * Publishes the reduced plan and waits until the other members have acknowledged it. This may reject, because their
+ * brokers lose quorum once most of them have left.
+ */
+async function dismissMembers(
+  registry: Registry,
+  cluster: ClusterPlan,
+  keys: readonly string[],
+  signal: AbortSignal,
+): Promise<void> {
+  let { informed } = await updateTopology(registry, (topology) => ({ ...topology, cluster, informed: [] }));
+  while (!keys.every((key) => informed.includes(key))) {
+    await sleep(POLL_INTERVAL_MS, undefined, { signal });
+    ({ informed } = await readTopology(registry));
+  }
 }
 
 /** Resolves once this broker holds the only replica of every stream. Rejects on abort, and can be called again. */

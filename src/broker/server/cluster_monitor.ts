@@ -49,6 +49,7 @@ export const DEFAULT_MONITOR_TIMINGS: MonitorTimings = {
   handoffTimeoutMs: 400,
 };
 const WRITES_QUEUED_NOTE = "Local writes are captured and queued until then";
+const TAKE_OVER_ADVICE = "If those machines are permanently lost, stop Marmot and run `marmot cluster take-over`.";
 const STEP_DOWN_SUBJECT = "$JS.API.STREAM.LEADER.STEPDOWN";
 const STEP_DOWN_TIMEOUT_MS = 3_000;
 
@@ -91,6 +92,7 @@ export class ClusterMonitor {
   #leaders = "";
   #stableSince = 0;
   #heldUntil = 0;
+  #hadQuorum = false;
   readonly #residence = new LeaseResidence();
   #client: Promise<NatsConnection> | undefined;
 
@@ -160,7 +162,7 @@ export class ClusterMonitor {
   }
 
   async #describeMissingBrokers(): Promise<string> {
-    const { peers, listen } = this.cluster;
+    const { peers, listen, names } = this.cluster;
     if (peers.length === 0) {
       return `Waiting for another broker to join the cluster with --cluster-peers ${
         quoteShellWord(formatHostPort(listen))
@@ -168,7 +170,10 @@ export class ClusterMonitor {
     }
     const unreachable = await findUnreachablePeers(this.cluster, this.server.certificate);
     if (unreachable.length === 0) return `Waiting for the cluster's brokers to elect a leader. ${WRITES_QUEUED_NOTE}.`;
-    return `Waiting for the brokers at ${unreachable.join(", ")}. ${WRITES_QUEUED_NOTE}.`;
+    // A manually configured cluster may still be waiting for its machines to start for the first time.
+    const hasFormed = names !== undefined || this.#hadQuorum;
+    const advice = hasFormed && unreachable.length === peers.length ? ` ${TAKE_OVER_ADVICE}` : "";
+    return `Waiting for the brokers at ${unreachable.join(", ")}. ${WRITES_QUEUED_NOTE}.${advice}`;
   }
 
   async #monitor(): Promise<void> {
@@ -180,6 +185,7 @@ export class ClusterMonitor {
         // The other brokers are queried only in doubt, so that an idle cluster causes little traffic.
         const isAvailable = role !== "unknown" || hasQuorum(await this.#inspector.fetchView(false));
         if (signal.aborted) return;
+        this.#hadQuorum ||= isAvailable;
         // A single failed poll may be caused by a late response, so it is not reported.
         failedPolls = isAvailable ? 0 : failedPolls + 1;
         if (failedPolls !== 1) {

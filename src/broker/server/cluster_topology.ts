@@ -53,6 +53,8 @@ const topologySchema = v.object({
   cluster: v.optional(clusterPlanSchema),
   /** True if an operator has requested a single broker. */
   single: v.optional(v.boolean(), false),
+  /** The public nkey of the member that keeps its broker in a shrink, if that is not the seed. */
+  survivor: v.optional(v.string()),
   /** The target number of brokers. */
   size: v.optional(v.picklist(CLUSTER_SIZES), CLUSTER_SIZE),
   /** The public nkeys of the members that know all gateways of the ready cluster, and so do not depend on the seed. */
@@ -83,6 +85,11 @@ export function hashSecret(secret: string): string {
 
 export function parseTopology(text: string | undefined): BrokerTopology {
   return v.parse(topologySchema, text === undefined ? { offers: [] } : JSON.parse(text));
+}
+
+/** Returns the member that keeps its broker if the cluster shrinks. */
+export function findSurvivor({ cluster, survivor }: BrokerTopology): BrokerCandidate | undefined {
+  return cluster?.members.find(({ key }) => key === survivor) ?? cluster?.members[0];
 }
 
 /** Reads as undefined until a node has written the entry. */

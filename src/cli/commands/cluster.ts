@@ -1,4 +1,8 @@
 /** `marmot cluster`: changes the number of brokers in an automatically formed cluster. */
+import { isCandidateReachable } from "../../broker/autocluster/candidates.ts";
+import { listNodes } from "../../cluster/node_directory.ts";
+import { SURVIVOR_FEATURE } from "../../cluster/node_report.ts";
+import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
@@ -6,11 +10,12 @@ import {
   type BrokerTopology,
   CLUSTER_SIZES,
   type ClusterSize,
+  findSurvivor,
   updateTopology,
 } from "../../broker/server/cluster_topology.ts";
 import { getBrokerFiles, readBrokerState } from "../../broker/server/files.ts";
 import { findDatabase } from "../../state/data_directory.ts";
-import { withBroker } from "./connect.ts";
+import { requireFeature, withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
 import { takeOver } from "./cluster_take_over.ts";
 import { printNote, type Report } from "./output.ts";
@@ -43,32 +48,29 @@ export async function cluster(
   if (action === "take-over") return report("completed", await takeOver(context.dbPath, force));
   const size = brokers === undefined ? undefined : parseClusterSize(brokers);
   const { folder } = findDatabase(context.dbPath, false);
-  return await withBroker(context, async ({ registry }) => {
+  return await withBroker(context, async (broker) => {
     // Retry, because the brokers may be electing a leader or restarting.
-    const changeTopology = (wanted: TopologyUpdate) => {
-      return retryBroker(
-        () => updateTopology(registry, wanted),
-        context.runtime.clock,
-        context.signal,
-        REGISTRY_TIMEOUT_MS,
-      );
-    };
-    const { cluster } = await changeTopology(keepTopology);
+    const withRetries = <T>(request: () => Promise<T>) =>
+      retryBroker(request, context.runtime.clock, context.signal, REGISTRY_TIMEOUT_MS);
+    const changeTopology = (wanted: TopologyUpdate) => withRetries(() => updateTopology(broker.registry, wanted));
+    const before = await changeTopology(keepTopology);
+    const { cluster } = before;
     if (cluster === undefined && (await readBrokerState(getBrokerFiles(folder)))?.mode === "cluster") {
       throw staticClusterError(action);
     }
     const single = action === "shrink";
-    const { size: wanted } = await changeTopology((topology) => ({ ...topology, single, size: size ?? topology.size }));
-    if (!single) return report("requested", GROW_MESSAGES[wanted], wanted);
-    const isSeed = readMemberFile(folder) === undefined;
-    const seedName = isSeed ? "this node" : cluster?.members[0]?.name ?? "the first node";
-    if (cluster?.ready !== true) return report("completed", `The cluster will keep a single broker, on ${seedName}.`);
+    const ownKey = readMemberFile(folder)?.key ?? cluster?.members[0]?.key;
+    const survivor = single && cluster?.ready
+      ? await withRetries(() => chooseSurvivor(context, broker, before, ownKey))
+      : undefined;
+    const wanted = await changeTopology((topology) => ({ ...topology, single, survivor, size: size ?? topology.size }));
+    if (!single) return report("requested", GROW_MESSAGES[wanted.size], wanted.size);
+    const host = findSurvivor(wanted);
+    const name = host?.key === ownKey ? "this node" : (host ?? wanted.over?.by)?.name ?? "the first node";
+    if (cluster?.ready !== true) return report("completed", `The cluster will keep a single broker, on ${name}.`);
     // This node cannot wait for completion, because it is connected to one of the brokers that will stop.
-    if (!isSeed) {
-      return report(
-        "requested",
-        `All streams will move to the broker on ${seedName} as soon as it is running. The other brokers will then stop.`,
-      );
+    if (host?.key !== ownKey) {
+      return report("requested", `All streams will move to the broker on ${name}. The other brokers will then stop.`);
     }
     printNote("Moving all streams to this node's broker. Applications can keep running.");
     for (
@@ -77,12 +79,42 @@ export async function cluster(
       topology = await changeTopology(keepTopology)
     ) {
       if (!topology.single) {
-        return report("canceled", "The shrink was canceled by a concurrent `marmot cluster grow`.", topology.size);
+        const text = "The shrink was canceled by a concurrent `marmot cluster grow`, or because this node was offline.";
+        return report("canceled", text, topology.size);
       }
       await context.runtime.clock.sleep(POLL_INTERVAL_MS, context.signal);
     }
     return report("completed", "This node now runs the only broker. To undo this, run `marmot cluster grow`.");
   }, CONNECT_TIMEOUT_MS);
+}
+
+/**
+ * Returns the topology's `survivor`. The broker stays on the first node, on whose address clients may depend, or where
+ * an earlier shrink is moving the streams. If that node is offline, this one takes its place.
+ */
+async function chooseSurvivor(
+  context: CommandContext,
+  broker: Broker,
+  topology: BrokerTopology,
+  ownKey: string | undefined,
+): Promise<string | undefined> {
+  const preferred = findSurvivor(topology);
+  if (preferred === undefined || await isCandidateReachable(preferred)) return topology.survivor;
+  // This machine may be the only one that cannot reach its gateway.
+  const running = (await listNodes(broker, context.runtime, context.signal)).filter(({ state }) => state === "runs");
+  const isRunning = (key: string) =>
+    running.some(({ server }) => server !== undefined && server === topology.servers[key]);
+  if (isRunning(preferred.key)) return topology.survivor;
+  if (!topology.cluster!.members.some(({ key }) => key === ownKey && isRunning(key))) {
+    throw new MarmotError(
+      `Cannot shrink the cluster: ${preferred.name} is offline, and this node is not running a broker. ` +
+        "Run the command on a running node that should keep its broker.",
+      EXIT.refused,
+    );
+  }
+  await requireFeature(context, broker, SURVIVOR_FEATURE, `shrink the cluster without ${preferred.name}`);
+  printNote(`${preferred.name} is offline, so this node keeps its broker instead.`);
+  return ownKey;
 }
 
 const GROW_MESSAGES: Readonly<Record<ClusterSize, string>> = {
