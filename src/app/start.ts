@@ -43,6 +43,8 @@ export interface StartRequest {
   readonly joinCommand?: string | undefined;
   /** True for a short-lived node (`marmot run --once`), which never runs one of the cluster's brokers. */
   readonly isTransient?: boolean;
+  /** True if this process neither is nor starts an application. */
+  readonly runsAlone?: boolean;
   /** Fetch the database from the cluster if the file is missing but its data directory exists. */
   readonly recoverMissingDatabase?: boolean;
   readonly runtime: Runtime;
@@ -76,8 +78,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
   const isMainNew = !hasFile(dbPath);
   const checksName = request.isSite === true && isNewNode(dbPath);
   const joined = await resolveMembership(given, runtime.log, signal);
-  // An external server that this node has never reached is more likely to be misconfigured than slow.
-  const waitsForBroker = given.config.natsUrl.length + given.config.leafUrl.length === 0;
+  const hasOwnBrokers = given.config.natsUrl.length + given.config.leafUrl.length === 0;
   let provider: BrokerProvider | undefined;
   let site: Site | undefined;
   let closing: Promise<void> | undefined;
@@ -108,8 +109,10 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       runtime,
       signal,
     };
-    site = new Site(options, auxiliaries, { hasProxy: config.proxy !== undefined, isMainNew });
-    const started = await startFromOptions({ ...options, waitsForBroker }, close, (main) => site!.start(main, close));
+    const hasProxy = config.proxy !== undefined;
+    const mayBeWitness = request.runsAlone === true && !hasProxy && hasOwnBrokers && broker === "auto";
+    site = new Site(options, auxiliaries, { hasProxy, isMainNew, mayBeWitness });
+    const started = await startFromOptions({ ...options, hasOwnBrokers }, close, (main) => site!.start(main, close));
     saveSettings(started.node.dbPath, { ...effective, joinCommand: request.joinCommand }, runtime.log);
     return { ...started, site, wasRestored: started.wasRestored || site.hasFetched };
   } catch (error) {
@@ -141,13 +144,14 @@ function prepareDirectories({ given, auxiliaries = [], runtime }: StartRequest):
 
 /** Starts a node on a broker that the caller provides. @throws MarmotError */
 export async function startFromOptions(
-  options: NodeOptions & { readonly startOver?: boolean; readonly waitsForBroker?: boolean },
+  options: NodeOptions & { readonly startOver?: boolean; readonly hasOwnBrokers?: boolean },
   close: StartedNode["close"] = () => Promise.resolve(),
   start: (options: StartupOptions) => Promise<Node> = (options) => startNode(options, { beforeUnlock: close }),
 ): Promise<StartedNode> {
+  // An external server that a new node cannot reach is more likely to be misconfigured than slow.
   // A node starts without a cluster that is still forming, because the other machines may be waiting for it.
   const isTransient = (error: unknown) =>
-    options.waitsForBroker === true && error instanceof BrokerUnreachableError &&
+    options.hasOwnBrokers === true && error instanceof BrokerUnreachableError &&
     !(error instanceof ClusterNotFormedError);
   const withRetries = (open: NodeOptions["connect"]): NodeOptions["connect"] => (place, signal) =>
     waitForBroker("waiting for the broker", () => open(place, signal), options.runtime, signal, isTransient);

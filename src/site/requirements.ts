@@ -1,4 +1,6 @@
 /** Follows the databases and directories that every node of the site must have, and compares the command with them. */
+import { existsSync } from "node:fs";
+import { dirname, join } from "node:path";
 import { DATABASES_KEY, DIRECTORIES_KEY, OPTIONAL_DATABASES_KEY } from "../cluster/site_databases.ts";
 import type { Registry } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
@@ -34,11 +36,16 @@ export class SiteRequirements {
     return this.databases?.includes(name) === true && directories.every((one) => this.directories.includes(one));
   }
 
+  /** Returns true if the command lacks something, but neither a new name nor a local copy suggests a mistake. */
+  lacksOnlyAbsentParts(): boolean {
+    const names = Object.values(this.listUnlisted()).flat();
+    return names.length > 0 && this.auxiliaries.every((auxiliary) => this.includes(auxiliary)) &&
+      !names.some((name) => existsSync(join(dirname(this.mainPath), name)));
+  }
+
   /** Describes what the command lacks, if anything. */
   describeUnlisted(): string | undefined {
-    const own = listDirectories(this.auxiliaries);
-    const databases = this.databases?.filter((name) => !this.isListed(name)) ?? [];
-    const directories = this.directories.filter((name) => !own.includes(name));
+    const { databases, directories } = this.listUnlisted();
     if (databases.length + directories.length === 0) return undefined;
     const words = [
       ...databases.filter((name) => name !== FILES_DATABASE || directories.length === 0),
@@ -91,6 +98,14 @@ export class SiteRequirements {
     this.databases = databases.filter((name) => this.isListed(name) || !optional.includes(name));
     // Version 0.5 leaves the directories listed when it forgets their database.
     this.directories = this.databases.includes(FILES_DATABASE) ? directories : [];
+  }
+
+  private listUnlisted(): Record<"databases" | "directories", string[]> {
+    const own = listDirectories(this.auxiliaries);
+    return {
+      databases: this.databases?.filter((name) => !this.isListed(name)) ?? [],
+      directories: this.directories.filter((name) => !own.includes(name)),
+    };
   }
 
   private isListed(name: string): boolean {

@@ -27,9 +27,12 @@ const FILE_POLL_INTERVAL_MS = 500;
 const RETRY_INTERVAL_MS = 5_000;
 /** Without a broker, the application starts after this time even if it is unknown whether a database is new. */
 const BROKER_WAIT_MS = 10_000;
+const WITNESS_MESSAGE = "running as a witness; this node has only a part of the site and takes no write lease";
 
 interface SiteSettings extends Pick<AuxiliaryContext, "isMainNew"> {
   readonly hasProxy: boolean;
+  /** The node offers a broker and runs no application, so it may lack parts of the site. It then takes no lease. */
+  readonly mayBeWitness?: boolean;
 }
 
 export class Site implements LateAuxiliaries {
@@ -42,6 +45,7 @@ export class Site implements LateAuxiliaries {
   private readonly shutdown = new AbortController();
   private readonly signal: AbortSignal;
   private hasStarted = false;
+  private isWitness = false;
   private auxiliariesStopped: Promise<unknown> | undefined;
 
   constructor(
@@ -185,7 +189,8 @@ export class Site implements LateAuxiliaries {
 
   /** Returns what an operator must correct before this node has the whole site. */
   private findProblem(): string | undefined {
-    return this.requirements.describeUnlisted() ?? this.runners.find(({ failure }) => failure !== undefined)?.failure;
+    const unlisted = this.isWitness ? undefined : this.requirements.describeUnlisted();
+    return unlisted ?? this.runners.find(({ failure }) => failure !== undefined)?.failure;
   }
 
   private findMissing(): string | undefined {
@@ -206,6 +211,9 @@ export class Site implements LateAuxiliaries {
   private report(): void {
     const { problems, writeLease } = this.main;
     const condition = problems.condition({ subject: "node", message: "a part of the site is not replicated" });
+    const isWitness = this.settings.mayBeWitness === true && this.requirements.lacksOnlyAbsentParts();
+    if (isWitness && !this.isWitness) this.options.runtime.log.info(WITNESS_MESSAGE);
+    this.isWitness = isWitness;
     const problem = this.findProblem();
     if (problem === undefined) condition.clear();
     else condition.raise(problem, {}, "incomplete_site");

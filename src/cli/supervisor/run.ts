@@ -156,7 +156,7 @@ async function startConfiguredHttp(
 
 /** `stop` aborts only the startup. A running node is stopped gracefully so that it can publish its pending changes. */
 async function startNode(
-  { given, reconfigure, overrides, auxiliaries, isSite, joinCommand, once }: RunOptions,
+  { given, reconfigure, overrides, auxiliaries, isSite, joinCommand, once, application }: RunOptions,
   runtime: Runtime,
   stop: AbortSignal,
 ): Promise<StartedNode> {
@@ -173,6 +173,7 @@ async function startNode(
       isSite,
       joinCommand,
       isTransient: once,
+      runsAlone: application === undefined,
       recoverMissingDatabase: true,
       runtime,
       signal: starting.signal,
