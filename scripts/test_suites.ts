@@ -201,7 +201,9 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
   "dist/marmot": [
     "cluster/executable",
     "cluster/site_recovery",
+    "cluster/slow_machine",
     "cluster/tutorial",
+    "cluster/witness",
     "e2e/change_feed",
     "e2e/cli_run",
     "e2e/crash",

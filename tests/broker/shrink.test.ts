@@ -48,7 +48,7 @@ test("also moves a stream that is created during consolidation", async () => {
   assert.deepEqual([config.num_replicas, cluster?.leader], [1, one!.server.name]);
 });
 
-test("resumes a stream that was paused when its broker died", async () => {
+test("resumes a stream that was paused when its broker died, and cancels the shrink", async () => {
   await using folder = await tempFolder();
   await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
   const [first, ...others] = brokers.all;
@@ -67,17 +67,19 @@ test("resumes a stream that was paused when its broker died", async () => {
   const topology = parseTopology(
     JSON.stringify({ offers: [], cluster, single: true, servers: { first: first!.server.name } }),
   );
+  await eventually(() => updateTopology(broker.registry, () => topology));
   await first!.stopWithoutHandover();
   const plans = new ClusterPlanStore(folder.path);
   const { signal } = new AbortController();
   const replacers = others.map(({ server }) =>
-    new BrokerReplacer({ server, plans, replaceAfterMs: 600_000, signal }, createRecordingLog())
+    new BrokerReplacer({ server, plans, replaceAfterMs: 1_000, signal }, createRecordingLog())
   );
-  await waitUntil("the stream accepts messages", async () => {
+  await waitUntil("the stream accepts messages and the shrink is canceled", async () => {
     for (const replacer of replacers) {
       await replacer.reconcile(topology, broker.registry).catch(() => {/* A leader election is in progress. */});
     }
-    return await client.jetstream.publish("s", "two").then(() => true, () => false);
+    const isCanceled = await readTopology(broker.registry).then(({ single }) => !single, () => false);
+    return isCanceled && await client.jetstream.publish("s", "two").then(() => true, () => false);
   });
   await Promise.all(replacers.map((replacer) => replacer.close()));
   await broker.close();

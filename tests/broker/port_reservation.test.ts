@@ -1,0 +1,47 @@
+/** Tests that the brokers of two sites on one machine keep out of each other's way. */
+import assert from "node:assert/strict";
+import { mkdirSync } from "node:fs";
+import { test } from "node:test";
+import { EmbeddedBroker, parseServerAddress } from "../../src/app/embedded_broker.ts";
+import { ClusterPlanStore, hashSecret } from "../../src/broker/server/cluster_topology.ts";
+import { getBrokerFiles, readBrokerState, writeBrokerState } from "../../src/broker/server/files.ts";
+import { freePort, natsServerProgram } from "../harness/nats.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+/** Starts a broker that last listened on `port`. */
+async function startBroker(folder: string, port: number) {
+  const files = getBrokerFiles(folder);
+  mkdirSync(files.folder, { recursive: true });
+  writeBrokerState(files, { serverName: "marmot-test", mode: "single", port });
+  const options = { server: { program: await natsServerProgram() }, canGrow: true, replaceAfterMs: 600_000, flags: [] };
+  const broker = new EmbeddedBroker(options, createRecordingLog());
+  const { server } = await broker.start({ dbPath: `${folder}.db`, folder, created: false });
+  return { server, port: parseServerAddress(server).port, [Symbol.asyncDispose]: () => broker.close() };
+}
+
+test("a broker's port stays reserved while its process is down, until the node stops", async () => {
+  await using folder = await tempFolder();
+  const port = await freePort();
+  {
+    await using first = await startBroker(folder.file("first"), port);
+    assert.equal(first.port, port);
+    await first.server.stop();
+    await using second = await startBroker(folder.file("second"), port);
+    assert.notEqual(second.port, port);
+  }
+  await using again = await startBroker(folder.file("first"), port);
+  assert.equal(again.port, port);
+});
+
+test("the first node of a cluster moves to another port if its own was taken while it was stopped", async () => {
+  await using folder = await tempFolder();
+  await using other = await startBroker(folder.file("other"), await freePort());
+  const [plans, secret] = [new ClusterPlanStore(folder.file("first")), "s".repeat(32)];
+  const members = ["b", "c"].map((key) => ({ key, name: key, addresses: [], authority: "" }));
+  plans.write({ id: "x", digest: hashSecret(secret), members, users: [], ready: true });
+  plans.writeSecret(secret);
+  await using first = await startBroker(folder.file("first"), other.port);
+  assert.notEqual(first.port, other.port);
+  assert.equal(readBrokerState(getBrokerFiles(folder.file("first")))?.port, first.port);
+});
