@@ -34,14 +34,20 @@ export interface BrokerProvider {
   readonly connect: (place: NodePlace, signal: AbortSignal) => Promise<Broker>;
   /** Stops the embedded broker if it is running. Closing a connection does not, because other nodes depend on it. */
   readonly close: () => Promise<void>;
+  /** Resolves with an error of the embedded broker that ends the node. */
+  readonly failed?: Promise<MarmotError>;
 }
 
 /** Returns the provider that the configuration selects. */
 export function createBrokerProvider(effective: EffectiveConfig, log: Log): BrokerProvider {
   const announce = createAnnouncer(log);
   if (effective.config.natsUrl.length === 0) {
-    const embedded = new EmbeddedBrokerProvider(effective, log, announce);
-    return { connect: (place, signal) => embedded.connect(place, signal), close: () => embedded.close() };
+    const own = new EmbeddedBrokerProvider(effective, log, announce);
+    return {
+      connect: (place, signal) => own.connect(place, signal),
+      close: () => own.close(),
+      failed: own.embedded.failed,
+    };
   }
   const connect = async (place: NodePlace, signal: AbortSignal, urls?: readonly string[]) => {
     const { config } = effective;
@@ -53,15 +59,25 @@ export function createBrokerProvider(effective: EffectiveConfig, log: Log): Brok
   if (!effective.config.natsUrl.some(isGatewayUrl)) {
     return { connect: (place, signal) => connect(place, signal), close: () => Promise.resolve() };
   }
+  // A member runs the only broker if the cluster shrinks to it.
   const ownBroker = { natsUrl: [], natsCredentials: undefined, natsCa: undefined, broker: "auto" as const };
+  const own = new EmbeddedBrokerProvider(
+    { ...effective, config: { ...effective.config, ...ownBroker } },
+    log,
+    announce,
+  );
   const member = new MemberBrokerProvider(
     effective,
     log,
     connect,
     (other, signal) => connectServer(other, log, signal),
-    new EmbeddedBrokerProvider({ ...effective, config: { ...effective.config, ...ownBroker } }, log, announce),
+    own,
   );
-  return { connect: (place, signal) => member.connect(place, signal), close: () => member.close() };
+  return {
+    connect: (place, signal) => member.connect(place, signal),
+    close: () => member.close(),
+    failed: own.embedded.failed,
+  };
 }
 
 function isGatewayUrl(url: string): boolean {

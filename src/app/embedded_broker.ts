@@ -1,6 +1,7 @@
 /**
  * Manages a node's embedded broker, which runs standalone, in a static cluster or in an automatically formed cluster.
  */
+import { sleepUnlessAborted } from "../core/async.ts";
 import type { Registry } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { NodePlace } from "../state/data_directory.ts";
@@ -24,6 +25,7 @@ import { retry, type RetryPolicy } from "../core/retry.ts";
 import { systemClock } from "../runtime/system_runtime.ts";
 
 const RETRY_INTERVAL_MS = 1_000;
+const TAKEOVER_CHECK_INTERVAL_MS = 10_000;
 
 export interface RunningServer {
   readonly server: EmbeddedServer;
@@ -49,6 +51,9 @@ export interface EmbeddedBrokerOptions {
 /** Owns the broker process, the gateway and the seed node's role in forming a cluster. */
 export class EmbeddedBroker {
   readonly trouble = new QuorumStatus();
+  readonly #superseded = Promise.withResolvers<MarmotError>();
+  /** Resolves if the cluster has continued without this broker, so that the node can never replicate again. */
+  readonly failed: Promise<MarmotError> = this.#superseded.promise;
   #running: RunningServer | undefined;
   #starting: Promise<RunningServer> | undefined;
   #gateway: Gateway | undefined;
@@ -71,6 +76,7 @@ export class EmbeddedBroker {
       this.#starting = this.#checkStaleBroker(folder).then(async () => {
         const running = await this.#launch(folder);
         this.#portReservation = await reservePort(parseServerAddress(running.server).port);
+        void this.#watchForTakeover(folder, this.#abortStartup.signal);
         return running;
       });
     }
@@ -176,6 +182,18 @@ export class EmbeddedBroker {
     }
   }
 
+  /** A node that was cut off during a shrink or takeover would otherwise serve stale reads forever. */
+  async #watchForTakeover(folder: string, signal: AbortSignal): Promise<void> {
+    while (await sleepUnlessAborted(systemClock, TAKEOVER_CHECK_INTERVAL_MS, signal)) {
+      try {
+        if (this.trouble.isLost && new ClusterPlanStore(folder).read()?.ready) await this.#checkStaleBroker(folder);
+      } catch (error) {
+        if (error instanceof MarmotError && error.exitCode === EXIT.refused) return this.#superseded.resolve(error);
+        this.log.debug("cannot check for a takeover", { error: String(error) });
+      }
+    }
+  }
+
   /**
    * Starts the server process, standalone or clustered according to the saved plan.
    * @param address The previous listen address, reused on a restart so that clients can reconnect.
@@ -203,6 +221,8 @@ export class EmbeddedBroker {
       broker.monitor.quorumStatus.subscribe((reason) => this.trouble.update(reason));
       return broker;
     }
+    // A shrinking cluster may have lost its quorum as the other brokers left.
+    this.trouble.update(undefined);
     const server = await startServer({ ...serverOptions, listen, folder, signal: this.#abortStartup.signal }, this.log);
     this.#openExchange(folder, await loadOrCreatePublicKey(server.credentialsFile));
     const monitor = serverOptions.cluster && new ClusterMonitor(server, serverOptions.cluster, this.log);
@@ -253,7 +273,7 @@ async function loadClusterPlan(folder: string, log: Log): Promise<ClusterPlan | 
 
 function staleDirectoryError(folder: string, successor: string, event: string): MarmotError {
   return new MarmotError(
-    `Cannot start the embedded broker: ${folder} is out of date, because it dates from before ${event}. ` +
+    `Cannot run the embedded broker: ${folder} is out of date, because it dates from before ${event}. ` +
       `Remove that directory, run \`marmot invite\` on ${successor}, and start this node with --join.`,
     EXIT.refused,
   );

@@ -111,7 +111,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     };
     const hasProxy = config.proxy !== undefined;
     const mayBeWitness = request.runsAlone === true && !hasProxy && hasOwnBrokers && broker === "auto";
-    site = new Site(options, auxiliaries, { hasProxy, isMainNew, mayBeWitness });
+    site = new Site(options, auxiliaries, { hasProxy, isMainNew, mayBeWitness, brokerFailed: provider.failed });
     const started = await startFromOptions({ ...options, hasOwnBrokers }, close, (main) => site!.start(main, close));
     saveSettings(started.node.dbPath, { ...effective, joinCommand: request.joinCommand }, runtime.log);
     return { ...started, site, wasRestored: started.wasRestored || site.hasFetched };

@@ -33,6 +33,7 @@ interface SiteSettings extends Pick<AuxiliaryContext, "isMainNew"> {
   readonly hasProxy: boolean;
   /** The node offers a broker and runs no application, so it may lack parts of the site. It then takes no lease. */
   readonly mayBeWitness?: boolean;
+  readonly brokerFailed?: Promise<MarmotError> | undefined;
 }
 
 export class Site implements LateAuxiliaries {
@@ -83,6 +84,7 @@ export class Site implements LateAuxiliaries {
   async start(options: NodeOptions, stopBroker: () => Promise<void>): Promise<Node> {
     const main = this.main = await startNode(options, this.buildMainHost(stopBroker));
     void main.failed.then(this.failure.resolve);
+    void this.settings.brokerFailed?.then(this.failure.resolve);
     main.writeLease.site.findOwnObstacle = () => this.findObstacle();
     if (this.auxiliaries.length > 0) this.lease = new SiteLease(main.writeLease, this);
     this.runners = this.auxiliaries.map((auxiliary) => this.createRunner(auxiliary));

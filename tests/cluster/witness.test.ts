@@ -81,8 +81,11 @@ soakOnly(siteTest)(
     await waitForProblem(witness, /incomplete_site/);
     rmdirSync(join(witness.folder, "uploads"));
 
+    // A suspended node also cuts off its broker, whose routes it carries.
+    a.program.freeze();
+    await b.write("cut off").then(() => b.run("cluster shrink app.db")).finally(() => a.program.signal("SIGCONT"));
+    await a.program.waitFor("took over the cluster");
     await a.program.stop();
-    await b.run("cluster shrink app.db");
     const alone = await b.write("alone");
     await waitUntilHealthy(witness);
     await a.serve();
