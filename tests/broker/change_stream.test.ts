@@ -386,3 +386,14 @@ test("does not claim that JetStream is disabled when no server responds for the 
   await opened.manager.streams.update(NAME, { subjects: ["elsewhere"] });
   await assert.rejects(opened.stream.publish(data(1), "1"), /no broker is serving the stream.*leader election/);
 });
+
+test("reports a request that no leader answers as an unreachable broker, which callers retry", async () => {
+  await using server = await startNatsServer();
+  await using opened = await open(server);
+  const { link } = opened;
+  link.connection.subscribe("silent.>", { callback: () => {} });
+  const manager = await jetstreamManager(link.connection, { checkAPI: false, apiPrefix: "silent", timeout: 100 });
+  const stream = new JetStreamChangeStream(link, manager, NAME, SUBJECT, () => Promise.resolve());
+  const requests = [stream.state(), stream.identity(1), stream.fetch(1), stream.storedAt(1)];
+  await Promise.all(requests.map((request) => assert.rejects(request, BrokerUnreachableError)));
+});
