@@ -73,8 +73,14 @@ soakOnly(siteTest)(
   "a cluster that shrank without its first machine grows again, and admits that machine anew",
   async (a, b, witness) => {
     await b.expect("before", await a.write("before"));
-    await a.run("wait app.db --nodes all");
-    await a.run("verify app.db");
+    for (const command of ["wait app.db --nodes all", "verify app.db"]) {
+      // A command gives up if it connects while the new cluster is moving its leaders.
+      await a.waitUntil(`${command} reaches a broker`, async () => {
+        const { code, stderr } = await a.attempt(command);
+        assert.ok(code === EXIT.ok || code === EXIT.broker, stderr);
+        return code === EXIT.ok;
+      });
+    }
     assert.match((await witness.attempt("lock app.db -- true")).stderr, /the site also has --files uploads/);
     // An application on that machine would create the directory.
     mkdirSync(join(witness.folder, "uploads"));
