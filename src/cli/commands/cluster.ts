@@ -73,17 +73,15 @@ export async function cluster(
       return report("requested", `All streams will move to the broker on ${name}. The other brokers will then stop.`);
     }
     printNote("Moving all streams to this node's broker. Applications can keep running.");
-    for (
-      let topology = await changeTopology(keepTopology);
-      topology.cluster !== undefined;
-      topology = await changeTopology(keepTopology)
-    ) {
+    let topology = wanted;
+    for (; topology.cluster !== undefined; topology = await changeTopology(keepTopology)) {
       if (!topology.single) {
         const text = "The shrink was canceled by a concurrent `marmot cluster grow`, or because this node was offline.";
         return report("canceled", text, topology.size);
       }
       await context.runtime.clock.sleep(POLL_INTERVAL_MS, context.signal);
     }
+    if (!topology.single && topology.over === undefined) throw lostRequestError();
     return report("completed", "This node now runs the only broker. To undo this, run `marmot cluster grow`.");
   }, CONNECT_TIMEOUT_MS);
 }
@@ -139,6 +137,14 @@ function parseClusterSize(brokers: string): ClusterSize {
 type TopologyUpdate = (topology: BrokerTopology) => BrokerTopology;
 
 const keepTopology: TopologyUpdate = (topology) => topology;
+
+function lostRequestError(): MarmotError {
+  return new MarmotError(
+    "Cannot finish the shrink: the brokers have lost their record of the cluster, and still need a majority. To keep " +
+      "only this broker, stop all nodes and run `marmot cluster take-over` here.",
+    EXIT.failure,
+  );
+}
 
 function staticClusterError(action: ClusterRequest["action"]): MarmotError {
   return new MarmotError(
