@@ -22,11 +22,12 @@ test("nodes converge without losing rows under kills, freezes, partitions and re
   assert.ok(result.commits > SECONDS && result.reads > SECONDS, formatTortureResult(result));
 });
 
-test("a served site keeps every confirmed row, job, search result and file under faults", async (context) => {
+test("a served site keeps every confirmed row, job, search result, file and migration under faults", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
   const lines = [`To reproduce: deno task torture --forward --seconds ${SECONDS} --seed ${FIRST_SEED}`];
   const site = { nodes: NODES, embedded: true, lease: "forward" } as const;
   const result = await runTorture({ ...site, seconds: SECONDS, seed: FIRST_SEED, log: (line) => lines.push(line) });
   assert.deepEqual(result.violations, [], [...lines, formatTortureResult(result)].join("\n"));
   assert.ok(result.requests!["read back"] > 0, formatTortureResult(result));
+  assert.ok(result.migrations!["checked by readers"] > 0, formatTortureResult(result));
 });

@@ -2,9 +2,13 @@
 import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
 import { test } from "node:test";
+import { App } from "../harness/app.ts";
+import { haveProgram } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 import { Journal, type LossWindow } from "../harness/torture/journal.ts";
 import { checkFinalState } from "../harness/torture/invariants.ts";
+import { runApplication } from "../harness/torture/leased_requests.ts";
+import { checkVersion, MIGRATIONS } from "../harness/torture/migrations.ts";
 import {
   type Action,
   checkSite,
@@ -227,4 +231,21 @@ test("detects an undone request that has changed a confirmed file", () => {
   assert.match(check("rename", { b: "old" }), /is lost after the undone request 1/);
   assert.match(check("delete", {}), /is lost after the undone request 1/);
   assert.match(check("overwrite", { a: "new" }), /wrong content after the undone request 1/);
+});
+
+test("detects a confirmed migration that is lost or has moved", () => {
+  const check = (...history: number[]) => checkVersion({ history, differing: [] }, [[1], [1, 3]]).length;
+  assert.deepEqual([check(1, 3), check(1, 3, 2), check(1), check(1, 2, 3)], [0, 0, 1, 1]);
+});
+
+test("detects a value, an index and a dropped table that do not match a node's migrations", async (context) => {
+  if (!await haveProgram(context, ["python3", "--version"])) return;
+  await using folder = await tempFolder();
+  const check = async () => checkVersion(JSON.parse(await runApplication(folder.path, "version")), [[1]]);
+  await runApplication(folder.path, "create");
+  await runApplication(folder.path, "migrate", "1", MIGRATIONS.map((build) => build(1)).join(""));
+  assert.deepEqual(await check(), []);
+  await using app = await App.start(folder.file("app.db"));
+  await app.script("UPDATE price SET tax_1 = NULL WHERE id = 7; DROP INDEX price_tax_1; CREATE TABLE old_price(id)");
+  assert.deepEqual((await check()).map((problem) => problem.split(" ")[0]), ["old_price", "price", "price_tax_1"]);
 });

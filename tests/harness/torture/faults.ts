@@ -3,13 +3,16 @@ import { setTimeout as sleep } from "node:timers/promises";
 import type { Random } from "../random.ts";
 import { BROKER_COUNT, type BrokerControl } from "./brokers.ts";
 import type { Direction, Link } from "./link.ts";
+import type { SiteMigrations } from "./migrations.ts";
 import type { RestoreMethod, TortureNode } from "./node.ts";
-import { restartAfterMishap } from "./site_faults.ts";
+import { killDuringMigration, restartAfterMishap } from "./site_faults.ts";
 
 /** The components that faults can target. `pause` returns early when the fault phase ends. */
 export interface FaultTargets {
   readonly nodes: readonly TortureNode[];
   readonly brokers: BrokerControl;
+  /** Set only for a site. */
+  readonly migrations?: SiteMigrations | undefined;
   pause(ms: number): Promise<void>;
 }
 
@@ -374,6 +377,7 @@ const EMBEDDED_BROKER_FAULTS: readonly FaultFactory[] = ALL_FAULTS.filter((facto
 const SITE_FAULTS: readonly FaultFactory[] = [
   ...[killMarmot, killMarmot, killMarmot, killMarmot, freezeMarmot, freezeMarmot, freezeMarmot],
   ...[restartAfterMishap, restartAfterMishap, restartAfterMishap, restartAfterMishap],
+  ...[killDuringMigration, killDuringMigration, killDuringMigration, killDuringMigration, killDuringMigration],
   ...[killBrokers(1), killBrokers(2), freezeBrokers(1), freezeBrokers(2)],
 ];
 

@@ -17,7 +17,7 @@ import {
   type SiteVerdict,
 } from "./site_invariants.ts";
 
-const APPLICATION = fileURLToPath(new URL("./issue_tracker.py", import.meta.url));
+export const APPLICATION = fileURLToPath(new URL("./issue_tracker.py", import.meta.url));
 const CLIENTS_PER_NODE = 2;
 const MIN_DOCUMENTS = 20;
 const PROGRESS_REQUESTS = 10;
@@ -55,6 +55,7 @@ interface Reply {
 export class LeasedRequests {
   readonly violations: string[] = [];
   readonly counts = { confirmed: 0, rejected: 0, unknown: 0, "read back": 0 };
+  readonly applicationPorts: number[] = [];
   readonly #requests: SiteRequest[] = [];
   /** The last request of each document whose state is known, and that no client is using. */
   readonly #idle: SiteRequest[] = [];
@@ -76,6 +77,7 @@ export class LeasedRequests {
   async addNode(folder: string): Promise<string[]> {
     const [port, target] = [await freePort(), await freePort()];
     this.#ports.push(port);
+    this.applicationPorts.push(target);
     this.#folders.push(folder);
     return [
       ...[`${folder}/queue.db`, "--files", `${folder}/uploads`],
@@ -247,8 +249,12 @@ function isRefused(error: unknown): boolean {
   return /connection ?refused/i.test(inspect(error));
 }
 
-async function runApplication(folder: string, command: "create" | "state"): Promise<string> {
-  const { code, stdout, stderr } = await runProgram(["python3", APPLICATION, folder, command]);
+export async function runApplication(
+  folder: string,
+  command: "create" | "state" | "version" | "migrate",
+  ...args: string[]
+): Promise<string> {
+  const { code, stdout, stderr } = await runProgram(["python3", APPLICATION, folder, command, ...args]);
   if (code !== 0) throw new Error(`issue_tracker.py ${command} failed in ${folder}: ${stderr}`);
   return stdout;
 }

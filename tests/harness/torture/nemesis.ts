@@ -3,6 +3,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import type { Random } from "../random.ts";
 import type { BrokerControl } from "./brokers.ts";
 import { type Fault, pickFault, replaceMember } from "./faults.ts";
+import type { SiteMigrations } from "./migrations.ts";
 import type { TortureNode } from "./node.ts";
 
 const MAX_CONCURRENT_FAULTS = 4;
@@ -14,6 +15,8 @@ const QUIET_PERIOD_MS = 5_000;
 export interface NemesisOptions {
   readonly nodes: readonly TortureNode[];
   readonly brokers: BrokerControl;
+  /** Set only for a site. */
+  readonly migrations?: SiteMigrations | undefined;
   readonly random: Random;
   /** The longest time between the starts of two faults. */
   readonly maxIntervalMs?: number | undefined;
@@ -35,11 +38,11 @@ export class Nemesis {
   async run(signal: AbortSignal): Promise<void> {
     const end = () => this.#ended.abort();
     signal.addEventListener("abort", end, { once: true });
-    const { nodes, brokers, random } = this.options;
+    const { nodes, brokers, migrations, random } = this.options;
     const pause = (ms: number) => this.#pause(ms);
     while (!this.#ended.signal.aborted) {
       for (let attempt = 0; attempt < FAULTS_PER_ROUND && !this.#ended.signal.aborted; attempt++) {
-        const fault = pickFault({ nodes, brokers, pause }, random);
+        const fault = pickFault({ nodes, brokers, migrations, pause }, random);
         const ms = random.below(this.options.maxIntervalMs ?? MAX_FAULT_INTERVAL_MS);
         if (this.#canStart(fault)) this.#startFault(fault);
         await this.#pause(ms);

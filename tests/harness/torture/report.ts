@@ -9,6 +9,7 @@ export function formatTortureResult(result: TortureResult): string {
     ["nodes", result.nodes.join(", ")],
     ["shards", result.shards],
     ...describeWorkload(result),
+    ...labelCounts("migrations", result.migrations ?? {}),
     ...Object.entries(faults).sort(),
     ["keys compared on each node", result.keys],
     ["time to converge (ms)", result.convergedMs],
@@ -22,8 +23,12 @@ export function formatTortureResult(result: TortureResult): string {
   return [...table, ...violations.map((text) => `VIOLATION ${text}`), ...kept].join("\n");
 }
 
+function labelCounts(subject: string, counts: Readonly<Record<string, number>>): [string, number][] {
+  return Object.entries(counts).map(([outcome, count]) => [`${subject} ${outcome}`, count]);
+}
+
 function describeWorkload(result: TortureResult): [string, number][] {
-  if (result.requests) return Object.entries(result.requests).map(([outcome, count]) => [`requests ${outcome}`, count]);
+  if (result.requests) return labelCounts("requests", result.requests);
   return [
     ["transactions committed", result.commits],
     ["rows written", result.rows],

@@ -11,6 +11,7 @@ import { Journal } from "./journal.ts";
 import { checkFinalState, type Verdict } from "./invariants.ts";
 import { LeasedRequests } from "./leased_requests.ts";
 import { Link } from "./link.ts";
+import { SiteMigrations } from "./migrations.ts";
 import { Nemesis } from "./nemesis.ts";
 import { TortureNode } from "./node.ts";
 import { EmbeddedBrokers } from "./embedded_brokers.ts";
@@ -70,6 +71,7 @@ export interface TortureResult {
   readonly faults: Readonly<Record<string, number>>;
   /** The outcomes of the leased requests, if there were any. */
   readonly requests?: LeasedRequests["counts"] | undefined;
+  readonly migrations?: SiteMigrations["counts"] | undefined;
   readonly convergedMs: number;
   readonly keys: number;
   readonly lost: number;
@@ -107,6 +109,7 @@ class TortureRun {
     private readonly nodes: readonly TortureNode[],
     private readonly shards: number,
     private readonly requests: LeasedRequests | undefined,
+    private readonly migrations: SiteMigrations | undefined,
   ) {}
 
   static async build(options: TortureOptions): Promise<TortureRun> {
@@ -117,8 +120,9 @@ class TortureRun {
     const folder = await tempFolder();
     const nodes: TortureNode[] = [];
     const brokers = options.embedded ? new EmbeddedBrokers(nodes) : await ExternalBrokers.start();
-    const run = new TortureRun(options, random, folder.path, brokers, nodes, shards, requests);
-    run.#resources = requests ? [requests, brokers] : [brokers];
+    const migrations = requests && new SiteMigrations(options.seed, nodes);
+    const run = new TortureRun(options, random, folder.path, brokers, nodes, shards, requests, migrations);
+    run.#resources = [migrations, requests, brokers].filter((resource) => resource !== undefined);
     const bytes = DISK_BYTES + Math.ceil(options.seconds / 60) * DISK_BYTES_PER_MINUTE;
     const disk = requests ? undefined : await LimitedDisk.mount(folder.file("disk"), bytes);
     const runtimes = await nodeRuntimes();
@@ -173,9 +177,11 @@ class TortureRun {
     if (embedded) await this.#grow();
     await Promise.all(nodes.map((node) => node.startApplications()));
     await requests?.start();
+    this.migrations?.start(requests!.applicationPorts);
     const faults = await this.#injectFaults();
     await Promise.all(nodes.map((node) => node.killApplications()));
     const faultsEndedAt = performance.now();
+    await this.migrations?.finish();
     await requests?.finish();
     this.violations.push(...requests?.violations ?? []);
     const settled = await this.#waitForConvergence();
@@ -205,11 +211,11 @@ class TortureRun {
   }
 
   async #injectFaults(): Promise<Record<string, number>> {
-    const { nodes, brokers, random, requests, options: { seconds, log } } = this;
+    const { nodes, brokers, random, requests, migrations, options: { seconds, log } } = this;
     const end = new AbortController();
     const maxIntervalMs = requests && LEASE_FAULT_INTERVAL_MS;
     const waitForProgress = async () => await requests?.waitForProgress();
-    const nemesis = new Nemesis({ nodes, brokers, random, maxIntervalMs, waitForProgress, log });
+    const nemesis = new Nemesis({ nodes, brokers, migrations, random, maxIntervalMs, waitForProgress, log });
     const started = performance.now();
     const elapsed = () => (performance.now() - started) / 1_000;
     const timer = setTimeout(() => end.abort(), seconds * 1_000);
@@ -273,6 +279,7 @@ class TortureRun {
       const issues = await this.requests?.checkNode(node.setup.folder) ?? { lost: 0, problems: [] };
       const verdict = { ...keys, lost: keys.lost + issues.lost, problems: [...keys.problems, ...issues.problems] };
       verdicts.push(verdict);
+      await this.migrations?.checkNode(node);
       this.violations.push(...[...problems, ...verdict.problems].map((text) => `${node.name}: ${text}`));
     }
     return { journals: [...journals.values()], verdicts };
@@ -340,6 +347,7 @@ class TortureRun {
       writesWithoutRoom: sum(nodes, (node) => node.diskFullErrors),
       faults,
       requests: this.requests?.counts,
+      migrations: this.migrations?.counts,
       convergedMs,
       keys: verdicts[0]?.keys ?? 0,
       lost: sum(verdicts, ({ lost }) => lost),
@@ -353,6 +361,7 @@ class TortureRun {
   async preserveArtifacts(): Promise<void> {
     this.#kept = true;
     await this.requests?.saveJournal(`${this.folder}/requests.journal`);
+    await this.migrations?.saveJournal(`${this.folder}/migrations.journal`);
     for (const node of this.nodes) {
       await node.terminateMarmot();
       await writeFile(`${this.folder}/${node.name}.log`, node.log);

@@ -1,4 +1,4 @@
-/** Defines what can happen to a site's data while its node is down. None of it may cost a confirmed write. */
+/** Defines a site's faults: damage to a node that is down, and kills during a migration. None may cost a confirmed write. */
 import { readdir, rm, writeFile } from "node:fs/promises";
 import { App } from "../app.ts";
 import { Random } from "../random.ts";
@@ -9,6 +9,8 @@ import { removeAll } from "./files.ts";
 const MAX_DOWNTIME_MS = 8_000;
 /** One upload in this many is damaged. */
 const DAMAGE_INTERVAL = 3;
+/** These spread the kills over the command, the transfer of its result and the confirmation. */
+const MAX_KILL_DELAYS_MS = [100, 500, 1_000, 2_000];
 
 interface Mishap {
   readonly name: string;
@@ -65,6 +67,25 @@ export function restartAfterMishap(targets: FaultTargets, random: Random): Fault
       await targets.pause(ms);
       await mishap.happen(node.setup.folder, ownRandom);
       await node.startMarmot();
+    },
+  };
+}
+
+export function killDuringMigration({ nodes, migrations, pause }: FaultTargets, random: Random): Fault {
+  const node = random.pick(nodes);
+  const victim = random.pick([node, random.pick(nodes)]);
+  const [delayMs, downtimeMs] = [random.below(random.pick(MAX_KILL_DELAYS_MS)), random.below(MAX_DOWNTIME_MS)];
+  return {
+    kind: `Marmot killed during ${victim === node ? "its" : "another's"} migration`,
+    resources: [...new Set([victim, node])].map(({ name }) => `marmot ${name}`),
+    async run() {
+      await node.waitForApplication();
+      await migrations!.migrate(node, async () => {
+        await pause(delayMs);
+        await victim.terminateMarmot();
+        await pause(downtimeMs);
+        await victim.startMarmot();
+      });
     },
   };
 }
