@@ -33,6 +33,7 @@ import { PENDING_CHANGES, TABLE_SIZE } from "./bench/scenarios/tables.ts";
 import { TOGETHER } from "./bench/scenarios/together.ts";
 import { UPLOADS } from "./bench/scenarios/uploads.ts";
 import { MERGE } from "./bench/scenarios/merge.ts";
+import { MIGRATIONS } from "./bench/scenarios/migrations.ts";
 import { WRITES } from "./bench/scenarios/writes.ts";
 import { ZERO_BLOBS } from "./bench/scenarios/zero_blobs.ts";
 import { ensureNatsServer } from "./nats_server.ts";
@@ -61,6 +62,7 @@ const SCENARIOS: readonly Scenario[] = [
   SITE,
   SERVE,
   UPLOADS,
+  MIGRATIONS,
   OVERLAPPING_READERS,
   READERS_RESTART,
   COUNTING_READER,

@@ -151,6 +151,16 @@ const TABLES: Readonly<Record<string, Table>> = {
       rollbackMemory: "Rollback",
     }),
   },
+  migrations: {
+    scenarios: ["migrations"],
+    heading: "Operation",
+    columns: [
+      figureColumn("Bare", "bareMigration"),
+      rateColumn("All nodes", "migrated", "migratedFactor"),
+      ...figures({ longestWrite: "Write", longestRead: "Read", visitorErrors: "Errors" }),
+      ...figures({ migrationMemory: "Memory", diskGrowth: "Disk" }),
+    ],
+  },
   traffic: {
     scenarios: ["traffic"],
     heading: "Cluster",

@@ -141,6 +141,15 @@ export const FIGURES = {
   importTime: { title: "importing small files", unit: "s" },
   joinMemory: { title: "memory of a joining node", unit: "MB" },
   rollbackMemory: { title: "of a rollback", unit: "MB" },
+  bareMigration: { title: "bare SQLite", unit: "s" },
+  lockTime: { title: "marmot lock", unit: "s" },
+  migrated: { title: "until all nodes have it", unit: "s" },
+  migratedFactor: { title: "relative to bare", unit: "times" },
+  longestWrite: { title: "longest write", unit: "s" },
+  longestRead: { title: "longest read", unit: "s" },
+  visitorErrors: { title: "failed requests", unit: "errors" },
+  migrationMemory: { title: "peak memory of a node and its broker", unit: "MB" },
+  diskGrowth: { title: "peak disk growth relative to the database", unit: "share" },
 } as const satisfies Record<string, FigureDefinition>;
 
 export type FigureName = keyof typeof FIGURES;
