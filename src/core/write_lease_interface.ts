@@ -8,6 +8,8 @@ export type LeaseUse = typeof LEASE_USES[number];
 
 /** How work follows the lease instead of moving it. */
 export interface FollowOptions {
+  /** Returns true while the work cannot write, because it waits for the rest of its site. */
+  readonly isSuspended?: (() => boolean) | undefined;
   /** For a site's auxiliary, true if the work is a worker under the main lease. */
   readonly followsWorker?: boolean | undefined;
   /** Fails with "moved" as soon as another node offers to run the request. */

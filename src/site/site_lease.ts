@@ -73,7 +73,10 @@ export class SiteLease implements WriteLease {
     return this.main.cluster;
   }
 
-  async acquire(options: AcquireOptions): Promise<LeaseHold> {
+  async acquire(request: AcquireOptions): Promise<LeaseHold> {
+    // Removing a file waits for the databases, so a migration must not wait for work that waits for the files.
+    let started: SiteHold | undefined;
+    const options = { ...request, isSuspended: () => started?.isConfirming ?? true };
     for (;;) {
       const hold: SiteHold = new SiteHold(await this.main.acquire(options), options, {
         prepare: () => this.prepareConfirmation(hold.lost),
@@ -85,7 +88,7 @@ export class SiteLease implements WriteLease {
         // The previous holder may have created a database. The main lease then waits until this node has it.
         const ready = Promise.all([!this.late.isComplete && this.late.mustFetch(), hold.waitForAuxiliaries()]);
         const [mustFetch] = await untilAbortedIfGiven(ready, options.signal);
-        if (!mustFetch) return hold;
+        if (!mustFetch) return started = hold;
         hold.abandon();
       } catch (error) {
         hold.abandon();
@@ -153,6 +156,7 @@ class SiteHold implements LeaseHold {
   /** The auxiliaries' holds. */
   private readonly held: LeaseHold[] = [];
   private released: Promise<Confirmation> | undefined;
+  private confirmations = 0;
 
   constructor(
     readonly main: LeaseHold,
@@ -162,11 +166,16 @@ class SiteHold implements LeaseHold {
     this.follow(main);
   }
 
+  get isConfirming(): boolean {
+    return this.released !== undefined || this.confirmations > 0;
+  }
+
   extend({ lease, hooks }: LeasedAuxiliary): void {
-    const { use, holdLimitMs, bodyBytes } = this.options;
+    const { use, holdLimitMs, bodyBytes, isSuspended } = this.options;
     const acquired = lease.acquire({
       use,
       holdLimitMs,
+      isSuspended,
       signal: this.lost,
       followsWorker: this.options.worker !== undefined,
     }).then((hold) => {
@@ -199,7 +208,8 @@ class SiteHold implements LeaseHold {
       await this.waitForAuxiliaries();
       return await combine([this.main, ...this.held].map((hold) => hold.confirm()));
     };
-    return untilConfirmed(this.released ?? confirm(), signal);
+    this.confirmations++;
+    return untilConfirmed(this.released ?? confirm(), signal).finally(() => this.confirmations--);
   }
 
   release(signal?: AbortSignal): Promise<Confirmation> {

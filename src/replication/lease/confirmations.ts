@@ -72,7 +72,7 @@ export class Confirmations {
   get hasUnfinishedWork(): boolean {
     const confirming = this.listWork();
     return this.options.lease.running.values().some((work) =>
-      (isCommand(work) || work.use === "request") && !confirming.includes(work)
+      (isCommand(work) || work.use === "request") && !confirming.includes(work) && !work.isSuspended?.()
     );
   }
 

@@ -144,13 +144,14 @@ export class NodeWriteLease implements WriteLease {
 
   /** Starts a waiter's work. The node must hold the lease. */
   admit(waiter: Waiter, schemaVersion: number): void {
-    const { use, holdLimitMs, since, outcome, ticket, worker, followsWorker } = waiter;
+    const { use, holdLimitMs, since, outcome, ticket, worker, followsWorker, isSuspended } = waiter;
     const work: Work = {
       use,
       holdLimitMs,
       ticket,
       worker,
       followsWorker,
+      isSuspended,
       since: this.clock.now(),
       schemaVersion,
       lost: new AbortController(),
