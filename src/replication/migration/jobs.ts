@@ -3,17 +3,21 @@ import { errorMessage } from "../../core/errors.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { sqliteProblem } from "../../sqlite/driver/connection.ts";
+import type { LeaseEngine } from "../lease/context.ts";
 import type { JobSettings } from "./job_context.ts";
 import { type JobInput, type JobName, type JobResult, needsThread, runJob, runJobInThread } from "./job_thread.ts";
 
 /** How long a job on the main thread waits for the application's lock, and the delay before it tries again. */
 const BUSY_MS = 20;
 const FAILURE_RETRY_MS = 10_000;
+/** SQLite reads the whole schema for each DDL statement, so with more tables even a small database takes seconds. */
+const MAX_INLINE_TABLES = 20;
 
 export interface MigrationJobsOptions {
   readonly settings: JobSettings;
   readonly runtime: Pick<Runtime, "clock" | "log">;
   readonly problems: Problems;
+  readonly engine: Pick<LeaseEngine, "installed">;
   /** Discards what the engine has cached about the schema and the change logs. Throws if the database is locked. */
   readonly reload: () => void;
   readonly wake: () => void;
@@ -40,6 +44,10 @@ export class MigrationJobs {
   /** True during the delay after a failure. */
   get isBackingOff(): boolean {
     return this.failing.reason !== undefined && this.options.runtime.clock.now() < this.retryAt;
+  }
+
+  get hasLargeSchema(): boolean {
+    return this.options.engine.installed.captured.size > MAX_INLINE_TABLES;
   }
 
   requestReload(): void {
@@ -80,7 +88,7 @@ export class MigrationJobs {
     this.current = name;
     const start = clock.now();
     try {
-      const isLarge = needsThread([settings.dbPath, `${settings.dbPath}-wal`], imageBytes);
+      const isLarge = this.hasLargeSchema || needsThread([settings.dbPath, `${settings.dbPath}-wal`], imageBytes);
       const { result, events } = isLarge ? await runJobInThread(job) : runJob(job, BUSY_MS);
       for (const event of events) problems.recordEvent(...event);
       log.debug("migration job completed", { job: name, ms: Math.round(clock.now() - start) });

@@ -13,7 +13,7 @@ import { haveSameMigrations } from "../../sqlite/ddl/migration_tables.ts";
 import type { SchemaState } from "../../sqlite/ddl/three_way_merge.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { listChangedTables } from "../../sqlite/image/schema_step.ts";
-import type { InstallNote } from "../../sqlite/install/installed_state.ts";
+import { hasRenamedColumn, type InstallNote } from "../../sqlite/install/installed_state.ts";
 import {
   APPLIED_IMAGE_KEY,
   type PendingMigration,
@@ -147,10 +147,11 @@ export class Migrations implements LeaseMigrations {
 
   /** Installs a changed schema in a thread if that may take long. Returns false if the caller must install it. */
   installInThread(onNotes: (notes: readonly InstallNote[]) => void): boolean {
-    const { engine, schema, lease, link, settings, maySendImages } = this.options;
+    const { db, engine, schema, lease, link, settings, maySendImages } = this.options;
     if (!engine.tracksMigrations || !schema.isReplicated || !link.isConnected) return false;
-    // The work depends on how much the migration has written. A small one may be about to drop a renamed column.
-    if (!needsThread([`${settings.dbPath}-wal`])) return false;
+    // A holder must keep sending heartbeats. But a thread is too late if the migration is about to drop a renamed column.
+    const endangersLease = lease.mayHaveUnconfirmed && this.jobs.hasLargeSchema && !hasRenamedColumn(db);
+    if (!endangersLease && !needsThread([`${settings.dbPath}-wal`])) return false;
     const isSupported = maySendImages();
     if (isSupported === undefined) return true;
     const scanned = new Map(engine.mapping.logs.keys().map((table) => [table, engine.capture.getScannedSeq(table)]));
