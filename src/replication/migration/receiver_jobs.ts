@@ -22,7 +22,7 @@ import { exportTables, listDifferingTables, planImage } from "../../sqlite/image
 import { readInstalledState } from "../../sqlite/install/installed_state.ts";
 import { invalidateUndo } from "../../sqlite/install/undo_install.ts";
 import { deleteTableGaps, readGaps } from "../../sqlite/metadata/capture_gaps.ts";
-import { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
+import { IdSequences, readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { deleteParkedChanges, readParkedOrigins, readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import {
   APPLIED_IMAGE_KEY,
@@ -34,6 +34,7 @@ import type { ImageHeader } from "../../wire/image_codec.ts";
 import { BULK_ENTRIES } from "../capture/capture.ts";
 import { installInJob, type JobContext, type MigrationContents, writeInJob } from "./job_context.ts";
 import { LateWrites } from "./late_writes.ts";
+import { findUncopyable } from "./origin_jobs.ts";
 import { locateImage, unpackImage } from "./packed_image.ts";
 
 /** Keeps the tables of the last local migration that the cluster did not accept. */
@@ -132,9 +133,18 @@ function writeImage(context: JobContext, contents: MigrationContents, discardsEn
   writeAppliedSchema(db, contents.after);
 }
 
+/** Lists the tables that have no local writes for a resync to keep. */
+function listReplaceableTables(db: Database, discardsEntries: boolean): Set<string> {
+  const written = discardsEntries ? [] : countPending(db).filter(({ entries }) => entries > 0);
+  const kept = new Set([...written, ...readGaps(db)].map(({ table }) => fold(table)));
+  const all = readCapturedTables(db).tables.map(({ name }) => fold(name));
+  const tables = all.filter((name) => !kept.has(name));
+  return new Set(findUncopyable(db, tables) === undefined ? tables : []);
+}
+
 /**
- * Starts a resync by replacing the tables whose definitions differ from a snapshot's, and those of a pending migration.
- * The resync then compares the others.
+ * Starts a resync by adopting a snapshot's schema. A migration may have changed the rows of any table, so they are replaced
+ * in the same transaction. The resync then compares the tables that could not be replaced.
  */
 export function adoptSchema(context: JobContext, job: { snapshotPath: string; discardsEntries: boolean }): void {
   const { db, folder, events } = context;
@@ -152,7 +162,7 @@ export function adoptSchema(context: JobContext, job: { snapshotPath: string; di
       renameDurably(unpacked, file);
       events.push(["migrationDiscarded", { file }]);
     }
-    const contents = exportTables(snapshot, unpacked, replaced);
+    const contents = exportTables(snapshot, unpacked, replaced.union(listReplaceableTables(db, job.discardsEntries)));
     const after = { ...readAppliedSchema(snapshot), objects: contents.after.objects };
     using _image = attachImage(db, unpacked);
     writeInJob(context, () => {
