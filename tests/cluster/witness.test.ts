@@ -5,6 +5,7 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { EXIT } from "../../src/core/errors.ts";
 import { readStatus } from "../../src/state/status.ts";
+import { freePort } from "../harness/nats.ts";
 import { ServedNode } from "../harness/served_node.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { soakOnly } from "../harness/soak.ts";
@@ -18,7 +19,7 @@ function siteTest(name: string, body: (a: ServedNode, b: ServedNode, witness: Se
     await using witness = await ServedNode.create(folder.file("witness"));
     await using b = await ServedNode.create(folder.file("b"));
     // The other nodes know the prefix only from their invitation.
-    await a.serve("--create", "--stream-prefix", "tracker");
+    await a.serve("--create", "--stream-prefix", "tracker", "--listen", `127.0.0.1:${await freePort()}`);
     await a.write("first");
     const invitation = await a.invite();
     await b.serve("--join", invitation);
