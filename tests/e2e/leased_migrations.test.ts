@@ -68,10 +68,17 @@ test("a holder that is cut off during the transfer returns to the cluster's stat
   await cluster.until("the transfer has begun", () => isTransferring(b));
   a.setOffline(true);
   await cluster.migrate(b, "UPDATE price SET amount = amount + 1; INSERT INTO coupon VALUES ('SALE')");
+  await cluster.migrate(b, "INSERT INTO device VALUES ('phone', 'ann')");
+  const seen = new Set();
+  const sql = "SELECT max(amount) || ' ' || (SELECT count(*) FROM device) AS state FROM price";
+  const read = () => seen.add(a.app.prepare(sql).get()!.state);
+  using stack = new DisposableStack();
+  stack.adopt(setInterval(read, 1), clearInterval);
   a.link.bytesPerSecond = Infinity;
   a.setOffline(false);
   await migrating;
   await cluster.assertEqual();
+  assert.deepEqual([...read()], ["2000 0", "21 1"], "readers see no mixture");
   const saved = openApplication(`${a.path}-marmot/discarded-migration.db`);
   assert.equal(saved.prepare("SELECT max(amount) AS most FROM __marmot__rows_price").get()!.most, 2_000);
   saved.close();
