@@ -6,9 +6,9 @@ export const SITE: readonly Mutant[] = [
     "site rule 1: auxiliaries requested early",
     "the auxiliaries' leases are requested only while the main one is held",
     "site/site_lease",
-    "async acquire(options: AcquireOptions): Promise<LeaseHold> {",
-    `async acquire(options: AcquireOptions): Promise<LeaseHold> {
-      for (const { lease } of this.auxiliaries) lease.acquire(options).then((hold) => hold.release()).catch(() => {});`,
+    "async acquire(request: AcquireOptions): Promise<LeaseHold> {",
+    `async acquire(request: AcquireOptions): Promise<LeaseHold> {
+      for (const { lease } of this.auxiliaries) lease.acquire(request).then((hold) => hold.release()).catch(() => {});`,
   ),
   mutant(
     "site rule 2: auxiliary's obstacle ignored",
