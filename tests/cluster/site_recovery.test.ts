@@ -54,18 +54,26 @@ function eraseDisk({ folder }: Machine): void {
   mkdirSync(folder);
 }
 
-/** Rolls the site back to a time when it had only the first of its issues, and undoes that. */
+/** Rolls the site back to a time when it had only the first of its issues, across a migration, and undoes that. */
 async function rollBackAndUndo(machines: readonly Machine[], time: string, titles: readonly string[]): Promise<void> {
   const [machine, rollBack] = [machines[1]!, `marmot restore app.db --cluster --store ../new --at ${time}`];
-  const [, undo = ""] = (await machine.run(rollBack)).split("To return to it, run: ");
-  await expectSite(machines, titles.slice(0, 1));
-  await machine.run(undo);
-  await expectSite(machines, titles);
-
+  const readColumns = () => machines[0]!.run(`${SQLITE} queue.db "SELECT name FROM pragma_table_info('job')"`);
   await machine.run(`marmot lock app.db -- ${SQLITE} queue.db "ALTER TABLE job ADD COLUMN due"`);
-  const refusal = new RegExp(`: ${EXIT.refused}\n.*queue\\.db: Cannot restore the cluster: the columns`, "s");
-  for (const line of [`${rollBack} --dry-run`, rollBack]) await assert.rejects(machine.run(line), refusal);
+  const [, undo = ""] = (await machine.run(rollBack)).split("To return to it, run: ");
+  assert.equal(await readColumns(), "title");
+
+  // If one database cannot be restored, none is.
+  const saved = JSON.parse(await machine.run(`cat ../new/snapshots/${/--snapshot (\S+)/.exec(undo)![1]}.json`));
+  const { id } = saved.companions.find(({ name }: { name: string }) => name === "queue.db");
+  const manifest = `../new/databases/queue.db/snapshots/${id}.json`;
+  await machine.run(`mv ${manifest} manifest`);
+  const refusal = new RegExp(`: ${EXIT.refused}\n.*queue\\.db: .*${id}`, "s");
+  for (const line of [`${undo} --dry-run`, undo]) await assert.rejects(machine.run(line), refusal);
+  await expectSite(machines, titles.slice(0, 1));
+
+  await machine.run(`mv manifest ${manifest}`, undo);
   await expectSite(machines, titles);
+  assert.equal(await readColumns(), "title\ndue");
 }
 
 test("a lost site returns from an empty machine to three nodes, and can be rolled back as a whole", async (context) => {
