@@ -315,7 +315,11 @@ testPair("files stay in chunks until the last node is upgraded, and are then con
 testPair("a NATS user without access to object stores still replicates large files", async (a, b) => {
   await Promise.all([a.start(), b.start()]);
   await b.expect("video", await a.upload("video", 1.5));
-  await assert.rejects(a.sync["upkeep"]["run"](a.broker), /no permission for .*\$O\./);
+  // Either node may have claimed the conversion in the background.
+  const convert = async () => {
+    for (const { sync, broker } of [a, b]) await sync["upkeep"]["run"](broker);
+  };
+  await assert.rejects(convert, /no permission for .*\$O\./);
 }, 'no_auth_user: u\nauthorization { users: [{ user: u, password: p, permissions: { publish: { deny: "$O.>" } } }] }');
 
 testPair("a NATS account without room for another stream still replicates large files", async (a, b) => {
