@@ -116,11 +116,11 @@ test("the examples in the guides print what the pages show", async (context) => 
   await examples.follow("backup", "Restore to a file");
   await examples.follow("merge", "Show and set the policy");
   await examples.follow("merge", "Keep the larger value");
-  await examples.follow("migrations", "Use local schemas");
+  await examples.follow("plain_migrations", "Use local schemas");
   // The next command uses the last report of a node that does not respond in time, which must include its migration.
   await waitUntil("both nodes have reported the same schema", async () => {
     const { nodes } = JSON.parse(await examples.run("a", "marmot schema app.db --json"));
     return nodes.every(({ schema }: { schema: string }) => schema === "equal");
   });
-  await examples.follow("migrations", "Use a replicated schema");
+  await examples.follow("plain_migrations", "Use a replicated schema");
 });

@@ -1,4 +1,4 @@
-/** Reproduces limits that docs/reference/limits.md describes. If one of them is lifted, update the page. */
+/** Reproduces limits that the manual describes. If one of them is lifted, update the page. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { corePair } from "../../harness/core_pair.ts";
