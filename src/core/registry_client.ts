@@ -5,6 +5,7 @@
 import { Alarm, sleepUnlessAborted, sleepUntilWoken } from "./async.ts";
 import type { Registry } from "./broker_interface.ts";
 import type { Clock } from "./runtime_interface.ts";
+import type { WakeSource } from "./task_runner.ts";
 
 export type KeyValueRegistry = Pick<Registry, "change" | "onChange" | "readWatched">;
 
@@ -61,6 +62,11 @@ export class RegistryKey<T> {
   /** Calls `listener` after each write and each reconnection. Returns a function that unsubscribes. */
   watch(registry: KeyValueRegistry, listener: () => void): () => void {
     return registry.onChange?.(this.name, listener) ?? (() => {});
+  }
+
+  /** Wakes a task after each write and each reconnection. */
+  writes(registry: KeyValueRegistry): WakeSource {
+    return (wake) => this.watch(registry, wake);
   }
 }
 

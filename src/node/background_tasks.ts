@@ -12,6 +12,7 @@ import type { Replication } from "../replication/loop.ts";
 import { type ListedNode, listNodes, listNodesCached } from "../cluster/node_directory.ts";
 import { reportStopped, respondToStatusPolls } from "../cluster/status_poll.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import type { WakeSource } from "../core/task_runner.ts";
 import { runArchiver } from "../backup/archive/archiver.ts";
 import { removeAbandonedTempFiles } from "../backup/snapshot/create.ts";
 import { SiteMarker } from "../backup/snapshot/site_mark.ts";
@@ -41,6 +42,8 @@ interface TaskContext {
   readonly runtime: Runtime;
   readonly problems: Problems;
   readonly signal: AbortSignal;
+  /** Wakes a task after a commit by any process, or a change of the schema, a cursor or the connection. */
+  readonly activity: WakeSource;
   /** Returns the replication loop of the current database session. */
   replication(): Replication;
 }

@@ -38,6 +38,7 @@ export interface DatabaseSessionContext extends
     | "lease"
     | "listOldNodes"
     | "rewind"
+    | "onActivity"
     | "conflict"
     | "replaced"
     | "leftBehind"

@@ -38,6 +38,7 @@ import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
 import { type NodeStatus, StatusFile } from "../state/status.ts";
 import { retry, retryBroker, type RetryPolicy } from "../core/retry.ts";
+import { Notifier } from "../core/task_runner.ts";
 import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 import type { SiteLayout } from "../state/site_file.ts";
 
@@ -102,6 +103,8 @@ export class RunningNode implements Node {
   readonly failed: Promise<MarmotError>;
   readonly changes: Node["changes"];
   readonly writeLease: NodeWriteLease;
+  /** See `ReplicationOptions.onActivity`. */
+  readonly activity: Notifier = new Notifier();
   private readonly joining = Promise.withResolvers<Broker>();
   /** Resolves once the node has joined its cluster, with the connection that it keeps until it stops. */
   readonly joined: Promise<Broker> = this.joining.promise;
@@ -143,7 +146,12 @@ export class RunningNode implements Node {
     );
     const context = { place, runtime: options.runtime, problems: this.problems, signal: this.shutdown.signal };
     const { site = { main: place.dbPath, auxiliaries: [] } } = host;
-    this.backgroundTasks = new BackgroundTasks(options, { ...context, site, replication: () => this.replication });
+    this.backgroundTasks = new BackgroundTasks(options, {
+      ...context,
+      site,
+      activity: this.activity.subscribe,
+      replication: () => this.replication,
+    });
     this.changes = (options) => openChangeFeed({ ...context, replication: () => this.replication }, options);
     this.writeLease = new NodeWriteLease(options.runtime.clock);
     const cluster = {
@@ -221,6 +229,7 @@ export class RunningNode implements Node {
       lease: this.writeLease,
       listOldNodes: () => this.messageVersion.listOldNodes(),
       rewind: () => this.resync.rewind(this.active!.db, this.replication, this.canResync(this.connection!.broker)),
+      onActivity: () => this.activity.notify(),
       conflict: (reason) => this.failWithIdConflict(reason),
       replaced: (reason) => this.restart("databaseReopened", reason),
       leftBehind: (...loss) => {

@@ -69,6 +69,8 @@ export interface ReplicationOptions extends Pick<LeaseProtocolOptions, "lease" |
   readonly maySendImages: (() => boolean | undefined) | undefined;
   readonly maxLockMs: number | undefined;
   readonly maxApplyDelayMs: number | undefined;
+  /** Called after a step that saw a commit by any process, or a change of the schema, a cursor or the connection. */
+  readonly onActivity: () => void;
   /** Called when another process publishes with this node's ID. */
   readonly conflict: (reason: string) => void;
   /** Called when the database file was replaced or lost its internal tables. Replication must then restart. */
@@ -106,6 +108,7 @@ export class Replication {
   private readonly ended = new AbortController();
   private readonly alarm = new Alarm();
   private running: Promise<void> | undefined;
+  private lastActivity: readonly unknown[] = [];
   private nextSampleAt = 0;
   private nextMaintenanceAt = Infinity;
 
@@ -340,6 +343,7 @@ export class Replication {
         const woken = this.alarm.next();
         const start = clock.now();
         const pause = Math.min(this.step(), this.stepLease(), this.commits.getPollIntervalMs(clock.now()));
+        this.reportActivity();
         const stepMs = clock.now() - start;
         this.captureScheduler.recordWork(stepMs);
         workMs += stepMs;
@@ -361,6 +365,12 @@ export class Replication {
       timer.cancel();
       await watching;
     }
+  }
+
+  private reportActivity(): void {
+    const { commits: { lastCommits }, engine, link, lastActivity } = this;
+    this.lastActivity = [lastCommits.external, lastCommits.own, engine.installed, link.isConnected, ...engine.cursors];
+    if (this.lastActivity.some((value, index) => value !== lastActivity[index])) this.options.onActivity();
   }
 
   /** Runs one iteration. Returns the time until the next is due, in milliseconds, or 0 if there is more work. */
