@@ -8,7 +8,8 @@ import html
 import re
 import sqlite3
 import sys
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from email import message_from_bytes
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -24,10 +25,21 @@ PAGE = """<!doctype html>
 <pre>
 {}</pre>
 """
+IDLE_CONNECTIONS: "list[sqlite3.Connection]" = []
 
 
-def connect() -> "closing[sqlite3.Connection]":
-    return closing(sqlite3.connect(sys.argv[1], timeout=20, isolation_level=None))
+@contextmanager
+def connect() -> "Iterator[sqlite3.Connection]":
+    """Reuses connections, because each new one parses the whole schema."""
+    try:
+        db = IDLE_CONNECTIONS.pop()
+    except IndexError:
+        db = sqlite3.connect(sys.argv[1], timeout=20, isolation_level=None, check_same_thread=False)
+    try:
+        yield db
+    finally:
+        db.rollback()
+        IDLE_CONNECTIONS.append(db)
 
 
 def link_to_file(number: int) -> str:
