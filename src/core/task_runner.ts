@@ -85,7 +85,9 @@ export async function runTask(task: BackgroundTask, context: TaskContext): Promi
       problem.clear();
     } catch (error) {
       if (!signal.aborted) problem.fail(error);
-      dueMs = Math.min(MIN_RETRY_MS * 2 ** failures++, MAX_RETRY_MS);
+      // Nobody waits for a task that only its interval starts, and it may be as costly as a full scan.
+      const isPeriodic = wakeOn.length === 0 && intervalMs < Infinity;
+      dueMs = Math.min(MIN_RETRY_MS * 2 ** failures++, isPeriodic ? intervalMs : MAX_RETRY_MS);
     }
     if (!signal.aborted) await pause(dueMs);
   }

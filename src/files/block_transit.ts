@@ -100,13 +100,12 @@ export class BlockTransit {
     return answers;
   }
 
-  /** Releases soon after an upload, and then less and less often while a node stays away. */
-  async releaseIfDue(): Promise<void> {
-    const { changedAt, releasedAt, context: { clock, signal } } = this;
-    if (this.usedBytes === 0 && releasedAt > changedAt) return;
+  /** The time until a release is due: soon after an upload, and then less and less often while a node stays away. */
+  get releaseDelayMs(): number {
+    const { changedAt, releasedAt } = this;
+    if (this.usedBytes === 0 && releasedAt > changedAt) return Infinity;
     const dueAt = Math.max(changedAt + QUIET_MS, releasedAt + (releasedAt - changedAt) / 2);
-    if (clock.now() < Math.min(dueAt, releasedAt + MAX_RELEASE_INTERVAL_MS)) return;
-    await retryBroker(() => this.release(), clock, signal);
+    return Math.min(dueAt, releasedAt + MAX_RELEASE_INTERVAL_MS) - this.context.clock.now();
   }
 
   /** Any node may release any block, so those of a lost node do not stay. */

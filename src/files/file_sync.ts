@@ -6,6 +6,7 @@ import { errorMessage } from "../core/errors.ts";
 import type { Condition, Problems } from "../core/problems.ts";
 import { retryBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { type BackgroundTask, Notifier, runTask } from "../core/task_runner.ts";
 import { timeUntilTick } from "../core/ticks.ts";
 import { OutcomeUnknownError } from "../core/write_lease_interface.ts";
 import type { DirectoryEvents } from "../runtime/directory_events.ts";
@@ -31,7 +32,10 @@ import { PathLocks } from "./path_locks.ts";
 import { Readiness, VOLUME_PROBLEM } from "./readiness.ts";
 import { FileUndo } from "./undo.ts";
 
-const POLL_INTERVAL_MS = 200;
+/** A volume that is mounted over a directory causes no event. */
+const MOUNT_CHECK_INTERVAL_MS = 1_000;
+/** Covers an event that has failed to wake a task. */
+const FALLBACK_INTERVAL_MS = 10_000;
 /** Outside a confirmation, a file is captured once it has not changed for this long. */
 const QUIET_MS = 500;
 /** A file that is never quiet is captured after this time, or else reported. */
@@ -51,6 +55,7 @@ export interface FileSyncOptions extends Pick<Runtime, "clock" | "log" | "random
     readonly dbPath: string;
     readonly joined: Promise<Broker>;
     readonly problems: Problems;
+    readonly activity: Notifier;
     readonly writeLease: SyncContext["lease"];
   };
   /** Holds this node's record of its files, and the displaced ones. */
@@ -77,6 +82,8 @@ export class FileSync {
   private readonly upkeep: BlockUpkeep;
   private broker: Broker | undefined;
   private readonly tasks: Promise<void>[] = [];
+  private readonly tick = new Notifier();
+  private nextTick: Promise<void> | undefined;
 
   constructor(private readonly options: FileSyncOptions) {
     const { node, folder, events } = options;
@@ -106,6 +113,9 @@ export class FileSync {
     this.imports = new ImportRecords(context, node.id, this.changes, this.uncaptured);
     this.outgoing = new OutgoingFiles(context, this.changes, this.capture, this.incoming, this.undo, this.uncaptured);
     this.newFiles = new NewFiles(context, this.changes, this.outgoing, events);
+    if (events !== undefined) events.onEvent = () => this.wake();
+    signal.addEventListener("abort", node.activity.subscribe(() => this.wake()), { once: true });
+    void node.joined.then(() => this.wake());
   }
 
   /**
@@ -132,10 +142,11 @@ export class FileSync {
         if (!(error instanceof OutcomeUnknownError) || signal.aborted) throw error;
       });
     }
-    this.tasks.push(
-      this.repeat("watch files", BACKLOG_INTERVAL_MS, () => this.watch()),
-      this.repeat("announce files", ANNOUNCE_INTERVAL_MS, announce),
-    );
+    const onTick = { wakeOn: [this.tick.subscribe], intervalMs: FALLBACK_INTERVAL_MS };
+    this.startTasks([
+      { ...onTick, name: "watch files", intervalMs: MOUNT_CHECK_INTERVAL_MS, run: () => this.watch() },
+      { ...onTick, name: "announce files", throttleMs: ANNOUNCE_INTERVAL_MS, run: announce },
+    ]);
     const placing = this.applyChanges().then(() => this.incoming.applyAll([...changes.backlog.keys()]));
     await Promise.race([placing, blocks.stalled.promise.then(() => clock.sleep(OFFLINE_START_MS, signal))]);
     if (this.broker !== undefined) await placing;
@@ -143,18 +154,20 @@ export class FileSync {
     node.writeLease.site.files = {
       storeNew: () => this.newFiles.store(),
       findObstacle: () => this.readiness.findObstacle(),
-      findFault: () => this.readiness.fault,
+      findFault: () => this.readiness.findFault(),
+      wake: () => this.wake(),
     };
-    this.tasks.push(
-      this.repeat("write files", POLL_INTERVAL_MS, () => this.poll()),
-      this.repeat("capture files", POLL_INTERVAL_MS, () => this.outgoing.captureUnleased(QUIET_MS)),
-      this.repeat("check files", RETRY_INTERVAL_MS, () => this.retry()),
-      this.repeat("scan files", SCAN_INTERVAL_MS, () => this.scan()),
-      this.repeat("release blocks", POLL_INTERVAL_MS, () => this.maintainTransit()),
-      this.repeat("maintain blocks", RETRY_INTERVAL_MS, () => this.broker && this.upkeep.runIfDue(this.broker)),
-      this.repeat("keep blocks", RETRY_INTERVAL_MS, () => blocks.remind()),
-      this.repeat("free space", RETRY_INTERVAL_MS, () => this.upkeep.relieveDisk(this.readiness.isUnwritable)),
-    );
+    const regular = { intervalMs: RETRY_INTERVAL_MS };
+    this.startTasks([
+      { ...onTick, name: "write files", run: () => this.poll() },
+      { ...onTick, name: "capture files", run: () => this.outgoing.captureUnleased(QUIET_MS) },
+      { ...onTick, name: "release blocks", run: () => this.maintainTransit() },
+      { ...regular, name: "check files", run: () => this.retry() },
+      { ...regular, name: "maintain blocks", run: () => this.broker && this.upkeep.runIfDue(this.broker) },
+      { ...regular, name: "keep blocks", run: () => blocks.remind() },
+      { ...regular, name: "free space", run: () => this.upkeep.relieveDisk(this.readiness.isUnwritable) },
+      { name: "scan files", intervalMs: SCAN_INTERVAL_MS, run: () => this.scan() },
+    ]);
     if (!placed.isJoining) return;
     await backlog.waitForCluster(await joined);
     placed.recordJoined();
@@ -196,6 +209,8 @@ export class FileSync {
         this.undo.revertPending();
       }
       throw error;
+    } finally {
+      this.wake();
     }
     if (!this.capture.hasProvisional) return;
     // This only updates the records. The caller's own confirmation reports a failure.
@@ -253,15 +268,19 @@ export class FileSync {
     }
   }
 
-  private async watch(): Promise<void> {
-    this.readiness.update();
+  private async watch(): Promise<number> {
+    if (this.hasWork) this.readiness.update();
     this.changes.readEvents();
+    const mustPoll = this.options.events?.expectEvent() === false;
     // A snapshot that follows the report must include the end of the import.
     await this.imports.update().finally(() => this.reportBacklog());
+    return mustPoll ? timeUntilTick(this.context.clock.now(), BACKLOG_INTERVAL_MS) : Infinity;
   }
 
   private async poll(): Promise<void> {
     await this.undo.followRewinds();
+    // The report must show a long pass while it runs.
+    if (!this.incoming.isApplied) this.wake();
     await this.applyChanges();
     await this.changes.update(false);
     this.context.placed.sync();
@@ -294,10 +313,12 @@ export class FileSync {
     if (await upgradeFormat(this.context, this.broker)) await this.changes.scanAll();
   }
 
-  private async maintainTransit(): Promise<void> {
-    const { blocks: { transit }, tables, isReadOnly } = this.context;
-    if (tables.isUpgraded && !isReadOnly) await transit?.prepare();
-    await transit?.releaseIfDue();
+  private async maintainTransit(): Promise<number> {
+    const { blocks: { transit }, tables, isReadOnly, clock, signal } = this.context;
+    if (transit === undefined) return Infinity;
+    if (tables.isUpgraded && !isReadOnly) await transit.prepare();
+    if (transit.releaseDelayMs <= 0) await retryBroker(() => transit.release(), clock, signal);
+    return Math.max(BACKLOG_INTERVAL_MS, transit.releaseDelayMs);
   }
 
   private async scan(): Promise<void> {
@@ -305,6 +326,7 @@ export class FileSync {
     for (const path of this.uncaptured.paths) if (!this.changes.isPending(path)) this.uncaptured.delete(path);
     await this.incoming.applyAll(this.incoming.listDifferences());
     if (!this.options.isReadOnly) await this.capture.deleteUnusedChunks();
+    this.wake();
   }
 
   /** Unlike a blocking problem, a warning keeps the node in its load balancer. One odd file can affect every node. */
@@ -312,17 +334,37 @@ export class FileSync {
     return this.options.node.problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
   }
 
-  private async repeat(task: string, intervalMs: number, step: () => void | Promise<void>): Promise<void> {
+  /** True while the tasks must go on without a further event. */
+  private get hasWork(): boolean {
+    const { changes, incoming, capture, unapplied, context: { placed } } = this;
+    return changes.recent.size > 0 || changes.backlog.size > 0 || changes.isScanning || capture.hasProvisional ||
+      incoming.busySince !== undefined || incoming.remaining > 0 || unapplied.paths.length > 0 || placed.isJoining;
+  }
+
+  /** Schedules a tick, which the events until then share. Ticks continue for as long as there is work. */
+  private wake(): void {
     const { clock, signal } = this.context;
-    const failing = this.warning(`cannot ${task}; will retry`);
-    const getDelayMs = () => intervalMs > RETRY_INTERVAL_MS ? intervalMs : timeUntilTick(clock.now(), intervalMs);
-    while (await sleepUnlessAborted(clock, getDelayMs(), signal)) {
-      try {
-        await step();
-        failing.clear();
-      } catch (error) {
-        if (!signal.aborted) failing.raise(`cannot ${task}: ${errorMessage(error)}`);
-      }
+    this.nextTick ??= sleepUnlessAborted(clock, timeUntilTick(clock.now(), BACKLOG_INTERVAL_MS), signal).then(() => {
+      this.nextTick = undefined;
+      this.tick.notify();
+      this.wakeIfBusy();
+    });
+  }
+
+  private wakeIfBusy(): void {
+    if (!this.closing.signal.aborted && this.hasWork) this.wake();
+  }
+
+  /** A failure shows at once, because it can leave an upload on one node. */
+  private startTasks(tasks: readonly BackgroundTask[]): void {
+    for (const task of tasks) {
+      const failing = this.warning(`cannot ${task.name}; will retry`);
+      const fail = (error: unknown) => failing.raise(`cannot ${task.name}: ${errorMessage(error)}`);
+      const problem = { fail, clear: () => failing.clear() };
+      const run = () => Promise.resolve(task.run()).finally(() => this.wakeIfBusy());
+      const context = { runtime: this.options, signal: this.closing.signal };
+      this.tasks.push(runTask({ ...task, run, problem, startsAsleep: true }, context));
     }
+    this.wake();
   }
 }

@@ -12,6 +12,7 @@ import type { IncomingFiles } from "./incoming.ts";
 import { RESERVED_BYTES } from "./space.ts";
 
 const POLL_INTERVAL_MS = 50;
+const VOLUME_CHECK_MS = 200;
 /** The errors of one machine. Any other, such as content that no node has, could stop every node and is only reported. */
 const VOLUME_ERRORS = ["ENOSPC", "EDQUOT", "EROFS", "EIO", "EACCES", "EPERM", "EMFILE", "ENFILE", "ENOMEM"];
 export const VOLUME_PROBLEM = "a directory of --files is full, read-only or failing; check its volume and permissions";
@@ -24,8 +25,8 @@ const FETCHING: Obstacle = {
 };
 
 export class Readiness {
-  /** As of the last `update`. */
-  fault: WriteFault | undefined;
+  private fault: WriteFault | undefined;
+  private checkedAt = -Infinity;
 
   constructor(private readonly context: SyncContext, private readonly incoming: IncomingFiles) {}
 
@@ -37,8 +38,15 @@ export class Readiness {
     return this.isUnwritable ? UNWRITABLE : this.incoming.isLagging ? FETCHING : undefined;
   }
 
+  /** An idle node checks its volumes only when the lease asks. */
+  findFault(): WriteFault | undefined {
+    if (this.context.clock.now() - this.checkedAt >= VOLUME_CHECK_MS) this.update();
+    return this.fault;
+  }
+
   update(): void {
-    const { directories, tables, lease } = this.context;
+    const { directories, tables, lease, clock } = this.context;
+    this.checkedAt = clock.now();
     const folders = [...directories.roots.values(), dirname(tables.path)];
     const isFull = this.isUnwritable || folders.some((folder) => isNearlyFull(folder, RESERVED_BYTES));
     if (isFull !== (this.fault !== undefined)) lease.site.wakeMain();

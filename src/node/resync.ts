@@ -160,6 +160,7 @@ export class Resync {
     const { lease, problems } = this.options;
     lease.mayHaveUnconfirmed = false;
     lease.counters.rewinds++;
+    lease.site.wakeFiles();
     problems.recordEvent("rewindCompleted", { rows: logged.size + overflowed.size });
     if (overflowed.size > 0) problems.recordEvent("rewindOverflowed", { rows: overflowed.size });
   }

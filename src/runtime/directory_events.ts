@@ -4,8 +4,12 @@
  */
 import { createSignalMemory, EventSignal } from "./event_signal.ts";
 import { IN, type Inotify, type InotifyEvent, openInotify } from "./inotify.ts";
+import { loadReadableWait } from "./libc.ts";
 
-const WATCH_MASK = IN.MODIFY | IN.ATTRIB | IN.CLOSE_WRITE | IN.MOVE_CREATE_DELETE | IN.ONLYDIR_DONT_FOLLOW;
+const WATCH_MASK = IN.MODIFY | IN.ATTRIB | IN.CLOSE_WRITE | IN.MOVE_CREATE_DELETE | IN.MOVE_DELETE_SELF |
+  IN.ONLYDIR_DONT_FOLLOW;
+/** Closing ends a wait at once, unless no directory is watched. */
+const WAIT_MS = 10_000;
 
 /** A path is the label of a watched directory, followed by a slash and a name if the event concerns an entry. */
 export type DirectoryEvent =
@@ -23,7 +27,11 @@ export function openDirectoryEvents(memory: SharedArrayBuffer = createSignalMemo
 }
 
 export class DirectoryEvents {
+  /** Called when `read` finds events, and when one arrives after `expectEvent`. */
+  onEvent: (() => void) | undefined;
   private readonly labels = new Map<number, string>();
+  private readonly wait = loadReadableWait();
+  private waiting: Promise<void> | undefined;
 
   constructor(private readonly inotify: Inotify, readonly signal: EventSignal) {
     signal.attach(inotify);
@@ -38,7 +46,18 @@ export class DirectoryEvents {
 
   /** Returns the events since the last call, without waiting. */
   read(): DirectoryEvent[] {
-    return this.signal.read(this.inotify).flatMap((event) => this.decode(event) ?? []);
+    const events = this.signal.read(this.inotify);
+    if (events.length > 0) this.onEvent?.();
+    return events.flatMap((event) => this.decode(event) ?? []);
+  }
+
+  /** Asks for one call of `onEvent`, which may also come without an event. Returns false if the caller must poll. */
+  expectEvent(): boolean {
+    this.waiting ??= this.wait?.(this.inotify.descriptor, WAIT_MS).then(() => {
+      this.waiting = undefined;
+      this.onEvent?.();
+    });
+    return this.waiting !== undefined;
   }
 
   private decode({ watch, mask, name }: InotifyEvent): DirectoryEvent | undefined {
@@ -61,6 +80,9 @@ export class DirectoryEvents {
 
   close(): void {
     this.signal.attach(undefined);
-    this.inotify.close();
+    if (this.waiting === undefined) return this.inotify.close();
+    // The last event of a watch ends the wait. Until then, the descriptor's number must not be reused.
+    for (const watch of this.labels.keys()) this.inotify.unwatch(watch);
+    this.onEvent = () => this.inotify.close();
   }
 }

@@ -31,6 +31,7 @@ export interface LinkedFiles {
   storeNew(): Promise<void> | undefined;
   findObstacle(): Obstacle | undefined;
   findFault(): WriteFault | undefined;
+  wake(): void;
 }
 
 interface MainTurn {
@@ -154,6 +155,11 @@ export class SiteLink {
   /** Call it when an obstacle or a fault of the files has begun or ended. */
   wakeMain(): void {
     this.main?.lease.session.wake();
+  }
+
+  /** Call it after a rewind, which the files must follow. */
+  wakeFiles(): void {
+    for (const { files } of this.listAll()) files?.wake();
   }
 
   private findAuxiliaryFiles(): LinkedFiles | undefined {

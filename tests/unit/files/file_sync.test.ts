@@ -53,10 +53,10 @@ async function addSite(cluster: MemoryCluster, isWatched: boolean) {
     at,
     mirror: undefined as unknown as FileSync,
     async start(id = node.id, mirrorClock = clock, isReadOnly = false) {
-      const { dbPath, problems, writeLease, joined } = node as RunningNode;
+      const { dbPath, problems, writeLease, joined, activity } = node as RunningNode;
       site.mirror = new FileSync({
         directories: new Directories([at()], [at("main")]),
-        node: { id, dbPath, problems, writeLease, joined },
+        node: { id, dbPath, problems, writeLease, joined, activity },
         events: isWatched ? openDirectoryEvents() : undefined,
         folder,
         ...systemRuntime(createRecordingLog()),
@@ -603,4 +603,22 @@ testPair("directories that cannot be told apart or hold Marmot's data are reject
   assert.throws(() => new Directories([a.at(), a.at("sub")], []), /overlaps/);
   assert.throws(() => new Directories([a.at("file")], []), /Name a directory/);
   assert.throws(() => new Directories([a.at("main-marmot")], [a.at("main")]), /own data/);
+});
+
+test("events alone carry a file from one idle node to another", async () => {
+  await using cluster = await memoryCluster();
+  const [a, b] = [await addSite(cluster, true), await addSite(cluster, true)];
+  // On this clock, a tick is always near and the fallback intervals never end.
+  const now = () => 10_000 * Math.floor(clock.now() / 100) + 190;
+  const sleep = (ms: number, stop: AbortSignal) => clock.sleep(ms <= 500 ? ms : 3_600_000, stop);
+  try {
+    for (const site of [a, b]) await site.mirror.close().then(() => site.start(site.node.id, { now, sleep }));
+    for (const content of ["first", "second"]) {
+      await until(() => [a, b].every(({ mirror }) => mirror["nextTick"] === undefined));
+      a.write("note", content);
+      await until(() => fs.existsSync(b.at("note")) && fs.readFileSync(b.at("note"), "utf8") === content);
+    }
+  } finally {
+    await Promise.all([a.mirror.close(), b.mirror.close()]);
+  }
 });
