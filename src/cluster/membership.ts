@@ -18,7 +18,7 @@ import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalo
 import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
 import { getExclusionReason, type TablePatterns } from "../core/table_filter.ts";
 import { waitForBroker } from "../core/retry.ts";
-import { jsonKey, runWatchLoop, supportsKeys } from "../core/registry_client.ts";
+import { jsonKey, supportsKeys } from "../core/registry_client.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
 import { readSchema } from "../sqlite/catalog/introspect.ts";
@@ -38,7 +38,7 @@ import {
   type MirrorSetting,
   readVirtualTables,
 } from "../sqlite/mirror/virtual_tables.ts";
-import { followVirtualTablesSetting } from "./virtual_tables_setting.ts";
+import { followSetting, followVirtualTablesSetting } from "./table_settings.ts";
 
 const CLUSTER_KEY = jsonKey<ClusterEntry | undefined>("cluster", undefined);
 /** Metadata key of the cluster ID in a database. */
@@ -47,8 +47,6 @@ const CLUSTER_ID_METADATA_KEY = "cluster";
 const INITIAL_DIGESTS_METADATA_KEY = "began";
 /** If the first node's rows cannot be read within this time, only clones can join. */
 const INITIAL_READ_TIMEOUT_MS = 10_000;
-/** The cluster entry is polled as well as watched, because a notification can be lost. */
-const SETTING_POLL_INTERVAL_MS = 30_000;
 /** Maximum number of message bytes to read at a time. */
 const READ_BATCH_BYTES = 64 * 1024;
 /** Maximum number of differing tables to list in an error. */
@@ -316,19 +314,10 @@ export class Membership {
     const enable = () => {
       this.keylessTables = true;
       node.replicateKeylessTables();
-      watch.abort();
     };
     if (cluster.keyless) return enable();
-    const { clock, log } = this.runtime;
-    void runWatchLoop(registry, {
-      keys: [CLUSTER_KEY],
-      signal: AbortSignal.any([watch.signal, this.signal]),
-      poll: { clock, intervalMs: SETTING_POLL_INTERVAL_MS },
-      handle: async () => {
-        if ((await CLUSTER_KEY.getWatched(registry))?.keyless) enable();
-      },
-      onError: (error) => log.debug("failed to read the cluster's settings; will retry", { error: String(error) }),
-    });
+    const signal = AbortSignal.any([watch.signal, this.signal]);
+    void followSetting(registry, CLUSTER_KEY, { setting: "keyless", enable, runtime: this.runtime, signal });
   }
 
   /**

@@ -6,7 +6,7 @@ import type { Registry } from "../core/broker_interface.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
 import { readNodeReports } from "./node_directory.ts";
-import { VERSION_5_FEATURE } from "./node_report.ts";
+import { listNodesWithout, VERSION_5_FEATURE } from "./node_report.ts";
 
 /** `isSupported` repeats a failed or negative check at most this often. */
 const RECHECK_INTERVAL_MS = 5_000;
@@ -58,7 +58,7 @@ export class MessageVersionCheck {
     if (registry === undefined) return undefined;
     const origins = [...this.options.origins().keys()];
     const reports = (await readNodeReports(registry)).filter(({ id }) => id !== ownId);
-    const old = reports.filter(({ features }) => !features?.includes(this.feature)).map(({ name }) => name);
+    const old = listNodesWithout(this.feature, reports);
     // Version 0.1 writes no report. A node that is only slow to write its first one passes a later check.
     const unlisted = origins.filter((origin) => origin !== ownId && !reports.some(({ id }) => id === origin));
     const isRunning = await Promise.all(unlisted.map((origin) => registry.isLeased?.(origin)));

@@ -141,3 +141,8 @@ export function buildReport(
     ...readBackupFile(place)?.hasStore && { backup: { failure } },
   };
 }
+
+/** Returns the names of the nodes whose version lacks a feature. */
+export function listNodesWithout(feature: string, nodes: readonly Pick<NodeReport, "name" | "features">[]): string[] {
+  return nodes.filter(({ features }) => !features?.includes(feature)).map(({ name }) => name);
+}

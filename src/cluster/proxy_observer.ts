@@ -2,11 +2,11 @@
  * Keeps proxy.json current with the reports of this node's proxy and with what all proxies have noticed, so that
  * `marmot doctor` needs no broker. The nodes share their notes in one registry key, which they write only on a change.
  */
-import { sleepUnlessAborted } from "../core/async.ts";
 import { EVENTS } from "../core/events.ts";
 import type { ProxyReport } from "../core/proxy_report.ts";
-import { jsonKey, type KeyValueRegistry, runWatchLoop } from "../core/registry_client.ts";
+import { jsonKey, type KeyValueRegistry } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { Notifier, runTask } from "../core/task_runner.ts";
 import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
 import { writeProxyReport } from "../state/proxy_report_file.ts";
 import type { NodeStatus } from "../state/status.ts";
@@ -42,7 +42,7 @@ export class ProxyObserver {
   private predatesSchema = false;
   private sharedText = "";
   private sharing: Promise<void> | undefined;
-  private wake = () => {};
+  private readonly changed = new Notifier();
 
   constructor(private readonly context: ObserverContext) {}
 
@@ -51,7 +51,7 @@ export class ProxyObserver {
     this.report = report;
     this.predatesSchema &&= this.isApplicationRunning;
     this.sharing ??= this.share();
-    if (JSON.stringify(this.buildNotes()) !== this.sharedText) this.wake();
+    if (JSON.stringify(this.buildNotes()) !== this.sharedText) this.changed.notify();
     this.save();
   }
 
@@ -81,32 +81,23 @@ export class ProxyObserver {
   }
 
   private async share(): Promise<void> {
-    const { runtime: { clock }, signal } = this.context;
-    do {
+    let watched: KeyValueRegistry | undefined;
+    let subscriptions: (() => void)[] = [];
+    const follow = (registry: KeyValueRegistry | undefined) => {
+      for (const unsubscribe of subscriptions) unsubscribe();
+      subscriptions = registry
+        ? [NOTES_KEY, NODES_KEY].map((key) => key.watch(registry, () => this.changed.notify()))
+        : [];
+      watched = registry;
+    };
+    const run = () => {
       // A node that fails to join replaces its connection.
       const registry = this.context.registry();
-      if (registry !== undefined) await this.shareUntilError(registry);
-    } while (await sleepUnlessAborted(clock, RETRY_MS, signal));
-  }
-
-  private async shareUntilError(registry: KeyValueRegistry): Promise<void> {
-    const { log } = this.context.runtime;
-    const failed = new AbortController();
-    const signal = AbortSignal.any([this.context.signal, failed.signal]);
-    const watch = (_: unknown, wake: () => void) => {
-      this.wake = wake;
-      return NOTES_KEY.watch(registry, wake);
+      if (registry !== watched) follow(registry);
+      return registry === undefined ? RETRY_MS : this.exchange(registry);
     };
-    const onError = (error: unknown) => {
-      log.debug("failed to share the proxy's findings; will retry", { error: String(error) });
-      failed.abort();
-    };
-    await runWatchLoop(registry, {
-      keys: [{ watch }, NODES_KEY],
-      signal,
-      onError,
-      handle: () => this.exchange(registry),
-    });
+    await runTask({ name: "share the proxy's findings", wakeOn: [this.changed.subscribe], run }, this.context);
+    follow(undefined);
   }
 
   private async exchange(registry: KeyValueRegistry): Promise<void> {
@@ -129,7 +120,7 @@ export class ProxyObserver {
       this.predatesSchema = true;
       const message = "a request on another node changed the schema; restart the application if it caches the schema";
       this.context.runtime.log.warn(message, { node: migrated.name });
-      this.wake();
+      this.changed.notify();
     }
     this.save();
   }

@@ -5,8 +5,8 @@
 import type { Registry } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { DEFAULT_ID_BLOCK } from "../core/defaults.ts";
-import { runWatchLoop } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { runTask } from "../core/task_runner.ts";
 import { SCHEMA_MODE_KEY } from "../schema/cluster_schema.ts";
 import { readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { ID_BLOCK_METADATA_KEY, readSettings, SCHEMA_MODE_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
@@ -22,7 +22,7 @@ interface CopyContext {
 
 /** Copies the settings now and whenever they change, until the signal is aborted. */
 export function followSettings(registry: Registry, context: CopyContext): Promise<void> {
-  const { db, node, runtime: { log }, signal, retryDatabase } = context;
+  const { db, node, signal, retryDatabase } = context;
   const store = (key: string, value: string) => node.inCommitWindow(() => writeMetadata(db, key, value));
   const copy = async () => {
     // A registry that was recreated gets the mode back from the first node that connects.
@@ -37,10 +37,8 @@ export function followSettings(registry: Registry, context: CopyContext): Promis
       if (block !== idBlock) store(ID_BLOCK_METADATA_KEY, String(block));
     });
   };
-  return runWatchLoop(registry, {
-    keys: [SCHEMA_MODE_KEY],
-    signal,
-    handle: copy,
-    onError: (error) => log.debug("failed to copy the cluster's settings", { error: String(error) }),
-  });
+  return runTask(
+    { name: "copy the cluster's settings", wakeOn: [SCHEMA_MODE_KEY.writes(registry)], run: copy },
+    context,
+  );
 }

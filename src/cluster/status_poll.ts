@@ -8,8 +8,9 @@
 import { createHash } from "node:crypto";
 import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import type { Registry } from "../core/broker_interface.ts";
-import { jsonKey, RegistryKey, runWatchLoop, supportsKeys, supportsWatch, textKey } from "../core/registry_client.ts";
+import { jsonKey, RegistryKey, supportsKeys, supportsWatch, textKey } from "../core/registry_client.ts";
 import type { Clock, Runtime } from "../core/runtime_interface.ts";
+import { runTask } from "../core/task_runner.ts";
 import { buildReport, hasSameIdentity, type NodeReport, type ReportSource } from "./node_report.ts";
 
 export const NODES_KEY = jsonKey<readonly NodeReport[]>("nodes", []);
@@ -56,13 +57,15 @@ function createReport(registry: Registry, node: ReportSource, pollId: string | n
 /** Keeps this node in the directory and responds to status polls, until the signal is aborted. */
 export async function respondToStatusPolls(registry: Registry, node: RespondingNode): Promise<void> {
   if (!supportsWatch(registry)) return;
-  const { runtime: { log }, signal } = node;
-  const onError = (error: unknown) => log.debug("failed to respond to node status poll", { error: String(error) });
   const entry = new DirectoryEntry(registry, node);
-  const registering = runWatchLoop(registry, { keys: [entry], signal, onError, handle: () => entry.update() });
+  const registering = runTask({
+    name: "update the node directory",
+    wakeOn: [(wake) => entry.watch(wake)],
+    run: () => entry.update(),
+  }, node);
   if (!supportsDirectPolls(registry)) return await registering;
   let pollId = "";
-  const watch = (_: unknown, wake: () => void) =>
+  const watch = (wake: () => void) =>
     registry.onWrite(REQUEST_KEY_NAME, (request) => {
       if (request !== undefined) {
         const [id = "", digest = ""] = request.split(" ");
@@ -71,12 +74,12 @@ export async function respondToStatusPolls(registry: Registry, node: RespondingN
       }
       wake();
     });
-  const handle = async () => {
+  const run = async () => {
     const report = createReport(registry, node, pollId);
     entry.checkIdentity(report);
     await registry.put(getReportKey(report.id).name, JSON.stringify(report));
   };
-  await Promise.all([registering, runWatchLoop(registry, { keys: [{ watch }], signal, onError, handle })]);
+  await Promise.all([registering, runTask({ name: "respond to a status poll", wakeOn: [watch], run }, node)]);
 }
 
 /** Maintains a node's entry in the directory, which is read only when the entry may be missing or outdated. */
@@ -94,7 +97,7 @@ class DirectoryEntry {
     this.formerIds = new Set([node.previousId]);
   }
 
-  watch(_: unknown, wake: () => void): () => void {
+  watch(wake: () => void): () => void {
     const { registry } = this;
     this.wake = wake;
     const stopWatching = ROLL_CALL_KEY.watch(registry, wake);

@@ -2,9 +2,7 @@
  * Typed access to the cluster's registry. The public `Registry` interface stores text, has no read method, and may lack
  * `change` and `onChange`. Without them, every key reads as absent, writes are ignored and watchers are never called.
  */
-import { Alarm, sleepUnlessAborted, sleepUntilWoken } from "./async.ts";
 import type { Registry } from "./broker_interface.ts";
-import type { Clock } from "./runtime_interface.ts";
 import type { WakeSource } from "./task_runner.ts";
 
 export type KeyValueRegistry = Pick<Registry, "change" | "onChange" | "readWatched">;
@@ -78,37 +76,4 @@ export function jsonKey<T>(name: string, fallback: T): RegistryKey<T> {
 /** Defines a key whose value is plain text. */
 export function textKey(name: string): RegistryKey<string | undefined> {
   return new RegistryKey(name, (text) => text, (text) => text);
-}
-
-export interface WatchLoop {
-  readonly keys: readonly Pick<RegistryKey<unknown>, "watch">[];
-  readonly signal: AbortSignal;
-  /** If set, the handler also runs after this interval without a write. */
-  readonly poll?: { readonly clock: Clock; readonly intervalMs: number };
-  handle(): Promise<void>;
-  /** Receives the handler's errors, except after the signal is aborted. */
-  onError(error: unknown): void;
-}
-
-/**
- * Runs a handler immediately, and again whenever one of the keys is written, until the signal is aborted. Runs never
- * overlap: any number of writes during a run cause one more run.
- */
-export async function runWatchLoop(registry: KeyValueRegistry, loop: WatchLoop): Promise<void> {
-  const { keys, signal, poll } = loop;
-  const alarm = new Alarm();
-  const wake = () => alarm.ring();
-  const subscriptions = keys.map((key) => key.watch(registry, wake));
-  signal.addEventListener("abort", wake, { once: true });
-  while (!signal.aborted) {
-    const woken = alarm.next();
-    try {
-      await loop.handle();
-    } catch (error) {
-      if (!signal.aborted) loop.onError(error);
-    }
-    if (poll === undefined || signal.aborted) await woken;
-    else await sleepUntilWoken(woken, (stop) => sleepUnlessAborted(poll.clock, poll.intervalMs, stop));
-  }
-  for (const unsubscribe of subscriptions) unsubscribe();
 }

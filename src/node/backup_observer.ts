@@ -3,16 +3,15 @@
  * has stopped. The registry is read only after a notification.
  */
 import { SNAPSHOT_KEY, type SnapshotPlan, type SnapshotRecord } from "../backup/snapshot/scheduler.ts";
-import { Alarm, sleepUnlessAborted, sleepUntilWoken } from "../core/async.ts";
 import type { Registry } from "../core/broker_interface.ts";
 import { supportsWatch } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { runTask } from "../core/task_runner.ts";
 import { type BackupState, readBackupFile, writeBackupFile } from "../state/backup_file.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 
 /** The cursors are compared with the last snapshot once per snapshot interval, but not more often than this. */
 const MIN_INTERVAL_MS = 600_000;
-const RETRY_MS = 10_000;
 /** Older versions do not record their interval. A long one avoids false alarms during an upgrade. */
 const ASSUMED_INTERVAL_MS = 24 * 3_600_000;
 
@@ -27,34 +26,18 @@ interface ObserverContext {
 export async function observeBackup(
   registry: Registry,
   plan: Pick<SnapshotPlan, "everyMs"> | undefined,
-  { place, runtime: { clock, log }, signal, cursors }: ObserverContext,
+  { place, runtime, signal, cursors }: ObserverContext,
 ): Promise<void> {
   if (!supportsWatch(registry)) return;
-  const alarm = new Alarm();
-  let request: Promise<SnapshotRecord> | undefined;
-  const unsubscribe = SNAPSHOT_KEY.watch(registry, () => {
-    request = undefined;
-    alarm.ring();
-  });
-  while (!signal.aborted) {
-    const woken = alarm.next();
-    let delayMs = RETRY_MS;
-    try {
-      const record = await (request ??= SNAPSHOT_KEY.get(registry));
-      const previous = readBackupFile(place);
-      const state = deriveState(record, plan, cursors(), previous);
-      if (JSON.stringify(state) !== JSON.stringify(previous)) writeBackupFile(place, state);
-      delayMs = Math.min(Math.max(state.everyMs, MIN_INTERVAL_MS), ASSUMED_INTERVAL_MS);
-    } catch (error) {
-      request = undefined;
-      if (!signal.aborted) log.debug("failed to record the state of the backup; will retry", { error: String(error) });
-    }
-    await sleepUntilWoken(
-      woken,
-      (stop) => sleepUnlessAborted(clock, delayMs, AbortSignal.any([stop, signal])),
-    );
-  }
-  unsubscribe();
+  const run = async () => {
+    const record = await SNAPSHOT_KEY.getWatched(registry);
+    const previous = readBackupFile(place);
+    const state = deriveState(record, plan, cursors(), previous);
+    if (JSON.stringify(state) !== JSON.stringify(previous)) writeBackupFile(place, state);
+    return Math.min(Math.max(state.everyMs, MIN_INTERVAL_MS), ASSUMED_INTERVAL_MS);
+  };
+  const wakeOn = [SNAPSHOT_KEY.writes(registry)];
+  await runTask({ name: "record the state of the backup", wakeOn, run }, { runtime, signal });
 }
 
 function deriveState(

@@ -12,7 +12,8 @@ import { msSince, type Problems } from "../core/problems.ts";
 import { BacklogTracker } from "../cluster/backlog_tracker.ts";
 import { listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import { jsonKey, runWatchLoop, supportsWatch } from "../core/registry_client.ts";
+import { jsonKey, supportsWatch } from "../core/registry_client.ts";
+import { runTask } from "../core/task_runner.ts";
 import { type Claim, TaskLease, TimestampClamp } from "../core/task_lease.ts";
 import {
   type DifferingTable,
@@ -133,15 +134,13 @@ class VerifyScheduler {
   }
 
   async run(): Promise<void> {
-    const { runtime: { clock, log }, signal } = this.node;
-    await runWatchLoop(this.registry, {
-      keys: [SCHEDULE_KEY, REQUEST_KEY],
-      signal,
-      poll: { clock, intervalMs: Math.min(MAX_POLL_INTERVAL_MS, this.intervalMs / POLLS_PER_INTERVAL) },
-      handle: () => this.checkSchedule(),
-      onError: (error) => log.debug("failed to check the verification schedule; will retry", { error: String(error) }),
-    });
-    this.running?.stop.abort(signal.reason);
+    await runTask({
+      name: "check the verification schedule",
+      wakeOn: [SCHEDULE_KEY.writes(this.registry), REQUEST_KEY.writes(this.registry)],
+      intervalMs: Math.min(MAX_POLL_INTERVAL_MS, this.intervalMs / POLLS_PER_INTERVAL),
+      run: () => this.checkSchedule(),
+    }, this.node);
+    this.running?.stop.abort(this.node.signal.reason);
     await this.running?.ended;
   }
 

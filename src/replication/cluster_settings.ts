@@ -4,8 +4,8 @@
  */
 import type { Registry } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
-import { jsonKey, type RegistryKey, supportsKeys } from "../core/registry_client.ts";
-import type { Log } from "../core/runtime_interface.ts";
+import { jsonKey, supportsKeys } from "../core/registry_client.ts";
+import { Notifier, runTask, type TaskContext } from "../core/task_runner.ts";
 import { transaction } from "../sqlite/driver/connection.ts";
 import {
   readAutoincrementPolicy,
@@ -22,87 +22,38 @@ import {
 import type { CommitWindowRunner } from "./repair/context.ts";
 
 const AUTOINCREMENT_KEY = jsonKey<SharedAutoincrementPolicy>("autoincrement", { all: false, version: 0 });
-const RETRY_MS = 5_000;
 
-interface KeyFollowerOptions {
-  readonly log: Log;
+interface FollowerOptions extends TaskContext {
+  readonly db: Database;
   /** Wakes the replication loop. */
   readonly wake: () => void;
 }
 
-/** Schedules the replication loop's exchanges with one registry key. */
-export class KeyFollower {
-  private registry: Registry | undefined;
-  private nextExchangeAt = Infinity;
-  private isExchanging = false;
-
-  /** @param exchange reads or updates the key. Calls never overlap, and a rejection is retried. */
-  constructor(
-    private readonly key: Pick<RegistryKey<unknown>, "name" | "watch">,
-    private readonly options: KeyFollowerOptions,
-    private readonly exchange: (registry: Registry) => Promise<void>,
-  ) {}
-
-  connect(registry: Registry, signal: AbortSignal): void {
-    if (!supportsKeys(registry) || this.registry === registry) return;
-    this.registry = registry;
-    signal.addEventListener("abort", this.key.watch(registry, () => this.requestExchange()), { once: true });
-    this.requestExchange();
-  }
-
-  requestExchange(): void {
-    this.nextExchangeAt = -Infinity;
-    this.options.wake();
-  }
-
-  /**
-   * Returns the time until the next step is needed, in milliseconds.
-   * @throws the errors that `exchange` throws synchronously, such as a locked database
-   */
-  step(now: number): number {
-    if (!this.isExchanging && now >= this.nextExchangeAt) this.startExchange(now);
-    return this.isExchanging ? Infinity : this.nextExchangeAt - now;
-  }
-
-  private startExchange(now: number): void {
-    const { log, wake } = this.options;
-    const exchanged = this.exchange(this.registry!);
-    [this.isExchanging, this.nextExchangeAt] = [true, Infinity];
-    exchanged.catch((error) => {
-      log.debug("failed to synchronize a setting; will retry", { key: this.key.name, error: String(error) });
-      this.nextExchangeAt = Math.min(this.nextExchangeAt, now + RETRY_MS);
-    }).finally(() => {
-      this.isExchanging = false;
-      wake();
-    });
-  }
-}
-
-interface MergePolicySyncOptions extends KeyFollowerOptions {
-  readonly db: Database;
+interface MergePolicySyncOptions extends FollowerOptions {
   /** Installs the triggers for a policy. */
   readonly adopt: (policy: MergePolicy) => void;
 }
 
-export function followMergePolicy(options: MergePolicySyncOptions): KeyFollower {
-  const { db, log, adopt } = options;
+export function followMergePolicy(registry: Registry, options: MergePolicySyncOptions): void {
+  if (!supportsKeys(registry)) return;
+  const { db, runtime: { log }, adopt, wake } = options;
   /** The policy that was last passed to `adopt`. It may not be installed yet. */
   let adopted: MergePolicy | undefined;
-  return new KeyFollower(MERGE_POLICY_KEY, options, (registry) => {
+  const run = async () => {
     const local = adopted ?? readMergePolicy(db);
     // A registry that was recreated gets the policy back from the first node that connects.
     const restore = (stored: MergePolicy | undefined) =>
       stored === undefined && !isSamePolicy(local, ROW_POLICY) ? local : undefined;
-    return MERGE_POLICY_KEY.update(registry, restore).then((policy) => {
-      if (policy === undefined || isSamePolicy(policy, local)) return;
-      log.info("adopting the cluster's merge policy", { merge: policy.mode, exceptions: policy.tables.length });
-      adopt(adopted = policy);
-    });
-  });
+    const policy = await MERGE_POLICY_KEY.update(registry, restore);
+    if (policy === undefined || isSamePolicy(policy, local)) return;
+    log.info("adopting the cluster's merge policy", { merge: policy.mode, exceptions: policy.tables.length });
+    adopt(adopted = policy);
+    wake();
+  };
+  void runTask({ name: "follow the merge policy", wakeOn: [MERGE_POLICY_KEY.writes(registry)], run }, options);
 }
 
-interface AutoincrementSyncOptions extends KeyFollowerOptions {
-  readonly db: Database;
+interface AutoincrementSyncOptions extends FollowerOptions {
   readonly inCommitWindow: CommitWindowRunner;
   /** Makes the loop look for schema changes, which it otherwise does only after commits of other connections. */
   readonly rescan: () => void;
@@ -110,17 +61,17 @@ interface AutoincrementSyncOptions extends KeyFollowerOptions {
 
 /** Shares the AUTOINCREMENT policy with the registry. The higher version wins, and the registry wins a tie. */
 export class AutoincrementSync {
-  private readonly follower: KeyFollower;
+  private readonly localChange = new Notifier();
   /** The registry's policy as of the last response. */
   private shared: SharedAutoincrementPolicy | undefined;
   private isCheckDue = false;
 
-  constructor(private readonly options: AutoincrementSyncOptions) {
-    this.follower = new KeyFollower(AUTOINCREMENT_KEY, options, (registry) => this.exchange(registry));
-  }
+  constructor(private readonly options: AutoincrementSyncOptions) {}
 
-  connect(registry: Registry, signal: AbortSignal): void {
-    this.follower.connect(registry, signal);
+  connect(registry: Registry): void {
+    if (!supportsKeys(registry)) return;
+    const wakeOn = [AUTOINCREMENT_KEY.writes(registry), this.localChange.subscribe];
+    void runTask({ name: "share the AUTOINCREMENT policy", wakeOn, run: () => this.exchange(registry) }, this.options);
   }
 
   /** Call this after each installation, which may have stored a changed policy. */
@@ -132,19 +83,18 @@ export class AutoincrementSync {
    * Returns the time until the next step is needed, in milliseconds.
    * @throws transient errors, such as a locked database
    */
-  step(now: number): number {
+  step(): number {
     const isAdopted = this.isCheckDue && this.adoptSharedPolicy();
     this.isCheckDue = false;
-    const delayMs = this.follower.step(now);
-    return isAdopted ? 0 : delayMs;
+    return isAdopted ? 0 : Infinity;
   }
 
   /** Writes the registry's policy to the database, or schedules the reverse. Returns true in the first case. */
   private adoptSharedPolicy(): boolean {
-    const { shared, options: { db, inCommitWindow, rescan, log } } = this;
+    const { shared, options: { db, inCommitWindow, rescan, runtime: { log } } } = this;
     if (shared === undefined) return false;
     const local = readAutoincrementPolicy(db);
-    if (local.version > shared.version) this.follower.requestExchange();
+    if (local.version > shared.version) this.localChange.notify();
     const isSame = local.all === shared.all && String(local.reverted ?? []) === String(shared.reverted ?? []);
     if (local.version > shared.version || (local.version === shared.version && isSame)) return false;
     const adopt = () => {
@@ -158,14 +108,13 @@ export class AutoincrementSync {
     return true;
   }
 
-  private exchange(registry: Registry): Promise<void> {
+  private async exchange(registry: Registry): Promise<void> {
     const { all, reverted, version } = readAutoincrementPolicy(this.options.db);
-    const updated = AUTOINCREMENT_KEY.update(
+    this.shared = await AUTOINCREMENT_KEY.update(
       registry,
       (stored) => version > stored.version ? { all, reverted, version } : undefined,
     );
-    return updated.then((stored) => {
-      [this.shared, this.isCheckDue] = [stored, true];
-    });
+    this.isCheckDue = true;
+    this.options.wake();
   }
 }

@@ -23,7 +23,7 @@ import { BrokerLink } from "./broker_link.ts";
 import { CommitWatcher, ReplacedError, SERVING_INTERVAL_MS } from "./capture/commit_watcher.ts";
 import { TablePlacements } from "./capture/table_placement.ts";
 import { CaptureScheduler } from "./capture_scheduler.ts";
-import { AutoincrementSync, followMergePolicy, type KeyFollower } from "./cluster_settings.ts";
+import { AutoincrementSync, followMergePolicy } from "./cluster_settings.ts";
 import { DDL_BATCH_STATEMENTS, Engine, type TableOptions } from "./engine.ts";
 import { ConflictLogger } from "./event_logging.ts";
 import { LeaseProtocol, type LeaseProtocolOptions } from "./lease/lease_protocol.ts";
@@ -95,7 +95,6 @@ export class Replication {
   private readonly captureScheduler: CaptureScheduler;
   private readonly applyScheduler: ApplyScheduler;
   private readonly autoincrement: AutoincrementSync;
-  private readonly mergePolicy: KeyFollower;
   private readonly reporter: StatusReporter;
   private readonly placements: TablePlacements;
   private readonly commits: CommitWatcher;
@@ -162,8 +161,8 @@ export class Replication {
       copiesMigrations: options.maySendImages !== undefined,
     });
     const shared = { db, runtime, problems, engine, schema, link, commits, inCommitWindow, wake };
-    this.autoincrement = new AutoincrementSync({ ...shared, log, rescan: () => this.captureScheduler.requestScan() });
-    this.mergePolicy = followMergePolicy({ db, log, wake, adopt: (policy) => this.useMergePolicy(policy) });
+    const rescan = () => this.captureScheduler.requestScan();
+    this.autoincrement = new AutoincrementSync({ ...shared, signal: this.ended.signal, rescan });
     const capture = this.captureScheduler = this.createCaptureScheduler();
     const migrations = this.migrations = this.createMigrations();
     const steps = { ...shared, capture, migrations };
@@ -286,8 +285,13 @@ export class Replication {
     if (this.ended.signal.aborted) return;
     this.engine.connect(broker.streams, (other) => this.options.conflict(`process ${other}`));
     this.schema.connect(broker.registry);
-    this.autoincrement.connect(broker.registry, this.ended.signal);
-    this.mergePolicy.connect(broker.registry, this.ended.signal);
+    this.autoincrement.connect(broker.registry);
+    followMergePolicy(broker.registry, {
+      ...this.options,
+      signal: this.ended.signal,
+      wake: () => this.alarm.ring(),
+      adopt: (policy) => this.useMergePolicy(policy),
+    });
     this.link.start(broker, this.engine, this.ended.signal);
     this.lease.refreshCluster();
   }
@@ -472,13 +476,13 @@ export class Replication {
    */
   private runMaintenance(now: number, idleMs: number, isServing: boolean): number {
     const parkedDelayMs = this.parkedRetry.step(this.engine.applier, now, this.commits.isWriting(now));
-    const maintenanceDelayMs = Math.min(parkedDelayMs, this.advanceRepairs(now), this.autoincrement.step(now));
+    const maintenanceDelayMs = Math.min(parkedDelayMs, this.advanceRepairs(now), this.autoincrement.step());
     if (maintenanceDelayMs <= 0) this.nextMaintenanceAt = now;
     this.stepErrors.recordSuccess();
     this.conflictLogger.logIfDue(now, () => this.engine.takeConflictCounts());
     this.reporter.write(now);
     this.metadataBackup.update(this.engine.installed.version, this.commits.lastCommits.own);
-    const delayMs = Math.min(idleMs, maintenanceDelayMs, this.mergePolicy.step(now));
+    const delayMs = Math.min(idleMs, maintenanceDelayMs);
     const walDelayMs = this.wal.step(this.commits.lastCommits, isServing || delayMs === 0);
     return Math.min(delayMs, isServing ? SERVING_INTERVAL_MS : walDelayMs);
   }

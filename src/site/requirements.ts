@@ -5,9 +5,9 @@ import { DATABASES_KEY, DIRECTORIES_KEY, OPTIONAL_DATABASES_KEY } from "../clust
 import type { Registry } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { formatCommand, quoteShellWord } from "../core/format.ts";
-import { runWatchLoop } from "../core/registry_client.ts";
 import { retryBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { runTask } from "../core/task_runner.ts";
 import type { Auxiliary } from "./auxiliary.ts";
 import { FILES_DATABASE } from "../state/site_file.ts";
 
@@ -69,18 +69,18 @@ export class SiteRequirements {
   /** Keeps the lists current until the signal is aborted. */
   follow(
     registry: Registry,
-    { runtime: { clock, log }, signal, listRegistered, onRead }: FollowOptions,
+    { runtime, signal, listRegistered, onRead }: FollowOptions,
   ): Promise<void> {
     const read = async (key: typeof DATABASES_KEY, own: readonly string[]) => {
-      const names = await retryBroker(() => key.getWatched(registry), clock, signal);
+      const names = await retryBroker(() => key.getWatched(registry), runtime.clock, signal);
       // A registry that was recreated gets the list back. One that an operator has emptied still has the key.
       return names.length === 0 && own.length > 0 ? await key.setIfAbsent(registry, own) : names;
     };
-    return runWatchLoop(registry, {
-      keys: [DATABASES_KEY, OPTIONAL_DATABASES_KEY, DIRECTORIES_KEY],
-      signal,
-      poll: { clock, intervalMs: POLL_INTERVAL_MS },
-      handle: async () => {
+    return runTask({
+      name: "read the site's databases",
+      wakeOn: [DATABASES_KEY, OPTIONAL_DATABASES_KEY, DIRECTORIES_KEY].map((key) => key.writes(registry)),
+      intervalMs: POLL_INTERVAL_MS,
+      run: async () => {
         const registered = listRegistered();
         const [databases, directories] = await Promise.all([
           read(DATABASES_KEY, registered.map(({ name }) => name)),
@@ -89,8 +89,7 @@ export class SiteRequirements {
         await this.adopt(registry, databases, directories);
         onRead();
       },
-      onError: (error) => log.debug("failed to read the site's databases; will retry", { error: String(error) }),
-    });
+    }, { runtime, signal });
   }
 
   private async adopt(registry: Registry, databases: readonly string[], directories: readonly string[]): Promise<void> {

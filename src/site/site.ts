@@ -6,14 +6,13 @@ import { monitorRedundancy } from "../cluster/broker_redundancy.ts";
 import { sleepUnlessAborted, untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import type { ProxyReport } from "../core/proxy_report.ts";
 import { pollUntil, retryBroker } from "../core/retry.ts";
 import { type Node, type NodeHost, type NodeOptions, type RunningNode, startNode } from "../node/node.ts";
 import { type LateAuxiliaries, SiteLease } from "./site_lease.ts";
 import type { Obstacle } from "../replication/lease/obstacle.ts";
 import { lasting, temporary } from "../replication/lease/obstacles.ts";
 import { withWriteLease } from "../replication/lease/write_lease.ts";
-import { findDatabase } from "../state/data_directory.ts";
-import { readProxyReport } from "../state/proxy_report_file.ts";
 import { saveAuxiliaries } from "../state/site_file.ts";
 import { recordLinkName } from "./main_name.ts";
 import { type AuxiliaryContext, AuxiliaryRunner, type RunningAuxiliary } from "./auxiliary_runner.ts";
@@ -37,6 +36,8 @@ interface SiteSettings extends Pick<AuxiliaryContext, "isMainNew"> {
 }
 
 export class Site implements LateAuxiliaries {
+  /** The latest report of the proxy, if any. */
+  proxyReport: ProxyReport | undefined;
   private main!: RunningNode;
   private lease: SiteLease | undefined;
   private readonly connection = new SiteConnection();
@@ -139,10 +140,8 @@ export class Site implements LateAuxiliaries {
 
   private async startEventually(runner: AuxiliaryRunner): Promise<void> {
     const { signal, settings: { hasProxy }, options: { runtime: { clock } } } = this;
-    const isUp = () => readProxyReport(findDatabase(this.main.dbPath, false))?.application === "up";
-    // At first, the proxy's report is still that of the previous process.
-    for (let isFirst = true; !runner.isRegistered && !signal.aborted; isFirst = false) {
-      await this.tryToAdvance(runner, () => !hasProxy || (!isFirst && isUp()));
+    while (!runner.isRegistered && !signal.aborted) {
+      await this.tryToAdvance(runner, () => !hasProxy || this.proxyReport?.application === "up");
       this.report();
       const hasProblem = this.findProblem() !== undefined;
       await sleepUnlessAborted(clock, hasProblem ? RETRY_INTERVAL_MS : FILE_POLL_INTERVAL_MS, signal);

@@ -16,7 +16,8 @@ import type { NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { withHeartbeat } from "../../core/heartbeat.ts";
-import { jsonKey, runWatchLoop, supportsWatch } from "../../core/registry_client.ts";
+import { jsonKey, supportsWatch } from "../../core/registry_client.ts";
+import { runTask } from "../../core/task_runner.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import { createDirectoryDurably } from "../../runtime/atomic_file.ts";
 import { createSnapshot } from "../snapshot/create.ts";
@@ -87,18 +88,18 @@ export async function serveSnapshotRequests(
   create = createSnapshot,
 ): Promise<void> {
   const { registry, handover } = broker;
-  const { signal, runtime: { log } } = donor;
   if (!supportsWatch(registry) || handover === undefined) return;
-  await runWatchLoop(registry, {
-    keys: [KEY],
-    signal,
-    handle: () => handleRequest(broker, handover, donor, create),
-    onError: (error) => {
-      // The node warns of an outage that lasts, and so does a requester that gets no response.
-      const level = error instanceof BrokerUnreachableError ? "info" : "warn";
-      log[level]("cannot serve snapshot request", { reason: errorMessage(error) });
-    },
-  });
+  const fail = (error: unknown) => {
+    // The node warns of an outage that lasts, and so does a requester that gets no response.
+    const level = error instanceof BrokerUnreachableError ? "debug" : "warn";
+    donor.runtime.log[level]("cannot serve snapshot request", { reason: errorMessage(error) });
+  };
+  await runTask({
+    name: "serve snapshot requests",
+    wakeOn: [KEY.writes(registry)],
+    problem: { fail, clear() {} },
+    run: () => handleRequest(broker, handover, donor, create),
+  }, donor);
 }
 
 async function handleRequest(

@@ -2,6 +2,7 @@
 import process from "node:process";
 import { errors } from "@nats-io/transport-node";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
+import { listNodesWithout } from "../../cluster/node_report.ts";
 import { openAuxiliaryBroker } from "../../cluster/site_databases.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
@@ -138,7 +139,7 @@ export async function requireFeature(
   operation: string,
 ): Promise<void> {
   const nodes = await listNodes(broker, runtime, signal);
-  const outdated = nodes.filter(({ features }) => !features?.includes(feature)).map(({ name }) => name);
+  const outdated = listNodesWithout(feature, nodes);
   if (outdated.length === 0) return;
   throw new MarmotError(
     `Cannot ${operation}: these nodes last ran an older version of Marmot: ${outdated.join(", ")}. ` +

@@ -48,7 +48,10 @@ export async function openChannel(
       findHealthProblem: createSiteHealthCheck(started, clock),
       hasNewFiles: (question) =>
         started.site?.runningAuxiliaries.find(({ hooks }) => hooks)?.hooks?.hasNewFiles?.(question),
-      onProxyReport: (report) => observer.record(report),
+      onProxyReport: (report) => {
+        if (started.site !== undefined) started.site.proxyReport = report;
+        observer.record(report);
+      },
       reload,
       onClose: () => closed.abort(),
     };

@@ -1,18 +1,21 @@
-/** Tests typed registry keys and the registry watch loop. */
+/** Tests typed registry keys, and the tasks that follow them. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import {
   jsonKey,
   type KeyValueRegistry,
-  runWatchLoop,
   supportsKeys,
   supportsWatch,
   textKey,
 } from "../../../src/core/registry_client.ts";
+import { runTask } from "../../../src/core/task_runner.ts";
+import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { InstantClock } from "../../harness/instant_clock.ts";
+import { createRecordingLog } from "../../harness/recording_log.ts";
 import { createMemoryRegistry, MemoryKeyValueStore } from "../../harness/memory_registry.ts";
 import { settled } from "../../harness/simulation/virtual_time.ts";
 
+const runtime = systemRuntime(createRecordingLog());
 const COUNTER = jsonKey("counter", { count: 0 });
 
 test("an absent key reads as its fallback, and reading does not create it", async () => {
@@ -56,19 +59,22 @@ test("a registry without the optional methods has no keys and ignores writes", a
   assert.deepEqual([registry, unwatchable].map(supportsWatch), [false, false]);
 });
 
-test("the watch loop runs once more for writes during a run and continues after an error", async () => {
+test("a task runs once more for writes during a run and continues after an error", async () => {
   const registry = createMemoryRegistry(new MemoryKeyValueStore());
   const stop = new AbortController();
   const seen: number[] = [];
   const errors: unknown[] = [];
-  const handle = async () => {
+  const run = async () => {
     seen.push((await COUNTER.get(registry)).count);
     if (seen.length > 1) return;
     for (const count of [1, 2]) await COUNTER.set(registry, { count });
     throw new Error("failed");
   };
-  const onError = (error: unknown) => errors.push(error);
-  const loop = runWatchLoop(registry, { keys: [COUNTER], signal: stop.signal, handle, onError });
+  const problem = { fail: (error: unknown) => errors.push(error), clear() {} };
+  const loop = runTask({ name: "count", wakeOn: [COUNTER.writes(registry)], run, problem }, {
+    runtime,
+    signal: stop.signal,
+  });
   await settled();
   assert.deepEqual(seen, [0, 2]);
   await COUNTER.set(registry, { count: 3 });
@@ -79,14 +85,15 @@ test("the watch loop runs once more for writes during a run and continues after 
   assert.equal(errors.length, 1);
 });
 
-test("the watch loop polls without writes and does not report errors after it is stopped", async () => {
+test("a task polls without writes and does not report errors after it is stopped", async () => {
   const [clock, stop] = [new InstantClock(), new AbortController()];
-  const handle = () => {
+  const run = () => {
     if (clock.now() < 20) return Promise.resolve();
     stop.abort();
     return Promise.reject(new Error("stopped"));
   };
-  const poll = { clock, intervalMs: 10 };
-  await runWatchLoop({}, { keys: [COUNTER], signal: stop.signal, poll, handle, onError: () => assert.fail() });
+  const problem = { fail: () => assert.fail(), clear() {} };
+  const task = { name: "count", wakeOn: [COUNTER.writes({})], intervalMs: 10, run, problem };
+  await runTask(task, { runtime: { ...runtime, clock }, signal: stop.signal });
   assert.deepEqual(clock.sleeps, [10, 10]);
 });
