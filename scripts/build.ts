@@ -12,6 +12,7 @@ import { join } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
+import { constants, zstdCompressSync } from "node:zlib";
 import { VERSION } from "../src/core/version.ts";
 import { NATS_SERVER_VERSION } from "../src/broker/server/find_binary.ts";
 import { writeArchive } from "./build/archive.ts";
@@ -30,6 +31,7 @@ import { findTarget, isNative, type RuntimeName, type Target } from "./build/tar
 import { pinnedNatsServer } from "./nats_server.ts";
 
 const DIST = "dist";
+const ZSTD_LEVEL = 9;
 const MEGABYTE = 1_000_000;
 
 const print = (line: string) => void process.stdout.write(`${line}\n`);
@@ -53,14 +55,17 @@ async function main(): Promise<void> {
   const stem = join(DIST, nameParts.join("-"));
   const output = target.platform === "win32" ? `${stem}.exe` : stem;
   const record = { version: NATS_SERVER_VERSION, sha256 };
+  const compressedNatsServer = zstdCompressSync(natsServerBytes, {
+    params: { [constants.ZSTD_c_compressionLevel]: ZSTD_LEVEL },
+  });
   await compile(
     runtime,
     target,
-    { natsServer, natsServerRecord: record },
+    { compressedNatsServer, natsServerRecord: record },
     join(DIST, ".build", nameParts.join("-")),
     output,
   );
-  checkExecutable(await readFile(output), target, natsServerBytes, record);
+  checkExecutable(await readFile(output), target, compressedNatsServer, record);
 
   const components = await listComponents(runtime, info);
   const executable = await describeArtifact(output);

@@ -14,7 +14,7 @@ const OUTPUT_LIMIT_BYTES = 16 * 1024 * 1024;
 const BUNDLE = "cli.js";
 
 /** Embedded next to the bundle, where src/broker/server/bundled_binary.ts and src/http/dashboard.ts read them. */
-const EMBEDDED_FILES = ["nats-server", "nats-server.json", "page"];
+const EMBEDDED_FILES = ["nats-server.zst", "nats-server.json", "page"];
 const PAGE_FILES = ["dashboard.html", "dashboard.css", "dashboard.js"];
 
 /**
@@ -34,7 +34,7 @@ export interface Runtime {
 }
 
 export interface EmbeddedAssets {
-  readonly natsServer: string;
+  readonly compressedNatsServer: Uint8Array;
   readonly natsServerRecord: { readonly version: string; readonly sha256: string };
 }
 
@@ -84,7 +84,7 @@ export async function compile(
       `--output=${join(staging, BUNDLE)}`,
       "cli.ts",
     ]);}
-  await copyFile(assets.natsServer, join(staging, "nats-server"));
+  await writeFile(join(staging, "nats-server.zst"), assets.compressedNatsServer);
   await writeFile(join(staging, "nats-server.json"), JSON.stringify(assets.natsServerRecord));
   await mkdir(join(staging, "page"));
   for (const name of PAGE_FILES) await copyFile(join("src", "http", "page", name), join(staging, "page", name));

@@ -3,10 +3,11 @@
  * directory that only the current user can write, and its digest is verified at every start.
  */
 import { createHash } from "node:crypto";
-import { existsSync, readFileSync } from "node:fs";
-import { chmod, mkdir, readFile, stat } from "node:fs/promises";
+import { existsSync, readFileSync, readSync } from "node:fs";
+import { chmod, mkdir, open, stat } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import process from "node:process";
+import { zstdDecompressSync } from "node:zlib";
 import * as v from "valibot";
 import { errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { BINARY_NAME, getCacheDirectory, type NatsServerBinary, readNatsServerVersion } from "./find_binary.ts";
@@ -14,10 +15,12 @@ import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 /** scripts/build.ts places both files next to the bundle that contains this module. */
 const MANIFEST_URL = new URL("./nats-server.json", import.meta.url);
-const BINARY_URL = new URL("./nats-server", import.meta.url);
+/** Compressed, because Deno 2.6 keeps all embedded files in memory. */
+const BINARY_URL = new URL("./nats-server.zst", import.meta.url);
 
 const PRIVATE_MODE = 0o700;
 const GROUP_OTHER_WRITE_BITS = 0o022;
+const HASH_BUFFER_BYTES = 65_536;
 const DIGEST_PREFIX_LENGTH = 12;
 
 const manifestSchema = v.object({ version: v.string(), sha256: v.string() });
@@ -34,7 +37,7 @@ export interface BundledBinary {
 export function findBundledNatsServer(): BundledBinary | undefined {
   if (!existsSync(MANIFEST_URL)) return undefined;
   const manifest = v.parse(manifestSchema, JSON.parse(readFileSync(MANIFEST_URL, "utf8")));
-  return { ...manifest, bytes: () => readFile(BINARY_URL) };
+  return { ...manifest, bytes: () => Promise.resolve(zstdDecompressSync(readFileSync(BINARY_URL))) };
 }
 
 /**
@@ -82,10 +85,16 @@ async function requirePrivateDirectory(folder: string): Promise<void> {
   if ((mode & GROUP_OTHER_WRITE_BITS) !== 0) await chmod(folder, PRIVATE_MODE);
 }
 
-/** Returns the SHA-256 of a file, or undefined if it cannot be read. */
+/** Returns undefined if the file cannot be read. The allocator would keep the memory of a whole binary for good. */
 async function hashFile(path: string): Promise<string | undefined> {
-  const bytes = await readFile(path).catch(() => undefined);
-  return bytes && createHash("sha256").update(bytes).digest("hex");
+  const [hash, buffer] = [createHash("sha256"), new Uint8Array(HASH_BUFFER_BYTES)];
+  try {
+    await using file = await open(path);
+    for (let size; (size = readSync(file.fd, buffer)) > 0;) hash.update(buffer.subarray(0, size));
+  } catch {
+    return undefined;
+  }
+  return hash.digest("hex");
 }
 
 /** Writes the binary atomically, because another Marmot process may be extracting or running it concurrently. */
