@@ -19,6 +19,11 @@ export async function bundleInChunks(folder: string): Promise<void> {
   for (const name of await readdir(folder)) {
     const path = join(folder, name);
     const code = await readFile(path, "utf8");
-    if (COMMONJS_CHUNK.test(code)) await writeFile(path, code.replace(COMMONJS_CHUNK, WITH_NAMED_EXPORTS));
+    await writeFile(path, toAscii(code.replace(COMMONJS_CHUNK, WITH_NAMED_EXPORTS)));
   }
+}
+
+/** The bundler leaves other characters in comments and patterns. A single one doubles the size of V8's copy of a chunk. */
+function toAscii(code: string): string {
+  return code.replace(/[\u0080-\uffff]/g, (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`);
 }
