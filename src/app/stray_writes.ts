@@ -4,6 +4,7 @@ import { sleepUnlessAborted } from "../core/async.ts";
 import { errorMessage } from "../core/errors.ts";
 import type { ProblemCode } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { alignDelay } from "../core/ticks.ts";
 import { findDatabase } from "../state/data_directory.ts";
 import { readProxyReport } from "../state/proxy_report_file.ts";
 import { UnlistedDatabases } from "../state/unlisted_databases.ts";
@@ -59,7 +60,7 @@ export async function watchForStrayWrites(
   const tryCheck = () =>
     check().catch((error) => log.debug("cannot look for unlisted databases", { reason: errorMessage(error) }));
   const repeat = async () => {
-    const getDelayMs = () => SCAN_INTERVAL_MS + DELAY_PER_FILE_MS * unlisted.scannedFiles;
+    const getDelayMs = () => alignDelay(clock.now(), SCAN_INTERVAL_MS + DELAY_PER_FILE_MS * unlisted.scannedFiles);
     while (await sleepUnlessAborted(clock, getDelayMs(), signal)) await tryCheck();
     unused.close();
   };

@@ -11,6 +11,7 @@ import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { errorCode, errorMessage } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
+import { alignDelay } from "../core/ticks.ts";
 import { moveEntry, writeFileAtomic } from "../runtime/atomic_file.ts";
 import { watchFile } from "../runtime/file_watcher.ts";
 import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
@@ -102,7 +103,7 @@ export class ChannelListener {
     const watcher = watchFile(this.request);
     while (!signal.aborted) {
       try {
-        await watcher.wait(CHECK_INTERVAL_MS, signal);
+        await watcher.wait(alignDelay(performance.now(), CHECK_INTERVAL_MS), signal);
         if (signal.aborted || !statSync(this.request, { throwIfNoEntry: false })?.size) continue;
         if (!existsSync(this.address.path)) await this.listen();
         resize(this.request, 0);

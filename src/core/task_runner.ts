@@ -69,6 +69,7 @@ export async function runTask(task: BackgroundTask, context: TaskContext): Promi
     const start = clock.now();
     const ms = Math.min(dueMs, intervalMs > MAX_ALIGNED_INTERVAL_MS ? intervalMs : timeUntilTick(start, intervalMs));
     if (ms === Infinity) await woken.promise;
+    else if (wakeOn.length === 0) await sleepUnlessAborted(clock, ms, signal);
     else await sleepUntilWoken(woken.promise, (stop) => clock.sleep(ms, stop));
     const earlyMs = start + Math.min(ms, throttleMs) - clock.now();
     if (earlyMs >= 1) await sleepUnlessAborted(clock, earlyMs, signal);

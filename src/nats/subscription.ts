@@ -3,6 +3,7 @@ import { AckPolicy, DeliverPolicy, type JetStreamManager } from "@nats-io/jetstr
 import { createInbox, type Msg, nanos, nuid, type Subscription as NatsSubscription } from "@nats-io/transport-node";
 import type { StreamMessage, Subscription } from "../core/change_stream_interface.ts";
 import { errorMessage, MarmotError, StreamGapError, SubscriptionLostError } from "../core/errors.ts";
+import { setAlignedInterval } from "../core/ticks.ts";
 import { hedgedRequest } from "./hedged_request.ts";
 import type { NatsLink } from "./connection.ts";
 import { wrapConsumerError, wrapIfPermanent } from "./errors.ts";
@@ -91,7 +92,7 @@ export class PushSubscription implements Subscription {
   /** True if the most recently received message was the last one in the stream. */
   #caughtUp = false;
   #releaseSlot: ReleaseSlot | undefined;
-  readonly #idleTimer: ReturnType<typeof setInterval>;
+  readonly #stopIdleChecks: () => void;
   /** The server delivers nothing until this subscription exists. */
   #inbox: NatsSubscription | undefined;
   readonly #stopWatchingLink: () => void;
@@ -118,7 +119,7 @@ export class PushSubscription implements Subscription {
       // A flow control response was denied, and the server would wait for it indefinitely.
       else if (rejection.subject.includes(this.#consumer)) this.#endWithError(rejection);
     });
-    this.#idleTimer = setInterval(() => this.#checkIdle(), IDLE_TICK_MS);
+    this.#stopIdleChecks = setAlignedInterval(() => this.#checkIdle(), IDLE_TICK_MS);
   }
 
   /**
@@ -384,7 +385,7 @@ export class PushSubscription implements Subscription {
   #end(reason: Error): void {
     if (this.#endReason !== undefined) return;
     this.#endReason = reason;
-    clearInterval(this.#idleTimer);
+    this.#stopIdleChecks();
     this.#stopWatchingLink();
     this.#stopWatchingRejections();
     this.#unlisten();

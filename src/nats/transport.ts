@@ -8,6 +8,7 @@ import { nodeResolveHost, NodeTransport } from "@nats-io/transport-node/lib/node
 import { createTlsAdapter } from "../runtime/tls.ts";
 import { findBrokerBehind } from "./gateway_bypass.ts";
 import { useResponseTimeouts } from "./response_timeout.ts";
+import { setAlignedInterval } from "../core/ticks.ts";
 
 /** Idle time is counted in ticks, so that a blocked event loop does not cause a disconnect. */
 const TICK_MS = 1_000;
@@ -113,7 +114,7 @@ function watchLiveness(connection: NatsConnectionImpl, tickMs: number): void {
   const { protocol } = connection;
   const raisedLimits = new Map<string | undefined, number>();
   let calmTicks = 0;
-  const timer = setInterval(() => {
+  const stop = setAlignedInterval(() => {
     if (!protocol.connected) return;
     const transport = protocol.transport as unknown as GuardedTransport;
     const idleTicks = ++transport.idleTicks;
@@ -126,7 +127,7 @@ function watchLiveness(connection: NatsConnectionImpl, tickMs: number): void {
     raisedLimits.set(server, Math.min(MAX_IDLE_LIMIT_TICKS, 2 * limit));
     transport.disconnect();
   }, tickMs);
-  void connection.closed().then(() => clearInterval(timer));
+  void connection.closed().then(stop);
 }
 
 /**

@@ -9,6 +9,7 @@ import { errorMessage } from "../core/errors.ts";
 import { type ApplicationState, PROXY_OUTCOMES, type ProxyOutcome } from "../core/proxy_report.ts";
 import { pollUntil } from "../core/retry.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
+import { alignDelay, setAlignedInterval } from "../core/ticks.ts";
 import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
 import { APPLICATION_PROBLEMS, HEALTH_PATH } from "./application.ts";
 import { ProxyContext } from "./context.ts";
@@ -65,7 +66,7 @@ export class ProxyServer {
     ProxyOutcome,
     number
   >;
-  private readonly sweeper = setInterval(() => this.sweep(), SWEEP_INTERVAL_MS);
+  private readonly stopSweeping = setAlignedInterval(() => this.sweep(), SWEEP_INTERVAL_MS);
   private readonly endpoint: Endpoint | undefined;
   private readonly sender: Sender | undefined;
   private readonly standby: StandbyRequests | undefined;
@@ -113,7 +114,7 @@ export class ProxyServer {
     const { application } = this.context;
     const { host, port } = this.settings.target;
     let startingMs = 0;
-    while (await sleepUnlessAborted(this.clock, SWEEP_INTERVAL_MS, signal)) {
+    while (await sleepUnlessAborted(this.clock, alignDelay(this.clock.now(), SWEEP_INTERVAL_MS), signal)) {
       startingMs = application.state === "starting" ? startingMs + SWEEP_INTERVAL_MS : 0;
       if (startingMs === SLOW_START_MS) {
         this.log.info("waiting for the application to answer at --proxy-target", { target: `${host}:${port}` });
@@ -195,7 +196,7 @@ export class ProxyServer {
   async close(signal: AbortSignal): Promise<void> {
     await this.drain(signal);
     for (const { connection } of this.clients) connection.destroy();
-    clearInterval(this.sweeper);
+    this.stopSweeping();
     this.reads.stamps.close();
     // Disconnecting would release the lease of a write that is still running.
     if (this.context.runningWrites === 0) this.context.node.close();

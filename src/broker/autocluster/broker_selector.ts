@@ -5,6 +5,7 @@
 import { sleepUnlessAborted } from "../../core/async.ts";
 import { errorMessage } from "../../core/errors.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
+import { alignDelay } from "../../core/ticks.ts";
 import type { ClusterInspector } from "../server/cluster_view.ts";
 
 const CHECK_INTERVAL_MS = 3_000;
@@ -41,7 +42,8 @@ export class BrokerSelector {
 
   async #run(): Promise<void> {
     const { signal } = this.#shutdown;
-    for (let delayMs = CHECK_INTERVAL_MS; await sleepUnlessAborted(this.options.clock, delayMs, signal);) {
+    const { clock } = this.options;
+    for (let delayMs = CHECK_INTERVAL_MS; await sleepUnlessAborted(clock, alignDelay(clock.now(), delayMs), signal);) {
       delayMs = CHECK_INTERVAL_MS;
       try {
         const addresses = await this.#chooseAddresses();

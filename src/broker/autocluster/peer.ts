@@ -7,6 +7,7 @@ import type { Registry } from "../../core/broker_interface.ts";
 import { type ClusterNotFormedError, errorMessage } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { Alarm, sleepUnlessAborted, sleepUntilWoken } from "../../core/async.ts";
+import { alignDelay } from "../../core/ticks.ts";
 import { addGatewayBypass } from "../../nats/gateway_bypass.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 import type { GatewayEntry } from "../gateway/address_book.ts";
@@ -258,9 +259,10 @@ export class BrokerPeer {
         if (!signal.aborted) this.log.debug("cannot reconcile broker cluster topology", { error: String(error) });
         await this.#retireIfRemoved();
       }
+      const delayMs = alignDelay(performance.now(), POLL_INTERVAL_MS);
       await sleepUntilWoken(
         changed,
-        (woken) => sleepUnlessAborted(systemClock, POLL_INTERVAL_MS, AbortSignal.any([signal, woken])),
+        (woken) => sleepUnlessAborted(systemClock, delayMs, AbortSignal.any([signal, woken])),
       );
     }
   }

@@ -11,6 +11,7 @@ import { sleepUnlessAborted } from "../../core/async.ts";
 import { errorMessage } from "../../core/errors.ts";
 import type { Registry } from "../../core/broker_interface.ts";
 import type { Log } from "../../core/runtime_interface.ts";
+import { alignDelay } from "../../core/ticks.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 import { GatewayStore } from "../gateway/store.ts";
 import type { HostPort } from "../server/server_config.ts";
@@ -133,7 +134,7 @@ export class ClusterSeed {
 
   async #run(): Promise<void> {
     const { signal } = this.#shutdown;
-    while (await sleepUnlessAborted(systemClock, POLL_INTERVAL_MS, signal)) {
+    while (await sleepUnlessAborted(systemClock, alignDelay(performance.now(), POLL_INTERVAL_MS), signal)) {
       try {
         if (this.#plans.read()?.ready === true) await this.#maintainCluster();
         else if (!await this.#rejoinIfNeeded()) {

@@ -30,6 +30,7 @@ import {
 } from "./cluster_view.ts";
 import type { EmbeddedServer } from "./supervisor.ts";
 import { quoteShellWord } from "../../core/format.ts";
+import { alignDelay } from "../../core/ticks.ts";
 
 export interface MonitorTimings {
   /** How often the cluster's state is polled. */
@@ -179,7 +180,7 @@ export class ClusterMonitor {
   async #monitor(): Promise<void> {
     const { signal } = this.#shutdown;
     let failedPolls = 0;
-    while (await sleepUnlessAborted(systemClock, this.timings.pollIntervalMs, signal)) {
+    while (await sleepUnlessAborted(systemClock, alignDelay(performance.now(), this.timings.pollIntervalMs), signal)) {
       try {
         const role = await this.#inspector.fetchMetaRole();
         // The other brokers are queried only in doubt, so that an idle cluster causes little traffic.

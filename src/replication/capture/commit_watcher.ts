@@ -1,6 +1,7 @@
 /** Detects other connections' commits, schema changes and replacement of the database file, and schedules scans. */
 import type { Database, Statement } from "../../core/database_interface.ts";
 import type { OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
+import { timeUntilTick } from "../../core/ticks.ts";
 import type { LastCommits } from "../../sqlite/driver/checkpoint.ts";
 import { isReplaced } from "../../sqlite/driver/connection.ts";
 import { DatabaseFile } from "../../sqlite/driver/file_identity.ts";
@@ -301,7 +302,7 @@ export class CommitWatcher {
     this.watchingSince ??= now;
     if (this.needsValidation) return VALIDATION_POLL_INTERVAL_MS;
     const isActive = now - this.lastCommits.external < IDLE_AFTER_MS;
-    return this.hasMissedEvent || isActive ? POLL_INTERVAL_MS : IDLE_POLL_INTERVAL_MS;
+    return this.hasMissedEvent || isActive ? POLL_INTERVAL_MS : timeUntilTick(now, IDLE_POLL_INTERVAL_MS);
   }
 
   isWriting(now: number): boolean {
