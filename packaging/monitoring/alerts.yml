@@ -118,13 +118,14 @@ groups:
           summary: "{{ $labels.instance }} has a persistent problem, such as a failing backup"
           description: "`marmot status` shows the cause."
 
-      # No snapshot is taken while no row changes. The timestamp is 0 if no snapshot is known.
+      # Snapshots are at least daily while rows change. The timestamp is 0 if no snapshot is known. A backup that has
+      # stopped shows much sooner, as the doctor's error backup_stale.
       - alert: MarmotNoSnapshot
         expr: >-
-          time() - max(marmot_last_snapshot_timestamp_seconds) > 4 * 3600
+          time() - max(marmot_last_snapshot_timestamp_seconds) > 28 * 3600
           and sum(increase(marmot_rows_out_total[3h])) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "No snapshot from the last 4 hours is known"
+          summary: "No snapshot from the last 28 hours is known"
           description: "Run `marmot status` to see why snapshots are failing."

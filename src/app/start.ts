@@ -189,12 +189,13 @@ function buildNodeSettings(config: Config): Partial<NodeOptions> {
 }
 
 async function buildSnapshotPlan(effective: EffectiveConfig): Promise<SnapshotPlan | undefined> {
-  const { config } = effective;
+  const { config, origins } = effective;
   if (config.store === undefined) return undefined;
   return {
     store: await openConfiguredStore(effective, { variables: process.env, directory: process.cwd() }),
     everyMs: config.snapshotEvery,
     keep: config.snapshotKeep,
     maxAgeMs: config.snapshotMaxAge,
+    maySkip: !origins.has("snapshotEvery") && !origins.has("snapshotKeep") && !origins.has("snapshotMaxAge"),
   };
 }

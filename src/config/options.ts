@@ -325,11 +325,12 @@ export const configSchema = v.object({
   snapshotEvery: option(duration(MIN_SNAPSHOT_EVERY, MAX_SNAPSHOT_EVERY, "1h"), {
     group: SNAPSHOTS,
     help:
-      "interval at which one node takes a snapshot; skipped if nothing changed. Without a store, the broker keeps the last two",
+      "interval at which one node takes a snapshot; skipped if nothing changed and, unless a snapshot option is set, " +
+      "for up to a day if little changed. Without a store, the broker keeps the last two",
   }),
   snapshotKeep: option(wholeNumber(1, MAX_SNAPSHOTS, DEFAULT_SNAPSHOTS), {
     group: SNAPSHOTS,
-    help: "number of snapshots to keep; the oldest are deleted first",
+    help: "number of snapshots to keep; the oldest are deleted first. By default, those skipped for few changes count too",
   }),
   snapshotMaxAge: option(optionalDuration(MIN_SNAPSHOT_EVERY, MAX_RETENTION_AGE), {
     group: SNAPSHOTS,

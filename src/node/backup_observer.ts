@@ -41,20 +41,24 @@ export async function observeBackup(
 }
 
 function deriveState(
-  { id, time, store = "the store", positions, everyMs }: SnapshotRecord,
+  record: SnapshotRecord,
   plan: Pick<SnapshotPlan, "everyMs"> | undefined,
   cursors: readonly number[],
   previous: BackupState | undefined,
 ): BackupState {
+  const { id, time, store = "the store", skipped } = record;
+  const { positions, everyMs } = skipped ?? record;
   const snapshot = id === undefined ? undefined : { time: new Date(time).toISOString(), store };
   const isBehind = snapshot === undefined
     ? plan !== undefined
     : cursors.some((cursor, shard) => cursor > (positions[shard] ?? 0));
-  const knownSince = previous?.snapshot?.time === snapshot?.time ? previous?.behindSince : undefined;
+  const isSame = previous?.snapshot?.time === snapshot?.time && previous?.skipped === skipped?.count;
+  const knownSince = isSame ? previous?.behindSince : undefined;
   return {
     hasStore: plan !== undefined,
     everyMs: everyMs ?? plan?.everyMs ?? ASSUMED_INTERVAL_MS,
     snapshot,
+    skipped: skipped?.count,
     behindSince: knownSince ?? (isBehind ? new Date().toISOString() : undefined),
   };
 }

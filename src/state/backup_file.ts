@@ -12,7 +12,9 @@ export interface BackupState {
   readonly everyMs: number;
   /** The cluster's last snapshot in a store. */
   readonly snapshot?: { readonly time: string; readonly store: string } | undefined;
-  /** When this node first noticed that it has changes that the last snapshot lacks. */
+  /** The number of later snapshots that were skipped because the archive had all changes. */
+  readonly skipped?: number | undefined;
+  /** When this node first noticed that it has changes that follow the last stored or skipped snapshot. */
   readonly behindSince?: string | undefined;
 }
 

@@ -62,6 +62,7 @@ export interface SnapshotOptions {
   readonly isInNode?: boolean;
   /** See `Manifest.unscheduled`. */
   readonly unscheduled?: boolean;
+  readonly skipped?: Manifest["skipped"];
   /** The result of `measureClockLead`. */
   readonly clockLeadMs?: number | undefined;
   readonly marker?: SiteMarker | undefined;
@@ -137,6 +138,7 @@ export async function createSnapshot(options: SnapshotOptions): Promise<Manifest
         ...options.site && await describeSite(options.site, runtime, signal),
         ...mark && { mark },
         ...options.companions && { companions: options.companions },
+        ...options.skipped && { skipped: options.skipped },
         ...metadata,
         bytes,
         stored,

@@ -72,6 +72,8 @@ export interface Manifest {
   readonly tables?: readonly TableState[];
   /** Set if the snapshot was taken ahead of schedule because of a schema change or capture gap. */
   readonly unscheduled?: true;
+  /** How many scheduled snapshots were skipped before this one, and the ID of the snapshot before them. */
+  readonly skipped?: { readonly count: number; readonly base: string } | undefined;
 }
 
 /** An entry in a snapshot's chunk list, which is stored as JSON in file order. */

@@ -12,6 +12,9 @@ import { type Heartbeat, withHeartbeat } from "../../core/heartbeat.ts";
 import { jsonKey, type RegistryKey, supportsKeys } from "../../core/registry_client.ts";
 import { type Claim, TaskLease, TimestampClamp } from "../../core/task_lease.ts";
 import type { SiteMarker } from "./site_mark.ts";
+import { errorMessage } from "../../core/errors.ts";
+import { type Coverage, extendCoverage } from "./archive_coverage.ts";
+import { type Retention, selectRetained } from "./retention.ts";
 import { BackupProblem } from "./backup_problem.ts";
 import { createSnapshot, measureClockLead } from "./create.ts";
 import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
@@ -33,13 +36,30 @@ const UNSCHEDULED_BURST = 5;
 const UNSCHEDULED_WINDOW_MS = 3_600_000;
 const MIN_BACKOFF_MS = 1_000;
 const MAX_BACKOFF_MS = 600_000;
+/** Snapshots are skipped for at most this many intervals, which is a day by default. */
+const MAX_INTERVALS = 24;
 
-export interface SnapshotPlan {
+export interface SnapshotPlan extends Retention {
   readonly store: Store;
   readonly everyMs: number;
-  /** The number of snapshots to retain. Unscheduled snapshots are counted separately. */
-  readonly keep: number;
-  readonly maxAgeMs?: number | undefined;
+}
+
+/** The scheduled snapshots that were skipped since the last one. Nodes that never skip, such as 0.6, ignore them. */
+interface SkippedSnapshots extends Coverage {
+  readonly count: number;
+  /** When the last one was due. */
+  readonly time: number;
+  readonly everyMs: number;
+}
+
+/** The snapshot for which this node has acquired the lease. */
+interface DueSnapshot {
+  readonly time: number;
+  readonly previous: SnapshotRecord;
+  readonly isSkippable?: boolean;
+  /** If the snapshot is unscheduled, when the last scheduled one was started or skipped. */
+  readonly scheduledAt?: number | undefined;
+  readonly skipped?: Manifest["skipped"];
 }
 
 /**
@@ -55,7 +75,7 @@ export interface SnapshotRecord {
   readonly store?: string;
   /** When the snapshot was started. */
   readonly time: number;
-  /** The snapshot interval of the node that took the snapshot. Older versions omit it. */
+  /** The longest time until the next snapshot, if rows change. Older versions omit it. */
   readonly everyMs?: number;
   /** If the snapshot was unscheduled, when the last scheduled snapshot was started. */
   readonly scheduledAt?: number | undefined;
@@ -64,6 +84,7 @@ export interface SnapshotRecord {
   /** The size in bytes of the stored snapshot (`stored`) and of the streams when it was taken (`streamed`). */
   readonly stored?: number;
   readonly streamed?: number;
+  readonly skipped?: SkippedSnapshots;
   /** Requests an early snapshot, for example because the archive has no snapshot to start from. */
   readonly isWanted?: true;
   /** The lease held by the node that is currently taking a snapshot. */
@@ -125,8 +146,7 @@ export class SnapshotScheduler {
   private storeCheckedAt = -Infinity;
   /** If the last snapshot is missing, the time of this cluster's newest remaining snapshot, or 0 if there is none. */
   private newestStoredAt = 0;
-  /** If the claimed snapshot is unscheduled, when the last scheduled snapshot was started. */
-  private scheduledAt: number | undefined;
+  private due: DueSnapshot = { time: 0, previous: NO_SNAPSHOT };
   /** Monotonic times of recent attempts at unscheduled snapshots. */
   private attempts: number[] = [];
   private readonly lastSnapshotTime = new TimestampClamp();
@@ -146,13 +166,18 @@ export class SnapshotScheduler {
     const { onSuccess, onFailure } = this.createReporter();
     while (!signal.aborted) {
       try {
-        if (await this.claimIfDue()) await this.takeSnapshot();
+        await this.check();
         onSuccess();
       } catch (error) {
         if (!signal.aborted) onFailure(error instanceof Error ? error : new Error(String(error)));
       }
       await this.waitForNextCheck();
     }
+  }
+
+  /** Takes or skips a snapshot if one is due. */
+  async check(): Promise<void> {
+    if (await this.claimIfDue() && !await this.trySkip()) await this.takeSnapshot();
   }
 
   private get checkIntervalMs(): number {
@@ -201,16 +226,29 @@ export class SnapshotScheduler {
     const hasUnarchived = monitor !== undefined && monitor.demand !== "none";
     const intervalMs = this.plan.everyMs * (parked.length > 0 ? PARKED_DELAY_FACTOR : 1);
     return await this.lease.acquire(node, (record, now) => {
-      const isUnchanged = !hasUnarchived && shards.every(({ cursor }, shard) => cursor === record.positions[shard]);
-      const last = this.lastSnapshotTime.clamp(isMissing ? this.newestStoredAt : record.scheduledAt ?? record.time);
+      const { everyMs, maySkip = false } = this.plan;
+      const skipped = maySkip ? record.skipped : undefined;
+      const { positions } = skipped ?? record;
+      const isUnchanged = !hasUnarchived && shards.every(({ cursor }, shard) => cursor === positions[shard]);
+      const lastDueAt = skipped?.time ?? record.scheduledAt ?? record.time;
+      const last = this.lastSnapshotTime.clamp(isMissing ? this.newestStoredAt : lastDueAt);
       // A new store gets a snapshot immediately. If nodes have different stores by mistake, each store keeps its own
       // schedule.
       const isDue = now - last >= intervalMs + this.scheduleOffsetMs(record.node === node);
-      const isWanted = record.isWanted === true &&
-        Math.abs(now - record.time) >= this.plan.everyMs / CHECKS_PER_INTERVAL;
+      const isWanted = record.isWanted === true && Math.abs(now - record.time) >= everyMs / CHECKS_PER_INTERVAL;
       const wasClockSetBack = record.node === node && record.time > now;
-      const isScheduled = isWanted || wasClockSetBack || (isDue && (!isUnchanged || isMissing));
-      this.scheduledAt = isScheduled ? undefined : last;
+      const isOld = Math.round(Math.abs(now - record.time) / everyMs) >= MAX_INTERVALS;
+      const isForced = isWanted || wasClockSetBack || (isDue && (isMissing || (isOld && skipped !== undefined)));
+      const isScheduled = isForced || (isDue && !isUnchanged);
+      // Without further changes, this snapshot is the last skipped one, and must not be counted twice.
+      const count = (skipped?.count ?? 0) - Number(isScheduled && isUnchanged);
+      this.due = {
+        time: now,
+        previous: record,
+        isSkippable: maySkip && !isForced && !isOld && !hasUnarchived && parked.length === 0,
+        scheduledAt: isScheduled ? undefined : last,
+        skipped: count > 0 && !isMissing ? { count, base: record.id! } : undefined,
+      };
       return isScheduled || isPrompt;
     });
   }
@@ -234,19 +272,44 @@ export class SnapshotScheduler {
     return false;
   }
 
+  private get heartbeat(): Heartbeat {
+    const { runtime: { clock, log }, signal, status } = this.context;
+    return {
+      clock,
+      intervalMs: LEASE_DURATION_MS / 3,
+      signal,
+      send: () => this.lease.renew(status().id),
+      onError: (error) => log.debug("cannot renew snapshot lease", { error: String(error) }),
+    };
+  }
+
+  /** Releases the lease without a snapshot if the archive can stand in for it. */
+  private async trySkip(): Promise<boolean> {
+    const { context, plan: { store, everyMs }, due: { time, previous, isSkippable } } = this;
+    if (!isSkippable) return false;
+    const before = previous.skipped ?? { count: 0, bytes: 0, positions: previous.positions };
+    const cursors = context.status().shards.map(({ cursor }) => cursor);
+    const coverage = await withHeartbeat(this.heartbeat, () => extendCoverage(store, before, cursors, context))
+      .catch(errorMessage);
+    context.signal.throwIfAborted();
+    if (typeof coverage === "string") {
+      context.runtime.log.info("taking a snapshot", { reason: coverage });
+      return false;
+    }
+    const skipped = { ...coverage, count: before.count + 1, time, everyMs };
+    // The longer interval keeps version 0.6 from reporting a stale backup.
+    const changes = { skipped, everyMs: everyMs * MAX_INTERVALS, claim: undefined };
+    await this.key.update(this.registry, (record) => record.id === previous.id ? { ...record, ...changes } : undefined);
+    context.runtime.log.debug("snapshot skipped; the archive has all changes", { bytes: coverage.bytes });
+    return true;
+  }
+
   protected async takeSnapshot(): Promise<Manifest> {
     const { dbPath, runtime, problems, signal } = this.context;
     const isPrompt = this.isPromptDue();
-    const heartbeat: Heartbeat = {
-      clock: runtime.clock,
-      intervalMs: LEASE_DURATION_MS / 3,
-      signal,
-      send: () => this.lease.renew(this.context.status().id),
-      onError: (error) => runtime.log.debug("cannot renew snapshot lease", { error: String(error) }),
-    };
     try {
       const { store } = this.plan;
-      const { scheduledAt, isThrottled } = this;
+      const { due: { scheduledAt, skipped }, isThrottled, heartbeat } = this;
       const { manifest, known: record } = await withHeartbeat(heartbeat, async () => {
         await this.context.blocks?.waitForScan();
         // Changes captured before a table was replaced must not be replayed over its new rows.
@@ -255,7 +318,7 @@ export class SnapshotScheduler {
         // A progress bar would overwrite the output of an application that shares the terminal.
         const background = { ...runtime, log: redirectProgress(runtime.log, undefined) };
         const clockLeadMs = await measureClockLead(this.context.streams ?? [], runtime.log);
-        const options = { dbPath, store, runtime: background, signal, isThrottled, unscheduled, clockLeadMs };
+        const options = { dbPath, store, runtime: background, signal, isThrottled, unscheduled, skipped, clockLeadMs };
         const { marker, blocks } = this.context;
         const manifest = await createSnapshot({ ...options, site: this.context.site, marker, blocks, isInNode: true });
         const record = await this.createRecord(manifest);
@@ -279,19 +342,13 @@ export class SnapshotScheduler {
   }
 
   private async removeExpired(newest: Manifest): Promise<void> {
-    const { store, keep: retainCount, maxAgeMs = Infinity } = this.plan;
+    const { store } = this.plan;
     const { signal } = this.context;
     // The store may be shared with another cluster.
     const snapshots = (await readManifests(store, signal)).manifests.filter(({ cluster }) =>
       cluster === newest.cluster
     );
-    const cutoff = Date.parse(newest.time) - maxAgeMs;
-    // Unscheduled snapshots are counted separately, so that migrations do not shorten the history.
-    const scheduled = snapshots.filter(({ unscheduled }) => !unscheduled).slice(-retainCount);
-    const unscheduled = snapshots.filter(({ id, unscheduled }) => unscheduled && id > (scheduled[0]?.id ?? "")).slice(
-      -retainCount,
-    );
-    const retained = [newest, ...scheduled, ...unscheduled].filter(({ time }) => Date.parse(time) >= cutoff);
+    const retained = selectRetained(snapshots, newest, this.plan);
     for (const { id } of snapshots) {
       if (!retained.some((snapshot) => snapshot.id === id)) await removeSnapshot(store, id, signal);
     }

@@ -94,6 +94,10 @@ export class StoredBlocks {
     return undefined;
   }
 
+  async hasAll(digests: ReadonlySet<string>): Promise<boolean> {
+    return digests.isSubsetOf(new Set((await this.listBlocks()).map((name) => name.split(".")[0])));
+  }
+
   /** Returns the blocks of a snapshot and of the changes that were archived after it. */
   async listSince(snapshot: Manifest): Promise<Set<string>> {
     const digests = new Set(await this.readList(snapshotListName(snapshot.id)));

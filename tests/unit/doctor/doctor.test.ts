@@ -243,6 +243,12 @@ test("a node without a store learns about another node's snapshots, and since wh
   await SNAPSHOT_KEY.set(cluster.registry, { ...record, time: 1, positions: [0] });
   await waitUntil("the node is ahead of the snapshot", () => Promise.resolve(readState()?.behindSince !== undefined));
   assert.deepEqual((await runDoctor(a)).findings, []);
+  const skipped = { count: 1, time: 2, positions: [1_000], bytes: 1, everyMs: HOUR_MS };
+  await SNAPSHOT_KEY.set(cluster.registry, { ...record, time: 1, positions: [0], everyMs: 24 * HOUR_MS, skipped });
+  await waitUntil("the archive is current", () => Promise.resolve(readState()?.behindSince === undefined));
+  assert.equal(readState()?.everyMs, HOUR_MS);
+  await SNAPSHOT_KEY.set(cluster.registry, { ...record, time: 1, positions: [0] });
+  await waitUntil("the node is ahead again", () => Promise.resolve(readState()?.behindSince !== undefined));
   await SNAPSHOT_KEY.set(cluster.registry, { ...record, time: 2, positions: [1_000] });
   await waitUntil("the snapshot is current", () => Promise.resolve(readState()?.behindSince === undefined));
 });
