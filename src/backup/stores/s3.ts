@@ -1,6 +1,5 @@
 /** Implements a store in a bucket on Amazon S3 or a compatible service. */
 import { createHash } from "node:crypto";
-import { AwsV4Signer } from "aws4fetch";
 import { untilAborted } from "../../core/async.ts";
 import { errorMessage, type MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
@@ -79,7 +78,7 @@ export class S3Store implements Store {
     for (let continuationToken = "";;) {
       const query = new URLSearchParams({ "list-type": "2", delimiter: "/", prefix });
       if (continuationToken !== "") query.set("continuation-token", continuationToken);
-      const listing = parseResponse(await this.request("GET", `?${query}`, signal), "ListBucketResult");
+      const listing = await parseResponse(await this.request("GET", `?${query}`, signal), "ListBucketResult");
       if (listing === undefined) throw this.toError(NOT_S3);
       const found = [...textsAt(listing, "Contents", "Key"), ...textsAt(listing, "CommonPrefixes", "Prefix")];
       names.push(...found.filter((name) => name.startsWith(prefix)).map((name) => name.slice(prefix.length)));
@@ -123,7 +122,7 @@ export class S3Store implements Store {
       const request = { method, headers, ...(method === "PUT" ? { body: data } : {}) };
       const { response, body } = await fetchUnlessStalled(url, request, signal);
       if (response.ok) return isWebPage(body) ? NOT_S3 : { answer: body };
-      const details = parseResponse(body, "Error");
+      const details = await parseResponse(body, "Error");
       const [code = `status ${response.status}`] = textsAt(details, "Code");
       const [message = ""] = textsAt(details, "Message");
       // A 404 for an upload, a listing or the bucket itself means that the address is wrong.
@@ -152,10 +151,11 @@ export class S3Store implements Store {
     }
   }
 
-  private sign(method: string, path: string, data: Uint8Array, session: AwsSession) {
+  private async sign(method: string, path: string, data: Uint8Array, session: AwsSession) {
     const { bucket, region = session.region ?? DEFAULT_REGION, endpoint = session.endpoint } = this.options;
     const { accessKeyId, secretAccessKey, sessionToken } = session;
-    return new AwsV4Signer({
+    const { AwsV4Signer } = await import("aws4fetch");
+    return await new AwsV4Signer({
       method,
       url: buildBucketUrl(bucket, region, endpoint, this.options.addressingStyle ?? session.addressingStyle) + path,
       headers: {

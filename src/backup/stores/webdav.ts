@@ -120,7 +120,7 @@ export class WebDavStore implements Store {
     const headers = { depth: "1", "content-type": "application/xml" };
     const { status, data } = await this.request("PROPFIND", path, signal, { headers, body: PROPFIND_BODY });
     if (status === STATUS.notFound) return undefined;
-    const found = textsAt(parseResponse(data, "multistatus"), "response", "href")
+    const found = textsAt(await parseResponse(data, "multistatus"), "response", "href")
       .map((href) => decodeURIComponent(new URL(href.trim(), this.options.url).pathname).replace(/\/+$/, ""));
     // The response includes the directory itself, which has the shortest path.
     const directoryPath = found.reduce((one, other) => other.length < one.length ? other : one, found[0] ?? "");

@@ -1,10 +1,11 @@
 /** Parses the XML responses of S3 and WebDAV servers. Namespace prefixes are ignored. */
-import { parseXml, XmlElement, XmlError } from "@rgrove/parse-xml";
+import type { XmlElement } from "@rgrove/parse-xml";
 
 const SNIFF_BYTES = 256;
 
 /** Returns the root element, or undefined if the body is not well-formed XML with a root of that name. */
-export function parseResponse(body: Uint8Array | undefined, rootName: string): XmlElement | undefined {
+export async function parseResponse(body: Uint8Array | undefined, rootName: string): Promise<XmlElement | undefined> {
+  const { parseXml, XmlError } = await import("@rgrove/parse-xml");
   try {
     const { root } = parseXml(new TextDecoder().decode(body).trimStart());
     return root !== null && localName(root) === rootName ? root : undefined;
@@ -20,7 +21,7 @@ export function textsAt(parent: XmlElement | undefined, ...path: readonly string
   const [name, ...rest] = path;
   if (name === undefined) return [parent.text];
   return parent.children.flatMap((child) =>
-    child instanceof XmlElement && localName(child) === name ? textsAt(child, ...rest) : []
+    "children" in child && localName(child) === name ? textsAt(child, ...rest) : []
   );
 }
 
