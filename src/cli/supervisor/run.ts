@@ -16,6 +16,7 @@ import { readStatus, readStatusFile } from "../../state/status.ts";
 import { summarizeFindings } from "../commands/status.ts";
 import type { Application } from "./application.ts";
 import { type StartedNode, startFromConfig, type StartRequest } from "../../app/start.ts";
+import { logFrequentConnections } from "../../doctor/connection_check.ts";
 import { watchForStrayWrites } from "../../app/stray_writes.ts";
 import { resolveHttpOptions } from "../../app/resolve_config.ts";
 import type { ChannelServer } from "../../channel/server.ts";
@@ -92,6 +93,8 @@ export async function runNode(options: RunOptions): Promise<number> {
     services.channel = await openChannel(started, runtime, !isFirstStart, () => reload(services, options));
     if (options.isSite || given.config.proxy !== undefined) {
       await watchForStrayWrites(started, given.config.files, runtime, stop);
+      const others = started.site?.auxiliaries.filter(({ kind }) => kind === "application") ?? [];
+      void logFrequentConnections([started.node, ...others].map(({ dbPath }) => dbPath), runtime, stop);
     }
     const drainMs = application === undefined ? BRIEF_DRAIN_MS : options.drainMs;
     return { ...started, node: closeChannelOnStop(started.node, services.channel, drainMs) };

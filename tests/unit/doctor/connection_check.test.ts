@@ -1,11 +1,15 @@
 /** Tests the finding about applications that keep reconnecting, with real file events and a controlled clock. */
 import assert from "node:assert/strict";
+import { mkdirSync } from "node:fs";
 import { platform } from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { checkConnections } from "../../../src/doctor/connection_check.ts";
+import { checkConnections, logFrequentConnections } from "../../../src/doctor/connection_check.ts";
 import { buildFindings } from "../../../src/doctor/findings.ts";
 import { watchFileOpens } from "../../../src/runtime/file_open_watcher.ts";
+import { findDatabase } from "../../../src/state/data_directory.ts";
+import { writeProxyReport } from "../../../src/state/proxy_report_file.ts";
+import { createRecordingLog } from "../../harness/recording_log.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 
 const NEEDS_INOTIFY = { skip: platform !== "linux" };
@@ -41,4 +45,41 @@ test("ignores persistent connections and a health check that connects every seco
 
 test("does not watch a database whose connections are cheap", async () => {
   assert.deepEqual(await check({ costMs: 0.5 }), { findings: [], pauses: 0 });
+});
+
+/** Serves `requests` in each of 20 intervals. Returns the logged messages and the number of checks. */
+async function serve(requests: number, reconnects: boolean) {
+  await using folder = await tempFolder();
+  const path = folder.file("app.db");
+  using kept = new DatabaseSync(path);
+  kept.exec("PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY)");
+  mkdirSync(`${path}-marmot`);
+  const [stop, messages] = [new AbortController(), [] as string[]];
+  let [time, intervals, checks] = [0, 0, 0];
+  const sleep = (ms: number) => {
+    using opened = reconnects ? new DatabaseSync(path) : undefined;
+    (opened ?? kept).exec("SELECT * FROM page");
+    if (ms > 1_000 && ++intervals > 20) stop.abort();
+    const counts = { read: intervals * requests, confirmed: 0, unleased: 0, rejected: 0, unknown: 0 };
+    writeProxyReport(findDatabase(path, false), { requests: counts, writingRoutes: [] });
+    return Promise.resolve();
+  };
+  const openings = (path: string) => {
+    checks++;
+    return watchFileOpens(path);
+  };
+  const log = { ...createRecordingLog(), info: (...entry: unknown[]) => void messages.push(JSON.stringify(entry)) };
+  await logFrequentConnections([path], { clock: { now: () => time += 7, sleep }, openings, log }, stop.signal);
+  return { messages, checks };
+}
+
+test("a busy site logs the finding once, with the setting", NEEDS_INOTIFY, async () => {
+  const { messages } = await serve(100, true);
+  assert.equal(messages.length, 1);
+  assert.match(messages[0]!, /keeps opening new connections.*7\.0 ms.*CONN_MAX_AGE/);
+});
+
+test("a quiet site is not checked, and one that keeps its connections ever less often", NEEDS_INOTIFY, async () => {
+  assert.deepEqual(await serve(10, true), { messages: [], checks: 0 });
+  assert.deepEqual(await serve(100, false), { messages: [], checks: 5 });
 });
