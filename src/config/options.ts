@@ -330,7 +330,8 @@ export const configSchema = v.object({
   }),
   snapshotKeep: option(wholeNumber(1, MAX_SNAPSHOTS, DEFAULT_SNAPSHOTS), {
     group: SNAPSHOTS,
-    help: "number of snapshots to keep; the oldest are deleted first. By default, those skipped for few changes count too",
+    help:
+      "number of snapshots to keep; the oldest are deleted first. By default, those skipped for few changes count too",
   }),
   snapshotMaxAge: option(optionalDuration(MIN_SNAPSHOT_EVERY, MAX_RETENTION_AGE), {
     group: SNAPSHOTS,

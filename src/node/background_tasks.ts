@@ -132,7 +132,7 @@ export class BackgroundTasks {
     this.archiving = runArchiver(store, broker, { ...backup, stopping: this.stopping.signal, beforeWrite });
     await Promise.all([
       this.archiving,
-      monitor.run(),
+      monitor.run(node.activity),
       store.keepRenewed(node.signal),
       runSnapshotScheduler({ ...plan, store }, broker.registry, { ...backup, monitor, settled }),
     ]);

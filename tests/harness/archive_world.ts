@@ -1,6 +1,8 @@
 /** Runs the archiver against streams of placeholder messages, using a simulated clock. */
 import assert from "node:assert/strict";
 import { existsSync, readdirSync, renameSync } from "node:fs";
+import { setImmediate as yieldToEventLoop } from "node:timers/promises";
+import { Notifier } from "../../src/core/task_runner.ts";
 import { runArchiver } from "../../src/backup/archive/archiver.ts";
 import { writeManifest } from "../../src/backup/snapshot/manifest.ts";
 import { findRecoveryPoint, readArchivedMessages } from "../../src/backup/restore/recovery_points.ts";
@@ -13,6 +15,7 @@ import type { TempFolder } from "./tmp.ts";
 
 export const CLUSTER = "c1";
 export const SIGNAL = new AbortController().signal;
+const POLL_MS = 250;
 const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
 
 /** The streams and backup store of a cluster, and one node that archives the streams. */
@@ -76,14 +79,21 @@ export class ArchiveWorld {
     return id;
   }
 
-  /** Runs the archiver for the given number of polls, calling `callback` after each poll. */
+  /** Runs the archiver and calls `callback` after each poll, which is a pause or at most 250 ms of one. */
   async run(polls: number, callback: (poll: number) => unknown = () => {}): Promise<void> {
     const stop = new AbortController();
     let [clock, poll] = [0, 0];
-    const sleep = async (ms: number) => {
-      clock += ms;
-      await callback(++poll);
-      if (poll >= polls) stop.abort();
+    const activity = new Notifier();
+    const sleep = async (ms: number, signal: AbortSignal) => {
+      const end = clock + ms;
+      do {
+        clock = Math.min(end, clock + POLL_MS);
+        const before = String(this.positions);
+        await callback(++poll);
+        if (poll >= polls) stop.abort();
+        if (String(this.positions) !== before) activity.notify();
+        await yieldToEventLoop();
+      } while (clock < end && !signal.aborted);
     };
     const change = (key: string, change: (text: string | undefined) => string | undefined) => {
       const text = change(this.registryEntries.get(key));
@@ -99,6 +109,7 @@ export class ArchiveWorld {
       >[2]["runtime"],
       problems: createProblems(this.log),
       signal: stop.signal,
+      activity: activity.subscribe,
       status: () => ({ id: "n", connected: true, shards: shards() }),
     });
   }

@@ -2,7 +2,7 @@
  * Copies stream messages to the store for point-in-time recovery. A registry lease selects one node as the archiver.
  * While the store is unreachable, the messages remain in the streams and are archived later.
  */
-import { sleepUnlessAborted } from "../../core/async.ts";
+import { runTask, type TaskProblem, type WakeSource } from "../../core/task_runner.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
@@ -34,10 +34,10 @@ import { ARCHIVED_KEY, ARCHIVER_KEY } from "../../cluster/archive_progress.ts";
 
 /** Another node takes over if the lease is not renewed within this time. */
 const LEASE_DURATION_MS = 30_000;
-/** How often the other nodes try to acquire the lease. */
-const STANDBY_POLL_INTERVAL_MS = 10_000;
-/** How often the archiver checks for newly applied messages. */
-const POLL_INTERVAL_MS = 250;
+/** How often an idle archiver checks its lease, and the other nodes try to acquire it. */
+const IDLE_INTERVAL_MS = 10_000;
+/** The first message after a pause waits this long for the rest of its request. */
+const GATHER_MS = 250;
 /** The minimum delay between segments, unless there is a backlog. */
 const SEGMENT_INTERVAL_MS = 5_000;
 /** A segment ends once its messages reach this size. */
@@ -48,6 +48,7 @@ const TARGET_SEGMENT_BLOCKS = 64;
 const PRUNE_INTERVAL_MS = 600_000;
 /** Limits the deletions between writes, because each may take 30 ms in a remote store. */
 const REMOVAL_BATCH_SIZE = 20;
+const REMOVAL_INTERVAL_MS = 250;
 const DAMAGED_SEGMENT_WARNING = "archive segment is damaged; archiving its changes again";
 const NO_SNAPSHOT_WARNING = "archiving paused until the next snapshot";
 const NO_SNAPSHOT_REASON =
@@ -64,6 +65,8 @@ interface ArchiverContext {
   readonly signal: AbortSignal;
   /** Signals a graceful shutdown. The archiver stores the remaining messages immediately and then exits. */
   readonly stopping?: AbortSignal | undefined;
+  /** Wakes the archiver when a cursor may have advanced. */
+  readonly activity: WakeSource;
   status(): Pick<NodeStatus, "id" | "connected" | "shards">;
   /** Reports schema changes and capture gaps, which must reach the store before the changes that follow them. */
   beforeWrite?(): Promise<void>;
@@ -83,8 +86,7 @@ export async function runArchiver(
   const { registry, streams } = broker;
   if (!supportsKeys(registry) || streams.some(({ read }) => read === undefined)) return;
   const { runtime: { clock }, problems, signal, stopping } = context;
-  const sleepSignal = stopping === undefined ? signal : AbortSignal.any([signal, stopping]);
-  const problem = new BackupProblem("cannot archive changes; they remain in the streams", context);
+  const backupProblem = new BackupProblem("cannot archive changes; they remain in the streams", context);
   const lease = new TaskLease(registry, ARCHIVER_KEY, { durationMs: LEASE_DURATION_MS, reentrant: true });
   const holdsLease = async () => {
     const { id, connected, shards } = context.status();
@@ -93,34 +95,35 @@ export async function runArchiver(
   };
   let archiver: Archiver | undefined;
   let pruneAt = -Infinity;
-  while (!signal.aborted) {
-    let delayMs = STANDBY_POLL_INTERVAL_MS;
-    try {
-      if (await holdsLease()) {
-        archiver ??= new Archiver(store, broker, context, holdsLease);
-        if (stopping?.aborted) return await archiver.flush();
-        // Prune first, because a full store has no room for new segments.
-        if (clock.now() >= pruneAt) {
-          // Set this first, so that a pruning failure does not block archiving.
-          pruneAt = clock.now() + PRUNE_INTERVAL_MS;
-          await archiver.findUnused();
-        }
-        await archiver.removeUnused();
-        delayMs = await archiver.archiveNext();
-      } else {
-        archiver = undefined;
-        noSnapshotProblem(problems).clear();
-      }
-      problem.clear();
-    } catch (error) {
+  const run = async () => {
+    if (!await holdsLease()) {
+      archiver = undefined;
+      return noSnapshotProblem(problems).clear();
+    }
+    archiver ??= new Archiver(store, broker, context, holdsLease);
+    if (stopping?.aborted) return await archiver.flush();
+    // Prune first, because a full store has no room for new segments.
+    if (clock.now() >= pruneAt) {
+      // Set this first, so that a pruning failure does not block archiving.
+      pruneAt = clock.now() + PRUNE_INTERVAL_MS;
+      await archiver.findUnused();
+    }
+    return Math.min(await archiver.removeUnused(), await archiver.archiveNext());
+  };
+  const problem: TaskProblem = {
+    clear: () => backupProblem.clear(),
+    fail(error) {
       // Reload the state from the store, because another node may have taken over.
       archiver = undefined;
-      if (!signal.aborted && context.status().connected) problem.fail(error);
-      delayMs = SEGMENT_INTERVAL_MS;
-    }
-    if (stopping?.aborted) return;
-    await sleepUnlessAborted(clock, delayMs, sleepSignal);
-  }
+      if (!signal.aborted && context.status().connected) backupProblem.fail(error);
+    },
+  };
+  const whileIdle: WakeSource = (wake) => context.activity(() => archiver?.isIdle && wake());
+  await runTask(
+    { name: "archive changes", wakeOn: [whileIdle], intervalMs: IDLE_INTERVAL_MS, throttleMs: GATHER_MS, problem, run },
+    { ...context, signal: stopping === undefined ? signal : AbortSignal.any([signal, stopping]) },
+  );
+  if (!signal.aborted) await run().catch(problem.fail);
 }
 
 function noSnapshotProblem(problems: Problems): Condition {
@@ -128,6 +131,8 @@ function noSnapshotProblem(problems: Problems): Condition {
 }
 
 class Archiver {
+  /** True while the archive has every applied message. */
+  isIdle = false;
   private readonly archive: Archive;
   private readonly cluster: string;
   /** The chain being extended. Empty until its first segment is written. */
@@ -159,9 +164,10 @@ class Archiver {
   /** Writes a segment of applied messages if one is due. Returns the delay before the next call, in milliseconds. */
   async archiveNext(): Promise<number> {
     const { clock } = this.context.runtime;
-    const targets = this.context.status().shards.map(({ cursor }) => cursor);
+    const wasIdle = this.isIdle;
+    this.isIdle = false;
     const remainingMs = this.wroteAt + SEGMENT_INTERVAL_MS - clock.now();
-    if (remainingMs > 0) return Math.min(remainingMs, POLL_INTERVAL_MS);
+    if (remainingMs > 0) return Math.ceil(remainingMs);
     this.end ??= await this.findEnd();
     if (this.end === undefined) {
       this.wroteAt = clock.now();
@@ -173,13 +179,16 @@ class Archiver {
           "backup_failing",
         );
       }
-      return POLL_INTERVAL_MS;
+      return SEGMENT_INTERVAL_MS;
     }
     noSnapshotProblem(this.context.problems).clear();
     const { positions } = this.end;
+    const targets = this.context.status().shards.map(({ cursor }) => cursor);
     const shardsWithMessages = positions.map(({ sequence }, shard) => sequence < targets[shard]!);
     const hasMessages = shardsWithMessages.includes(true);
-    if (!hasMessages && clock.now() < this.watermarkAt + WATERMARK_INTERVAL_MS) return POLL_INTERVAL_MS;
+    if (hasMessages && wasIdle) return GATHER_MS;
+    this.isIdle = !hasMessages;
+    if (this.isIdle && clock.now() < this.watermarkAt + WATERMARK_INTERVAL_MS) return Infinity;
     // This overlaps with the following requests, because a shutdown leaves little time.
     const marking = hasMessages ? this.context.marker?.read() : undefined;
     if (!await this.chainEndExists()) {
@@ -196,7 +205,7 @@ class Archiver {
       if (!isCaughtUp) return 0;
       this.wroteAt = clock.now();
     } else await this.recordWatermark(positions);
-    return POLL_INTERVAL_MS;
+    return hasMessages ? SEGMENT_INTERVAL_MS : Infinity;
   }
 
   /**
@@ -259,15 +268,16 @@ class Archiver {
 
   /**
    * Removes a batch of unused segments, newest first, so that a concurrent restore can still read the start of the
-   * chain.
+   * chain. Returns the delay before the next batch, in milliseconds.
    */
-  async removeUnused(): Promise<void> {
+  async removeUnused(): Promise<number> {
     for (const name of this.unused.splice(-REMOVAL_BATCH_SIZE).reverse()) await this.archive.remove(name);
+    return this.unused.length > 0 ? REMOVAL_INTERVAL_MS : Infinity;
   }
 
   /** Archives everything that this node has applied so far. */
   async flush(): Promise<void> {
-    do this.wroteAt = -Infinity; while (await this.archiveNext() === 0);
+    do [this.wroteAt, this.isIdle] = [-Infinity, false]; while (await this.archiveNext() === 0);
   }
 
   /** Records that the archive is up to date, if the streams confirm that there are no later messages. */

@@ -4,9 +4,10 @@
  */
 import { statSync } from "node:fs";
 import { type Broker, MAX_CACHED_DATABASE_BYTES } from "../../core/broker_interface.ts";
-import { BrokerUnreachableError } from "../../core/errors.ts";
+import { BrokerUnreachableError, errorMessage } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { jsonKey, supportsKeys } from "../../core/registry_client.ts";
+import type { TaskProblem } from "../../core/task_runner.ts";
 import { RETAINED_SNAPSHOTS } from "./broker_cache.ts";
 import { NO_SNAPSHOT, type SnapshotContext, type SnapshotRecord, SnapshotScheduler } from "./scheduler.ts";
 import { listManifestNames, type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
@@ -67,14 +68,14 @@ class BrokerCacheScheduler extends SnapshotScheduler {
    * Failures are not reported as problems. The NATS account may forbid the bucket or lack space for it, in which case
    * joining nodes request a snapshot from a peer.
    */
-  protected override createReporter() {
+  protected override createProblem(): TaskProblem {
     const { clock, log } = this.context.runtime;
-    const onFailure = (error: Error) => {
+    const fail = (error: unknown) => {
       const delayMs = error instanceof BrokerUnreachableError ? this.plan.everyMs : DAY_MS;
       this.notBefore = clock.now() + delayMs;
-      log.debug("cannot cache snapshot in the broker; will retry later", { reason: error.message });
+      log.debug("cannot cache snapshot in the broker; will retry later", { reason: errorMessage(error) });
     };
-    return { onSuccess: () => {}, onFailure };
+    return { clear: () => {}, fail };
   }
 
   /** Adds the cache's size and growth conditions. An idle node checks the registry only once per interval. */

@@ -1,5 +1,5 @@
 /** Schedules snapshots and removes expired ones. A registry lease selects the node that takes each snapshot. */
-import { sleepUnlessAborted } from "../../core/async.ts";
+import { runTask, type TaskProblem } from "../../core/task_runner.ts";
 import type { Registry } from "../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
@@ -30,6 +30,7 @@ const CHECKS_PER_INTERVAL = 10;
 const LEASE_DURATION_MS = 180_000;
 /** A node with parked changes waits this many intervals, so that a node with complete data goes first. */
 const PARKED_DELAY_FACTOR = 3;
+/** Applies only while a migration awaits its snapshot. */
 const DEMAND_POLL_MS = 500;
 /** After this many unscheduled snapshots within the window, the delay before each further one doubles. */
 const UNSCHEDULED_BURST = 5;
@@ -102,7 +103,7 @@ export interface SnapshotContext {
   readonly signal: AbortSignal;
   status(): Pick<NodeStatus, "id" | "connected" | "shards" | "parked">;
   /** Set for a backup store, but not for the broker's snapshot cache. */
-  readonly monitor?: Pick<TableMonitor, "demand" | "refresh">;
+  readonly monitor?: Pick<TableMonitor, "demand" | "refresh" | "prompted">;
   readonly blocks?: BlockBackup | undefined;
   readonly marker?: SiteMarker;
   /** Supply the broker's time. */
@@ -162,17 +163,24 @@ export class SnapshotScheduler {
   }
 
   async run(): Promise<void> {
-    const { signal } = this.context;
-    const { onSuccess, onFailure } = this.createReporter();
-    while (!signal.aborted) {
-      try {
-        await this.check();
-        onSuccess();
-      } catch (error) {
-        if (!signal.aborted) onFailure(error instanceof Error ? error : new Error(String(error)));
+    const { runtime: { clock }, signal, monitor } = this.context;
+    const problem = this.createProblem();
+    let checkAt = -Infinity;
+    const run = async () => {
+      if (clock.now() >= checkAt || this.isPromptDue()) {
+        // An attempt can copy the whole database, so a failure must not get the runner's quick retries.
+        try {
+          await this.check();
+          problem.clear();
+        } catch (error) {
+          if (!signal.aborted) problem.fail(error);
+        }
+        checkAt = clock.now() + this.checkIntervalMs;
       }
-      await this.waitForNextCheck();
-    }
+      return Math.min(Math.ceil(checkAt - clock.now()), monitor?.demand === "prompt" ? DEMAND_POLL_MS : Infinity);
+    };
+    const wakeOn = monitor === undefined ? [] : [monitor.prompted.subscribe];
+    await runTask({ name: "schedule snapshots", wakeOn, throttleMs: DEMAND_POLL_MS, run }, this.context);
   }
 
   /** Takes or skips a snapshot if one is due. */
@@ -182,15 +190,6 @@ export class SnapshotScheduler {
 
   private get checkIntervalMs(): number {
     return Math.min(MAX_CHECK_INTERVAL_MS, this.plan.everyMs / CHECKS_PER_INTERVAL);
-  }
-
-  private async waitForNextCheck(): Promise<void> {
-    const { runtime: { clock }, signal, monitor } = this.context;
-    const step = Math.min(this.checkIntervalMs, monitor === undefined ? Infinity : DEMAND_POLL_MS);
-    for (let remainingMs = this.checkIntervalMs; remainingMs > 0 && !signal.aborted; remainingMs -= step) {
-      await sleepUnlessAborted(clock, Math.min(step, remainingMs), signal);
-      if (this.isPromptDue()) return;
-    }
   }
 
   /** Backs off so that an application that runs DDL all the time does not cause continuous snapshots. */
@@ -208,10 +207,8 @@ export class SnapshotScheduler {
     return monitor.demand === "none" ? this.checkIntervalMs : -this.checkIntervalMs;
   }
 
-  /** Returns the callbacks that report the success or failure of each check. */
-  protected createReporter(): { onSuccess(): void; onFailure(error: Error): void } {
-    const problem = new BackupProblem("cannot store snapshot", this.context);
-    return { onSuccess: () => problem.clear(), onFailure: (error) => problem.fail(error) };
+  protected createProblem(): TaskProblem {
+    return new BackupProblem("cannot store snapshot", this.context);
   }
 
   /** Acquires the lease if a snapshot is due and no other node is taking it. Returns whether it was acquired. */

@@ -1,5 +1,6 @@
 /** Reports changes that the archive does not contain to the store, and tells the scheduler when they need a snapshot. */
 import { sleepUnlessAborted } from "../../core/async.ts";
+import { Notifier, runTask, type WakeSource } from "../../core/task_runner.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import type { Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
@@ -10,7 +11,10 @@ import { listManifestNames, type Manifest, readManifests } from "./manifest.ts";
 import { compareWithSnapshot, diffTables, type TableReport, TableReports } from "./table_reports.ts";
 import { cooperativeReads, TableWatcher } from "./table_watcher.ts";
 
-const POLL_INTERVAL_MS = 1_000;
+const MIN_CHECK_INTERVAL_MS = 1_000;
+const IDLE_INTERVAL_MS = 10_000;
+/** Replication reports a commit within this time, and always before it publishes any later change. */
+const ACTIVITY_DELAY_MS = 500;
 const MIN_SCAN_INTERVAL_MS = 2_000;
 /** Limits row scans to about 2% of elapsed time. */
 const IDLE_FACTOR = 50;
@@ -28,6 +32,9 @@ export interface MonitorContext {
 }
 
 export class TableMonitor {
+  /** Notifies while `demand` is "prompt". */
+  readonly prompted: Notifier = new Notifier();
+  private readonly migrated = new Notifier();
   private readonly watcher: TableWatcher;
   private readonly updateProblem: BackupProblem;
   private readonly scanProblem: BackupProblem;
@@ -44,6 +51,7 @@ export class TableMonitor {
   private listing = { names: "", at: -Infinity };
   private migration = { startedAt: -Infinity, changedAt: -Infinity };
   private checkedAt = Date.now();
+  private activeAt = -Infinity;
 
   constructor(private readonly store: Store, private readonly context: MonitorContext) {
     const { dbPath, runtime, signal } = context;
@@ -69,20 +77,39 @@ export class TableMonitor {
   }
 
   /** Runs until the signal is aborted. */
-  async run(): Promise<void> {
-    const { runtime: { clock }, signal } = this.context;
-    const repeat = async (step: () => Promise<number>) => {
-      while (!signal.aborted) await sleepUnlessAborted(clock, await step(), signal);
+  async run(activity: WakeSource): Promise<void> {
+    const { context, context: { runtime: { clock }, signal } } = this;
+    const check = async () => {
+      const isMigrating = clock.now() - this.migration.changedAt < QUIET_MS;
+      await this.check();
+      return isMigrating || this.newest === undefined || this.unsent.length > 0 ? MIN_CHECK_INTERVAL_MS : undefined;
     };
+    const scan = async () => {
+      const restMs = IDLE_FACTOR * await this.scan() - MIN_SCAN_INTERVAL_MS;
+      if (restMs > 0) await sleepUnlessAborted(clock, restMs, signal);
+    };
+    const unsubscribe = activity(() => this.recordActivity());
+    const timing = { wakeOn: [activity, this.migrated.subscribe], intervalMs: IDLE_INTERVAL_MS };
     await Promise.all([
-      repeat(() => this.check().then(() => POLL_INTERVAL_MS)),
-      repeat(async () => Math.max(MIN_SCAN_INTERVAL_MS, IDLE_FACTOR * await this.scan())),
+      runTask({ ...timing, name: "check the schema", throttleMs: MIN_CHECK_INTERVAL_MS, run: check }, context),
+      runTask({ ...timing, name: "scan unreplicated tables", throttleMs: MIN_SCAN_INTERVAL_MS, run: scan }, context),
     ]);
+    unsubscribe();
+  }
+
+  /** A quiet period counts as checked. Otherwise, a change would mark the recovery points in it as incomplete. */
+  private recordActivity(): void {
+    const now = Date.now();
+    const advance = (time: number) => time >= this.activeAt ? Math.max(time, now - ACTIVITY_DELAY_MS) : time;
+    this.checkedAt = advance(this.checkedAt);
+    this.watcher.scannedAt = advance(this.watcher.scannedAt);
+    this.activeAt = now;
   }
 
   /** Reports any schema change or capture gap up to now. A failure is raised as a problem and retried later. */
   async check(): Promise<void> {
     await (this.queue = this.queue.then(() => this.attempt(this.updateProblem, () => this.update())));
+    if (this.demand === "prompt") this.prompted.notify();
   }
 
   /** Like check, but also reads uncaptured tables. Returns how long reading took, in milliseconds. */
@@ -171,6 +198,7 @@ export class TableMonitor {
     const now = this.context.runtime.clock.now();
     if (now - this.migration.changedAt >= QUIET_MS) this.migration.startedAt = now;
     this.migration.changedAt = now;
+    this.migrated.notify();
   }
 
   private async findNewSnapshot(): Promise<boolean> {

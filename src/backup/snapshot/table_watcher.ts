@@ -29,7 +29,8 @@ export function cooperativeReads(path: string, runtime: Pick<Runtime, "clock" | 
 export class TableWatcher {
   /** When the scan before the last one began. Row changes that the last scan found happened after this time. */
   rowsChangedSince = Date.now();
-  private scannedAt = Date.now();
+  /** No rows are known to have changed between the last scan and this time. */
+  scannedAt = Date.now();
   private states: readonly TableState[] = [];
   private contents = new Map<string, TableState["contents"]>();
   private schemaStamp = "";

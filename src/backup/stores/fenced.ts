@@ -1,5 +1,5 @@
 /** A store that rejects every operation while another copy of the cluster, such as a cloned server, is its writer. */
-import { sleepUnlessAborted } from "../../core/async.ts";
+import { runTask } from "../../core/task_runner.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
@@ -70,13 +70,11 @@ export class FencedStore implements Store {
 
   /** Keeps the writer record changing, even in an idle cluster, so that a disk image is soon out of date. */
   async keepRenewed(signal: AbortSignal): Promise<void> {
-    const { registry, runtime: { clock, log } } = this.context;
+    const { registry, runtime } = this.context;
     if (!supportsKeys(registry)) return;
-    while (!signal.aborted) {
-      // The archiver and the snapshot scheduler get the same errors and report them as problems.
-      await this.renew(signal).catch((error) => log.debug("writer record not renewed", { error: String(error) }));
-      await sleepUnlessAborted(clock, RENEW_INTERVAL_MS, signal);
-    }
+    const run = () => this.renew(signal).then(() => RENEW_INTERVAL_MS);
+    // The archiver and the snapshot scheduler get the same errors and report them as problems.
+    await runTask({ name: "renew the writer record", run }, { runtime, signal });
   }
 
   /** Renews the writer record if it is due and no other node of this cluster is doing so. */

@@ -1,8 +1,7 @@
 /** Removes what transfers have left in the broker. Older receivers and killed nodes never report that they are done. */
 import { readNodeReports } from "../../cluster/node_directory.ts";
-import { sleepUnlessAborted } from "../../core/async.ts";
+import { runTask } from "../../core/task_runner.ts";
 import type { Broker } from "../../core/broker_interface.ts";
-import { errorMessage } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { RESERVED_BYTES } from "../snapshot/create.ts";
 import { CHUNKS_DIRECTORY, readManifests, removeSnapshot } from "../snapshot/manifest.ts";
@@ -37,9 +36,9 @@ export async function expireTransfers(
     }
     firstSeen = seen;
   };
-  for (;;) {
-    await sleepUnlessAborted(clock, CHECK_INTERVAL_MS, signal);
-    if (signal.aborted) return;
-    await removeExpired().catch((error) => log.debug("cannot remove old transfers", { reason: errorMessage(error) }));
-  }
+  // The NATS account may forbid the bucket, so a failure is no problem, and waits for the next check.
+  const run = () =>
+    removeExpired().catch((error) => log.debug("cannot remove old transfers", { error: String(error) }));
+  const task = { name: "remove old transfers", intervalMs: CHECK_INTERVAL_MS, startsAsleep: true, run };
+  await runTask(task, { runtime: { clock, log }, signal });
 }

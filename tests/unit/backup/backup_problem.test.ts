@@ -10,6 +10,7 @@ import { FencedStore } from "../../../src/backup/stores/fenced.ts";
 import { recordWriter } from "../../../src/backup/stores/writer_record.ts";
 import type { Registry } from "../../../src/core/broker_interface.ts";
 import { BrokerUnreachableError } from "../../../src/core/errors.ts";
+import { Notifier } from "../../../src/core/task_runner.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { ArchiveWorld, CLUSTER, SIGNAL } from "../../harness/archive_world.ts";
 import { createProblems } from "../../harness/recording_log.ts";
@@ -59,18 +60,23 @@ async function observe(task: Task, steps: readonly (readonly [Fault, number])[])
     return Promise.resolve();
   };
   const system = systemRuntime(world.log);
-  const sleep = (ms: number, signal: AbortSignal) =>
-    task !== "monitor" && signal === stop.signal ? endAttempt() : system.clock.sleep(ms, signal);
+  const isTakingSnapshot = () => world.registryEntries.get("snapshots")?.includes("claim");
+  const sleep = (ms: number, signal: AbortSignal) => {
+    if (task === "monitor" || isTakingSnapshot()) return system.clock.sleep(ms, signal);
+    // Only the throttle, which prolongs a pause, sleeps with the task's signal.
+    return signal === stop.signal ? Promise.resolve() : endAttempt();
+  };
   const runtime = { ...system, clock: { ...system.clock, now: () => now, sleep } };
   const shards = () => world.positions.map((cursor) => ({ cursor, stopped: null, stream: "", end: 0, publisher: "" }));
   const status = () => ({ id: "n", connected: true, shards: shards(), parked: [] });
-  const context = { dbPath: folder.file("node.db"), runtime, problems, signal: stop.signal, status };
+  const activity = new Notifier().subscribe;
+  const context = { dbPath: folder.file("node.db"), runtime, problems, signal: stop.signal, status, activity };
   const fence = { location: "here", clusterId: () => CLUSTER, nodeId: () => "n", onTakeover: () => Promise.resolve() };
   const store = new FencedStore(world.store, { ...fence, registry, runtime });
 
   fault = steps[0]![0];
   if (task === "archiver") await runArchiver(store, { registry, streams: world.streams }, context);
-  else if (task === "scheduler") await runSnapshotScheduler({ store, everyMs: 1_000, keep: 9 }, registry, context);
+  else if (task === "scheduler") await runSnapshotScheduler({ store, everyMs: 10, keep: 9 }, registry, context);
   else {
     const monitor = new TableMonitor(store, context);
     while (!stop.signal.aborted) await monitor.refresh().then(endAttempt);

@@ -152,7 +152,7 @@ test("archives changes even if the store does not allow deletion", async () => {
   await removeSnapshot(world.store, first, SIGNAL);
   world.store.remove = () => Promise.reject(new Error("not allowed"));
   world.publish(1);
-  await world.run(2);
+  await world.run(3);
   assert.match(world.log.entries[0]?.fields.reason as string, /not allowed/);
   assert.deepEqual(await world.readUntil(), [2, 2]);
 });
