@@ -28,6 +28,7 @@ import { RECOVERY } from "./bench/scenarios/recovery.ts";
 import { measureWriteFactor, SITE } from "./bench/scenarios/site.ts";
 import { SERVE } from "./bench/scenarios/serve.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
+import { STORE_SPACE } from "./bench/scenarios/store_space.ts";
 import { SUSTAINED } from "./bench/scenarios/sustained.ts";
 import { PENDING_CHANGES, TABLE_SIZE } from "./bench/scenarios/tables.ts";
 import { TOGETHER } from "./bench/scenarios/together.ts";
@@ -82,6 +83,7 @@ const SCENARIOS: readonly Scenario[] = [
   ROUND_TRIPS,
   TRAFFIC,
   SNAPSHOTS,
+  STORE_SPACE,
 ];
 
 /** The scenarios that --check runs. */

@@ -126,6 +126,11 @@ const TABLES: Readonly<Record<string, Table>> = {
       commitP99: "Commit p99",
     }),
   },
+  "store-space": {
+    scenarios: ["store-space"],
+    heading: "Schedule",
+    columns: figures({ storeSpace: "Store", history: "History", restored: "Restore" }),
+  },
   "upload-speed": {
     scenarios: ["uploads"],
     heading: "Speed",

@@ -72,6 +72,8 @@ export const FIGURES = {
   restored: { title: "restore", unit: "s" },
   joined: { title: "new node join", unit: "s" },
   snapshotMemory: { title: "snapshot memory", unit: "MB" },
+  storeSpace: { title: "peak store size relative to the database", unit: "times" },
+  history: { title: "shortest history", unit: "h" },
   commitTrips: { title: "commit to visible", unit: "round trips" },
   restartTrips: { title: "restart to visible", unit: "round trips" },
   nodesTrips: { title: "nodes", unit: "round trips" },

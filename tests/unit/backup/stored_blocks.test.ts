@@ -96,6 +96,15 @@ test("several writers can store the same block in a directory at once", async ()
   assert.deepEqual(await selectStored(store, "same"), ["same"]);
 });
 
+test("finds a missing block, and accepts a second copy in place of the first", async () => {
+  const blocks = new StoredBlocks(openMemoryStore(new Map()), signal);
+  const [a, b] = [sha256Hex(encode("a")), sha256Hex(encode("b"))];
+  await blocks.write(a, encode("a"));
+  assert.equal(await blocks.hasAll(new Set([a, b])), false);
+  await blocks.write(`${b}.1`, encode("b"));
+  assert.equal(await blocks.hasAll(new Set([a, b])), true);
+});
+
 test("old transfers expire, except the only copy of a site's database", async () => {
   const objects = new Map([["pieces/relay-1/1", encode("1")]]);
   const handover = openMemoryStore(objects);
