@@ -19,7 +19,13 @@ import { SiteMarker } from "../backup/snapshot/site_mark.ts";
 import { expireTransfers } from "../backup/transfer/expiry.ts";
 import { serveStagedSnapshots } from "../backup/transfer/staged_snapshots.ts";
 import { serveSnapshotRequests } from "../backup/transfer/snapshot_transfer.ts";
-import { requestSnapshot, runSnapshotScheduler, type SnapshotPlan } from "../backup/snapshot/scheduler.ts";
+import { extendCoverage } from "../backup/restore/archive_coverage.ts";
+import {
+  type Coverage,
+  requestSnapshot,
+  runSnapshotScheduler,
+  type SnapshotPlan,
+} from "../backup/snapshot/scheduler.ts";
 import { TableMonitor } from "../backup/snapshot/table_monitor.ts";
 import { runBrokerCacheScheduler } from "../backup/snapshot/broker_cache_scheduler.ts";
 import { readStatusFile } from "../state/status.ts";
@@ -129,12 +135,13 @@ export class BackgroundTasks {
     const backup = { ...node, blocks: openBlockBackup(store, broker, node), streams: broker.streams };
     const beforeWrite = () => monitor.check();
     const settled = () => node.replication().waitUntilAcknowledged(node.signal);
+    const checkArchive = (previous: Coverage) => extendCoverage(store, previous, backup);
     this.archiving = runArchiver(store, broker, { ...backup, stopping: this.stopping.signal, beforeWrite });
     await Promise.all([
       this.archiving,
       monitor.run(node.activity),
       store.keepRenewed(node.signal),
-      runSnapshotScheduler({ ...plan, store }, broker.registry, { ...backup, monitor, settled }),
+      runSnapshotScheduler({ ...plan, store }, broker.registry, { ...backup, monitor, settled, checkArchive }),
     ]);
   }
 

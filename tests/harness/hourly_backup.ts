@@ -1,11 +1,12 @@
 /** Runs the real scheduler and archiver for a node, one simulated hour at a time. */
 import { mkdirSync } from "node:fs";
 import { runArchiver } from "../../src/backup/archive/archiver.ts";
+import { extendCoverage } from "../../src/backup/restore/archive_coverage.ts";
 import { replayArchive } from "../../src/backup/restore/replay.ts";
 import { type RestoreResult, restoreToFile } from "../../src/backup/restore/restore.ts";
 import { type Manifest, readManifests } from "../../src/backup/snapshot/manifest.ts";
 import type { Retention } from "../../src/backup/snapshot/retention.ts";
-import { SNAPSHOT_KEY, SnapshotScheduler } from "../../src/backup/snapshot/scheduler.ts";
+import { type Coverage, SNAPSHOT_KEY, SnapshotScheduler } from "../../src/backup/snapshot/scheduler.ts";
 import { TableMonitor } from "../../src/backup/snapshot/table_monitor.ts";
 import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
 import { Notifier } from "../../src/core/task_runner.ts";
@@ -67,7 +68,8 @@ export class HourlyBackup {
     }));
     await monitor.scan();
     const plan = { ...this.retention, store, everyMs: HOUR_MS };
-    await new SnapshotScheduler(plan, registry, { ...this.context, monitor }).check();
+    const checkArchive = (previous: Coverage) => extendCoverage(store, previous, this.context);
+    await new SnapshotScheduler(plan, registry, { ...this.context, monitor, checkArchive }).check();
   }
 
   async listSnapshots(): Promise<readonly Manifest[]> {

@@ -13,7 +13,6 @@ import { jsonKey, type RegistryKey, supportsKeys } from "../../core/registry_cli
 import { type Claim, TaskLease, TimestampClamp } from "../../core/task_lease.ts";
 import type { SiteMarker } from "./site_mark.ts";
 import { errorMessage } from "../../core/errors.ts";
-import { type Coverage, extendCoverage } from "./archive_coverage.ts";
 import { type Retention, selectRetained } from "./retention.ts";
 import { BackupProblem } from "./backup_problem.ts";
 import { createSnapshot, measureClockLead } from "./create.ts";
@@ -43,6 +42,13 @@ const MAX_INTERVALS = 24;
 export interface SnapshotPlan extends Retention {
   readonly store: Store;
   readonly everyMs: number;
+}
+
+/** How far the archive has been read since a snapshot. The property names are part of the registry's format. */
+export interface Coverage {
+  readonly positions: readonly number[];
+  /** The size of the messages between the snapshot and the positions. */
+  readonly bytes: number;
 }
 
 /** The scheduled snapshots that were skipped since the last one. Nodes that never skip, such as 0.6, ignore them. */
@@ -110,6 +116,8 @@ export interface SnapshotContext {
   readonly streams?: readonly ChangeStream[];
   /** Resolves once the changes committed so far have been read back from the stream. */
   settled?(): Promise<void>;
+  /** Reads the archive further. Returns a reason if it cannot stand in for a snapshot. */
+  readonly checkArchive?: (previous: Coverage) => Promise<Coverage | string>;
 }
 
 /** Takes snapshots until the signal is aborted. Does nothing if the registry lacks the keys needed for a lease. */
@@ -282,12 +290,10 @@ export class SnapshotScheduler {
 
   /** Releases the lease without a snapshot if the archive can stand in for it. */
   private async trySkip(): Promise<boolean> {
-    const { context, plan: { store, everyMs }, due: { time, previous, isSkippable } } = this;
-    if (!isSkippable) return false;
+    const { context, context: { checkArchive }, plan: { everyMs }, due: { time, previous, isSkippable } } = this;
+    if (!isSkippable || checkArchive === undefined) return false;
     const before = previous.skipped ?? { count: 0, bytes: 0, positions: previous.positions };
-    const cursors = context.status().shards.map(({ cursor }) => cursor);
-    const coverage = await withHeartbeat(this.heartbeat, () => extendCoverage(store, before, cursors, context))
-      .catch(errorMessage);
+    const coverage = await withHeartbeat(this.heartbeat, () => checkArchive(before)).catch(errorMessage);
     context.signal.throwIfAborted();
     if (typeof coverage === "string") {
       context.runtime.log.info("taking a snapshot", { reason: coverage });

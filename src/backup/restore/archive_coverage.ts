@@ -2,10 +2,12 @@
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
+import type { NodeStatus } from "../../state/status.ts";
 import { sumMessageBytes } from "../archive/segment.ts";
-import { findStaleTables } from "../restore/completeness.ts";
-import { findRecoveryPoint, readArchivedMessages, type RecoveryPoint } from "../restore/recovery_points.ts";
-import { type BlockBackup, listBlocks } from "./block_backup.ts";
+import { findStaleTables } from "./completeness.ts";
+import { findRecoveryPoint, readArchivedMessages, type RecoveryPoint } from "./recovery_points.ts";
+import { type BlockBackup, listBlocks } from "../snapshot/block_backup.ts";
+import type { Coverage } from "../snapshot/scheduler.ts";
 
 /** Bounds the time of a restore, in which a byte of changes takes several times as long as a byte of the snapshot. */
 const MAX_REPLAYED_SHARE = 0.25;
@@ -13,33 +15,26 @@ const MAX_REPLAYED_SHARE = 0.25;
 const ARCHIVE_TIMEOUT_MS = 30_000;
 const POLL_INTERVAL_MS = 2_000;
 
-/** How far the archive has been read since a snapshot. The property names are part of the registry's format. */
-export interface Coverage {
-  readonly positions: readonly number[];
-  /** The size of the messages between the snapshot and the positions. */
-  readonly bytes: number;
-}
-
 interface CoverageContext {
   readonly dbPath: string;
   readonly runtime: Pick<Runtime, "clock">;
   readonly signal: AbortSignal;
   readonly blocks?: BlockBackup | undefined;
+  status(): Pick<NodeStatus, "shards">;
 }
 
 /**
- * Extends the coverage at least to the cursors, or returns the reason why a snapshot is needed instead.
+ * Extends the coverage at least to the node's cursors, or returns the reason why a snapshot is needed instead.
  * @throws if the archive cannot be read
  */
 export async function extendCoverage(
   store: Store,
   previous: Coverage,
-  cursors: readonly number[],
   context: CoverageContext,
 ): Promise<Coverage | string> {
   const { dbPath, blocks, signal } = context;
   const digests = blocks && listBlocks(dbPath);
-  const point = await waitForPoint(store, cursors, context);
+  const point = await waitForPoint(store, context);
   if (point?.messages === undefined) return "the archive lacks recent changes";
   const { snapshot, messages } = point;
   const stale = await findStaleTables(store, snapshot, {}, signal);
@@ -56,10 +51,10 @@ export async function extendCoverage(
 
 async function waitForPoint(
   store: Store,
-  cursors: readonly number[],
-  { dbPath, runtime: { clock }, signal }: CoverageContext,
+  { dbPath, runtime: { clock }, signal, status }: CoverageContext,
 ): Promise<RecoveryPoint | undefined> {
   const cluster = readDatabaseClusterId(dbPath);
+  const cursors = status().shards.map(({ cursor }) => cursor);
   const deadline = clock.now() + ARCHIVE_TIMEOUT_MS;
   while (clock.now() < deadline) {
     const point = await findRecoveryPoint(store, { cluster }, signal);
