@@ -23,7 +23,8 @@ const NO_LATE_DATABASES = {
 };
 
 export class FileMachine implements AsyncDisposable {
-  readonly runtime = systemRuntime(createRecordingLog());
+  readonly log = createRecordingLog();
+  readonly runtime = systemRuntime(this.log);
   readonly app: DatabaseSync;
   main!: RunningNode;
   files!: RunningNode;

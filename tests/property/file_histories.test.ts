@@ -162,6 +162,27 @@ const fillDisk: Fault = async (history, victim, other) => {
   await until("the node recovers", () => victim.sync["retry"]().then(() => !victim.sync.readiness.isUnwritable));
 };
 
+/** The only running machine fills the bucket, and is lost after the upload that reaches its limit. */
+const fillBucket: Fault = async (history, victim, other) => {
+  await history.checkAll();
+  const others = history.machines.filter((one) => one !== victim);
+  await Promise.all(others.map(({ sync }) => sync.close()));
+  const [transit, file] = [victim.context.blocks.transit!, victim.at(history.createPath())];
+  // This selects the smallest limit, and skips the timeouts for the stopped machines.
+  transit["maxBytes"] = 0;
+  Object.assign(transit["peers"], { poll: () => Promise.resolve(new Map()), isAbsent: () => true });
+  await until("the bucket reaches its limit", async () => {
+    await history.request(victim, () => fs.writeFileSync(file, history.createContent([BLOCK_BYTES])));
+    await transit.release();
+    return victim.log.entries.some(({ message }) => message.includes("cannot keep more uploads"));
+  });
+  await victim.sync.close();
+  await Promise.all(others.map(({ files }) => files.writeLease.catchUp({ isFresh: true, signal })));
+  await Promise.all(others.map((one) => one.start()));
+  await history.request(other);
+  await victim.start();
+};
+
 const runOtherPrograms: Fault = (history, victim) =>
   history.request(victim, () => {
     const changes = victim.sync["changes"];
@@ -247,7 +268,7 @@ test("files keep their invariants through crashes, full disks, slow nodes, impor
     await using stack = new AsyncDisposableStack();
     const [folder, server] = [stack.use(await tempFolder()), stack.use(await startNatsServer())];
     const history = new History(new Random(seed));
-    const faults = new Set([crash, fetchSlowly, sendSlowly, fillDisk, runOtherPrograms, rollBack]);
+    const faults = new Set([crash, fetchSlowly, sendSlowly, fillDisk, fillBucket, runOtherPrograms, rollBack]);
     for (const name of "abc") {
       const disk = stack.use(await LimitedDisk.mount(folder.file(name), DISK_BYTES));
       if (disk === undefined && faults.delete(fillDisk)) context.diagnostic("no disk fills: cannot mount a tmpfs");
