@@ -4,7 +4,7 @@ import { basename, dirname, join, resolve } from "node:path";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
 import { findRecoveryPoint } from "../../backup/restore/recovery_points.ts";
 import { checkDestination, requireUnused } from "../../backup/restore/restore.ts";
-import { findSiteRecovery } from "../../backup/restore/site_recovery.ts";
+import { type DatabaseRecovery, findSiteRecovery } from "../../backup/restore/site_recovery.ts";
 import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts";
 import { openAuxiliaryStore } from "../../backup/stores/auxiliary_store.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
@@ -19,8 +19,7 @@ import { restore, type RestoreRequest } from "./snapshots.ts";
 import { parseTimeArgument } from "./timestamps.ts";
 import { combineReports, describeFailure, type NamedReport, reportFailure } from "./whole_site.ts";
 import { downloadBlocks } from "../../backup/restore/block_restore.ts";
-import type { TransferContext } from "../../backup/snapshot/chunks.ts";
-import { describeRunningImports } from "../../backup/restore/unimported_files.ts";
+import { describeLaterImports, describeRunningImports } from "../../backup/restore/unimported_files.ts";
 
 /** Restores the main database to `to`, and the others next to it. */
 export async function restoreSite(context: CommandContext, given: RestoreRequest): Promise<Report> {
@@ -39,8 +38,7 @@ export async function restoreSite(context: CommandContext, given: RestoreRequest
     const writesFiles = toKind(name) === "files" && !dryRun;
     if (writesFiles) createDataDirectory({ ...resolveDatabasePaths(to), created: false });
     const restoring = restore(context, auxiliary, { ...request, to: auxiliary.to });
-    const source = { ...context.runtime, store: auxiliary.store, signal: context.signal };
-    const finish = (report: Report) => writesFiles ? writeFiles(report, auxiliary.to, paths, source) : report;
+    const finish = (report: Report) => writesFiles ? writeFiles(report, auxiliary, paths, context) : report;
     reports.push(await reportFailure(name, restoring.then(finish)));
   }
   const report = combineReports([...reports, ...missing.map(describeMissingBackup)]);
@@ -53,12 +51,13 @@ export async function restoreSite(context: CommandContext, given: RestoreRequest
 /** Writes the files that the restored database of --files contains, and adds them to its report. */
 async function writeFiles(
   report: Report,
-  path: string,
+  backup: DatabaseRecovery & { readonly to: string },
   databases: readonly string[],
-  source: TransferContext,
+  context: CommandContext,
 ): Promise<Report> {
-  const { signal } = source;
-  const missing = await downloadBlocks(path, source) ?? describeRunningImports(path);
+  const [{ runtime, signal }, { store, to: path }] = [context, backup];
+  const unimported = await describeLaterImports(path, backup, context) ?? describeRunningImports(path);
+  const missing = await downloadBlocks(path, { ...runtime, store, signal });
   const directories = await extractFiles(path, databases.map((one) => resolveDatabasePaths(one).dbPath), signal);
   const lines = directories.flatMap(({ path, files, failures }) => [
     files === null
@@ -67,7 +66,8 @@ async function writeFiles(
     ...failures.map((failure) => `NOT restored: ${failure}`),
   ]);
   if (missing !== undefined) lines.push(`The uploads are INCOMPLETE: ${missing}.`);
-  const isIncomplete = missing !== undefined || directories.some(({ failures }) => failures.length > 0);
+  if (unimported !== undefined) lines.push(`The uploads are INCOMPLETE: ${unimported}. A later backup may have them.`);
+  const isIncomplete = (missing ?? unimported) !== undefined || directories.some(({ failures }) => failures.length > 0);
   const text = `${report.text}\n${joinLines(lines)}`.trimEnd();
   return {
     ...report,
