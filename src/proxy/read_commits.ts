@@ -1,8 +1,9 @@
 /**
  * Notices reads during which the application commits or changes a file, and confirms those changes.
  *
- * Nothing records which request made a change, so a response waits for all that were made while its request ran. Only
- * commits have exceptions: a static response, and a route that usually writes nothing while something else is writing.
+ * Nothing records which request made a change, so a response waits for all that were made while its request ran. For
+ * commits, the exceptions are a static response, and a route that usually writes nothing while something else is writing.
+ * For files, the exception is an asset while another request is writing.
  */
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import { EventSignal } from "../runtime/event_signal.ts";
@@ -89,6 +90,7 @@ export class ReadCommits {
   ): Promise<string | undefined> | undefined {
     const rows = this.confirmIfCommitted(read, head, stamp);
     if (!this.fileEvents?.hasEventsSince(read.fileStamp)) return rows;
+    if (isAsset(head) && this.hasWritingRequest(read.writers)) return rows;
     // Either confirmation covers the whole site.
     return Promise.all([rows, this.confirmFiles(read, head)]).then(([first, second]) => first ?? second);
   }
@@ -210,6 +212,13 @@ export class ReadCommits {
 
 function suggestsWrite(head: ResponseHead): boolean {
   return (head.status >= 300 && head.status < 400 && head.status !== 304) || getField(head, "set-cookie") !== undefined;
+}
+
+/** True for a static image, stylesheet or the like. Unlike a page or a redirect, it names no file that it has made. */
+function isAsset(head: ResponseHead): boolean {
+  const type = getField(head, "content-type") ?? "";
+  const isFile = head.status === 304 || /^((image|video|audio|font)\/|text\/css|\w+\/javascript)/i.test(type);
+  return isFile && !suggestsWrite(head) && isStatic(head);
 }
 
 /** True for a response that is the same for every visitor. With a cookie, shared caches would not store it. */
