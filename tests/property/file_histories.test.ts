@@ -151,7 +151,7 @@ const sendSlowly: Fault = async (history, victim, other) => {
 
 const fillDisk: Fault = async (history, victim, other) => {
   const path = await history.upload(victim, [10]);
-  fs.writeFileSync(victim.at("ballast"), new Uint8Array(readFreeBytes(victim.folder) - RESERVED_BYTES / 4));
+  fs.writeFileSync(victim.at("ballast"), new Uint8Array(readFreeBytes(victim.folder) - RESERVED_BYTES / 8));
   await until("1: a full node gives way", () => victim.main.writeLease.site.findFault(clock.now()) === "storage");
   await history.upload(other, [5_000], path);
   await victim.lease.catchUp({ isFresh: true, signal });
