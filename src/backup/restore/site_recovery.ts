@@ -135,6 +135,13 @@ async function align(
   databases: readonly DatabaseRecovery[],
   signal: AbortSignal,
 ): Promise<Omit<SiteRecovery, "missing">> {
+  // Each database has its own history, so a snapshot of the main one can be older than all of another's.
+  const { target: { id }, point: { time } } = databases[0]!;
+  const late = databases.find(({ target: { at = 0 } }) => at > Date.parse(time) + MAX_SETBACK_MS);
+  if (id !== undefined && late !== undefined) {
+    const message = `the backup of ${late.name} begins only at ${late.point.time}. Choose a later snapshot`;
+    return { databases, alignment: { kind: "mixed", message } };
+  }
   const { proven, possible } = await findLags(databases);
   const [lag] = (proven.length > 0 ? proven : possible).toSorted((a, b) => a.until - b.until);
   if (lag === undefined) return { databases, alignment: { kind: "aligned" } };

@@ -5,7 +5,7 @@ import { Archive } from "../../../src/backup/archive/archive.ts";
 import { MAIN_NAME, type SiteMark } from "../../../src/backup/snapshot/site_mark.ts";
 import { finalSequences, type RecoveryTarget } from "../../../src/backup/restore/recovery_points.ts";
 import { findSiteRecovery } from "../../../src/backup/restore/site_recovery.ts";
-import { writeManifest } from "../../../src/backup/snapshot/manifest.ts";
+import { removeSnapshot, writeManifest } from "../../../src/backup/snapshot/manifest.ts";
 import { FilesystemStore } from "../../../src/backup/stores/filesystem.ts";
 import { openAuxiliaryStore } from "../../../src/backup/stores/auxiliary_store.ts";
 import type { Store } from "../../../src/core/store_interface.ts";
@@ -96,6 +96,19 @@ test("a lagging database sets the others back, but only to the time until which 
   assert.deepEqual(await site.restore({ id: await site.snapshot(APP) }), ["mixed", 2, 0, 0]);
   await site.archive(JOBS);
   assert.deepEqual(await site.restore(), ["aligned", 2, 1, 0]);
+});
+
+test("a snapshot that is older than another database's history is reported", async () => {
+  await using folder = await tempFolder();
+  const site = await StoredSite.create(folder.path);
+  const [app, jobs] = (await findSiteRecovery(new FilesystemStore(folder.path), {}, SIGNAL)).databases;
+  const { id } = app!.point.snapshot;
+  assert.deepEqual(await site.restore({ id }), ["aligned", 0, 0, 0]);
+  site.now += HOUR_MS;
+  site.write(JOBS);
+  await site.snapshot(JOBS);
+  await removeSnapshot(jobs!.store, jobs!.point.snapshot.id, SIGNAL);
+  assert.deepEqual(await site.restore({ id }), ["mixed", 0, 1, 0]);
 });
 
 test("an archive that stopped long ago is reported instead of discarding the changes of the others", async () => {
