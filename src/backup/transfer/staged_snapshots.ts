@@ -3,9 +3,9 @@ import { existsSync, rmSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { join } from "node:path";
 import { MAX_READ_BYTES, PeerClient, servePeers } from "../../cluster/peer_client.ts";
-import { sleepUnlessAborted } from "../../core/async.ts";
+import { runTask } from "../../core/task_runner.ts";
 import type { Broker } from "../../core/broker_interface.ts";
-import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { listManifestNames, removeSnapshot } from "../snapshot/manifest.ts";
@@ -79,16 +79,18 @@ export async function serveStagedSnapshots({ messenger }: Broker, context: Stagi
       await removeSnapshot(staged, name.replace(/\.json$/, ""), signal);
     }
   };
-  while (!signal.aborted) {
+  let served: { readonly id: string; readonly server: Disposable | undefined } | undefined;
+  const run = () => {
     // A node gets a new ID if its database is replaced.
     const id = context.replication().nodeId;
-    using _server = servePeers(messenger, { topic: "snapshots", id, log }, respond);
-    while (await sleepUnlessAborted(clock, CHECK_INTERVAL_MS, signal) && context.replication().nodeId === id) {
-      await removeUnused().catch((error) =>
-        log.debug("cannot remove a staged snapshot", { reason: errorMessage(error) })
-      );
+    if (served?.id !== id) {
+      served?.server?.[Symbol.dispose]();
+      served = { id, server: servePeers(messenger, { topic: "snapshots", id, log }, respond) };
     }
-  }
+    return removeUnused();
+  };
+  await runTask({ name: "remove a staged snapshot", intervalMs: CHECK_INTERVAL_MS, run }, context);
+  served?.server?.[Symbol.dispose]();
 }
 
 async function readRange(path: string, offset: number, length: number): Promise<Uint8Array> {
