@@ -5,32 +5,36 @@ import { HourlyBackup } from "../../../tests/harness/hourly_backup.ts";
 import { memoryCluster } from "../../../tests/harness/memory_cluster.ts";
 import { Measurement } from "../results.ts";
 import { measureSystems, type Scenario } from "../run.ts";
-import { createDenoSystem } from "../systems.ts";
+import { createDenoSystem, type System } from "../systems.ts";
 
 const ROWS = 100_000;
 const QUICK_ROWS = 10_000;
-const HOURS = 96;
-/** One row in this many changes every hour. */
-const CHANGE_STRIDE = 1_000;
+const HOURS = 72;
+const FILLING_HOURS = 48;
+/** One row in `stride` changes every hour. At 1%, a day's changes are close to the most that a restore replays. */
+const VARIANTS = [
+  { variant: "default, 0.1%", maySkip: true, stride: 1_000 },
+  { variant: "default, 1%", maySkip: true, stride: 100 },
+  { variant: "hourly, 0.1%", maySkip: false, stride: 1_000 },
+];
 /** About 1 KB, which compresses to half its size. */
 const BODY = "hex(randomblob(490))";
 
 export const STORE_SPACE: Scenario = {
   name: "store-space",
-  about: "The store's size over four simulated days in which 0.1% of the rows change every hour.",
+  about: "The store's size over three simulated days in which a few rows change every hour.",
   measure: async (run) => {
     const own = { ...run, systems: [await createDenoSystem()] };
-    const measure = (variant: string, maySkip: boolean) =>
-      measureSystems(
-        own,
-        ({ name }) => new Measurement("store-space", name, variant, run.quick ? QUICK_ROWS : ROWS),
-        (result) => measureRound(result, maySkip),
-      );
-    return [...await measure("default", true), ...await measure("every hour", false)];
+    const results: Measurement[] = [];
+    for (const { variant, maySkip, stride } of VARIANTS) {
+      const create = ({ name }: System) => new Measurement("store-space", name, variant, run.quick ? QUICK_ROWS : ROWS);
+      results.push(...await measureSystems(own, create, (result) => measureRound(result, maySkip, stride)));
+    }
+    return results;
   },
 };
 
-async function measureRound(result: Measurement, maySkip: boolean): Promise<string> {
+async function measureRound(result: Measurement, maySkip: boolean, stride: number): Promise<string> {
   await using cluster = await memoryCluster();
   const { app, path, start } = cluster.add(`CREATE TABLE note(id INTEGER PRIMARY KEY, body TEXT);
     WITH n(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM n LIMIT ${result.rows})
@@ -40,12 +44,12 @@ async function measureRound(result: Measurement, maySkip: boolean): Promise<stri
   const hourEnds: number[] = [];
   let [storeSpace, history] = [0, Infinity];
   for (let hour = 0; hour < HOURS; hour++) {
-    app.exec(`UPDATE note SET body = ${BODY} WHERE id % ${CHANGE_STRIDE} = ${hour}`);
+    app.exec(`UPDATE note SET body = ${BODY} WHERE id % ${stride} = ${hour}`);
     await backup.passHour();
     hourEnds.push(Date.now());
     storeSpace = Math.max(storeSpace, sumFileSizes(backup.storePath) / statSync(path).size);
     const oldest = Date.parse((await backup.listSnapshots())[0]!.time);
-    if (hour >= HOURS / 2) history = Math.min(history, hourEnds.filter((time) => time >= oldest).length - 1);
+    if (hour >= FILLING_HOURS) history = Math.min(history, hourEnds.filter((time) => time >= oldest).length - 1);
   }
   const started = performance.now();
   await backup.restore(`${path}.restored`);
