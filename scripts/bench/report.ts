@@ -129,7 +129,7 @@ const TABLES: Readonly<Record<string, Table>> = {
   "store-space": {
     scenarios: ["store-space"],
     heading: "Schedule",
-    columns: figures({ storeSpace: "Store", history: "History", restored: "Restore" }),
+    columns: figures({ storeSpace: "Store", history: "History" }),
   },
   "upload-speed": {
     scenarios: ["uploads"],
