@@ -110,13 +110,23 @@ async function copyAll(
     if (existing !== undefined) await to.manager.streams.delete(config.name);
     await copyStream(from, to, { config: { ...config, ...placement, num_replicas: 1 }, estimator, signal });
   }
-  const addReplicas = ({ config }: StreamInfo) => {
+  const addReplicas = async ({ config }: StreamInfo) => {
     const request = { ...config, num_replicas: replicas };
     const update = () => requestApi(to, `$JS.API.STREAM.UPDATE.${config.name}`, request, API_TIMEOUT_MS);
-    return retryTransient(update, (error) => isPlacementUnknown(error) || isUnanswered(error));
+    await retryTransient(update, (error) => isPlacementUnknown(error) || isUnanswered(error));
+    await retryTransient(() => persistReplicas(to, request), isUnanswered);
   };
   if (replicas > 1) await Promise.all(streams.map(addReplicas));
   return streams;
+}
+
+/**
+ * Makes replicas that an update has added survive a crash. nats-server replays a stream's creation before its updates,
+ * and deletes the local replica if the creation does not list that broker. Creating the stream again, with its current
+ * configuration, replaces that record.
+ */
+export async function persistReplicas(session: JetStreamSession, config: StreamConfig): Promise<void> {
+  await requestApi(session, `$JS.API.STREAM.CREATE.${config.name}`, config, API_TIMEOUT_MS);
 }
 
 /**

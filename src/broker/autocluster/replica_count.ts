@@ -6,7 +6,7 @@ import * as v from "valibot";
 import { ClusterInspector, parsePeerId } from "../server/cluster_view.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
 import { buildResumeUpdate } from "../../nats/stream_pause.ts";
-import { type JetStreamSession, openJetStreamSession } from "./migrate_streams.ts";
+import { type JetStreamSession, openJetStreamSession, persistReplicas } from "./migrate_streams.ts";
 
 const REMOVE_PEER_SUBJECT = "$JS.API.STREAM.PEER.REMOVE";
 const REMOVE_PEER_TIMEOUT_MS = 5_000;
@@ -59,12 +59,17 @@ export async function removeReplica(server: EmbeddedServer, stream: string, brok
 
 /** Gives a stream that is on too few brokers another one. nats-server assigns replicas only when their count changes. */
 export async function reassignReplicas(server: EmbeddedServer, stream: string, replicas: number): Promise<void> {
-  const { manager, connection } = await openJetStreamSession(server);
+  const session = await openJetStreamSession(server);
   try {
-    for (const count of [replicas - 1, replicas]) await manager.streams.update(stream, { num_replicas: count });
+    for (const count of [replicas - 1, replicas]) await setReplicaCount(session, stream, count);
   } finally {
-    await connection.close();
+    await session.connection.close();
   }
+}
+
+async function setReplicaCount(session: JetStreamSession, stream: string, count: number): Promise<void> {
+  const { config } = await session.manager.streams.update(stream, { num_replicas: count });
+  await persistReplicas(session, config);
 }
 
 /** Resumes all paused streams. Call this if the broker that paused them has died. */
@@ -102,7 +107,7 @@ async function enforceStreamReplicas(
   // Lower the count only after the surplus brokers have left. Otherwise nats-server may keep the replicas on the
   // departing brokers and drop the others.
   if (configured < replicas || (configured > replicas && assigned <= replicas)) {
-    await manager.streams.update(name, { num_replicas: replicas });
+    await setReplicaCount(session, name, replicas);
     return `it had ${REPLICA_COUNT_LABELS[configured] ?? `${configured} replicas`} instead of ${replicas}`;
   }
   const quorum = Math.floor(Math.max(replicas, assigned) / 2) + 1;

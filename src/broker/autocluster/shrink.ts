@@ -15,7 +15,7 @@ import { HOLD_LEADERS_SUBJECT } from "../server/leader_gathering.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
 import { buildPauseUpdate, buildResumeUpdate } from "../../nats/stream_pause.ts";
 import { resumeStream } from "./replica_count.ts";
-import { type JetStreamSession, openJetStreamSession } from "./migrate_streams.ts";
+import { type JetStreamSession, openJetStreamSession, persistReplicas } from "./migrate_streams.ts";
 
 const STEP_DOWN_SUBJECT = "$JS.API.STREAM.LEADER.STEPDOWN";
 const STEP_DOWN_TIMEOUT_MS = 3_000;
@@ -141,6 +141,8 @@ async function advanceStream(context: ShrinkContext, name: string): Promise<bool
   } else {
     const pauseUpdate = BUCKET_STREAM_PATTERN.test(name) ? {} : buildPauseUpdate(config);
     const resumeUpdate = buildResumeUpdate({ ...config, ...pauseUpdate });
+    await persistReplicas(context, config);
+    // This also logs that the previous request is committed. A restart replays only such entries.
     await manager.streams.update(name, pauseUpdate);
     try {
       await waitUntilApplied(context, cluster.raft_group!);
