@@ -27,6 +27,8 @@ import { LEAVE_MS, type ProxySettings } from "./settings.ts";
 import { StandbyRequests } from "./standby.ts";
 import { acquire, runWrite } from "./writes.ts";
 
+/** This health check passes on every node that can hold or forward a request. */
+const FALLBACK_PATH = `${HEALTH_PATH}?fallback`;
 const HEALTH_TIMEOUT_MS = 1_000;
 /** The health check tolerates a node that is busy or being replaced for this long. */
 const MAX_NODE_SILENCE_MS = 10_000;
@@ -152,6 +154,11 @@ export class ProxyServer {
     const isUnnoticed = () =>
       this.context.application.state !== "up" || this.clock.now() - this.healthCheckedAt > MAX_CHECK_INTERVAL_MS;
     await pollUntil(isUnnoticed, CLOSE_GRACE_MS, this.clock, NEVER, LEAVE_MS);
+  }
+
+  /** An exclusive application can leave the balancer only if that falls back to the standbys. */
+  async leaveToStandbys(): Promise<void> {
+    if (this.standby?.isFallback) await this.leaveBalancer();
   }
 
   /** Holds new requests for the application's next process, and waits for those that the present one is serving. */
@@ -295,7 +302,9 @@ export class ProxyServer {
     const { context, settings } = this;
     const { method, target, framing } = exchange.request;
     if ((target === HEALTH_PATH || target.startsWith(`${HEALTH_PATH}?`)) && framing === 0) {
-      const problem = await this.findHealthProblem();
+      const isFallback = target === FALLBACK_PATH && this.standby !== undefined && !this.isLeaving;
+      if (isFallback) this.standby.recordFallbackCheck();
+      const problem = isFallback ? undefined : await this.findHealthProblem();
       this.healthCheckedAt = this.clock.now();
       return await exchange.reply(problem === undefined ? 200 : 503, problem ?? "ok");
     }

@@ -21,6 +21,7 @@ export class StandbyRequests {
   /** The last offer that an active node has made. */
   private active: Offer | undefined;
   private forwardsUntil = -Infinity;
+  private fallbackUntil = -Infinity;
   /** All waiting requests share one search. */
   private searching: Promise<Offer | undefined> | undefined;
 
@@ -29,6 +30,15 @@ export class StandbyRequests {
     private readonly sender: Sender,
     private readonly isStopping: () => boolean,
   ) {}
+
+  /** True while a load balancer uses this node when none is healthy. A standby then forwards its requests. */
+  get isFallback(): boolean {
+    return this.context.clock.now() < this.fallbackUntil;
+  }
+
+  recordFallbackCheck(): void {
+    this.fallbackUntil = this.context.clock.now() + BALANCER_DELAY_MS;
+  }
 
   /** Returns the active node's offer. Call it every second, so that a takeover is noticed without requests. */
   async observe(): Promise<Offer | undefined> {
@@ -54,7 +64,7 @@ export class StandbyRequests {
       }
       const offer = await context.queue(kind, MAX_WAIT_MS, () => this.searching ??= this.findReachable());
       if (offer === undefined) continue;
-      const isTakeover = hasWaited || context.clock.now() < this.forwardsUntil;
+      const isTakeover = hasWaited || this.isFallback || context.clock.now() < this.forwardsUntil;
       if (!isTakeover || getUpgrade(exchange.request) !== undefined) {
         throw new HttpError(503, APPLICATION_PROBLEMS.standby);
       }

@@ -87,6 +87,25 @@ test("an exclusive application keeps its lease through a reload, and gives it up
   assert.match((await request(active.port, "GET /.marmot/health")).body, /standby/);
 });
 
+test("an exclusive application leaves a balancer that falls back to its standby", async () => {
+  await using cluster = await startStopped(2);
+  await using active = await serve(cluster.a, ["--exclusive"]);
+  await active.waitUntilHealthy();
+  await using standby = await serve(cluster.b, ["--exclusive"]);
+  await standby.marmot.waitFor("standing by");
+  const check = (port: number) => request(port, "GET /.marmot/health?fallback");
+  assert.equal((await request(standby.port, "GET /.marmot/health")).status, 503);
+  for (const title of ["first", "second"]) {
+    assert.equal((await check(standby.port)).status, 200);
+    assert.equal((await request(standby.port, "POST /new", title)).status, 303);
+  }
+  assert.equal((await check(active.port)).status, 200);
+  active.marmot.signal("SIGTERM");
+  await waitUntil("the check fails", async () => (await check(active.port)).body.includes("about to stop"));
+  await active.marmot.exited;
+  assert.equal((await request(standby.port, "POST /new", "moved")).status, 303);
+});
+
 test("systemd's service is ready only once the application answers", async (context) => {
   if (!await haveProgram(context, ["systemd-notify", "--version"])) return;
   await using cluster = await startStopped(1);

@@ -126,9 +126,9 @@ async function reload({ restarter }: Services, { application, restart }: RunOpti
   throw reloadError(restart ? "the node is still starting. Try again" : "the node was started without --restart");
 }
 
-/** The balancer keeps a node whose requests have nowhere else to go, or whose address another process takes over. */
+/** The balancer keeps a node whose address another process takes over. */
 async function stopServing({ proxy, channel }: Services, isExclusive: boolean, drainMs: number): Promise<void> {
-  if (!isExclusive && !channel?.hasSuccessor) await proxy?.call("leaveBalancer");
+  if (!channel?.hasSuccessor) await proxy?.call(isExclusive ? "leaveToStandbys" : "leaveBalancer");
   await proxy?.drain(drainMs);
 }
 
