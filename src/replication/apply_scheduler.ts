@@ -10,7 +10,7 @@ import type { LeaseProtocol } from "./lease/lease_protocol.ts";
 import { ApplyDelayMonitor } from "./apply/delay_monitor.ts";
 import { rotateQueues, type ShardQueues } from "./apply/shard_queues.ts";
 import { AckBatcher, chooseLimits, computeNextStart, LagEstimator, OVERDUE_LIMITS } from "./apply/throttle.ts";
-import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
+import { type CommitWatcher, ReplacedError, SERVING_INTERVAL_MS } from "./capture/commit_watcher.ts";
 import { type CaptureScheduler, OLDER_COPY_REASON } from "./capture_scheduler.ts";
 import type { Engine } from "./engine.ts";
 import type { Migrations } from "./migration/migrations.ts";
@@ -93,7 +93,9 @@ export class ApplyScheduler {
       engine.applyNext(queues, isUnthrottled ? OVERDUE_LIMITS : limits, dequeue);
     const attempt = () => windows.tryRun(apply, () => lease.mayPostponeApply);
     const result = this.failures.guard(subscribers, [...queues.keys()], start, attempt);
-    if (result === undefined) return windows.retryDelayMs;
+    if (result === undefined) {
+      return Math.max(windows.retryDelayMs, this.isUnawaited(queues, start) ? SERVING_INTERVAL_MS : 0);
+    }
     if (result.kind === "replaced") throw new ReplacedError(OLDER_COPY_REASON);
     if (result.kind !== "applied") {
       // Another process has committed a schema change or a restore, which capture must see first.
@@ -118,18 +120,31 @@ export class ApplyScheduler {
 
   /** Returns how long the queues must wait: for a migration, for more acknowledgements to batch, or for the throttle. */
   private delayMs(queues: ShardQueues, now: number): number {
-    const { engine, schema, commits, wal, lease } = this.options;
+    const { schema, commits, wal, lease } = this.options;
     if (this.options.migrations.needsLease) return 0;
     const migrationDelayMs = schema.getApplyDelayMs(now);
     if (migrationDelayMs > 0 || lease.isApplyUrgent) return migrationDelayMs;
     const isBystander = this.isBystander(now);
     const mayWait = (shard: number, delivery: Delivery) =>
-      (isBystander && isLeasedChange(delivery)) || isLeaseTraffic(delivery) ||
-      engine.applier.isLikelyAckOnly(shard, delivery);
+      (isBystander && isLeasedChange(delivery)) || this.changesNoRow(shard, delivery);
     const ackDelayMs = this.ackBatcher.getDelayMs(now, queues, mayWait);
     const mayTruncate = !commits.isServingRequests(now) && wal.canTruncateWhenIdle(now);
     const untilIdleMs = mayTruncate ? commits.getTimeUntilQuietMs(now) : Infinity;
     return ackDelayMs > 0 ? Math.min(ackDelayMs, untilIdleMs) : this.applyAfter - now;
+  }
+
+  /**
+   * Returns true if write requests have left only messages that change no row. Saturating readers leave no window, and
+   * looking for one every millisecond would cost more than the requests themselves.
+   */
+  private isUnawaited(queues: ShardQueues, now: number): boolean {
+    const { commits, waiters } = this.options;
+    return commits.isServingRequests(now) && waiters.size === 0 &&
+      queues.entries().every(([shard, queue]) => queue.every((delivery) => this.changesNoRow(shard, delivery)));
+  }
+
+  private changesNoRow(shard: number, delivery: Delivery): boolean {
+    return isLeaseTraffic(delivery) || this.options.engine.applier.isLikelyAckOnly(shard, delivery);
   }
 
   /**

@@ -451,7 +451,7 @@ export class Replication {
    */
   private maintainIfDue(now: number, idleMs: number): number {
     const isServing = this.commits.isServingRequests(now);
-    const delayMs = isServing ? SERVING_INTERVAL_MS : idleMs > 0 ? 0 : MAINTENANCE_INTERVAL_MS;
+    const delayMs = isServing ? this.commits.getServingIntervalMs(now) : idleMs > 0 ? 0 : MAINTENANCE_INTERVAL_MS;
     this.nextMaintenanceAt = Math.min(this.nextMaintenanceAt, now + delayMs);
     if (now < this.nextMaintenanceAt) return Math.min(idleMs, this.nextMaintenanceAt - now);
     this.nextMaintenanceAt = isServing ? now + delayMs : Infinity;
@@ -484,7 +484,7 @@ export class Replication {
     this.metadataBackup.update(this.engine.installed.version, this.commits.lastCommits.own);
     const delayMs = Math.min(idleMs, maintenanceDelayMs);
     const walDelayMs = this.wal.step(this.commits.lastCommits, isServing || delayMs === 0);
-    return Math.min(delayMs, isServing ? SERVING_INTERVAL_MS : walDelayMs);
+    return Math.min(delayMs, isServing ? this.commits.getServingIntervalMs(now) : walDelayMs);
   }
 
   private advanceRepairs(now: number): number {

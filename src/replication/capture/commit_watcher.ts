@@ -67,7 +67,7 @@ const WRITING_MS = 200;
 const QUIET_AFTER_MS = 3;
 /** The cluster counts as serving write requests for this long after each one. */
 const SERVING_MS = 1_000;
-/** During that time, maintenance and polls for other commits run at this interval. */
+/** During that time, maintenance and polls for other commits run at least this far apart. */
 export const SERVING_INTERVAL_MS = 50;
 /** Dropped internal tables are recreated once the schema has been stable for this long, or after the maximum wait. */
 const SCHEMA_QUIET_MS = 100;
@@ -252,6 +252,12 @@ export class CommitWatcher {
    */
   isServingRequests(now: number): boolean {
     return now < this.servingUntil;
+  }
+
+  /** The polls that follow an occasional request would cost more than the request, so they slow down without commits. */
+  getServingIntervalMs(now: number): number {
+    const quietMs = now - Math.max(this.servingUntil - SERVING_MS, this.externalCommitAt);
+    return Math.max(SERVING_INTERVAL_MS, Math.min(POLL_INTERVAL_MS, quietMs));
   }
 
   /** Records a file event, which may indicate a commit. */

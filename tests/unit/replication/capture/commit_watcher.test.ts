@@ -159,3 +159,18 @@ test("counts entries from before the start as a commit of the application", () =
   });
   assert.deepEqual(times, [-Infinity, IDLE_MS]);
 });
+
+test("the polls after a write request slow down until the next request or commit", async () => {
+  await using folder = await tempFolder();
+  using db = openDatabase(folder.file("app.db"));
+  using app = openDatabase(db.path);
+  const watcher = new CommitWatcher(db);
+  watcher.pollForCommit(0);
+  watcher.recordRequest(0);
+  assert.deepEqual([0, 100, 400].map((now) => watcher.getServingIntervalMs(now)), [50, 100, 250]);
+  app.exec("CREATE TABLE t(v)");
+  watcher.pollForCommit(400);
+  assert.deepEqual([400, 800].map((now) => watcher.getServingIntervalMs(now)), [50, 250]);
+  watcher.recordRequest(800);
+  assert.equal(watcher.getServingIntervalMs(800), 50);
+});
