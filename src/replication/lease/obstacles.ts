@@ -120,7 +120,9 @@ export class Obstacles {
       return { ...temporary("this node is catching up. Try again."), graceMs: CATCH_UP_GRACE_MS };
     }
     if (migrations.isApplying || (migrations.isPending && !engine.applier.parkedTables.isEmpty)) {
-      return { ...temporary("this node is applying a migration. Try again."), graceMs: CATCH_UP_GRACE_MS };
+      const applying = { ...temporary("this node is applying a migration. Try again."), graceMs: CATCH_UP_GRACE_MS };
+      const isAdvancing = this.options.runtime.clock.now() - migrations.progressAt < GRACE_MS;
+      return isAdvancing ? { ...applying, fails: [] } : applying;
     }
     if (!engine.applier.parkedTables.isEmpty) {
       const { table, reason } = engine.parkedTables[0]!;
