@@ -3,7 +3,7 @@
  * current source while all nodes accept writes. It checks that every node has exactly the committed rows and every
  * confirmed request, that the release's snapshot and the continued archive restore, and that the cluster can then switch
  * to `serve` and gain a database and an upload directory. A release before 0.4 gets the proxy with that switch.
- * If the release has `--files`, a site with large uploads is upgraded first.
+ * If the release has `--files`, a whole site is upgraded and migrated first, which needs the sqlite3 shell.
  *
  *     deno task test:upgrade RELEASE
  *
@@ -20,7 +20,7 @@ import {
   VersionedNode,
 } from "../tests/harness/compatibility/node.ts";
 import { IssueSites } from "../tests/harness/compatibility/issue_sites.ts";
-import { upgradeUnderUploads } from "../tests/harness/compatibility/upload_upgrade.ts";
+import { upgradeSite } from "../tests/harness/compatibility/site_upgrade.ts";
 import { runProgram } from "../tests/harness/process.ts";
 import { marmotCommand } from "../tests/harness/runtime.ts";
 import { type TempFolder, tempFolder } from "../tests/harness/tmp.ts";
@@ -180,7 +180,7 @@ async function main([checkout, ...extra]: readonly string[]): Promise<number> {
   }
   const release = checkoutCommand(checkout);
   const { stdout: help } = await runProgram([...release, "--help", "--all"]);
-  if (help.includes("--files")) await upgradeUnderUploads(release);
+  if (help.includes("--files")) await upgradeSite(release);
   await upgradeCluster(release, help.includes("--proxy"));
   return 0;
 }

@@ -30,8 +30,10 @@ export class IssueSites implements AsyncDisposable {
     for (const node of nodes) {
       const server = createServer(({ method }, response) => {
         const id = randomUUID();
-        if (method === "POST") node.exec(`INSERT INTO issue SELECT '${id}', ifnull(max(number), 0) + 1 FROM issue`);
-        if (method === "POST") attach?.(node, id);
+        if (method === "POST") {
+          node.exec(`INSERT INTO issue(id, number) SELECT '${id}', ifnull(max(number), 0) + 1 FROM issue`);
+          attach?.(node, id);
+        }
         response.end(id);
       });
       await once(server.listen(0, "127.0.0.1"), "listening");
