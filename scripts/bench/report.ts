@@ -5,10 +5,10 @@ import { join } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
-import { renderHeadline } from "./headline.ts";
+import { renderHeadline, SCALING_COLUMNS } from "./headline.ts";
 import { CLUSTER_VARIANTS } from "./cluster_variants.ts";
 import type { FigureName, Report } from "./results.ts";
-import { type Column, figureColumn, markdownTable, rateColumn } from "./tables.ts";
+import { type Column, figureColumn, markdownTable, rateColumn, spreadColumn } from "./tables.ts";
 
 const PROJECT = fileURLToPath(new URL("../../", import.meta.url));
 const FOLDER = join(PROJECT, "docs/benchmarks");
@@ -45,8 +45,8 @@ const TABLES: Readonly<Record<string, Table>> = {
     variants: [CLUSTER_VARIANTS.paced, CLUSTER_VARIANTS.pacedWithReaders],
     heading: "Load",
     columns: figures({
-      visibleP50: "Median",
-      visibleP99: "p99",
+      visibleP50: "Median latency",
+      visibleP99: "p99 latency",
       cpuPerRow: "CPU per row",
     }),
   },
@@ -56,38 +56,37 @@ const TABLES: Readonly<Record<string, Table>> = {
     heading: "Inserts",
     columns: [
       figureColumn("Bare SQLite", "bare"),
-      rateColumn("Replicating", "replicated", "replicatedRatio"),
-      ...figures({ endToEnd: "End to end", lag: "Lag" }),
+      rateColumn("While replicating", "replicated", "replicatedRatio"),
+      ...figures({ endToEnd: "Until all nodes have them", lag: "Last row's latency" }),
     ],
   },
   scaling: {
     scenarios: ["scaling"],
     heading: "Site",
-    columns: figures({
-      alonePageRate: "Alone",
-      oneNode: "One node",
-      threeNodes: "Three nodes",
-      fiveNodes: "Five nodes",
-    }),
+    columns: [spreadColumn("Application alone", "alonePageRate"), ...SCALING_COLUMNS],
   },
   pages: {
     scenarios: ["pages"],
     heading: "CPU per page",
     columns: figures({
-      alonePageCpu: "Alone",
+      alonePageCpu: "Application alone",
       pageCpu: "On a node",
       marmotPageCpu: "Of which Marmot",
-      pageFactor: "Ratio",
+      pageFactor: "Node ÷ alone",
     }),
   },
   site: {
     scenarios: ["site"],
     heading: "Deployment",
     columns: [
-      rateColumn("One client", "consecutiveP50", "writeFactor"),
-      rateColumn("48 clients", "siteRate", "siteRateShare"),
-      rateColumn("Slow handlers", "slowRate", "slowRateShare"),
-      ...figures({ besideLoginsP50: "Beside logins", readP50: "Read", resumed: "Failure" }),
+      rateColumn("Write, one client", "consecutiveP50", "writeFactor"),
+      rateColumn("Writes, 48 clients", "siteRate", "siteRateShare"),
+      rateColumn("Writes, 100 ms handlers", "slowRate", "slowRateShare"),
+      ...figures({
+        besideLoginsP50: "Write beside slow posts",
+        readP50: "Read of 8 KB",
+        resumed: "Pause after the leader's crash",
+      }),
     ],
   },
   "proxy-cost": {
@@ -96,32 +95,32 @@ const TABLES: Readonly<Record<string, Table>> = {
     columns: figures({
       minimalReadCpu: "Minimal proxy",
       readCpu: "Marmot",
-      readFactor: "Ratio",
-      cookieReadFactor: "With a cookie",
-      busyReadFactor: "Beside writes",
+      readFactor: "Marmot ÷ minimal",
+      cookieReadFactor: "Ratio with a position cookie",
+      busyReadFactor: "Ratio beside writes",
     }),
   },
   readers: {
     scenarios: ["readers"],
     heading: "Load",
     columns: figures({
-      visibleP50: "Median",
-      visibleP99: "p99",
-      busy: "Rejected",
+      visibleP50: "Median latency",
+      visibleP99: "p99 latency",
+      busy: "Failed writes",
     }),
   },
   connect: {
     scenarios: ["connect"],
     heading: "Tables",
-    columns: figures({ bareConnect: "Bare SQLite", connect: "With Marmot", connectFactor: "Of bare" }),
+    columns: figures({ bareConnect: "Bare SQLite", connect: "With Marmot", connectFactor: "Marmot ÷ bare" }),
   },
   snapshots: {
     scenarios: ["snapshots"],
     heading: "Database",
     columns: figures({
-      snapshot: "Snapshot",
-      restored: "Restore",
-      joined: "Join",
+      snapshot: "Snapshot time",
+      restored: "Restore time",
+      joined: "Join time",
       snapshotMemory: "Snapshot memory",
       commitP99: "Commit p99",
     }),
@@ -136,34 +135,34 @@ const TABLES: Readonly<Record<string, Table>> = {
     heading: "Speed",
     columns: figures({
       uploadFloor: "Brokers alone",
-      holderUploadShare: "On holder",
-      besideHolderUpload: "Write",
-      uploadRate: "Forwarded",
-      uploadShare: "Ratio",
-      besideUpload: "Write",
-      importTime: "Import",
+      holderUploadShare: "Upload on the holder ÷ brokers alone",
+      besideHolderUpload: "Write slowdown, on the holder",
+      uploadRate: "Forwarded upload",
+      uploadShare: "Forwarded ÷ brokers alone",
+      besideUpload: "Write slowdown, forwarded",
+      importTime: "Import time",
     }),
   },
   "upload-space": {
     scenarios: ["uploads"],
     heading: "Space",
     columns: figures({
-      uploadDisk: "Disk",
-      appendDisk: "Appends",
-      renameDisk: "Rename",
-      snapshotsDisk: "Snapshots",
-      joinMemory: "Join",
-      rollbackMemory: "Rollback",
+      uploadDisk: "Disk ÷ file size",
+      appendDisk: "Disk ÷ appended size",
+      renameDisk: "Disk for a rename",
+      snapshotsDisk: "Store ÷ file size",
+      joinMemory: "Memory in a join",
+      rollbackMemory: "Memory in a rollback",
     }),
   },
   migrations: {
     scenarios: ["migrations"],
     heading: "Operation",
     columns: [
-      figureColumn("Bare", "bareMigration"),
-      rateColumn("All nodes", "migrated", "migratedFactor"),
-      ...figures({ longestWrite: "Write", longestRead: "Read", visitorErrors: "Errors" }),
-      ...figures({ migrationMemory: "Memory", diskGrowth: "Disk" }),
+      figureColumn("Bare SQLite", "bareMigration"),
+      rateColumn("Until all nodes have it", "migrated", "migratedFactor"),
+      ...figures({ longestWrite: "Longest write", longestRead: "Longest read", visitorErrors: "Failed requests" }),
+      ...figures({ migrationMemory: "Peak memory", diskGrowth: "Peak disk growth" }),
     ],
   },
   traffic: {
@@ -178,7 +177,7 @@ const TABLES: Readonly<Record<string, Table>> = {
   failover: {
     scenarios: ["failover"],
     heading: "Event",
-    columns: figures({ pause: "Pause", pauseMax: "Maximum", failedRequests: "Most errors" }),
+    columns: figures({ pause: "Pause in writes", pauseMax: "Longest pause", failedRequests: "Most failed requests" }),
   },
 };
 

@@ -26,6 +26,15 @@ export function rateColumn(heading: string, rate: FigureName, ratio: FigureName)
   return { heading, renderCell };
 }
 
+/** Shows a figure, followed by its lowest and highest value if it was measured several times. */
+export function spreadColumn(heading: string, name: FigureName): Column {
+  const renderCell = (result: Result) => {
+    const [figure = "", values = []] = [roundedFigure(result, name), result.figures[name]];
+    return values.length < 2 ? figure : `${figure} (${digits(Math.min(...values))}–${digits(Math.max(...values))})`;
+  };
+  return { heading, renderCell };
+}
+
 /** Formats the median of a figure for the documentation. Returns undefined if the figure was not measured. */
 export function roundedFigure({ system, figures }: Result, name: FigureName): string | undefined {
   // dqlite's demo server rejects concurrent writes, so that rate says nothing about dqlite.
@@ -34,8 +43,12 @@ export function roundedFigure({ system, figures }: Result, name: FigureName): st
   return values === undefined ? undefined : rounded(median(values), FIGURES[name].unit);
 }
 
+function digits(value: number): string {
+  return value.toLocaleString("en-US", { maximumSignificantDigits: DOCUMENTED_DIGITS });
+}
+
 function rounded(value: number, unit: string): string {
-  const digits = (number: number) => number.toLocaleString("en-US", { maximumSignificantDigits: DOCUMENTED_DIGITS });
+  if (unit === "times" && value < 10) return `${value.toPrecision(DOCUMENTED_DIGITS)} times`;
   if (unit.startsWith("share")) return `${digits(value * 100)}%`;
   return ["rows/s", "round trips", "errors"].includes(unit) ? digits(value) : `${digits(value)} ${unit}`;
 }

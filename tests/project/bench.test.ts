@@ -1,12 +1,22 @@
 /** Tests the benchmark's regression check and tables, and that the published figures match the saved results. */
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
 import { join } from "node:path";
 import { test } from "node:test";
 import { createBaseline, findRegressions } from "../../scripts/bench/check.ts";
 import { DOCUMENTS, loadReports, renderBlocks } from "../../scripts/bench/report.ts";
 import { Measurement } from "../../scripts/bench/results.ts";
-import { figureColumn, rateColumn, renderCostTable, renderSpeedTable } from "../../scripts/bench/tables.ts";
+import { measureMixedRates } from "../../scripts/bench/scenarios/pages.ts";
+import {
+  figureColumn,
+  rateColumn,
+  renderCostTable,
+  renderSpeedTable,
+  spreadColumn,
+} from "../../scripts/bench/tables.ts";
 import { PROJECT } from "../harness/runtime.ts";
 
 /** Returns a result with one round for each of the given throughput ratios to bare SQLite. */
@@ -56,6 +66,23 @@ test("documentation columns show medians rounded to two digits", () => {
   const result = createMeasurement(0.3, 0.5, 0.4321);
   assert.equal(rateColumn("", "replicated", "replicatedRatio").renderCell(result), "22,000 (43%)");
   assert.equal(figureColumn("", "lag").renderCell(result), "");
+  assert.equal(spreadColumn("", "replicated").renderCell(result), "22,000 (15,000–25,000)");
+  assert.equal(spreadColumn("", "replicated").renderCell(createMeasurement(0.3)), "15,000");
+});
+
+test("a scaling measurement continues until its slower side has served enough requests", async () => {
+  using servers = new DisposableStack();
+  const sides = await Promise.all([0, 10].map(async (delayMs) => {
+    const side = { port: 0, served: 0 };
+    const server = createServer((_, response) => setTimeout(() => response.end(String(++side.served)), delayMs));
+    servers.defer(() => server.close().closeAllConnections());
+    await once(server.listen(0, "127.0.0.1"), "listening");
+    side.port = (server.address() as AddressInfo).port;
+    return side;
+  }));
+  const rates = await measureMixedRates(sides.map((side) => [side]), { page: "/" }, { durationMs: 0, requests: 40 });
+  assert.equal(Math.min(...sides.map(({ served }) => served)), 40);
+  assert.deepEqual(rates.map((rate) => rate > 0), [true, true]);
 });
 
 test("the benchmark page and README.md match the saved results", async () => {

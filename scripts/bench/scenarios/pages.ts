@@ -13,6 +13,7 @@ import {
   startAlone,
   startServed,
 } from "../site/real_sites.ts";
+import { MIN_SCALING_REQUESTS } from "../site/variants.ts";
 import type { System } from "../systems.ts";
 
 const MS_PER_SECOND = 1_000;
@@ -88,37 +89,46 @@ async function compareClusterSizes(result: Measurement, system: System, site: Re
   const alone = await startAlone(resources, site);
   const served = resources.use(await startServed(system, site, 1));
   const [warmUpMs, durationMs] = run.quick ? [3_000, 8_000] : [6_000, 20_000];
+  const requests = run.quick ? 0 : Math.ceil(MIN_SCALING_REQUESTS / run.rounds);
   const summary: string[] = [];
   for (const [size, figure] of CLUSTER_SIZES) {
     await served.grow(size);
     const nodes = listServers(served);
-    await measureMixedRate([alone, ...nodes], site, warmUpMs);
+    await measureMixedRates([[alone, ...nodes]], site, { durationMs: warmUpMs, requests: 0 });
     using limits = new DisposableStack();
     for (const { pid } of [alone, ...nodes]) limits.use(await limitCpu(pid, CORE_SHARE));
     // Both run at the same time, so that they compete alike for caches and for the host's processors.
-    const [aloneRate, rate] = await Promise.all([
-      measureMixedRate([alone], site, durationMs),
-      measureMixedRate(nodes, site, durationMs),
-    ]);
+    const [aloneRate = NaN, rate = NaN] = await measureMixedRates([[alone], nodes], site, { durationMs, requests });
     result.add({ alonePageRate: aloneRate, [figure]: rate / aloneRate });
     summary.push(`${size}: ${rate.toFixed(1)} against ${aloneRate.toFixed(1)} requests/s`);
   }
   return summary.join(", ");
 }
 
-/** Keeps all servers busy, and returns their total requests per second. Any failed request fails the round. */
-async function measureMixedRate(servers: readonly Server[], { page }: RealSite, durationMs: number): Promise<number> {
-  const ports = servers.map(({ port }) => port);
+/**
+ * Keeps all groups of servers busy until each has reached the minimum, and returns their requests per second. Any failed
+ * request fails the round.
+ */
+export function measureMixedRates(
+  groups: readonly (readonly Pick<Server, "port">[])[],
+  { page }: Pick<RealSite, "page">,
+  minimum: { readonly durationMs: number; readonly requests: number },
+): Promise<number[]> {
+  const loads = groups.map((servers) => ({ ports: servers.map(({ port }) => port), sent: 0 }));
   const start = performance.now();
-  let sent = 0;
-  const runClient = async (client: number) => {
-    let completed = 0;
-    for (; performance.now() - start < durationMs; completed++) {
-      if (sent++ % REQUESTS_PER_WRITE === 0) await timeRequest({ ports, method: "POST" }, client);
-      else await timeRequest({ ports, method: "GET" }, client, page);
-    }
-    return completed * MS_PER_SECOND / (performance.now() - start);
-  };
-  const clients = Array.from({ length: ports.length * CLIENTS_PER_NODE }, (_, client) => runClient(client));
-  return (await Promise.all(clients)).reduce((sum, rate) => sum + rate);
+  const isDone = () =>
+    performance.now() - start >= minimum.durationMs && loads.every(({ sent }) => sent >= minimum.requests);
+  return Promise.all(loads.map(async (load) => {
+    const { ports } = load;
+    const runClient = async (client: number) => {
+      let completed = 0;
+      for (; !isDone(); completed++) {
+        if (load.sent++ % REQUESTS_PER_WRITE === 0) await timeRequest({ ports, method: "POST" }, client);
+        else await timeRequest({ ports, method: "GET" }, client, page);
+      }
+      return completed * MS_PER_SECOND / (performance.now() - start);
+    };
+    const clients = Array.from({ length: ports.length * CLIENTS_PER_NODE }, (_, client) => runClient(client));
+    return (await Promise.all(clients)).reduce((sum, rate) => sum + rate);
+  }));
 }

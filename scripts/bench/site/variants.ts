@@ -4,3 +4,6 @@ export const SITE_VARIANTS = {
   persistent: "Wagtail, persistent connections",
   wordPress: "WordPress, default settings",
 } as const;
+
+/** Without --quick, both sides of each ratio in `scaling` serve at least this many requests over all rounds. */
+export const MIN_SCALING_REQUESTS = 1_000;
