@@ -124,6 +124,8 @@ function renderSettingsTable(): string {
 function renderCommand(command: Command, notes: string): string[] {
   const options = command.options.filter(({ long }) => long !== JSON_FLAG);
   const paragraphs = notes.split("\n\n").filter((paragraph) => paragraph !== "")
+    // The configuration reference describes these options.
+    .filter((paragraph) => !paragraph.startsWith("Options for"))
     .filter((paragraph) => !paragraph.startsWith("Example") || COMMANDS_WITH_EXAMPLES.includes(command.name()));
   return [
     `### marmot ${command.name()}`,

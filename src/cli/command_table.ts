@@ -29,12 +29,12 @@ function defineRunCommand(name: "run" | "serve", texts: Pick<CommandDefinition, 
     ...texts,
     group: "application",
     settings: [SETTINGS.all],
-    usage: "--db-path FILE [FILE...] [options] -- COMMAND",
+    usage: "[--db-path] FILE [FILE...] [options] -- COMMAND",
     operand: "databases",
     options: {
-      once: flag("if several nodes use --once at the same time, run the command on only one; for migrations"),
       exclusive: flag("run the application on one node at a time, and on another one if that node fails"),
       restart: flag("restart the application when it exits or on `marmot reload`, while the node keeps running"),
+      once: flag("if several nodes use --once at the same time, run the command on only one; for migrations"),
     },
     acceptsTrailing: true,
     withoutJson: true,
@@ -59,21 +59,25 @@ export const COMMANDS: Readonly<Record<string, CommandDefinition>> = {
     description: "run a web site alongside the node, with defaults that suit it",
     notes: `
 Options for a site:
-  --proxy HOST:PORT       where visitors connect; only writes that pass through it are protected
-  --proxy-target URL      where the application listens
-  --files DIRECTORY       uploads to replicate; may be repeated
-  --join INVITATION       on every node but the first; \`marmot invite\` prints it
-  --store STORE           a directory or an S3, SFTP or WebDAV address for backups
-  --proxy-trust NETWORK   load balancers whose X-Forwarded-* headers are kept
-  --http HOST:PORT        the dashboard, health checks and metrics
+  --proxy HOST:PORT      where visitors connect; protects only their writes
+  --proxy-target URL     where the application listens
+  --files DIRECTORY      uploads to replicate; may be repeated
+  --join INVITATION      on every node but the first; from \`marmot invite\`
+  --store STORE          a directory or an S3, SFTP or WebDAV backup address
+  --proxy-trust NETWORK  load balancers whose X-Forwarded-* headers are kept
+  --proxy-write RULE     a read route that writes, such as "GET /login"
+  --http HOST:PORT       the dashboard, health checks and metrics
+  --config FILE          read the options and the command from a TOML file
 
-This is \`marmot run\` with other defaults: WAL mode, forwarding of write requests, mirrored virtual tables and, in a
-cluster that it creates, a replicated schema. Flags, variables and the configuration file override them.
+This is \`marmot run\` with other defaults: WAL mode, forwarding of write
+requests, mirrored virtual tables and, in a cluster that it creates, a
+replicated schema. Flags, variables and the configuration file override them.
 
-A site has up to 16 databases. List the same main database first on every node, and the others after it.
+A site has up to 16 databases. List the same main database first on every node.
 
 Example:
-  marmot serve app.db queue.db --files uploads --proxy 0.0.0.0:8080 --proxy-target http://127.0.0.1:3000 -- node server.js
+  marmot serve app.db queue.db --files uploads --proxy 0.0.0.0:8080 \\
+    --proxy-target http://127.0.0.1:3000 -- node server.js
 `,
   }),
 

@@ -11,8 +11,11 @@ export const DEFAULT_COMMAND_USAGE = "--db-path FILE [options]";
 export const DESCRIPTION = "Replicates an SQLite database between nodes that all read and write their own file.\n" +
   "Runs alongside the application until it receives SIGTERM or Ctrl-C.";
 
-/** Starting a node needs no command, so these lines are not in the command table. */
-const START_HELP = `Start a node (for a web site, see \`marmot serve --help\`):
+const START_HELP = `Run a web site; on further machines, add --join INVITATION before the --:
+  marmot serve app.db --files uploads --proxy 0.0.0.0:8080 \\
+    --proxy-target http://127.0.0.1:3000 -- node server.js
+
+Or replicate only a database, whose writes can then conflict:
   marmot app.db                     replicate until Ctrl-C; --create creates it
   marmot app.db --join INVITATION   join the cluster that issued the invitation`;
 
@@ -27,7 +30,8 @@ export function formatOverview(commands: Readonly<Record<string, CommandDefiniti
   });
   return `Usage: marmot ${USAGE}
 
-Replicates an SQLite database between nodes that all read and write it.
+Runs an SQLite application on several machines that all read and write.
+The database can be named without --db-path, as in these examples.
 
 ${START_HELP}
 
@@ -73,6 +77,7 @@ Flags override variables, which override the file. Passwords have no flags; use 
 Prefix a boolean flag with --no- to turn it off (--no-wal). Flags also work with a single dash (-db-path app.db).
 
 Examples:
+  marmot serve app.db --files uploads --proxy 0.0.0.0:8080 --proxy-target http://127.0.0.1:3000 -- node server.js
   marmot --db-path app.db                        start the first node, with an embedded broker
   marmot --db-path app.db --create               also create the database if it is missing
   marmot run --db-path app.db -- node server.js  replicate for as long as an application runs

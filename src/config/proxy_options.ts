@@ -24,7 +24,7 @@ const rules = () =>
 export const proxyOptions = {
   proxy: option(hostPort("0.0.0.0:8080"), {
     group,
-    help: "serve the application on this address; only one node at a time runs write requests, so that none is lost",
+    help: "serve the application on this address; only one node at a time runs write requests, as on one database",
     unset: "off",
     example: "0.0.0.0:8080",
   }),

@@ -66,6 +66,12 @@ test("both forms of the help list every command under its task, and the short on
   }
 });
 
+test("the first example of the help is a valid serve command, whose own help fits in 80 columns", () => {
+  const [, example = ""] = /^ {2}marmot (.*)$/m.exec(String(parse("--help").text).replace(/\\\n +/g, "")) ?? [];
+  assert.equal(parse(...example.split(" ")).command, "serve");
+  assert.deepEqual(String(parse("serve", "--help").text).split("\n").filter(({ length }) => length > 80), []);
+});
+
 test("a command's help explains --force if the command accepts it, and lists the settings that it uses", () => {
   for (const name of Object.keys(COMMANDS)) {
     const acceptsForce = ["cleanup", "cluster", "forget", "restore", "snapshot"].includes(name);
