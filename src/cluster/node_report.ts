@@ -74,6 +74,8 @@ export interface NodeReport {
   readonly siteFailure?: string | undefined;
   /** Present if the node has a store. `failure` is the reason why it cannot write to it. Older versions omit it. */
   readonly backup?: { readonly failure: string | null } | undefined;
+  /** When `verify --restore` last succeeded on the node. Older versions omit it. */
+  readonly restored?: string | undefined;
 }
 
 export interface ReportSource {
@@ -97,18 +99,19 @@ export function buildReport(
   const current = status();
   const digest = digests.get(place) ?? new SchemaDigestCache();
   digests.set(place, digest);
-  const [{ pending, shards, parked, unrepaired, stops, problems, proxy, files }, details] = readStatusInProcess(
-    place.dbPath,
-    current,
-    (db, shards) => ({
-      accepted: Object.fromEntries(
-        shards.flatMap(({ stopped }, shard) => stopped === null ? [] : [[shard, readVersionVector(db, shard)]]),
-      ),
-      schema: digest.read(db),
-      agreed: reportSchema(db),
-      dropped: readDroppedTables(db, MAX_DROPPED_TABLES),
-    }),
-  );
+  const [{ pending, shards, parked, unrepaired, stops, problems, proxy, files, restored }, details] =
+    readStatusInProcess(
+      place.dbPath,
+      current,
+      (db, shards) => ({
+        accepted: Object.fromEntries(
+          shards.flatMap(({ stopped }, shard) => stopped === null ? [] : [[shard, readVersionVector(db, shard)]]),
+        ),
+        schema: digest.read(db),
+        agreed: reportSchema(db),
+        dropped: readDroppedTables(db, MAX_DROPPED_TABLES),
+      }),
+    );
   if (details === undefined) {
     throw new Error(
       "Cannot report node status: Marmot's tables are missing from the database. " +
@@ -139,6 +142,7 @@ export function buildReport(
     ],
     siteFailure: findSiteFailure({ running: pollId !== null, proxy }),
     ...readBackupFile(place)?.hasStore && { backup: { failure } },
+    ...restored !== undefined && { restored },
   };
 }
 

@@ -5,7 +5,7 @@ import { findSiteFailure } from "../core/proxy_report.ts";
 import type { ExaminedStatus } from "../doctor/examine.ts";
 import type { Finding, FindingKind } from "../doctor/findings.ts";
 import { describeSilence, formatProblem } from "../state/health_check.ts";
-import { isPausedForRewind } from "../state/status.ts";
+import { describeMigration, isPausedForRewind } from "../state/status.ts";
 import type { Backup, Concern, Quorum, ShownNode } from "./page/state.ts";
 
 /** Changes that take longer to reach the broker or another node are reported. */
@@ -59,6 +59,7 @@ export function listConcerns(facts: Facts): Concern[] {
   return [
     ...checkSite(facts),
     ...outage,
+    ...checkMigration(facts),
     ...checkThisNode(facts, outage.length > 0),
     // Without a broker, nothing current is known about the other machines.
     ...outage.length > 0 ? [] : [...checkNodes(facts), ...checkQuorum(facts)],
@@ -66,6 +67,7 @@ export function listConcerns(facts: Facts): Concern[] {
     ...checkBackup(facts),
     ...checkConflicts(facts),
     ...outage.length > 0 ? [] : checkTopology(facts),
+    ...checkRestoreTest(facts),
   ].map((concern) => ({ ...concern, items: limitItems(concern.items ?? []) }));
 }
 
@@ -123,6 +125,21 @@ function checkConnection({ report }: Facts): Concern[] {
       "a cluster or electing a leader, wait. Otherwise, start them or repair the network. If a majority is lost for " +
       'good, see "Choose a topology" in the manual.',
     command: formatCommand("status", report.db),
+  }];
+}
+
+function checkMigration({ report: { db, migration } }: Facts): Concern[] {
+  if (migration === undefined) return [];
+  const isBlocked = migration.phase === "blocked";
+  return [{
+    id: "migration",
+    level: "warning",
+    affects: [],
+    title: `A migration is ${isBlocked ? "blocked" : "running"}`,
+    action: `${isBlocked ? "Unblock" : "Wait for"} the migration`,
+    items: [describeMigration(migration)],
+    advice: "Writes can wait until it ends, so stop no node. For details, run:",
+    command: formatCommand("status", db),
   }];
 }
 
@@ -330,6 +347,20 @@ function checkBackup({ report, nodes, backup }: Facts): Concern[] {
   }
   if (backup.hasStore || nodes.length === 0 || running.some((node) => node.backup !== undefined)) return [];
   return concern("warning", "No running node reports a store", "New changes need a node with --store to be backed up.");
+}
+
+function checkRestoreTest({ report, nodes, backup }: Facts): Concern[] {
+  // Another node may have run the test, so this needs their reports.
+  if (!backup?.snapshot || backup.tested !== null || nodes.length === 0) return [];
+  return [{
+    id: "restore_test",
+    level: "warning",
+    affects: [],
+    title: "No node has tested a restore",
+    action: "Test the backup",
+    advice: "Only a trial restore proves that the backup works. Run this on a node that has --store:",
+    command: `${formatCommand("verify", report.db)} --restore`,
+  }];
 }
 
 function checkConflicts({ report: { db, conflicts } }: Facts): Concern[] {

@@ -1,4 +1,5 @@
 /** Collects the node status that the dashboard, the readiness check and the metrics report. */
+import { dirname } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { MarmotError } from "../core/errors.ts";
 import { describeEvent } from "../core/events.ts";
@@ -6,6 +7,7 @@ import { msSince } from "../core/problems.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import { addFindings, DEFAULT_SETTINGS, type ExaminedStatus, readSchemaKey } from "../doctor/examine.ts";
 import type { Node } from "../node/node.ts";
+import { readFreeBytes } from "../runtime/free_space.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { findDatabase } from "../state/data_directory.ts";
@@ -13,7 +15,7 @@ import { combineLeases, isPausedForRewind, readStatusInProcess, type StatusRepor
 import type { ClusterCache } from "./cluster_cache.ts";
 import type { Facts } from "./dashboard_concerns.ts";
 import { decideVerdicts, describeNodes, findWeakestQuorum } from "./dashboard_verdicts.ts";
-import type { Backup, State, Uploads } from "./page/state.ts";
+import type { Backup, ShownNode, State, Uploads } from "./page/state.ts";
 import type { ServedDatabase, ServedSite } from "./served_site.ts";
 
 /** The dashboard shows only the most recent snapshots. */
@@ -124,13 +126,15 @@ async function collectState(
   const own = nodes.find(({ id }) => id === report.node);
   const nodesCurrent = own !== undefined && Math.abs(msSince(own.time)) <= MAX_NODES_AGE_MS;
   const quorum = replicas.ageMs <= MAX_REPLICAS_AGE_MS ? findWeakestQuorum(replicas.streams) : null;
-  const backup = readBackup(report, cache);
+  const backup = readBackup(report, nodes, cache);
+  const freeBytes = readFreeBytes(dirname(report.db));
   const notReady = listNotReadyReasons(report);
   const { pendingSeconds } = cache;
   const state = {
     time: new Date().toISOString(),
     report,
     ready: notReady.length === 0,
+    ...Number.isFinite(freeBytes) && { freeBytes },
     nodes,
     nodesCurrent,
     quorum,
@@ -142,12 +146,17 @@ async function collectState(
   return { state, facts: { report, notReady, pendingSeconds, nodes: nodesCurrent ? nodes : [], quorum, backup } };
 }
 
-function readBackup({ db }: StatusReport, { storeUp, storeCheckAgeMs }: ClusterCache): Backup | null {
-  const known = readBackupFile(findDatabase(db, false));
+function readBackup(
+  report: StatusReport,
+  nodes: readonly ShownNode[],
+  { storeUp, storeCheckAgeMs }: ClusterCache,
+): Backup | null {
+  const known = readBackupFile(findDatabase(report.db, false));
   if (known === undefined) return null;
   return {
     snapshot: known.snapshot ?? null,
     hasStore: storeUp !== undefined,
     storeUp: storeCheckAgeMs <= MAX_STORE_CHECK_AGE_MS ? storeUp ?? null : null,
+    tested: [report, ...nodes].flatMap(({ restored }) => restored ?? []).sort().at(-1) ?? null,
   };
 }

@@ -35,6 +35,7 @@ test("the dashboard works on plain HTTP from another host, and withdraws its ans
     "section[data-key=nodes]",
     /2 of 2 running.*a\.db \(this node\) running.*b\.db running/,
   );
+  await browser.waitForText("header", /a\.db, [\d.]+ [MGT]B of disk space free/);
   await checkConflictsAndSelection(cluster, browser);
 
   assert.equal(await browser.evaluate("isSecureContext"), false);

@@ -308,16 +308,16 @@ function quorumCard(state) {
   return factCard("Brokers", [summary, level], [...rows.sort(), ["quorum", String(needed)]]);
 }
 
-/** @param {State} state @param {Report} report */
-function backupCard(state, { restored }) {
+/** @param {State} state */
+function backupCard(state) {
   if (state.backup === null) return factCard("Backup", ["unknown"], [["last snapshot", "unknown"]]);
-  const { snapshot } = state.backup;
+  const { snapshot, tested } = state.backup;
   const level = state.concerns.find(({ id }) => id.includes("backup"))?.level ??
     (isBrokerDown(state) ? "warning" : "good");
   const summary = { good: "working", unknown: "unknown", warning: snapshot ? "paused" : "none", bad: "failing" };
   return factCard("Backup", [summary[level], level], [
     ["last snapshot", snapshot === null ? "never" : formatAge(snapshot.time)],
-    ["restore test", restored === undefined ? "not here" : formatAge(restored)],
+    ["restore test", tested === null ? "never" : formatAge(tested), snapshot && !tested ? "warning" : undefined],
   ], snapshot?.store);
 }
 
@@ -333,7 +333,7 @@ function leaseCard(state, { lease }) {
       ["holder", holder === null ? "none" : nameNode(holder)],
       ["waiting", queue.length > 3 ? formatCount(queue.length, "node") : queue.map(nameNode).join(", ") || "none"],
       ["average wait", acquired === 0 ? "none" : `${formatNumber(1000 * waitSeconds / acquired)} ms`],
-      ["writes outside", formatNumber(writesOutside), writesOutside > 0 ? "warning" : undefined],
+      ["writes without it", formatNumber(writesOutside), writesOutside > 0 ? "warning" : undefined],
       ["rewinds", formatNumber(rewinds)],
     ],
   );
@@ -551,7 +551,7 @@ function render(state) {
     ...report.proxy === undefined ? [] : [chartCard("Requests served/s", "requests")],
   ];
   const siteCards = [...applicationCard(site), ...uploadsCard(site)];
-  const facts = [quorumCard(state), backupCard(state, report), leaseCard(state, site), checksCard(report)];
+  const facts = [quorumCard(state), backupCard(state), leaseCard(state, site), checksCard(report)];
   const unresolved = report.conflicts?.unresolved ?? 0;
   const shown = unresolved > conflicts.length ? `: the newest ${conflicts.length} of ${formatNumber(unresolved)}` : "";
   /** @param {HTMLElement[]} cards */
@@ -566,7 +566,8 @@ function render(state) {
     ...section("conflicts", `Unresolved conflicts${shown}`, grid(conflicts.map(conflictCard))),
     ...section("details", "Details", grid(detailCards(state, report))),
   ]);
-  showSummary(ready ? "replicating" : "not replicating", ready ? "good" : "bad", report.db, verdicts);
+  const space = state.freeBytes === undefined ? "" : `, ${formatBytes(state.freeBytes)} of disk space free`;
+  showSummary(ready ? "replicating" : "not replicating", ready ? "good" : "bad", report.db + space, verdicts);
 }
 
 /** Withdraws the answers, and fades the rest of the page. @param {string} state @param {string} detail */

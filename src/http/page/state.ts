@@ -55,6 +55,7 @@ export interface ShownNode {
   readonly stops: readonly string[];
   readonly siteFailure?: string | undefined;
   readonly backup?: { readonly failure: string | null } | undefined;
+  readonly restored?: string | undefined;
 }
 
 /** The brokers of the stream that tolerates the fewest failures. */
@@ -74,6 +75,8 @@ export interface Backup {
   /** Whether this node can list its store. Null if it has none, or has not tried recently. */
   readonly storeUp: boolean | null;
   readonly hasStore: boolean;
+  /** When `verify --restore` last succeeded on any node. */
+  readonly tested: string | null;
 }
 
 interface Lease {
@@ -117,7 +120,6 @@ export interface Report {
   readonly rows?: readonly { readonly table: string; readonly in: number; readonly out: number }[];
   readonly excluded: readonly { readonly name: string; readonly reason: string }[];
   readonly conflicts?: { readonly unresolved?: number };
-  readonly restored?: string | undefined;
   readonly verified?: { readonly finished: string; readonly differences: number } | undefined;
   readonly doctor?: { readonly errors: number; readonly warnings: number };
   readonly lease?: Lease;
@@ -150,6 +152,8 @@ export interface State {
   /** Null while the node is starting. */
   readonly report: Report | null;
   readonly ready: boolean;
+  /** The free space on the database's volume, unless that has no fixed size. */
+  readonly freeBytes?: number;
   /** Present if the site has several databases. The first is the main one. */
   readonly databases?: readonly { readonly name: string; readonly label: string; readonly ready: boolean }[];
   /** Absent while the node is starting. */

@@ -13,11 +13,14 @@ import type { Facts } from "../../../src/http/dashboard_concerns.ts";
 import { readReport, renderDashboardState } from "../../../src/http/dashboard_state.ts";
 import { decideVerdicts, describeNodes, findWeakestQuorum } from "../../../src/http/dashboard_verdicts.ts";
 import type { State } from "../../../src/http/page/state.ts";
+import { LAST_RESTORE_TEST_KEY, writeMetadata } from "../../../src/sqlite/catalog/internal_tables.ts";
+import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { waitUntil } from "../../harness/cluster.ts";
 import { memoryCluster } from "../../harness/memory_cluster.ts";
 
 const DB = "/srv/my shop.db";
-const BACKUP = { snapshot: { time: "2026-01-01T00:00:00.000Z", store: "/backup" }, hasStore: true, storeUp: true };
+const TIME = "2026-01-01T00:00:00.000Z";
+const BACKUP = { snapshot: { time: TIME, store: "/backup" }, hasStore: true, storeUp: true, tested: TIME };
 const REPORT: ExaminedStatus = {
   ...{ db: DB, running: true, node: "1", connected: true, broker: "", shards: [], parked: [], stops: [], excluded: [] },
   pending: [{ table: "orders", entries: 2 }],
@@ -127,6 +130,35 @@ test("data is not safe without a working backup, wherever the store is configure
   assertAnswers(withStore(null), "Yes | Yes | Nothing");
   assertAnswers(withStore("the disk is full"), "At risk | Yes | Check the backup");
   assertAnswers({ backup }, "Not entirely | Yes | Check the backup");
+});
+
+test("an untested backup is the last thing to do", () => {
+  const backup = { ...BACKUP, tested: null };
+  assertAnswers({ backup }, "Yes | Yes | Test the backup");
+  assert.equal(decide({ backup }).verdicts.action.command, `marmot verify '${DB}' --restore`);
+  assertAnswers({ backup, quorum: quorumOf("current") }, "Yes | No | Grow to three brokers");
+  assert.deepEqual(decide({ backup: { ...backup, snapshot: null } }).concerns.map(({ id }) => id), ["backup"]);
+});
+
+test("a restore test counts on every node", async () => {
+  await using cluster = await memoryCluster();
+  const [tester, node] = [await cluster.add("").start(), await cluster.add("").start()];
+  using db = openDatabase(tester.dbPath, { busyTimeoutMs: 30_000 });
+  writeMetadata(db, LAST_RESTORE_TEST_KEY, TIME);
+  await waitUntil("the other node's dashboard shows the test", async () => {
+    const site = new ServedSite({ node, store: undefined, broker: () => undefined });
+    const state: State = JSON.parse(await renderDashboardState(site, new URLSearchParams()));
+    site.close();
+    return state.backup?.tested === TIME;
+  });
+});
+
+test("a migration shows its progress, and comes before the lag that it causes", () => {
+  const migration = { node: "2", phase: "transferring", bytes: 1e6, totalBytes: 4e6 } as const;
+  const nodes = listNodes({}, {}, { behind: { messages: 6, seconds: 11 } });
+  assertAnswers({ nodes, report: { migration } }, "Yes | Yes | Wait for the migration");
+  assert.deepEqual(decide({ report: { migration } }).concerns[0]!.items, ["from node 2: transferring, 1 MB of 4 MB"]);
+  assertAnswers({ report: { migration: { ...migration, phase: "blocked" } } }, "Yes | Yes | Unblock the migration");
 });
 
 test("conflicts, blocked nodes and unsent writes put data in doubt", () => {
