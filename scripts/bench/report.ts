@@ -128,7 +128,7 @@ const TABLES: Readonly<Record<string, Table>> = {
   "store-space": {
     scenarios: ["store-space"],
     heading: "Schedule",
-    columns: figures({ storeSpace: "Store", history: "History" }),
+    columns: figures({ storeSpace: "Store ÷ database", history: "Shortest history" }),
   },
   "upload-speed": {
     scenarios: ["uploads"],

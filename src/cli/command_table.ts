@@ -12,7 +12,7 @@ import { forWholeSite } from "./commands/whole_site.ts";
 
 const SNAPSHOT_NOTES = `
 A snapshot contains the whole schema and the rows of all tables that the node's --include and --exclude allow, even of
-those that cannot be replicated. A node started with --store takes one every hour by default and archives the replicated
+those that cannot be replicated. A node started with --store takes them on a schedule and archives the replicated
 changes in between. Without --store, commands use the store of the database's node.
 
 A cloned server cannot write to the original's store. If it replaces the original, take over with \`snapshot --force\`.

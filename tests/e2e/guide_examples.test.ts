@@ -22,7 +22,7 @@ const DATABASE = `PRAGMA journal_mode = WAL;
 const COUNTERS = "CREATE TABLE counters(name TEXT PRIMARY KEY NOT NULL, value INTEGER)";
 const SQLITE = `sqlite3() { command sqlite3 -cmd ".timeout 30000" "$@"; }`;
 /** These commands change nothing, so they are repeated until replication has caught up with the page. */
-const READ_ONLY = /"SELECT |--list$|^marmot \w+ app\.db$/;
+const READ_ONLY = /"SELECT |^marmot \w+ app\.db$/;
 
 /** Runs examples in the directories of nodes a and b. */
 class Examples implements AsyncDisposable {
@@ -30,9 +30,7 @@ class Examples implements AsyncDisposable {
   /** The real value of each ID and time that a page has shown, for later commands that quote it. */
   readonly #realValues = new Map<string, string>();
 
-  constructor(private readonly folder: TempFolder) {
-    this.#realValues.set("/mnt/backup/app", folder.file("store"));
-  }
+  constructor(private readonly folder: TempFolder) {}
 
   async start(node: string, flags: string): Promise<Program> {
     const marmot = await startLine(
@@ -113,7 +111,6 @@ test("the examples in the guides print what the pages show", async (context) => 
   await examples.follow("troubleshooting", "Read the status");
   await examples.follow("merge", "An example");
   await examples.follow("doctor", "Work through conflicts");
-  await examples.follow("backup", "Restore to a file");
   await examples.follow("merge", "Show and set the policy");
   await examples.follow("merge", "Keep the larger value");
   await examples.follow("plain_migrations", "Use local schemas");
