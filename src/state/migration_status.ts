@@ -2,27 +2,32 @@
 import { MarmotError } from "../core/errors.ts";
 import { findDatabase } from "./data_directory.ts";
 import { describeSilence } from "./health_check.ts";
-import { readSite, selectStarted, type SiteLayout } from "./site_file.ts";
-import { type MigrationStatus, readStatusAgeMs, readStatusFile } from "./status.ts";
+import { readSite, selectStarted } from "./site_file.ts";
+import { type MigrationStatus, type NodeStatus, readStatusAgeMs, readStatusFile } from "./status.ts";
 
 /** Returns the migration of one of the site's databases, unless it is blocked or its node hangs. */
 export function findAdvancingMigration(dbPath: string): MigrationStatus | undefined {
-  try {
-    return readAdvancing(readSite(dbPath));
-  } catch (error) {
-    // Timers call this. The node reports a missing database or site file itself.
-    if (error instanceof MarmotError) return undefined;
-    throw error;
-  }
+  return readLiveStatuses(dbPath).find(isAdvancing)?.migration;
 }
 
-function readAdvancing(site: SiteLayout): MigrationStatus | undefined {
-  return [site.main, ...selectStarted(site).map(({ dbPath }) => dbPath)].map((path) => {
-    const place = findDatabase(path, false);
-    const { migration, ended } = readStatusFile(place) ?? {};
-    if (migration === undefined || migration.phase === "blocked" || ended) return undefined;
-    return describeSilence(readStatusAgeMs(place)) === undefined ? migration : undefined;
-  }).find(Boolean);
+function isAdvancing({ migration }: NodeStatus): boolean {
+  return migration !== undefined && migration.phase !== "blocked";
+}
+
+function readLiveStatuses(dbPath: string): NodeStatus[] {
+  try {
+    const site = readSite(dbPath);
+    return [site.main, ...selectStarted(site).map(({ dbPath }) => dbPath)].flatMap((path) => {
+      const place = findDatabase(path, false);
+      const status = readStatusFile(place);
+      const isLive = status !== undefined && !status.ended && describeSilence(readStatusAgeMs(place)) === undefined;
+      return isLive ? [status] : [];
+    });
+  } catch (error) {
+    // Timers call this. The node reports a missing database or site file itself.
+    if (error instanceof MarmotError) return [];
+    throw error;
+  }
 }
 
 /** Calls `onTimeout` after a period of `ms` that neither began nor ended during a migration. The caller clears the timer. */
@@ -33,7 +38,8 @@ export function setTimeoutAfterMigration(
 ): ReturnType<typeof setInterval> {
   let wasMigrating = false;
   return setInterval(() => {
-    const isMigrating = findAdvancingMigration(dbPath) !== undefined;
+    // A migration becomes known only when its first transaction commits.
+    const isMigrating = readLiveStatuses(dbPath).some((status) => isAdvancing(status) || status.lockedByCommand);
     if (!isMigrating && !wasMigrating) onTimeout();
     wasMigrating = isMigrating;
   }, ms);

@@ -109,6 +109,8 @@ export interface NodeStatus {
   readonly locks?: { readonly waits: number; readonly ms: number };
   /** True if the node has stopped waiting for the application's transactions, because they only read. */
   readonly onlyReaders?: boolean;
+  /** Set while a command of `marmot lock` runs, and one transaction has kept the write lock for over a second. */
+  readonly lockedByCommand?: true;
   /** Absent if the cluster has never used the write lease. */
   readonly lease?: LeaseStatus;
   readonly migration?: MigrationStatus;

@@ -3,9 +3,13 @@ import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
 import { rm, writeFile } from "node:fs/promises";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { listConflicts } from "../../src/node/admin/conflicts.ts";
 import { confirmDrop, decideSchema, readClusterSchema } from "../../src/schema/admin.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { findDatabase } from "../../src/state/data_directory.ts";
+import { setTimeoutAfterMigration } from "../../src/state/migration_status.ts";
+import { readStatusFile } from "../../src/state/status.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { LimitedDisk } from "../harness/disk.ts";
 import {
@@ -261,4 +265,26 @@ test("a read waits for a migration only if its client has written since", async 
   b.app.exec("ROLLBACK");
   assert.ok(await lease.catchUp({ position, signal: AbortSignal.timeout(60_000) }));
   assert.deepEqual(b.column("SELECT max(amount) FROM price"), [2_000]);
+});
+
+test("the wait for a confirmation does not time out during a command's first transaction", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  const { nodes: [a] } = cluster;
+  const hold = await a.node.writeLease.acquire({ use: "command" });
+  const request = await a.node.writeLease.acquire({ use: "request" });
+  a.app.exec("BEGIN IMMEDIATE; DELETE FROM price");
+  const confirmed = request.release();
+  const place = findDatabase(a.path, false);
+  await cluster.until("the node reports the lock", () => readStatusFile(place)?.lockedByCommand === true);
+  let hasTimedOut = false;
+  const timer = setTimeoutAfterMigration(a.path, 20, () => hasTimedOut = true);
+  try {
+    await sleep(100);
+    assert.equal(hasTimedOut, false);
+    a.app.exec("ROLLBACK");
+    await cluster.until("the wait times out", () => hasTimedOut);
+  } finally {
+    clearInterval(timer);
+  }
+  await Promise.all([confirmed, hold.release()]);
 });

@@ -72,6 +72,7 @@ export class LeaseProtocol implements LeaseSession {
   /** The open tickets in the received view, as of the last step. */
   private queue: readonly OpenTicket[] = [];
   private isInUse = false;
+  private isLockedByCommand = false;
   private intent: Intent | undefined;
   private lastRelease: MessageNumber | undefined;
   private turn: Turn | undefined;
@@ -229,7 +230,7 @@ export class LeaseProtocol implements LeaseSession {
   }
 
   /** Returns nothing if the cluster has never used the lease. */
-  status(): Pick<NodeStatus, "lease"> {
+  status(): Pick<NodeStatus, "lease" | "lockedByCommand"> {
     const { waiters, counters: { waitMs, ...counters } } = this.options.lease;
     if (!this.isInUse) return {};
     const [holder, ...others] = this.queue;
@@ -242,7 +243,7 @@ export class LeaseProtocol implements LeaseSession {
       ...counters,
       rewinding: this.isRewinding,
     };
-    return { lease };
+    return { lease, ...this.isLockedByCommand && { lockedByCommand: true } };
   }
 
   private get received(): ReadonlyMap<string, LastAccepted> {
@@ -368,8 +369,9 @@ export class LeaseProtocol implements LeaseSession {
     const { queue, turn, offers, obstacles: { isBlocked, allowsForwarding } } = this;
     const isReleasing = this.intent?.use === null ||
       (turn !== undefined && (turn.revokedInEpoch !== undefined || !turn.mayKeepLease(now)));
-    const { site, waiters } = this.options.lease;
+    const { site, waiters, running } = this.options.lease;
     const fault = turn !== undefined || waiters.size > 0 ? site.findFault(now) : undefined;
+    this.isLockedByCommand = fault === "locked" && running.values().some(isCommand);
     const delayMs = offers.step(now, { queue, isBlocked, allowsForwarding, isReleasing, fault });
     if (turn !== undefined) turn.contendedSince = offers.contendedSince;
     return delayMs;
@@ -459,7 +461,7 @@ export class LeaseProtocol implements LeaseSession {
     // Work that waits here can be rejected safely. An auxiliary's waiters have passed the main lease already.
     if (!lease.site.isAuxiliary && this.hasMigration) return;
     // Behind a command's long transaction, a request would only run into the application's busy timeout.
-    if (lease.running.values().some(isCommand) && lease.site.findFault(now) === "locked") return;
+    if (this.isLockedByCommand) return;
     if (!this.schemaHandover.confirmKnown()) return;
     const remainingMs = this.liveness.getExclusiveMs(now);
     if (engine.applier.isPartiallyApplied || (intent.use === "exclusive" && remainingMs <= 0)) return;
