@@ -37,6 +37,7 @@ export class BacklogMonitor {
     private readonly engine: Engine,
     private readonly runtime: Pick<Runtime, "clock" | "log">,
     problems: Problems,
+    private readonly isMigrating: () => boolean,
   ) {
     this.stalled = problems.condition({ subject: "node", message: "replication has stalled", level: "warn" });
   }
@@ -47,9 +48,9 @@ export class BacklogMonitor {
     while (await sleepUnlessAborted(clock, timeUntilTick(clock.now(), SAMPLE_INTERVAL_MS), signal)) {
       // An outage neither starts nor ends a stall.
       if (!link.isConnected) continue;
-      // A stopped shard is reported with its cause. A split batch advances without its cursor.
+      // A stopped shard is reported with its cause. A split batch or a migration advances without its cursor.
       const isStopped = link.subscribers.some(({ stopped }) => stopped.reason !== undefined);
-      const direction = !isStopped && !engine.applier.isPartiallyApplied
+      const direction = !isStopped && !engine.applier.isPartiallyApplied && !this.isMigrating()
         ? this.detector.update(this.sample(), SAMPLE_INTERVAL_MS)
         : undefined;
       if (direction === undefined) this.stalled.clear();

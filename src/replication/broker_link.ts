@@ -18,6 +18,8 @@ export interface BrokerLinkOptions {
   readonly wake: () => void;
   /** See `ReplicationOptions.leftBehind`. */
   readonly leftBehind: (reason: string, hasLostEnd: boolean) => string | undefined;
+  /** Returns true while a thread exports or applies a large migration. */
+  readonly isMigrating: () => boolean;
 }
 
 export class BrokerLink {
@@ -70,7 +72,7 @@ export class BrokerLink {
     });
     signal.addEventListener("abort", unsubscribe, { once: true });
     this.tasks.push(monitorStreamSizes(broker.streams, this.streamStates, runtime, problems, signal));
-    this.tasks.push(new BacklogMonitor(this, engine, runtime, problems).run(signal));
+    this.tasks.push(new BacklogMonitor(this, engine, runtime, problems, this.options.isMigrating).run(signal));
   }
 
   /** Resolves when the background tasks have ended. Abort the signal passed to `start` first. */

@@ -133,7 +133,8 @@ export class Replication {
     this.replicaResync = new ReplicaResync(problems, (reason) => leftBehind(reason, false, "replicaResyncStarted"));
     const stepErrors = this.stepErrors = new StepErrorHandler(problems);
     this.parkedRetry = new ParkedRetry(problems, clock, () => this.schema.isReplicated);
-    const link = this.link = new BrokerLink({ runtime, problems, wake, leftBehind });
+    const isMigrating = () => this.migrations.jobs.isWorking;
+    const link = this.link = new BrokerLink({ runtime, problems, wake, leftBehind, isMigrating });
     const metadataBackup = this.metadataBackup = new MetadataBackup(db, place, runtime);
     const schema = this.schema = new SchemaReplicator({
       ...options,

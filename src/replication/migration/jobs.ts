@@ -2,7 +2,7 @@
 import { errorMessage } from "../../core/errors.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
-import { sqliteProblem } from "../../sqlite/driver/connection.ts";
+import { BUSY_TIMEOUT_MS, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import type { LeaseEngine } from "../lease/context.ts";
 import type { JobSettings } from "./job_context.ts";
 import { type JobInput, type JobName, type JobResult, needsThread, runJob, runJobInThread } from "./job_thread.ts";
@@ -29,6 +29,7 @@ export class MigrationJobs {
   /** Resolves when no job is running. */
   idle: Promise<unknown> = Promise.resolve();
   readonly failing: Condition;
+  private startedAt = 0;
   private retryAt = -Infinity;
   private needsReload = false;
 
@@ -39,6 +40,11 @@ export class MigrationJobs {
   /** True if the engine's view of the database may be outdated. */
   get isBusy(): boolean {
     return this.current !== undefined || this.needsReload;
+  }
+
+  /** True if the current job has run for so long that it cannot be waiting for the application's lock. */
+  get isWorking(): boolean {
+    return this.current !== undefined && this.options.runtime.clock.now() - this.startedAt > 2 * BUSY_TIMEOUT_MS;
   }
 
   /** True during the delay after a failure. */
@@ -86,7 +92,7 @@ export class MigrationJobs {
     const { settings, problems, wake, runtime: { clock, log } } = this.options;
     const job = { ...settings, name, input };
     this.current = name;
-    const start = clock.now();
+    const start = this.startedAt = clock.now();
     try {
       const isLarge = this.hasLargeSchema || needsThread([settings.dbPath, `${settings.dbPath}-wal`], imageBytes);
       const { result, events } = isLarge ? await runJobInThread(job) : runJob(job, BUSY_MS);

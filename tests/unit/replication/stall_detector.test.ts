@@ -65,7 +65,8 @@ test("raises a problem after a minute of connected time with a pending change, u
   const sleep = (ms: number) => new Promise<void>((wake) => sleeping.resolve(() => (time += ms, wake())));
   const stop = new AbortController();
   const runtime = { clock: { now: () => time, sleep }, log: createRecordingLog() };
-  const running = new BacklogMonitor(link, node.engine, runtime, node.problems).run(stop.signal);
+  let isMigrating = false;
+  const running = new BacklogMonitor(link, node.engine, runtime, node.problems, () => isMigrating).run(stop.signal);
   const getProblemsAfter = async (seconds: number) => {
     for (const until = time + seconds * 1_000; time < until; await sleeping.promise) {
       const wake = await sleeping.promise;
@@ -80,7 +81,9 @@ test("raises a problem after a minute of connected time with a pending change, u
   assert.deepEqual(await getProblemsAfter(40), []);
   link.isConnected = false;
   assert.deepEqual(await getProblemsAfter(120), []);
-  link.isConnected = true;
+  link.isConnected = isMigrating = true;
+  assert.deepEqual(await getProblemsAfter(120), []);
+  isMigrating = false;
   assert.deepEqual(await getProblemsAfter(20), [{ code: "backlog_stalled", stands: true }]);
   link.isConnected = false;
   assert.equal((await getProblemsAfter(10)).length, 1);
