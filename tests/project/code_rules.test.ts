@@ -291,7 +291,7 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   // This links many synced files, and then syncs each directory once.
   "src/backup/restore/block_restore.ts": ["link"],
   // A node starts even if these files are missing or incomplete.
-  "src/broker/server/bundled_binary.ts": ["mkdir"],
+  "src/broker/server/bundled_binary.ts": ["mkdir", "open"],
   "src/channel/socket.ts": ["open"],
   "src/cli/commands/diagnose.ts": ["writeFile"],
   "src/replication/migration/packed_image.ts": ["open"],
