@@ -21,6 +21,7 @@ import { KEYLESS } from "./bench/scenarios/keyless.ts";
 import { LATENCY } from "./bench/scenarios/latency.ts";
 import { ONE_ACTIVE_TABLE } from "./bench/scenarios/many_tables.ts";
 import { ROUND_TRIPS, TRAFFIC } from "./bench/scenarios/network.ts";
+import { NODE_COST } from "./bench/scenarios/node_cost.ts";
 import { COUNTING_READER, OVERLAPPING_READERS, READERS_RESTART } from "./bench/scenarios/readers.ts";
 import { PROXY_READS, PROXY_WRITES } from "./bench/scenarios/proxy.ts";
 import { PROXY_COST } from "./bench/scenarios/proxy_cost.ts";
@@ -62,6 +63,7 @@ const SCENARIOS: readonly Scenario[] = [
   SCALING,
   SITE,
   SERVE,
+  NODE_COST,
   UPLOADS,
   MIGRATIONS,
   OVERLAPPING_READERS,

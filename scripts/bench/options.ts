@@ -13,7 +13,7 @@ const USAGE = `Usage: deno task bench [options]
 Runs applications, nodes and brokers on this machine. Prints tables, including the range across rounds and unrelated CPU
 load, and writes the results as JSON. Needs Linux and Python 3, and fetches nats-server if necessary. The proxy's
 scenarios also need HAProxy and wrk, and "site" needs wrk and dqlite-demo. "pages" and "scaling" install their
-applications from PyPI, npm and Debian, and "scaling" needs root.
+applications from PyPI, npm and Debian, and "scaling" needs root. "node-cost" needs wrk and Gunicorn.
 
 Options (those marked with ... can be repeated):
   --scenario NAME...         run this scenario, or those whose names contain NAME (default: all)

@@ -100,6 +100,17 @@ const TABLES: Readonly<Record<string, Table>> = {
       busyReadFactor: "Ratio beside writes",
     }),
   },
+  "node-cost": {
+    scenarios: ["node-cost"],
+    heading: "A node",
+    columns: figures({
+      saturatedReads: "Reads",
+      idleCpu: "Idle CPU",
+      resident: "Idle memory",
+      joinPeak: "Join",
+      loadPeak: "Peak",
+    }),
+  },
   readers: {
     scenarios: ["readers"],
     heading: "Load",

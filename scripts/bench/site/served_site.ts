@@ -11,7 +11,7 @@ import type { System } from "../systems.ts";
 import { type Site, waitUntilWritable } from "./clients.ts";
 
 const STORAGE_APPLICATION = fileURLToPath(new URL("storage_application.ts", import.meta.url));
-const SCHEMA = "PRAGMA journal_mode = WAL; CREATE TABLE item(id INTEGER PRIMARY KEY AUTOINCREMENT)";
+export const SCHEMA = "PRAGMA journal_mode = WAL; CREATE TABLE item(id INTEGER PRIMARY KEY AUTOINCREMENT)";
 const BROKER_NODES = 3;
 /** The nodes reconnect to their own brokers within this time, which can delay a request. */
 const SWITCH_MS = 6_000;
