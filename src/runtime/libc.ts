@@ -7,6 +7,9 @@ import process from "node:process";
 /** The name of glibc. The musl loader resolves any name that starts with "libc." to itself. */
 const LIBRARY = "libc.so.6";
 export const O_CLOEXEC = 0o2000000;
+const [M_TRIM_THRESHOLD, M_MMAP_THRESHOLD] = [-1, -3];
+/** Larger than a message or a block, whose buffers are worth reusing. */
+const RELEASE_BYTES = 2 * 2 ** 20;
 
 /** The C signatures on 64-bit systems. Each function returns -1 on failure. */
 export interface CLibrary {
@@ -48,11 +51,18 @@ export function loadCLibrary(): CLibrary | undefined {
 /**
  * Returns a function that releases the free pages of the C heap. Returns undefined except on Deno with glibc: musl lacks
  * the call, and Bun has its own allocator.
+ *
+ * It also fixes the size from which freed memory is released at once. Otherwise glibc raises that to the largest buffer so
+ * far, and keeps twice as much at the end of each thread's heap, where trimming does not reach.
  */
 export function loadHeapTrim(): (() => void) | undefined {
   if (process.platform !== "linux" || process.versions.deno === undefined || !mayLoadOnDeno()) return undefined;
   try {
-    const { symbols } = Deno.dlopen(LIBRARY, { malloc_trim: { parameters: ["usize"], result: "i32" } });
+    const { symbols } = Deno.dlopen(LIBRARY, {
+      malloc_trim: { parameters: ["usize"], result: "i32" },
+      mallopt: { parameters: ["i32", "i32"], result: "i32" },
+    });
+    for (const option of [M_TRIM_THRESHOLD, M_MMAP_THRESHOLD]) symbols.mallopt(option, RELEASE_BYTES);
     return () => void symbols.malloc_trim(0n);
   } catch {
     return undefined;
