@@ -8,6 +8,7 @@ import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
+import { collectBuffers } from "../../runtime/buffer_collector.ts";
 import { listManifestNames, removeSnapshot } from "../snapshot/manifest.ts";
 import { FilesystemStore } from "../stores/filesystem.ts";
 import { withBrokerRetries } from "./retrying_store.ts";
@@ -94,6 +95,7 @@ export async function serveStagedSnapshots({ messenger }: Broker, context: Stagi
 }
 
 async function readRange(path: string, offset: number, length: number): Promise<Uint8Array> {
+  collectBuffers(length);
   await using file = await open(path);
   const { buffer, bytesRead } = await file.read(new Uint8Array(length), 0, length, offset);
   return buffer.subarray(0, bytesRead);
