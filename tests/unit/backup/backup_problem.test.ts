@@ -63,8 +63,8 @@ async function observe(task: Task, steps: readonly (readonly [Fault, number])[])
   const isTakingSnapshot = () => world.registryEntries.get("snapshots")?.includes("claim");
   const sleep = (ms: number, signal: AbortSignal) => {
     if (task === "monitor" || isTakingSnapshot()) return system.clock.sleep(ms, signal);
-    // Only the throttle, which prolongs a pause, sleeps with the task's signal.
-    return signal === stop.signal ? Promise.resolve() : endAttempt();
+    // In a task that events can wake, only the throttle, which prolongs a pause, sleeps with the task's signal.
+    return task === "archiver" && signal === stop.signal ? Promise.resolve() : endAttempt();
   };
   const runtime = { ...system, clock: { ...system.clock, now: () => now, sleep } };
   const shards = () => world.positions.map((cursor) => ({ cursor, stopped: null, stream: "", end: 0, publisher: "" }));
