@@ -50,12 +50,13 @@ const SUSTAINED_LOAD_SCORE = 20;
 /** A commit causes several file events. Events this soon after a known commit most likely belong to it. */
 const SAME_COMMIT_MS = 2;
 /**
- * The polling intervals without file events, for an active and an idle database. If a commit ever arrives without an
- * event, as on some file systems, the shorter interval applies permanently.
+ * The polling intervals without file events, for an active and an idle database. While commits arrive without an event,
+ * as on some file systems, the shorter interval applies. A single one proves nothing: a poll can overtake its event.
  */
 const POLL_INTERVAL_MS = 250;
 const IDLE_POLL_INTERVAL_MS = 1_000;
 const IDLE_AFTER_MS = 5_000;
+const MAX_MISSED_EVENTS = 1;
 /** The minimum time between checks for a replaced file, besides those before each commit and checkpoint. */
 const FILE_CHECK_INTERVAL_MS = 10;
 const BUSY_FILE_CHECK_INTERVAL_MS = 50;
@@ -105,8 +106,8 @@ export class CommitWatcher {
   /** The time of the first poll. What other connections did before it is unknown. */
   private watchingSince: number | undefined;
   private ownCommitAt = -Infinity;
-  /** True once a commit has arrived without a file event. */
-  private hasMissedEvent = false;
+  /** How many times in succession the first commit after a pause has arrived without a file event. */
+  private missedEvents = 0;
   private sameCommitUntil = -Infinity;
   private schema: { version: number; quietSince: number; first: number } | undefined;
   private fileCheckedAt = -Infinity;
@@ -296,7 +297,10 @@ export class CommitWatcher {
     const { isRewritten } = this;
     this.isRewritten = false;
     if (previous === undefined || previous === version) return isRewritten;
-    this.hasMissedEvent ||= now - Math.max(this.notifiedAt, this.servingUntil) > IDLE_POLL_INTERVAL_MS;
+    if (now - Math.max(this.notifiedAt, this.servingUntil) > IDLE_POLL_INTERVAL_MS) this.missedEvents++;
+    else if (now - Math.max(this.externalCommitAt, this.ownCommitAt, this.servingUntil) > IDLE_AFTER_MS) {
+      this.missedEvents = 0;
+    }
     this.externalCommitAt = now;
     this.sameCommitUntil = now + SAME_COMMIT_MS;
     this.eventAt = -Infinity;
@@ -308,7 +312,8 @@ export class CommitWatcher {
     this.watchingSince ??= now;
     if (this.needsValidation) return VALIDATION_POLL_INTERVAL_MS;
     const isActive = now - this.lastCommits.external < IDLE_AFTER_MS;
-    return this.hasMissedEvent || isActive ? POLL_INTERVAL_MS : timeUntilTick(now, IDLE_POLL_INTERVAL_MS);
+    const lacksEvents = this.missedEvents > MAX_MISSED_EVENTS;
+    return lacksEvents || isActive ? POLL_INTERVAL_MS : timeUntilTick(now, IDLE_POLL_INTERVAL_MS);
   }
 
   isWriting(now: number): boolean {

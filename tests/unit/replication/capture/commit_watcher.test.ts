@@ -174,3 +174,26 @@ test("the polls after a write request slow down until the next request or commit
   watcher.recordRequest(800);
   assert.equal(watcher.getServingIntervalMs(800), 50);
 });
+
+test("an idle database is polled often only while its commits keep arriving without an event", async () => {
+  await using folder = await tempFolder();
+  using db = openDatabase(folder.file("app.db"));
+  using app = openDatabase(db.path);
+  app.exec("CREATE TABLE t(v)");
+  const watcher = new CommitWatcher(db);
+  watcher.pollForCommit(0);
+  watcher.getPollIntervalMs(0);
+  let now = 0;
+  const watch = () => ({ wait: () => Promise.reject(new Error("stopped")), close() {} });
+  const runtime = { clock: { now: () => now }, watch } as unknown as Runtime;
+  const intervals = [];
+  for (const isNotified of [false, false, true, false]) {
+    now += 2 * IDLE_MS;
+    app.exec("INSERT INTO t VALUES (1)");
+    const end = new AbortController();
+    if (isNotified) await watcher.watchFile(runtime, () => end.abort(), end.signal);
+    assert.ok(watcher.pollForCommit(now));
+    intervals.push(watcher.getPollIntervalMs(now + IDLE_MS));
+  }
+  assert.deepEqual(intervals, [1_000, 250, 1_000, 1_000]);
+});
