@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { runMemoryTrimmer } from "../../../src/runtime/memory_trimmer.ts";
 
-test("trims the heap at startup and after a quiet interval, but not after a busy one", async () => {
+test("trims the heap at startup and after each interval, whether it was quiet or busy", async () => {
   const HOUR_MS = 3_600_000;
   // Any CPU time fills an interval of zero length.
   const intervals = [0, HOUR_MS, 0];
@@ -16,5 +16,5 @@ test("trims the heap at startup and after a quiet interval, but not after a busy
     return Promise.resolve();
   };
   await runMemoryTrimmer({ now: () => now, sleep }, stop.signal, () => trimmedAt.push(now));
-  assert.deepEqual(trimmedAt, [0, HOUR_MS]);
+  assert.deepEqual(trimmedAt, [0, 0, HOUR_MS, HOUR_MS]);
 });
