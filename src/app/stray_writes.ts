@@ -5,8 +5,6 @@ import { errorMessage } from "../core/errors.ts";
 import type { ProblemCode } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { alignDelay } from "../core/ticks.ts";
-import { findDatabase } from "../state/data_directory.ts";
-import { readProxyReport } from "../state/proxy_report_file.ts";
 import { UnlistedDatabases } from "../state/unlisted_databases.ts";
 import type { StartedNode } from "./start.ts";
 import { UnusedDatabases } from "./unused_databases.ts";
@@ -29,7 +27,6 @@ export async function watchForStrayWrites(
   signal: AbortSignal,
 ): Promise<void> {
   const { clock, log } = runtime;
-  const place = findDatabase(node.dbPath, false);
   const auxiliaries = site?.auxiliaries.filter(({ kind }) => kind === "application") ?? [];
   const listed = [node, ...auxiliaries].map(({ dbPath }) => dbPath);
   const unlisted = new UnlistedDatabases(listed, [...listed, ...files].map((path) => dirname(resolve(path))));
@@ -47,7 +44,7 @@ export async function watchForStrayWrites(
       describeFiles(await unlisted.scan()),
     );
     if (hasPublished) return;
-    const writes = readProxyReport(place)?.successfulWrites ?? 0;
+    const writes = site?.proxyReport?.successfulWrites ?? 0;
     if (writes === 0) return;
     // Uploads do not count, because an application with a wrong database still stores them.
     const others = site?.runningAuxiliaries.filter(({ kind }) => kind === "application").map(({ node }) => node) ?? [];

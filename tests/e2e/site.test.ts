@@ -25,8 +25,6 @@ import { startHttp } from "../../src/http/server.ts";
 import type { Node } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { findDatabase } from "../../src/state/data_directory.ts";
-import { writeProxyReport } from "../../src/state/proxy_report_file.ts";
 import { readStatus } from "../../src/state/status.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
@@ -243,7 +241,7 @@ test("doctor reports an application that writes to another database", async () =
   // Reading the status would open the database, as an application does that uses it.
   await waitUntil("the node reports both", () => {
     successfulWrites += 20;
-    writeProxyReport(findDatabase(dbPath, false), { requests, successfulWrites, writingRoutes: [] });
+    started.site!.proxyReport = { requests, successfulWrites, writingRoutes: [] };
     return Promise.resolve(started.node.problems.active.length === 2);
   });
   await expectFindings("unlisted_database,unused_database");

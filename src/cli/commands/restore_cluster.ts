@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { SiteMarker } from "../../backup/snapshot/site_mark.ts";
 import { blame } from "../../backup/restore/site_recovery.ts";
 import { ClusterRestore, type ClusterRestoreOptions } from "../../backup/restore/cluster_restore.ts";
-import { VERSION_6_FEATURE } from "../../cluster/node_report.ts";
+import { listNodesWithout, VERSION_6_FEATURE } from "../../cluster/node_report.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
@@ -181,7 +181,7 @@ async function planRestore(
   });
   const unimported = holdsUploads(site) ? await stageUploads(context, store, path, recoveryPoint) : [];
   const mayMigrate = await SCHEMA_MODE_KEY.get(broker.registry) === "replicated" &&
-    (await readNodeReports(broker.registry)).every(({ features }) => features?.includes(VERSION_6_FEATURE));
+    listNodesWithout(VERSION_6_FEATURE, await readNodeReports(broker.registry)).length === 0;
   const createRestore = (signal: AbortSignal, confirm: Confirm) => {
     const db = resources.use(openDatabase(dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS }));
     const past = resources.use(openDatabase(path));
