@@ -89,15 +89,17 @@ export async function serveSnapshotRequests(
 ): Promise<void> {
   const { registry, handover } = broker;
   if (!supportsWatch(registry) || handover === undefined) return;
+  let hasWarned = false;
   const fail = (error: unknown) => {
     // The node warns of an outage that lasts, and so does a requester that gets no response.
-    const level = error instanceof BrokerUnreachableError ? "debug" : "warn";
+    const level = hasWarned || error instanceof BrokerUnreachableError ? "debug" : "warn";
+    hasWarned ||= level === "warn";
     donor.runtime.log[level]("cannot serve snapshot request", { reason: errorMessage(error) });
   };
   await runTask({
     name: "serve snapshot requests",
     wakeOn: [KEY.writes(registry)],
-    problem: { fail, clear() {} },
+    problem: { fail, clear: () => hasWarned = false },
     run: () => handleRequest(broker, handover, donor, create),
   }, donor);
 }

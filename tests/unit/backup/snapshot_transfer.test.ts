@@ -66,6 +66,20 @@ test("a donor defers to other nodes if copying its database would block its appl
   assert.equal(await findDonor(), "this");
 });
 
+test("a donor that keeps failing warns once, although it retries", async () => {
+  const [stop, log] = [new AbortController(), createRecordingLog()];
+  const errors = [new BrokerUnreachableError("timed out"), ...Array(3).fill(new Error("insufficient storage"))];
+  const change = () => {
+    if (errors.length === 0) stop.abort();
+    return Promise.reject(errors.shift());
+  };
+  const runtime = { ...systemRuntime(log), clock: { now: () => 0, sleep: () => Promise.resolve() } };
+  const broker = { registry: { change, onChange: () => () => {} }, handover: {} } as unknown as Broker;
+  const status = () => ({ id: "this", connected: true, shards: [], parked: [] });
+  await serveSnapshotRequests(broker, { dbPath: "app.db", runtime, signal: stop.signal, status });
+  assert.deepEqual(log.entries.map(({ level }) => level), ["debug", "warn", "debug", "debug"]);
+});
+
 test("a lagging donor waits until it has caught up, so another node may respond first", async () => {
   await using folder = await tempFolder();
   const path = folder.file("small.db");
