@@ -1,7 +1,7 @@
 /** Runs background tasks. Events wake a task, a slow interval covers missed events, and a failed run is retried. */
 import { sleepUnlessAborted, sleepUntilWoken } from "./async.ts";
 import { BrokerUnreachableError, errorMessage } from "./errors.ts";
-import type { Problems } from "./problems.ts";
+import type { Problems, Subject } from "./problems.ts";
 import type { Runtime } from "./runtime_interface.ts";
 import { timeUntilTick } from "./ticks.ts";
 
@@ -39,6 +39,8 @@ export interface TaskProblem {
 export interface BackgroundTask {
   /** Completes "cannot …" in messages. */
   readonly name: string;
+  /** The subject of the usual warning. Defaults to "node". */
+  readonly subject?: Subject["subject"];
   readonly wakeOn?: readonly WakeSource[];
   /** The longest pause between runs. Without it, only events, failures and the result of `run` cause another run. */
   readonly intervalMs?: number;
@@ -62,7 +64,7 @@ export interface TaskContext {
 /** Runs a task until the signal is aborted. Runs never overlap: any number of events during one cause one more. */
 export async function runTask(task: BackgroundTask, context: TaskContext): Promise<void> {
   const { runtime: { clock }, signal } = context;
-  const { wakeOn = [], intervalMs = Infinity, throttleMs = 0, problem = warnIfLasting(task.name, context) } = task;
+  const { wakeOn = [], intervalMs = Infinity, throttleMs = 0, problem = warnIfLasting(task, context) } = task;
   let woken = Promise.withResolvers<void>();
   const wake = () => woken.resolve();
   const pause = async (dueMs: number) => {
@@ -96,9 +98,10 @@ export async function runTask(task: BackgroundTask, context: TaskContext): Promi
 }
 
 /** An outage is left out, because the node reports it once instead of once per task. */
-function warnIfLasting(name: string, { runtime: { clock, log }, problems }: TaskContext): TaskProblem {
+function warnIfLasting(task: BackgroundTask, { runtime: { clock, log }, problems }: TaskContext): TaskProblem {
+  const { name, subject = "node" } = task;
   const message = `cannot ${name}; will retry`;
-  const warning = problems?.condition({ subject: "node", message, level: "warn", warnsOnly: true });
+  const warning = problems?.condition({ subject, message, level: "warn", warnsOnly: true });
   let since = Infinity;
   return {
     fail(error) {

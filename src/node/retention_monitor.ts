@@ -21,5 +21,6 @@ export async function monitorRetention(broker: Broker, context: TaskContext): Pr
     await broker.fitRetention!({ server, freeBytes });
     last = { freeBytes, time: clock.now() };
   };
-  await runTask({ name: "adjust stream retention to the free disk space", intervalMs: POLL_INTERVAL_MS, run }, context);
+  const name = "adjust stream retention to the free disk space";
+  await runTask({ name, subject: "broker", intervalMs: POLL_INTERVAL_MS, run }, context);
 }
