@@ -104,11 +104,11 @@ const TABLES: Readonly<Record<string, Table>> = {
     scenarios: ["node-cost"],
     heading: "A node",
     columns: figures({
-      saturatedReads: "Reads",
+      saturatedReads: "Saturated reads ÷ one file",
       idleCpu: "Idle CPU",
       resident: "Idle memory",
-      joinPeak: "Join",
-      loadPeak: "Peak",
+      joinPeak: "Peak memory, join",
+      loadPeak: "Peak memory, overall",
     }),
   },
   readers: {
