@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import process from "node:process";
 import { test } from "node:test";
-import { copyStreams } from "../../src/broker/autocluster/migrate_streams.ts";
+import { copyStreams, waitForReplicas } from "../../src/broker/autocluster/migrate_streams.ts";
 import { consolidateStreams } from "../../src/broker/autocluster/shrink.ts";
 import { ClusterInspector } from "../../src/broker/server/cluster_view.ts";
 import { connectAs, eventually, reserveAddress, startEmbedded, type TestClient } from "../harness/embedded.ts";
@@ -12,10 +12,22 @@ import { tempFolder } from "../harness/tmp.ts";
 const TIMEOUT_MS = 120_000;
 const MONITOR_TIMINGS = { pollIntervalMs: 3_600_000, rebalanceAfterMs: 3_600_000, handoffTimeoutMs: 400 };
 const STREAM = { name: "s", subjects: ["s"] };
+const CONSUMER = { durable_name: "node", deliver_subject: "node", ack_policy: "none", num_replicas: 3 } as const;
 
-async function waitUntilComplete({ server }: TestBroker): Promise<void> {
+async function inspect<T>({ server }: TestBroker, query: (inspector: ClusterInspector) => Promise<T>): Promise<T> {
   const inspector = new ClusterInspector(server);
-  await eventually(async () => assert.ok(await inspector.isComplete(3))).finally(() => inspector.close());
+  return await query(inspector).finally(() => inspector.close());
+}
+
+function waitUntilComplete(broker: TestBroker): Promise<void> {
+  return inspect(broker, (inspector) => eventually(async () => assert.ok(await inspector.isComplete(3))));
+}
+
+function waitForConsumer(broker: TestBroker): Promise<void> {
+  return eventually(async () => {
+    const { deliverySubjects } = await inspect(broker, (inspector) => inspector.fetchRoles());
+    assert.deepEqual(deliverySubjects, [CONSUMER.deliver_subject]);
+  });
 }
 
 async function crash({ server }: TestBroker): Promise<void> {
@@ -53,14 +65,16 @@ test("two members of a new cluster keep its streams without the first broker", a
   await from.manager.streams.add(STREAM);
   await from.jetstream.publish("s", "before");
   await waitUntilComplete(first);
-  await copyStreams(from, to, { replicas: 3, limitMs: TIMEOUT_MS, signal: AbortSignal.timeout(TIMEOUT_MS) });
-  // As on a node, a subscription precedes the first write.
-  await eventually(() => to.manager.consumers.add("s", { name: "node", ack_policy: "none" }));
+  const limits = { limitMs: TIMEOUT_MS, signal: AbortSignal.timeout(TIMEOUT_MS) };
+  const streams = await copyStreams(from, to, { ...limits, replicas: 3 });
+  // Wait as the seed does. nats-server calls a replica current once it has the Raft log, even without the messages.
+  await inspect(first, (inspector) => waitForReplicas(inspector, streams, limits));
+  // The vote of a member that restarts with an empty Raft log would not count towards a quorum.
+  await waitUntilComplete(first);
+  // As on a node, a subscription precedes the first write. Its entry logs that the earlier metadata is committed.
+  await eventually(() => to.manager.consumers.add("s", CONSUMER));
+  await Promise.all(members.map(waitForConsumer));
   await eventually(() => to.jetstream.publish("s", "after", { msgID: "2" }));
-  await eventually(async () => {
-    const { cluster } = await to.manager.streams.info("s");
-    assert.deepEqual(cluster?.replicas?.map(({ current }) => current), [true, true]);
-  });
 
   process.kill(first.server.pid!, "SIGKILL");
   await Promise.all([first.stopWithoutHandover(), ...members.map(crash)]);
