@@ -281,8 +281,12 @@ export class LeaseChecker {
   }
 
   /** Returns the reason why the lease has not settled on a node, if there is one. */
-  findUnsettledReason({ alive }: SimulatedNode): string | undefined {
+  findUnsettledReason(node: SimulatedNode): string | undefined {
+    const { alive } = node;
     if ((this.running.get(alive!) ?? 0) > 0) return "requests are still running";
+    // An auxiliary keeps its ticket until the main lease's turn ends, which a stopped main database cannot observe.
+    const main = listDatabases(node)[0]!;
+    if (main !== node && main.alive!.running.status().shards.some(({ stopped }) => stopped !== null)) return undefined;
     const { id, lease } = alive!.running.status();
     return lease?.holder === id || lease?.queue.includes(id) ? "an idle node still has a ticket" : undefined;
   }
