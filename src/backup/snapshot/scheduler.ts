@@ -109,7 +109,7 @@ export interface SnapshotContext {
   readonly signal: AbortSignal;
   status(): Pick<NodeStatus, "id" | "connected" | "shards" | "parked">;
   /** Set for a backup store, but not for the broker's snapshot cache. */
-  readonly monitor?: Pick<TableMonitor, "demand" | "refresh" | "prompted">;
+  readonly monitor?: Pick<TableMonitor, "demand" | "scan" | "refresh" | "prompted">;
   readonly blocks?: BlockBackup | undefined;
   readonly marker?: SiteMarker;
   /** Supply the broker's time. */
@@ -315,6 +315,8 @@ export class SnapshotScheduler {
       const { due: { scheduledAt, skipped }, isThrottled, heartbeat } = this;
       const { manifest, known: record } = await withHeartbeat(heartbeat, async () => {
         await this.context.blocks?.waitForScan();
+        // Older row digests would differ from the snapshot's, and a restore would take that for a later change.
+        await this.context.monitor?.scan();
         // Changes captured before a table was replaced must not be replayed over its new rows.
         await this.context.settled?.();
         const unscheduled = scheduledAt !== undefined;

@@ -6,7 +6,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { findStaleTables } from "../../../src/backup/restore/completeness.ts";
 import { selectRetained } from "../../../src/backup/snapshot/retention.ts";
-import { requestSnapshot, SNAPSHOT_KEY } from "../../../src/backup/snapshot/scheduler.ts";
+import { requestSnapshot, SNAPSHOT_KEY, SnapshotScheduler } from "../../../src/backup/snapshot/scheduler.ts";
 import { TableMonitor } from "../../../src/backup/snapshot/table_monitor.ts";
 import { Notifier } from "../../../src/core/task_runner.ts";
 import { HourlyBackup } from "../../harness/hourly_backup.ts";
@@ -129,6 +129,16 @@ test("a change after a quiet period leaves the recovery points in that period co
   const findStale = async (at?: number) =>
     (await findStaleTables(store, snapshot!, { at }, context.signal)).map(({ table }) => table).sort();
   assert.deepEqual([await findStale(quietAt), await findStale()], [[], ["added", "unreplicated"]]);
+});
+
+test("a snapshot that is newer than the last scan of unreplicated rows is complete", async () => {
+  await using world = await setUp();
+  const { store, context, monitor } = world.backup;
+  world.app.exec("INSERT INTO unreplicated VALUES ('a')");
+  await requestSnapshot(world.registry);
+  await new SnapshotScheduler({ store, everyMs: 1, keep: 9 }, world.registry, { ...context, monitor }).check();
+  const [, snapshot] = await world.backup.listSnapshots();
+  assert.deepEqual(await findStaleTables(store, snapshot!, {}, context.signal), []);
 });
 
 const toId = (hour: number) => String(hour).padStart(3, "0");
