@@ -63,7 +63,12 @@ test("the wait for an application that never starts is bounded, and the log mask
   await site.called("release");
   site.skip(30_000);
   assert.match(await client.receive("shortly"), /^HTTP\/1.1 503 .*not accepting connections/s);
-  await until("the failure is reported", () => site.node.report?.application === "down");
+  // If the request's last attempt to connect preceded the skip, only the proxy's regular probe changes the state.
+  const stopped = new AbortController();
+  await Promise.all([
+    site.proxy.watchApplication(stopped.signal),
+    until("the failure is reported", () => site.node.report?.application === "down").finally(() => stopped.abort()),
+  ]);
   assert.match(JSON.stringify(site.log.entries), /"POST \/reset\/\*"/);
 });
 
