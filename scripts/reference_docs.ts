@@ -30,7 +30,23 @@ warning, so the node and all commands can share them.`;
 const JSON_FLAG = "--json";
 
 /** The commands whose examples are the only description of an operand or value. Other examples repeat the options. */
-const COMMANDS_WITH_EXAMPLES: readonly string[] = ["cluster", "completion", "conflicts", "schema"];
+const COMMANDS_WITH_EXAMPLES: readonly string[] = ["cluster", "completion"];
+
+/** These pages say everything that a command's help notes do, so the reference links to them instead. */
+const COMMAND_GUIDES: Readonly<Record<string, string>> = {
+  conflicts: "[Work through conflicts](../guides/doctor.md#work-through-conflicts)",
+  doctor: "[Check a database](../guides/doctor.md#check-a-database)",
+  forget: "[Revoking access](../guides/security.md#revoking-access) and " +
+    "[Remove a database](../guides/site.md#remove-a-database)",
+  keyless: "[the switch for old clusters](older_versions.md#replicate-tables-without-a-primary-key)",
+  lock: "[Jobs and migrations](../guides/proxy.md#jobs-and-migrations)",
+  merge: "[the merge rules](../guides/merge.md#the-rules)",
+  reload: "[Restarts and reloads](proxy.md#restarts-and-reloads)",
+  restore: "[Restore to a file](../guides/backup.md#restore-to-a-file)",
+  schema: "[the schema modes](../guides/plain_migrations.md)",
+  serve: "[Serve a whole site](../guides/site.md)",
+  snapshot: "[Back up and restore](../guides/backup.md)",
+};
 
 const CONFIGURATION_INTRODUCTION = `Marmot reads options from these sources, in order of precedence:
 
@@ -127,6 +143,7 @@ function renderCommand(command: Command, notes: string): string[] {
     // The configuration reference describes these options.
     .filter((paragraph) => !paragraph.startsWith("Options for"))
     .filter((paragraph) => !paragraph.startsWith("Example") || COMMANDS_WITH_EXAMPLES.includes(command.name()));
+  const guide = COMMAND_GUIDES[command.name()];
   return [
     `### marmot ${command.name()}`,
     toSentence(command.description()),
@@ -134,7 +151,7 @@ function renderCommand(command: Command, notes: string): string[] {
       ? []
       : [renderCodeBlock(`marmot ${command.name()} ${command.usage()}`)],
     ...options.length > 0 ? [renderFlagTable(options)] : [],
-    ...paragraphs.map(renderHelpParagraph),
+    ...guide === undefined ? paragraphs.map(renderHelpParagraph) : [`See ${guide}.`],
   ];
 }
 

@@ -16,7 +16,7 @@ test("the backup guide's commands create and test a backup, then restore a file,
   if (!await haveProgram(context, ["sqlite3", "--version"])) return;
   await using folder = await tempFolder();
   const guide = readDocument("docs/guides/backup.md");
-  const blocks = blocksOf(guide.slice(0, guide.indexOf("## Remote stores"))).map((lines) =>
+  const blocks = blocksOf(guide.slice(0, guide.indexOf("## Recover from a failure"))).map((lines) =>
     lines.join("\n").replaceAll(STORE, folder.file("store"))
   );
   const marmot = marmotCommand().map((word) => `'${word}'`).join(" ");
