@@ -11,7 +11,7 @@ const MAX_STUCK_MS = 3_000;
 /** The hold limit for a transaction that is still open after work that had no limit. */
 const LATE_COMMIT_LIMIT_MS = 30_000;
 
-type LocalWork = Readonly<Pick<NodeWriteLease, "running" | "ending" | "mayHaveUnconfirmed">>;
+type LocalWork = Readonly<Pick<NodeWriteLease, "running" | "ending" | "mayHaveUnconfirmed" | "commandEndedAt">>;
 
 export class Turn {
   firstAdmittedAt: number | undefined;
@@ -68,8 +68,8 @@ export class Turn {
   }
 
   getWorkDeadline(work: Work): number {
-    const { contendedSince = Infinity } = this;
-    if (work.holdLimitMs < Infinity) return Math.max(work.since, contendedSince) + work.holdLimitMs;
-    return Math.max(this.work.ending.get(work)?.since ?? Infinity, contendedSince) + LATE_COMMIT_LIMIT_MS;
+    const blockingSince = Math.max(this.contendedSince ?? Infinity, this.work.commandEndedAt);
+    if (work.holdLimitMs < Infinity) return Math.max(work.since, blockingSince) + work.holdLimitMs;
+    return Math.max(this.work.ending.get(work)?.since ?? Infinity, blockingSince) + LATE_COMMIT_LIMIT_MS;
   }
 }

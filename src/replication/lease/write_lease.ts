@@ -89,6 +89,8 @@ export class NodeWriteLease implements WriteLease {
   readonly forwarding: Mailboxes;
   /** When work that was not forwarded from another node last ended. */
   ownWorkAt = -Infinity;
+  /** Earlier delays of other nodes do not count against a request, which may have waited for the command's lock. */
+  commandEndedAt = -Infinity;
   /** The durations of the latest waits that included a round trip to the stream. */
   private readonly roundTrips: number[] = [];
 
@@ -174,6 +176,7 @@ export class NodeWriteLease implements WriteLease {
       this.work.running.delete(work);
       resolve(this.confirm(work));
     };
+    if (isCommand(work)) this.commandEndedAt = this.clock.now();
     this.work.ending.set(work, { since: this.clock.now(), finish });
     this.session.wake();
     return untilConfirmed(promise, work.lost.signal);
@@ -183,11 +186,18 @@ export class NodeWriteLease implements WriteLease {
     // Ask even for work that has lost the lease. If it was not revoked, its writes must precede the release.
     const confirmed = this.session.confirm({ kind: "leased", work });
     const now = this.clock.now();
-    const blockedMs = now - Math.max(work.since, this.session.contendedSince ?? now);
+    const blockedMs = this.measureBlockingMs(work, now);
     if (work.ticket === undefined) this.ownWorkAt = now;
     const confirmation = this.toConfirmation(await untilConfirmed(confirmed, work.lost.signal));
     this.recordRoundTrip(now);
     return blockedMs > 0 ? { ...confirmation, blockedMs } : confirmation;
+  }
+
+  /** Returns for how long the work has kept other nodes waiting. While a command runs, they would wait anyway. */
+  private measureBlockingMs(work: Work, now: number): number {
+    const { contendedSince } = this.session;
+    if (contendedSince === undefined || this.running.values().some(isCommand)) return 0;
+    return now - Math.max(work.since, contendedSince, this.commandEndedAt);
   }
 
   async confirmUnleased(signal: AbortSignal): Promise<Confirmation> {

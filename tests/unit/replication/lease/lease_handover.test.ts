@@ -15,6 +15,7 @@ import { createRecordingLog } from "../../../harness/recording_log.ts";
 import { tempFolder } from "../../../harness/tmp.ts";
 
 const TICK_MS = 50;
+const HOLD_LIMIT_MS = 10_000;
 const REQUEST = { use: "request" } as const;
 
 /** Starts two nodes on a fast clock that stands still while the process is busy. Schema notifications are lost. */
@@ -141,3 +142,46 @@ for (const isRunning of [true, false]) {
     if (isRunning) await assert.rejects(hold.release(), { reason: "revoked" });
   });
 }
+
+/** Runs a command's transaction for twice the hold limit of a request beside it, while the other node waits. */
+async function outlastRequest({ a, b, pass }: Awaited<ReturnType<typeof startPair>>) {
+  const command = await a.lease.acquire({ use: "command" });
+  const request = await a.lease.acquire({ ...REQUEST, holdLimitMs: HOLD_LIMIT_MS });
+  a.app.exec("BEGIN IMMEDIATE; INSERT INTO t VALUES (1, 'command')");
+  const next = b.lease.acquire(REQUEST);
+  await pass(2 * HOLD_LIMIT_MS);
+  a.app.exec("COMMIT");
+  return { command, request, next };
+}
+
+test("a request that has waited behind a long command is confirmed, and so is the command", async () => {
+  await using pair = await startPair();
+  const { command, request, next } = await outlastRequest(pair);
+  const endedAt = pair.now();
+  const finishRequest = async () => {
+    await pair.pass(HOLD_LIMIT_MS / 10);
+    pair.a.app.exec("INSERT INTO t VALUES (2, 'request')");
+    return await request.release();
+  };
+  const [, { blockedMs = 0 }] = await Promise.all([command.release(), finishRequest()]);
+  assert.ok(blockedMs > 0 && blockedMs <= pair.now() - endedAt, "only the time after the command counts");
+  await (await next).release();
+  assert.equal(pair.b.read("SELECT group_concat(v) FROM t"), "command,request");
+});
+
+test("a request that ends during a command is not reported as delaying other nodes", async () => {
+  await using pair = await startPair();
+  const { command, request, next } = await outlastRequest(pair);
+  assert.equal((await request.release()).blockedMs, undefined);
+  await command.release();
+  await (await next).release();
+});
+
+test("a request that hangs after a command still loses the lease", async () => {
+  await using pair = await startPair();
+  const { command, request, next } = await outlastRequest(pair);
+  await command.release();
+  await (await next).release();
+  await assert.rejects(request.release(), { reason: "hold limit" });
+  assert.equal(pair.b.read("SELECT group_concat(v) FROM t"), "command");
+});
