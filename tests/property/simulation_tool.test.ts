@@ -50,6 +50,20 @@ test("a saved run replaces the previous one and records its commit", async () =>
   }
 });
 
+test("an error before or after the histories fails the run", async () => {
+  await using folder = await tempFolder();
+  const cases = [
+    [["--seedz", "1"], /--seedz/],
+    [["--seeds", "1", "--seed", "7", "--json", folder.path], /directory/],
+  ] as const;
+  for (const [args, message] of cases) {
+    const command = [...scriptCommand("scripts/simulate.ts"), ...args];
+    const { code, stderr } = await runProgram(command, { timeoutMs: TIMEOUT_MS });
+    assert.notEqual(code, 0);
+    assert.match(stderr, message);
+  }
+});
+
 test("a seed produces the same history on Deno and Bun", async () => {
   const args = ["--seeds", String(DIGEST_SEEDS), "--seed", String(FIRST_SEED), "--jobs", "1", "--digests"];
   const digests = async (command: readonly string[]) => {

@@ -80,9 +80,9 @@ export interface HistoryResult {
  */
 let current: World | undefined;
 process.on("unhandledRejection", (error) => {
-  if (!(error instanceof Killed)) {
-    current?.reportViolation(new Violation(`unhandled rejection: ${(error as Error).stack}`));
-  }
+  if (error instanceof Killed) return;
+  if (current === undefined) throw error;
+  current.reportViolation(new Violation(`unhandled rejection: ${(error as Error).stack}`));
 });
 // A kill can also interrupt a microtask, which has no promise to reject.
 process.on("uncaughtException", (error) => {
@@ -139,8 +139,9 @@ export async function runHistory(options: HistoryOptions): Promise<HistoryResult
   const settings = drawSettings(options, random);
   const setting = settings[0]!;
   const folder = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "marmot-sim-"));
-  const world = current = new World(random, setting, folder, trace, resyncs);
+  const world = new World(random, setting, folder, trace, resyncs);
   if (site) world.addMembers(settings.slice(1));
+  current = world;
   let step = 0;
   let failure: string | undefined;
   try {
@@ -172,6 +173,7 @@ export async function runHistory(options: HistoryOptions): Promise<HistoryResult
     world.counters.add("virtual seconds", Math.round(world.time.now / 1000));
     for (const database of world.databases) database.close();
     await settled();
+    current = undefined;
     rmSync(folder, { recursive: true, force: true });
   }
   // A failure during the pause before an action recurs only if that action is included.
