@@ -30,7 +30,9 @@ export function rateColumn(heading: string, rate: FigureName, ratio: FigureName)
 export function spreadColumn(heading: string, name: FigureName): Column {
   const renderCell = (result: Result) => {
     const [figure = "", values = []] = [roundedFigure(result, name), result.figures[name]];
-    return values.length < 2 ? figure : `${figure} (${digits(Math.min(...values))}–${digits(Math.max(...values))})`;
+    if (values.length < 2) return figure;
+    const range = [Math.min(...values), Math.max(...values)].map(paddedDigits);
+    return `${figure} (${range.join("–")})`;
   };
   return { heading, renderCell };
 }
@@ -47,8 +49,14 @@ function digits(value: number): string {
   return value.toLocaleString("en-US", { maximumSignificantDigits: DOCUMENTED_DIGITS });
 }
 
+/** Keeps trailing zeros, as in 4.0. */
+function paddedDigits(value: number): string {
+  const options = { minimumSignificantDigits: DOCUMENTED_DIGITS, maximumSignificantDigits: DOCUMENTED_DIGITS };
+  return value.toLocaleString("en-US", options);
+}
+
 function rounded(value: number, unit: string): string {
-  if (unit === "times" && value < 10) return `${value.toPrecision(DOCUMENTED_DIGITS)} times`;
+  if (unit === "times") return `${paddedDigits(value)} times`;
   if (unit.startsWith("share")) return `${digits(value * 100)}%`;
   return ["rows/s", "round trips", "errors"].includes(unit) ? digits(value) : `${digits(value)} ${unit}`;
 }

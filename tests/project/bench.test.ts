@@ -68,6 +68,8 @@ test("documentation columns show medians rounded to two digits", () => {
   assert.equal(figureColumn("", "lag").renderCell(result), "");
   assert.equal(spreadColumn("", "replicated").renderCell(result), "22,000 (15,000–25,000)");
   assert.equal(spreadColumn("", "replicated").renderCell(createMeasurement(0.3)), "15,000");
+  const scaling = { ...result, figures: { oneNode: [0.8, 3.9, 4] } };
+  assert.equal(spreadColumn("", "oneNode").renderCell(scaling), "3.9 times (0.80–4.0)");
 });
 
 test("a scaling measurement continues until its slower side has served enough requests", async () => {
