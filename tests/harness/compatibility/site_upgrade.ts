@@ -1,6 +1,7 @@
 /**
  * Upgrades a release's site node by node, while each request writes to two databases, a search index and an upload. The
- * site migrates on both versions during the upgrade and again after it, and is then restored from its backup.
+ * site migrates on both versions during the upgrade and again after it, and is then restored from its backup. A
+ * first attempt is abandoned after two nodes, which return to the release.
  */
 import assert from "node:assert/strict";
 import { createHash, randomBytes } from "node:crypto";
@@ -97,14 +98,23 @@ export async function upgradeSite(release: readonly string[]): Promise<void> {
   await a.run(["snapshot"]);
   const past = { ...listConfirmed(), time: new Date().toISOString() };
   hasFormed = true;
+  const switchVersion = async (node: VersionedNode, command: readonly string[]) => {
+    // Each version must also resume from what the other has left in a crash.
+    await (node === b ? node.kill() : node.stop());
+    await serve(node, command);
+    await untilBrokersCurrent(nodes);
+    await sites.untilConfirmed(nodes);
+  };
+  for (const node of [a, b]) await switchVersion(node, marmotCommand());
+  for (const node of [a, b]) await switchVersion(node, release);
+  await untilEverywhere(nodes, listConfirmed());
+  await a.run(["verify", "--restore"]);
+  console.log(`Upgraded and downgraded two nodes; ${sites.confirmed.size} requests confirmed so far.`);
   // The first migration runs on the release, and the second on an upgraded node beside one that is not.
   for (
     const [node, migrating, migration] of [[a, c, ADD_COLUMNS], [b, a, REBUILD_TABLE], [c, b, CHANGE_KEYS]] as const
   ) {
-    await (node === b ? node.kill() : node.stop());
-    await serve(node, marmotCommand());
-    await untilBrokersCurrent(nodes);
-    await sites.untilConfirmed(nodes);
+    await switchVersion(node, marmotCommand());
     await migrateUnderLock(migrating, migration);
     migrateFiles(plain, migration);
     await sites.untilConfirmed(nodes);
