@@ -117,8 +117,8 @@ export interface LeasedTransaction {
 }
 
 export class LeaseChecker {
-  /** Cleared before requests that must be confirmed promptly. */
-  mayMigrate = true;
+  /** Set before requests that must be confirmed promptly, which rules out migrations and random faults. */
+  isDrilling = false;
   /** The number of holders whose outage has not ended. */
   outages = 0;
   /** The number of requests that have not ended, by process. */
@@ -208,7 +208,7 @@ export class LeaseChecker {
     const [lastWriter] = node.file.rows(`SELECT n FROM issue WHERE id = ${count}`).map(([n]) => Number(n));
     const isStale = count < this.highestConfirmed || !this.indexes.every((name) => node.file.has(name));
     world.trace(node.name, () => `request ${id} reads ${count}`);
-    const migrates = scenario.replicatesSchema && random.below(MIGRATION_INTERVAL) === 0 && this.mayMigrate;
+    const migrates = scenario.replicatesSchema && random.below(MIGRATION_INTERVAL) === 0 && !this.isDrilling;
     const index = migrates ? `migration_${id}` : undefined;
     const sql = `REPLACE INTO issue VALUES (${count + 1}, ${id}); REPLACE INTO counter VALUES (1, ${count + 1})` +
       (index === undefined ? "" : `; CREATE INDEX ${index} ON issue(n)`);
@@ -257,6 +257,8 @@ export class LeaseChecker {
 
   /** Kills the holder, cuts it off or leaves it running, and lets the other nodes take the lease from it. */
   private disturb(holder: SimulatedNode): void {
+    // A fault can be due after its request has ended and the history has settled.
+    if (this.isDrilling) return;
     const { world, world: { random, time, nodes, broker, scenario } } = this;
     const fault = random.pick(["none", "none", "kill", "partition", "partition"]);
     world.trace(holder.name, () => `holds the lease; fault: ${fault}`);

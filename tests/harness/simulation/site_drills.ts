@@ -34,7 +34,7 @@ interface Stage {
 export async function runSiteDrills(world: World, settle: () => Promise<void>): Promise<void> {
   const { random, machines, databases } = world;
   for (const { network } of machines.flatMap(({ nodes }) => nodes)) network.latency = LATENCY_MS;
-  for (const { leases } of databases) leases.mayMigrate = false;
+  for (const { leases } of databases) leases.isDrilling = true;
   for (const drill of [contend, repeatWrites, obstructMember, killHolder, hideRevocation, withholdChanges]) {
     const first = random.pick(machines);
     const second = random.pick(machines.filter((machine) => machine !== first));
