@@ -111,9 +111,8 @@ export async function upgradeSite(release: readonly string[]): Promise<void> {
   await a.run(["verify", "--restore"]);
   console.log(`Upgraded and downgraded two nodes; ${sites.confirmed.size} requests confirmed so far.`);
   // The first migration runs on the release, and the second on an upgraded node beside one that is not.
-  for (
-    const [node, migrating, migration] of [[a, c, ADD_COLUMNS], [b, a, REBUILD_TABLE], [c, b, CHANGE_KEYS]] as const
-  ) {
+  const steps = [[a, c, ADD_COLUMNS], [b, a, REBUILD_TABLE], [c, b, CHANGE_KEYS]] as const;
+  for (const [node, migrating, migration] of steps) {
     await switchVersion(node, marmotCommand());
     await migrateUnderLock(migrating, migration);
     migrateFiles(plain, migration);
