@@ -137,6 +137,7 @@ function findNewerTriggers(file: NodeFile): unknown[] {
  */
 function checkAtomicity(world: World, node: SimulatedNode, { pair }: FileSummary): void {
   if (world.shards > 1 || world.hasInjectedDifference) return;
+  if (pair.length === 2 && world.separablePairs.has(pair[0]!)) return;
   if (pair.length > 0 && (pair.length === 1 || pair[0] !== pair[1])) {
     throw new Violation(`I4: ${node.name} shows a partial transaction: ${pair.join()}`);
   }

@@ -110,7 +110,9 @@ function checkLosersLogged(world: World, node: SimulatedNode, published: readonl
     if (losers.some((row) => `${row[index]}` === value)) world.counters.add("logged losers verified");
     else throw new Violation(`intent: ${column} = ${value} was lost, but ${node.name} has not logged it`);
   };
-  const own = [...node.requiredStamps].map((stamp) => world.entries.get(stamp))
+  // An edit that a rewind has discarded overwrites nothing.
+  const discarded = node.discardableStamps.difference(new Set(published.map(({ stamp }) => stamp)));
+  const own = [...node.requiredStamps.difference(discarded)].map((stamp) => world.entries.get(stamp))
     .filter(({ table, transaction }) => table === INTENT.name && transaction > 0).sort((a, b) => a.order - b.order);
   const listPredecessors = (entry: Entry, id: number) => {
     const position = published.findIndex(({ stamp }) => stamp === entry.stamp);

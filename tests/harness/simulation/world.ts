@@ -7,7 +7,7 @@ import { bytesToHex } from "../../../src/wire/bytes.ts";
 import { id, quoteString } from "../../../src/sqlite/driver/quote.ts";
 import type { Random } from "../random.ts";
 import { OriginalNames } from "./migration_oracle.ts";
-import { checkInvariants } from "./checks.ts";
+import { checkInvariants, isPartiallyApplied } from "./checks.ts";
 import { ClusterBroker } from "./cluster_broker.ts";
 import { Counters } from "./counters.ts";
 import { Entries } from "./entries.ts";
@@ -80,6 +80,8 @@ export class World {
   closed = false;
   private violation: unknown;
   private count = 0;
+  /** The values that were written to `pair` during a split batch, so that only one row may yield to that batch. */
+  readonly separablePairs = new Set<string>();
   private transactions = 0;
   private readonly hash = createHash("sha256");
 
@@ -200,6 +202,9 @@ export class World {
       this.entries.record({ ...pending, transaction });
       node.requiredStamps.add(pending.stamp);
       this.counters.add("entries");
+      if (pending.table === "pair" && this.scenario.hasLeases && isPartiallyApplied(node)) {
+        this.separablePairs.add(pending.values[1]!);
+      }
     }
     this.recordDiscardable(node);
   }
