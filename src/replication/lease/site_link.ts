@@ -50,8 +50,9 @@ export class SiteLink {
   private readonly auxiliaries = new Map<SiteLink, string>();
   private turn: MainTurn | undefined;
   private lastHolder: OpenTicket | undefined;
-  /** The main lease's turn in which this auxiliary last sent a request, and the last ticket that it revoked. */
+  /** The main lease's turn in which this auxiliary last sent a request. */
   private requestedIn: MainTurn | undefined;
+  /** The last ticket of this database's lease that this node revoked. */
   private revokedTicket = 0;
 
   constructor(private readonly lease: LinkedLease) {}
@@ -123,7 +124,9 @@ export class SiteLink {
     const ticket = isLocal ? holder?.ticket : undefined;
     this.lastHolder = holder ?? previous;
     if (ticket === this.turn?.ticket) return;
-    const isTakeover = previous !== undefined && origins.get(previous.origin)?.lease?.fence?.ticket === previous.ticket;
+    const wasRevoked = previous !== undefined && origins.get(previous.origin)?.lease?.fence?.ticket === previous.ticket;
+    // A node that catches up does not see every holder, so other turns may have followed the revocation.
+    const isTakeover = wasRevoked && (ticket === previous.ticket + 1 || this.revokedTicket === previous.ticket);
     this.turn = ticket === undefined ? undefined : { ticket, isTakeover, isReleased: false };
     if (ticket === undefined) this.wakeAuxiliaries();
   }
