@@ -20,8 +20,11 @@ export function identifyLockHolder(place: NodePlace): string {
   return `${formatLeaseHolder(place)}, lock ${digest.slice(0, LOCK_ID_DIGITS)}`;
 }
 
-/** A value that changes without a reboot only makes the next start after a crash wait for the lease to expire. */
-function identifyBoot(): string {
+/**
+ * Returns a value that changes at each reboot. It can also change without one, which only makes the next start after a
+ * crash more cautious: for example, it waits for the lease to expire.
+ */
+export function identifyBoot(): string {
   try {
     return readFileSync(BOOT_ID_FILE, "utf8");
   } catch {

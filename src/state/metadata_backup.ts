@@ -8,6 +8,8 @@ import type { Database } from "../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { PRIVATE_FILE_MODE, readIfExists } from "../runtime/files.ts";
 import { type NodePlace } from "./data_directory.ts";
+import { identifyBoot } from "./lock_holder.ts";
+import { LostEntries, lostEntries } from "./lost_entries.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { isReplaced, type SqliteProblem, sqliteProblem } from "../sqlite/driver/connection.ts";
 import {
@@ -30,6 +32,7 @@ const TRANSIENT_PROBLEMS: readonly SqliteProblem[] = ["busy", "full", "input/out
 
 const RESTORED_WARNING =
   "restored Marmot's internal tables after a tool dropped them; each table will be compared with another node's. " +
+  "Unpublished writes to rows with other recent changes may be lost. " +
   "Configure the tool to ignore tables whose names start with __marmot__ (see docs/guides/frameworks.md)";
 
 function backupPath({ folder }: NodePlace): string {
@@ -41,13 +44,22 @@ function positionsPath({ folder }: NodePlace): string {
   return join(folder, "positions.json");
 }
 
-function readPositions(place: NodePlace, nodeId: string): RecentState["shards"] {
+interface SavedPositions {
+  readonly shards: readonly ShardPosition[];
+  /** False if a power failure may have undone the database's last commits. */
+  readonly isSameBoot: boolean;
+}
+
+function readPositions(place: NodePlace, nodeId: string): SavedPositions | undefined {
   try {
-    const { id, shards } = JSON.parse(readIfExists(positionsPath(place)) ?? "{}");
+    const { id, boot, shards } = JSON.parse(readIfExists(positionsPath(place)) ?? "{}");
     if (id !== nodeId) return undefined;
-    return shards.map(({ cursor, seen }: { cursor: ShardPosition["cursor"]; seen: [string, LastAccepted][] }) => {
-      return { cursor, seen: new Map(seen) };
-    });
+    const positions = shards.map(
+      ({ cursor, seen }: { cursor: ShardPosition["cursor"]; seen: [string, LastAccepted][] }) => {
+        return { cursor, seen: new Map(seen) };
+      },
+    );
+    return { shards: positions, isSameBoot: boot === identifyBoot() };
   } catch {
     // The file may be incomplete after a power failure.
     return undefined;
@@ -60,6 +72,7 @@ export class MetadataBackup {
   private positionsFile: number | undefined;
   /** The length of positions.json. The file is padded instead of truncated, so that a crash cannot leave it empty. */
   private positionsLength = 0;
+  private readonly boot = identifyBoot();
   private nextBackupAt = 0;
   /** The schema version and commit time that the backup reflects. */
   private backupVersion = "";
@@ -69,7 +82,8 @@ export class MetadataBackup {
 
   /** Saves the shard positions after a commit that advanced a cursor. This is one short write without a sync. */
   savePositions(id: string, shards: RecentState["shards"]): void {
-    const text = JSON.stringify({ id, shards: shards?.map(({ cursor, seen }) => ({ cursor, seen: [...seen] })) });
+    const positions = shards?.map(({ cursor, seen }) => ({ cursor, seen: [...seen] }));
+    const text = JSON.stringify({ id, boot: this.boot, shards: positions });
     try {
       this.positionsFile ??= openSync(positionsPath(this.place), "w", PRIVATE_FILE_MODE);
       // Write bytes, because Deno ignores the position and appends when given a string.
@@ -118,6 +132,13 @@ export class MetadataBackup {
   }
 }
 
+/** Reads the state of a node that was not running when its tables were dropped, and registers its lost entries. */
+function loadRecentState(db: Database, place: NodePlace, nodeId: string): RecentState {
+  const saved = readPositions(place, nodeId);
+  if (saved?.isSameBoot) lostEntries.set(db, saved.shards.map((_, shard) => new LostEntries(place.folder, shard)));
+  return { shards: saved?.shards, sent: [] };
+}
+
 /**
  * Restores the internal tables if a tool has dropped them and left the triggers in place.
  * @param recentState The in-memory state of the node, if it was running when the tables were dropped.
@@ -132,7 +153,7 @@ export function restoreDroppedTables(
   if (!hasLostTables(db)) return;
   const path = backupPath(place);
   const newId = (digits: number) => bytesToHex(random.bytes(digits / 2));
-  const getRecentState = (id: string) => recentState ?? { shards: readPositions(place, id), sent: [] };
+  const getRecentState = (id: string) => recentState ?? loadRecentState(db, place, id);
   let reason = "file is missing or empty";
   try {
     if (existsSync(path) && restoreInternalTables(db, path, newId, getRecentState)) {

@@ -3,9 +3,9 @@
  * application's model, but leave the triggers.
  */
 import assert from "node:assert/strict";
-import { rmSync } from "node:fs";
+import { readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { clusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
+import { type Cluster, clusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -82,6 +82,56 @@ for (const shutdown of ["stop", "kill"] as const) {
     await converged();
   });
 }
+
+/**
+ * Kills a node after `write`, and resets its saved positions to before it, as if the kill had come between a commit and
+ * their update.
+ */
+async function killWithOldPositions({ a, converged }: Cluster, write: () => Promise<void>, overrides = {}) {
+  await a.app.script("DELETE FROM account; INSERT INTO account VALUES ('ada', 0)");
+  await converged();
+  const path = join(a.folder, "positions.json");
+  await a.stop();
+  const positions = JSON.parse(readFileSync(path, "utf8"));
+  await a.start();
+  await write();
+  await converged();
+  await a.kill();
+  writeFileSync(path, JSON.stringify({ ...positions, ...overrides }));
+}
+
+test("a killed node does not replay its last changes over the writes whose entries were dropped", async (cluster) => {
+  const { a, b } = cluster;
+  const write = () => a.app.script("UPDATE account SET balance = 1; INSERT INTO account VALUES ('ben', 1)");
+  await killWithOldPositions(cluster, write);
+  await a.app.script("UPDATE account SET balance = 2; DELETE FROM account WHERE id = 'ben'");
+  await dropInternalTables(a);
+  await b.app.script("INSERT INTO account VALUES ('cid', 3)");
+  await a.start();
+  await waitForRows([a, b], [["ada", 2], ["cid", 3]]);
+});
+
+test("a killed node replays its change that follows another node's change", async (cluster) => {
+  const { a, b, converged } = cluster;
+  await killWithOldPositions(cluster, async () => {
+    await b.app.script("UPDATE account SET balance = 1");
+    await converged();
+    await a.app.script("UPDATE account SET balance = 2");
+  });
+  await a.app.script("INSERT INTO account VALUES ('ben', 3)");
+  await dropInternalTables(a);
+  await a.start();
+  await waitForRows([a, b], [["ada", 2], ["ben", 3]]);
+});
+
+test("a node replays its last changes after a reboot, because a power failure may have undone them", async (cluster) => {
+  const { a, b } = cluster;
+  await killWithOldPositions(cluster, () => a.app.script("UPDATE account SET balance = 1"), { boot: "earlier" });
+  await a.app.script("UPDATE account SET balance = 0; INSERT INTO account VALUES ('ben', 3)");
+  await dropInternalTables(a);
+  await a.start();
+  await waitForRows([a, b], [["ada", 1], ["ben", 3]]);
+});
 
 test("recovers when only some of the internal tables are dropped", async ({ a, b, converged }) => {
   await dropInternalTables(a, "%s");

@@ -25,6 +25,7 @@ import { RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
+import { lostEntries } from "../../state/lost_entries.ts";
 import { selectDroppedValues, type TableMapping } from "./table_mapping.ts";
 import { ApplyTransaction, RowCounters, ShardProgress } from "./transaction.ts";
 import { type NotAppliedListener, ParkedTables } from "./parked_tables.ts";
@@ -345,7 +346,9 @@ export class Applier {
     const target = this.hasPendingMigration ? this.mapping.resolveMissed(changes) : this.mapping.resolve(changes);
     const runs = localEntries?.splitIntoRuns(changes) ??
       [{ changes: changes.changes, wasPending: false, isInTable: false }];
+    const hasLostEntries = lostEntries.get(this.options.db)?.[shard]?.isInTables(delivery);
     for (const { changes: rows, wasPending, isInTable } of runs) {
+      if (hasLostEntries && !wasPending) continue;
       if (this.hasPendingMigration && wasPending) continue;
       const run = { ...changes, changes: rows };
       if (this.parkedTables.parkIfNeeded(run, target, origin, wasPending)) continue;
