@@ -299,10 +299,15 @@ class LinkStream implements ChangeStream {
     return this.link.connected;
   }
 
+  /** Like the NATS adapter, it never throws synchronously, even if the process is killed here. */
   state(): Promise<StreamState> {
-    const response = this.link.request(() => this.stream.state());
-    this.link.releaseHeldPublishes();
-    return response;
+    try {
+      const response = this.link.request(() => this.stream.state());
+      this.link.releaseHeldPublishes();
+      return response;
+    } catch (error) {
+      return Promise.reject(error);
+    }
   }
 
   publish(data: Uint8Array): Promise<number> {
