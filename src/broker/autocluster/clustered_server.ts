@@ -67,7 +67,7 @@ export class ClusterBroker {
     await copyPeerRevocations(options.folder, plan, key, locate);
     const ports = await ensureFreePorts(folder, log);
     const others = plan.members.filter((member) => member.key !== key);
-    const routeProxy = await startRouteProxy(others);
+    const routeProxy = await startRouteProxy(others.map((other) => ({ ...other, hasPriority: other.key < key })));
     const peers = routeProxy.ports.map((port) => `nats://127.0.0.1:${port}`);
     const names = new Map(peers.map((peer, index) => [peer, others[index]!.name]));
     const cluster = { name: CLUSTER_NAME, listen: ports.routes, peers, names };

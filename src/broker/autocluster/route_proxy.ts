@@ -13,8 +13,16 @@ import { getTlsAdapterSource } from "../../runtime/tls.ts";
 import type { TlsAdapter } from "../../runtime/tls_interface.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
 
+interface PeerGateway extends Pick<BrokerCandidate, "addresses" | "authority"> {
+  /**
+   * True for one broker of each pair. If two routes cross, each broker closes a different one as a duplicate, and both
+   * try again. Over a distance, that can go on for more than a minute unless one of them waits.
+   */
+  readonly hasPriority?: boolean | undefined;
+}
+
 interface RouteWorkerData {
-  readonly doors: readonly Pick<BrokerCandidate, "addresses" | "authority">[];
+  readonly doors: readonly PeerGateway[];
   readonly servername: string;
   readonly protocol: string;
   readonly backlog: number;
@@ -33,7 +41,7 @@ export interface RouteProxy {
 export async function startRouteProxy(gateways: RouteWorkerData["doors"]): Promise<RouteProxy> {
   const source = `(${outlets})(process.getBuiltinModule("node:worker_threads"), ${getTlsAdapterSource()}, ${splice})`;
   const workerData: RouteWorkerData = {
-    doors: gateways.map(({ addresses, authority }) => ({ addresses, authority })),
+    doors: gateways.map(({ addresses, authority, hasPriority }) => ({ addresses, authority, hasPriority })),
     servername: GATEWAY_SERVER_NAME,
     protocol: ROUTE_PROTOCOL,
     backlog: LISTEN_BACKLOG,
@@ -62,26 +70,34 @@ function outlets(
   join: typeof splice,
 ): void {
   const CONNECT_TIMEOUT_MS = 3_000;
+  /** A route to a peer with priority waits this many times as long as the previous one took to connect. */
+  const DELAY_FACTOR = 4;
+  const MAX_DELAY_MS = 2_000;
   const { doors, servername, protocol, backlog }: RouteWorkerData = workerData;
 
   /**
    * Tries the gateway's addresses in turn. A failed address moves to the end, so a working one is tried first later.
    */
-  const forward = async (local: Duplex, gateway: { addresses: string[]; authority: string }) => {
+  const forward = async (local: Duplex, gateway: typeof gateways[number]) => {
+    if (gateway.hasPriority) await new Promise((resolve) => setTimeout(resolve, gateway.delayMs));
     for (let attempts = 0; !local.destroyed && attempts < gateway.addresses.length; attempts++) {
       const address = gateway.addresses[0];
       const { hostname, port } = new URL(`nats://${address}`);
       const host = hostname.replace(/^\[|\]$/g, "");
       const options = { host, port: Number(port), authority: gateway.authority, servername, protocols: [protocol] };
+      const start = performance.now();
       const remote = await tls.connect(options, AbortSignal.timeout(CONNECT_TIMEOUT_MS)).catch(() => undefined);
-      if (remote !== undefined) return join(local, remote);
+      if (remote !== undefined) {
+        gateway.delayMs = Math.min(DELAY_FACTOR * (performance.now() - start), MAX_DELAY_MS);
+        return join(local, remote);
+      }
       // The address list may have been replaced during the attempt.
       if (gateway.addresses[0] === address) gateway.addresses = [...gateway.addresses.slice(1), address];
     }
     local.destroy();
   };
 
-  const gateways = doors.map(({ addresses, authority }) => ({ addresses: [...addresses], authority }));
+  const gateways = doors.map((door) => ({ ...door, addresses: [...door.addresses], delayMs: 0 }));
   parentPort!.on("message", (update: readonly (readonly string[])[]) => {
     update.forEach((addresses, index) => gateways[index]!.addresses = [...addresses]);
   });
