@@ -7,10 +7,12 @@ import { createGatewayCertificates } from "../../src/broker/gateway/certificate_
 import { startTlsProxy } from "../../src/broker/gateway/tls_proxy.ts";
 import { startRouteProxy } from "../../src/broker/autocluster/route_proxy.ts";
 import { freePort } from "../harness/nats.ts";
+import { SlowLink } from "../harness/slow_link.ts";
 
 const host = "127.0.0.1";
 
-test("reaches a peer's broker after its address changes", async () => {
+/** Starts a gateway in front of a server that greets each route as a broker does. */
+async function startPeer() {
   const broker = createServer((socket) => void socket.on("error", () => {}).write("INFO")).listen(0, host);
   await once(broker, "listening");
   const [certificates, port] = [await createGatewayCertificates(), await freePort()];
@@ -21,22 +23,62 @@ test("reaches a peer's broker after its address changes", async () => {
     { clients: undefined, routes },
     ignoreJoin,
   );
-  const proxy = await startRouteProxy([{ addresses: [`${host}:1`], authority: certificates.authority }]);
-  const readGreeting = () =>
-    new Promise<string>((resolve) => {
-      const socket = connect(proxy.ports[0]!, host).setEncoding("utf8").on("data", resolve);
-      // Bun does not always emit the close event.
-      socket.setTimeout(1_000, () => resolve("")).on("error", () => resolve("")).on("close", () => resolve(""));
-    });
+  return {
+    port,
+    authority: certificates.authority,
+    async [Symbol.asyncDispose]() {
+      await gateway.close();
+      broker.close();
+    },
+  };
+}
+
+/** Opens a route and returns its first data, or an empty string if it fails. */
+function readGreeting(port: number, timeoutMs = 1_000) {
+  const socket = connect(port, host).setEncoding("utf8");
+  return new Promise<string>((resolve) => {
+    socket.on("data", resolve);
+    // Bun does not always emit the close event.
+    socket.setTimeout(timeoutMs, () => resolve("")).on("error", () => resolve("")).on("close", () => resolve(""));
+  }).finally(() => socket.destroy());
+}
+
+test("reaches a peer's broker after its address changes", async () => {
+  await using peer = await startPeer();
+  const proxy = await startRouteProxy([{ addresses: [`${host}:1`], authority: peer.authority }]);
   try {
-    assert.equal(await readGreeting(), "");
-    proxy.setAddresses([[`${host}:${port}`]]);
+    assert.equal(await readGreeting(proxy.ports[0]!), "");
+    proxy.setAddresses([[`${host}:${peer.port}`]]);
     let text = "";
-    while (text === "") text = await readGreeting();
+    while (text === "") text = await readGreeting(proxy.ports[0]!);
     assert.equal(text, "INFO");
   } finally {
     await proxy.close();
-    await gateway.close();
-    broker.close();
+  }
+});
+
+test("reconnects to a peer with priority last, even if it is nearer", async () => {
+  await using peer = await startPeer();
+  await using near = await SlowLink.to(peer.port, Infinity, 500);
+  await using far = await SlowLink.to(peer.port, Infinity, 600);
+  const proxy = await startRouteProxy([
+    { addresses: [near.address], authority: peer.authority, hasPriority: true },
+    { addresses: [far.address], authority: peer.authority, hasPriority: false },
+  ]);
+  /** Opens both routes at once, and returns their ports in the order in which they connected. */
+  const openRoutes = async () => {
+    const connected: number[] = [];
+    await Promise.all(proxy.ports.map(async (port) => {
+      assert.equal(await readGreeting(port, 30_000), "INFO");
+      connected.push(port);
+    }));
+    return connected;
+  };
+  try {
+    // The first connections measure the distance.
+    await openRoutes();
+    assert.deepEqual(await openRoutes(), proxy.ports.toReversed());
+  } finally {
+    await proxy.close();
   }
 });
