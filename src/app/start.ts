@@ -176,6 +176,7 @@ function buildNodeSettings(config: Config): Partial<NodeOptions> {
     exclude: config.exclude,
     fixedColumns: config.fixedColumns,
     shards: config.shards,
+    ids: config.ids,
     idBlock: config.idBlock,
     schema: config.schema,
     merge: config.merge,

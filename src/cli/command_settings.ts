@@ -23,7 +23,9 @@ export const SETTINGS = {
   shared: { keys: listKeys(({ key, shared }) => shared && !key.startsWith("nats")), needsUrl: true },
   store: { keys: listKeys(({ key }) => key.startsWith("store")) },
   filter: { keys: ["include", "exclude"] },
-  checks: { keys: ["include", "exclude", "rowidTables", "virtualTables", "wal", "store", "proxy", "proxyTarget"] },
+  checks: {
+    keys: ["include", "exclude", "ids", "rowidTables", "virtualTables", "wal", "store", "proxy", "proxyTarget"],
+  },
   gateway: { keys: ["brokerAddr", "advertiseAddr"] },
 } as const satisfies Record<string, SettingGroup>;
 

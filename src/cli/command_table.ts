@@ -542,7 +542,7 @@ Examples:
     group: "tables",
     options: {
       autoincrement: value("TABLE", "add AUTOINCREMENT to this table so that each node generates distinct IDs"),
-      manual: flag("stop adding AUTOINCREMENT to new and rebuilt tables, which `doctor --fix` turns on"),
+      manual: flag("stop adding AUTOINCREMENT to new and rebuilt tables; `doctor --fix` turns it on again"),
       revert: value("TABLE", "remove AUTOINCREMENT from this table on all nodes, and do not add it again"),
     },
     parse({ options }) {

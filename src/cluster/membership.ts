@@ -10,6 +10,8 @@ import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { BrokerUnreachableError, ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { IdAllocator, type PartitionHolder } from "./id_allocator.ts";
+import { type IdOptions, InitialIds } from "./initial_ids.ts";
+import type { SharedAutoincrementPolicy } from "../sqlite/metadata/autoincrement_policy.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { SCHEMA_MODE_KEY, type SchemaMode } from "../schema/cluster_schema.ts";
 import { ContentDigestReader, type TableDigests } from "../sqlite/copy/content_digest.ts";
@@ -83,6 +85,8 @@ interface ClusterEntry {
   readonly merge?: MergeMode | undefined;
   /** The exceptions to that mode, if the cluster was created from a backup that had any. */
   readonly mergeTables?: MergePolicy["tables"] | undefined;
+  /** The AUTOINCREMENT policy that the cluster was created with. Without one, tables stay as they are declared. */
+  readonly autoincrement?: SharedAutoincrementPolicy | undefined;
 }
 
 /** The operations that joining needs from the local node. */
@@ -95,7 +99,7 @@ export interface JoiningNode extends PartitionHolder {
 }
 
 /** The node options that determine what is replicated. */
-export interface MembershipOptions extends TablePatterns {
+export interface MembershipOptions extends IdOptions {
   readonly rowidTables: boolean;
   readonly virtualTables?: boolean | undefined;
   readonly triggeredTables?: boolean | undefined;
@@ -151,6 +155,7 @@ export class Membership {
   /** The initial digests of a database whose cluster has not formed, or null if reading them timed out. */
   private initialDigests: TableDigests | null | undefined;
   private readonly idAllocator: IdAllocator;
+  readonly initialIds: InitialIds;
 
   /** @param retryDatabase runs a database operation, retrying while the database is locked */
   constructor(
@@ -160,6 +165,7 @@ export class Membership {
     private readonly retryDatabase: <T>(action: () => T) => Promise<T>,
   ) {
     this.idAllocator = new IdAllocator(options.idBlock, runtime, signal, retryDatabase);
+    this.initialIds = new InitialIds(options, runtime.log);
   }
 
   /**
@@ -168,6 +174,7 @@ export class Membership {
    */
   async checkAdmission(db: Database, broker: Broker): Promise<void> {
     const { keyless } = this.initialSettings = await this.retryDatabase(() => readInitialSettings(db));
+    await this.retryDatabase(() => this.initialIds.propose(db));
     // The setting determines which tables are compared.
     const isKeyless = async () => {
       const cluster = await CLUSTER_KEY.get(broker.registry);
@@ -218,6 +225,7 @@ export class Membership {
     const cluster = await CLUSTER_KEY.get(registry) ??
       await this.createCluster(registry, streamStates, readSeedDigests);
     this.mergePolicy = await agreeMergePolicy(registry, cluster);
+    await this.initialIds.agree(registry, cluster.autoincrement);
     this.mirrorSettings = MIRROR_SETTINGS.filter((setting) => cluster[setting]);
     this.isSeed = cluster.id === this.proposedEntry?.id;
     if (this.isSeed) return;
@@ -289,6 +297,7 @@ export class Membership {
     await Promise.all([
       this.agreeSchemaMode(registry, cluster.schema),
       merge !== undefined && agreeMergePolicy(registry, cluster).then((policy) => this.warnIfMergeDiffers(policy)),
+      this.initialIds.warnIfOptionDiffers(registry),
       readOnly !== true && this.idAllocator.acquirePartition(registry, node, idBlock),
     ]);
     this.settingCopies?.abort();
@@ -326,6 +335,7 @@ export class Membership {
    */
   private async runDeferredAdmission(db: Database, rows: TableDigests | null, broker: Broker): Promise<void> {
     this.initialSettings = await this.retryDatabase(() => readInitialSettings(db));
+    await this.retryDatabase(() => this.initialIds.propose(db));
     const readDigests = () => Promise.resolve(rows);
     const readOwnDigests = async ({ keyless }: ClusterEntry) =>
       keyless || rows === null || this.options.rowidTables
@@ -363,6 +373,7 @@ export class Membership {
       triggeredTables: this.options.virtualTables && this.options.triggeredTables || undefined,
       schema,
       merge,
+      autoincrement: this.initialIds.proposed,
       mergeTables: tables.length > 0 ? tables : undefined,
       keyless: this.keylessTables || undefined,
     };

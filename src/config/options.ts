@@ -144,6 +144,13 @@ export const configSchema = v.object({
     unset: "the first node's setting, or column for a new cluster",
     example: "row",
   }),
+  ids: option(optionalChoice("MODE", ["automatic", "manual"]), {
+    group: TABLES,
+    help:
+      "whether Marmot adds AUTOINCREMENT to tables whose IDs could collide (automatic) or leaves that to you (manual)",
+    unset: "the first node's setting, or automatic for a new cluster",
+    example: "manual",
+  }),
   rowidTables: option(boolean(), {
     group: TABLES,
     shared: true,

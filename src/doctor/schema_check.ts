@@ -14,6 +14,8 @@ import {
   findAutoincrementRisk,
   findCollidingTables,
   findReasonToSkip,
+  type IdMode,
+  readInitialPolicy,
 } from "../sqlite/metadata/autoincrement_policy.ts";
 import { readEffectiveFilter } from "../sqlite/metadata/backup_metadata.ts";
 import { isAutoincrement, readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
@@ -41,6 +43,7 @@ const MAX_TRIAL_EDITS = 50;
 /** The settings to assume for a database on which Marmot has never run. */
 export interface TableSettings extends TablePatterns {
   readonly rowidTables: boolean;
+  readonly ids?: IdMode | undefined;
   readonly virtualTables?: boolean;
 }
 
@@ -78,6 +81,7 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
     : omitDerivedTables(unreplicated, objects);
   return {
     ...checkKeys(db, schema, tables, findCollidingTables(db, schema, patterns)),
+    ...!hasInternalTables(db) && readInitialPolicy(db, settings.ids).all && { colliding_ids: [] },
     unreplicated_tables: reported.sort((a, b) => a.name < b.name ? -1 : 1)
       .map(({ name, reason }) => ({ table: name, detail: reason })),
     contended_unique: describe(tables, (table) => findContendedKeys(table, getForeignKeys(table)).join("; ")),

@@ -90,6 +90,8 @@ export class DatabaseSession {
     replication.engine.configure({ keylessTables: membership.keylessTables });
     const mirrors = Object.fromEntries(membership.mirrorSettings.map((setting) => [setting, "publish"]));
     const installBatch = () => {
+      const areIdsReady = hasInternalTables(db) || membership.initialIds.applyBatch(db);
+      if (!areIdsReady && membership.allowsBatches(db)) return false;
       membership.beforeCapture(db);
       if (!hasInternalTables(db)) replication.engine.configure({ mergePolicy: initialMergePolicy(), ...mirrors });
       const isComplete = membership.allowsBatches(db) ? replication.installBatch() : replication.install();

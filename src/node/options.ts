@@ -12,6 +12,7 @@ import type { SchemaMode } from "../schema/cluster_schema.ts";
 import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import type { NodeStatus } from "../state/status.ts";
 import type { TablePatterns } from "../core/table_filter.ts";
+import type { IdMode } from "../sqlite/metadata/autoincrement_policy.ts";
 import type { MergeMode } from "../sqlite/metadata/merge_policy.ts";
 
 export const DEFAULTS = {
@@ -87,6 +88,10 @@ export interface NodeOptions extends Partial<TablePatterns> {
   readonly readOnly?: boolean;
   /** The number of shards, which must equal the broker's number of streams. */
   readonly shards?: number;
+  /** Whether Marmot adds AUTOINCREMENT where IDs could collide. The first node sets it. Defaults to "automatic". */
+  readonly ids?: IdMode | undefined;
+  /** Like `ids`, but an existing cluster with another mode causes no warning. */
+  readonly defaultIds?: IdMode | undefined;
   /** The number of row IDs in a block, which must be even. The first node sets it for the cluster. */
   readonly idBlock?: number | undefined;
   /** Whether schema changes are replicated. The first node sets it for the cluster. Defaults to "local". */
@@ -130,6 +135,8 @@ export type Settings =
     Omit<
       NodeOptions,
       | "signal"
+      | "ids"
+      | "defaultIds"
       | "idBlock"
       | "schema"
       | "defaultSchema"

@@ -4,12 +4,13 @@
  */
 import type { Registry } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
-import { jsonKey, supportsKeys } from "../core/registry_client.ts";
+import { supportsKeys } from "../core/registry_client.ts";
 import { Notifier, runTask, type TaskContext } from "../core/task_runner.ts";
 import { transaction } from "../sqlite/driver/connection.ts";
 import {
+  adoptAutoincrementPolicy,
+  AUTOINCREMENT_KEY,
   readAutoincrementPolicy,
-  requestAutoincrementPolicy,
   type SharedAutoincrementPolicy,
 } from "../sqlite/metadata/autoincrement_policy.ts";
 import {
@@ -20,8 +21,6 @@ import {
   ROW_POLICY,
 } from "../sqlite/metadata/merge_policy.ts";
 import type { CommitWindowRunner } from "./repair/context.ts";
-
-const AUTOINCREMENT_KEY = jsonKey<SharedAutoincrementPolicy>("autoincrement", { all: false, version: 0 });
 
 interface FollowerOptions extends TaskContext {
   readonly db: Database;
@@ -97,12 +96,7 @@ export class AutoincrementSync {
     if (local.version > shared.version) this.localChange.notify();
     const isSame = local.all === shared.all && String(local.reverted ?? []) === String(shared.reverted ?? []);
     if (local.version > shared.version || (local.version === shared.version && isSame)) return false;
-    const adopt = () => {
-      // A command may have changed the policy since it was read.
-      const current = readAutoincrementPolicy(db);
-      if (current.version <= shared.version) requestAutoincrementPolicy(db, { ...shared, tables: current.tables });
-    };
-    inCommitWindow(() => transaction(db, "IMMEDIATE", adopt));
+    inCommitWindow(() => transaction(db, "IMMEDIATE", () => adoptAutoincrementPolicy(db, shared)));
     log.info("adopted the cluster's AUTOINCREMENT setting", { automatic: shared.all });
     rescan();
     return true;

@@ -9,6 +9,7 @@ import {
   registerDatabase,
   registerDirectories,
 } from "../cluster/site_databases.ts";
+import { readIdMode } from "../cluster/initial_ids.ts";
 import { untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
@@ -204,10 +205,14 @@ export class AuxiliaryRunner {
     }
     this.wasFetched ||= !hasFile(dbPath);
     const { registry } = broker;
-    const [known, defaultSchema] = await Promise.all([DATABASES_KEY.get(registry), SCHEMA_MODE_KEY.get(registry)]);
+    const [known, defaultSchema, defaultIds] = await Promise.all([
+      DATABASES_KEY.get(registry),
+      SCHEMA_MODE_KEY.get(registry),
+      readIdMode(registry),
+    ]);
     if (isOld || known.includes(name)) return await startKnownAuxiliary(build(), host);
     // A request may have created the database, and its confirmation promises that the broker has the rows.
-    const options = build({ defaultSchema, ...site.hasStarted() && { backfill: true } });
+    const options = build({ defaultSchema, defaultIds, ...site.hasStarted() && { backfill: true } });
     return await startNewAuxiliary(auxiliary, options, host).catch((error) => this.explainRefusal(error, broker));
   }
 

@@ -25,6 +25,8 @@ const OVERRIDES: Auxiliary["overrides"] = {
   fixedColumns: ["*"],
   schema: "local",
   merge: undefined,
+  ids: undefined,
+  defaultIds: "manual",
   virtualTables: false,
   backfill: false,
   wal: true,

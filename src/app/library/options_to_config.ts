@@ -23,6 +23,7 @@ const NODE_OPTION_NAMES = [
     "exclude",
     "fixedColumns",
     "shards",
+    "ids",
     "idBlock",
   ],
   ...["schema", "merge", "maxLockMs", "heal", "snapshots", "verifyEveryMs", "connect", "runtime", "log", "signal"],

@@ -1,11 +1,12 @@
 /** Removes Marmot's tables and triggers from a database. */
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { readAutoincrementPolicy } from "../../sqlite/metadata/autoincrement_policy.ts";
+import { readEffectivePolicy } from "../../sqlite/metadata/autoincrement_policy.ts";
 import { DEFAULT_SETTINGS, dropAllButSettings, readSettings } from "../../sqlite/metadata/restored_settings.ts";
 import { findDatabase, isRunning, toCommandError, withDatabase } from "../../state/data_directory.ts";
 import { countPending } from "../../sqlite/changelog/change_log.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openDatabase, transaction } from "../../sqlite/driver/connection.ts";
+import { restoreDeclaredKeys } from "../../sqlite/catalog/autoincrement.ts";
 import { dropInternalObjects } from "../../sqlite/catalog/internal_tables.ts";
 import { findUncapturedRows } from "../../sqlite/mirror/install_mirrors.ts";
 
@@ -34,7 +35,9 @@ export function cleanUp({ dbPath, force, keepSettings }: CleanUpOptions): Promis
     using db = openDatabase(place.dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS });
     const removed = transaction(db, "IMMEDIATE", () => {
       if (!force) requirePublished(db, dbPath);
-      return keepSettings ? dropAllButSettings(db) : dropInternalObjects(db);
+      const dropped = keepSettings ? dropAllButSettings(db) : dropInternalObjects(db);
+      if (!keepSettings) restoreDeclaredKeys(db);
+      return dropped;
     });
     return Promise.resolve({ removed });
   } catch (error) {
@@ -46,7 +49,7 @@ export function cleanUp({ dbPath, force, keepSettings }: CleanUpOptions): Promis
 export function describeSettings(dbPath: string): string[] {
   return withDatabase(dbPath, { readOnly: true }, (db) => {
     const { schema, merge, keyless, idBlock, virtualTables } = readSettings(db);
-    const { all, reverted = [] } = readAutoincrementPolicy(db);
+    const { all, reverted = [] } = readEffectivePolicy(db);
     const tables = merge.tables.map(({ table, mode, max }) =>
       `merge ${table} by ${mode}${max.length > 0 ? `, max ${max.join(", ")}` : ""}`
     );
@@ -57,7 +60,7 @@ export function describeSettings(dbPath: string): string[] {
       !keyless && "tables without a primary key not replicated",
       virtualTables && "virtual tables replicated",
       idBlock !== undefined && `ID block size ${idBlock}`,
-      all && "automatic AUTOINCREMENT",
+      !all && "no automatic AUTOINCREMENT",
       reverted.length > 0 && `no AUTOINCREMENT in ${reverted.join(", ")}`,
     ].filter((setting) => typeof setting === "string");
   });

@@ -8,6 +8,7 @@ import { withDatabase } from "../../state/data_directory.ts";
 import {
   addAutoincrement,
   canAddAutoincrement,
+  hasAddedKeyword,
   readHighestId,
   removeAutoincrement,
   runIntegrityCheck,
@@ -16,11 +17,12 @@ import { transaction } from "../../sqlite/driver/connection.ts";
 import { BATCH_PAUSE_MS } from "../../sqlite/driver/retry.ts";
 import {
   type AutoincrementPolicy,
-  findCollidingTables,
-  findReasonToSkip,
+  convertCollidingTables,
   hasGivenIds,
   readAutoincrementPolicy,
+  readEffectivePolicy,
   requestAutoincrementPolicy,
+  TABLES_PER_TRANSACTION,
 } from "../../sqlite/metadata/autoincrement_policy.ts";
 import { readEffectiveFilter } from "../../sqlite/metadata/backup_metadata.ts";
 import { IdSequences, isAutoincrement, readCapturedTables, readNextIds } from "../../sqlite/metadata/id_partitions.ts";
@@ -28,9 +30,6 @@ import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import type { Database } from "../../core/database_interface.ts";
-
-/** Limits how long the write lock is held. Each table gets two triggers. */
-const TABLES_PER_TRANSACTION = 100;
 
 export interface TableIdReport {
   readonly table: string;
@@ -86,7 +85,8 @@ export function enableAutoincrement(dbPath: string, name: string): void {
     transaction(db, "IMMEDIATE", () => {
       const table = readSchema(db, false).tables.get(fold(name));
       requireEligible(db, table, name);
-      convertTables(db, [table]);
+      if (!hasAddedKeyword(table)) addAutoincrement(db, [table]);
+      installIdTriggers(db);
       const policy = setReverted(readAutoincrementPolicy(db), table, false);
       requestAutoincrementPolicy(db, { ...policy, tables: [...new Set([...policy.tables, fold(table.name)])] });
     });
@@ -106,18 +106,14 @@ export function enableAutoincrement(dbPath: string, name: string): void {
  */
 export async function enableAutoincrementEverywhere(dbPath: string, patterns: TablePatterns): Promise<string[]> {
   const convertBatch = (db: Database) => {
-    const schema = readSchema(db, false);
-    const tables = findCollidingTables(db, schema, readEffectiveFilter(db, patterns)).values()
-      .filter((table) => findReasonToSkip(db, table, schema) === undefined && canAddAutoincrement(table)).take(
-        TABLES_PER_TRANSACTION,
-      ).toArray();
-    convertTables(db, tables);
+    const tables = convertCollidingTables(db, readEffectiveFilter(db, patterns));
+    if (tables.length > 0) installIdTriggers(db);
     const policy = readAutoincrementPolicy(db);
     // This comes last, because a running node would convert all remaining tables in one transaction.
     if (tables.length < TABLES_PER_TRANSACTION && !policy.all) {
       requestAutoincrementPolicy(db, { ...policy, all: true, version: policy.version + 1 });
     }
-    return tables.map(({ name }) => name);
+    return tables;
   };
   for (const converted: string[] = [];; await sleep(BATCH_PAUSE_MS)) {
     const batch = withDatabase(dbPath, {}, (db) => transaction(db, "IMMEDIATE", () => convertBatch(db)));
@@ -149,7 +145,7 @@ export function revertAutoincrement(dbPath: string, name: string): void {
       }
       removeAutoincrement(db, [table]);
       installIdTriggers(db);
-      requestAutoincrementPolicy(db, setReverted(readAutoincrementPolicy(db), table, true));
+      requestAutoincrementPolicy(db, setReverted(readEffectivePolicy(db), table, true));
     }));
 }
 
@@ -165,6 +161,7 @@ function requireEligible(db: Database, table: Table | undefined, name: string): 
   if (!table.assignedKey) {
     throw ineligibleTableError(name, "its key is not an INTEGER PRIMARY KEY, so the application supplies the IDs");
   }
+  if (hasAddedKeyword(table)) return;
   if (isAutoincrement(table)) throw ineligibleTableError(name, "the table already uses AUTOINCREMENT");
   if (hasSingleId(table)) throw ineligibleTableError(name, "a CHECK constraint allows only one ID");
   if (readHighestId(db, table) >= MANAGED_ID_LIMIT) {
@@ -178,12 +175,7 @@ function requireEligible(db: Database, table: Table | undefined, name: string): 
   );
 }
 
-/** Adds AUTOINCREMENT and the ID triggers together, so that the next insert already uses this node's partition. */
-function convertTables(db: Database, converted: readonly Table[]): void {
-  addAutoincrement(db, converted);
-  if (converted.length > 0) installIdTriggers(db);
-}
-
+/** Call it in the transaction that changes a table, so that the next insert already uses this node's partition. */
 function installIdTriggers(db: Database): void {
   if (!hasInternalTables(db)) return;
   const { tables, names } = readCapturedTables(db);

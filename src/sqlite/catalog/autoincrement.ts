@@ -9,9 +9,13 @@ import { openDatabase } from "../driver/connection.ts";
 import { skipQuoted, tokenize } from "./sql_scanner.ts";
 import { disableCheckConstraints, editSchemaTable } from "../driver/pragmas.ts";
 import { id } from "../driver/quote.ts";
-import { PREFIX, type Table } from "./introspect.ts";
+import { PREFIX, readSchema, type Table } from "./introspect.ts";
 
-const KEYWORD = " AUTOINCREMENT";
+/**
+ * The spelling marks the keyword as Marmot's, wherever the table's SQL is copied. A comment would do that too, but the
+ * SQL parsers of some migration tools reject comments.
+ */
+const KEYWORD = " AutoINCREMENT";
 
 /** Inserts AUTOINCREMENT into a CREATE TABLE statement. Returns undefined if no valid position is found. */
 export function withAutoincrement(sql: string): string | undefined {
@@ -110,6 +114,30 @@ export function addAutoincrement(db: Database, tables: readonly Table[]): void {
 /** Removes AUTOINCREMENT from tables. Must be called inside the write transaction in which they were read. */
 export function removeAutoincrement(db: Database, tables: readonly Table[]): void {
   editDefinitions(db, tables, withoutAutoincrement);
+}
+
+/** Returns true if Marmot has added AUTOINCREMENT to the table. */
+export function hasAddedKeyword({ sql }: Table): boolean {
+  return scanTokens(sql).some(({ start, end }) => sql.slice(start - 1, end) === KEYWORD);
+}
+
+/**
+ * Removes AUTOINCREMENT wherever Marmot has added it, and `sqlite_sequence` if only those tables needed it. Must be
+ * called inside a write transaction, after Marmot's tables have been dropped.
+ */
+export function restoreDeclaredKeys(db: Database): void {
+  const converted = [...readSchema(db, false).tables.values()].filter(hasAddedKeyword);
+  if (converted.length === 0) return;
+  removeAutoincrement(db, converted);
+  const users = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE sql LIKE '%AUTOINCREMENT%'");
+  if (users.get() !== undefined) return;
+  // SQLite refuses to drop the table under its own name.
+  const name = `${PREFIX}sequence`;
+  editSchemaTable(db, () => {
+    db.prepare("UPDATE main.sqlite_schema SET name = ?, tbl_name = ?, sql = ? WHERE name = 'sqlite_sequence'")
+      .run(name, name, `CREATE TABLE ${name}(name, seq)`);
+  });
+  db.exec(`DROP TABLE main.${name}`);
 }
 
 /** Returns the highest ID in a table with an INTEGER PRIMARY KEY, or 0 if none is positive. */

@@ -6,16 +6,25 @@
  * change, which a running node notices without polling. The next installation moves the policy to the metadata table.
  */
 import type { Database } from "../../core/database_interface.ts";
+import { jsonKey } from "../../core/registry_client.ts";
 import { getExclusionReason, isMirror, type TablePatterns } from "../../core/table_filter.ts";
 import { addAutoincrement, canAddAutoincrement, readHighestId, removeAutoincrement } from "../catalog/autoincrement.ts";
 import { describeIdRestriction, hasSingleId } from "../catalog/id_restrictions.ts";
-import { PREFIX, type Schema, type Table } from "../catalog/introspect.ts";
+import { hasInternalTables } from "../catalog/internal_tables.ts";
+import { PREFIX, readSchema, type Schema, type Table } from "../catalog/introspect.ts";
 import { fold } from "../driver/quote.ts";
 import { isAutoincrement } from "./id_partitions.ts";
 import { MANAGED_ID_LIMIT } from "./id_triggers.ts";
 import { StagedValue } from "./staged_value.ts";
 
 const POLICY = new StagedValue<AutoincrementPolicy>("autoincrement", `${PREFIX}autoincrement`, "policy");
+
+export const AUTOINCREMENT_KEY = jsonKey<SharedAutoincrementPolicy>("autoincrement", { all: false, version: 0 });
+/** Limits how long a conversion holds the write lock. Each table gets two triggers. */
+export const TABLES_PER_TRANSACTION = 100;
+
+/** Whether a new cluster adds AUTOINCREMENT by itself. */
+export type IdMode = "automatic" | "manual";
 
 /** The part of the policy that all nodes share. Stored as JSON in the registry. */
 export interface SharedAutoincrementPolicy {
@@ -36,6 +45,24 @@ export interface AutoincrementPolicy extends SharedAutoincrementPolicy {
 /** Returns the policy, including a change that has not been installed yet. */
 export function readAutoincrementPolicy(db: Database): AutoincrementPolicy {
   return POLICY.read(db) ?? { all: false, version: 0, tables: [] };
+}
+
+/** Returns the policy of a cluster that starts on this database: that of its backup or operator, or the default. */
+export function readInitialPolicy(db: Database, mode?: IdMode): AutoincrementPolicy {
+  const policy = readAutoincrementPolicy(db);
+  const all = mode === undefined ? policy.all || policy.version === 0 : mode === "automatic";
+  return all === policy.all ? policy : { ...policy, all, version: policy.version + 1 };
+}
+
+/** Returns the policy of the database's cluster or, if it has none, of the cluster that would start on it. */
+export function readEffectivePolicy(db: Database, mode?: IdMode): AutoincrementPolicy {
+  return hasInternalTables(db) ? readAutoincrementPolicy(db) : readInitialPolicy(db, mode);
+}
+
+/** Adopts the cluster's policy, unless the database has a newer one. Must be called inside a transaction. */
+export function adoptAutoincrementPolicy(db: Database, shared: SharedAutoincrementPolicy): void {
+  const { version, tables } = readAutoincrementPolicy(db);
+  if (version <= shared.version) requestAutoincrementPolicy(db, { ...shared, tables });
 }
 
 /** Changes the policy. Must be called inside a transaction. */
@@ -78,6 +105,19 @@ export function findCollidingTables(db: Database, { tables }: Schema, patterns: 
     table.assignedKey && !isAutoincrement(table) && getExclusionReason(table.name, patterns) === undefined &&
     !hasGivenIds(db, table)
   );
+}
+
+/**
+ * Adds AUTOINCREMENT to some of the colliding tables for which that is safe. Must be called inside a transaction.
+ * @returns their names. If there are TABLES_PER_TRANSACTION of them, more may remain
+ */
+export function convertCollidingTables(db: Database, patterns: TablePatterns): string[] {
+  const schema = readSchema(db, false);
+  const tables = findCollidingTables(db, schema, patterns).values()
+    .filter((table) => findReasonToSkip(db, table, schema) === undefined && canAddAutoincrement(table))
+    .take(TABLES_PER_TRANSACTION).toArray();
+  addAutoincrement(db, tables);
+  return tables.map(({ name }) => name);
 }
 
 /**

@@ -10,7 +10,7 @@ import { dropInternalObjects, hasInternalTables, readMetadata } from "../catalog
 import { PREFIX, readSchema, type Schema } from "../catalog/introspect.ts";
 import { readKeylessMode } from "../catalog/keyless_tables.ts";
 import { fold } from "../driver/quote.ts";
-import { readAutoincrementPolicy, requestAutoincrementPolicy } from "./autoincrement_policy.ts";
+import { readEffectivePolicy, requestAutoincrementPolicy } from "./autoincrement_policy.ts";
 import { type MergePolicy, readMergePolicy, resolveTablePolicy } from "./merge_policy.ts";
 import { SchemaHistory } from "./schema_history.ts";
 import { StagedValue } from "./staged_value.ts";
@@ -75,11 +75,14 @@ export function readSettings(db: Database): ClusterSettings {
  * @returns the names of the dropped objects
  */
 export function dropAllButSettings(db: Database): string[] {
-  const [settings, autoincrement] = [readSettings(db), readAutoincrementPolicy(db)];
+  const [settings, autoincrement] = [readSettings(db), readEffectivePolicy(db)];
   const dropped = dropInternalObjects(db);
   writeRestoredSettings(db, settings);
-  const { all, tables, reverted = [] } = autoincrement;
-  if (all || tables.length + reverted.length > 0) requestAutoincrementPolicy(db, autoincrement);
+  const { all, tables, reverted = [], version } = autoincrement;
+  // Version 0 would mean that nobody has chosen, and the new cluster would then get the default.
+  if (!all || tables.length + reverted.length > 0) {
+    requestAutoincrementPolicy(db, { ...autoincrement, version: Math.max(version, 1) });
+  }
   return dropped;
 }
 

@@ -122,6 +122,8 @@ export class SimulatedProcess {
       maxLockMs,
       // Without a policy in the registry, the nodes store the one from `getInitialMergePolicy`.
       merge: "row" as const,
+      // The histories choose their own IDs. tests/property/id_histories.test.ts covers those that SQLite assigns.
+      defaultIds: "manual" as const,
       runtime,
       connect: () => this.connect(),
     };
