@@ -540,17 +540,22 @@ Examples:
   ids: defineCommand({
     description: "show whether each table's IDs can collide across nodes",
     group: "tables",
+    settings: BROKER_SETTINGS,
     options: {
       autoincrement: value("TABLE", "add AUTOINCREMENT to this table so that each node generates distinct IDs"),
       manual: flag("stop adding AUTOINCREMENT to new and rebuilt tables; `doctor --fix` turns it on again"),
       revert: value("TABLE", "remove AUTOINCREMENT from this table on all nodes, and do not add it again"),
+      block: value("N", "enlarge the ID blocks of all nodes to N, at least twice the rows that one statement inserts"),
     },
     parse({ options }) {
-      const [first, second] = (["autoincrement", "manual", "revert"] as const).filter((name) => options[name]);
+      const [first, second] = (["autoincrement", "manual", "revert", "block"] as const).filter((name) => options[name]);
       if (second === undefined) return options;
       throw usageError(`Cannot use --${first} with --${second}. Run them as separate commands.`);
     },
-    run: async (request, flags) => (await import("./commands/ids.ts")).ids(await loadContext(flags), request),
+    run: async (request, flags) =>
+      request.block === undefined
+        ? (await import("./commands/ids.ts")).ids(await loadContext(flags), request)
+        : (await import("./commands/id_blocks.ts")).changeIdBlock(await loadContext(flags), request.block),
   }),
 
   keyless: defineCommand({

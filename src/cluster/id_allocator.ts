@@ -17,6 +17,8 @@ import {
   isSamePartition,
   readCapturedTables,
 } from "../sqlite/metadata/id_partitions.ts";
+import { chooseConsecutiveLimit, isConsecutive } from "../sqlite/metadata/id_blocks.ts";
+import { MANAGED_ID_LIMIT } from "../sqlite/metadata/id_triggers.ts";
 import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import { jsonKey, supportsKeys, supportsWatch } from "../core/registry_client.ts";
 
@@ -31,6 +33,8 @@ const SPLIT_STAGGER_MS = 3_000;
 const CLAIM_TIMEOUT_MS = 15_000;
 /** A clone's partition is registered under a name with this prefix until the clone first starts. */
 const CLONE_PREFIX = "clone-";
+/** Larger blocks begin this far above the known IDs. Nodes that are offline still use the old blocks below. */
+const RESIZE_GAP = 1n << 20n;
 
 /** A partition as stored in the registry. Of every `of` consecutive ID blocks, it contains the one at index `place`. */
 interface PartitionEntry {
@@ -44,6 +48,10 @@ interface PartitionEntry {
 interface PartitionMap {
   /** The number of IDs in a block. */
   readonly block: number;
+  /** The earlier sizes, which the nodes' options may still name. */
+  readonly formerBlocks?: readonly number[];
+  /** See `IdBlocks`. It never changes. */
+  readonly consecutiveBelow?: number | undefined;
   readonly nodes: Readonly<Record<string, PartitionEntry>>;
   /** The unassigned partition, or null if it has been claimed and not yet replaced. */
   readonly offer: PartitionEntry | null;
@@ -92,8 +100,14 @@ export class IdAllocator {
    * Acquires this node's partition and starts maintaining an unassigned one in the background. The registry takes
    * precedence over the database, which may be an older copy from before its partition was split.
    * @param formerBlock the block size of the database's earlier cluster, which applies if the registry has none
+   * @param usesLease true if a new cluster should assign consecutive IDs under the write lease
    */
-  async acquirePartition(registry: Registry, holder: PartitionHolder, formerBlock?: number): Promise<void> {
+  async acquirePartition(
+    registry: Registry,
+    holder: PartitionHolder,
+    formerBlock?: number,
+    usesLease = false,
+  ): Promise<void> {
     if (!supportsKeys(registry)) return;
     if (this.block !== undefined && (this.block < 2 || this.block % 2 !== 0)) {
       throw new MarmotError(
@@ -109,6 +123,9 @@ export class IdAllocator {
       previousName: ids.partition?.holder,
       block: this.block,
       formerBlock,
+      consecutiveBelow: usesLease && ids.partition === undefined
+        ? chooseConsecutiveLimit(Object.values(ids.floor()).map(Number))
+        : ids.partition?.consecutiveBelow,
       floor: () => ids.floor(),
       runtime: this.runtime,
       signal: this.signal,
@@ -187,7 +204,7 @@ export class IdAllocator {
     const stored = await PARTITIONS_KEY.update(registry, (current) => {
       const partitions = current!;
       const isUnchanged = partitions.nodes[nodeId]?.place === own.place && partitions.nodes[nodeId]?.of === own.of;
-      if (partitions.offer !== null || !isUnchanged) return undefined;
+      if (partitions.offer !== null || !isUnchanged || partitions.block !== ids.partition!.block) return undefined;
       const nodes = { ...partitions.nodes, [nodeId]: { ...own, of } };
       return { ...partitions, nodes, offer: { place: own.place + own.of, of, floor } };
     });
@@ -202,6 +219,7 @@ interface ClaimRequest {
   readonly previousName: string | undefined;
   readonly block: number | undefined;
   readonly formerBlock?: number | undefined;
+  readonly consecutiveBelow?: number | undefined;
   /** Returns the highest IDs used before partitioning began. Only called on the first node. */
   readonly floor: () => HighestIds;
   readonly runtime: Runtime;
@@ -213,9 +231,7 @@ async function claimPartition(registry: Registry, request: ClaimRequest): Promis
   const { name, runtime, signal } = request;
   for (const deadline = runtime.clock.now() + CLAIM_TIMEOUT_MS;;) {
     const partitions = (await PARTITIONS_KEY.update(registry, (partitions) => applyClaim(partitions, request)))!;
-    if (request.block !== undefined && partitions.block !== request.block) {
-      throw blockSizeMismatchError(request.block, partitions.block);
-    }
+    if (!acceptsBlock(partitions, request.block)) throw blockSizeMismatchError(request.block!, partitions.block);
     if (partitions.nodes[name] !== undefined) return getAssignment(partitions, name);
     if (runtime.clock.now() > deadline) return undefined;
     await runtime.clock.sleep(POLL_INTERVAL_MS / 4, signal);
@@ -229,18 +245,56 @@ function applyClaim(partitions: PartitionMap | undefined, request: ClaimRequest)
     const floor = request.floor();
     return {
       block: request.block ?? request.formerBlock ?? DEFAULT_ID_BLOCK,
+      consecutiveBelow: request.consecutiveBelow,
       nodes: { [name]: { place: 0, of: 2, floor } },
       offer: { place: 1, of: 2, floor },
     };
   }
-  const isBlockSizeMismatch = request.block !== undefined && request.block !== partitions.block;
-  if (isBlockSizeMismatch || partitions.nodes[name] !== undefined) return undefined;
+  if (!acceptsBlock(partitions, request.block) || partitions.nodes[name] !== undefined) return undefined;
   if (previousName?.startsWith(CLONE_PREFIX) && partitions.nodes[previousName] !== undefined) {
     const { [previousName]: grant, ...others } = partitions.nodes;
     return { ...partitions, nodes: { ...others, [name]: grant! } };
   }
   if (partitions.offer === null) return undefined;
   return { ...partitions, nodes: { ...partitions.nodes, [name]: partitions.offer }, offer: null };
+}
+
+function acceptsBlock({ block, formerBlocks = [] }: PartitionMap, requested: number | undefined): boolean {
+  return requested === undefined || requested === block || formerBlocks.includes(requested);
+}
+
+/**
+ * Enlarges the blocks of all nodes, which adopt them like any other change of their partition.
+ * @param highestIds the highest known ID of every AUTOINCREMENT table
+ * @throws MarmotError (refused) if the cluster's blocks are larger, or if it has none yet
+ */
+export async function enlargeBlocks(registry: Registry, block: number, highestIds: HighestIds): Promise<void> {
+  const stored = await PARTITIONS_KEY.update(registry, (partitions) => {
+    if (partitions === undefined || partitions.block >= block) return undefined;
+    const { nodes, offer, formerBlocks = [] } = partitions;
+    const raise = (entry: PartitionEntry): PartitionEntry => {
+      const floor = new Map(Object.entries(entry.floor));
+      for (const [table, known] of Object.entries(highestIds)) {
+        const highest = [known, floor.get(table) ?? 0].map(BigInt).reduce((a, b) => a > b ? a : b);
+        if (!isConsecutive(highest, partitions) && highest < MANAGED_ID_LIMIT) {
+          floor.set(table, String(highest + RESIZE_GAP));
+        }
+      }
+      return { ...entry, floor: Object.fromEntries(floor) };
+    };
+    return {
+      ...partitions,
+      block,
+      formerBlocks: [...formerBlocks, partitions.block],
+      nodes: Object.fromEntries(Object.entries(nodes).map(([name, entry]) => [name, raise(entry)])),
+      offer: offer && raise(offer),
+    };
+  });
+  if (stored?.block === block) return;
+  const reason = stored === undefined
+    ? `no node has joined the cluster yet. Start the first one with --id-block ${block}`
+    : `the cluster's blocks have ${stored.block} IDs, and can only grow`;
+  throw new MarmotError(`Cannot change the ID block size to ${block}: ${reason}.`, EXIT.refused);
 }
 
 /**
@@ -286,9 +340,11 @@ export async function installClonePartition(
   });
 }
 
-function getAssignment({ nodes, block }: PartitionMap, name: string): PartitionAssignment {
+function getAssignment({ nodes, block, consecutiveBelow }: PartitionMap, name: string): PartitionAssignment {
   const { place, of, floor } = nodes[name]!;
-  return { lane: { place, of, block, holder: name }, floor };
+  const consecutive = consecutiveBelow !== undefined &&
+    { consecutiveBelow, isAlone: Object.keys(nodes).length === 1 || undefined };
+  return { lane: { place, of, block, holder: name, ...consecutive }, floor };
 }
 
 /** Returns the number of nodes that should split before this one: larger partitions first, then lower node IDs. */
@@ -300,7 +356,7 @@ function computeSplitRank({ nodes }: PartitionMap, name: string): number {
 
 function blockSizeMismatchError(wanted: number, agreed: number): MarmotError {
   return new MarmotError(
-    `Cannot start with an ID block size of ${wanted}: the cluster's block size is permanently ${agreed}. Use --id-block ${agreed}.`,
+    `Cannot start with an ID block size of ${wanted}: the cluster's block size is ${agreed}. Use --id-block ${agreed}, or enlarge the blocks with \`marmot ids --block\`.`,
     EXIT.refused,
   );
 }

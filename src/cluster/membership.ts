@@ -105,6 +105,7 @@ export interface MembershipOptions extends IdOptions {
   readonly triggeredTables?: boolean | undefined;
   readonly backfill: boolean;
   readonly readOnly?: boolean | undefined;
+  readonly usesLease?: boolean | undefined;
   readonly idBlock?: number | undefined;
   readonly schema?: SchemaMode | undefined;
   readonly defaultSchema?: SchemaMode | undefined;
@@ -292,13 +293,14 @@ export class Membership {
     if (this.isOutdated) await this.updateInitialDigests(db, registry);
     this.settingWatch?.abort();
     if (!hasKeylessSetting) this.followKeylessSetting(registry, cluster, node);
-    const { merge, readOnly } = this.options;
+    const { merge, readOnly, usesLease } = this.options;
     // The steps are independent, and each takes a round trip.
     await Promise.all([
       this.agreeSchemaMode(registry, cluster.schema),
       merge !== undefined && agreeMergePolicy(registry, cluster).then((policy) => this.warnIfMergeDiffers(policy)),
       this.initialIds.warnIfOptionDiffers(registry),
-      readOnly !== true && this.idAllocator.acquirePartition(registry, node, idBlock),
+      readOnly !== true &&
+      this.idAllocator.acquirePartition(registry, node, idBlock, usesLease && cluster.autoincrement?.all),
     ]);
     this.settingCopies?.abort();
     const signal = AbortSignal.any([(this.settingCopies = new AbortController()).signal, this.signal]);

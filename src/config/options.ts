@@ -36,6 +36,7 @@ import {
   DEFAULT_STREAM_PREFIX,
   DEFAULT_SUBJECT_PREFIX,
   MAX_CONFLICT_LIMIT,
+  MAX_ID_BLOCK,
 } from "../core/defaults.ts";
 
 /** Lower values would have no effect, because a message is always applied in one transaction. */
@@ -46,7 +47,6 @@ const MAX_CONFLICT_BYTES = "4GiB";
 const MAX_APPLY_DELAY = "1m";
 const MAX_SHARDS = 256;
 const MIN_ID_BLOCK = 8;
-const MAX_ID_BLOCK = 65_536;
 /** JetStream's limit. */
 const MAX_REPLICAS = 5;
 /** With a shorter retention, a restart could leave a node behind the retention window. */

@@ -20,3 +20,4 @@ export const MAX_CONFLICT_LIMIT = 100_000;
 export const DEFAULT_CONFLICT_BYTES = 64 * 2 ** 20;
 /** The maximum time that apply waits for the application's open transactions. */
 export const DEFAULT_MAX_APPLY_DELAY_MS = 5_000;
+export const MAX_ID_BLOCK = 65_536;

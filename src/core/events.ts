@@ -135,6 +135,13 @@ export const EVENTS = {
   },
 
   // Capture and apply
+  idBlockOverrun: {
+    code: "id_block_overrun",
+    name: "an insert ran past its ID block",
+    level: "warn",
+    message: "an insert ran past this node's ID block, so its rows can collide with those that other nodes insert at " +
+      "the same time; enlarge the blocks with `marmot ids --block`",
+  },
   backlogSplit: {
     code: "backlog_split",
     name: "a large backlog piled up while Marmot was down: it is published in pieces",

@@ -92,6 +92,8 @@ export interface NodeOptions extends Partial<TablePatterns> {
   readonly ids?: IdMode | undefined;
   /** Like `ids`, but an existing cluster with another mode causes no warning. */
   readonly defaultIds?: IdMode | undefined;
+  /** True if the application writes under the lease, so that a new cluster can give its rows consecutive IDs. */
+  readonly usesLease?: boolean | undefined;
   /** The number of row IDs in a block, which must be even. The first node sets it for the cluster. */
   readonly idBlock?: number | undefined;
   /** Whether schema changes are replicated. The first node sets it for the cluster. Defaults to "local". */
@@ -136,6 +138,7 @@ export type Settings =
       NodeOptions,
       | "signal"
       | "ids"
+      | "usesLease"
       | "defaultIds"
       | "idBlock"
       | "schema"

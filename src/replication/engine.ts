@@ -5,7 +5,7 @@
 import { mayCopyMigrations } from "../sqlite/metadata/pending_migration.ts";
 import { findMigratingNode } from "../wire/lease_records.ts";
 import { AckWaiters } from "./ack_waiters.ts";
-import { InstallLogger } from "./event_logging.ts";
+import { InstallLogger, reportOverrun } from "./event_logging.ts";
 import type { RowCounters } from "./apply/transaction.ts";
 import { Applier, type ApplyResult } from "./apply/applier.ts";
 import { type ApplyLimits, IDLE_LIMITS } from "./apply/throttle.ts";
@@ -160,7 +160,7 @@ export class Engine {
     this.sentLogs = folder === undefined
       ? []
       : Array.from({ length: shards }, (_, shard) => new SentLog(folder, shard));
-    this.ids = new IdSequences(options.db);
+    this.ids = new IdSequences(options.db, (overrun) => reportOverrun(problems, options.db.path, overrun));
     this.changeFeed = new ChangeFeedTable(options.db);
     this.restoreBarrier = new RestoreBarrier(options.db, this);
     this.capture = new Capture(options.db, options.shards, options.clock, options.frameBytes, options.maySendVersion5);
@@ -358,10 +358,7 @@ export class Engine {
     const { options: { db }, ids, installed } = this;
     const previous = ids.partition;
     try {
-      const version = transaction(db, "IMMEDIATE", () => {
-        if (this.hasUnloadedSchema || schemaVersion(db) !== installed.version) {
-          throw new BusyError("the schema is changing");
-        }
+      const version = this.writeWithInstalledSchema(() => {
         ids.adopt(partition, floor);
         ids.install(installed.captured.values(), installed.names);
         const version = schemaVersion(db);
@@ -373,6 +370,20 @@ export class Engine {
       ids.partition = previous;
       throw error;
     }
+  }
+
+  /**
+   * Runs a write transaction.
+   * @throws BusyError, with nothing changed, if a schema change has not been installed and loaded yet
+   */
+  writeWithInstalledSchema<T>(write: () => T): T {
+    const { db } = this.options;
+    return transaction(db, "IMMEDIATE", () => {
+      if (this.hasUnloadedSchema || schemaVersion(db) !== this.installed.version) {
+        throw new BusyError("the schema is changing");
+      }
+      return write();
+    });
   }
 
   /** Finds the entries that were committed since the last scan and makes them available for publishing. */

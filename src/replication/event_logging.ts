@@ -1,4 +1,7 @@
 /** Logs events that do not stop replication: the effects of schema installation on tables, and conflicts. */
+import { MAX_ID_BLOCK } from "../core/defaults.ts";
+import { formatCommand } from "../core/format.ts";
+import type { IdOverrun } from "../sqlite/metadata/id_overruns.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import type { ConflictKind } from "../sqlite/metadata/conflicts.ts";
@@ -53,6 +56,12 @@ export class InstallLogger {
     this.problems.setTableProblems({ message: NOT_REPLICATED_MESSAGE, level: "warn" }, this.rejected);
     this.rejected = [];
   }
+}
+
+export function reportOverrun(problems: Problems, dbPath: string, { table, rows, block }: IdOverrun): void {
+  const command = `${formatCommand("ids", dbPath)} --block ${block ?? MAX_ID_BLOCK}`;
+  const remedy = block === undefined ? `insert at most ${MAX_ID_BLOCK / 2} rows at once, and run ${command}` : command;
+  problems.recordEvent("idBlockOverrun", { table, rows, remedy });
 }
 
 /** Logs a periodic summary of conflicts. */

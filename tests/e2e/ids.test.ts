@@ -1,7 +1,7 @@
 /** Tests that nodes assign distinct AUTOINCREMENT IDs, and the `marmot ids` command. */
 import assert from "node:assert/strict";
 import { App } from "../harness/app.ts";
-import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { type Cluster, isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -9,12 +9,14 @@ const USAGE = 2;
 const REFUSED = 6;
 const LARGE_ID = 2 ** 30;
 
-const test = isolatedClusterTests({
+const OPTIONS = {
   nodes: 1,
   prepare: `PRAGMA journal_mode = WAL; CREATE TABLE ticket(id INTEGER PRIMARY KEY AUTOINCREMENT, text);
     CREATE TABLE person(id INTEGER PRIMARY KEY, name TEXT DEFAULT 'AUTOINCREMENT' /* , */, age);
     CREATE VIEW adult AS SELECT * FROM person WHERE age >= 18; CREATE TABLE note(id TEXT PRIMARY KEY)`,
-});
+};
+const test = isolatedClusterTests(OPTIONS);
+const manualTest = isolatedClusterTests({ ...OPTIONS, args: ["--ids", "manual"] });
 
 const marmot = (node: TestNode, ...args: string[]) => runProgram([...marmotCommand(), ...args, "--db-path", node.path]);
 
@@ -59,35 +61,38 @@ test("rejects an --id-block that differs from the first node's", async (cluster)
   assert.match(rejected.stderr, /Use --id-block 64/);
 });
 
-test("marmot ids lists tables whose IDs can collide, and adds AUTOINCREMENT while applications run", async (cluster) => {
-  const { a, converged } = cluster;
-  await a.app.script("INSERT INTO person(age) VALUES (17), (18)");
-  const b = await clone(cluster, "b");
-  await b.start();
-  const hasWarned = () => Promise.resolve(/WARN .*marmot ids --autoincrement TABLE.*person/.test(b.log));
-  await waitUntil("b warns that IDs can collide", hasWarned, { nodes: [b] });
-  const before = await marmot(a, "ids");
-  assert.match(
-    before.stdout,
-    /^note +IDs are assigned by the application\nperson +IDs can collide across nodes.*\nticket +each node/,
-  );
-  await using existingConnection = await a.startExtraApp();
-  assert.equal(await existingConnection.value("SELECT count(*) FROM adult"), 1);
-  for (const node of [a, b]) {
-    const result = await marmot(node, "ids", "--autoincrement", "person");
-    assert.equal(result.code, 0, result.stderr);
-  }
-  await existingConnection.script("INSERT INTO person(age) VALUES (1)");
-  await b.app.script("INSERT INTO person(age) VALUES (2)");
-  await converged();
-  assert.equal(await a.app.value("SELECT count(DISTINCT id) FROM person"), 4);
-  assert.equal(await a.app.value("SELECT count(*) FROM adult"), 1);
-  assert.equal(await a.app.value("PRAGMA integrity_check"), "ok");
-  assert.match((await marmot(a, "ids")).stdout, /person +each node assigns distinct IDs/);
-  for (const table of ["person", "note", "none"]) {
-    assert.equal((await marmot(a, "ids", "--autoincrement", table)).code, USAGE);
-  }
-});
+manualTest(
+  "marmot ids lists tables whose IDs can collide, and adds AUTOINCREMENT while applications run",
+  async (cluster) => {
+    const { a, converged } = cluster;
+    await a.app.script("INSERT INTO person(age) VALUES (17), (18)");
+    const b = await clone(cluster, "b");
+    await b.start();
+    const hasWarned = () => Promise.resolve(/WARN .*marmot ids --autoincrement TABLE.*person/.test(b.log));
+    await waitUntil("b warns that IDs can collide", hasWarned, { nodes: [b] });
+    const before = await marmot(a, "ids");
+    assert.match(
+      before.stdout,
+      /^note +IDs are assigned by the application\nperson +IDs can collide across nodes.*\nticket +each node/,
+    );
+    await using existingConnection = await a.startExtraApp();
+    assert.equal(await existingConnection.value("SELECT count(*) FROM adult"), 1);
+    for (const node of [a, b]) {
+      const result = await marmot(node, "ids", "--autoincrement", "person");
+      assert.equal(result.code, 0, result.stderr);
+    }
+    await existingConnection.script("INSERT INTO person(age) VALUES (1)");
+    await b.app.script("INSERT INTO person(age) VALUES (2)");
+    await converged();
+    assert.equal(await a.app.value("SELECT count(DISTINCT id) FROM person"), 4);
+    assert.equal(await a.app.value("SELECT count(*) FROM adult"), 1);
+    assert.equal(await a.app.value("PRAGMA integrity_check"), "ok");
+    assert.match((await marmot(a, "ids")).stdout, /person +each node assigns distinct IDs/);
+    for (const table of ["ticket", "note", "none"]) {
+      assert.equal((await marmot(a, "ids", "--autoincrement", table)).code, USAGE);
+    }
+  },
+);
 
 test("status warns when IDs approach the 32-bit limit", async ({ a }) => {
   assert.doesNotMatch((await marmot(a, "status")).stdout, /32-bit/);
@@ -95,4 +100,23 @@ test("status warns when IDs approach the 32-bit limit", async ({ a }) => {
   await waitUntil("status shows the warning", async () => /ticket.*32-bit/.test((await marmot(a, "status")).stdout), {
     nodes: [a],
   });
+});
+
+test("reports an overrun block with a command that prevents the next one", async (cluster) => {
+  const { a } = cluster;
+  await waitForLog(a, /added AUTOINCREMENT.*person/);
+  assert.equal((await marmot(a, "ids", "--autoincrement", "person")).code, 0);
+  const b = await clone(cluster, "b");
+  const bulk = `INSERT INTO person(age) VALUES ${Array(100).fill("(random())").join()};`;
+  await a.app.script(bulk);
+  await waitForLog(a, /WARN .*table=person rows=100 .*marmot ids .* --block 256/);
+  assert.equal((await marmot(a, "ids", "--block", "7")).code, USAGE);
+  const enlarged = await marmot(a, "ids", "--block", "256", "--json");
+  assert.equal(JSON.parse(enlarged.stdout).block, 256, enlarged.stderr);
+  await b.start();
+  await cluster.whileFrozen(async () => {
+    for (const { app } of [a, b]) await app.script(bulk.repeat(10));
+  });
+  await cluster.converged();
+  assert.equal(await b.app.value("SELECT count(*) FROM person"), 2_100);
 });

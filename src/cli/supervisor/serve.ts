@@ -73,7 +73,7 @@ export async function run(
   const options = {
     given,
     reconfigure,
-    overrides: command === "serve" ? { defaultSchema: "replicated" } as const : {},
+    overrides: { ...command === "serve" && { defaultSchema: "replicated" as const }, usesLease: hasProxy || exclusive },
     dbPath,
     auxiliaries,
     isSite,

@@ -1,5 +1,6 @@
 /** Defines what the write lease uses of the replication loop's other components. */
 import type { Broker } from "../../core/broker_interface.ts";
+import type { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
 import type { ParkedTable } from "../../sqlite/metadata/parked_changes.ts";
 import type { EngineComponents } from "../repair/context.ts";
 import type { Subscriber } from "../stream/subscriber.ts";
@@ -9,7 +10,9 @@ export interface LeaseEngine extends EngineComponents {
   readonly nodeId: string;
   readonly parkedTables: readonly ParkedTable[];
   readonly dataVersion: number;
+  readonly ids: IdSequences;
   restartPublishers(reason: string): void;
+  writeWithInstalledSchema(write: () => void): void;
 }
 
 /** See broker_link.ts. */

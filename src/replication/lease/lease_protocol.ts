@@ -22,6 +22,7 @@ import type { LastAccepted } from "../../wire/acceptance.ts";
 import { type LeaseRecord, listOpenTickets, type OpenTicket } from "../../wire/lease_records.ts";
 import type { MessageNumber } from "../stream/publisher.ts";
 import { type ConfirmationOptions, Confirmations } from "./confirmations.ts";
+import { ConsecutiveIds, type ConsecutiveIdsOptions } from "./consecutive_ids.ts";
 import type { LeaseMigrations } from "./context.ts";
 import { Fence, type FenceOptions } from "./fence.ts";
 import { HolderLiveness, type HolderLivenessOptions } from "./holder_liveness.ts";
@@ -43,6 +44,7 @@ const MIGRATION_POLL_MS = 1_000;
 export type LeaseProtocolOptions =
   & ObstacleOptions
   & FenceOptions
+  & ConsecutiveIdsOptions
   & LateCommitOptions
   & HolderLivenessOptions
   & Omit<ConfirmationOptions, "clock">
@@ -65,6 +67,7 @@ export class LeaseProtocol implements LeaseSession {
   private readonly obstacles: Obstacles;
   private readonly lateCommits: LateCommits;
   private readonly schemaHandover: SchemaHandover;
+  private readonly consecutiveIds: ConsecutiveIds;
   private readonly offers: Offers;
   private readonly liveness: HolderLiveness;
   private readonly faults: WriteFaults;
@@ -92,6 +95,11 @@ export class LeaseProtocol implements LeaseSession {
     this.migrations = options.migrations;
     this.fence = new Fence(options);
     this.obstacles = new Obstacles(options);
+    this.consecutiveIds = new ConsecutiveIds(options, () => {
+      // Only the release waits for this confirmation. If it fails, the entries are ordinary writes without the lease.
+      this.confirm({ kind: "leased" }).catch(() => {});
+      options.capture.requestImmediateScan();
+    });
     this.offers = new Offers(options);
     this.liveness = new HolderLiveness(options);
     this.lateCommits = new LateCommits(options);
@@ -284,7 +292,7 @@ export class LeaseProtocol implements LeaseSession {
     this.countWritesOutside();
     this.offers.connect();
     if (!this.isInUse && lease.waiters.size === 0 && this.confirmations.isEmpty && !this.obstacles.isBlocked) {
-      return Infinity;
+      return this.consecutiveIds.step(now, undefined);
     }
     this.stepped.ring();
     this.queue = listOpenTickets(this.received);
@@ -305,7 +313,7 @@ export class LeaseProtocol implements LeaseSession {
     );
     this.rejectOnStandby(now);
     if (this.fence.isFenced) return Math.min(delayMs, this.fence.step());
-    return Math.min(delayMs, this.advance(now), this.recordIdleTicket(now));
+    return Math.min(delayMs, this.advance(now), this.recordIdleTicket(now), this.consecutiveIds.step(now, this.turn));
   }
 
   private countWritesOutside(): void {
@@ -471,6 +479,7 @@ export class LeaseProtocol implements LeaseSession {
       if (waiter.use === "exclusive" && intent.use !== "exclusive") continue;
       // A grant can arrive long after its request. The application must not start just before it has to stop.
       if (waiter.use === "exclusive" && remainingMs < EXCLUSIVE_TIMEOUT_MS / 2) continue;
+      if (!this.consecutiveIds.prepareWork()) return;
       if (!lease.mayHaveUnconfirmed) this.admittedVersion = engine.installed.version;
       this.assertGrantApplied();
       this.confirmations.recordAdmission();
@@ -516,6 +525,7 @@ export class LeaseProtocol implements LeaseSession {
       isStopping,
     }, this.computePolicy(now));
     if (decision.kind === "wait") return decision.delayMs;
+    if (decision.kind !== "request" && !this.consecutiveIds.prepareRelease(now)) return Infinity;
     if (decision.kind === "release" || decision.kind === "requeue") this.release();
     if (decision.kind === "request" || decision.kind === "requeue") this.request(now, decision.use);
     return Infinity;

@@ -157,8 +157,21 @@ export const BEFORE_RESTORES_KEY = "before restores";
 /** Metadata key for the stream positions of all cluster restores applied here. Clones keep this value. */
 export const PASSED_RESTORES_KEY = "passed restores";
 
+/** Moves counters from the node's reserve back to the highest ID, for a file that stops being this node. See id_blocks.ts. */
+function releaseIdReserves(db: Database): void {
+  const tables = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name IN ('sqlite_sequence', ?, ?, ?)");
+  if (tables.all(`${PREFIX}node`, `${PREFIX}ids`, `${PREFIX}tables`).length < 4) return;
+  const limit = `(SELECT value ->> 'consecutiveBelow' FROM ${NODE_TABLE} WHERE name = 'lane')`;
+  const highest = `ifnull((SELECT highest FROM ${IDS_TABLE} WHERE name = lower(sqlite_sequence.name)), 0)`;
+  const isCaptured = `lower(name) IN (SELECT lower(name) FROM ${TABLES_TABLE} WHERE state = 'captured')`;
+  db.exec(
+    `UPDATE main.sqlite_sequence SET seq = ${highest} WHERE seq >= ${limit} AND ${highest} + 1 < ${limit} AND ${isCaptured}`,
+  );
+}
+
 /** Removes node-specific state from a clone so that it can become a new node. The cluster's layout is kept. */
 export function clearNodeIdentity(db: Database): void {
+  releaseIdReserves(db);
   const identityKeys = ["id", "lane", LAST_RESTORE_TEST_KEY, LOCAL_RESTORES_KEY, BEFORE_RESTORES_KEY].map((name) =>
     `'${name}'`
   );
@@ -171,6 +184,7 @@ export function clearNodeIdentity(db: Database): void {
 
 /** Drops all of Marmot's triggers, views and tables, and returns their names. */
 export function dropInternalObjects(db: Database): string[] {
+  releaseIdReserves(db);
   const isInternal = "name LIKE '\\_\\_marmot\\_\\_%' ESCAPE '\\'";
   // The indexes of internal tables are dropped with them.
   const isSeparate = `(type <> 'index' OR tbl_name NOT GLOB '${PREFIX}*')`;

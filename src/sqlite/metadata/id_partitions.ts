@@ -20,9 +20,13 @@ import { fold, id } from "../driver/quote.ts";
 import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
 import { reconcileTriggers } from "../catalog/trigger_writer.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
-import { buildIdTriggers, type IdBlocks, MANAGED_ID_LIMIT, SHARED_TABLES_SQL } from "./id_triggers.ts";
+import { chooseCounter, type IdBlocks, isConsecutive, isReserve, nextIdInPartition } from "./id_blocks.ts";
+import { type IdOverrun, OverrunFinder } from "./id_overruns.ts";
+import { buildIdTriggers, MANAGED_ID_LIMIT, SHARED_TABLES_SQL } from "./id_triggers.ts";
 
 const PARTITION_KEY = "lane";
+/** The metadata key that names the partition's holder while the counters are set for leased work. */
+const LEASED_KEY = "consecutive ids";
 /** Each lookup by name scans `sqlite_sequence`. For more tables than this, reading all of its rows once is faster. */
 const MAX_COUNTER_LOOKUPS = 8;
 
@@ -30,10 +34,13 @@ const MAX_COUNTER_LOOKUPS = 8;
 export interface IdPartition extends IdBlocks {
   /** The partition's owner in the registry. */
   readonly holder: string;
+  /** True while no other node has a partition. Consecutive IDs then need no lease. */
+  readonly isAlone?: true | undefined;
 }
 
 export function isSamePartition(a: IdPartition, b: IdPartition): boolean {
-  return a.place === b.place && a.of === b.of && a.block === b.block && a.holder === b.holder;
+  return a.place === b.place && a.of === b.of && a.block === b.block && a.holder === b.holder &&
+    a.consecutiveBelow === b.consecutiveBelow && a.isAlone === b.isAlone;
 }
 
 /** Maps a case-folded table name to the highest ID ever assigned or observed in that table, in decimal. */
@@ -66,23 +73,17 @@ export function readNextIds(db: Database): Map<string, bigint> {
   return new Map(rows.map(([name, seq]) => [String(name), typeof seq === "bigint" ? seq + 1n : 1n]));
 }
 
+/** Returns the highest ID that the node has recorded for each captured AUTOINCREMENT table. */
+export function readHighestIds(db: Database): HighestIds {
+  const stored = db.prepare(`SELECT highest FROM ${IDS_TABLE} WHERE name = ?`);
+  const names = readCapturedTables(db).tables.filter(isAutoincrement).map(({ name }) => fold(name));
+  return Object.fromEntries(names.map((name) => [name, String(stored.get(name)?.[0] ?? 0)]));
+}
+
 function raiseHighestId(db: Database, table: string, highest: bigint): void {
   db.prepare(
     `INSERT INTO ${IDS_TABLE} VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET highest = excluded.highest WHERE excluded.highest > highest`,
   ).run(table, highest);
-}
-
-/** Returns the number of blocks from the block of `n` to the partition's next block, or 0 if the partition owns `n`. */
-function blocksUntilOwned(n: bigint, { place, of, block }: IdPartition): bigint {
-  return (BigInt(place) - n / BigInt(block)) & BigInt(of - 1);
-}
-
-/** Returns the partition's first ID at or above `n` that leaves at least half of its block unused. */
-export function nextIdInPartition(n: bigint, partition: IdPartition): bigint {
-  const size = BigInt(partition.block);
-  const half = size / 2n;
-  if (blocksUntilOwned(n, partition) === 0n && n % size <= half) return n;
-  return ((n + half) / size + blocksUntilOwned(n + half, partition)) * size;
 }
 
 /** Returns true if the name belongs to a trigger that keeps IDs within the partition. */
@@ -96,15 +97,20 @@ type SequenceRows = readonly { readonly rowid: bigint; readonly seq: bigint }[];
 interface ManagedTable {
   readonly table: Table;
   readonly largest: LazyStatement;
+  readonly overruns: OverrunFinder;
   /** The highest ID that this process has observed, including IDs of deleted rows. */
   highestSeen: bigint;
-  /** A counter value that was found to be valid and already stored as the table's highest ID. */
-  settledSeq?: bigint;
+  /** A counter value that was found to be valid, and the highest ID that was stored at that time. */
+  settled?: { readonly seq: bigint; readonly highest: bigint };
 }
 
 /** Maintains the ID triggers and `sqlite_sequence` counters of the captured AUTOINCREMENT tables. */
 export class IdSequences {
   partition: IdPartition | undefined;
+  /** True if the counters are set for leased work. It is stored, because migrations install on other connections. */
+  hasLease = false;
+  /** The next IDs of a database that has no partition yet. */
+  private initialIds = new Map<string, bigint>();
   private names: SchemaHistory | undefined;
   /** Keyed by case-folded table name. */
   private tables = new Map<string, ManagedTable>();
@@ -114,13 +120,15 @@ export class IdSequences {
   private readonly sequences: LazyStatement;
   private readonly tableSequences: LazyStatement;
   private readonly highest: LazyStatement;
+  private readonly setCounter: LazyStatement;
 
-  constructor(private readonly db: Database) {
+  constructor(private readonly db: Database, private readonly onOverrun?: (overrun: IdOverrun) => void) {
     const select = "SELECT rowid, name, seq FROM main.sqlite_sequence";
     this.changes = new CounterChanges(db);
     this.sequences = new LazyStatement(db, () => `${select} ORDER BY rowid`);
     this.tableSequences = new LazyStatement(db, () => `${select} WHERE name = ? ORDER BY rowid`);
     this.highest = new LazyStatement(db, () => `SELECT highest FROM ${IDS_TABLE} WHERE name = ?`);
+    this.setCounter = new LazyStatement(db, () => "UPDATE main.sqlite_sequence SET seq = ? WHERE rowid = ?");
   }
 
   /**
@@ -138,6 +146,7 @@ export class IdSequences {
   install(captured: Iterable<Table>, names: SchemaHistory): void {
     this.names = names;
     this.partition = this.readPartition();
+    this.hasLease = this.usesLease && readMetadata(this.db, LEASED_KEY) === this.partition!.holder;
     const before = this.tables;
     this.tables = new Map(
       [...captured].filter(isAutoincrement).map((table) => {
@@ -145,12 +154,58 @@ export class IdSequences {
           this.db,
           () => `SELECT max(${id(table.key[0]!)}) FROM main.${id(table.name)}`,
         );
-        return [fold(table.name), { table, largest, highestSeen: before.get(fold(table.name))?.highestSeen ?? 0n }];
+        return [fold(table.name), {
+          table,
+          largest,
+          overruns: new OverrunFinder(this.db, table),
+          highestSeen: before.get(fold(table.name))?.highestSeen ?? 0n,
+        }];
       }),
     );
     this.unsettled = new Set(this.tables.values());
+    this.initialIds = this.partition === undefined && this.tables.size > 0 ? readNextIds(this.db) : new Map();
+    if (this.usesLease) this.followRenames(names);
     this.installTriggers();
     if (this.isActive) this.adjustUnsettledCounters(true);
+  }
+
+  /** A reserve does not show a table's highest ID, so the stored one must follow the table to its new name. */
+  private followRenames(names: SchemaHistory): void {
+    for (const [name, highest] of this.db.prepare(`SELECT name, highest FROM ${IDS_TABLE}`).all()) {
+      const current = fold(names.resolveTable(String(name))?.name ?? String(name));
+      if (current !== name) raiseHighestId(this.db, current, highest as bigint);
+    }
+  }
+
+  /** True if the cluster assigns consecutive IDs under the write lease. */
+  get usesLease(): boolean {
+    return this.partition?.consecutiveBelow !== undefined;
+  }
+
+  /**
+   * Moves the counters of the consecutive tables to their highest IDs, or back to this node's reserve.
+   * @param runWrite runs one write transaction, or throws if the schema has changed since `install`
+   */
+  setLeased(hasLease: boolean, runWrite: (write: () => void) => void): void {
+    const moved = new Map<ManagedTable, ManagedTable["settled"]>();
+    runWrite(() => {
+      writeMetadata(this.db, LEASED_KEY, hasLease ? this.partition!.holder : "");
+      if (!this.isActive) return;
+      this.adjustCounters(new Set());
+      for (const [rowid, name] of this.sequences.all()) {
+        const managed = this.tables.get(fold(String(name)));
+        if (managed === undefined || !isConsecutive(managed.highestSeen, this.partition!)) continue;
+        const highest = managed.highestSeen;
+        // A row whose ID is below the reserve has not moved the counter.
+        if (hasLease) this.observeRows(managed, false);
+        const seq = this.chooseCounter(managed, hasLease);
+        this.setCounter.run(seq, rowid!);
+        this.changes.recordWrite(managed.table.name);
+        moved.set(managed, { seq, highest });
+      }
+    });
+    this.hasLease = hasLease;
+    for (const [managed, settled] of moved) managed.settled = settled;
   }
 
   private installTriggers(): void {
@@ -207,8 +262,8 @@ export class IdSequences {
     const allValid = this.unsettled.values().every((managed) => {
       const counters = sequences.get(managed.table.name) ?? [];
       if (isSettled(managed, counters)) return true;
-      managed.highestSeen = maxCounter(counters, managed.highestSeen);
-      return counters.length > 0 && this.isCounterValid(counters[0]!.seq, managed.highestSeen);
+      this.observeCounters(managed, counters);
+      return counters.length > 0 && this.isCounterValid(counters[0]!.seq, managed);
     });
     if (allValid) return true;
     try {
@@ -223,7 +278,9 @@ export class IdSequences {
   /** Returns the highest known IDs. A node that receives half of this partition must assign IDs above them. */
   floor(): HighestIds {
     return Object.fromEntries(
-      [...this.tables].map(([name, { highestSeen }]) => [name, String(highestSeen)]),
+      [...this.tables].map((
+        [name, { table, highestSeen }],
+      ) => [name, String((this.initialIds.get(table.name) ?? highestSeen + 1n) - 1n)]),
     );
   }
 
@@ -238,8 +295,42 @@ export class IdSequences {
     }
   }
 
-  private isCounterValid(seq: bigint, seen: bigint): boolean {
-    return seq >= seen && nextIdInPartition(seq + 1n, this.partition!) === seq + 1n;
+  private chooseCounter({ highestSeen }: ManagedTable, hasLease = this.hasLease): bigint {
+    return chooseCounter(highestSeen, this.partition!, hasLease || this.partition!.isAlone === true);
+  }
+
+  private isCounterValid(seq: bigint, managed: ManagedTable): boolean {
+    const wanted = this.chooseCounter(managed);
+    if (isConsecutive(wanted, this.partition!)) return seq === wanted;
+    return seq >= wanted && nextIdInPartition(seq + 1n, this.partition!) === seq + 1n;
+  }
+
+  private readStoredHighest({ table }: ManagedTable): bigint {
+    return (this.highest.get(fold(table.name))?.[0] ?? 0n) as bigint;
+  }
+
+  /** Raises the table's highest ID to what its counters show, and reports a statement that has left the partition. */
+  private observeCounters(managed: ManagedTable, counters: SequenceRows): void {
+    const partition = this.partition!;
+    const hasTriggerFired = counters.length > 1;
+    const overrun = hasTriggerFired && managed.overruns.find(partition, this.readStoredHighest(managed));
+    if (overrun) this.onOverrun?.(overrun);
+    const isUsed = ({ seq }: SequenceRows[number]) =>
+      !isConsecutive(managed.highestSeen, partition) || !isReserve(seq, partition);
+    if (!counters.every(isUsed)) this.observeRows(managed, counters[0]!.seq !== this.chooseCounter(managed));
+    managed.highestSeen = maxCounter(counters.filter(isUsed), managed.highestSeen);
+  }
+
+  /** Raises the table's highest ID to that of its rows and, optionally, of its pending changes. */
+  private observeRows(managed: ManagedTable, scanChangeLog: boolean): void {
+    const { table, largest } = managed;
+    const ids = [largest.get()![0]];
+    if (scanChangeLog) {
+      ids.push(
+        this.db.prepare(`SELECT max(${id(valueColumn(table.key[0]!))}) FROM ${id(logName(table.name))}`).get()![0],
+      );
+    }
+    for (const rowId of ids) if (typeof rowId === "bigint" && rowId > managed.highestSeen) managed.highestSeen = rowId;
   }
 
   /**
@@ -256,12 +347,13 @@ export class IdSequences {
         continue;
       }
       const name = fold(managed.table.name);
-      const before = (this.highest.get(name)?.[0] ?? 0n) as bigint;
+      const before = this.readStoredHighest(managed);
       const hasDecreased = maxCounter(counters, 0n) < managed.highestSeen;
-      managed.highestSeen = maxCounter(counters, managed.highestSeen > before ? managed.highestSeen : before);
-      if (rescan || counters.length !== 1 || !this.isCounterValid(counters[0]!.seq, managed.highestSeen)) {
+      if (before > managed.highestSeen) managed.highestSeen = before;
+      this.observeCounters(managed, counters);
+      if (rescan || counters.length !== 1 || !this.isCounterValid(counters[0]!.seq, managed)) {
         this.advanceCounter(managed, counters, rescan || hasDecreased);
-      } else if (counters[0]!.seq === before) managed.settledSeq = before;
+      } else if (managed.highestSeen === before) managed.settled = { seq: counters[0]!.seq, highest: before };
       if (managed.highestSeen > before) raiseHighestId(this.db, name, managed.highestSeen);
     }
   }
@@ -271,16 +363,10 @@ export class IdSequences {
    * @param scanChangeLog True if the counter may have decreased, so IDs in pending changes must be considered too.
    */
   private advanceCounter(managed: ManagedTable, counters: SequenceRows, scanChangeLog: boolean): void {
-    const { table, largest } = managed;
-    const ids = [largest.get()![0]];
-    if (scanChangeLog) {
-      ids.push(
-        this.db.prepare(`SELECT max(${id(valueColumn(table.key[0]!))}) FROM ${id(logName(table.name))}`).get()![0],
-      );
-    }
-    for (const rowId of ids) if (typeof rowId === "bigint" && rowId > managed.highestSeen) managed.highestSeen = rowId;
+    const { table } = managed;
+    this.observeRows(managed, scanChangeLog);
     if (managed.highestSeen >= MANAGED_ID_LIMIT) return;
-    const seq = nextIdInPartition(managed.highestSeen + 1n, this.partition!) - 1n;
+    const seq = this.chooseCounter(managed);
     const [first, ...others] = counters;
     this.changes.recordWrite(table.name);
     if (first === undefined) {
@@ -288,9 +374,7 @@ export class IdSequences {
       return;
     }
     for (const { rowid } of others) this.db.prepare("DELETE FROM main.sqlite_sequence WHERE rowid = ?").run(rowid);
-    if (first.seq !== seq) {
-      this.db.prepare("UPDATE main.sqlite_sequence SET seq = ? WHERE rowid = ?").run(seq, first.rowid);
-    }
+    if (first.seq !== seq) this.setCounter.run(seq, first.rowid);
   }
 
   private readUnsettledSequences(): Map<string, SequenceRows> {
@@ -310,8 +394,8 @@ export class IdSequences {
 }
 
 /** Returns true if a table has been idle since its counter last needed no adjustment. */
-function isSettled({ settledSeq, highestSeen }: ManagedTable, counters: SequenceRows): boolean {
-  return counters.length === 1 && counters[0]!.seq === settledSeq && highestSeen === settledSeq;
+function isSettled({ settled, highestSeen }: ManagedTable, counters: SequenceRows): boolean {
+  return counters.length === 1 && counters[0]!.seq === settled?.seq && highestSeen === settled.highest;
 }
 
 function maxCounter(sequence: SequenceRows, minimum: bigint): bigint {

@@ -7,6 +7,7 @@
 import { PREFIX, type Table } from "../catalog/introspect.ts";
 import type { NewTrigger } from "../catalog/trigger_writer.ts";
 import { id, quoteString } from "../driver/quote.ts";
+import type { IdBlocks } from "./id_blocks.ts";
 
 /** IDs from this value up are close to the end of the 64-bit range and are not managed. */
 export const MANAGED_ID_LIMIT = 1n << 62n;
@@ -23,14 +24,6 @@ export const SHARED_TABLES_SQL = `CREATE TABLE IF NOT EXISTS main.${ASSIGNED_TAB
   DELETE FROM main.${ASSIGNED_TABLE};
   CREATE TABLE IF NOT EXISTS main.${PREFIX}sequence_anchor(id INTEGER PRIMARY KEY AUTOINCREMENT)`;
 
-/** The blocks of an ID partition: those whose number modulo `of`, a power of two, equals `place`. */
-export interface IdBlocks {
-  readonly place: number;
-  readonly of: number;
-  /** The number of IDs in a block. It is always even. */
-  readonly block: number;
-}
-
 /** Returns the ID triggers of the AUTOINCREMENT tables, preceded by the shared trigger on which they depend. */
 export function buildIdTriggers(tables: readonly Table[], blocks: IdBlocks): NewTrigger[] {
   if (tables.length === 0) return [];
@@ -38,11 +31,12 @@ export function buildIdTriggers(tables: readonly Table[], blocks: IdBlocks): New
 }
 
 /** Returns the trigger that moves a counter to the partition's next block, unless the counter has reached the ID. */
-function buildSharedTrigger({ place, of, block }: IdBlocks): NewTrigger {
+function buildSharedTrigger({ place, of, block, consecutiveBelow }: IdBlocks): NewTrigger {
   const [period, offset] = [of * block, place * block];
   const beforeNextBlock = `(NEW.id + ${period - offset + 1}) / ${period} * ${period} + ${offset - 1}`;
   const counters = "FROM sqlite_sequence WHERE name = NEW.name";
   const steps = [
+    ...consecutiveBelow === undefined ? [] : [`SELECT RAISE(IGNORE) WHERE NEW.id < ${consecutiveBelow - 1}`],
     `SELECT RAISE(IGNORE) ${counters} AND (seq >= NEW.id OR NEW.id >= ${MANAGED_ID_LIMIT})`,
     // Keep the first row, which the current statement may be using. Later rows are obsolete.
     `DELETE ${counters} AND rowid > (SELECT min(rowid) ${counters})`,

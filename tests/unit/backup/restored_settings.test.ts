@@ -13,6 +13,7 @@ import { type NodeOptions, startNode } from "../../../src/node/node.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import {
+  AUTOINCREMENT_KEY,
   readAutoincrementPolicy,
   requestAutoincrementPolicy,
 } from "../../../src/sqlite/metadata/autoincrement_policy.ts";
@@ -52,6 +53,10 @@ async function startCluster(dbPath: string, options: Partial<NodeOptions> = {}, 
   try {
     const isAdopted = async () => {
       const shared = await MERGE_POLICY_KEY.get(registry);
+      const hasView = db.prepare("SELECT 1 FROM sqlite_schema WHERE type = 'view'");
+      if ((await AUTOINCREMENT_KEY.get(registry)).all !== readAutoincrementPolicy(db).all || hasView.get()) {
+        return false;
+      }
       return shared === undefined ? !isLate : JSON.stringify(shared) === JSON.stringify(readMergePolicy(db));
     };
     await waitUntil("the node follows the cluster's policy", isAdopted);

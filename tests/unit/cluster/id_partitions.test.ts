@@ -7,7 +7,8 @@ import { IdAllocator } from "../../../src/cluster/id_allocator.ts";
 import type { Clock, Runtime } from "../../../src/core/runtime_interface.ts";
 import { withAutoincrement } from "../../../src/sqlite/catalog/autoincrement.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
-import { type IdPartition, IdSequences, nextIdInPartition } from "../../../src/sqlite/metadata/id_partitions.ts";
+import { type IdPartition, IdSequences } from "../../../src/sqlite/metadata/id_partitions.ts";
+import { nextIdInPartition } from "../../../src/sqlite/metadata/id_blocks.ts";
 import { SchemaHistory } from "../../../src/sqlite/metadata/schema_history.ts";
 import { createInternalTables } from "../../../src/sqlite/catalog/internal_tables.ts";
 import { settle } from "../../harness/core_node.ts";
@@ -176,14 +177,14 @@ test("the next ID lies in one of the partition's blocks, with at least half of t
 
 test("inserts AUTOINCREMENT where SQLite's grammar requires it", () => {
   const cases = [
-    ["CREATE TABLE t(id INTEGER PRIMARY KEY)", "CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT)"],
+    ["CREATE TABLE t(id INTEGER PRIMARY KEY)", "CREATE TABLE t(id INTEGER PRIMARY KEY AutoINCREMENT)"],
     [
       `create table "primary key"(a DEFAULT 'PRIMARY KEY', -- PRIMARY KEY\n id integer not null primary /**/ key asc on conflict ignore, b)`,
-      `create table "primary key"(a DEFAULT 'PRIMARY KEY', -- PRIMARY KEY\n id integer not null primary /**/ key asc on conflict ignore AUTOINCREMENT, b)`,
+      `create table "primary key"(a DEFAULT 'PRIMARY KEY', -- PRIMARY KEY\n id integer not null primary /**/ key asc on conflict ignore AutoINCREMENT, b)`,
     ],
     [
       'CREATE TABLE t([id] INTEGER, a, CONSTRAINT pk PRIMARY KEY ("id"), UNIQUE (a))',
-      'CREATE TABLE t([id] INTEGER, a, CONSTRAINT pk PRIMARY KEY ("id" AUTOINCREMENT), UNIQUE (a))',
+      'CREATE TABLE t([id] INTEGER, a, CONSTRAINT pk PRIMARY KEY ("id" AutoINCREMENT), UNIQUE (a))',
     ],
   ];
   const db = openDatabase(":memory:");

@@ -4,7 +4,8 @@ import { test } from "node:test";
 import { BusyError } from "../../../src/sqlite/driver/connection.ts";
 import { id } from "../../../src/sqlite/driver/quote.ts";
 import { readGaps } from "../../../src/sqlite/metadata/capture_gaps.ts";
-import { isPartitionTrigger, nextIdInPartition } from "../../../src/sqlite/metadata/id_partitions.ts";
+import { isPartitionTrigger } from "../../../src/sqlite/metadata/id_partitions.ts";
+import { nextIdInPartition } from "../../../src/sqlite/metadata/id_blocks.ts";
 import { corePair } from "../../harness/core_pair.ts";
 import { StatementLog } from "../../harness/statement_log.ts";
 

@@ -1,0 +1,101 @@
+/** Tests the IDs of a cluster with default options: added AUTOINCREMENT, overrun blocks and larger blocks. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { enlargeBlocks } from "../../../src/cluster/id_allocator.ts";
+import { cleanUp } from "../../../src/node/admin/cleanup.ts";
+import { disableAutomaticAutoincrement } from "../../../src/node/admin/id_report.ts";
+import type { Node } from "../../../src/node/node.ts";
+import { waitUntil } from "../../harness/cluster.ts";
+import { memoryCluster, type MemoryMember } from "../../harness/memory_cluster.ts";
+
+const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
+const DEFINITION = "SELECT sql FROM sqlite_schema WHERE name = 't'";
+
+const until = (description: string, check: () => unknown) =>
+  waitUntil(description, () => Promise.resolve(Boolean(check())));
+const countOverruns = (node: Node) => node.status().events?.find(({ code }) => code === "id_block_overrun")?.times ?? 0;
+
+function insert({ app }: MemoryMember, statements: number, rows: number): void {
+  app.exec(`INSERT INTO t(v) VALUES ${Array(rows).fill("(random())").join()};`.repeat(statements));
+}
+
+async function expectRows(members: readonly MemoryMember[], count: number): Promise<void> {
+  await until(
+    `each node has ${count} rows`,
+    () => members.every((one) => one.value("SELECT count(*) FROM t") === count),
+  );
+}
+
+test("keeps the first inserts of nodes that start on equal copies, and reports no overrun within half a block", async () => {
+  await using cluster = await memoryCluster();
+  const members = [cluster.add(SCHEMA), cluster.add(SCHEMA)];
+  const nodes = [await members[0]!.start(), await members[1]!.start()];
+  for (const member of members) for (const rows of [1, 32, 7]) insert(member, 10, rows);
+  await expectRows(members, 800);
+  assert.deepEqual(nodes.map(countOverruns), [0, 0]);
+});
+
+for (const way of ["option", "command"]) {
+  test(`a cluster whose first node chose manual IDs by ${way} changes no table on any node`, async () => {
+    await using cluster = await memoryCluster();
+    const [a, b] = [cluster.add(SCHEMA), cluster.add(SCHEMA)];
+    if (way === "command") disableAutomaticAutoincrement(a.path);
+    await a.start(way === "option" ? { ids: "manual" } : {});
+    await a.stop();
+    await a.start();
+    await b.start();
+    insert(b, 3, 1);
+    await expectRows([a, b], 3);
+    assert.deepEqual([a.value(DEFINITION), b.value(DEFINITION), a.value("SELECT max(id) FROM t")], [SCHEMA, SCHEMA, 3]);
+  });
+}
+
+for (const declared of ["", "CREATE TABLE own(id INTEGER PRIMARY KEY AUTOINCREMENT)"]) {
+  test(`cleanup restores a schema ${declared ? "with" : "without"} its own AUTOINCREMENT, also after a rename`, async () => {
+    await using cluster = await memoryCluster();
+    const schema = `${SCHEMA}; CREATE TABLE u(id INTEGER NOT NULL, PRIMARY KEY (id)); ${declared}`;
+    const [a, untouched] = [cluster.add(schema), cluster.add(schema)];
+    await a.start();
+    assert.match(String(a.value(DEFINITION)), /AUTOINCREMENT/i);
+    await a.stop();
+    for (const { app } of [a, untouched]) app.exec("ALTER TABLE u RENAME TO renamed");
+    await cleanUp({ dbPath: a.path, force: false });
+    const all = "SELECT group_concat(sql) FROM (SELECT sql FROM sqlite_schema ORDER BY name)";
+    assert.equal(a.value(all), untouched.value(all));
+    insert(a, 1, 1);
+    assert.deepEqual([a.value("SELECT id FROM t"), a.value("PRAGMA integrity_check")], [1, "ok"]);
+  });
+}
+
+test("reports an overrun that happened while Marmot was stopped, but not a backfill", async () => {
+  await using cluster = await memoryCluster();
+  const a = cluster.add(SCHEMA);
+  insert(a, 1, 300);
+  const first = await a.start({ backfill: true });
+  insert(a, 40, 1);
+  await first.settled();
+  assert.equal(countOverruns(first), 0);
+  await a.stop();
+  insert(a, 3, 100);
+  assert.equal(countOverruns(await a.start()), 1);
+});
+
+test("larger blocks keep all rows, also of a node that is offline and names the former size", async () => {
+  await using cluster = await memoryCluster();
+  const [a, b] = [cluster.add(SCHEMA), cluster.add(SCHEMA)];
+  const node = await a.start();
+  await b.start({ idBlock: 64 });
+  insert(a, 1, 100);
+  await expectRows([a, b], 100);
+  assert.equal(countOverruns(node), 1);
+  await b.stop();
+  await enlargeBlocks(cluster.registry, 256, { t: "100" });
+  await until("a has the new blocks", () => a.value("SELECT seq > 1e6 FROM sqlite_sequence WHERE name = 't'"));
+  insert(a, 10, 100);
+  insert(b, 500, 1);
+  await b.start({ idBlock: 64 });
+  for (const member of [a, b]) insert(member, 10, 100);
+  await expectRows([a, b], 3_600);
+  assert.equal(countOverruns(node), 1);
+  await assert.rejects(enlargeBlocks(cluster.registry, 128, {}), /have 256 IDs, and can only grow/);
+});
