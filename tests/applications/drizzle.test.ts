@@ -33,7 +33,7 @@ test("replication continues after drizzle-kit push drops Marmot's tables, and ta
   await a.app.run("INSERT INTO account VALUES ('ada', 1)");
   await cluster.converged();
 
-  assert.doesNotMatch(await push(tools, b, 2, { SHOP_KEEPS_MARMOT: "1" }), /DROP/);
+  assert.doesNotMatch(await push(tools, b, 2, { SHOP_KEEPS_MARMOT: "1" }), /DROP|visit/);
   const listTables = async () =>
     new Set((await a.app.run("SELECT name FROM sqlite_schema WHERE type = 'table'")).flat());
   const tables = await listTables();
@@ -51,5 +51,9 @@ test("replication continues after drizzle-kit push drops Marmot's tables, and ta
   await waitUntil("both nodes have both writes", async () => await hasBothWrites(a) && await hasBothWrites(b), {
     nodes,
   });
+  await cluster.whileFrozen(async () => {
+    for (const { app, name } of nodes) await app.run("INSERT INTO visit(page) VALUES (?)", name);
+  });
   await cluster.converged();
+  assert.equal(await a.app.value("SELECT count(*) FROM visit"), 2);
 });

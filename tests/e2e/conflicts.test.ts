@@ -9,6 +9,7 @@ const EXIT_USAGE = 2;
 const EXIT_REFUSED = 6;
 
 const test = isolatedClusterTests({
+  args: ["--ids", "manual"],
   prepare: `PRAGMA journal_mode = WAL; CREATE TABLE guest(id INTEGER PRIMARY KEY, name TEXT, photo BLOB);
     CREATE TABLE room(name TEXT PRIMARY KEY, beds); INSERT INTO room VALUES ('blue', 1), ('red', 1)`,
 });

@@ -19,7 +19,7 @@ test("the dashboard works on plain HTTP from another host, and withdraws its ans
   if (!await haveProgram(context, ["chromium", "--version"])) return;
   await using folder = await tempFolder();
   await writeFile(folder.file("token"), TOKEN, { mode: 0o600 });
-  await using cluster = await startCluster({ prepare: SCHEMA });
+  await using cluster = await startCluster({ prepare: SCHEMA, args: ["--ids", "manual"] });
   await using browser = await Browser.start();
   const port = await freePort();
   await cluster.a.stop();

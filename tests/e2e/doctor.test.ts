@@ -5,6 +5,7 @@ import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const test = isolatedClusterTests({
+  args: ["--ids", "manual"],
   prepare: `PRAGMA journal_mode = WAL; CREATE TABLE job(id INTEGER PRIMARY KEY, node TEXT);
     CREATE TABLE project(id TEXT PRIMARY KEY); INSERT INTO project VALUES ('p');
     CREATE TABLE item(id TEXT PRIMARY KEY, project TEXT REFERENCES project ON DELETE CASCADE)`,

@@ -20,6 +20,11 @@ class Customer(Base):
         plan: Mapped[str | None] = mapped_column(String(20))
 
 
+class Visit(Base):
+    __tablename__ = "visit"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
 if VERSION >= 2:
 
     class Coupon(Base):

@@ -44,7 +44,8 @@ test("reports the risks of a plain database, worst first, without changing it", 
     CREATE TRIGGER indexed AFTER INSERT ON person BEGIN INSERT INTO search VALUES (segment(NEW.email)); END;
     CREATE TRIGGER stamped AFTER INSERT ON invoice BEGIN UPDATE invoice SET number = next_number(); END`);
   const version = a.value("PRAGMA data_version");
-  const report = await runDoctor(a);
+  assert.equal((await runDoctor(a)).errors, 0, "a new cluster adds AUTOINCREMENT by itself");
+  const report = await runDoctor(a, { ids: "manual" });
   assert.deepEqual(report.findings.map(({ kind }) => [kind, ...listTables(report, kind)]), [
     ["colliding_ids", "task"],
     ["unreplicated_tables", "pages"],
@@ -63,7 +64,12 @@ test("reports the risks of a plain database, worst first, without changing it", 
   assert.equal(a.value("PRAGMA data_version"), version);
   assert.ok(!existsSync(`${a.path}-marmot`));
 
-  const configured = await runDoctor(a, { exclude: ["task", "p*", "i*", "App*"], wal: true, store: "/mnt/backup" });
+  const configured = await runDoctor(a, {
+    ids: "manual",
+    exclude: ["task", "p*", "i*", "App*"],
+    wal: true,
+    store: "/mnt/backup",
+  });
   assert.match(formatFindings(configured, "my.db"), /^Not checked: .*chooses IDs.*\n\nNo problems found in my\.db\.$/s);
 });
 
@@ -72,7 +78,7 @@ test("reports tables that AUTOINCREMENT can break separately from those that --f
   const a = cluster.add(`CREATE TABLE sorted(id INTEGER, PRIMARY KEY (id DESC));
     CREATE TABLE few(id INTEGER PRIMARY KEY CHECK (id < 10)); CREATE TABLE one(id INTEGER PRIMARY KEY CHECK (id = 1));
     CREATE TABLE broken(id INTEGER PRIMARY KEY AUTOINCREMENT CHECK (id = 1))`);
-  const report = await runDoctor(a);
+  const report = await runDoctor(a, { ids: "manual" });
   const kinds = ["colliding_ids", "colliding_keys", "restricted_ids"] as const;
   assert.deepEqual(kinds.map((kind) => listTables(report, kind)), [["sorted"], ["few"], ["broken"]]);
 });
@@ -94,10 +100,10 @@ test("recommends the proxy for the risks that it removes, and omits them once it
   await using cluster = await memoryCluster();
   const a = cluster.add(`CREATE TABLE post(id INTEGER PRIMARY KEY, slug TEXT UNIQUE, views INT);
     CREATE TABLE locks(name TEXT PRIMARY KEY)`);
-  const { findings } = await runDoctor(a);
+  const { findings } = await runDoctor(a, { ids: "manual" });
   const recommending = findings.filter(({ remedy }) => remedy.includes("--proxy")).map(({ kind }) => kind);
   assert.deepEqual(recommending, ["colliding_ids", "contended_unique", "counter_columns"]);
-  const remaining = (await runDoctor(a, { proxy: "0.0.0.0:8080" })).findings.map(({ kind }) => kind);
+  const remaining = (await runDoctor(a, { ids: "manual", proxy: "0.0.0.0:8080" })).findings.map(({ kind }) => kind);
   assert.deepEqual(remaining, ["queue_tables", "no_backup"]);
 });
 

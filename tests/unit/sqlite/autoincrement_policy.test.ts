@@ -31,7 +31,7 @@ test("the fix reaches running and returning nodes, and covers new and rebuilt ta
   await using cluster = await memoryCluster();
   const members = [cluster.add(TRIAL), cluster.add(TRIAL), cluster.add(TRIAL)] as const;
   const [a, , c] = members;
-  for (const member of members) await member.start();
+  for (const member of members) await member.start({ ids: "manual" });
   await c.stop();
   assert.deepEqual(await enableAutoincrementEverywhere(a.path, ALL_TABLES), ["trial"]);
   await c.start();
