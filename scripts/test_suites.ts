@@ -42,6 +42,7 @@ const SLOW_UNITS: Names = [
   "unit/backup/recovery_points",
   "unit/backup/restored_settings",
   "unit/schema/schema_replication",
+  "unit/cluster/consecutive_ids",
   "unit/cluster/setting_recovery",
   "unit/replication/unusual_schemas",
   "unit/replication/virtual_tables",
@@ -86,6 +87,7 @@ const SOAK_ONLY: Names = [
 
 /** Tests that the soak suite repeats with fresh seeds and larger sizes. */
 const RANDOMIZED: Names = [
+  "cluster/default_histories",
   "property/",
   "unit/wire/message_codec",
   "unit/replication/capture/pending_index",
@@ -199,6 +201,7 @@ const EXECUTABLE_ONLY: Names = ["e2e/runtime_conformance", "e2e/smoke"];
 /** The tests that compilation could affect, by executable. With --executables, they replace the tests of the source. */
 export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
   "dist/marmot": [
+    "cluster/default_histories",
     "cluster/executable",
     "cluster/site_recovery",
     "cluster/slow_machine",

@@ -6,7 +6,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test, type TestContext } from "node:test";
 import { EXIT } from "../../src/core/errors.ts";
 import { waitUntil } from "../harness/cluster.ts";
-import { blocksOf, readDocument } from "../harness/documents.ts";
+import { blocksOf, matchesShown, readDocument } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
 import type { Program } from "../harness/process.ts";
 import { PROJECT } from "../harness/runtime.ts";
@@ -63,6 +63,38 @@ async function checkReports(machine: Machine): Promise<void> {
   });
 }
 
+test("the README's commands replicate two copies, show a conflict and start afresh", async (context) => {
+  if (!await canRun(context) || !await haveProgram(context, ["sqlite3", "--version"])) return;
+  await using machines = await startMachines(1);
+  const machine = machines.all[0]!;
+  const page = readPage(/^## Replicate a database$(.*?)^## /ms.exec(readDocument("README.md"))![1]!);
+  assert.match(page.next()[0]!, / task build$/);
+  const [first, second, [sql, ...writes]] = [page.next(), page.next(), page.next()];
+  const start = async (...lines: string[]) => {
+    const node = await machine.spawn(...lines);
+    await node.waitFor(/ connected broker=/);
+    return node;
+  };
+  const expectOutput = async (lines: string[], shown = page.output()) => {
+    const output = await machine.run(sql!, ...lines);
+    assert.ok(matchesShown(output, shown), output);
+  };
+  await using a = await start(...first);
+  await using b = await start(...second);
+  await expectOutput(writes);
+  await b.stop();
+  await machine.run(sql!, ...page.next());
+  await using restarted = await start(second.at(-1)!);
+  await expectOutput(page.next());
+  await restarted.stop();
+  await a.stop();
+  await expectOutput(page.next());
+  await using _a = await start(first.at(-1)!);
+  await using _b = await start(second.at(-1)!);
+  await expectOutput(writes, "Emma\nSanditon\nUlysses\nUlysses");
+  assert.deepEqual([page.commands, page.outputs], [[], []]);
+});
+
 test("the README's commands put an existing site on further machines", async (context) => {
   if (!await canRun(context)) return;
   // A third machine would only repeat the second's command, and then form a broker cluster, as the tutorial does.
@@ -70,7 +102,6 @@ test("the README's commands put an existing site on further machines", async (co
   const [first, second] = machines.all as [Machine, Machine];
   const [, chapter = ""] = /^## Put a site on three machines$(.*?)^## /ms.exec(readDocument("README.md")) ?? [];
   const page = readPage(chapter.replaceAll("10.0.0.2", second.address).replaceAll("10.0.0.3", first.address));
-  assert.match(page.next()[0]!, / task build$/);
   const run = page.next();
   await (await startSite(first, [run[0]!.split(" -- ")[1]!])).stop();
   await using _first = await startSite(first, run);
