@@ -50,7 +50,10 @@ export function ids({ dbPath }: CommandContext, { autoincrement: table, manual, 
 }
 
 function formatIds(tables: readonly TableIdReport[], dbPath: string): string {
-  const lines = alignColumns(tables.map(({ table, kind, next }) => {
+  const lines = alignColumns(tables.map(({ table, kind, next, nextLeased }) => {
+    if (nextLeased !== undefined) {
+      return [table, `IDs are consecutive under the write lease; the next is ${nextLeased}`];
+    }
     const suffix = next === undefined ? "" : `; the next ID on this node is ${next}`;
     return [table, KIND_DESCRIPTIONS[kind] + suffix];
   }));

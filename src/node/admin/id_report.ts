@@ -3,6 +3,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { isMirror, type TablePatterns, toApplicationName } from "../../core/table_filter.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { hasSingleId } from "../../sqlite/catalog/id_restrictions.ts";
+import { isConsecutive } from "../../sqlite/metadata/id_blocks.ts";
 import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
 import { withDatabase } from "../../state/data_directory.ts";
 import {
@@ -25,7 +26,13 @@ import {
   TABLES_PER_TRANSACTION,
 } from "../../sqlite/metadata/autoincrement_policy.ts";
 import { readEffectiveFilter } from "../../sqlite/metadata/backup_metadata.ts";
-import { IdSequences, isAutoincrement, readCapturedTables, readNextIds } from "../../sqlite/metadata/id_partitions.ts";
+import {
+  IdSequences,
+  isAutoincrement,
+  readCapturedTables,
+  readHighestIds,
+  readNextIds,
+} from "../../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
@@ -43,6 +50,8 @@ export interface TableIdReport {
   readonly kind: "given" | "apart" | "colliding" | "local";
   /** The next ID that SQLite will assign. Only set for kind "apart". */
   readonly next?: bigint | undefined;
+  /** The next ID under the write lease, if the table's IDs are consecutive there. */
+  readonly nextLeased?: bigint;
 }
 
 /**
@@ -56,6 +65,7 @@ export function readIdReport(dbPath: string): TableIdReport[] {
     const captured = hasInternalTables(db)
       ? new Set(readCapturedTables(db).tables.map(({ name }) => fold(name)))
       : undefined;
+    const leased = captured === undefined ? undefined : readNextLeasedIds(db);
     const classify = (table: Table) => {
       if (captured?.has(fold(table.name)) === false) return "local";
       if (!table.assignedKey) return "given";
@@ -64,7 +74,13 @@ export function readIdReport(dbPath: string): TableIdReport[] {
     };
     const reports = [...tables.values()].filter(({ name }) => !isMirror(name)).map((table): TableIdReport => {
       const kind = classify(table);
-      return { table: table.name, kind, next: kind === "apart" ? next.get(table.name) : undefined };
+      const nextLeased = leased?.get(fold(table.name));
+      return {
+        table: table.name,
+        kind,
+        next: kind === "apart" ? next.get(table.name) : undefined,
+        ...nextLeased !== undefined && { nextLeased },
+      };
     });
     const mirrored = new Set(captured?.values().filter(isMirror).map(toApplicationName));
     const unsupported = skipped.map(({ name }): TableIdReport => ({
@@ -73,6 +89,13 @@ export function readIdReport(dbPath: string): TableIdReport[] {
     }));
     return [...reports, ...unsupported].sort((a, b) => a.table < b.table ? -1 : 1);
   });
+}
+
+function readNextLeasedIds(db: Database): Map<string, bigint> {
+  const partition = new IdSequences(db).readPartition();
+  if (partition?.consecutiveBelow === undefined) return new Map();
+  const consecutive = Object.entries(readHighestIds(db)).filter(([, id]) => isConsecutive(BigInt(id), partition));
+  return new Map(consecutive.map(([table, id]) => [table, BigInt(id) + 1n]));
 }
 
 /**

@@ -217,7 +217,7 @@ export class IdSequences {
     reconcileTriggers(this.db, isPartitionTrigger, wanted);
   }
 
-  private readPartition(): IdPartition | undefined {
+  readPartition(): IdPartition | undefined {
     const known = readMetadata(this.db, PARTITION_KEY);
     return known === undefined ? undefined : JSON.parse(known) as IdPartition;
   }

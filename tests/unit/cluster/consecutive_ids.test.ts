@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { cleanUp } from "../../../src/node/admin/cleanup.ts";
+import { readIdReport } from "../../../src/node/admin/id_report.ts";
 import type { Node } from "../../../src/node/node.ts";
 import { waitUntil } from "../../harness/cluster.ts";
 import { type MemoryCluster, memoryCluster, type MemoryMember } from "../../harness/memory_cluster.ts";
@@ -67,6 +68,7 @@ test("a lone node needs no lease, and neither an upsert that inserts nothing nor
   await b.leased(insertSql("t"));
   await expectValue([a], IDS, "1,2");
   await a.stop();
+  assert.equal(readIdReport(a.path).find(({ table }) => table === "t")?.nextLeased, 3n);
   await cleanUp({ dbPath: a.path, force: false });
   a.app.exec(insertSql("t"));
   assert.equal(a.value(IDS), "1,2,3");
