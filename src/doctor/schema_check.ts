@@ -1,11 +1,13 @@
 /** Finds the risks that follow from a database's schema. It scans no table. */
 import type { Database } from "../core/database_interface.ts";
-import { getExclusionReason, isMirror, type TablePatterns } from "../core/table_filter.ts";
+import { CHANGED_PATHS_TABLE, getExclusionReason, isMirror, type TablePatterns } from "../core/table_filter.ts";
 import { canAddAutoincrement, withAutoincrement } from "../sqlite/catalog/autoincrement.ts";
 import { readForeignKeys } from "../sqlite/catalog/foreign_keys.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { readSchema, type Schema, type SkippedTable, type Table } from "../sqlite/catalog/introspect.ts";
 import { tokenize } from "../sqlite/catalog/sql_scanner.ts";
+import { holdsMigrationHistory } from "../sqlite/ddl/migration_tables.ts";
+import { hasRows } from "../sqlite/metadata/capture_gaps.ts";
 import { isVirtualTable } from "../sqlite/ddl/normalize.ts";
 import { readSchemaObjects, type SchemaObject } from "../sqlite/ddl/schema_objects.ts";
 import { disableCheckConstraints } from "../sqlite/driver/pragmas.ts";
@@ -28,7 +30,7 @@ import {
   recognizeUnguardedNumber,
 } from "./coordination.ts";
 import type { FindingItem, Observations } from "./findings.ts";
-import { hasDerivedKey, readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
+import { readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
 import { listIndexedColumns } from "../sqlite/catalog/row_matcher.ts";
 import {
   areMirrorsEnabled,
@@ -58,10 +60,8 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
   const byContent = hasInternalTables(db) ? readKeylessMode(db) === "content" : !settings.rowidTables;
   const schema = readSchema(db, settings.rowidTables, byContent);
   // Tables that the operator or a built-in rule excludes are meant to be local.
-  const isWanted = ({ name }: { readonly name: string }) => {
-    const table = schema.tables.get(fold(name));
-    return getExclusionReason(name, patterns, table !== undefined && hasDerivedKey(table)) === undefined;
-  };
+  const isWanted = ({ name }: { readonly name: string }) =>
+    getExclusionReason(name, patterns, schema.tables.get(fold(name))) === undefined;
   const captured = hasInternalTables(db) ? readCapturedTables(db).tables : [];
   const rejected = excluded.filter(({ name }) => schema.tables.has(fold(name)));
   const replicated = new Map([...schema.tables.values(), ...captured].filter(isWanted).map((t) => [fold(t.name), t]));
@@ -95,6 +95,21 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
     queue_tables: describe(tables, recognizeQueue),
     application_functions: checkFunctions(db, schema, objects, replicated),
   };
+}
+
+/** Lists the excluded tables that have rows, other than migration history. A pattern can match more than was meant. */
+export function checkExcludedTables(db: Database, settings: TableSettings): Observations {
+  const patterns = readEffectiveFilter(db, settings);
+  const { tables, skipped } = readSchema(db, true);
+  const items = [...tables.values(), ...skipped.filter(({ isShadow }) => !isShadow)].flatMap(({ name }) => {
+    const detail = getExclusionReason(name, patterns);
+    if (detail === undefined || isMirror(name) || name === CHANGED_PATHS_TABLE || holdsMigrationHistory(db, name)) {
+      return [];
+    }
+    // Reading a virtual table may need a module that only the application has.
+    return !tables.has(fold(name)) || hasRows(db, name) ? { table: name, detail } : [];
+  });
+  return { excluded_tables: items };
 }
 
 /** Returns an item for each table that has a description. */

@@ -7,7 +7,8 @@ import { readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { readMigrationHistories } from "../sqlite/ddl/migration_tables.ts";
 import { assignStableIds, readStableIds, unifyStableIds } from "../sqlite/ddl/stable_ids.ts";
-import { readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
+import { readLegacyObjectKeys } from "../sqlite/metadata/name_rules.ts";
+import { objectKey, readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
 import { readUserVersion } from "../sqlite/ddl/user_version.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { mayCopyMigrations, updatePendingMigration } from "../sqlite/metadata/pending_migration.ts";
@@ -113,4 +114,19 @@ export async function decideSchema(
   // Under the write lease, the node then sends its tables too, because the other nodes' rows may not fit its schema.
   if (!mayCopyMigrations(db)) return;
   transaction(db, "IMMEDIATE", () => updatePendingMigration(db, () => ({ isComplete: true })));
+}
+
+/**
+ * Returns true until the cluster schema covers the objects that version 0.7 excluded by name. They must be agreed
+ * through the registry, because an image would replace the other nodes' rows instead of merging them.
+ */
+export function hasUnmergedObjects(db: Database): boolean {
+  const legacy = readLegacyObjectKeys(db);
+  if (legacy.size === 0) return false;
+  const [base, local] = [readAppliedSchema(db), readLocalSchema(db)];
+  const agreed = new Set(base.objects.map(objectKey));
+  const isFormerHistory = (name: string) => name in base.ledgers && !(name in local.ledgers);
+  return local.objects.some((object) =>
+    legacy.has(objectKey(object)) && (!agreed.has(objectKey(object)) || isFormerHistory(fold(object.name)))
+  );
 }

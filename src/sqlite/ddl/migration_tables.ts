@@ -4,9 +4,10 @@
  * twice or skip it.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { isKeylessMigrationHistoryTable, isMigrationHistoryTable } from "../../core/table_filter.ts";
+import { hasLegacyName, isKeylessMigrationHistoryTable, recordsMigrations } from "../../core/table_filter.ts";
 import { readKeylessMode } from "../catalog/keyless_tables.ts";
 import { fold, id } from "../driver/quote.ts";
+import { usesLegacyNames } from "../metadata/name_rules.ts";
 
 /** Matches migration lock tables. A lock that a framework holds on one node is meaningless on other nodes. */
 const LOCK_TABLE_PATTERN = /lock$/i;
@@ -63,13 +64,21 @@ export function mayHaveMigrated(db: Database, known: MigrationHistories): boolea
 
 /** Returns true if a table records migrations. Backups keep such a table with the schema, even if it is excluded. */
 export function holdsMigrationHistory(db: Database, table: string): boolean {
-  return isMigrationHistoryTable(table) || (isKeylessMigrationHistoryTable(table) &&
-    db.prepare("SELECT 1 FROM pragma_table_info(?, 'main') WHERE pk > 0").get(table) === undefined);
+  if (!hasLegacyName(table)) return recordsMigrations(table);
+  // Virtual tables have no root page. Reading their columns may need a module that only the application has.
+  const info = db.prepare(
+    `SELECT c.name, c.pk FROM main.sqlite_schema AS t, pragma_table_info(t.name, 'main') AS c
+    WHERE t.name = ? COLLATE NOCASE AND t.rootpage > 0`,
+  ).all(table);
+  const identity = info.some(([, position]) => Number(position) > 0) ? "primary key" : "whole row";
+  return info.length > 0 &&
+    recordsMigrations(table, { columns: info.map(([name]) => String(name)), identity }, usesLegacyNames(db));
 }
 
 /** Older versions do not know the keyless history tables. They cannot be members once keyless tables are replicated. */
 function isSharedHistory(db: Database, table: string): boolean {
-  return holdsMigrationHistory(db, table) && (isMigrationHistoryTable(table) || readKeylessMode(db) === "content");
+  return holdsMigrationHistory(db, table) &&
+    (!isKeylessMigrationHistoryTable(table) || readKeylessMode(db) === "content");
 }
 
 /** Returns the indexes of the columns that identify a migration across nodes. */

@@ -7,6 +7,7 @@ import { isNodeLocalTable } from "../../core/table_filter.ts";
 import { tokenize } from "../catalog/sql_scanner.ts";
 import { fold } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
+import { usesLegacyNames } from "../metadata/name_rules.ts";
 import { isVirtualTable, normalizeSql } from "./normalize.ts";
 
 export const OBJECT_TYPES = ["table", "index", "view", "trigger"] as const;
@@ -27,7 +28,7 @@ export function objectKey({ type, name }: Pick<SchemaObject, "type" | "name">): 
 }
 
 /** Reads the replicated schema objects in creation order. */
-export function readSchemaObjects(db: Database): SchemaObject[] {
+export function readSchemaObjects(db: Database, legacyNames: boolean = usesLegacyNames(db)): SchemaObject[] {
   const rows = db.prepare("SELECT type, name, tbl_name, sql FROM main.sqlite_schema WHERE sql IS NOT NULL").all();
   const objects = rows.map((row) => {
     const [type, name, table, sql] = row.map(String) as [ObjectType, string, string, string];
@@ -35,7 +36,7 @@ export function readSchemaObjects(db: Database): SchemaObject[] {
   });
   const isExcluded = createExclusionFilter(db, objects);
   return objects.filter(({ name, table }) =>
-    ![name, table].some((one) => isExcluded(fold(one)) || isNodeLocalTable(one))
+    ![name, table].some((one) => isExcluded(fold(one)) || isNodeLocalTable(one, legacyNames))
   );
 }
 

@@ -8,8 +8,11 @@ import {
   CHANGED_PATHS_TABLE,
   getExclusionReason,
   hasFixedColumns,
+  hasLegacyName,
+  isExcludedByUser,
   isMirror,
   type TablePatterns,
+  type TableRules,
 } from "../../core/table_filter.ts";
 import { transaction, tryInSavepoint } from "../driver/connection.ts";
 import { findDroppableColumns } from "../catalog/droppable_columns.ts";
@@ -21,6 +24,8 @@ import {
 import { advanceCaptureGeneration, readEffectiveFilter, writeTableFilter } from "../metadata/backup_metadata.ts";
 import { deleteTableGaps, hasRows, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
 import type { IdSequences } from "../metadata/id_partitions.ts";
+import { endLegacyNames, usesLegacyNames } from "../metadata/name_rules.ts";
+import { objectKey, readSchemaObjects } from "../ddl/schema_objects.ts";
 import { readInclusions, recordInclusion } from "../metadata/included_tables.ts";
 import { type ColumnFallback, installFallbackRow, isFallbackTableEmpty } from "../changelog/column_fallback.ts";
 import { recordInitialEntries } from "../changelog/initial_entries.ts";
@@ -104,10 +109,15 @@ const NODE_ID_DIGITS = 32;
 const GAP_ID_DIGITS = 16;
 
 export interface InstallRequest extends MirrorRequest {
-  readonly patterns: TablePatterns;
+  readonly patterns: TableRules;
   readonly rowidTables: boolean;
   /** Starts replicating tables without a primary key. The database remembers this for all later installations. */
   readonly keylessTables?: boolean | undefined;
+  /**
+   * True starts replicating the tables that version 0.7 excludes by name, which the database remembers. A first
+   * installation does so unless this is false.
+   */
+  readonly allNames?: boolean | undefined;
   /** A merge policy to adopt. The database remembers it for all later installations. */
   readonly mergePolicy?: MergePolicy | undefined;
   /** Starts saving the old rows that a rewind needs. The database remembers this for all later installations. */
@@ -169,10 +179,12 @@ export function install(
     const migrations = isMigration ? request.migrations : undefined;
     if (migrations === "copied") updatePendingMigration(db, () => ({ route: "image only" }));
     if (request.change !== undefined) migrateWithMirrors(db, request.change.apply);
-    installMirrors(db, request.patterns, request);
+    const legacyNames = hasInternalTables(db) ? usesLegacyNames(db) && !request.allNames : request.allNames === false;
+    const patterns = { ...request.patterns, legacyNames };
+    installMirrors(db, patterns, request);
     let { schema } = schemaVersion(db) === before.version ? before : read();
-    if (enforceAutoincrementPolicy(db, schema, request.patterns)) schema = read().schema;
-    return new Installation(db, { ...request, migrations }, schema).run(maxStatements);
+    if (enforceAutoincrementPolicy(db, schema, patterns)) schema = read().schema;
+    return new Installation(db, { ...request, patterns, migrations }, schema).run(maxStatements);
   });
 }
 
@@ -186,7 +198,7 @@ function chooseKeylessMode(db: Database, { keylessTables, rowidTables }: Install
 function canContinue(first: InstallRequest, next: InstallRequest): boolean {
   return next.change === undefined && next.undo === first.undo && next.mergePolicy === first.mergePolicy &&
     next.keylessTables === first.keylessTables && next.virtualTables === first.virtualTables &&
-    next.triggeredTables === first.triggeredTables;
+    next.triggeredTables === first.triggeredTables && next.allNames === first.allNames;
 }
 
 function readRequestedSchema(db: Database, request: InstallRequest): Schema {
@@ -247,6 +259,10 @@ class Installation {
     writeMergePolicy(this.db, this.mergePolicy);
     this.previousPatterns = readEffectiveFilter(this.db, this.request.patterns);
     writeTableFilter(this.db, this.request.patterns);
+    if (!this.request.patterns.legacyNames && usesLegacyNames(this.db)) {
+      const objects = isFirstInstall ? [] : readSchemaObjects(this.db, false);
+      endLegacyNames(this.db, objects.filter(({ name, table }) => [name, table].some(hasLegacyName)).map(objectKey));
+    }
     const keylessMode = chooseKeylessMode(this.db, this.request);
     if (keylessMode !== readKeylessMode(this.db)) writeMetadata(this.db, KEYLESS_METADATA_KEY, keylessMode!);
     this.adoptsMirrors = storeMirrorSettings(this.db, this.request);
@@ -257,7 +273,7 @@ class Installation {
     const hasUndoRecords = this.hasUndo && prepareUndo(this.db, this.schema);
     if (hasUndoRecords && !this.hasSchemaChanged) this.undoShapes = describeCapturedShapes(this.names);
     const included = this.schema.tables.values().filter((table) =>
-      getExclusionReason(table.name, this.request.patterns, hasDerivedKey(table)) === undefined
+      getExclusionReason(table.name, this.request.patterns, table) === undefined
     );
     for (const { name, state } of isFallbackTableEmpty(this.db) ? this.names.tables.values() : []) {
       if (state === "captured" && this.logs.has(name)) this.openGap(name, "a table that its triggers need was emptied");
@@ -278,7 +294,7 @@ class Installation {
     const { captured, excluded, rejected } = this;
     this.statements = 0;
     for (const [folded, table] of this.remainingTables) {
-      const reason = getExclusionReason(table.name, this.request.patterns, hasDerivedKey(table));
+      const reason = getExclusionReason(table.name, this.request.patterns, table);
       if (reason !== undefined) {
         if (!isMirror(table.name) && table.name !== CHANGED_PATHS_TABLE) excluded.push({ name: table.name, reason });
         this.excludeTable(table.name);
@@ -389,7 +405,9 @@ class Installation {
     if (found.length === 0) return;
     const triggers = new Set(found.map(({ oldName }) => fold(oldName)));
     // A table that is excluded under its new name is treated as dropped, and its log keeps the old name.
-    const moved = found.filter(({ newName }) => getExclusionReason(newName, this.request.patterns) === undefined);
+    const moved = found.filter(({ newName }) =>
+      getExclusionReason(newName, this.request.patterns, this.schema.tables.get(fold(newName))) === undefined
+    );
     for (const { newName } of moved) {
       if (hasNewerApplicationTrigger(this.getTriggers(newName))) this.misorderedTables.add(fold(newName));
     }
@@ -548,7 +566,8 @@ class Installation {
     const hadNoTriggers = captureTriggers.length === 0 && !this.previousNames.has(fold(table.name)) &&
       rebuilt === undefined;
     // A table that reuses the name of a renamed or dropped table is a different table.
-    const isNew = known === undefined || known.state === "renamed" || known.state === "dropped";
+    const isNew = known === undefined || known.state === "renamed" || known.state === "dropped" ||
+      (known.state === "excluded" && this.wasExcludedByName(table));
     if (this.request.migrations && (hadNoTriggers || !hasLog || recreated.length > 0)) {
       markReplaced(this.db, table.name);
     }
@@ -565,6 +584,12 @@ class Installation {
     updateSample(this.db, table, this.schema.encoding);
     if (backfilledThrough !== undefined) this.names.recordBackfill(table.name, added, backfilledThrough);
     if (!isFirstInstall) this.markInitialEntries(table.name, isNew && hadNoTriggers, added, since);
+  }
+
+  /** Every node publishes its rows of such a table, which merges them. The operator decides for any other exclusion. */
+  private wasExcludedByName(table: Table): boolean {
+    return hasLegacyName(table.name) && !isExcludedByUser(table.name, this.previousPatterns) &&
+      getExclusionReason(table.name, { include: [], exclude: [] }, table) === undefined;
   }
 
   private chooseTriggerOptions(table: Table): { fallback: ColumnFallback; updates: UpdateCapture } {
@@ -617,7 +642,9 @@ class Installation {
     const rows = this.logs.logRows(table);
     this.addNote(isFirstInstall ? "backfillQueued" : "tableAdded", table.name, `${rows} rows`);
     // Other nodes' changes to an excluded name were skipped even while this node had no such table.
-    if (getExclusionReason(table.name, this.previousPatterns) !== undefined) recordInclusion(this.db, table.name);
+    if (getExclusionReason(table.name, this.previousPatterns, table) !== undefined) {
+      recordInclusion(this.db, table.name);
+    }
   }
 
   /**

@@ -1,6 +1,6 @@
 /** Reads the progress of an application's migration, relative to the schema that was installed last. */
 import type { Database } from "../../core/database_interface.ts";
-import { isNodeLocalTable } from "../../core/table_filter.ts";
+import { hasStagingName } from "../../core/table_filter.ts";
 import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
 import { parseTriggerName } from "../changelog/triggers.ts";
 import { readMigrationHistories } from "../ddl/migration_tables.ts";
@@ -61,5 +61,5 @@ function findCopies(db: Database, { schema, captured }: InstalledState, tables: 
 
 function isNamedAsCopy(name: string, table: string): boolean {
   if (name.startsWith(table) && COPY_AFFIX.test(name.slice(table.length))) return true;
-  return name.endsWith(table) && (isNodeLocalTable(name) || COPY_AFFIX.test(name.slice(0, -table.length)));
+  return name.endsWith(table) && (hasStagingName(name) || COPY_AFFIX.test(name.slice(0, -table.length)));
 }
