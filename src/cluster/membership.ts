@@ -17,8 +17,8 @@ import { SCHEMA_MODE_KEY, type SchemaMode } from "../schema/cluster_schema.ts";
 import { ContentDigestReader, type TableDigests } from "../sqlite/copy/content_digest.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
 import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
-import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
-import { getExclusionReason, type TablePatterns } from "../core/table_filter.ts";
+import { type InstalledState, isPartlyInstalled } from "../sqlite/install/installed_state.ts";
+import { getExclusionReason, LEGACY_NAME_REASON, type TablePatterns } from "../core/table_filter.ts";
 import { waitForBroker } from "../core/retry.ts";
 import { jsonKey, supportsKeys } from "../core/registry_client.ts";
 import { bytesToHex } from "../wire/bytes.ts";
@@ -33,6 +33,7 @@ import {
   ROW_POLICY,
 } from "../sqlite/metadata/merge_policy.ts";
 import { DEFAULT_SETTINGS, readInitialSettings, readSettings } from "../sqlite/metadata/restored_settings.ts";
+import { usesLegacyNames } from "../sqlite/metadata/name_rules.ts";
 import { followSettings } from "./setting_copies.ts";
 import {
   areMirrorsEnabled,
@@ -40,7 +41,7 @@ import {
   type MirrorSetting,
   readVirtualTables,
 } from "../sqlite/mirror/virtual_tables.ts";
-import { followSetting, followVirtualTablesSetting } from "./table_settings.ts";
+import { followSetting, followTableSetting } from "./table_settings.ts";
 
 const CLUSTER_KEY = jsonKey<ClusterEntry | undefined>("cluster", undefined);
 /** Metadata key of the cluster ID in a database. */
@@ -81,6 +82,10 @@ interface ClusterEntry {
   readonly virtualTables?: true | undefined;
   /** True if that includes the virtual tables that triggers fill. It is never unset. */
   readonly triggeredTables?: true | undefined;
+  /** True if the tables that version 0.7 excludes by name are replicated. It is never unset. */
+  readonly allNames?: true | undefined;
+  /** True if that was so from the start, so that `rows` covers them. */
+  readonly rowsHaveAllNames?: true | undefined;
   /** The merge mode that the cluster was created with. Older versions omit it, which means "row". */
   readonly merge?: MergeMode | undefined;
   /** The exceptions to that mode, if the cluster was created from a backup that had any. */
@@ -93,9 +98,14 @@ interface ClusterEntry {
 export interface JoiningNode extends PartitionHolder {
   /** Starts replicating tables without a primary key. */
   replicateKeylessTables(): void;
+  replicateAllNames(): void;
   /** Stops capturing tables without a primary key and discards their entries. Nothing may have been published. */
   discardKeylessTables(): void;
-  readonly engine: { readonly nodeId: string; requestMirrors(setting: MirrorSetting): void };
+  readonly engine: {
+    readonly nodeId: string;
+    readonly installed: InstalledState;
+    requestMirrors(setting: MirrorSetting): void;
+  };
 }
 
 /** The node options that determine what is replicated. */
@@ -136,6 +146,8 @@ export function readDatabaseClusterId(dbPath: string): string | undefined {
 export class Membership {
   /** True once the cluster is known to replicate tables without a primary key, or is expected to be new. */
   keylessTables = false;
+  /** True if this database was admitted without comparing the tables that version 0.7 excludes by name. */
+  legacyNames = false;
   /** Which virtual tables the cluster replicated when this database was admitted. */
   mirrorSettings: readonly MirrorSetting[] = [];
   private settingWatch: AbortController | undefined;
@@ -179,6 +191,7 @@ export class Membership {
     // The setting determines which tables are compared.
     const isKeyless = async () => {
       const cluster = await CLUSTER_KEY.get(broker.registry);
+      this.legacyNames = cluster !== undefined && !cluster.rowsHaveAllNames;
       return supportsKeys(broker.registry) && (cluster === undefined ? keyless : cluster.keyless === true);
     };
     const waiting = "waiting for the broker to admit this node";
@@ -315,8 +328,25 @@ export class Membership {
       };
       const context = { setting, nodeId: node.engine.nodeId, isRequested, runtime: this.runtime, signal, enable };
       if (cluster[setting]) enable();
-      else void followVirtualTablesSetting(registry, CLUSTER_KEY, { ...context, isNeeded });
+      else void followTableSetting(registry, CLUSTER_KEY, { ...context, isNeeded });
     }
+    const isLegacy = await retryDatabase(() => usesLegacyNames(db));
+    if (isLegacy) this.followNamesSetting(registry, cluster, node, signal);
+  }
+
+  /** Tells the node when no member excludes tables by name alone any longer. */
+  private followNamesSetting(registry: Registry, cluster: ClusterEntry, node: JoiningNode, signal: AbortSignal): void {
+    if (cluster.allNames) return node.replicateAllNames();
+    const { engine } = node;
+    void followTableSetting(registry, CLUSTER_KEY, {
+      setting: "allNames",
+      nodeId: engine.nodeId,
+      isRequested: true,
+      runtime: this.runtime,
+      signal,
+      isNeeded: () => Promise.resolve(engine.installed.excluded.some(({ reason }) => reason === LEGACY_NAME_REASON)),
+      enable: () => node.replicateAllNames(),
+    });
   }
 
   /** Tells the node when the cluster replicates tables without a primary key, which an operator can enable later. */
@@ -376,6 +406,8 @@ export class Membership {
       schema,
       merge,
       autoincrement: this.initialIds.proposed,
+      allNames: true,
+      rowsHaveAllNames: true,
       mergeTables: tables.length > 0 ? tables : undefined,
       keyless: this.keylessTables || undefined,
     };
@@ -424,7 +456,8 @@ export class Membership {
   }
 
   private newReader(db: Database): Promise<ContentDigestReader> {
-    const { options, keylessTables } = this;
+    const { keylessTables, legacyNames } = this;
+    const options = { ...this.options, legacyNames };
     const { rowidTables } = options;
     return this.retryDatabase(() => new ContentDigestReader(db, options, rowidTables, keylessTables && !rowidTables));
   }

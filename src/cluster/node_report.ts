@@ -16,6 +16,7 @@ export const VERSION_5_FEATURE = "messages-5";
 export const VERSION_6_FEATURE = "messages-6";
 export const VIRTUAL_TABLES_FEATURE = "virtual-tables";
 export const TRIGGERED_TABLES_FEATURE = "triggered-tables";
+export const ALL_NAMES_FEATURE = "all-names";
 export const FILES_2_FEATURE = "files-2";
 export const SURVIVOR_FEATURE = "shrink-survivor";
 /** These names are checked before a feature is used in the whole cluster. */
@@ -25,6 +26,7 @@ const FEATURES = [
   VERSION_5_FEATURE,
   VIRTUAL_TABLES_FEATURE,
   TRIGGERED_TABLES_FEATURE,
+  ALL_NAMES_FEATURE,
   FILES_2_FEATURE,
   VERSION_6_FEATURE,
   SURVIVOR_FEATURE,

@@ -5,19 +5,27 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import { runTask, type TaskContext } from "../core/task_runner.ts";
 import type { MirrorSetting } from "../sqlite/mirror/virtual_tables.ts";
 import { readNodeReports } from "./node_directory.ts";
-import { listNodesWithout, TRIGGERED_TABLES_FEATURE, VIRTUAL_TABLES_FEATURE } from "./node_report.ts";
+import {
+  ALL_NAMES_FEATURE,
+  listNodesWithout,
+  TRIGGERED_TABLES_FEATURE,
+  VIRTUAL_TABLES_FEATURE,
+} from "./node_report.ts";
 
 const VERSION_POLL_INTERVAL_MS = 5_000;
 /** The entry is polled as well as watched, because a notification can be lost. */
 const SETTING_POLL_INTERVAL_MS = 30_000;
 
-const SETTINGS: Record<MirrorSetting, { readonly feature: string; readonly subject: string }> = {
+type TableSetting = MirrorSetting | "allNames";
+
+const SETTINGS: Record<TableSetting, { readonly feature: string; readonly subject: string }> = {
   virtualTables: { feature: VIRTUAL_TABLES_FEATURE, subject: "virtual tables" },
   triggeredTables: { feature: TRIGGERED_TABLES_FEATURE, subject: "indexes that triggers fill" },
+  allNames: { feature: ALL_NAMES_FEATURE, subject: "tables that version 0.7 excludes by name" },
 };
 
 interface SettingContext {
-  readonly setting: MirrorSetting;
+  readonly setting: TableSetting;
   readonly nodeId: string;
   /** True if this node asks the cluster for the setting. */
   readonly isRequested: boolean;
@@ -52,10 +60,10 @@ export function followSetting<Entry>(
 }
 
 /**
- * A node without mirror tables would park their changes and lose the use of the write lease, so the option on one node
- * enables them on all, once no node runs an older version.
+ * An older node would skip the changes to these tables, or park them and lose the use of the write lease. One node's
+ * request therefore enables the setting on all, once no node runs an older version.
  */
-export function followVirtualTablesSetting<Entry extends { readonly [Setting in MirrorSetting]?: true | undefined }>(
+export function followTableSetting<Entry extends { readonly [Setting in TableSetting]?: true | undefined }>(
   registry: Registry,
   key: RegistryKey<Entry | undefined>,
   context: SettingContext,

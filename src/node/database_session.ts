@@ -93,7 +93,13 @@ export class DatabaseSession {
       const areIdsReady = hasInternalTables(db) || membership.initialIds.applyBatch(db);
       if (!areIdsReady && membership.allowsBatches(db)) return false;
       membership.beforeCapture(db);
-      if (!hasInternalTables(db)) replication.engine.configure({ mergePolicy: initialMergePolicy(), ...mirrors });
+      if (!hasInternalTables(db)) {
+        replication.engine.configure({
+          mergePolicy: initialMergePolicy(),
+          allNames: !membership.legacyNames,
+          ...mirrors,
+        });
+      }
       const isComplete = membership.allowsBatches(db) ? replication.installBatch() : replication.install();
       membership.storeInitialDigests(db);
       return isComplete;

@@ -108,7 +108,10 @@ export interface ResumePoint {
 }
 
 /** What an installation adopts. Without a setting, it keeps what the database has. */
-export type InstallSettings = Pick<InstallRequest, "keylessTables" | MirrorSetting | "mergePolicy" | "undo">;
+export type InstallSettings = Pick<
+  InstallRequest,
+  "allNames" | "keylessTables" | MirrorSetting | "mergePolicy" | "undo"
+>;
 
 interface LoadedSchema {
   readonly applier: Applier;

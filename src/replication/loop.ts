@@ -250,6 +250,11 @@ export class Replication {
     this.captureScheduler.reinstallWith({ keylessTables: true });
   }
 
+  /** Schedules an installation that captures the tables that version 0.7 excludes by name. */
+  replicateAllNames(): void {
+    this.captureScheduler.reinstallWith({ allNames: true });
+  }
+
   /** Stops capturing the tables without a primary key and discards their entries. Call it before `connect`. */
   discardKeylessTables(): void {
     this.requireStableSchema();

@@ -48,8 +48,9 @@ function listKeylessTables(db: Database, { effective }: CommandContext): Keyless
   const installed = hasInternalTables(db) ? readCapturedTables(db).tables : [];
   const captured = new Map(installed.map((table) => [fold(table.name), table]));
   return [...readSchema(db, false, true).tables]
-    .filter(([name, { identity }]) =>
-      identity !== "primary key" && (captured.has(name) || getExclusionReason(name, patterns, true) === undefined)
+    .filter(([name, table]) =>
+      table.identity !== "primary key" &&
+      (captured.has(name) || getExclusionReason(name, patterns, table) === undefined)
     )
     .sort(([a], [b]) => a < b ? -1 : 1)
     .map(([name, table]) => {

@@ -12,7 +12,7 @@ import {
 } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { ProblemCode } from "../../core/problems.ts";
-import { getExclusionReason, isMirror, type TablePatterns } from "../../core/table_filter.ts";
+import { getExclusionReason, hasLegacyName, isMirror, type TablePatterns } from "../../core/table_filter.ts";
 import { hasReachedAffinity, typeForAffinity } from "../../sqlite/catalog/affinity.ts";
 import { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { isStatementRejected } from "../../sqlite/driver/connection.ts";
@@ -267,12 +267,15 @@ export class TableMapping {
   }
 
   private computeTarget(shape: TableShape, originSchemaKnown: boolean): ApplyTarget {
-    const excluded = getExclusionReason(shape.table, this.patterns);
-    if (excluded !== undefined) return { kind: "skip", reason: excluded };
     const { names, captured, schema } = this.installed;
+    const excluded = getExclusionReason(shape.table, this.patterns, schema.tables.get(fold(shape.table)) ?? shape);
+    if (excluded !== undefined) return { kind: "skip", reason: excluded };
     const known = names.resolveTable(shape.table);
     if (known === undefined) return park(shape.table, MISSING_TABLE_REASON, "missing_table");
     if (known.state === "dropped") return { kind: "skip", reason: "the table was dropped on this node" };
+    if (known.state === "excluded" && hasLegacyName(shape.table)) {
+      return park(known.name, "this node has not started to replicate the table yet");
+    }
     if (known.state === "excluded") return { kind: "skip", reason: "the table is excluded on this node" };
     const table = captured.get(fold(known.name));
     if (table === undefined) {

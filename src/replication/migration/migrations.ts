@@ -4,7 +4,7 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
-import { readLocalSchema } from "../../schema/admin.ts";
+import { hasUnmergedObjects, readLocalSchema } from "../../schema/admin.ts";
 import { readAppliedSchema } from "../../schema/cluster_schema.ts";
 import { findRetainedTables, omitTables } from "../../schema/reconcile.ts";
 import type { SchemaReplicator } from "../../schema/replicator.ts";
@@ -233,7 +233,8 @@ export class Migrations implements LeaseMigrations {
     if (!this.sender.hasImage && pending.exported === undefined && !pending.isDiscarded) {
       const isSupported = isDecided || (schema.isKnown ? schema.isReplicated && maySendImages() : undefined);
       if (isSupported === undefined) return;
-      const isImpossible = !isSupported || this.isOnStandby || (schema.isOutdated && schema.hasMismatch);
+      const isImpossible = !isSupported || this.isOnStandby || (schema.isOutdated && schema.hasMismatch) ||
+        (!isDecided && hasUnmergedObjects(db));
       const reason = isImpossible || isDecided ? undefined : findUncopyable(db, pending.replaced);
       if (isImpossible || reason !== undefined || (route === "undecided" && !this.mayHaveEffect(pending))) {
         this.write(() => abandonImage(db));

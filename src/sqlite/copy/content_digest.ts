@@ -5,8 +5,8 @@ import type { Database, DriverValue, Row, Statement } from "../../core/database_
 import {
   getExclusionReason,
   isBackupToolTable,
-  isMigrationHistoryTable,
   isMirror,
+  recordsMigrations,
   type TablePatterns,
 } from "../../core/table_filter.ts";
 import { SqlText, type SqlValue } from "../../wire/change.ts";
@@ -18,7 +18,7 @@ import { fold, id } from "../driver/quote.ts";
 import { diffMigrationHistories, listMigrations, readMigrationHistories } from "../ddl/migration_tables.ts";
 import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
-import { hasDerivedKey, listStoredColumns } from "../catalog/keyless_tables.ts";
+import { listStoredColumns } from "../catalog/keyless_tables.ts";
 
 /** The number of rows read per statement. No snapshot is held between statements. */
 const BATCH_ROWS = 2_000;
@@ -60,7 +60,7 @@ export class ContentDigestReader {
     const contents: Record<string, TableDigest> = {};
     for (const [name, table] of tables) {
       if (isMirror(name)) continue;
-      if (getExclusionReason(table.name, this.patterns, hasDerivedKey(table)) !== undefined) continue;
+      if (getExclusionReason(table.name, this.patterns, table) !== undefined) continue;
       const columns = [...listStoredColumns(table)].sort((a, b) => fold(a) < fold(b) ? -1 : 1).map(id);
       const next = this.createBatchReader(table, exactColumns(columns));
       let [rows, digest] = [0, 0];
@@ -122,7 +122,8 @@ export async function findTablesLosingData(
   }
   const read = (db: Database, include: readonly string[]) =>
     new ContentDigestReader(db, { include, exclude: [] }, true).read(runRead, pause);
-  const isHistory = (name: string) => isMigrationHistoryTable(name) || Object.hasOwn(histories, fold(name));
+  const isHistory = (name: string) =>
+    recordsMigrations(name, currentSchema.tables.get(fold(name))) || Object.hasOwn(histories, fold(name));
   const rows = await read(current, names.filter((name) => !isHistory(name)));
   const nonEmpty = Object.keys(rows);
   // The replacement may be large, so read only the tables that have rows in the current database.

@@ -1,6 +1,6 @@
 /** Makes an image of whole tables, for databases that share no history of migrations: in a resync or a restore. */
 import type { Database } from "../../core/database_interface.ts";
-import { isExcludedByUser, isMigrationHistoryTable, type TablePatterns } from "../../core/table_filter.ts";
+import { isExcludedByUser, recordsMigrations, type TablePatterns } from "../../core/table_filter.ts";
 import { readMigrationHistories } from "../ddl/migration_tables.ts";
 import { readSchemaObjects } from "../ddl/schema_objects.ts";
 import { readUserVersion } from "../ddl/user_version.ts";
@@ -38,7 +38,9 @@ export function planImage(
   const step = before === undefined
     ? { before: identifyByName(readSchemaObjects(db)), after: identifyByName(after.objects) }
     : { before, after };
-  const copied = all.filter(({ name }) => !isExcludedByUser(name, patterns) || isMigrationHistoryTable(name));
+  const copied = all.filter(({ name, columns }) =>
+    !isExcludedByUser(name, patterns) || recordsMigrations(name, { columns })
+  );
   return { step, plan: planTables(step, new Set(copied.map(({ name }) => fold(name)))), copied };
 }
 

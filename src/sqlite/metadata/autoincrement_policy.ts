@@ -102,7 +102,7 @@ export function findReasonToSkip(db: Database, table: Table, schema: Schema): st
 /** Returns the replicated tables in which SQLite assigns IDs without a partition. */
 export function findCollidingTables(db: Database, { tables }: Schema, patterns: TablePatterns): Table[] {
   return [...tables.values()].filter((table) =>
-    table.assignedKey && !isAutoincrement(table) && getExclusionReason(table.name, patterns) === undefined &&
+    table.assignedKey && !isAutoincrement(table) && getExclusionReason(table.name, patterns, table) === undefined &&
     !hasGivenIds(db, table)
   );
 }
