@@ -26,6 +26,11 @@ const MAX_CHECK_BYTES = 512 * 1024;
 /** Only this many of the newest displaced rows are tracked, because conflicts may arrive continuously. */
 const MAX_TRACKED_ROWS = 10_000;
 
+/** Matches the columns in which frameworks record when a row was written. */
+const WRITE_TIME_COLUMN = /^(date_?)?(created|inserted|updated|modified)(_?(at|on|date|time))?$/i;
+/** Matches the columns that hold a name. Unlike a generated number or code, a name is equal by intent. */
+const NAME_COLUMN = /(name|title|label|slug|tag)$/i;
+
 type Row = readonly SqlValue[];
 
 /** A foreign key, resolved to column indexes in the child and parent tables. */
@@ -274,6 +279,9 @@ export class DuplicateRows {
     const values = row && !this.unrepairable.has(name) ? this.redirectReferences(table.references, row) : undefined;
     if (row === undefined || values === undefined || !result.reserve(name, pending.encodeUniqueValues(values))) return;
     const own = writer.canonicalizeKey(key);
+    if (writer.canonicalizeKey(writer.extractKey(values)) !== own) {
+      return this.planKeyChange(table, key, values, result);
+    }
     const holder = writer.findConflictingKeys(values).find((other) => writer.canonicalizeKey(other) !== own);
     if (holder === undefined) {
       result.bytes += estimateBytes(values);
@@ -293,6 +301,31 @@ export class DuplicateRows {
       this.unrepairable.add(name);
       this.onUnrepairable(local.table.name);
     }
+  }
+
+  /**
+   * Plans the next step for a row whose key contains the reference, as in a join table. One check writes the row under
+   * its new key, and a later one deletes the original, because the keys can belong to different shards.
+   */
+  private planKeyChange(table: ChildTable, oldKey: Row, values: Row, result: CheckResult): void {
+    const { local, local: { writer, pending } } = table;
+    const [name, newKey] = [formatRowId(table, oldKey), writer.extractKey(values)];
+    if (pending.hasEntry(newKey) || !result.reserve(name, [formatRowId(table, newKey)])) return;
+    const existing = writer.read(newKey);
+    const collides = existing === undefined
+      ? writer.findConflictingKeys(values).length > 0
+      : local.table.columns.some((column, i) =>
+        !isIdenticalValue(values[i]!, existing[i]!) && !WRITE_TIME_COLUMN.test(column)
+      );
+    if (collides) {
+      this.unrepairable.add(name);
+      return this.onUnrepairable(local.table.name);
+    }
+    const change: Change = existing === undefined
+      ? { op: OP_UPDATE, seq: 0, stamp: 0n, values }
+      : { op: OP_DELETE, seq: 0, stamp: 0n, values: oldKey };
+    result.bytes += estimateBytes(values);
+    result.repairs.set(name, { table: table.name, key: existing === undefined ? newKey : oldKey, change });
   }
 
   /** Returns the losing and winning rows of a conflict, or undefined if their keys may be data of their own. */
@@ -367,20 +400,22 @@ export class DuplicateRows {
   /**
    * Decides whether two rows are the same record. All non-key values must match, because two people can choose the same
    * name. The values must also include text or a reference, because two orders can receive the same number.
+   * Rows with the same UNIQUE name may have been written at different times.
    * @returns "undecided" if the rows differ only in references, whose parent rows may yet prove to be the same record.
    */
   private compareRecords(
     row: Row,
     other: Row,
-    { local: { table }, references }: ChildTable,
+    { local: { table, uniqueInputs }, references }: ChildTable,
   ): "same" | "undecided" | "different" {
     const referenceColumns = new Set(references.flatMap(({ columns }) => columns));
     const [first, second] = [
       this.redirectReferences(references, row) ?? row,
       this.redirectReferences(references, other) ?? other,
     ];
+    const hasName = uniqueInputs.values().some((column) => NAME_COLUMN.test(table.columns[column] ?? ""));
     const valueColumns = table.columns.map((_, column) => column).filter((column) =>
-      !table.keyIndexes.includes(column)
+      !table.keyIndexes.includes(column) && !(hasName && WRITE_TIME_COLUMN.test(table.columns[column]!))
     );
     const differing = valueColumns.filter((column) => !isIdenticalValue(first[column]!, second[column]!));
     const isDifferent = differing.some((column) =>
@@ -397,9 +432,12 @@ export class DuplicateRows {
     const { mapping } = this.node;
     if (this.tableCache?.mapping === mapping) return this.tableCache.tables;
     const keys = Map.groupBy(readForeignKeys(this.db), ({ from }) => from);
+    const parents = new Set([...keys.values()].flat().map(({ to }) => to));
     const tables = [...keys].flatMap(([name, keys]): ChildTable[] => {
       const local = this.findLocalTable(name);
-      const references = local === undefined ? [] : keys.flatMap((key) => this.resolveReference(local, key) ?? []);
+      const references = local === undefined
+        ? []
+        : keys.flatMap((key) => this.resolveReference(local, key, parents.has(name)) ?? []);
       return local === undefined || references.length === 0 ? [] : [{ name, local, references }];
     });
     const referringIds = new Set(
@@ -416,11 +454,12 @@ export class DuplicateRows {
 
   /**
    * Resolves a foreign key. Returns undefined if it does not match the parent's columns, or if it is part of the
-   * child's primary key, because a different key would make it a different row.
+   * primary key of a table that has children itself, which a different key would orphan.
    */
   private resolveReference(
     { table }: LocalTable,
     { to, columns: names, parents: parentNames }: ForeignKey,
+    hasChildren: boolean,
   ): Reference | undefined {
     const parent = this.findLocalTable(to);
     if (parent === undefined) return undefined;
@@ -430,7 +469,7 @@ export class DuplicateRows {
       parent.table.columns,
     );
     const isInvalid = [...columns, ...parentColumns].includes(-1) || columns.length !== parentColumns.length;
-    if (isInvalid || columns.some((column) => table.keyIndexes.includes(column))) return undefined;
+    if (isInvalid || (hasChildren && columns.some((column) => table.keyIndexes.includes(column)))) return undefined;
     return { columns, parent, parentColumns, isIndexed: hasIndexOn(this.db, table, columns) };
   }
 

@@ -98,7 +98,6 @@ export class ForeignKeyRepair {
 
   /** Performs one unit of work. Returns the time until the next call is due, in milliseconds. */
   step(now: number, inCommitWindow: CommitWindowRunner): number {
-    if (!this.isEnabled()) return Infinity;
     const { state, context } = this;
     this.markConfirmedDuplicates(inCommitWindow);
     if (state.kind === "idle") return this.checkIfDue(now);
@@ -135,6 +134,8 @@ export class ForeignKeyRepair {
     if (next === undefined) return Infinity;
     const after = Math.max(next, this.notBefore);
     if (now < after) return after - now;
+    // Ask only now, because the answer can take a request to the registry.
+    if (!this.isEnabled()) return BUSY_RETRY_MS;
     const work = this.findWork();
     const pauseEnd = now + PAUSE_FACTOR * (this.context.now() - now);
     if (work === undefined) {

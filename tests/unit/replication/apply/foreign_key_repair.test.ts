@@ -97,7 +97,39 @@ test("does not merge rows that differ in another column or share only a number",
   assert.deepEqual(a.rows("SELECT text FROM about"), [["written by a"], ["written by b"]]);
 });
 
-test("leaves a foreign key that is part of the primary key unchanged, and tolerates one that matches no key", async () => {
+test("merges rows with the same name that were created at different times, but not those with the same number", async () => {
+  await using pair = await corePair(`CREATE TABLE tag(id INTEGER PRIMARY KEY, name TEXT UNIQUE, created_at, updatedAt);
+    CREATE TABLE invoice(id INTEGER PRIMARY KEY, number TEXT UNIQUE, created_at);
+    CREATE TABLE line(id INTEGER PRIMARY KEY, tag REFERENCES tag, invoice REFERENCES invoice)`);
+  for (const [member, id] of [[pair.a, 1], [pair.b, 64]] as const) {
+    member.run(`INSERT INTO tag VALUES (${id}, 'x', ${id}, ${id}); INSERT INTO invoice VALUES (${id}, 'R-7', ${id});
+      INSERT INTO line VALUES (${id}, ${id}, ${id})`);
+  }
+  await pair.converged("tag", "invoice", "line");
+  assert.deepEqual(pair.a.rows("SELECT * FROM line"), [[1, 64, 1], [64, 64, 64]]);
+});
+
+for (const key of ["", ", UNIQUE (note, tag)"]) {
+  test(`repairs a join table without a primary key${key}`, async () => {
+    const schema = `CREATE TABLE tag(id INTEGER PRIMARY KEY, name TEXT UNIQUE);
+      CREATE TABLE tagged(tag INTEGER NOT NULL REFERENCES tag, note INTEGER NOT NULL${key})`;
+    await using pair = await corePair(schema, { keylessTables: true });
+    pair.a.run("INSERT INTO tag VALUES (1, 'x'); INSERT INTO tagged VALUES (1, 1), (1, 2)");
+    pair.b.run("INSERT INTO tag VALUES (64, 'x'); INSERT INTO tagged VALUES (64, 2), (64, 3)");
+    await pair.converged("tag", "tagged");
+    assert.deepEqual(pair.a.rows("SELECT * FROM tagged ORDER BY 2"), [[64, 1], [64, 2], [64, 3]]);
+  });
+}
+
+test("keeps a row whose redirected key belongs to a row with other values", async () => {
+  await using pair = await corePair(`${THINGS}; CREATE TABLE about(model INTEGER PRIMARY KEY REFERENCES model, text)`);
+  pair.a.run("INSERT INTO model VALUES (1, 'x'); INSERT INTO about VALUES (1, 'a')");
+  pair.b.run("INSERT INTO model VALUES (64, 'x'); INSERT INTO about VALUES (64, 'b')");
+  await pair.converged("model", "about");
+  assert.deepEqual(pair.a.rows("SELECT * FROM about"), [[1, "a"], [64, "b"]]);
+});
+
+test("repairs a foreign key that is part of the primary key, and tolerates one that matches no key", async () => {
   await using pair = await corePair(`CREATE TABLE tag(id INTEGER PRIMARY KEY, name TEXT UNIQUE);
     CREATE TABLE tagged(note INTEGER, tag INTEGER REFERENCES tag, PRIMARY KEY (note, tag));
     CREATE TABLE place(a INTEGER, b INTEGER, name TEXT UNIQUE, PRIMARY KEY (a, b));
@@ -108,7 +140,7 @@ test("leaves a foreign key that is part of the primary key unchanged, and tolera
   b.run(`INSERT INTO tag VALUES (64, 'x'); INSERT INTO tagged VALUES (2, 64), (3, 64);
     INSERT INTO place VALUES (64, 1, 'x'); INSERT INTO visit VALUES (2, 64)`);
   await pair.converged("tag", "tagged", "place", "visit");
-  assert.deepEqual(a.rows("SELECT * FROM tagged ORDER BY 1, 2"), [[1, 1], [2, 1], [2, 64], [3, 64]]);
+  assert.deepEqual(a.rows("SELECT * FROM tagged ORDER BY 1, 2"), [[1, 64], [2, 64], [3, 64]]);
   assert.deepEqual(a.rows("SELECT * FROM visit"), [[1, 1], [2, 64]]);
 });
 
