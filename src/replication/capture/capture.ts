@@ -85,6 +85,7 @@ export class Capture {
   private readonly restores: RestoreBarrierStore;
   readonly backlog = new PublishBacklog();
   private isHolding = false;
+  private heldTables: ReadonlySet<string> = new Set();
   /** Set by a scan that has found BULK_ENTRIES in one log. */
   hasBulkChanges = false;
   private isFirstScan = true;
@@ -144,6 +145,20 @@ export class Capture {
     this.placements = placements;
     for (const name of [...this.scannedTo.keys()]) if (!tables.has(name)) this.forgetTable(name);
     this.version = version;
+  }
+
+  /**
+   * Makes reading pass over the entries of these tables, which stay pending.
+   * @returns true if a table is no longer held. Restart the publishers then, so that its entries are read.
+   */
+  holdTables(tables: ReadonlySet<string>): boolean {
+    const hasReleased = !this.heldTables.isSubsetOf(tables);
+    this.heldTables = tables;
+    return hasReleased;
+  }
+
+  isTableHeld(table: string): boolean {
+    return this.heldTables.has(table);
   }
 
   /** Forgets all positions, because another connection has rewritten the change logs. */
@@ -416,6 +431,7 @@ export class Capture {
       let begun = false;
       let newest: Change | undefined;
       newPositions.set(table, end);
+      if (this.isTableHeld(table)) continue;
       for (const change of this.readShardChanges(shard, table, source, after, end)) {
         if (full) {
           newPositions.set(table, change.seq - 1);

@@ -14,16 +14,25 @@ import { EXACT_COLLATION } from "../../wire/counted_rows.ts";
 /** An unreachable registry is reported as a problem after this many consecutive failures. */
 const REPORT_AFTER_FAILURES = 8;
 
+const MISPLACED_ADVICE = "Other tables are still published. Drop the constraint to publish this table's changes. " +
+  "To keep it, start a new cluster: drop it for now, stop the application's writes, run `marmot wait --nodes all` on every node, " +
+  "stop all nodes, run `marmot cleanup` and add the constraint on each, and start them again.";
+
 export class TablePlacements {
   private readonly agreed = new Map<string, TablePlacement>();
   private isRequesting = false;
   private failures = 0;
-  /** The last installed schema that was found compatible with the agreed placements. */
+  /** The last installed schema that was compared with the agreed placements. */
   private validatedSchema: InstalledState | undefined;
   /** Raised while publishing is blocked because a placement cannot be agreed or conflicts with a table's schema. */
   readonly blocked: Condition;
 
-  constructor(private readonly shards: number, problems: Problems) {
+  /** @param holdTables receives the folded names of the tables that must not be published under the current schema */
+  constructor(
+    private readonly shards: number,
+    problems: Problems,
+    private readonly holdTables?: (tables: ReadonlySet<string>) => void,
+  ) {
     this.blocked = problems.condition({ subject: "node", message: "publishing blocked by shard placement" });
   }
 
@@ -33,26 +42,23 @@ export class TablePlacements {
   }
 
   /**
-   * Returns true if rows may be published: every table has an agreed placement that suits its current schema. With one
-   * shard, no agreement is needed.
+   * Returns true if rows may be published: every table has an agreed placement. With one shard, no agreement is needed.
+   * A table whose placement does not suit its schema is held back and reported.
    */
   canPublish(installed: InstalledState): boolean {
     if (this.shards === 1 || this.validatedSchema === installed) return true;
-    const misplaced = [...installed.captured].find(([name, table]) =>
+    if ([...installed.logs].some((name) => !this.agreed.has(name))) return false;
+    const misplaced = [...installed.captured].filter(([name, table]) =>
       this.agreed.get(name)?.placement === "rows" && choosePlacement(table) === "whole"
     );
-    if (misplaced !== undefined) {
-      this.blocked.raise(
-        `Cannot publish changes: table ${
-          misplaced[1].name
-        } has a UNIQUE constraint or a collation that requires a single shard, ` +
-          `but the cluster spreads its rows across ${this.shards} shards. Drop the constraint, or exclude the table on every node.`,
-      );
-      return false;
-    }
-    if ([...installed.logs].some((name) => !this.agreed.has(name))) return false;
+    this.holdTables?.(new Set(misplaced.map(([name]) => name)));
     this.validatedSchema = installed;
-    this.blocked.clear();
+    const causes = misplaced.map(([, { name }]) =>
+      `table ${name} has a UNIQUE constraint or a collation that requires a single shard, ` +
+      `but the cluster spreads its rows across ${this.shards} shards`
+    );
+    if (causes.length === 0) this.blocked.clear();
+    else this.blocked.raise(`Cannot publish changes: ${causes.join("; ")}. ${MISPLACED_ADVICE}`);
     return true;
   }
 

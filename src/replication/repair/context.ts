@@ -111,11 +111,11 @@ export class RepairContext {
     return applier.getAcceptanceState(shard).keys().every((origin) => requesters.has(origin));
   }
 
-  /** Returns the table's shape, or undefined if the table is not captured or is parked. */
+  /** Returns the table's shape, or undefined if the table is not captured, or is parked or held. */
   getShape(table: string): TableShape | undefined {
     const { installed, mapping } = this.components;
     const captured = installed.captured.get(table);
-    if (captured === undefined) return undefined;
+    if (captured === undefined || this.components.capture.isTableHeld(table)) return undefined;
     const { columns, key, fingerprint, affinities } = mapping.logs.get(table)!.shape;
     const shape = { table: captured.name, columns, key, fingerprint, affinities };
     return this.resolveTable(shape) === undefined ? undefined : shape;

@@ -9,6 +9,7 @@ import { RunningNode } from "../../../../src/node/node.ts";
 import { tryLockNode } from "../../../../src/state/data_directory.ts";
 import { TablePlacements } from "../../../../src/replication/capture/table_placement.ts";
 import { systemRuntime } from "../../../../src/runtime/system_runtime.ts";
+import { IS_ENTRY, logName } from "../../../../src/sqlite/changelog/triggers.ts";
 import { corePair } from "../../../harness/core_pair.ts";
 import { createProblems, createRecordingLog } from "../../../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../../../harness/memory_stream.ts";
@@ -48,11 +49,11 @@ function memoryRegistry() {
   };
 }
 
-test("stops publishing while a table that is spread across shards has a UNIQUE constraint", async () => {
+test("holds back only the table that is spread across shards and has a UNIQUE constraint", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   using app = new DatabaseSync(path);
-  app.exec(`PRAGMA journal_mode = WAL; ${TABLE}`);
+  app.exec(`PRAGMA journal_mode = WAL; ${TABLE}; CREATE TABLE other(id INTEGER PRIMARY KEY)`);
   const place = { dbPath: path, folder: folder.file("app.db-marmot"), created: false };
   mkdirSync(place.folder);
   const streams = [new MemoryStream("changes-1"), new MemoryStream("changes-2")];
@@ -78,8 +79,15 @@ test("stops publishing while a table that is spread across shards has a UNIQUE c
       "publishing blocked by shard placement",
     ]);
     assert.deepEqual(published(), before);
+    const countPending = (table: string) =>
+      app.prepare(`SELECT count(*) AS n FROM "${logName(table)}" WHERE ${IS_ENTRY}`).get()!.n;
+    app.exec("BEGIN; INSERT INTO t VALUES (3, 'b'); INSERT INTO other VALUES (1), (2), (3), (4); COMMIT");
+    const held = countPending("t");
+    while (countPending("other") !== 0) await runtime.clock.sleep(5, signal);
+    assert.equal(countPending("t"), held);
     app.exec("DROP INDEX i");
     await node.settled(signal);
+    assert.equal(countPending("t"), 0);
     assert.deepEqual(node.status().stops, []);
   } finally {
     await node.stop();
