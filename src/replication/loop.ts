@@ -116,7 +116,7 @@ export class Replication {
     const { clock, log, random } = runtime;
     const readOnly = options.tables.readOnly === true;
     const wake = () => this.alarm.ring();
-    const placements = this.placements = new TablePlacements(shards, problems);
+    const placements = this.placements = new TablePlacements(shards, problems, (tables) => this.holdTables(tables));
     const commits = this.commits = new CommitWatcher(db);
     const windows = new CommitWindows(db, runtime, {
       // The delay protects application transactions that read and then write. A read-only replica has none.
@@ -158,7 +158,7 @@ export class Replication {
       },
       receives: (shard) => link.subscribers[shard]?.stopped.reason === undefined,
       wake,
-      mayRepairForeignKeys: () => schema.isReplicated && !readOnly,
+      mayRepairForeignKeys: readOnly ? undefined : () => schema.isReplicated || options.maySendVersion5(),
       copiesMigrations: options.maySendImages !== undefined,
     });
     const shared = { db, runtime, problems, engine, schema, link, commits, inCommitWindow, wake };
@@ -171,6 +171,10 @@ export class Replication {
     const { waiters } = options.lease;
     this.applyScheduler = new ApplyScheduler({ ...steps, windows, wal, metadataBackup, lease, waiters });
     this.reporter = new StatusReporter({ ...steps, file, windows, lease, locks: this.stepErrors.locks });
+  }
+
+  private holdTables(tables: ReadonlySet<string>): void {
+    if (this.engine.capture.holdTables(tables)) this.engine.restartPublishers("a table can be published again");
   }
 
   private createCaptureScheduler(): CaptureScheduler {
