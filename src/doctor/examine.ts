@@ -22,7 +22,7 @@ import { checkConnections } from "./connection_check.ts";
 import { buildFindings, describeOrphans, type FindingItem, type Findings, type Observations } from "./findings.ts";
 import { findOrphans, isCaughtUp } from "./orphan_check.ts";
 import { checkProxy, checkProxySettings } from "./proxy_check.ts";
-import { checkExcludedTables, checkSchema, type TableSettings } from "./schema_check.ts";
+import { checkSchema, listExcludedTables, type TableSettings } from "./schema_check.ts";
 import { checkFreePages } from "./space_check.ts";
 import { checkTimestampConflicts } from "./timestamp_conflicts.ts";
 import { checkVerification } from "./verification_check.ts";
@@ -77,12 +77,13 @@ export async function examine(
   const found = isCertain ? { orphaned_rows: items } : { possible_orphans: items.map(({ sql: _, ...item }) => item) };
   const timestamps = withDatabase(report.db, { readOnly: true }, checkTimestampConflicts);
   const space = withDatabase(report.db, { readOnly: true }, checkFreePages);
-  const excluded = withDatabase(report.db, { readOnly: true }, (db) => checkExcludedTables(db, settings));
+  const excluded = withDatabase(report.db, { readOnly: true }, (db) => listExcludedTables(db, settings));
   const connections = report.running ? await checkConnections(report.db, context.runtime, context.signal) : {};
-  return buildFindings(
-    { ...observe(report, settings, BUSY_TIMEOUT_MS), ...found, ...timestamps, ...space, ...excluded, ...connections },
+  const findings = buildFindings(
+    { ...observe(report, settings, BUSY_TIMEOUT_MS), ...found, ...timestamps, ...space, ...connections },
     dbPath,
   );
+  return excluded.length === 0 ? findings : { ...findings, excluded };
 }
 
 /**

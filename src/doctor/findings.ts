@@ -144,12 +144,6 @@ const ADVICE = {
     consequence: "Each node has different rows in these tables, so the application behaves differently on each.",
     remedy: () => "Remove the cause, or start Marmot with --exclude TABLE if the table is meant to be local.",
   },
-  excluded_tables: {
-    severity: "warning",
-    title: (count) => `${tables(count)} with rows excluded from replication`,
-    consequence: "These rows exist only on this node.",
-    remedy: () => "Nothing is needed if the tables are meant to be local. Otherwise correct --exclude or --include.",
-  },
   uncompared_tables: {
     severity: "warning",
     title: (count) => `${tables(count)} formerly excluded or renamed, and not yet compared with all nodes`,
@@ -309,6 +303,8 @@ export interface Findings {
   readonly warnings: number;
   /** Worst first. */
   readonly findings: readonly Finding[];
+  /** The excluded tables that have rows. They are no finding, because they are normally meant to be local. */
+  readonly excluded?: readonly string[];
 }
 
 export function listFindingKinds(severity: Severity): FindingKind[] {

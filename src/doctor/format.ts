@@ -21,7 +21,13 @@ export function formatFindings(report: Findings, dbPath: string, isLeased = fals
     ? `No problems found in ${dbPath}.`
     : `Found ${formatTotals(report)} in ${dbPath}.`;
   // A report without errors is easily taken as proof that the application can write on several nodes.
-  return [...blocks, ...report.errors === 0 && !isLeased ? [NOT_CHECKED] : [], totals].join("\n\n");
+  if (report.errors === 0 && !isLeased) blocks.push(NOT_CHECKED);
+  if (report.excluded?.length) {
+    blocks.push(
+      joinLines(["Excluded tables, whose rows exist only on this node:", ...wrap(report.excluded.join(", "), "-", 2)]),
+    );
+  }
+  return [...blocks, totals].join("\n\n");
 }
 
 /** Returns one line with the totals and the errors' titles, or undefined if there are no findings. */

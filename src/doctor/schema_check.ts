@@ -98,18 +98,14 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
 }
 
 /** Lists the excluded tables that have rows, other than migration history. A pattern can match more than was meant. */
-export function checkExcludedTables(db: Database, settings: TableSettings): Observations {
+export function listExcludedTables(db: Database, settings: TableSettings): string[] {
   const patterns = readEffectiveFilter(db, settings);
   const { tables, skipped } = readSchema(db, true);
-  const items = [...tables.values(), ...skipped.filter(({ isShadow }) => !isShadow)].flatMap(({ name }) => {
-    const detail = getExclusionReason(name, patterns);
-    if (detail === undefined || isMirror(name) || name === CHANGED_PATHS_TABLE || holdsMigrationHistory(db, name)) {
-      return [];
-    }
+  return [...tables.values(), ...skipped.filter(({ isShadow }) => !isShadow)].map(({ name }) => name)
+    .filter((name) => getExclusionReason(name, patterns) !== undefined && !holdsMigrationHistory(db, name))
+    .filter((name) => !isMirror(name) && name !== CHANGED_PATHS_TABLE)
     // Reading a virtual table may need a module that only the application has.
-    return !tables.has(fold(name)) || hasRows(db, name) ? { table: name, detail } : [];
-  });
-  return { excluded_tables: items };
+    .filter((name) => !tables.has(fold(name)) || hasRows(db, name)).sort();
 }
 
 /** Returns an item for each table that has a description. */

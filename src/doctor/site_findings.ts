@@ -24,7 +24,7 @@ const SITE_WIDE: readonly FindingKind[] = [
   "no_backup",
 ];
 
-export interface DatabaseFindings {
+export interface DatabaseFindings extends Pick<Findings, "excluded"> {
   readonly label: string;
   readonly db: string;
   readonly findings: readonly Finding[];
@@ -43,7 +43,8 @@ export function mergeFindings(databases: readonly DatabaseFindings[]): Findings 
   const order = [...listFindingKinds("error"), ...listFindingKinds("warning")];
   findings.sort((a, b) => order.indexOf(a.kind) - order.indexOf(b.kind));
   const errors = findings.filter(({ severity }) => severity === "error").length;
-  return { errors, warnings: findings.length - errors, findings };
+  const excluded = databases.flatMap(({ label, excluded = [] }) => excluded.map((table) => `${table} (${label})`));
+  return { errors, warnings: findings.length - errors, findings, ...excluded.length > 0 && { excluded } };
 }
 
 function labelItems({ kind, items, count }: Finding, label: string): readonly FindingItem[] {

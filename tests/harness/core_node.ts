@@ -31,6 +31,8 @@ export interface CoreNodeOptions {
   readonly rowidTables?: boolean;
   /** Whether tables without a primary key are replicated, as in a new cluster. */
   readonly keylessTables?: boolean;
+  /** See `InstallRequest.allNames`. */
+  readonly allNames?: boolean;
   readonly mergePolicy?: MergePolicy | undefined;
   readonly backfill?: boolean;
   readonly maxLockMs?: number | undefined;
@@ -92,6 +94,7 @@ export class CoreNode {
       mayRepairForeignKeys: () => true,
     });
     this.engine.configure({ keylessTables: options.keylessTables ?? false, mergePolicy: options.mergePolicy });
+    this.engine.configure({ allNames: options.allNames });
     this.install();
     this.engine.connect(options.streams, (other) => this.conflict = other);
     this.shards = options.streams.map((_, shard) => {

@@ -22,9 +22,10 @@ const ROUNDS = 4;
 /** A restore may lag by a few seconds, so each recovery point follows its writes by at least this long. */
 const ALLOWED_LAG_MS = 2_500;
 const COLUMNS = "(id TEXT PRIMARY KEY, body)";
-const UNREPLICATED = ["temporary_pass", "search"];
+const UNREPLICATED = ["repeated_key", "search"];
 const SCHEMA = `PRAGMA journal_mode = WAL; CREATE TABLE stable${COLUMNS}; CREATE TABLE item${COLUMNS};
-  CREATE TABLE tariff${COLUMNS}; CREATE TABLE audit(id, body); CREATE TABLE temporary_pass${COLUMNS};
+  CREATE TABLE tariff${COLUMNS}; CREATE TABLE audit(id, body);
+  CREATE TABLE repeated_key(id TEXT, body, PRIMARY KEY (id, id COLLATE NOCASE));
   CREATE VIRTUAL TABLE search USING fts5(id, body)`;
 const MIGRATIONS: readonly ((name: string) => string)[] = [
   (name) => `ALTER TABLE item ADD COLUMN ${name} DEFAULT 7`,

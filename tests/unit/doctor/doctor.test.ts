@@ -71,6 +71,7 @@ test("reports the risks of a plain database, worst first, without changing it", 
     store: "/mnt/backup",
   });
   assert.match(formatFindings(configured, "my.db"), /^Not checked: .*chooses IDs.*\n\nNo problems found in my\.db\.$/s);
+  assert.match(formatFindings(configured, "my.db"), /^Excluded tables.*\n {2}- pages$/m);
 });
 
 test("reports tables that AUTOINCREMENT can break separately from those that --fix repairs", async () => {

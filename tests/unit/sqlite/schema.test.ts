@@ -35,7 +35,8 @@ test("publishes a table's pending changes even if it is excluded on the next sta
 for (const isRecreated of [false, true]) {
   const suffix = isRecreated ? " and then recreated" : "";
   test(`publishes the pending changes of a table that is renamed to an excluded name${suffix}`, async () => {
-    await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+    const patterns = { include: [], exclude: ["temporary_t"] };
+    await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)", { patterns });
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (1, 'a')");
     await pair.converged("t");

@@ -177,8 +177,8 @@ for (const [when, isOffline] of OUTAGES) {
 
 test("nodes of the first release skip verification messages", () => {
   assert.match(
-    getExclusionReason(VERIFY_SHAPE.table, { include: [], exclude: [] }) ?? "",
-    /temporary table of a migration/,
+    getExclusionReason(VERIFY_SHAPE.table, { include: [], exclude: [], legacyNames: true }) ?? "",
+    /excludes this name/,
   );
 });
 
