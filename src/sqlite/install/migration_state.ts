@@ -1,6 +1,6 @@
 /** Reads the progress of an application's migration, relative to the schema that was installed last. */
 import type { Database } from "../../core/database_interface.ts";
-import { hasStagingName } from "../../core/table_filter.ts";
+import { hasStagingName, LEGACY_NAME_REASON } from "../../core/table_filter.ts";
 import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
 import { parseTriggerName } from "../changelog/triggers.ts";
 import { readMigrationHistories } from "../ddl/migration_tables.ts";
@@ -30,7 +30,15 @@ export function readMigrationState(db: Database, installed: InstalledState): Mig
   const tables = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table' AND rootpage > 0").all()
     .map(([name]) => fold(String(name))).filter((name) => !name.startsWith(PREFIX) && !name.startsWith("sqlite_"));
   const copies = findCopies(db, installed, new Set(tables));
-  const history = readMigrationHistories(db, tables, (table) => installed.captured.has(table));
+  // A write to an application's table is no migration step, even if version 0.7 takes the table for history.
+  const waiting = installed.excluded.filter(({ reason }) => reason === LEGACY_NAME_REASON).map(({ name }) =>
+    fold(name)
+  );
+  const history = readMigrationHistories(
+    db,
+    tables,
+    (table) => installed.captured.has(table) || waiting.includes(table),
+  );
   return {
     step: JSON.stringify([schemaVersion(db), history, copies]),
     needsReinstall: needsReinstall(db, installed),

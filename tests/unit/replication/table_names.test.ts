@@ -1,6 +1,7 @@
 /** Tests that an application's table replicates whatever its name, and is merged if version 0.7 excluded it. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { NODES_KEY } from "../../../src/cluster/status_poll.ts";
 import { DEFAULT_SETTINGS } from "../../../src/doctor/examine.ts";
 import { checkSchema, listExcludedTables } from "../../../src/doctor/schema_check.ts";
 import { hasUnmergedObjects, readLocalSchema } from "../../../src/schema/admin.ts";
@@ -8,7 +9,12 @@ import { EMPTY_SCHEMA, writeAppliedSchema } from "../../../src/schema/cluster_sc
 import { buildProposal } from "../../../src/schema/reconcile.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { readConflicts, toRowRecord } from "../../../src/sqlite/metadata/conflicts.ts";
+import { readMigrationState } from "../../../src/sqlite/install/migration_state.ts";
+import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
+import { waitUntil } from "../../harness/cluster.ts";
 import { type CoreMember, corePair } from "../../harness/core_pair.ts";
+import { memoryCluster } from "../../harness/memory_cluster.ts";
+import { createRecordingLog } from "../../harness/recording_log.ts";
 
 const COLUMNS = "(id INTEGER PRIMARY KEY, species TEXT)";
 const NAMES = [
@@ -114,6 +120,33 @@ for (const name of ["temporary_t", "migrations"]) {
     assert.equal(hasUnmergedObjects(a.node.db), false);
   });
 }
+
+test("a write to a table that awaits the upgrade does not prolong the migration hold", async () => {
+  await using pair = await corePair(`CREATE TABLE yoyos${COLUMNS}`, { allNames: false });
+  const readStep = () => readMigrationState(pair.a.node.db, pair.a.node.installed).step;
+  const before = readStep();
+  pair.a.run("INSERT INTO yoyos VALUES (1, 'x')");
+  assert.equal(readStep(), before);
+});
+
+test("an existing cluster merges the tables once its last old node is gone", async () => {
+  await using cluster = await memoryCluster();
+  const { registry } = cluster;
+  cluster.stream.autoDeliver = true;
+  registry.entries.set("cluster", JSON.stringify({ id: "0".repeat(32), rows: {}, inStreams: true }));
+  registry.entries.set("nodes", JSON.stringify([{ id: "old", name: "old", features: ["messages-6"] }]));
+  const members = [1, 2].map((id) =>
+    cluster.add(`CREATE TABLE temporary_t${COLUMNS}; INSERT INTO temporary_t VALUES (${id}, 'x')`)
+  );
+  const log = createRecordingLog();
+  for (const member of members) await member.start({ runtime: systemRuntime(log) });
+  const isWaiting = () => log.entries.some(({ message }) => message.includes("once these nodes are upgraded"));
+  await waitUntil("a node names the old one", () => Promise.resolve(isWaiting()));
+  const readIds = () => members.map((member) => member.value("SELECT group_concat(id) FROM temporary_t"));
+  assert.deepEqual(readIds(), ["1", "2"]);
+  await NODES_KEY.update(registry, (nodes) => nodes.filter(({ id }) => id !== "old"));
+  await waitUntil("both nodes have both rows", () => Promise.resolve(readIds().every((ids) => ids === "1,2")));
+});
 
 test("doctor names the excluded tables that have rows, other than migration history", async () => {
   const filled = ["temporary_t", "cache", "django_migrations", "t"]
