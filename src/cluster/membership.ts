@@ -33,7 +33,7 @@ import {
   ROW_POLICY,
 } from "../sqlite/metadata/merge_policy.ts";
 import { DEFAULT_SETTINGS, readInitialSettings, readSettings } from "../sqlite/metadata/restored_settings.ts";
-import { usesLegacyNames } from "../sqlite/metadata/name_rules.ts";
+import { usesLegacyNames } from "../sqlite/catalog/name_rules.ts";
 import { followSettings } from "./setting_copies.ts";
 import {
   areMirrorsEnabled,

@@ -7,7 +7,7 @@ import { readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { readMigrationHistories } from "../sqlite/ddl/migration_tables.ts";
 import { assignStableIds, readStableIds, unifyStableIds } from "../sqlite/ddl/stable_ids.ts";
-import { readLegacyObjectKeys } from "../sqlite/metadata/name_rules.ts";
+import { readLegacyObjectKeys } from "../sqlite/catalog/name_rules.ts";
 import { objectKey, readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
 import { readUserVersion } from "../sqlite/ddl/user_version.ts";
 import { fold } from "../sqlite/driver/quote.ts";

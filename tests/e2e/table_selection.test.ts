@@ -22,6 +22,8 @@ const MIGRATION_TABLES = [
 ];
 /** Litestream keeps state in these tables that is specific to each node. */
 const LITESTREAM_TABLES = ["_litestream_seq", "_litestream_lock"];
+/** A table with a generic name is migration history only if its columns say so. */
+const HISTORY_COLUMNS = "ALTER TABLE migrations ADD migration; ALTER TABLE _migrations ADD applied";
 
 const buildCreateSql = (tables: readonly string[]) =>
   tables.map((table) => `CREATE TABLE "${table}"(id INTEGER PRIMARY KEY, v);`).join("\n");
@@ -29,7 +31,7 @@ const buildInsertSql = (tables: readonly string[]) =>
   tables.map((table) => `INSERT INTO "${table}"(v) VALUES ('of a');`).join("\n");
 const prepare = (tables: readonly string[]) => `PRAGMA journal_mode = WAL; ${buildCreateSql(tables)}`;
 
-isolatedClusterTests({ prepare: prepare([...MIGRATION_TABLES, ...LITESTREAM_TABLES, "users"]) })(
+isolatedClusterTests({ prepare: prepare([...MIGRATION_TABLES, ...LITESTREAM_TABLES, "users"]) + HISTORY_COLUMNS })(
   "excludes migration history and Litestream tables by default and logs each one once",
   async ({ a, b, converged }) => {
     await a.app.script(buildInsertSql([...MIGRATION_TABLES, ...LITESTREAM_TABLES, "users"]));

@@ -7,7 +7,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { hasLegacyName, isKeylessMigrationHistoryTable, recordsMigrations } from "../../core/table_filter.ts";
 import { readKeylessMode } from "../catalog/keyless_tables.ts";
 import { fold, id } from "../driver/quote.ts";
-import { usesLegacyNames } from "../metadata/name_rules.ts";
+import { usesLegacyNames } from "../catalog/name_rules.ts";
 
 /** Matches migration lock tables. A lock that a framework holds on one node is meaningless on other nodes. */
 const LOCK_TABLE_PATTERN = /lock$/i;

@@ -7,7 +7,7 @@ import { isNodeLocalTable } from "../../core/table_filter.ts";
 import { tokenize } from "../catalog/sql_scanner.ts";
 import { fold } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
-import { usesLegacyNames } from "../metadata/name_rules.ts";
+import { usesLegacyNames } from "../catalog/name_rules.ts";
 import { isVirtualTable, normalizeSql } from "./normalize.ts";
 
 export const OBJECT_TYPES = ["table", "index", "view", "trigger"] as const;

@@ -24,7 +24,7 @@ import {
 import { advanceCaptureGeneration, readEffectiveFilter, writeTableFilter } from "../metadata/backup_metadata.ts";
 import { deleteTableGaps, hasRows, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
 import type { IdSequences } from "../metadata/id_partitions.ts";
-import { endLegacyNames, usesLegacyNames } from "../metadata/name_rules.ts";
+import { endLegacyNames, usesLegacyNames } from "../catalog/name_rules.ts";
 import { objectKey, readSchemaObjects } from "../ddl/schema_objects.ts";
 import { readInclusions, recordInclusion } from "../metadata/included_tables.ts";
 import { type ColumnFallback, installFallbackRow, isFallbackTableEmpty } from "../changelog/column_fallback.ts";

@@ -3,7 +3,7 @@
  * version, which skips their rows and cannot apply a cluster schema that has them.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { hasInternalTables, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
+import { hasInternalTables, readMetadata, writeMetadata } from "./internal_tables.ts";
 
 /** Absent under the legacy rules. The value is a JSON list of the keys of the schema objects that they covered. */
 const METADATA_KEY = "all names";
