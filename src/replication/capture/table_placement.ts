@@ -14,9 +14,11 @@ import { EXACT_COLLATION } from "../../wire/counted_rows.ts";
 /** An unreachable registry is reported as a problem after this many consecutive failures. */
 const REPORT_AFTER_FAILURES = 8;
 
-const MISPLACED_ADVICE = "Other tables are still published. Drop the constraint to publish this table's changes. " +
-  "To keep it, start a new cluster: drop it for now, stop the application's writes, run `marmot wait --nodes all` on every node, " +
-  "stop all nodes, run `marmot cleanup` and add the constraint on each, and start them again.";
+const MISPLACED_ADVICE = "Other tables are still published. Drop the constraint to publish the pending changes. " +
+  "To keep it, move to a new cluster: drop it for now, stop the application, run `marmot wait --nodes all` on every " +
+  "node, and stop them. On one node, run `marmot cleanup --keep-settings`, move the data directory aside, " +
+  "add the constraint and start Marmot (on an external broker, with a new --stream-prefix and --subject-prefix). " +
+  "Then join the others as new nodes.";
 
 export class TablePlacements {
   private readonly agreed = new Map<string, TablePlacement>();
