@@ -3,11 +3,13 @@ import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream, MessageIdentity, StreamState } from "../core/change_stream_interface.ts";
 import { formatCount } from "../core/format.ts";
 import { msSince } from "../core/problems.ts";
-import { jsonKey } from "../core/registry_client.ts";
+import { jsonKey, supportsWatch } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import type { NodeReport } from "./node_report.ts";
 import { collectReports, deleteReport, NODES_KEY, readLatestReport, RESPONSE_TIMEOUT_MS } from "./status_poll.ts";
+import { runTask, type TaskContext } from "../core/task_runner.ts";
+import { setAlone } from "../state/alone_marker.ts";
 
 const POLL_RESULT_KEY = jsonKey<PollResult>("poll.result", { call: "", nodes: [] });
 /** The result of a poll whose ID has this prefix is stored in the registry for other nodes to reuse. */
@@ -157,6 +159,18 @@ export function readNodeReports(registry: Registry): Promise<readonly NodeReport
 export async function listPeerNames(registry: Registry, ownName: string): Promise<string[]> {
   const nodes = await NODES_KEY.get(registry);
   return nodes.map(({ name }) => name).filter((name) => name !== ownName);
+}
+
+/** Records in the data directory whether the node is the only one, until the signal is aborted. */
+export async function markIfAlone(
+  registry: Registry,
+  node: { id: string; dbPath: string },
+  context: TaskContext,
+): Promise<void> {
+  if (!supportsWatch(registry)) return;
+  const run = async () =>
+    setAlone(`${node.dbPath}-marmot`, (await NODES_KEY.get(registry)).every(({ id }) => id === node.id));
+  await runTask({ name: "count the nodes", wakeOn: [NODES_KEY.writes(registry)], run }, context);
 }
 
 /** Removes nodes from the directory. */

@@ -19,6 +19,7 @@ import { type AuxiliaryContext, AuxiliaryRunner, type RunningAuxiliary } from ".
 import { type Auxiliary, type AuxiliaryOptions, hasFile, wasAuxiliary } from "./auxiliary.ts";
 import { IncompleteCommandError, SiteRequirements } from "./requirements.ts";
 import { SiteConnection } from "./connection.ts";
+import { markIfAlone } from "../cluster/node_directory.ts";
 
 const POLL_INTERVAL_MS = 100;
 /** How often to look for a database that the application has yet to create. */
@@ -179,6 +180,7 @@ export class Site implements LateAuxiliaries {
   private followCluster(broker: Broker): Promise<void> {
     this.connection.broker = broker;
     void monitorRedundancy(broker, this.main.problems, this.options.runtime, this.signal);
+    void markIfAlone(broker.registry, this.main, { runtime: this.options.runtime, signal: this.signal });
     void recordLinkName(broker.registry, this.options.dbPath, this.options.runtime, this.signal);
     return this.requirements.follow(broker.registry, {
       runtime: this.options.runtime,

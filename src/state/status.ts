@@ -40,6 +40,7 @@ import { findSiteFailure, PROXY_OUTCOMES, type ProxyReport, type ProxyStatus } f
 import { readProxyReport } from "./proxy_report_file.ts";
 import { type LastVerified, readVerifyFile } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { isAlone } from "./alone_marker.ts";
 
 /** The replication progress of one shard. */
 export interface ShardStatus {
@@ -134,6 +135,8 @@ export interface StatusReport {
   readonly node: string | undefined;
   /** True if the database rejects local writes because of --read-only, which it also does while Marmot is stopped. */
   readonly readOnly?: boolean;
+  /** Present while Marmot runs and its cluster has no other node. */
+  readonly alone?: true;
   readonly connected: boolean;
   readonly broker: string | null;
   readonly shards: readonly ShardStatus[];
@@ -297,6 +300,7 @@ function buildReport<T>(
     running,
     node: stored.node,
     readOnly: stored.readOnly,
+    ...isCurrent && isAlone(place.folder) && { alone: true },
     connected: isCurrent && last.connected,
     broker: last?.broker ?? null,
     shards: last === undefined
@@ -456,6 +460,7 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   const lines = [
     `database   ${report.db}`,
     `node       ${report.node ?? "never replicated"}`,
+    ...report.alone ? ["cluster    1 node: this node is alone, so no other node has its rows"] : [],
     ...report.readOnly ? ["mode       read-only replica"] : [],
     ...formatProcessLines(report).filter((line) => main === undefined || !formatProcessLines(main).includes(line)),
   ];

@@ -15,6 +15,7 @@ export async function checkStatus({ dbPath, runtime: { clock } }: CommandContext
     return { text: reason ?? `The ${probe} probe passed.`, json: { probe, passed, reason }, exitCode };
   }
   const { report, failure } = await checkHealth(dbPath, clock, signal);
-  if (failure === undefined) return { text: `${report.db} is replicating.`, json: report };
+  const alone = report.alone ? " It is alone: its cluster has 1 node." : "";
+  if (failure === undefined) return { text: `${report.db} is replicating.${alone}`, json: report };
   return { text: failure, json: report, jsonWarning: `marmot: ${failure}`, exitCode: EXIT.failure };
 }
