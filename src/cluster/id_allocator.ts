@@ -213,6 +213,14 @@ export class IdAllocator {
   }
 }
 
+/** Lets a node keep its partition under a new ID. Nobody would split the partitions that belong to former IDs. */
+export async function transferPartition(registry: Registry, from: string, to: string): Promise<void> {
+  await PARTITIONS_KEY.update(registry, (partitions) => {
+    const { [from]: partition, ...others } = partitions?.nodes ?? {};
+    return partition && { ...partitions!, nodes: { ...others, [to]: partition } };
+  });
+}
+
 interface ClaimRequest {
   readonly name: string;
   /** The name under which the database's current partition is registered. */

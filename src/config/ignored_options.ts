@@ -45,7 +45,11 @@ const RULES: readonly Rule[] = [
     applies: ({ store }) => store === undefined,
     reason: "it requires --store",
   },
-  { keys: ["startOver"], applies: ({ create }) => !create, reason: "it requires --create" },
+  {
+    keys: ["startOver"],
+    applies: ({ create, store }) => !create && store === undefined,
+    reason: "it requires --create or --store",
+  },
 ];
 
 /** Returns a warning for each option that a node with this configuration ignores. */

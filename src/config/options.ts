@@ -84,7 +84,7 @@ export const configSchema = v.object({
   }),
   startOver: option(boolean(), {
     group: DATABASE,
-    help: "with --create: create an empty database even if the store has a backup; existing files and backups are kept",
+    help: "start with a new or empty database even if the store has a backup; existing files and backups are kept",
   }),
   wal: option(boolean(), {
     group: DATABASE,

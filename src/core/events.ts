@@ -23,6 +23,13 @@ export const EVENTS = {
     level: "warn",
     message: "reopening the database and restarting replication",
   },
+  databaseReplaced: {
+    code: "database_replaced",
+    name: "the database differed from the cluster's and was replaced",
+    level: "warn",
+    message: "the database file did not have the cluster's rows; kept a copy and replaced it with another node's. " +
+      "To import rows, write them with SQL",
+  },
   databaseRolledBack: {
     code: "database_rolled_back",
     name:

@@ -137,7 +137,8 @@ export async function startKnownAuxiliary(options: AuxiliaryOptions, host: NodeH
   const isAlone = (await listPeerNames(broker.registry, formatLeaseHolder(place))).length === 0;
   // SQLite would apply a leftover WAL or journal to the new file.
   if (!existsSync(dbPath)) removeDatabase(dbPath);
-  const isRestored = await restoreOnStart({ ...options, create: isAlone || (options.create && !options.startOver) });
+  const isRestored = !hasFile(dbPath) &&
+    await restoreOnStart({ ...options, create: isAlone || (options.create && !options.startOver) });
   if (!isRestored) await cloneMember(broker, dbPath, runtime, signal);
   return await startNode(options, host);
 }
@@ -148,7 +149,7 @@ export async function startNewAuxiliary(
   options: AuxiliaryOptions,
   host: NodeHost,
 ): Promise<RunningNode> {
-  if (!options.startOver) await restoreOnStart(options);
+  if (!options.startOver && !hasFile(auxiliary.dbPath)) await restoreOnStart(options);
   if (!hasFile(auxiliary.dbPath)) auxiliary.create?.();
   return await startNode(options, host);
 }
