@@ -27,6 +27,7 @@ import { Site } from "../site/site.ts";
 import { type Auxiliary, hasFile } from "../site/auxiliary.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { readInheritedFlags } from "../state/membership_file.ts";
+import { retireLoneBroker } from "./cleaned_node.ts";
 
 export interface StartRequest {
   /** The configuration as the caller specified it, without the flags of a saved membership. */
@@ -90,6 +91,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     for (const warning of describeOverriddenOptions(given, effective)) runtime.log.warn(warning);
     const admit = checksName ? ({ registry }: Broker) => requireMainName(registry, dbPath) : undefined;
     if (joined !== undefined) await downloadMemberDatabase(effective, runtime, signal, admit);
+    await retireLoneBroker(effective, runtime, signal);
     const broker = request.isTransient ? "never" : config.broker;
     provider = withGatewayOptions(
       createBrokerProvider({ ...effective, config: { ...config, broker } }, runtime.log),

@@ -2,8 +2,8 @@
  * Decides whether a database may join a cluster.
  *
  * The cluster ID is stored in the registry and in every database, so that unrelated databases on one broker cannot mix
- * their rows. A node must also have all of the cluster's rows. A database can therefore join only if it is a clone, has
- * the cluster's initial rows, or is empty while the streams contain every row.
+ * their rows. A node must also have all of the cluster's rows. A database can therefore replay the streams only if it
+ * has the cluster's initial rows, or is empty while the streams contain every row. See also node/unfamiliar_file.ts.
  */
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
@@ -61,6 +61,9 @@ const SEPARATE_CLUSTER_ADVICE = "use a different --stream-prefix and --subject-p
 
 /** The database began capturing before its cluster formed, and was then found to be incompatible with it. */
 class AdmissionError extends MarmotError {}
+
+/** The database cannot catch up by replaying the streams from their start. */
+export class RowMismatchError extends MarmotError {}
 
 /** Returns true if retrying cannot help a node whose attempt to join failed with this error. */
 export function isPermanentJoinError(error: MarmotError): boolean {
@@ -186,6 +189,8 @@ export class Membership {
    * @throws MarmotError (refused) if its rows differ from the cluster's initial rows
    */
   async checkAdmission(db: Database, broker: Broker): Promise<void> {
+    // A file that replaces the one with which this node created the cluster must be compared like any other.
+    this.proposedEntry = undefined;
     const { keyless } = this.initialSettings = await this.retryDatabase(() => readInitialSettings(db));
     await this.retryDatabase(() => this.initialIds.propose(db));
     // The setting determines which tables are compared.
@@ -242,7 +247,7 @@ export class Membership {
     await this.initialIds.agree(registry, cluster.autoincrement);
     this.mirrorSettings = MIRROR_SETTINGS.filter((setting) => cluster[setting]);
     this.isSeed = cluster.id === this.proposedEntry?.id;
-    if (this.isSeed) return;
+    if (this.isSeed) return this.runtime.log.info("started a new cluster", { cluster: cluster.id });
     const hasFullHistory = streamStates.every(({ firstSequence }) => firstSequence <= 1);
     const isUnused = options.backfill && isEmpty(cluster.rows) && !await hasChanges(streams, this.signal);
     const rows = await readOwnDigests(cluster);
@@ -560,7 +565,7 @@ function rowMismatchError(reasons: readonly string[], canJoinEmpty: boolean): Ma
   const empty = canJoinEmpty
     ? "or start with an empty database, which will receive all rows"
     : "or create a new cluster with --backfill on its first node, so that other nodes can start with an empty database";
-  return new MarmotError(
+  return new RowMismatchError(
     "Cannot join the cluster on this broker: this database does not match the cluster's initial rows " +
       `(${reasons.join("; ")}). ${CLONE_ADVICE}; ${SEPARATE_CLUSTER_ADVICE}; ${empty}.`,
     EXIT.refused,
@@ -594,6 +599,10 @@ async function hasChanges(streams: readonly ChangeStream[], signal: AbortSignal)
     }
   }
   return false;
+}
+
+export function readLastSequences(streams: readonly ChangeStream[]): Promise<number[]> {
+  return Promise.all(streams.map(async (stream) => (await queryStream(() => stream.state())).lastSequence));
 }
 
 /** Runs a stream request, and converts unclassified failures to BrokerUnreachableError so that they are retried. */

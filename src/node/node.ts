@@ -6,7 +6,7 @@ import type { Broker } from "../core/broker_interface.ts";
 import { isPermanentJoinError, Membership, requireStreams } from "../cluster/membership.ts";
 import { MessageVersionCheck } from "../cluster/message_version.ts";
 import type { Database } from "../core/database_interface.ts";
-import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { BrokerUnreachableError, ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { EventCode } from "../core/events.ts";
 import {
   createDataDirectory,
@@ -37,13 +37,16 @@ import { ReplacedError } from "../sqlite/driver/connection.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
 import { type NodeStatus, StatusFile } from "../state/status.ts";
-import { retry, retryBroker, type RetryPolicy } from "../core/retry.ts";
+import { retry, retryBroker, type RetryPolicy, waitForBroker } from "../core/retry.ts";
 import { Notifier } from "../core/task_runner.ts";
 import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 import type { SiteLayout } from "../state/site_file.ts";
 
 export type { NodePlace } from "../state/data_directory.ts";
 export type { Node, NodeOptions } from "./options.ts";
+import { forgetCleanup, wasCleaned } from "../state/cleanup_record.ts";
+import { setResyncing } from "../state/resync_marker.ts";
+import { UnfamiliarFile } from "./unfamiliar_file.ts";
 
 /** The delay before retrying an unreachable broker or an unusable database. */
 const RETRY_DELAY_MS = 1_000;
@@ -194,9 +197,8 @@ export class RunningNode implements Node {
     if (this.options.backfill && !isFirstStart && !await this.withDatabaseRetry(() => isPartlyInstalled(db))) {
       this.log.warn("ignoring --backfill; it publishes existing rows only at the first start");
     }
-    const deferAdmission = (error: unknown) => this.membership.deferAdmission(db, error);
-    const connection = isFirstStart ? await this.connect(connectFirst).catch(deferAdmission) : undefined;
-    if (connection !== undefined) await this.membership.checkAdmission(db, connection.broker);
+    const connection = isFirstStart ? await this.admitAtStart(db, connectFirst) : undefined;
+    forgetCleanup(this.place.folder);
     try {
       await this.activate(session);
     } catch (error) {
@@ -205,6 +207,44 @@ export class RunningNode implements Node {
       await this.reopen();
     }
     await this.connectAtStartup(connection);
+  }
+
+  private examine(db: Database): UnfamiliarFile {
+    const { place, options: settings, membership, problems, shutdown: { signal } } = this;
+    return new UnfamiliarFile(db, { place, settings, membership, problems, signal });
+  }
+
+  /** Admits a database without internal tables. Returns no connection if capture can begin before there is one. */
+  private async admitAtStart(db: Database, connectFirst?: NodeOptions["connect"]): Promise<BrokerSession | undefined> {
+    const { place, options: { runtime }, shutdown: { signal } } = this;
+    const file = this.examine(db);
+    const resumeOrWait = async (error: unknown) => {
+      if (!(error instanceof BrokerUnreachableError)) throw error;
+      if (await file.resumeIfUnchanged()) return undefined;
+      const isForming = (error: unknown) => error instanceof ClusterNotFormedError;
+      return await waitForBroker(
+        "waiting for the broker",
+        () => this.connect(connectFirst),
+        runtime,
+        signal,
+        isForming,
+      );
+    };
+    const connection = wasCleaned(place.folder)
+      ? await this.connect().catch(resumeOrWait)
+      : await this.connect(connectFirst).catch((error) => this.membership.deferAdmission(db, error));
+    if (connection !== undefined) await file.admitAtStart(connection.broker);
+    return connection;
+  }
+
+  /** Admits a file without internal tables that has replaced the database. The proxy does not serve it until then. */
+  private async admitReplacement(db: Database): Promise<void> {
+    const { connection, place } = this;
+    setResyncing(place.folder, true);
+    if (connection === undefined || connection.state === "closed") {
+      throw new BrokerUnreachableError("The file was replaced, and comparing it with the cluster requires the broker.");
+    }
+    await this.examine(db).admit(connection.broker, this.active?.replication.nodeId);
   }
 
   protected open(): Database {
@@ -251,7 +291,7 @@ export class RunningNode implements Node {
     this.tasks.restart = this.replaceSession(event, reason).catch((error) => this.failWith(error));
   }
 
-  /** Reopens the database. The node accepts whatever the file now contains, and catches up from the stream. */
+  /** Reopens the database. If the file is now an older copy, the node catches up from the stream. */
   private async replaceSession(event: EventCode, reason: string): Promise<void> {
     this.problems.recordEvent(event, { reason });
     await this.active!.stop();
@@ -260,8 +300,10 @@ export class RunningNode implements Node {
     // Without a lease, `join` has not finished yet and will connect the new session.
     if (connection?.state !== "leased") return;
     if (!await this.withBrokerRetry(() => this.checkMembership(connection.broker))) return;
-    if (this.id === connection.leasedId) await this.resume(connection.broker);
-    else await this.replaceLease(connection);
+    if (this.id === connection.leasedId) return await this.resume(connection.broker);
+    await this.replaceLease(connection);
+    // A status poll makes this node replace its former ID in the directory.
+    this.nodes().catch((error) => this.log.debug("cannot poll the nodes", { error: String(error) }));
   }
 
   /** Retries until the file is usable, because it may be missing or incomplete while an operator restores it. */
@@ -274,12 +316,14 @@ export class RunningNode implements Node {
       if (!existsSync(place.dbPath)) throw new MarmotError("The database file does not exist.", EXIT.database);
       const session = this.openSession();
       restoreDroppedTables(session.db, place, runtime, this.active?.replication.engine.recoveryState);
+      if (!hasInternalTables(session.db)) await this.admitReplacement(session.db);
       await this.activate(session);
       unusable.clear();
     };
     const policy: RetryPolicy = (error) => {
       signal.throwIfAborted();
       unusable.raise((toDatabaseError(place.dbPath, error) ?? error as Error).message);
+      if (this.active !== undefined) new StatusFile(place, this.problems).write(Infinity, this.status);
       return RETRY_DELAY_MS;
     };
     await retry(attempt, policy, runtime.clock, signal);

@@ -8,7 +8,8 @@ import type { Log } from "../core/runtime_interface.ts";
 import { createDirectoryDurably, renameDurably } from "../runtime/atomic_file.ts";
 import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { journalMode } from "../sqlite/driver/pragmas.ts";
-import { findDatabase, isRunning, withDatabase } from "../state/data_directory.ts";
+import { findDatabase, isRunning, type NodePlace, withDatabase } from "../state/data_directory.ts";
+import { backupPath } from "../state/metadata_backup.ts";
 
 const FOLDER_PREFIX = "previous-cluster-";
 
@@ -45,6 +46,13 @@ export function setDataDirectoryAside(folder: string, { keep, last }: { keep: st
   const kept = createFolder(folder);
   for (const name of [...names, last]) renameDurably(join(folder, name), join(kept, name));
   log.warn("set aside the broker and data of a previous cluster; delete them once that cluster is gone", { kept });
+}
+
+/** Moves the streams and the node's position in them. Its keys and a site's uploads stay. */
+export function setBrokerAside(place: NodePlace, brokerFolder: string, log: Log): void {
+  const kept = createFolder(place.folder);
+  for (const path of [brokerFolder, backupPath(place)]) renameDurably(path, join(kept, basename(path)));
+  log.info("set aside the history from before the cleanup; you can delete it", { kept });
 }
 
 function createFolder(parent: string): string {

@@ -10,21 +10,36 @@ import { type Manifest, readManifests } from "../backup/snapshot/manifest.ts";
 import { isEmptyFile } from "../backup/transfer/clone_from_cluster.ts";
 import { installDatabase } from "../backup/transfer/install_database.ts";
 import { readRegistryClusterId } from "../cluster/membership.ts";
-import { ClusterNotFormedError, EXIT, MarmotError } from "../core/errors.ts";
+import { ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import type { NodeOptions } from "../node/options.ts";
-import { createDataDirectory, type NodePlace, removeDatabase, tryLockNode } from "../state/data_directory.ts";
+import {
+  createDataDirectory,
+  findDatabase,
+  type NodePlace,
+  removeDatabase,
+  toDatabaseError,
+  tryLockNode,
+} from "../state/data_directory.ts";
 import type { SiteDatabase } from "../state/site_file.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { downloadBlocks } from "../backup/restore/block_restore.ts";
 import { StoredBlocks } from "../backup/snapshot/stored_blocks.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
 import { describeRunningImports } from "../backup/restore/unimported_files.ts";
+import { formatCommand, quoteShellWord } from "../core/format.ts";
+import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
+import { isBlank } from "../sqlite/copy/file_comparison.ts";
+import { openDatabase } from "../sqlite/driver/connection.ts";
+import { retryDatabase } from "../sqlite/driver/retry.ts";
+import { wasCleaned } from "../state/cleanup_record.ts";
 
 const FETCHED_SUFFIX = ".marmot-fetched";
 const LOCK_TIMEOUT_MS = 500;
+/** An unreachable store must not keep an existing database from replicating. */
+const STORE_TIMEOUT_MS = 10_000;
 const RETRY_INTERVAL_MS = 1_000;
 
 interface RestoreContext extends Pick<NodeOptions, "connect"> {
@@ -37,7 +52,8 @@ interface RestoreContext extends Pick<NodeOptions, "connect"> {
 
 /**
  * Restores a missing or empty database from the store if `create` is set and a backup exists. If that starts a new
- * cluster, the missing `auxiliaries` of its site are restored with it.
+ * cluster, the missing `auxiliaries` of its site are restored with it. A main database that would start a new cluster
+ * with only empty tables is restored even without `create`.
  * @returns whether the database was restored
  * @throws MarmotError if the store cannot be read, or has a backup that cannot be restored
  */
@@ -45,7 +61,8 @@ export async function restoreOnStart(
   options: NodeOptions & Partial<Pick<RestoreContext, "auxiliaries">>,
 ): Promise<boolean> {
   const { dbPath, create, snapshots, connect, runtime, signal = new AbortController().signal } = options;
-  if (!create || snapshots === undefined || !isMissing(dbPath)) return false;
+  if (snapshots === undefined) return false;
+  if (isMissing(dbPath) ? !create : !await wouldHideBackup(options, snapshots.store, signal)) return false;
   const place = { ...resolveDatabasePaths(dbPath), created: false };
   createDataDirectory(place);
   const lock = tryLockNode(place, LOCK_TIMEOUT_MS);
@@ -73,6 +90,40 @@ export async function restoreOnStart(
   }
 }
 
+function describeFile(dbPath: string): "known" | "blank" | "filled" {
+  if (wasCleaned(resolveDatabasePaths(dbPath).folder)) return "known";
+  using db = openDatabase(dbPath);
+  return hasInternalTables(db) ? "known" : isBlank(db) ? "blank" : "filled";
+}
+
+/**
+ * Returns true if a blank database could become the successor of a backup. One with rows only gets a warning, because
+ * it may be the result of `marmot restore` or come from a surviving node.
+ */
+async function wouldHideBackup({ dbPath, runtime }: NodeOptions, store: Store, signal: AbortSignal): Promise<boolean> {
+  const place = findDatabase(dbPath, false);
+  const file = await retryDatabase(() => describeFile(dbPath), dbPath, runtime, signal)
+    .catch((error) => Promise.reject(toDatabaseError(dbPath, error) ?? error));
+  if (file === "known") return false;
+  let latest: Manifest | undefined;
+  try {
+    const { manifests } = await readManifests(store, AbortSignal.any([signal, AbortSignal.timeout(STORE_TIMEOUT_MS)]));
+    latest = manifests.findLast(({ database }) => database === basename(place.dbPath));
+  } catch (error) {
+    signal.throwIfAborted();
+    runtime.log.warn("cannot look for an earlier backup in the store", { reason: errorMessage(error) });
+  }
+  if (latest === undefined) return false;
+  if (file === "blank") return true;
+  const backup = latest.cluster === null ? ["--snapshot", latest.id] : ["--cluster-id", latest.cluster];
+  const command = [formatCommand("restore", dbPath), ...[...backup, "--to", dbPath, "--force"].map(quoteShellWord)];
+  runtime.log.warn(
+    "starting from the local file, although the store has a backup of this database. If you meant to restore that, " +
+      `stop Marmot and the application, and run \`${command.join(" ")}\``,
+  );
+  return false;
+}
+
 /** Writes the node's backup to the path `to`. Returns false if the store has no backup for this node. */
 async function fetchBackup(to: string, context: RestoreContext): Promise<boolean> {
   const { store, runtime, signal } = context;
@@ -91,6 +142,7 @@ async function fetchBackup(to: string, context: RestoreContext): Promise<boolean
     await restoreLatest(to, manifests, context);
     return true;
   }
+  if (!isMissing(context.place.dbPath)) return false;
   // The broker outlived the disk. An unmodified snapshot rejoins that cluster and catches up from its streams.
   const snapshot = manifests.findLast((manifest) => manifest.cluster === cluster);
   if (snapshot === undefined) return false;
@@ -108,7 +160,7 @@ async function restoreLatest(to: string, manifests: readonly Manifest[], context
   const { place, store, runtime, signal } = context;
   const wanted = await latestBackup(store, manifests, basename(place.dbPath), signal);
   const { databases: [main, ...stored], missing, alignment } = await findSiteRecovery(store, wanted, signal);
-  const lost = context.auxiliaries.filter(({ dbPath }) => isMissing(dbPath));
+  const lost = context.auxiliaries.filter(({ dbPath }) => isMissing(dbPath) || describeFile(dbPath) === "blank");
   const unsaved = lost.find(({ name }) => missing.includes(name));
   if (unsaved !== undefined) throw incompleteError(place.dbPath, `the store has no snapshot of ${unsaved.name}`);
   if (alignment.kind === "mixed") throw incompleteError(place.dbPath, alignment.message);
@@ -160,7 +212,10 @@ async function restoreDatabase(
   { store, runtime, signal }: RestoreContext,
 ): Promise<void> {
   const { log } = runtime;
-  log.warn("database is missing; restoring it from the store", { db: dbPath, store: store.description });
+  log.warn(`database is ${isMissing(dbPath) ? "missing" : "empty"}; restoring it from the store`, {
+    db: dbPath,
+    store: store.description,
+  });
   const restored = await restoreToFile({
     ...backup,
     to,

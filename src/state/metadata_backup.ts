@@ -11,7 +11,7 @@ import { type NodePlace } from "./data_directory.ts";
 import { identifyBoot } from "./lock_holder.ts";
 import { LostEntries, lostEntries } from "./lost_entries.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import { isReplaced, type SqliteProblem, sqliteProblem } from "../sqlite/driver/connection.ts";
+import { isReplaced, openDatabase, type SqliteProblem, sqliteProblem } from "../sqlite/driver/connection.ts";
 import {
   hasLostTables,
   type RecentState,
@@ -21,6 +21,7 @@ import {
 import { backUpInternalTables } from "../sqlite/install/copy_internal_tables.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
 import { bytesToHex } from "../wire/bytes.ts";
+import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 
 /** Minimum interval between backups while cursors advance. A schema change causes an immediate backup. */
 const BACKUP_INTERVAL_MS = 10_000;
@@ -35,8 +36,22 @@ const RESTORED_WARNING =
   "Unpublished writes to rows with other recent changes may be lost. " +
   "Configure the tool to ignore tables whose names start with __marmot__ (see docs/guides/frameworks.md)";
 
-function backupPath({ folder }: NodePlace): string {
+export function backupPath({ folder }: NodePlace): string {
   return join(folder, "tables.db");
+}
+
+/** Identifies the node that last used the data directory, unless its backup is missing or damaged. */
+export function readFormerNode(place: NodePlace): { id: string; cluster: string; shards: number } | undefined {
+  if (!existsSync(backupPath(place))) return undefined;
+  try {
+    using saved = openDatabase(backupPath(place));
+    if (!hasInternalTables(saved)) return undefined;
+    const [id, cluster, shards = 1] = ["id", "cluster", "shards"].map((key) => readMetadata(saved, key));
+    return id === undefined || cluster === undefined ? undefined : { id, cluster, shards: Number(shards) };
+  } catch (error) {
+    if (["corrupt", "not a database"].includes(sqliteProblem(error))) return undefined;
+    throw error;
+  }
 }
 
 /** Returns the path of the shard positions as of the last commit, which are newer than the table backup. */

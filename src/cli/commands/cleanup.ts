@@ -7,6 +7,8 @@ import { selectStarted } from "../../state/site_file.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
 import { forWholeSite } from "./whole_site.ts";
+import { quoteShellWord } from "../../core/format.ts";
+import { resolveDatabasePaths } from "../../state/database_paths.ts";
 
 /** The main database stands for the whole site, whose other change logs would otherwise grow without a reader. */
 export function cleanupSite(context: CommandContext, request: Omit<CleanUpOptions, "dbPath">): Promise<Report> {
@@ -18,14 +20,27 @@ export function cleanupSite(context: CommandContext, request: Omit<CleanUpOption
   return forWholeSite(context, (one) => cleanup(one, request));
 }
 
-async function cleanup({ dbPath }: CommandContext, request: Omit<CleanUpOptions, "dbPath">): Promise<Report> {
+async function cleanup({ dbPath, site }: CommandContext, request: Omit<CleanUpOptions, "dbPath">): Promise<Report> {
   const settings = describeReadableSettings(dbPath);
   const { removed } = await cleanUp({ dbPath, ...request });
   const text = removed.length === 0 ? "Nothing to remove." : removed.map((name) => `Removed ${name}`).join("\n");
   const outcome = request.keepSettings
     ? "A new cluster on this database will keep these settings"
     : "These settings were removed too, so set them again if you start a new cluster on this database";
-  return { text, json: { removed }, notes: settings.length === 0 ? [] : [`${outcome}: ${settings.join("; ")}.`] };
+  const notes = settings.length === 0 ? [] : [`${outcome}: ${settings.join("; ")}.`];
+  return { text, json: { removed }, notes: [...notes, ...describeNextSteps(site)] };
+}
+
+function describeNextSteps({ main, auxiliaries }: CommandContext["site"]): string[] {
+  const paths = [main, ...auxiliaries.filter(({ kind }) => kind === "application").map(({ dbPath }) => dbPath)];
+  const folders = paths.filter((path) => existsSync(path)).map((path) => resolveDatabasePaths(path).folder)
+    .filter((folder) => existsSync(folder)).map(quoteShellWord).join(" ");
+  return folders === "" ? [] : [
+    `Your rows and backups remain, and so does ${folders}, with this node's keys and any embedded broker's history.`,
+    "To replicate again, start Marmot with its usual command. A lone node starts afresh. A member rejoins if its rows " +
+    "are unchanged, or if all nodes were cleaned and have the same rows.",
+    `To remove Marmot for good, run \`rm -r ${folders}\` once no other node needs this node's broker.`,
+  ];
 }
 
 /** Cleanup is the last resort for damaged internal tables, so it must not depend on reading them. */

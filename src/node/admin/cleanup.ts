@@ -1,14 +1,25 @@
 /** Removes Marmot's tables and triggers from a database. */
+import { existsSync } from "node:fs";
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { readEffectivePolicy } from "../../sqlite/metadata/autoincrement_policy.ts";
 import { DEFAULT_SETTINGS, dropAllButSettings, readSettings } from "../../sqlite/metadata/restored_settings.ts";
-import { findDatabase, isRunning, toCommandError, withDatabase } from "../../state/data_directory.ts";
+import { findDatabase, isRunning, type NodePlace, toCommandError, withDatabase } from "../../state/data_directory.ts";
 import { countPending } from "../../sqlite/changelog/change_log.ts";
-import { COMMAND_BUSY_TIMEOUT_MS, openDatabase, transaction } from "../../sqlite/driver/connection.ts";
-import { restoreDeclaredKeys } from "../../sqlite/catalog/autoincrement.ts";
-import { dropInternalObjects } from "../../sqlite/catalog/internal_tables.ts";
+import { COMMAND_BUSY_TIMEOUT_MS, openDatabase, sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
+import { dropInternalObjects, hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { findUncapturedRows } from "../../sqlite/mirror/install_mirrors.ts";
+import { readKeylessMode } from "../../sqlite/catalog/keyless_tables.ts";
+import { ContentDigestReader } from "../../sqlite/copy/content_digest.ts";
+import { combineDigests } from "../../sqlite/copy/file_comparison.ts";
+import { backUpInternalTables } from "../../sqlite/install/copy_internal_tables.ts";
+import { isSchemaInstalled } from "../../sqlite/install/installed_state.ts";
+import { isInMigration } from "../../sqlite/metadata/pending_migration.ts";
+import { readEffectiveFilter } from "../../sqlite/metadata/backup_metadata.ts";
+import { recordCleanup, wasCleaned } from "../../state/cleanup_record.ts";
+import { backupPath } from "../../state/metadata_backup.ts";
+import { prepareDataVersion } from "../../sqlite/driver/pragmas.ts";
+import { restoreDeclaredKeys } from "../../sqlite/catalog/autoincrement.ts";
 
 export interface CleanUpOptions {
   readonly dbPath: string;
@@ -23,7 +34,8 @@ export interface CleanUpOptions {
  * @returns the names of the removed objects
  * @throws MarmotError (conflict) if Marmot is running on the database, or (refused) if changes are pending
  */
-export function cleanUp({ dbPath, force, keepSettings }: CleanUpOptions): Promise<{ removed: string[] }> {
+export function cleanUp(options: CleanUpOptions): Promise<{ removed: string[] }> {
+  const { dbPath } = options;
   const place = findDatabase(dbPath, false);
   if (isRunning(place)) {
     throw new MarmotError(
@@ -31,17 +43,48 @@ export function cleanUp({ dbPath, force, keepSettings }: CleanUpOptions): Promis
       EXIT.conflict,
     );
   }
+  let db: Database | undefined;
   try {
-    using db = openDatabase(place.dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS });
-    const removed = transaction(db, "IMMEDIATE", () => {
-      if (!force) requirePublished(db, dbPath);
-      const dropped = keepSettings ? dropAllButSettings(db) : dropInternalObjects(db);
-      if (!keepSettings) restoreDeclaredKeys(db);
-      return dropped;
-    });
-    return Promise.resolve({ removed });
+    db = openDatabase(place.dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS });
+    return removeAndRecord(db, place, options).finally(() => db!.close());
   } catch (error) {
+    db?.close();
     throw toCommandError(dbPath, error);
+  }
+}
+
+/** Removes the objects before it returns. The rows are read afterwards, so that the write lock is held only briefly. */
+function removeAndRecord(db: Database, place: NodePlace, options: CleanUpOptions): Promise<{ removed: string[] }> {
+  const { dbPath, force, keepSettings } = options;
+  const readVersion = () => prepareDataVersion(db).get()![0];
+  const [version, hasDirectory, hasTables] = [readVersion(), existsSync(place.folder), hasInternalTables(db)];
+  const reader = hasDirectory && hasTables ? saveState(db, place) : undefined;
+  const removed = transaction(db, "IMMEDIATE", () => {
+    if (!force) requirePublished(db, dbPath);
+    const dropped = keepSettings ? dropAllButSettings(db) : dropInternalObjects(db);
+    if (!keepSettings) restoreDeclaredKeys(db);
+    return dropped;
+  });
+  if (hasDirectory && (hasTables || !wasCleaned(place.folder))) recordCleanup(place.folder);
+  const recordRows = async () => {
+    const rows = await reader?.read((read) => Promise.resolve(read()), () => Promise.resolve());
+    if (rows !== undefined && readVersion() === version) recordCleanup(place.folder, combineDigests(rows));
+    return { removed };
+  };
+  return recordRows().catch((error) => Promise.reject(toCommandError(dbPath, error)));
+}
+
+/** Saves the internal tables for the next start. Returns a reader of the rows if those tables account for all of them. */
+function saveState(db: Database, place: NodePlace): ContentDigestReader | undefined {
+  try {
+    backUpInternalTables(db, backupPath(place), false);
+    if (!isSchemaInstalled(db) || isInMigration(db) || countPending(db).length > 0) return undefined;
+    const [patterns, mode] = [readEffectiveFilter(db, { include: [], exclude: [] }), readKeylessMode(db)];
+    return new ContentDigestReader(db, patterns, mode === "rowid", mode === "content");
+  } catch (error) {
+    if (sqliteProblem(error) === "busy") throw error;
+    // Cleanup is the last resort for damaged tables. The next start then compares the rows with another node's.
+    return undefined;
   }
 }
 

@@ -94,7 +94,7 @@ export function restoreInternalTables(
   }
 }
 
-function writeShardPositions(db: Database, shards: readonly ShardPosition[]): void {
+export function writeShardPositions(db: Database, shards: readonly ShardPosition[]): void {
   // Messages and requests that were outstanding at the time of the backup have since been processed.
   for (
     const table of [CURSORS_TABLE, ORIGINS_TABLE, PARTS_TABLE, PARKED_TABLE, REPAIR_REQUESTS_TABLE, LAST_WRITES_TABLE]

@@ -39,6 +39,7 @@ const STATE_KEYS = [
   "beginnings",
   "databases",
   "directories",
+  "fresh-start",
   "handover",
   "imports",
   "conversion",
