@@ -40,6 +40,7 @@ import { updateSample } from "../sqlite/metadata/row_samples.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import type { MirrorRequest } from "../sqlite/mirror/install_mirrors.ts";
 import type { MirrorSetting } from "../sqlite/mirror/virtual_tables.ts";
+import { BatchBasis } from "./lease/batch_basis.ts";
 import { Publisher } from "./stream/publisher.ts";
 import { computeMessageDigest } from "./stream/subscriber.ts";
 import type { Delivery, LastAccepted } from "../wire/acceptance.ts";
@@ -72,6 +73,8 @@ export interface EngineOptions {
   readonly frameBytes?: number | undefined;
   /** Returns true if every node is known to read message version 5. Without this option, none is sent. */
   readonly maySendVersion5?: (() => boolean) | undefined;
+  /** The same for version 7. */
+  readonly maySendVersion7?: (() => boolean) | undefined;
   /** See `ApplierOptions.maxLockMs`. */
   readonly maxLockMs?: number | undefined;
   /** Returns the table placements agreed so far, by folded table name. The map may gain entries later. */
@@ -146,6 +149,7 @@ export class Engine {
   private readonly repair: RepairCoordinator;
   private readonly installLogger: InstallLogger;
   private readonly ackWaiters = new AckWaiters();
+  private readonly basis: BatchBasis;
   private readonly restoreBarrier: RestoreBarrier;
   /** True while a batch is being applied in several transactions. */
   private isSplittingBatch = false;
@@ -165,6 +169,7 @@ export class Engine {
       : Array.from({ length: shards }, (_, shard) => new SentLog(folder, shard));
     this.ids = new IdSequences(options.db, (overrun) => reportOverrun(problems, options.db.path, overrun));
     this.changeFeed = new ChangeFeedTable(options.db);
+    this.basis = new BatchBasis(this, options.maySendVersion7);
     this.restoreBarrier = new RestoreBarrier(options.db, this);
     this.capture = new Capture(options.db, options.shards, options.clock, options.frameBytes, options.maySendVersion5);
     this.repairContext = new RepairContext(this, options);
@@ -437,17 +442,22 @@ export class Engine {
 
   /**
    * Advances a shard's publisher through its startup, and sends the next part if it is ready.
-   * @returns true if a part was sent
+   * @returns true if the caller should call again
    */
   publish(shard: number, isUrgent = false): boolean {
     const publisher = this.publishers[shard]!;
     const cursor = this.applier.cursor(shard).sequence;
+    const wasReady = publisher.kind === "ready";
     publisher.step(cursor, this.applier.getLastAccepted(shard, this.nodeId));
+    // A lease request must not wait behind a batch that may be stale again, and that batch must pass the publish gate.
+    if (!wasReady && publisher.epoch !== undefined && this.installed.hasUndo) return true;
+    if (publisher.awaitsVerdict) return false;
     if (!publisher.canSend || this.applier.parkedTables.holdsPublishing) return false;
     if (this.isPublishingPaused || findMigratingNode(this.applier.getAcceptanceState(0)) !== undefined) return false;
+    const isFirst = this.capture.isBetweenBatches(shard);
     const part = this.capture.read(shard, cursor, publisher.isCongested && !isUrgent);
     if (part === undefined) return false;
-    publisher.send(part);
+    publisher.send({ ...part, ...this.basis.describePart(isFirst) });
     return true;
   }
 
@@ -466,8 +476,9 @@ export class Engine {
     if (result.kind !== "applied") return result;
     if (result.isSplit && !this.isSplittingBatch) this.options.problems.recordEvent("batchSplit");
     this.isSplittingBatch = result.isSplit;
+    const basis = this.basis.current;
     for (const [shard, count] of result.messages) {
-      for (const delivery of queues.get(shard)!.slice(0, count)) this.publishers[shard]!.observe(delivery);
+      for (const delivery of queues.get(shard)!.slice(0, count)) this.publishers[shard]!.observe(delivery, basis);
       dequeue?.(shard, count);
     }
     for (const event of result.events) this.repair.handleEvent(event);
@@ -546,8 +557,8 @@ export class Engine {
   private findPriority({ verdict, message }: Delivery): LeasePriority | undefined {
     if (!verdict.isLeased || message.kind !== "changes" || !this.installed.hasUndo) return undefined;
     if (this.options.isReplaying || this.restoreBarrier.supersedes(0, message)) return undefined;
-    const isReady = this.publishers[0]?.kind === "ready";
-    return { isSent: (table, seq) => isReady && this.capture.hasRead(0, fold(table), seq) };
+    const mayTakeEffect = message.basis === undefined && this.publishers[0]?.kind === "ready";
+    return { isSent: (table, seq) => mayTakeEffect && this.capture.hasRead(0, fold(table), seq) };
   }
 
   private createApplier(mapping: TableMapping): Applier {

@@ -1,11 +1,12 @@
 /**
  * Implements the acceptance rule, which filters duplicate and out-of-order messages. As in Kafka's idempotent producer,
  * a message is accepted only if it is the next one from its origin's process and epoch, or the first one of a higher
- * epoch. A revocation of the write lease closes the holder's epoch, which then accepts nothing more. The decision
- * depends only on earlier messages in the stream, so all nodes reach the same result.
+ * epoch. A revocation of the write lease closes the holder's epoch, which then accepts nothing more. A batch is also
+ * rejected if it is stale: another origin's leased batch has followed its basis. The decision depends only on earlier
+ * messages in the stream, so all nodes reach the same result.
  */
 import type { Message, MessageHeader } from "./change.ts";
-import { applyLeaseRecord, type LeaseState, listOpenTickets } from "./lease_records.ts";
+import { applyLeaseRecord, findLeasedBatch, type LeaseState, listOpenTickets } from "./lease_records.ts";
 
 /** Identifies the last message accepted from an origin. Stored as JSON. */
 export interface LastAccepted {
@@ -24,9 +25,11 @@ export interface Verdict {
   readonly seen: LastAccepted | undefined;
   /** Set if the origin held the write lease when the stream stored this message. */
   readonly isLeased?: true;
+  /** Set if the message was rejected only because of its basis. */
+  readonly isStale?: true;
   /** Set if the message has revoked the write lease: the former holder and its new state. */
   readonly revoked?: readonly [origin: string, seen: LastAccepted];
-  /** Set if the message has announced a migration: the new state of the other origins. */
+  /** Set if the message has announced a migration, or ends the first leased batch: the new state of the other origins. */
   readonly closed?: ReadonlyMap<string, LastAccepted>;
 }
 
@@ -54,11 +57,17 @@ export class Acceptance {
     const isNext = last !== undefined && message.epoch === last.epoch && message.nonce === last.nonce &&
       message.number === last.number + 1 && last.lease?.fence?.epoch !== last.epoch;
     if (!newEpoch && !isNext) return { accepted: false, newEpoch: false, seen: last };
-    const { origin, nonce, epoch, number, lease: record } = message;
-    const seen = last?.lease === undefined ? { nonce, epoch, number } : { nonce, epoch, number, lease: last.lease };
-    this.seen.set(origin, seen);
+    const { origin, nonce, epoch, number, basis, lease: record } = message;
+    if (basis !== undefined && basis < findLeasedBatch(this.seen, origin)) {
+      return { accepted: false, newEpoch: false, seen: last, isStale: true };
+    }
     const isLeased = last?.lease?.use != null && listOpenTickets(this.seen)[0]!.origin === origin;
-    const accepted: Verdict = { accepted: true, newEpoch, seen, ...isLeased && { isLeased } };
+    const batch = isLeased && basis !== undefined ? Math.max(basis, last.lease!.batch ?? 0) + 1 : undefined;
+    const state = batch === undefined ? last?.lease : { ...last!.lease!, batch };
+    const seen = state === undefined ? { nonce, epoch, number } : { nonce, epoch, number, lease: state };
+    this.seen.set(origin, seen);
+    const closed = batch === 1 && this.closeOtherEpochs(origin);
+    const accepted: Verdict = { accepted: true, newEpoch, seen, ...isLeased && { isLeased }, ...closed && { closed } };
     const effect = record && applyLeaseRecord(this.seen, origin, record);
     if (effect === undefined) return accepted;
     const [owner, lease] = effect;
@@ -69,7 +78,10 @@ export class Acceptance {
     return record!.kind === "revoke" ? { ...verdict, revoked: [owner, changed] } : verdict;
   }
 
-  /** Rows that are in flight would reach the receivers before the image, but its origin only after the export. */
+  /**
+   * Rejects the rows that are in flight. They would reach the receivers before a migration's image, but its origin only
+   * after the export. Before the first leased batch, they were sent without a basis.
+   */
   private closeOtherEpochs(holder: string): Map<string, LastAccepted> {
     const closed = new Map<string, LastAccepted>();
     for (const [origin, seen] of this.seen) {

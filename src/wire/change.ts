@@ -143,6 +143,8 @@ export interface MessageHeader {
   readonly omitsValues?: true;
   /** A record of the write lease, which needs message version 5. The frame of such a message is empty. */
   readonly lease?: LeaseRecord;
+  /** On the last message of a batch: the last leased batch to which its entries have yielded. Needs version 7. */
+  readonly basis?: number;
 }
 
 /**

@@ -26,8 +26,10 @@ export interface LeaseState {
   /** What the ticket is for, or null once it is closed. */
   readonly use: LeaseUse | null;
   readonly isMigrating?: true;
-  /** The origin's latest revoked ticket or 0, and the latest epoch that a revocation or a migration has closed. */
+  /** The origin's latest revoked ticket or 0, and the latest closed epoch. */
   readonly fence?: { readonly ticket: number; readonly epoch: number };
+  /** The number of the origin's latest leased batch. These batches are numbered from 1 across all origins. */
+  readonly batch?: number;
 }
 
 export interface OpenTicket {
@@ -54,6 +56,13 @@ export function listOpenTickets(origins: Origins): OpenTicket[] {
 export function findMigratingNode(origins: Origins): string | undefined {
   for (const [origin, { lease }] of origins) if (lease?.isMigrating) return origin;
   return undefined;
+}
+
+/** Returns the number of the latest leased batch of any origin but `except`, or 0 if there is none. */
+export function findLeasedBatch(origins: Origins, except?: string): number {
+  let latest = 0;
+  for (const [origin, { lease }] of origins) if (origin !== except) latest = Math.max(latest, lease?.batch ?? 0);
+  return latest;
 }
 
 function endMigration({ isMigrating: _, ...state }: LeaseState): LeaseState {
@@ -84,7 +93,8 @@ export function applyLeaseRecord(
       const [holder] = listOpenTickets(origins);
       if (holder?.ticket !== record.ticket) return undefined;
       const { origin, ticket } = holder;
-      return [origin, { ticket, use: null, fence: { ticket, epoch: origins.get(origin)!.epoch } }];
+      const { epoch, lease } = origins.get(origin)!;
+      return [origin, { ...endMigration(lease!), use: null, fence: { ticket, epoch } }];
     }
   }
 }

@@ -1,10 +1,10 @@
 /**
  * Encodes and decodes stream messages. Row changes use version 2, or version 4 if they include patches. Repair
- * messages use version 3. Lease records, and patches that omit unchanged values, use version 5, and migrations
- * version 6:
+ * messages use version 3. Lease records, and patches that omit unchanged values, use version 5, migrations
+ * version 6, and messages with a basis version 7:
  *
  *     version (1 byte) · CRC-32 of all following bytes (4) · flags (1) · origin (16) · nonce (8) ·
- *     epoch, number, base, part (varints) · lease record, frame or frame fragment
+ *     epoch, number, base, part, basis (varints) · lease record, frame or frame fragment
  *
  * Numbers must be below 2^53. A frame (frame_codec.ts, table_shape_codec.ts) allows names of 1,000,000 UTF-16 code
  * units, 32,767 columns, and 2^31 - 1 bytes per section, which is enough for any SQLite row.
@@ -41,10 +41,12 @@ export const PATCHES_VERSION = 4;
 /** The version of lease records and of patches that omit values. Send it only if every node can read it. */
 export const LEASE_VERSION = 5;
 /** The version of a migration's records and image. The same applies. */
-export const LATEST_VERSION = 6;
+const MIGRATION_VERSION = 6;
+/** The version of a message with a basis. The same applies. */
+export const LATEST_VERSION = 7;
 const MIN_VERSION = 1;
 /** The maximum size of a message, excluding its frame or lease record. */
-export const MAX_HEADER_BYTES = 62;
+export const MAX_HEADER_BYTES = 70;
 
 const CRC_OFFSET = 1;
 const CHECKSUMMED_OFFSET = 5;
@@ -73,6 +75,7 @@ export function encodeMessage(message: Message): Uint8Array {
     }
     header.varint(value);
   }
+  if (message.basis !== undefined) header.varint(message.basis);
   if (message.lease !== undefined) writeLeaseRecord(header, message.lease);
   const bytes = new Uint8Array(header.length + message.frame.length);
   bytes.set(header.written);
@@ -82,8 +85,9 @@ export function encodeMessage(message: Message): Uint8Array {
 }
 
 /** Returns the lowest version that can express the message, so that older nodes keep replicating. */
-function chooseVersion({ kind, lease, omitsValues, hasPatches }: Message): number {
-  if (belongsToMigration({ kind, lease })) return LATEST_VERSION;
+function chooseVersion({ kind, lease, omitsValues, hasPatches, basis }: Message): number {
+  if (basis !== undefined) return LATEST_VERSION;
+  if (belongsToMigration({ kind, lease })) return MIGRATION_VERSION;
   if (kind !== "changes") return MESSAGE_VERSION;
   if (lease !== undefined || omitsValues) return LEASE_VERSION;
   return hasPatches ? PATCHES_VERSION : CHANGES_VERSION;
@@ -129,14 +133,15 @@ export function decodeMessage(bytes: Uint8Array): Message {
   const number = reader.varint();
   const base = reader.varint();
   const part = reader.varint();
+  const basis = version === LATEST_VERSION ? { basis: reader.varint() } : undefined;
   const last = (flags & FLAG_LAST) !== 0;
   const continues = (flags & FLAG_CONTINUES) !== 0;
   const lease = leaseFlag === 0 ? undefined : readLeaseRecord(reader);
-  if (belongsToMigration({ kind, lease }) !== (version === LATEST_VERSION)) {
+  if (belongsToMigration({ kind, lease }) !== (version === MIGRATION_VERSION)) {
     throw malformedMessage(`its contents do not match version ${version}`);
   }
   const frame = reader.raw(reader.remaining);
-  const message = { kind, origin, nonce, epoch, number, base, part, last, continues, frame };
+  const message = { kind, origin, nonce, epoch, number, base, part, last, continues, frame, ...basis };
   if (lease !== undefined) return { ...message, lease };
   if (version === LEASE_VERSION) return { ...message, hasPatches: true, omitsValues: true };
   return version === PATCHES_VERSION ? { ...message, hasPatches: true } : message;

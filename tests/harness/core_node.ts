@@ -38,6 +38,7 @@ export interface CoreNodeOptions {
   readonly maxLockMs?: number | undefined;
   readonly frameBytes?: number;
   readonly maySendVersion5?: () => boolean;
+  readonly maySendVersion7?: () => boolean;
   /** If true, all rows of a table use one shard, as with UNIQUE constraints. Otherwise, rows are sharded by key. */
   readonly whole?: boolean;
   /** Wraps the node's connection, for example to interleave application writes or to inject lock errors. */
@@ -86,6 +87,7 @@ export class CoreNode {
       maxLockMs: options.maxLockMs,
       frameBytes: options.frameBytes,
       maySendVersion5: options.maySendVersion5,
+      maySendVersion7: options.maySendVersion7 ?? (() => true),
       random: { bytes: (length) => Buffer.from(hex(2 * length), "hex") },
       getPlacements: (installed) => buildPlacements(installed, options.whole === true ? "whole" : "rows"),
       onNotApplied: (table, reason) => this.notices.push(`${table}: ${reason}`),

@@ -91,6 +91,8 @@ export class Applier {
   readonly rowCounters = new RowCounters();
   /** True while the tables have a migration that the cluster lacks. */
   hasPendingMigration = false;
+  /** The number of transactions in which pending entries have yielded or were withdrawn. */
+  withdrawals = 0;
   private readonly shards: ShardState[];
   /** The shards that have a partially applied batch. */
   private readonly partialShards: Set<number>;
@@ -209,9 +211,10 @@ export class Applier {
 
   /**
    * Returns true if a queued message probably only acknowledges local entries and can therefore be delayed. A marker
-   * does not qualify, because the publisher is waiting for it.
+   * or a stale batch does not qualify, because the publisher is waiting for it.
    */
-  readonly isLikelyAckOnly = (shard: number, { message }: Delivery): boolean => {
+  readonly isLikelyAckOnly = (shard: number, { message, verdict }: Delivery): boolean => {
+    if (verdict.isStale) return false;
     const isOwn = message.origin === this.options.nodeId && message.nonce === this.options.nonce;
     return isOwn && message.kind === "changes" && message.number > 1 && !this.preparer.mustDecodeAll(shard);
   };
@@ -432,6 +435,7 @@ export class Applier {
   /** Updates the in-memory state after a commit. */
   private recordCommit({ shards, acknowledged, split, rowCounters, updates }: ApplyTransaction): void {
     if (updates.hasWithdrawn) this.preparer.discardMatches();
+    if (updates.hasWithdrawn || updates.hasYielded) this.withdrawals++;
     if (updates.hasNewEntries) this.options.onLogged?.(updates.hasYielded);
     this.rowCounters.add(rowCounters);
     if (split !== undefined) this.partialShards.add(split.shard);

@@ -16,7 +16,7 @@ export interface ChangeSource {
 
 /** Accompanies a change to which pending entries yield. */
 export interface LeasePriority {
-  /** Returns true if an entry has been sent in the current epoch, so that withdrawing it probably comes too late. */
+  /** Returns true if an entry is in flight and will take effect, because a node of version 0.7 or earlier remains. */
   isSent(table: string, seq: number): boolean;
 }
 

@@ -117,7 +117,8 @@ export class Obstacles {
     const stopped = link.subscribers[0]?.stopped.reason ?? engine.publishers[0]?.failing.reason;
     if (stopped !== undefined) return lasting("not ready", stopped);
     if (engine.publishers[0]?.kind !== "ready") {
-      return { ...temporary("this node is catching up. Try again."), graceMs: CATCH_UP_GRACE_MS };
+      const allowsForwarding = engine.publishers[0]?.isYielding === true;
+      return { ...temporary("this node is catching up. Try again."), graceMs: CATCH_UP_GRACE_MS, allowsForwarding };
     }
     if (migrations.isApplying || (migrations.isPending && !engine.applier.parkedTables.isEmpty)) {
       const applying = { ...temporary("this node is applying a migration. Try again."), graceMs: CATCH_UP_GRACE_MS };

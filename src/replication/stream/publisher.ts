@@ -13,6 +13,8 @@
  *
  * A new epoch discards the parts of an unfinished batch. If a failure interrupts one, the publisher therefore replaces
  * steps 2 and 3: it resends the missing messages unchanged, and nodes accept whichever copy of each arrives first.
+ *
+ * A stale batch is sent again at once: only its last message with a newer basis if possible, or else from step 2.
  */
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { MessageHeader, MessageKind } from "../../wire/change.ts";
@@ -52,6 +54,8 @@ const RETRY_MS = 250;
 const REPORT_AFTER_FAILURES = 8;
 /** A marker that has not been read back is resent after this time. */
 const MARKER_RESEND_MS = 2_000;
+/** A larger contested batch ends with an empty message, which is cheap to send again. */
+const MAX_CONTESTED_BYTES = 16 * 1024;
 
 export type PublisherState =
   /**
@@ -59,7 +63,7 @@ export type PublisherState =
    * `interrupted` is the state to return to if its batch can be resumed.
    */
   | { readonly kind: "starting"; end: number | undefined; readonly interrupted?: ReadyState }
-  | { readonly kind: "marking"; epoch: number; sentAt: number | undefined }
+  | { readonly kind: "marking"; epoch: number; sentAt: number | undefined; readonly isCaughtUp?: true }
   | ReadyState;
 
 interface ReadyState {
@@ -68,6 +72,8 @@ interface ReadyState {
   number: number;
   /** The last accepted number when the epoch was last resumed, and how often it was resumed there. */
   resumed?: { readonly after: number; readonly times: number };
+  /** The last message of a contested batch, until it is accepted. */
+  contested?: MessageHeader | undefined;
 }
 
 export interface PublisherOptions {
@@ -97,6 +103,10 @@ export interface PublishPart {
   readonly base: number;
   readonly last: boolean;
   readonly lease?: LeaseRecord | undefined;
+  /** See `MessageHeader.basis`. */
+  readonly basis?: number;
+  /** True if another node is sending leased batches, so that this batch may well be stale. */
+  readonly isContested?: boolean;
 }
 
 export interface MessageNumber {
@@ -176,8 +186,20 @@ export class Publisher {
     return state?.kind === "ready" ? { epoch: state.epoch, number: state.number } : undefined;
   }
 
+  /** True while a new epoch begins only because of a leased batch, which takes one round trip. */
+  get isYielding(): boolean {
+    return this.state.kind === "marking" && this.state.isCaughtUp === true;
+  }
+
+  /** True while a further batch would probably be rejected with the previous one. */
+  get awaitsVerdict(): boolean {
+    return this.state.kind === "ready" && this.state.contested !== undefined;
+  }
+
   /** True if `send` may be called. */
   get canSend(): boolean {
+    // With a message behind it, a large stale batch would have to start over.
+    if (this.state.kind === "ready" && (this.state.contested?.part ?? 1) > 1) return false;
     return this.state.kind === "ready" && this.options.stream.connected && this.inFlight < MAX_WINDOW_MESSAGES &&
       this.inFlightBytes < this.windowBytes && this.unsent.length === 0;
   }
@@ -260,6 +282,10 @@ export class Publisher {
   send(part: PublishPart): void {
     if (this.state.kind !== "ready") throw new Error("Cannot publish: the publisher has not started");
     if (this.held !== undefined && part.lease?.kind === "release") return this.sendHeld(part.lease);
+    if (part.isContested && part.last && part.frame.length > MAX_CONTESTED_BYTES) {
+      this.send({ ...part, last: false });
+      return this.send({ ...part, frame: new Uint8Array(0) });
+    }
     this.sendHeld();
     // The sender of an image has sized its chunks, and receivers expect them whole.
     const maxFragmentBytes = part.kind === "image"
@@ -274,8 +300,10 @@ export class Publisher {
       const last = part.last && !continues;
       const { epoch, number } = this.state;
       const { kind = "changes", base, lease } = part;
-      const header = { ...this.sender, kind, epoch, number, base, part: this.part, last, continues, lease };
+      const basis = last ? part.basis : undefined;
+      const header = { ...this.sender, kind, epoch, number, base, part: this.part, last, continues, lease, basis };
       if (last) this.part = 0;
+      if (last && part.isContested) this.state.contested = header;
       const message = { header, data: encodeMessage({ ...header, ...version, frame }) };
       this.unsent.push(message);
       this.unacknowledged.add(message);
@@ -332,8 +360,21 @@ export class Publisher {
     }
   }
 
-  /** Checks an applied message for lost messages and rival processes. Call this for every applied message. */
-  observe({ message, verdict, data }: Delivery): void {
+  /** Ends the wait for a contested batch, which need not have been applied yet. */
+  observeReceived({ message: { nonce, epoch, number }, verdict }: Delivery): void {
+    const state = this.state.kind === "starting" ? this.state.interrupted : this.state;
+    if (state?.kind !== "ready" || !verdict.accepted || nonce !== this.options.nonce) return;
+    if (epoch === state.epoch && number === state.contested?.number) state.contested = undefined;
+  }
+
+  /**
+   * Checks an applied message for lost messages, stale batches and rival processes. Call it for every applied message.
+   * @param basis the basis with which the newest batch could be sent now
+   */
+  observe(delivery: Delivery, basis: number = 0): void {
+    const { message, verdict, data } = delivery;
+    this.observeReceived(delivery);
+    if (message.basis !== undefined && verdict.closed?.has(this.options.origin)) this.skipToMarker();
     const own = message.origin === this.options.origin;
     // The marker (number 1) does not prove that publishing works, because it may get through when larger messages fail.
     if (own && verdict.accepted && message.nonce === this.options.nonce) {
@@ -348,8 +389,23 @@ export class Publisher {
       return;
     }
     if (verdict.accepted || message.epoch !== epoch) return;
+    if (verdict.isStale) {
+      if (message.number < this.state.number || basis <= message.basis!) return this.skipToMarker();
+      const header = this.state.contested = { ...message, basis };
+      return this.transmit({ header, data: encodeMessage(header) });
+    }
     const seen = verdict.seen;
     if (seen?.epoch !== epoch || message.number > seen.number) this.restart("an earlier message was lost");
+  }
+
+  /** Begins the next epoch without a delay or step 1, because nothing has failed. */
+  private skipToMarker(): void {
+    if (this.state.kind !== "ready") return;
+    this.state = { kind: "marking", epoch: this.state.epoch + 1, sentAt: undefined, isCaughtUp: true };
+    this.attempt++;
+    this.unacknowledged.clear();
+    this.unsent = [];
+    this.held = undefined;
   }
 
   private recordProgress({ number, last }: MessageHeader, bytes: number): void {
@@ -423,7 +479,8 @@ export class Publisher {
     const [queuedBytes, sentAt] = [this.inFlightBytes, this.options.clock.now()];
     // The broker must store a resumed message again, because nodes reject an earlier copy that is out of order.
     const copy = this.state.kind === "ready" && this.state.resumed !== undefined ? `-${attempt}` : "";
-    const id = `${header.origin}-${header.nonce}-${header.epoch}-${header.number}${copy}`;
+    const basis = header.basis === undefined ? "" : `@${header.basis}`;
+    const id = `${header.origin}-${header.nonce}-${header.epoch}-${header.number}${basis}${copy}`;
     let mustWake = true;
     this.options.stream.publish(data, id).then(
       () => {

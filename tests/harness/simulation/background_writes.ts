@@ -54,24 +54,17 @@ export class BackgroundWrites {
 
   /** Checks that no job has replaced a confirmed document, and that the jobs' lost documents are logged. */
   checkResult({ name, file }: Pick<SimulatedNode, "name" | "file">, confirmed: Iterable<number>): void {
-    const { wasRolledBack, wasResynced, discardableStamps } = this.world.nodes[0]!;
-    // Each of these can keep the job's node from correcting an insert that was already in flight.
-    if (!this.isEnabled || wasRolledBack || wasResynced || discardableStamps.size > 0) return;
+    if (!this.isEnabled) return;
     const present = new Set(file.rows("SELECT n FROM document").map(Number));
-    const [winners, losers] = ["winner", "loser"].map((side) =>
-      file.rows(`SELECT ${side} FROM __marmot__conflicts WHERE table_name = 'document' AND ${side} NOTNULL`)
-        .map(([frame]) => Number(decodeFrame(frame as Uint8Array)[0]!.changes[0]!.values[2]))
-    );
+    const losers = file.rows("SELECT loser FROM __marmot__conflicts WHERE table_name = 'document' AND loser NOTNULL")
+      .map(([frame]) => Number(decodeFrame(frame as Uint8Array)[0]!.changes[0]!.values[2]));
     for (const request of confirmed) {
-      if (present.has(request)) continue;
-      // A job in flight has displaced it, and a later request took its number or key before the correction arrived.
-      if (winners!.includes(request) && losers!.includes(request)) this.world.counters.add("corrections overtaken");
-      else throw new Violation(`lease: the document of request ${request} is lost on ${name}`);
+      if (!present.has(request)) throw new Violation(`lease: the document of request ${request} is lost on ${name}`);
     }
     // A holder's entries supersede the rows of a snapshot without a record, and a rollback loses records.
     if (this.world.nodes.some((node) => node.wasResynced || node.wasRolledBack)) return;
     for (const job of this.jobs.filter((job) => !present.has(job))) {
-      if (!losers!.includes(job)) throw new Violation(`lease: the document of job ${job} is lost without a record`);
+      if (!losers.includes(job)) throw new Violation(`lease: the document of job ${job} is lost without a record`);
       this.world.counters.add("jobs that yielded");
     }
   }

@@ -22,7 +22,7 @@ interface LastAccepted {
   readonly nonce: string;
   readonly epoch: number;
   readonly number: number;
-  /** True once a revocation has closed the epoch. */
+  /** True once a revocation or the first leased batch has closed the epoch. */
   readonly isClosed?: boolean;
 }
 
@@ -37,6 +37,8 @@ export interface MessageOutcome {
   readonly origin: string;
   readonly seen: ReadonlyMap<string, LastAccepted>;
   readonly lease: LeaseQueue;
+  /** The origin of each leased batch so far. */
+  readonly leasedBatches: readonly string[];
   /** The parts of incomplete batches, by origin. */
   readonly parts: ReadonlyMap<string, readonly BatchPart[]>;
   /** The entries that take effect at this message, in order. */
@@ -60,6 +62,7 @@ const EMPTY_OUTCOME: MessageOutcome = {
   origin: "",
   seen: new Map(),
   lease: { waiting: [], requests: 0 },
+  leasedBatches: [],
   parts: new Map(),
   entries: [],
 };
@@ -131,18 +134,26 @@ export class StreamModel {
   }
 
   private computeOutcome(stored: StoredMessage, before: MessageOutcome): MessageOutcome {
-    const { kind, origin, nonce, epoch, number, last, continues, frame, lease: record } = decodeMessage(stored.data);
+    const message = decodeMessage(stored.data);
+    const { kind, origin, nonce, epoch, number, last, continues, frame, basis, lease: record } = message;
     const seen = before.seen.get(origin) ?? { nonce: "", epoch: 0, number: 0 };
     const higher = epoch > seen.epoch && number === 1;
     const next = epoch === seen.epoch && nonce === seen.nonce && number === seen.number + 1 && !seen.isClosed;
     const { request: _, ...rest } = before;
-    if (!higher && !next) return { ...rest, origin, entries: [] };
+    const isStale = basis !== undefined && before.leasedBatches.slice(basis).some((holder) => holder !== origin);
+    if ((!higher && !next) || isStale) return { ...rest, origin, entries: [] };
     const parts = new Map(before.parts);
     const batchParts = [...(higher ? [] : parts.get(origin) ?? []), { frame, continues }];
     parts.delete(origin);
     if (!last) parts.set(origin, batchParts);
     const after = new Map(before.seen).set(origin, { nonce, epoch, number });
-    const accepted = { origin, seen: after, lease: advanceLease(before.lease, origin, record, after), parts };
+    const isLeasedBatch = basis !== undefined && before.lease.waiting[0]?.origin === origin;
+    const leasedBatches = isLeasedBatch ? [...before.leasedBatches, origin] : before.leasedBatches;
+    for (const [other, state] of isLeasedBatch && leasedBatches.length === 1 ? before.seen : []) {
+      if (other !== origin) after.set(other, { ...state, isClosed: true });
+    }
+    const lease = advanceLease(before.lease, origin, record, after);
+    const accepted = { origin, seen: after, lease, leasedBatches, parts };
     const payload = () => concatBytes(batchParts.map((part) => part.frame));
     if (last && kind === "question") {
       const { head } = decodePayload(payload(), isRepairRequest);

@@ -261,7 +261,7 @@ test("decodes a version 1 message, which has no affinities", () => {
 test("rejects an unsupported message version and reports the supported versions", () => {
   const encoded = encodeMessage({ ...header, frame: bytes() });
   encoded[0] = 9;
-  const expected = { name: "MessageFormatError", message: /version 9, .* reads versions 1 to 6\. Upgrade this node/ };
+  const expected = { name: "MessageFormatError", message: /version 9, .* reads versions 1 to 7\. Upgrade this node/ };
   assert.throws(() => decodeMessage(encoded), expected);
   assert.throws(() => decodeMessage(bytes(2)), MessageFormatError);
 });

@@ -1,0 +1,30 @@
+/** Determines the basis of this node's batches: the last leased batch to which their entries have yielded. */
+import { findLeasedBatch, listOpenTickets } from "../../wire/lease_records.ts";
+import type { PublishPart } from "../stream/publisher.ts";
+import type { LeaseEngine } from "./context.ts";
+
+export class BatchBasis {
+  /** The basis of the newest part, and the applier's count of withdrawals when its batch began. */
+  private basis = 0;
+  private withdrawals = 0;
+  private isContested = false;
+
+  constructor(private readonly engine: LeaseEngine, private readonly maySendVersion7: () => boolean = () => false) {}
+
+  /** Returns the fields for a part that has just been read, or none until every node checks them. */
+  describePart(isFirst: boolean): Pick<PublishPart, "basis" | "isContested"> {
+    const { applier, nodeId } = this.engine;
+    const origins = applier.getAcceptanceState(0);
+    const isHolder = listOpenTickets(origins)[0]?.origin === nodeId;
+    if (isFirst) [this.withdrawals, this.isContested] = [applier.withdrawals, false];
+    this.isContested ||= !isHolder && findLeasedBatch(origins, nodeId) > this.basis;
+    const basis = this.basis = this.current;
+    return basis > 0 || (isHolder && this.maySendVersion7()) ? { basis, isContested: this.isContested } : {};
+  }
+
+  /** The newest batch's basis. It follows apply until an entry is withdrawn, which the batch may contain. */
+  get current(): number {
+    const { applier } = this.engine;
+    return applier.withdrawals === this.withdrawals ? findLeasedBatch(applier.getAcceptanceState(0)) : this.basis;
+  }
+}
