@@ -14,6 +14,7 @@ import { readVersionVector, type VersionVector } from "./version_vector.ts";
 /** The feature of the nodes that read message version 5. */
 export const VERSION_5_FEATURE = "messages-5";
 export const VERSION_6_FEATURE = "messages-6";
+export const VERSION_7_FEATURE = "messages-7";
 export const VIRTUAL_TABLES_FEATURE = "virtual-tables";
 export const TRIGGERED_TABLES_FEATURE = "triggered-tables";
 export const ALL_NAMES_FEATURE = "all-names";
@@ -30,6 +31,7 @@ const FEATURES = [
   FILES_2_FEATURE,
   VERSION_6_FEATURE,
   SURVIVOR_FEATURE,
+  VERSION_7_FEATURE,
 ];
 /** Limits the size of a report. Changes to further tables stay parked on nodes that never had them. */
 const MAX_DROPPED_TABLES = 100;

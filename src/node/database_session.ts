@@ -34,6 +34,7 @@ export interface DatabaseSessionContext extends
     | "problems"
     | "frameBytes"
     | "maySendVersion5"
+    | "maySendVersion7"
     | "maySendImages"
     | "lease"
     | "listOldNodes"

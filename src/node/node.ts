@@ -1,6 +1,6 @@
 /** Manages the lifecycle of a node: opens its database, connects to the broker, holds its lease, and shuts it down. */
 import { existsSync } from "node:fs";
-import { VERSION_6_FEATURE } from "../cluster/node_report.ts";
+import { VERSION_6_FEATURE, VERSION_7_FEATURE } from "../cluster/node_report.ts";
 import { openChangeFeed } from "./change_feed.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { isPermanentJoinError, Membership, requireStreams } from "../cluster/membership.ts";
@@ -117,6 +117,7 @@ export class RunningNode implements Node {
   private readonly backgroundTasks: BackgroundTasks;
   private readonly resync: Resync;
   private readonly messageVersion: MessageVersionCheck;
+  private readonly basisVersion: MessageVersionCheck;
   private readonly imageVersion: MessageVersionCheck;
   private readonly log: Log;
   readonly problems: Problems;
@@ -164,6 +165,7 @@ export class RunningNode implements Node {
       origins: () => this.replication.engine.applier.getAcceptanceState(0),
     };
     this.messageVersion = new MessageVersionCheck(cluster);
+    this.basisVersion = new MessageVersionCheck(cluster, VERSION_7_FEATURE);
     this.imageVersion = new MessageVersionCheck(cluster, VERSION_6_FEATURE);
     const fetchPeerCopy: ResyncOptions["copy"] = (broker, path, minSequences) =>
       this.fetchPeerCopy(broker, path, minSequences);
@@ -265,9 +267,11 @@ export class RunningNode implements Node {
       nodeSignal: this.shutdown.signal,
       frameBytes: this.frameBytes,
       maySendVersion5: () => this.messageVersion.isSupported(),
+      maySendVersion7: () => this.basisVersion.isSupported(),
       maySendImages: this.copiesMigrations ? () => this.imageVersion.decide() : undefined,
       lease: this.writeLease,
-      listOldNodes: () => this.messageVersion.listOldNodes(),
+      // A cluster's first leased write needs both results.
+      listOldNodes: () => this.basisVersion.listOldNodes().then(() => this.messageVersion.listOldNodes()),
       rewind: () => this.resync.rewind(this.active!.db, this.replication, this.canResync(this.connection!.broker)),
       onActivity: () => this.activity.notify(),
       conflict: (reason) => this.failWithIdConflict(reason),

@@ -66,7 +66,7 @@ export class CaptureScheduler {
 
   constructor(private readonly options: CaptureSchedulerOptions) {
     this.undo = new UndoMaintenance(options);
-    this.gate = new PublishGate(options.engine);
+    this.gate = new PublishGate(options.engine, options.problems);
     this.filesGate = new FilesGate(options);
     this.mirrors = new MirrorCapture(options);
   }
@@ -206,7 +206,8 @@ export class CaptureScheduler {
     let pause = Infinity;
     for (const [shard, { isReceiving, stopped }] of subscribers.entries()) {
       if (stopped.reason !== undefined || !isReceiving) continue;
-      if (!this.gate.isOpen(subscribers[0]!)) return PUBLISHER_POLL_MS;
+      const gateDelayMs = this.gate.getDelayMs(subscribers[0]!, runtime.clock.now());
+      if (gateDelayMs > 0) return gateDelayMs;
       const startsBatch = engine.capture.isBetweenBatches(shard) && engine.capture.hasUnread(shard);
       if (startsBatch && !this.filesGate.isOpen()) return PUBLISHER_POLL_MS;
       if (engine.publish(shard, isUrgent)) pause = 0;

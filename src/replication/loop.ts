@@ -65,6 +65,7 @@ export interface ReplicationOptions extends Pick<LeaseProtocolOptions, "lease" |
   readonly frameBytes: number | undefined;
   /** Returns true if every node is known to read message version 5. It is cheap, and checks again if necessary. */
   readonly maySendVersion5: () => boolean;
+  readonly maySendVersion7: () => boolean;
   /** See `MigrationsOptions`. Without it, migrations always use the registry. */
   readonly maySendImages: (() => boolean | undefined) | undefined;
   readonly maxLockMs: number | undefined;

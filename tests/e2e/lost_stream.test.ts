@@ -89,5 +89,5 @@ test("stops the shard at a message with an unknown format version", async (clust
   await a.app.script("INSERT INTO t VALUES ('before', 1)");
   await converged();
   await tamper(cluster, (_, publish) => publish(new Uint8Array([UNKNOWN_VERSION, 1, 2, 3, 4, 5])));
-  for (const node of nodes) await assertShardStops(node, /version 99, and this Marmot reads versions 1 to 6/);
+  for (const node of nodes) await assertShardStops(node, /version 99, and this Marmot reads versions 1 to 7/);
 });
