@@ -60,7 +60,7 @@ const FOCUS_BY_NAME: Readonly<Record<string, Focus>> = {
 
 /** The mutants that need conditions which random histories rarely produce. */
 const TEST_BY_NAME: Readonly<Record<string, string>> = {
-  "published before leased changes are applied": "unit/replication/lease/lease_priority",
+  "stale batch resent after it has yielded": "unit/replication/lease/lease_priority",
   "failed publish treated as sent": "unit/replication/stream/publish",
   "acknowledgement ignores the stamp": "unit/replication/apply/rollback_conflicts",
   "pending index out of date": "unit/replication/capture/pending_race",

@@ -199,17 +199,24 @@ export const LEASE: readonly Mutant[] = [
     "if (true || ",
   ),
   mutant(
+    "stale batch accepted",
+    "every node rejects a batch that has missed a leased batch",
+    "wire/acceptance",
+    "basis < findLeasedBatch(this.seen, origin)",
+    "false",
+  ),
+  mutant(
+    "stale batch resent after it has yielded",
+    "a batch's basis advances only while its entries are unchanged",
+    "replication/lease/batch_basis",
+    "applier.withdrawals === this.withdrawals",
+    "true",
+  ),
+  mutant(
     "withdrawn insert displaces a confirmed row",
     "a leased row is published again after an entry with its UNIQUE value",
     "replication/apply/lease_priority",
     "if (pending.hasUniqueValueOf(row)) tx.updates.correct(local, write.key);",
-    "",
-  ),
-  mutant(
-    "published before leased changes are applied",
-    "a batch waits for the leased changes that the node has received",
-    "replication/lease/publish_gate",
-    "applier.cursor(0).sequence < (this.target ?? 0) || ",
     "",
   ),
 ];

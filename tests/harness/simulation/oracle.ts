@@ -161,6 +161,9 @@ export class StreamModel {
     }
     if (last && kind === "range") return { ...accepted, entries: this.decodeRange(stored, origin, payload()) };
     const entries = last && kind === "changes" ? this.decodeBatch(batchParts) : [];
+    if (basis === undefined && leasedBatches.length > 0 && entries.length > 0) {
+      throw new Violation("lease: rows without a basis follow a leased batch");
+    }
     if (this.checksAtomicity) this.requireSingleBatch(stored.shard, entries);
     return { ...accepted, entries };
   }

@@ -17,6 +17,8 @@ import { Random } from "../../../harness/random.ts";
 import { forEachSeed } from "../../../harness/seeds.ts";
 
 const TABLE = "CREATE TABLE t(k INTEGER PRIMARY KEY, u UNIQUE, v, w); INSERT INTO t VALUES (1, 'a', 0, 0)";
+const OTHER_TABLE = "CREATE TABLE other(k INTEGER PRIMARY KEY)";
+const WRITE_OTHER = "INSERT INTO other DEFAULT VALUES";
 const SCHEMAS = [
   TABLE,
   "CREATE TABLE t(k INTEGER PRIMARY KEY, u, v, w)",
@@ -37,12 +39,18 @@ function sendRecord({ node }: CoreMember, kind: "request" | "release"): void {
   node.engine.publishers[0]!.send({ kind: "changes", frame: new Uint8Array(0), base: 0, last: true, lease });
 }
 
-/** Node a holds the lease. */
-async function startPair(schema = TABLE, mergePolicy = toPolicy("column")): Promise<CorePair> {
-  const pair = await corePair(schema, { mergePolicy, prepare });
+/** Node a holds the lease, and has published a batch. */
+async function startPair(
+  schema = TABLE,
+  mergePolicy = toPolicy("column"),
+  maySendVersion7 = () => true,
+): Promise<CorePair> {
+  const pair = await corePair(`${schema}; ${OTHER_TABLE}`, { mergePolicy, prepare, maySendVersion7 });
   [pair.a, pair.b].forEach(useLease);
   await pair.converged();
   sendRecord(pair.a, "request");
+  await pair.converged();
+  pair.a.run(WRITE_OTHER);
   await pair.converged();
   return pair;
 }
@@ -55,6 +63,18 @@ async function writeDuringRestart({ a, b, stream, converged }: CorePair, unlease
   await converge([a.node], [stream]);
   b.start();
   await converged("t");
+}
+
+/** The stream stores node a's write and then node b's, which must leave the rows of node a unchanged. */
+async function writeConcurrently({ a, b, stream }: CorePair, unleased: string, leased: string) {
+  a.run(leased);
+  b.run(unleased);
+  const confirmed = dump(a);
+  for (const { node } of [a, b]) node.publish(0);
+  await converge([a.node], [stream]);
+  assert.equal(dump(a), confirmed);
+  // A round that only applies messages counts as idle, although node b then has more to send.
+  await converge([b.node], [stream]);
 }
 
 function listLosers(member: CoreMember): string[] {
@@ -113,7 +133,55 @@ for (const [name, unleased, leased, rows, ...losers] of CASES) {
     assert.equal(dump(pair.a), rows);
     assert.deepEqual(listLosers(pair.a), losers);
   });
+
+  test(`in flight without the lease, ${name}`, async () => {
+    await using pair = await startPair();
+    await writeConcurrently(pair, unleased, leased);
+    await pair.converged("t");
+    assert.deepEqual([dump(pair.a), ...listLosers(pair.a)], [rows, ...losers]);
+  });
 }
+
+test("the first leased batch after an upgrade rejects an update that is in flight without a basis", async () => {
+  let isUpgraded = false;
+  await using pair = await startPair(TABLE, toPolicy("column"), () => isUpgraded);
+  assert.ok(pair.stream.messages.every(({ data }) => data[0]! < 7));
+  isUpgraded = true;
+  await writeConcurrently(pair, "UPDATE t SET v = 7, w = 7", "UPDATE t SET v = 1");
+  await pair.converged("t");
+  assert.equal(dump(pair.a), "1,a,1,7");
+});
+
+test("a batch is stale even if its node has received the lease since sending it", async () => {
+  await using pair = await startPair();
+  sendRecord(pair.b, "request");
+  pair.a.run("UPDATE t SET v = 1");
+  pair.a.node.publish(0);
+  sendRecord(pair.a, "release");
+  await writeConcurrently(pair, "UPDATE t SET v = 7", "SELECT 1");
+  await pair.converged("t");
+  assert.equal(dump(pair.a), "1,a,1,0");
+});
+
+test("a correction in flight does not delete the holder's next row", async () => {
+  await using pair = await startPair();
+  pair.b.run(insert("5, 'b', 9, 9"));
+  pair.a.run(insert("2, 'b', 0, 0"));
+  await converge([pair.a.node], [pair.stream]);
+  pair.b.node.receive(0, Infinity);
+  pair.b.node.apply(0);
+  await writeConcurrently(pair, "SELECT 1", insert("5, 'paid', 0, 0"));
+  await pair.converged("t");
+  assert.equal(dump(pair.a), "1,a,0,0 2,b,0,0 5,paid,0,0");
+});
+
+test("a large stale batch without conflicts is not sent twice", async () => {
+  await using pair = await startPair();
+  await writeConcurrently(pair, insert("2, 'job', randomblob(100000), 0"), WRITE_OTHER);
+  await pair.converged("t");
+  assert.ok(pair.stream.messages.reduce((bytes, { data }) => bytes + data.length, 0) < 110_000);
+  assert.deepEqual(pair.a.rows("SELECT length(v) FROM t WHERE k = 2"), [[100_000]]);
+});
 
 test("the later change still wins over one that follows the release", async () => {
   await using pair = await startPair();
@@ -122,8 +190,8 @@ test("the later change still wins over one that follows the release", async () =
   assert.equal(dump(pair.a), "1,a,7,0");
 });
 
-test("an insert that was already in flight is corrected", async () => {
-  await using pair = await startPair(TABLE, toPolicy("row"));
+test("beside an older node, an insert that was already in flight is corrected", async () => {
+  await using pair = await startPair(TABLE, toPolicy("row"), () => false);
   pair.a.run(insert("2, 'paid', 0, 0"));
   pair.b.run(insert("2, 'job', 0, 0"));
   await pair.converged("t");
@@ -252,14 +320,14 @@ test("random writes on the holder and two other nodes converge", async () => {
     const random = new Random(seed);
     const schema = random.pick(SCHEMAS);
     const mergePolicy = random.pick([toPolicy("row"), toPolicy("column"), toPolicy("column", ["w"])]);
-    await using pair = await startPair(schema, mergePolicy);
+    await using pair = await startPair(schema, mergePolicy, () => seed % 3 > 0);
     const { a, b, stream } = pair;
     let count = 1_000;
     const sources = { hex: (digits: number) => `${++count}`.padStart(digits, "0"), now: () => count += 50 };
     const path = join(dirname(a.node.db.path), "c.db");
     using stack = new DisposableStack();
     const c = stack.adopt(
-      new CoreMember({ ...sources, streams: [stream], path, mergePolicy }, schema, prepare),
+      new CoreMember({ ...sources, streams: [stream], path, mergePolicy }, `${schema}; ${OTHER_TABLE}`, prepare),
       (c) => c.close(),
     );
     useLease(c);
