@@ -283,6 +283,8 @@ test("a node that cannot apply its grant lets the other nodes write, and resumes
   await using cluster = await startMembers(2);
   const [locked, other] = cluster.members;
   await other.node.withWriteLease(() => other.createIssue("first"));
+  // The first leased write closes the other epochs, and a locked node could not begin its next one.
+  for (const { node } of [locked, other]) await node.withWriteLease(() => {});
   locked.app.exec("BEGIN IMMEDIATE");
   const waiting = locked.node.withWriteLease(() => locked.createIssue("third"));
   await until("the locked node has the lease", () => other.node.status().lease?.holder === locked.node.id);
