@@ -16,6 +16,7 @@ import type { Engine } from "./engine.ts";
 import type { Migrations } from "./migration/migrations.ts";
 import { ShardFailures } from "./step_errors.ts";
 import type { Subscriber } from "./stream/subscriber.ts";
+import { POSTPONED_POLL_MS, type WorkGaps } from "./work_gaps.ts";
 
 /** Apply transactions that take longer than this are logged. */
 const LONG_APPLY_MS = 1_000;
@@ -23,6 +24,8 @@ const LONG_APPLY_MS = 1_000;
 const MAX_BURST_MS = 150;
 /** A change that follows a longer pause is applied at once. */
 const SERIES_MS = 100;
+/** Each request looks through the queue, so a longer one would slow it down. */
+const MAX_POSTPONED_MESSAGES = 2_000;
 
 export interface ApplySchedulerOptions {
   readonly runtime: Pick<Runtime, "clock" | "log">;
@@ -31,10 +34,11 @@ export interface ApplySchedulerOptions {
   readonly schema: SchemaReplicator;
   readonly commits: CommitWatcher;
   readonly windows: CommitWindows;
+  readonly gaps: WorkGaps;
   readonly wal: WalCheckpointer;
   readonly metadataBackup: MetadataBackup;
-  readonly capture: Pick<CaptureScheduler, "requestScan" | "publishOverdueChanges">;
-  readonly lease: Pick<LeaseProtocol, "isApplyUrgent" | "mayPostponeApply" | "fence">;
+  readonly capture: Pick<CaptureScheduler, "requestScan" | "publishOverdueChanges" | "hasAckWaiters">;
+  readonly lease: Pick<LeaseProtocol, "isApplyUrgent" | "mayPostponeApply" | "fence" | "reads" | "confirmations">;
   readonly migrations: Pick<Migrations, "receiver" | "needsLease">;
   /** The local work that waits for the write lease. */
   readonly waiters: ReadonlySet<unknown>;
@@ -74,9 +78,10 @@ export class ApplyScheduler {
 
   /** Runs at most one transaction. Returns 0 if it did, and otherwise the time to wait. */
   private applyNext(subscribers: readonly Subscriber[]): number {
-    const { runtime: { clock, log }, engine, commits, windows, metadataBackup, capture, lease } = this.options;
+    const { runtime: { clock, log }, engine, commits, windows, gaps, metadataBackup, capture, lease } = this.options;
     const start = clock.now();
     if (lease.fence.isFenced) return Infinity;
+    if (this.waitsForWork(subscribers[0]?.queue ?? [])) return POSTPONED_POLL_MS;
     const ready = this.failures.selectQueues(subscribers, start).map((queue) =>
       this.options.migrations.receiver.admit(queue)
     );
@@ -90,7 +95,7 @@ export class ApplyScheduler {
     const limits = chooseLimits(commits.isWriting(start), lagMs);
     const dequeue = (shard: number, count: number) => subscribers[shard]!.dequeue(count);
     const apply = (isUnthrottled: boolean) =>
-      engine.applyNext(queues, isUnthrottled ? OVERDUE_LIMITS : limits, dequeue);
+      engine.applyNext(queues, isUnthrottled || gaps.isHolding ? OVERDUE_LIMITS : limits, dequeue);
     const attempt = () => windows.tryRun(apply, () => lease.mayPostponeApply);
     const result = this.failures.guard(subscribers, [...queues.keys()], start, attempt);
     if (result === undefined) {
@@ -118,12 +123,22 @@ export class ApplyScheduler {
     return 0;
   }
 
+  private waitsForWork(queue: readonly Delivery[]): boolean {
+    const { gaps, lease, capture, migrations, waiters } = this.options;
+    if (queue.length === 0 || migrations.needsLease) return false;
+    return gaps.postpones(() => {
+      if (capture.hasAckWaiters || !lease.reads.hasReached(undefined)) return true;
+      if (waiters.size === 0 && lease.confirmations.isEmpty) return false;
+      return !lease.mayPostponeApply || (waiters.size > 0 && queue.length > MAX_POSTPONED_MESSAGES);
+    });
+  }
+
   /** Returns how long the queues must wait: for a migration, for more acknowledgements to batch, or for the throttle. */
   private delayMs(queues: ShardQueues, now: number): number {
-    const { schema, commits, wal, lease } = this.options;
+    const { schema, commits, wal, lease, gaps } = this.options;
     if (this.options.migrations.needsLease) return 0;
     const migrationDelayMs = schema.getApplyDelayMs(now);
-    if (migrationDelayMs > 0 || lease.isApplyUrgent) return migrationDelayMs;
+    if (migrationDelayMs > 0 || lease.isApplyUrgent || gaps.isHolding) return migrationDelayMs;
     const isBystander = this.isBystander(now);
     const mayWait = (shard: number, delivery: Delivery) =>
       (isBystander && isLeasedChange(delivery)) || this.changesNoRow(shard, delivery);

@@ -17,6 +17,7 @@ import { MirrorCapture, type MirrorCaptureOptions } from "./capture/mirror_captu
 import { PublishGate } from "./lease/publish_gate.ts";
 import { UndoMaintenance } from "./lease/undo_maintenance.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
+import { POSTPONED_POLL_MS, PostponedError, type WorkGaps } from "./work_gaps.ts";
 
 /** Polling interval for a publisher that is not ready. */
 const PUBLISHER_POLL_MS = 250;
@@ -38,6 +39,9 @@ export interface CaptureSchedulerOptions
   readonly commits: CommitWatcher;
   readonly placements: TablePlacements;
   readonly inCommitWindow: CommitWindowRunner;
+  readonly gaps: WorkGaps;
+  /** Returns true if a commit that publishing depends on must wait for leased work. */
+  readonly postponesCapture: () => boolean;
   /** Wakes the replication loop. */
   readonly wake: () => void;
   /** Called after each complete installation of the schema. */
@@ -59,6 +63,8 @@ export class CaptureScheduler {
   private isFileChecked = true;
   private workSinceScanMs = 0;
   private hasNewSettings = false;
+  private ackWaiters = 0;
+  private postponedHold: MigrationHold | undefined;
   private readonly undo: UndoMaintenance;
   private readonly gate: PublishGate;
   private readonly filesGate: FilesGate;
@@ -74,6 +80,16 @@ export class CaptureScheduler {
   /** True from the detection of a schema change until it is installed. The loop writes nothing else during that time. */
   get isHoldingForMigration(): boolean {
     return this.hold !== undefined;
+  }
+
+  /** True if the hold has been extended because leased work is running. */
+  get isInstallPostponed(): boolean {
+    return this.hold !== undefined && this.hold === this.postponedHold;
+  }
+
+  /** True during `waitUntilAcknowledged`. */
+  get hasAckWaiters(): boolean {
+    return this.ackWaiters > 0;
   }
 
   /** True if the last scan has covered every commit that is known, including those to virtual tables. */
@@ -115,12 +131,17 @@ export class CaptureScheduler {
 
   /** Resolves when all changes committed before the call have been read back from the stream. */
   async waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
-    for (let isAcknowledged = false; !isAcknowledged;) {
-      const scanned = this.scanned.next();
-      this.requestScan();
-      this.options.wake();
-      await untilAborted(scanned, signal);
-      isAcknowledged = await this.options.engine.waitForScannedChanges(signal);
+    this.ackWaiters++;
+    try {
+      for (let isAcknowledged = false; !isAcknowledged;) {
+        const scanned = this.scanned.next();
+        this.requestScan();
+        this.options.wake();
+        await untilAborted(scanned, signal);
+        isAcknowledged = await this.options.engine.waitForScannedChanges(signal);
+      }
+    } finally {
+      this.ackWaiters--;
     }
   }
 
@@ -129,7 +150,7 @@ export class CaptureScheduler {
    * @throws ReplacedError if the database file was replaced
    */
   pollForCommits(now: number): number {
-    const { commits, engine, runtime, problems, inCommitWindow } = this.options;
+    const { commits, engine, runtime, problems, gaps } = this.options;
     if (commits.isReplaced(now)) throw new ReplacedError("the database file was replaced");
     // A commit is reported only once, so record it before any statement that can fail on a lock.
     if (commits.pollForCommit(now)) [this.isScanRequested, this.isFileChecked] = [true, false];
@@ -142,7 +163,7 @@ export class CaptureScheduler {
       engine.requestedMirrors = undefined;
     }
     if (this.mirrors.sweep(now)) this.isScanRequested = true;
-    if (this.undo.step(now, this.isHoldingForMigration)) this.installUndo(now);
+    if (this.undo.step(now, this.isHoldingForMigration || gaps.hasWork)) this.installUndo(now);
     this.isScanRequested ||= engine.hasUnscannedEntries;
     if (!this.isScanRequested) return commits.getRecheckDelayMs(now);
     if (now < commits.nextScanAt) return commits.nextScanAt - now;
@@ -155,7 +176,7 @@ export class CaptureScheduler {
       return this.installAfterMigration(now);
     }
     this.hold = undefined;
-    this.isScanRequested = !engine.ids.checkCounters(inCommitWindow);
+    this.isScanRequested = !engine.ids.checkCounters((write) => this.adjustCounters(write));
     commits.recordScan(start, scan.changes, this.workSinceScanMs);
     this.workSinceScanMs = 0;
     this.scans++;
@@ -164,6 +185,12 @@ export class CaptureScheduler {
     const splitChanges = engine.capture.takeSplitBacklogSize();
     if (splitChanges > 0) problems.recordEvent("backlogSplit", { changes: splitChanges });
     return Infinity;
+  }
+
+  /** A counter that stays outside this node's partition would let IDs collide, so this waits only for short work. */
+  private adjustCounters(write: () => void): void {
+    if (this.options.gaps.postpones(() => true)) throw new PostponedError("leased work is running");
+    this.options.inCommitWindow(write);
   }
 
   /**
@@ -235,6 +262,12 @@ export class CaptureScheduler {
     const hold = this.hold ??= new MigrationHold(db, engine.installed, now);
     const pause = hold.remainingMs(clock.now(), this.isStopping);
     if (pause > 0) return pause;
+    // The old triggers would keep the migration from dropping a renamed column. An image needs no triggers.
+    const mayPostpone = !hold.hasRenamedColumn && (!hold.isUrgent || engine.tracksMigrations);
+    if (mayPostpone && this.options.postponesCapture()) {
+      this.postponedHold = hold;
+      return POSTPONED_POLL_MS;
+    }
     const install = () => {
       if (!hold.confirmQuiet()) return;
       const isDelegated = !this.hasNewSettings && this.options.installInThread();

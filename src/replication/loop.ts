@@ -35,6 +35,7 @@ import { discardKeylessCapture } from "../sqlite/install/discard_keyless.ts";
 import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 import type { EventCode } from "../core/events.ts";
 import { ReplicaResync } from "./replica_resync.ts";
+import { POSTPONED_POLL_MS, PostponedError, WorkGaps } from "./work_gaps.ts";
 
 /** Sample rows identify renamed columns after a rebuild. Tables with too few are sampled again at this interval. */
 const SAMPLE_INTERVAL_MS = 60_000;
@@ -95,6 +96,7 @@ export class Replication {
   readonly inCommitWindow: CommitWindows["run"];
   private readonly captureScheduler: CaptureScheduler;
   private readonly applyScheduler: ApplyScheduler;
+  private readonly gaps: WorkGaps;
   private readonly autoincrement: AutoincrementSync;
   private readonly reporter: StatusReporter;
   private readonly placements: TablePlacements;
@@ -128,6 +130,7 @@ export class Replication {
       isUrgent: () => this.lease.isApplyUrgent,
     });
     const inCommitWindow = this.inCommitWindow = <T>(action: () => T) => windows.run(action);
+    const gaps = this.gaps = this.createWorkGaps(windows);
     const wal = this.wal = new WalCheckpointer(db, runtime);
     const file = new StatusFile(place, problems);
     this.conflictLogger = new ConflictLogger(log);
@@ -162,7 +165,7 @@ export class Replication {
       mayRepairForeignKeys: readOnly ? undefined : () => schema.isReplicated || options.maySendVersion5(),
       copiesMigrations: options.maySendImages !== undefined,
     });
-    const shared = { db, runtime, problems, engine, schema, link, commits, inCommitWindow, wake };
+    const shared = { db, runtime, problems, engine, schema, link, commits, gaps, inCommitWindow, wake };
     const rescan = () => this.captureScheduler.requestScan();
     this.autoincrement = new AutoincrementSync({ ...shared, signal: this.ended.signal, rescan });
     const capture = this.captureScheduler = this.createCaptureScheduler();
@@ -178,6 +181,35 @@ export class Replication {
     if (this.engine.capture.holdTables(tables)) this.engine.restartPublishers("a table can be published again");
   }
 
+  private createWorkGaps(windows: CommitWindows): WorkGaps {
+    const { lease, maxApplyDelayMs, runtime: { clock } } = this.options;
+    const listWork = () => {
+      // No application opens the database of `--files`.
+      if (lease.running.size === 0 || lease.site.files !== undefined || lease.isStopping) return [];
+      // Unless it applies, such a node could not keep the lease.
+      if (this.engine.publishers[0]?.kind !== "ready" || this.link.subscribers[0]?.isQueueFull) return [];
+      return this.lease.confirmations.listUnfinishedWork().filter(({ lost }) => !lost.signal.aborted)
+        .map(({ since }) => since);
+    };
+    return new WorkGaps({
+      clock,
+      maxDelayMs: maxApplyDelayMs,
+      listWork,
+      hasWaiters: () => lease.waiters.size > 0,
+      isMigrating: () => this.migrations.awaitsWork,
+      isIdleSince: (time) => this.commits.lastAppCommitAt <= time && !windows.hasOpenTransaction,
+    });
+  }
+
+  /** Returns true if a commit without which nothing more can be published must wait for leased work. */
+  private postponesCapture(): boolean {
+    const { lease: { reads, confirmations }, captureScheduler: capture, migrations, options: { lease } } = this;
+    return this.gaps.postpones(() => {
+      if (!reads.isEmpty || capture.hasAckWaiters) return true;
+      return !migrations.awaitsWork && (!confirmations.isEmpty || lease.site.hasWaiters);
+    });
+  }
+
   private createCaptureScheduler(): CaptureScheduler {
     const { options, engine, schema, link, commits, placements, inCommitWindow } = this;
     return new CaptureScheduler({
@@ -188,6 +220,8 @@ export class Replication {
       commits,
       placements,
       inCommitWindow,
+      gaps: this.gaps,
+      postponesCapture: () => this.postponesCapture(),
       site: options.lease.site,
       wake: () => this.alarm.ring(),
       isUrgent: () => this.lease.isPublishUrgent,
@@ -208,7 +242,10 @@ export class Replication {
       schema,
       link,
       capture,
-      inCommitWindow,
+      inCommitWindow: (action) => {
+        if (this.postponesCapture()) throw new PostponedError("leased work is running");
+        return inCommitWindow(action);
+      },
       commits: this.commits,
       settings: { dbPath, folder, request: { patterns: { include, exclude, fixedColumns }, rowidTables, readOnly } },
       maySendImages: options.maySendImages ?? (() => false),
@@ -419,7 +456,7 @@ export class Replication {
       return this.maintainIfDue(now, pause);
     } catch (error) {
       if (error instanceof ReplacedError) throw error;
-      const pause = this.stepErrors.recordFailure(error, now);
+      const pause = error instanceof PostponedError ? POSTPONED_POLL_MS : this.stepErrors.recordFailure(error, now);
       this.reporter.write(now);
       return pause;
     }
@@ -473,7 +510,8 @@ export class Replication {
   private stepLease(): number {
     const now = this.options.runtime.clock.now();
     try {
-      return this.lease.step(now);
+      const holdDelayMs = this.gaps.finishStep(this.link.subscribers.some(({ queue }) => queue.length > 0));
+      return Math.min(holdDelayMs, this.lease.step(now));
     } catch (error) {
       if (error instanceof ReplacedError) throw error;
       return this.stepErrors.recordFailure(error, now);
@@ -494,13 +532,15 @@ export class Replication {
     this.reporter.write(now);
     this.metadataBackup.update(this.engine.installed.version, this.commits.lastCommits.own);
     const delayMs = Math.min(idleMs, maintenanceDelayMs);
-    const walDelayMs = this.wal.step(this.commits.lastCommits, isServing || delayMs === 0);
-    return Math.min(delayMs, isServing ? this.commits.getServingIntervalMs(now) : walDelayMs);
+    // Emptying the WAL takes the write lock.
+    const keepsWal = isServing || this.gaps.hasWork;
+    const walDelayMs = this.wal.step(this.commits.lastCommits, keepsWal || delayMs === 0);
+    return Math.min(delayMs, keepsWal ? this.commits.getServingIntervalMs(now) : walDelayMs);
   }
 
   private advanceRepairs(now: number): number {
     if (this.link.subscribers.length === 0 || !this.placements.canPublish(this.engine.installed)) return Infinity;
-    if (now >= this.nextSampleAt && !this.commits.isWriting(now)) {
+    if (now >= this.nextSampleAt && !this.commits.isWriting(now) && !this.gaps.hasWork) {
       this.inCommitWindow(() => this.engine.updateSamples());
       this.nextSampleAt = now + SAMPLE_INTERVAL_MS;
     }

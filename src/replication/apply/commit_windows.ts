@@ -150,6 +150,11 @@ export class CommitWindows {
     return fruitless?.since === this.options.lastAppCommitAt() && fruitless.totalMs >= ONLY_READERS_AFTER_MS;
   }
 
+  /** False also if the platform cannot detect transactions. */
+  get hasOpenTransaction(): boolean {
+    return this.appTransactions?.reading() !== undefined || this.appTransactions?.writing() === true;
+  }
+
   /**
    * Runs `action`, which performs one transaction, if there is a window or the wait for one has reached its limit.
    * @param action receives true if it should apply as much as possible, because the next window may be far off
