@@ -12,6 +12,8 @@ export interface FollowOptions {
   readonly isSuspended?: (() => boolean) | undefined;
   /** For a site's auxiliary, true if the work is a worker under the main lease. */
   readonly followsWorker?: boolean | undefined;
+  /** True for work that waits for Marmot's own commits, which must therefore not be postponed until it ends. */
+  readonly awaitsCommits?: boolean | undefined;
   /** Fails with "moved" as soon as another node offers to run the request. */
   readonly mayForward?: boolean | undefined;
   /** Keeps waiting until the broker has been unreachable for this long, instead of a few seconds. */

@@ -188,7 +188,9 @@ export class Replication {
       if (lease.running.size === 0 || lease.site.files !== undefined || lease.isStopping) return [];
       // Unless it applies, such a node could not keep the lease.
       if (this.engine.publishers[0]?.kind !== "ready" || this.link.subscribers[0]?.isQueueFull) return [];
-      return this.lease.confirmations.listUnfinishedWork().filter(({ lost }) => !lost.signal.aborted)
+      return this.lease.confirmations.listUnfinishedWork().filter(({ lost, awaitsCommits }) =>
+        !lost.signal.aborted && !awaitsCommits
+      )
         .map(({ since }) => since);
     };
     return new WorkGaps({

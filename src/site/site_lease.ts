@@ -177,6 +177,7 @@ class SiteHold implements LeaseHold {
       holdLimitMs,
       isSuspended,
       signal: this.lost,
+      awaitsCommits: this.options.awaitsCommits,
       followsWorker: this.options.worker !== undefined,
     }).then((hold) => {
       this.held.push(hold);

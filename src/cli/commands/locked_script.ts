@@ -34,10 +34,10 @@ export async function publishScriptMigration(dbPath: string, clock: Clock): Prom
   for (const path of [site.main, ...selectStarted(site).map(({ dbPath }) => dbPath)]) {
     await pollDatabase(path, options, (db) => {
       if (!mayCopyMigrations(db)) return {};
-      if (!isSchemaInstalled(db)) return "the node has not loaded the new schema yet";
-      const pending = readPendingMigration(db);
-      if (pending === undefined) return {};
-      if (!pending.isFinished) markFinished(path);
+      const [isInstalled, pending] = [isSchemaInstalled(db), readPendingMigration(db)];
+      if (isInstalled && pending === undefined) return {};
+      if (!pending?.isFinished) markFinished(path);
+      if (!isInstalled) return "the node has not loaded the new schema yet";
       return findAdvancingMigration(path) ? `a migration was advancing at ${clock.now()}` : "a migration is blocked";
     });
   }
@@ -46,6 +46,7 @@ export async function publishScriptMigration(dbPath: string, clock: Clock): Prom
 function markFinished(dbPath: string): void {
   using db = openDatabase(dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS });
   transaction(db, "IMMEDIATE", () => {
-    if (readPendingMigration(db) !== undefined) updatePendingMigration(db, () => ({ isFinished: true }));
+    const hasMigration = readPendingMigration(db) !== undefined || !isSchemaInstalled(db);
+    if (hasMigration) updatePendingMigration(db, () => ({ isFinished: true }));
   });
 }

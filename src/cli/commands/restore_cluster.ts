@@ -231,7 +231,7 @@ async function underWriteLease<T>(
   if (readStatusFile(place)?.lease === undefined) return await action(signal);
   const node = new ChannelClient(place.folder, clock);
   try {
-    const hold = await node.acquire({ use: "command" }, signal).catch((error) => {
+    const hold = await node.acquire({ use: "command", awaitsCommits: true }, signal).catch((error) => {
       if (!(error instanceof NodeAbsentError)) throw error;
       log.warn("restoring without the write lease, because this node runs inside a program", {});
     });

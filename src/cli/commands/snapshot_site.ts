@@ -62,7 +62,7 @@ async function cloneUnderLease(context: CommandContext): Promise<ReadonlyMap<str
   const node = new ChannelClient(place.folder, clock);
   try {
     const limit = () => AbortSignal.any([signal, AbortSignal.timeout(LEASE_TIMEOUT_MS)]);
-    const hold = readStatusFile(place)?.lease && await node.acquire({ use: "command" }, limit());
+    const hold = readStatusFile(place)?.lease && await node.acquire({ use: "command", awaitsCommits: true }, limit());
     return await cloneSite(paths, context, () => hold?.release(limit()));
   } catch (error) {
     signal.throwIfAborted();

@@ -45,6 +45,10 @@ export class MigrationHold {
     return this.otherCommits > 0 && this.state?.needsReinstall === true;
   }
 
+  get hasRenamedColumn(): boolean {
+    return this.state?.hasRenamedColumn === true;
+  }
+
   /**
    * Returns the time until the schema may be installed, or 0 if it may be installed now.
    * @param isStopping skips the quiet period, so that a node that is shutting down can publish its pending changes

@@ -33,6 +33,8 @@ export interface MirrorCaptureOptions {
   readonly inCommitWindow: <T>(action: () => T) => T;
   /** Returns true if a confirmation is waiting and no leased work runs, so that open transactions only read. */
   readonly isUrgent: () => boolean;
+  /** Returns true if a commit must wait for leased work. */
+  readonly postponesCapture?: () => boolean;
 }
 
 export class MirrorCapture {
@@ -44,11 +46,12 @@ export class MirrorCapture {
 
   /**
    * Captures the writes that were committed before the call.
-   * @returns the delay before the next call, or undefined if they are all logged or the schema has changed
+   * @returns the delay before the next call, which is infinite while leased work postpones them, or undefined if they
+   * are all logged or the schema has changed
    */
   catchUp(now: number): number | undefined {
     const delayMs = this.advance(now);
-    this.waitingSince = delayMs === undefined ? undefined : this.waitingSince ?? now;
+    this.waitingSince = delayMs === undefined || delayMs === Infinity ? undefined : this.waitingSince ?? now;
     if (now - (this.waitingSince ?? now) > MAX_SCAN_DELAY_MS) this.options.engine.capture.scanIfDue();
     return delayMs;
   }
@@ -88,6 +91,7 @@ export class MirrorCapture {
   /** Runs one write transaction. Returns the pause before the next, or undefined if the schema has changed. */
   private copyRows({ found, rows }: MirrorTracker): number | undefined {
     const { engine, inCommitWindow, isUrgent, runtime: { clock } } = this.options;
+    if (!isUrgent() && this.options.postponesCapture?.()) return Infinity;
     const rowids = found.slice(0, ROWS_PER_TRANSACTION);
     // No trigger can reject a write to a virtual table, so a read-only replica undoes it.
     const copy = () => engine.isReadOnly ? rows.revert(rowids) : engine.mapping.captureVirtualRows(rows, rowids);

@@ -68,10 +68,14 @@ export class Confirmations {
     return this.pending.some(({ request }) => request.kind === "leased");
   }
 
-  /** True if a command or a request is running that has not asked for a confirmation. */
   get hasUnfinishedWork(): boolean {
+    return this.listUnfinishedWork().length > 0;
+  }
+
+  /** Returns the running commands and requests that have not asked for a confirmation. */
+  listUnfinishedWork(): Work[] {
     const confirming = this.listWork();
-    return this.options.lease.running.values().some((work) =>
+    return [...this.options.lease.running].filter((work) =>
       (isCommand(work) || work.use === "request") && !confirming.includes(work) && !work.isSuspended?.()
     );
   }

@@ -50,6 +50,7 @@ export type LeaseProtocolOptions =
   & Omit<ConfirmationOptions, "clock">
   & {
     readonly place: NodePlace;
+    readonly gaps: { readonly isHolding: boolean };
     readonly stepErrors: { readonly isFailing: boolean };
   };
 
@@ -63,7 +64,7 @@ export class LeaseProtocol implements LeaseSession {
   readonly fence: Fence;
   readonly migrations: LeaseMigrations;
   readonly wake: () => void;
-  private readonly confirmations: Confirmations;
+  readonly confirmations: Confirmations;
   private readonly obstacles: Obstacles;
   private readonly lateCommits: LateCommits;
   private readonly schemaHandover: SchemaHandover;
@@ -470,6 +471,7 @@ export class LeaseProtocol implements LeaseSession {
     if (!lease.site.isAuxiliary && this.hasMigration) return;
     // Behind a command's long transaction, a request would only run into the application's busy timeout.
     if (this.isLockedByCommand) return;
+    if (this.options.gaps.isHolding) return;
     if (!this.schemaHandover.confirmKnown()) return;
     const remainingMs = this.liveness.getExclusiveMs(now);
     if (engine.applier.isPartiallyApplied || (intent.use === "exclusive" && remainingMs <= 0)) return;
@@ -477,6 +479,8 @@ export class LeaseProtocol implements LeaseSession {
       if (this.offers.isOnStandby(waiter)) continue;
       // Other nodes must first learn that they have to wait longer for heartbeats.
       if (waiter.use === "exclusive" && intent.use !== "exclusive") continue;
+      // Applying the record that changes the use takes a commit, which must precede the command.
+      if (isCommand(waiter) && intent.use === "request") continue;
       // A grant can arrive long after its request. The application must not start just before it has to stop.
       if (waiter.use === "exclusive" && remainingMs < EXCLUSIVE_TIMEOUT_MS / 2) continue;
       if (!this.consecutiveIds.prepareWork()) return;

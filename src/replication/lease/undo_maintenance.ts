@@ -22,10 +22,10 @@ export class UndoMaintenance {
   constructor(private readonly options: UndoMaintenanceOptions) {}
 
   /** Returns true if the cluster uses the write lease and the undo triggers must be installed. */
-  step(now: number, isMigrating: boolean): boolean {
+  step(now: number, mustNotWrite: boolean): boolean {
     const { engine, link } = this.options;
     if (engine.installed.hasUndo) {
-      if (now >= this.nextPruneAt && !isMigrating) this.nextPruneAt = now + this.pruneUnchangedTables();
+      if (now >= this.nextPruneAt && !mustNotWrite) this.nextPruneAt = now + this.pruneUnchangedTables();
       return false;
     }
     if (engine.isReadOnly) return false;

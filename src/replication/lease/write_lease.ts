@@ -50,7 +50,7 @@ export interface Work extends FollowOptions {
 }
 
 /** Returns true for a command of `marmot lock`. Workers run always, so they do not count. */
-export function isCommand({ use, worker, followsWorker }: Work): boolean {
+export function isCommand({ use, worker, followsWorker }: Work | Waiter): boolean {
   return use === "command" && !worker && !followsWorker;
 }
 
@@ -154,6 +154,7 @@ export class NodeWriteLease implements WriteLease {
       worker,
       followsWorker,
       isSuspended,
+      awaitsCommits: waiter.awaitsCommits,
       since: this.clock.now(),
       schemaVersion,
       lost: new AbortController(),

@@ -9,6 +9,7 @@ import { readAppliedSchema } from "../../schema/cluster_schema.ts";
 import { findRetainedTables, omitTables } from "../../schema/reconcile.ts";
 import type { SchemaReplicator } from "../../schema/replicator.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { haveSameMigrations } from "../../sqlite/ddl/migration_tables.ts";
 import type { SchemaState } from "../../sqlite/ddl/three_way_merge.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
@@ -49,7 +50,7 @@ export interface MigrationsOptions extends Omit<MigrationJobsOptions, "runtime">
   readonly engine: LeaseEngine & { readonly tracksMigrations: boolean; isPublishingPaused: boolean };
   readonly schema: SchemaReplicator;
   readonly link: LeaseLink;
-  readonly capture: LeaseCapture & { readonly isScanned: boolean };
+  readonly capture: LeaseCapture & { readonly isScanned: boolean; readonly isInstallPostponed: boolean };
   readonly lease: NodeWriteLease;
   readonly commits: { readonly lastAppCommitAt: number };
   readonly inCommitWindow: CommitWindowRunner;
@@ -72,6 +73,8 @@ export class Migrations implements LeaseMigrations {
   private withdrawnInEpoch: number | undefined;
   private workedAt = -Infinity;
   private mayHaveFiles = true;
+  /** Whether the schema with this version, which is not installed yet, will need an image. */
+  private forecast: { readonly version: number; readonly hasEffect: boolean } | undefined;
 
   constructor(private readonly options: MigrationsOptions) {
     const reload = () => {
@@ -87,6 +90,18 @@ export class Migrations implements LeaseMigrations {
     const { engine, capture, schema } = this.options;
     return this.pending !== undefined ||
       (engine.tracksMigrations && schema.isReplicated && capture.isHoldingForMigration);
+  }
+
+  /** True if the running work has made a schema change that is not installed, and that is published only at its end. */
+  get awaitsWork(): boolean {
+    const { db, capture, maySendImages } = this.options;
+    if (!capture.isHoldingForMigration || !this.isPending || maySendImages() === false) return false;
+    if (readPendingMigration(db)?.isFinished) return false;
+    const version = schemaVersion(db);
+    if (this.forecast?.version !== version) {
+      this.forecast = { version, hasEffect: this.mayHaveEffect({ statements: 1, replaced: [], route: "undecided" }) };
+    }
+    return this.forecast.hasEffect;
   }
 
   get isUndecided(): boolean {
@@ -282,6 +297,11 @@ export class Migrations implements LeaseMigrations {
       if (!isOver) this.workedAt = now;
       const isCurrent = capture.isScanned && !capture.isHoldingForMigration && !schema.isOutdated;
       return this.sender.advance(ticket, isOver && isCurrent);
+    }
+    if (isWorkRunning && capture.isInstallPostponed && this.awaitsWork && this.options.maySendImages()) {
+      // The announcement needs no commit, and makes the other nodes wait longer for this one.
+      [this.workedAt, this.withdrawnInEpoch] = [now, undefined];
+      return this.sender.advance(ticket, false);
     }
     const { epoch } = engine.publishers[0]!;
     const isAbandoned = !this.isPending &&
