@@ -1,4 +1,4 @@
-/** Warns when the application seems to store its data where Marmot does not replicate it. */
+/** Warns when the application seems to store its data where Marmot does not replicate it, or to repeat its jobs. */
 import { dirname, resolve } from "node:path";
 import { sleepUnlessAborted } from "../core/async.ts";
 import { errorMessage } from "../core/errors.ts";
@@ -43,6 +43,7 @@ export async function watchForStrayWrites(
       "a database next to the site's is not replicated",
       describeFiles(await unlisted.scan()),
     );
+    report("duplicate_jobs", "jobs seem to run more than once", describeJobs(site?.proxyReport?.duplicateJobTables));
     if (hasPublished) return;
     const writes = site?.proxyReport?.successfulWrites ?? 0;
     if (writes === 0) return;
@@ -63,6 +64,13 @@ export async function watchForStrayWrites(
   };
   await tryCheck();
   void repeat();
+}
+
+function describeJobs(tables: readonly string[] = []): string | undefined {
+  if (tables.length === 0) return undefined;
+  const named = tables.map((table) => JSON.stringify(table)).join(", ");
+  return `several nodes change the same rows of ${named} outside any request, so background jobs probably run more ` +
+    "than once. Run the application with --exclusive, or disable its threads and run the jobs with `marmot lock`";
 }
 
 function describeFiles(paths: readonly string[]): string | undefined {

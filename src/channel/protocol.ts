@@ -9,7 +9,7 @@ import { join } from "node:path";
 import process from "node:process";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Offer, Opening } from "../core/forwarding_interface.ts";
-import type { ProxyReport } from "../core/proxy_report.ts";
+import type { ContestedRows, ProxyReport, RouteChanges } from "../core/proxy_report.ts";
 import type {
   AcquireOptions,
   LeaseUse,
@@ -64,6 +64,9 @@ export interface Calls {
   openMailbox(argument: { readonly address: string; readonly isAccepting: boolean } & Abilities): number | null;
   closeMailbox(argument: null): null;
   report(argument: ProxyReport): null;
+  /** Replies once the cluster and the node's file have the changed rules of `--proxy-write auto`. */
+  changeRoutes(argument: RouteChanges): null;
+  contestedRows(argument: null): readonly ContestedRows[];
   /** Returns false on a standby, which runs no application. */
   reload(argument: null): boolean;
   /** Announces a proxy that listens on the node's address as soon as that is free. */

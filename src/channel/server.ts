@@ -1,7 +1,7 @@
 /** Serves the local channel on behalf of the running node. */
 import { Alarm } from "../core/async.ts";
 import { errorMessage } from "../core/errors.ts";
-import type { ProxyReport } from "../core/proxy_report.ts";
+import type { ContestedRows, ProxyReport, RouteChanges } from "../core/proxy_report.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import {
   type AcquireOptions,
@@ -34,6 +34,8 @@ export interface ChannelServices {
   findHealthProblem(): string | undefined;
   hasNewFiles?(question: NewFilesQuestion): Promise<boolean> | undefined;
   onProxyReport(report: ProxyReport): void;
+  changeRoutes?(changes: RouteChanges): Promise<void>;
+  listContestedRows?(): readonly ContestedRows[];
   reload?(): Promise<boolean>;
   onClose?(): void;
 }
@@ -234,6 +236,11 @@ class Client {
         this.awaitsAddress = false;
         this.services.onProxyReport(message.argument);
         return null;
+      case "changeRoutes":
+        await this.services.changeRoutes?.(message.argument);
+        return null;
+      case "contestedRows":
+        return this.services.listContestedRows?.() ?? [];
       default:
         throw new Error("The running node is too old for this operation. Upgrade it.");
     }

@@ -1,18 +1,23 @@
 /**
  * Keeps proxy.json current with the reports of this node's proxy and with what all proxies have noticed, so that
  * `marmot doctor` needs no broker. The nodes share their notes in one registry key, which they write only on a change.
+ * Another key has the rules of `--proxy-write auto`, which outlast the nodes that found them.
  */
+import { BrokerUnreachableError } from "../core/errors.ts";
 import { EVENTS } from "../core/events.ts";
-import type { ProxyReport } from "../core/proxy_report.ts";
+import type { ProxyReport, RouteChanges } from "../core/proxy_report.ts";
 import { jsonKey, type KeyValueRegistry } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { Notifier, runTask } from "../core/task_runner.ts";
+import { writeAutoRoutes } from "../state/auto_routes_file.ts";
 import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
 import { writeProxyReport } from "../state/proxy_report_file.ts";
 import type { NodeStatus } from "../state/status.ts";
 import { NODES_KEY } from "./status_poll.ts";
 
 const RETRY_MS = 2_000;
+/** Visitors choose the paths, so the oldest rules make room for new ones. */
+const MAX_AUTO_ROUTES = 200;
 
 interface ProxyNotes {
   readonly id: string;
@@ -25,6 +30,7 @@ interface ProxyNotes {
 }
 
 const NOTES_KEY = jsonKey<readonly ProxyNotes[]>("proxies", []);
+const ROUTES_KEY = jsonKey<readonly string[]>("write-routes", []);
 
 interface ObserverContext {
   readonly place: NodePlace;
@@ -53,6 +59,16 @@ export class ProxyObserver {
     this.sharing ??= this.share();
     if (JSON.stringify(this.buildNotes()) !== this.sharedText) this.changed.notify();
     this.save();
+  }
+
+  async changeRoutes({ added, removed }: RouteChanges): Promise<void> {
+    const registry = this.context.registry();
+    if (registry === undefined) throw new BrokerUnreachableError("the node has not connected yet");
+    const change = (rules: readonly string[]) =>
+      [...new Set([...rules, ...added])].filter((rule) => !removed.includes(rule)).slice(-MAX_AUTO_ROUTES);
+    writeAutoRoutes(this.context.place.folder, await ROUTES_KEY.update(registry, change));
+    // The reply may have overtaken that of a later change.
+    this.changed.notify();
   }
 
   private get isApplicationRunning(): boolean {
@@ -86,7 +102,7 @@ export class ProxyObserver {
     const follow = (registry: KeyValueRegistry | undefined) => {
       for (const unsubscribe of subscriptions) unsubscribe();
       subscriptions = registry
-        ? [NOTES_KEY, NODES_KEY].map((key) => key.watch(registry, () => this.changed.notify()))
+        ? [NOTES_KEY, NODES_KEY, ROUTES_KEY].map((key) => key.watch(registry, () => this.changed.notify()))
         : [];
       watched = registry;
     };
@@ -110,7 +126,9 @@ export class ProxyObserver {
       const isDue = running.has(own.id) && !all.some((notes) => JSON.stringify(notes) === text);
       return isDue ? [...all.filter(isPeer), own] : undefined;
     });
+    const routes = await ROUTES_KEY.get(registry);
     if (this.context.signal.aborted) return;
+    writeAutoRoutes(this.context.place.folder, routes);
     const isNew = ({ migratedAt }: ProxyNotes) =>
       migratedAt !== undefined && this.peers?.every((known) => known.migratedAt !== migratedAt);
     const peers = stored.filter(isPeer);

@@ -1,7 +1,7 @@
 /** Defines the options of the HTTP proxy. They are part of the table in options.ts. */
 import { isIP } from "node:net";
 import { boolean, checkedString, checkedStrings, choice, duration, hostPort, option, size } from "./option_types.ts";
-import { RULE_SYNTAX } from "./route_rules.ts";
+import { AUTO_RULE, RULE_SYNTAX } from "./route_rules.ts";
 import { type HostPort, parseHostPort } from "./value_parsers.ts";
 
 const group = "HTTP proxy";
@@ -18,8 +18,8 @@ function isNetwork(text: string): boolean {
   return isIP(address) !== 0 && Number(bits) <= (isIP(address) === 4 ? 32 : 128);
 }
 
-const rules = () =>
-  checkedStrings("RULE", (text) => RULE_SYNTAX.test(text), 'a method in capitals and a path, such as "GET /login/*"');
+const RULE_FORMAT = 'a method in capitals and a path, such as "GET /login/*"';
+const isRule = (text: string) => RULE_SYNTAX.test(text);
 
 export const proxyOptions = {
   proxy: option(hostPort("0.0.0.0:8080"), {
@@ -40,12 +40,12 @@ export const proxyOptions = {
     group,
     help: "run write requests on the node that holds the write lease, so that a slow one delays no others",
   }),
-  proxyWrite: option(rules(), {
+  proxyWrite: option(checkedStrings("RULE", (text) => text === AUTO_RULE || isRule(text), `${RULE_FORMAT}, or auto`), {
     group,
-    help: "treat these requests as writes although their method is GET, HEAD or OPTIONS (* matches any text)",
+    help: "treat these GET, HEAD or OPTIONS requests as writes (* matches any text); auto finds those that write",
     example: ["GET /wp-cron.php"],
   }),
-  proxyRead: option(rules(), {
+  proxyRead: option(checkedStrings("RULE", isRule, RULE_FORMAT), {
     group,
     help: "treat these requests as reads whatever their method; the rule with the longer path wins",
     example: ["POST /search"],

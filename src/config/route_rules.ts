@@ -5,6 +5,9 @@ const SAFE_METHODS: readonly string[] = ["GET", "HEAD", "OPTIONS"];
 /** A method or `*`, and a path in which `*` matches any text. */
 export const RULE_SYNTAX = /^(\*|[A-Z][A-Z-]*) +([/*][!-~]*)$/;
 
+/** The value of --proxy-write that lets the proxy find the rules itself. */
+export const AUTO_RULE = "auto";
+
 interface Rule {
   readonly isWrite: boolean;
   readonly method: string;
@@ -36,15 +39,28 @@ export class RouteRules {
   }
 
   isWrite(method: string, target: string): boolean {
-    if (this.rules.length === 0) return !isSafeMethod(method);
+    return this.findRule(method, target)?.isWrite ?? !isSafeMethod(method);
+  }
+
+  hasRule(method: string, target: string): boolean {
+    return this.findRule(method, target) !== undefined;
+  }
+
+  /** True if another rule, which must match `RULE_SYNTAX`, concerns only requests that these rules classify. */
+  covers(text: string): boolean {
+    const [, method = "", pattern = ""] = RULE_SYNTAX.exec(text)!;
+    return this.hasRule(method, pattern);
+  }
+
+  private findRule(method: string, target: string): Rule | undefined {
+    if (this.rules.length === 0) return undefined;
     const url = toOriginForm(target);
     const path = url.split("?", 1)[0]!;
-    const rule = this.rules.find((rule) =>
+    return this.rules.find((rule) =>
       // Applications run the handler for GET when they receive HEAD.
       (rule.method === "*" || rule.method === method || (rule.method === "GET" && method === "HEAD")) &&
       matchesParts(rule.includesQuery ? url : path, rule.parts)
     );
-    return rule?.isWrite ?? !isSafeMethod(method);
   }
 }
 

@@ -54,7 +54,9 @@ export class Exchange {
   isSent = false;
   /** True once the client's disconnection has been passed on to the application. */
   isAbandoned = false;
-  private hasResponded = false;
+  /** Set for a read to which `--proxy-write auto` gives the lease. It is served even if that fails. */
+  learnedRoute: { record(hasCommitted: boolean, wasAlone: boolean): void } | undefined;
+  hasResponded = false;
 
   constructor(readonly client: Client, readonly request: RequestHead) {
     client.isLast ||= !keepsAlive(request);

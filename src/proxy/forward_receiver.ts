@@ -1,8 +1,9 @@
 /** Runs a request that another node has forwarded, under the ticket that it names. */
+import type { AutoRoutes } from "./auto_routes.ts";
 import type { ProxyContext } from "./context.ts";
 import { type Client, Exchange, formatError } from "./exchange.ts";
 import { HttpError, readRequestHead } from "./http.ts";
-import { acquire, runWrite } from "./writes.ts";
+import { acquire, OPTIONAL_WAIT_MS, runWrite } from "./writes.ts";
 
 /** A body that takes longer must not delay other nodes. Its request takes a turn once it is complete. */
 const MAX_TRANSFER_HOLD_MS = 2_000;
@@ -16,15 +17,17 @@ export async function serveForwarded(
   client: Client,
   ticket: number,
   fail: (exchange: Exchange, error: unknown) => Promise<void>,
+  autoRoutes: AutoRoutes | undefined,
 ): Promise<boolean> {
   let exchange: Exchange | undefined;
   try {
     const request = await readRequestHead(client.connection);
     if (request === undefined) return false;
     exchange = new Exchange(client, request);
+    exchange.learnedRoute = autoRoutes?.find(request);
     const bodyBytes = typeof request.framing === "number" ? request.framing : context.settings.maxBodyBytes;
     // The lease comes first, because it would otherwise move on during the transfer of the body.
-    const first = await acquire(context, { ticket, bodyBytes }, true);
+    const first = await acquire(context, { ticket, bodyBytes }, true, exchange.learnedRoute && OPTIONAL_WAIT_MS);
     if (first === undefined) return false;
     let released: Promise<unknown> | undefined;
     // Nothing was written, so the confirmation does not matter.

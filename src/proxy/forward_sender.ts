@@ -29,6 +29,8 @@ export class Sender {
   /** The offer that was last used. The node checks that it is still valid. */
   private offer: Offer | undefined;
   private isCheckingHolder = false;
+  /** The tunnels of reads that this node can serve itself. */
+  private readonly optional = new WeakSet<Tunnel>();
 
   constructor(private readonly context: ProxyContext, private readonly endpoint: Endpoint) {}
 
@@ -60,6 +62,7 @@ export class Sender {
   async checkHolder(): Promise<void> {
     const { context, endpoint } = this;
     const isSilent = ({ id, silenceMs }: Tunnel) => id > 0 && silenceMs > MAX_SILENCE_MS;
+    for (const tunnel of endpoint.listTunnels()) if (this.optional.has(tunnel) && isSilent(tunnel)) tunnel.destroy();
     if (this.isCheckingHolder || !endpoint.listTunnels().some(isSilent)) return;
     this.isCheckingHolder = true;
     try {
@@ -89,6 +92,7 @@ export class Sender {
     const { client, request } = exchange;
     const tunnel = this.endpoint.openTunnel(address, { ticket, address: client.address, isTrusted: client.isTrusted });
     tunnel.isEndless = () => client.phase === "stream";
+    if (exchange.learnedRoute !== undefined) this.optional.add(tunnel);
     const connection = new Connection(tunnel);
     const requestHead = formatRequest(exchange);
     const isSent = () => tunnel.sentBytes === requestHead.length + (exchange.body?.length ?? 0);
@@ -99,6 +103,7 @@ export class Sender {
     exchange.outcome = "unknown";
     try {
       const head = await readResponseHead(connection, request.method);
+      this.optional.delete(tunnel);
       // The holder starts a request only once it has all of it.
       if (head === undefined && (tunnel.closure === "refused" || !isSent())) {
         exchange.outcome = "rejected";

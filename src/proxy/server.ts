@@ -3,7 +3,7 @@ import { once } from "node:events";
 import { BlockList, createServer, isIPv6, type Server, type Socket } from "node:net";
 import { ChannelClient } from "../channel/client.ts";
 import { Connection } from "../channel/connection.ts";
-import { RouteRules } from "../config/route_rules.ts";
+import { AUTO_RULE, RouteRules } from "../config/route_rules.ts";
 import { Alarm, sleepUnlessAborted, untilAborted } from "../core/async.ts";
 import { errorMessage } from "../core/errors.ts";
 import { type ApplicationState, PROXY_OUTCOMES, type ProxyOutcome } from "../core/proxy_report.ts";
@@ -12,7 +12,9 @@ import type { Clock, Log } from "../core/runtime_interface.ts";
 import { alignDelay, setAlignedInterval } from "../core/ticks.ts";
 import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
 import { APPLICATION_PROBLEMS, HEALTH_PATH } from "./application.ts";
+import { AutoRoutes } from "./auto_routes.ts";
 import { ProxyContext } from "./context.ts";
+import { DuplicateJobs } from "./duplicate_jobs.ts";
 import { type Client, Exchange, formatError } from "./exchange.ts";
 import { Endpoint } from "./forward_endpoint.ts";
 import type { Visitor } from "./forward_packet.ts";
@@ -25,7 +27,7 @@ import { RecentFailures } from "./recent_failures.ts";
 import { ResponseTimes } from "./response_times.ts";
 import { LEAVE_MS, type ProxySettings } from "./settings.ts";
 import { StandbyRequests } from "./standby.ts";
-import { acquire, runWrite } from "./writes.ts";
+import { acquire, LeaseMovedError, OPTIONAL_WAIT_MS, runWrite } from "./writes.ts";
 
 /** This health check passes on every node that can hold or forward a request. */
 const FALLBACK_PATH = `${HEALTH_PATH}?fallback`;
@@ -61,6 +63,10 @@ export class ProxyServer {
   private readonly context: ProxyContext;
   private readonly reads: Reads;
   private readonly rules: RouteRules;
+  private readonly autoRoutes: AutoRoutes | undefined;
+  /** Learned routes are served as reads from a failure to get the lease until a probe has succeeded. */
+  private leaseState: "available" | "unavailable" | "probing" = "available";
+  private readonly duplicateJobs: DuplicateJobs;
   private readonly trusted = new BlockList();
   private readonly clients = new Set<TimedClient>();
   private readonly clientLeft = new Alarm();
@@ -79,6 +85,7 @@ export class ProxyServer {
   private healthCheckedAt = -Infinity;
   /** The clients whose request this node's application is serving, or is about to. */
   private readonly served = new Set<Client>();
+  private servedRequests = 0;
   private readonly readFailures = new RecentFailures("read", () => this.clock.now());
   private readonly writeFailures = new RecentFailures("write", () => this.clock.now());
   private readonly readTimes = new ResponseTimes();
@@ -96,7 +103,12 @@ export class ProxyServer {
       this.sender = new Sender(this.context, this.endpoint);
       this.standby = new StandbyRequests(this.context, this.sender, () => this.isDraining);
     }
-    this.rules = new RouteRules(settings.writeRules, settings.readRules);
+    this.rules = new RouteRules(settings.writeRules.filter((rule) => rule !== AUTO_RULE), settings.readRules);
+    if (settings.writeRules.includes(AUTO_RULE)) {
+      this.autoRoutes = new AutoRoutes(this.context, this.rules, this.reads.routes);
+    }
+    const identifyPause = () => this.served.values().some(isBusy) ? undefined : this.servedRequests;
+    this.duplicateJobs = new DuplicateJobs(this.context, identifyPause);
     for (const [address = "", bits] of settings.trusted.map((network) => network.split("/"))) {
       this.trusted.addSubnet(address, Number(bits ?? (isIPv6(address) ? 128 : 32)), getFamily(address));
     }
@@ -235,7 +247,7 @@ export class ProxyServer {
       tunnel.isEndless = () => client.phase === "stream";
       const isServed = await this.whileServed(
         client,
-        serveForwarded(this.context, client, ticket, this.fail.bind(this)),
+        serveForwarded(this.context, client, ticket, this.fail.bind(this), this.autoRoutes),
       );
       if (!isServed) return tunnel.abort("refuse");
       this.receivedRequests++;
@@ -327,22 +339,59 @@ export class ProxyServer {
 
   private async dispatch(exchange: Exchange, kind: "read" | "write"): Promise<void> {
     if (this.isStandby && await this.standby?.serve(exchange, kind)) return;
-    if (kind === "write") await this.serveWrite(exchange);
-    else {await this.context.application.whenAccepting(() =>
-        this.whileServed(exchange.client, this.reads.serve(exchange))
-      );}
+    if (kind === "write") return await this.serveWrite(exchange);
+    exchange.learnedRoute = this.autoRoutes?.countRead(exchange.request);
+    if (exchange.learnedRoute !== undefined && await this.tryWithLease(exchange)) return;
+    await this.context.application.whenAccepting(() => this.whileServed(exchange.client, this.reads.serve(exchange)));
+  }
+
+  /** Returns false if the request of a learned route must be served as a read. Its method allows repeating it. */
+  private async tryWithLease(exchange: Exchange): Promise<boolean> {
+    if (this.leaseState !== "available") return false;
+    try {
+      await this.serveWrite(exchange, this.clock.now() + OPTIONAL_WAIT_MS);
+      if (exchange.outcome === "unleased") this.suspendAutoRoutes("a request was not confirmed in time");
+      return true;
+    } catch (error) {
+      if (!(error instanceof HttpError) || exchange.hasResponded || this.context.application.state !== "up") {
+        throw error;
+      }
+      this.suspendAutoRoutes(error.message);
+      return false;
+    }
+  }
+
+  private suspendAutoRoutes(reason: string): void {
+    if (this.leaseState !== "available") return;
+    this.leaseState = "unavailable";
+    this.context.warn("the routes of --proxy-write auto run without the write lease until it is available", reason);
+  }
+
+  private async probeLease(): Promise<void> {
+    this.leaseState = "probing";
+    try {
+      const hold = await acquire(this.context, { mayForward: this.sender !== undefined });
+      await hold?.release(AbortSignal.timeout(OPTIONAL_WAIT_MS));
+      this.leaseState = hold === undefined ? "unavailable" : "available";
+    } catch (error) {
+      this.leaseState = error instanceof LeaseMovedError ? "available" : "unavailable";
+    }
   }
 
   private whileServed<T>(client: Client, serving: Promise<T>): Promise<T> {
     this.served.add(client);
+    this.servedRequests++;
     return serving.finally(() => this.served.delete(client));
   }
 
-  private serveWrite(exchange: Exchange): Promise<void> {
+  /** @param deadline ends the wait for the lease sooner than usual */
+  private serveWrite(exchange: Exchange, deadline?: number): Promise<void> {
     const { context, sender } = this;
     const serveLocally = (mayForward: boolean) =>
       context.application.whenAccepting(async () => {
-        const hold = await acquire(context, { mayForward, bodyBytes: exchange.body?.length });
+        const timeoutMs = deadline === undefined ? undefined : deadline - this.clock.now();
+        if (timeoutMs !== undefined && timeoutMs <= 0) throw new HttpError(503, "the write lease is not available");
+        const hold = await acquire(context, { mayForward, bodyBytes: exchange.body?.length }, false, timeoutMs);
         await this.whileServed(
           exchange.client,
           runWrite(context, exchange, hold, (error) => this.fail(exchange, error)),
@@ -412,6 +461,9 @@ export class ProxyServer {
     this.endpoint?.sweep();
     if (this.isStandby) void this.standby?.observe();
     void this.sender?.checkHolder();
+    void this.autoRoutes?.sync();
+    if (this.leaseState === "unavailable" && !this.isDraining) void this.probeLease();
+    if (this.server !== undefined && !this.isDraining) void this.duplicateJobs.check(this.reads.stamps.read().commit);
     this.updateOffer();
     this.sendReport();
   }
@@ -438,6 +490,8 @@ export class ProxyServer {
       readTime: this.readTimes.summarize(),
       writeTime: this.writeTimes.summarize(),
       writingRoutes: this.reads.routes.list(),
+      autoRoutes: this.autoRoutes?.list(),
+      duplicateJobTables: this.duplicateJobs.listTables(),
       blockingRoutes: this.context.blockingRoutes.list,
       forwarded: this.sender && { sent: this.sender.sent, received: this.receivedRequests },
     };

@@ -21,6 +21,8 @@ import { WriteWatch } from "./write_watch.ts";
 /** The longest wait for the lease or a confirmation, unless a request on another node may hold the lease longer. */
 const MIN_TIMEOUT_MS = 35_000;
 const HANDOVER_MS = 5_000;
+/** The same for a read that `--proxy-write auto` has routed, which then goes on without them. */
+export const OPTIONAL_WAIT_MS = 4_000;
 /** Covers the planned outages: a broker's restart in a takeover, and the brokers' forming a cluster. */
 const MAX_OUTAGE_MS = 30_000;
 /** A confirmation also gets the time to replicate the request's body at this rate. */
@@ -81,6 +83,7 @@ export async function acquire(
   context: ProxyContext,
   options: Pick<AcquireOptions, "mayForward" | "ticket" | "bodyBytes">,
   isForwarded = false,
+  timeoutMs: number = getTimeoutMs(context),
 ): Promise<RemoteHold | undefined> {
   const { node, settings } = context;
   const maxOutageMs = settings.acceptsOffline ? 0 : MAX_OUTAGE_MS;
@@ -92,7 +95,7 @@ export async function acquire(
         : error;
     });
   try {
-    return await context.queue("write", getTimeoutMs(context), attempt);
+    return await context.queue("write", timeoutMs, attempt);
   } catch (cause) {
     if (cause instanceof NodeAbsentError) throw new HttpError(503, "this node is not replicating", { cause });
     if (!(cause instanceof LeaseUnavailableError)) throw cause;
@@ -105,6 +108,7 @@ export async function acquire(
 
 class LeasedWrite {
   private readonly body: Spool;
+  private isUnconfirmed = false;
   private overflowDeadline: AbortSignal | undefined;
 
   constructor(
@@ -121,6 +125,7 @@ class LeasedWrite {
    */
   async run(fail: (error: unknown) => Promise<void>): Promise<void> {
     const { context, exchange, hold } = this;
+    const lastWrite = context.runningWrites === 1 ? context.finishedWrites : undefined;
     const release = () => this.confirm((signal) => hold.release(signal));
     const connection = await this.connect().catch(async (error) => {
       // Nothing was written, so the confirmation does not matter.
@@ -143,6 +148,10 @@ class LeasedWrite {
     await this.body.discard();
     const [, ending] = await finished;
     connection.destroy();
+    if (ending.status === "fulfilled" && exchange.outcome === "confirmed" && exchange.client.hasSucceeded) {
+      const wasAlone = context.runningWrites === 1 && context.finishedWrites === lastWrite;
+      exchange.learnedRoute?.record(ending.value.commits !== hold.commits, wasAlone);
+    }
     const hasOverrun = hold.lost.reason instanceof OutcomeUnknownError && hold.lost.reason.reason === "hold limit";
     if (ending.status === "fulfilled") this.reportBlocking(ending.value.blockedMs ?? 0);
     else if (hasOverrun) this.reportBlocking(context.settings.maxHoldMs);
@@ -217,7 +226,7 @@ class LeasedWrite {
     }
     const completed = Promise.all([draining, drained, released]).then(([last]) => {
       body.end(last);
-      exchange.outcome = "confirmed";
+      exchange.outcome = this.isUnconfirmed ? "unleased" : "confirmed";
     });
     if (isDrained) await completed;
     await Promise.all([completed, exchange.relay(head, added, body, isDrained)]);
@@ -226,10 +235,14 @@ class LeasedWrite {
   private async confirm(call: (signal: AbortSignal) => Promise<Progress>): Promise<Progress> {
     const { context, exchange } = this;
     const timeoutMs = getTimeoutMs(context) + (exchange.body?.length ?? 0) / MIN_UPLOAD_BYTES_PER_MS;
+    const isOptional = exchange.learnedRoute !== undefined && !context.settings.areReadsFresh;
+    const wait = (signal: AbortSignal) => context.awaitReply(call(signal), signal);
     try {
-      return await context.limit(timeoutMs, (signal) => context.awaitReply(call(signal), signal), true);
+      return await context.limit(isOptional ? OPTIONAL_WAIT_MS : timeoutMs, wait, !isOptional);
     } catch (cause) {
-      throw toTimeoutError(cause);
+      if (!isOptional) throw toTimeoutError(cause);
+      this.isUnconfirmed = true;
+      return { commits: this.hold.commits };
     }
   }
 }
