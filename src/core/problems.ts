@@ -36,6 +36,8 @@ export type ProblemCode =
   | "unlisted_database"
   /** Write requests have run on this node, but none has changed a replicated row. */
   | "unused_database"
+  /** Several nodes change the same rows outside any request. */
+  | "duplicate_jobs"
   /** One of the brokers has been unreachable for some time, while the others have a quorum. */
   | "broker_offline"
   /** Snapshots or archived changes cannot be written to the store. */

@@ -16,6 +16,25 @@ export interface WritingRoute {
   readonly writes: number;
 }
 
+/** A read route to which `--proxy-write auto` gives the lease. */
+export interface AutoRoute {
+  readonly rule: string;
+  /** Its requests since this proxy got the rule, and their share of all reads in that time, from 0 to 1. */
+  readonly requests: number;
+  readonly share: number;
+}
+
+export interface RouteChanges {
+  readonly added: readonly string[];
+  readonly removed: readonly string[];
+}
+
+/** Counts the changes from other nodes to rows of a table that had a pending change on this node. */
+export interface ContestedRows {
+  readonly table: string;
+  readonly rows: number;
+}
+
 /**
  * What the proxy knows of its application. One that is "starting" has not answered yet, and requests wait for it. One
  * that is "down" refuses or drops connections, and a "hung" one accepts them but answers nothing. A "standby" runs none.
@@ -47,6 +66,10 @@ export interface ProxyReport {
   readonly readTime?: ResponseTime | undefined;
   readonly writeTime?: ResponseTime | undefined;
   readonly writingRoutes: readonly WritingRoute[];
+  /** Present with `--proxy-write auto`. */
+  readonly autoRoutes?: readonly AutoRoute[] | undefined;
+  /** The tables whose rows several nodes seem to change outside any request. */
+  readonly duplicateJobTables?: readonly string[];
   readonly blockingRoutes?: readonly BlockingRoute[] | undefined;
   /** Present with --proxy-forward. `requests` counts each request on the node that its client has connected to. */
   readonly forwarded?: { readonly sent: number; readonly received: number } | undefined;

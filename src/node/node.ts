@@ -185,6 +185,10 @@ export class RunningNode implements Node {
     return this.place.dbPath;
   }
 
+  get contestedRows(): Node["contestedRows"] {
+    return this.replication.engine.applier.conflictRecorder.contestedRows;
+  }
+
   private get replication(): Replication {
     return this.active!.replication;
   }

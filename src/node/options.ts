@@ -61,6 +61,8 @@ export interface Node {
     options?: { readonly signal?: AbortSignal },
   ): Promise<T>;
   readonly writeLease: WriteLease;
+  /** See `ConflictRecorder.contestedRows`. */
+  readonly contestedRows: ReadonlyMap<string, number>;
   /** The problems that `status` reports. */
   readonly problems: Problems;
   /** Publishes pending changes if the broker is reachable, then releases all resources. */

@@ -262,6 +262,9 @@ export class Site implements LateAuxiliaries {
       get id() {
         return main.id;
       },
+      get contestedRows() {
+        return main.contestedRows;
+      },
       ...{ dbPath, status, cursors, nodes, changes, problems, writeLease },
       failed: this.failure.promise,
       stop: () => this.stop(),

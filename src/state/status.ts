@@ -484,6 +484,9 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   if (report.migration) lines.push(`migration  ${describeMigration(report.migration)}`);
   if (report.lease && !main) lines.push(`lease      ${describeLease(report.lease, report.node)}`);
   if (report.running && report.proxy !== undefined) lines.push(`proxy      ${describeRequests(report.proxy)}`);
+  for (const { rule, share } of report.running ? report.proxy?.autoRoutes ?? [] : []) {
+    lines.push(`route      ${rule} gets the lease: ${Math.round(100 * share)}% of this node's reads`);
+  }
   const siteFailure = findSiteFailure(report);
   if (siteFailure !== undefined) lines.push(`problem    site: ${siteFailure}`);
   if (report.running && report.proxy?.forwarded !== undefined) {

@@ -52,6 +52,13 @@ export async function openChannel(
         if (started.site !== undefined) started.site.proxyReport = report;
         observer.record(report);
       },
+      changeRoutes: (changes) => observer.changeRoutes(changes),
+      listContestedRows: () => {
+        const others = started.site?.runningAuxiliaries.filter(({ kind }) => kind === "application") ?? [];
+        const counts = [started, ...others].flatMap(({ node }) => [...node.contestedRows]);
+        return [...Map.groupBy(counts, ([table]) => table)]
+          .map(([table, all]) => ({ table, rows: all.reduce((sum, [, rows]) => sum + rows, 0) }));
+      },
       reload,
       onClose: () => closed.abort(),
     };

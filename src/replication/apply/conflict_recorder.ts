@@ -103,6 +103,8 @@ interface Budget {
 
 export class ConflictRecorder {
   readonly store: ConflictStore;
+  /** Counts the remote changes to rows with pending entries, by table. Unlike conflicts, it includes equal values. */
+  readonly contestedRows = new Map<string, number>();
   /** Conflicts by kind since the last call of `takeCounts`, including dropped conflicts. */
   private counts = new Map<ConflictKind, number>();
   /** The current transaction's conflicts by kind. A rollback discards them, because the retry finds them again. */

@@ -129,6 +129,10 @@ class Pipeline {
   private applyContested(change: ParkedChange, key: Key): void {
     this.writes.flush();
     const examined = this.lookup.examine(change, key);
+    if (this.origin.kind === "remote" && examined.state.pending !== "none") {
+      const { tx: { conflictRecorder: { contestedRows } }, local: { table: { name } } } = this;
+      contestedRows.set(name, (contestedRows.get(name) ?? 0) + 1);
+    }
     const { action, conflict } = decide(examined.kind, this.origin.kind, examined.state, this.origin.mayBeConfirmed);
     if (action !== "withdraw" && this.yielding?.yieldTo(change, examined)) return;
     // The record of lost updates shows the local row and its entries, which the write removes.
