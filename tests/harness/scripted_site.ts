@@ -3,10 +3,11 @@ import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import process from "node:process";
 import { ChannelServer } from "../../src/channel/server.ts";
-import type { ProxyReport } from "../../src/core/proxy_report.ts";
+import type { ContestedRows, ProxyReport } from "../../src/core/proxy_report.ts";
 import { ProxyServer } from "../../src/proxy/server.ts";
 import type { ProxySettings } from "../../src/proxy/settings.ts";
 import { systemClock } from "../../src/runtime/system_runtime.ts";
+import { readAutoRoutes, writeAutoRoutes } from "../../src/state/auto_routes_file.ts";
 import { waitUntil } from "./cluster.ts";
 import { MemoryWriteLease } from "./memory_write_lease.ts";
 import { freePort } from "./nats.ts";
@@ -30,7 +31,7 @@ export async function startSite(overrides: Partial<ProxySettings> = {}, { hasNod
     new ScriptedServer(),
     [] as Peer[],
   ];
-  const node: { hasNewFiles?: boolean; problem?: string; report?: ProxyReport } = {};
+  const node: { hasNewFiles?: boolean; problem?: string; report?: ProxyReport; contested?: ContestedRows[] } = {};
   const openChannel = () =>
     ChannelServer.open(folder, {
       lease,
@@ -38,6 +39,11 @@ export async function startSite(overrides: Partial<ProxySettings> = {}, { hasNod
       findHealthProblem: () => node.problem,
       hasNewFiles: () => Promise.resolve(node.hasNewFiles === true),
       onProxyReport: (report) => node.report = report,
+      listContestedRows: () => node.contested ?? [],
+      changeRoutes({ added, removed }) {
+        writeAutoRoutes(folder, [...readAutoRoutes(folder), ...added].filter((rule) => !removed.includes(rule)));
+        return Promise.resolve();
+      },
     }, log);
   const channels = hasNode ? [await openChannel()] : [];
   const settings: ProxySettings = {

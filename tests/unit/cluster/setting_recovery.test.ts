@@ -57,6 +57,7 @@ const STATE_KEYS = [
   "verify",
   "verify-request",
   "write-lease.heartbeat",
+  "write-routes",
 ];
 
 const runtime = systemRuntime(createRecordingLog());

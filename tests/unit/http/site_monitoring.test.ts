@@ -8,6 +8,7 @@ import type { FindingKind } from "../../../src/doctor/findings.ts";
 import { renderMetrics } from "../../../src/http/metrics.ts";
 import { RecentFailures } from "../../../src/proxy/recent_failures.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
+import { readAutoRoutes } from "../../../src/state/auto_routes_file.ts";
 import { findDatabase } from "../../../src/state/data_directory.ts";
 import { checkHealth } from "../../../src/state/health_check.ts";
 import { readStatus } from "../../../src/state/status.ts";
@@ -37,7 +38,7 @@ async function startSite(cluster: MemoryCluster) {
       );
     });
   report();
-  return { ...member, node, report, waitForFinding, [Symbol.dispose]: () => stop.abort() };
+  return { ...member, node, observer, report, waitForFinding, [Symbol.dispose]: () => stop.abort() };
 }
 
 test("every kind of monitoring reports an application that is down", async () => {
@@ -85,4 +86,30 @@ test("requests count as failing while half of the recent ones fail", () => {
   assert.notEqual(describeAfter("xxxxx"), undefined);
   now += 60_000;
   assert.equal(writes.describe(), undefined);
+});
+
+test("learned routes reach every node, also one that starts after their finder has stopped", async () => {
+  await using cluster = await memoryCluster();
+  using first = await startSite(cluster);
+  using second = await startSite(cluster);
+  const waitForRoutes = ({ path }: typeof first, rules: string) =>
+    waitUntil(rules, () => Promise.resolve(readAutoRoutes(findDatabase(path, false).folder).join() === rules));
+  await first.observer.changeRoutes({ added: ["GET /a", "GET /b"], removed: [] });
+  await waitForRoutes(second, "GET /a,GET /b");
+  await first.stop();
+  using third = await startSite(cluster);
+  await waitForRoutes(third, "GET /a,GET /b");
+  await third.observer.changeRoutes({ added: ["GET /b"], removed: ["GET /a"] });
+  await waitForRoutes(second, "GET /b");
+});
+
+test("a row counts as contested even if both nodes write the same value", async () => {
+  await using cluster = await memoryCluster();
+  const members = [0, 1].map(() =>
+    cluster.add("CREATE TABLE job(id INT PRIMARY KEY, done); INSERT INTO job VALUES (1, 0)")
+  );
+  const nodes = [await members[0]!.start(), await members[1]!.start()];
+  for (const { app } of members) app.exec("UPDATE job SET done = 1");
+  await Promise.all(nodes.map((node) => node.settled()));
+  assert.deepEqual(nodes.flatMap(({ contestedRows }) => [...contestedRows.keys()]), ["job"]);
 });

@@ -130,3 +130,37 @@ for (const [bytes, expected] of [[1, ["rows+release"]], [20_000, ["rows", "rows"
     assert.deepEqual(site.sent, ["request", ...expected]);
   });
 }
+
+for (const use of ["request", "command"] as const) {
+  test(`Marmot commits nothing while a ${use} keeps writing, and catches up afterwards`, async () => {
+    await using site = await startSite();
+    const readVersion = () => site.app.prepare("PRAGMA data_version").get()!.data_version;
+    await site.write();
+    const hold = await site.node.writeLease.acquire({ use });
+    const version = readVersion();
+    for (let count = 0; count < 20; count++) {
+      site.sent.length = 0;
+      site.insert();
+      site.time.now += 500;
+      await site.until("the row is sent", () => site.sent.includes("rows"), 1);
+    }
+    assert.equal(readVersion(), version);
+    await hold.release();
+    await site.until("the entries are deleted", () => readVersion() !== version, 100);
+  });
+}
+
+test("a new request waits for the running one if it needs another node's rows", async () => {
+  await using holder = await startSite();
+  await using other = await startSite(holder);
+  const hasRow = () => holder.app.prepare("SELECT 1 FROM t WHERE id = -1").get() !== undefined;
+  const running = await holder.acquire();
+  other.app.exec("INSERT INTO t VALUES (-1, NULL)");
+  await holder.until("the row is received", () => !holder.node.writeLease.isCaughtUp(), 20);
+  const next = holder.acquire().then((hold) => ({ hold, hasRow: hasRow() }));
+  await new Promise(setImmediate);
+  assert.equal(hasRow(), false);
+  await running.release();
+  assert.equal((await next).hasRow, true);
+  await (await next).hold.release();
+});

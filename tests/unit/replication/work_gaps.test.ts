@@ -1,0 +1,63 @@
+/** Tests that Marmot keeps its commits out of leased work, and the limits of that. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { WorkGaps } from "../../../src/replication/work_gaps.ts";
+
+function createFixture(maxDelayMs?: number) {
+  const state = { now: 0, work: [0], hasWaiters: false, isMigrating: false, isIdle: false, isAwaited: false };
+  const gaps = new WorkGaps({
+    clock: { now: () => state.now },
+    maxDelayMs,
+    listWork: () => state.work,
+    hasWaiters: () => state.hasWaiters,
+    isMigrating: () => state.isMigrating,
+    isIdleSince: () => state.isIdle,
+  });
+  const tryCommit = () => {
+    const isPostponed = gaps.postpones(() => state.isAwaited);
+    gaps.finishStep(isPostponed);
+    return !isPostponed;
+  };
+  return { state, gaps, tryCommit };
+}
+
+for (
+  const [situation, changes, expectedMs] of [
+    ["work that never pauses", {}, 30_000],
+    ["idle work", { isIdle: true }, 2_000],
+    ["long work, if it is awaited,", { isAwaited: true }, 2_000],
+    ["long work, if a new request needs it,", { isAwaited: true, hasWaiters: true }, 250],
+    ["an idle migration", { isMigrating: true, isIdle: true, hasWaiters: true }, 20_000],
+    ["a migration that never pauses", { isMigrating: true }, 600_000],
+  ] as const
+) {
+  test(`a commit waits for ${situation} for ${expectedMs} ms`, () => {
+    const { state, gaps, tryCommit } = createFixture();
+    Object.assign(state, changes);
+    while (!tryCommit()) state.now += 50;
+    assert.equal(state.now, expectedMs);
+    assert.equal(gaps.isHolding, false);
+  });
+}
+
+test("nothing is postponed without an apply delay", () => {
+  assert.ok(createFixture(0).tryCommit());
+});
+
+for (const isAwaited of [false, true]) {
+  test(`overlapping requests are held for a twentieth of the time, for ${isAwaited ? "awaited" : "other"} commits`, () => {
+    const { state, gaps, tryCommit } = createFixture();
+    Object.assign(state, { isAwaited, hasWaiters: true });
+    let [heldMs, inGaps, duringWork] = [0, 0, 0];
+    for (; state.now < 200_000; state.now += 10) {
+      state.work = state.work.filter((since) => state.now - since < 100);
+      const hasCommitted = tryCommit();
+      if (hasCommitted && state.work.length === 0) inGaps++;
+      else if (hasCommitted) duringWork++;
+      if (gaps.isHolding) heldMs += 10;
+      else state.work.push(state.now);
+    }
+    assert.ok(inGaps >= 100 && heldMs < 0.06 * state.now, `${inGaps} gaps took ${heldMs} ms`);
+    assert.equal(duringWork > 0, isAwaited);
+  });
+}
