@@ -353,9 +353,7 @@ export class ProxyServer {
       if (exchange.outcome === "unleased") this.suspendAutoRoutes("a request was not confirmed in time");
       return true;
     } catch (error) {
-      if (!(error instanceof HttpError) || exchange.hasResponded || this.context.application.state !== "up") {
-        throw error;
-      }
+      if (!(error instanceof HttpError) || exchange.hasResponded) throw error;
       this.suspendAutoRoutes(error.message);
       return false;
     }
