@@ -1,4 +1,4 @@
-/** Tells all nodes which of them archives, and how far it has stored the blocks of uploads. */
+/** Tells all nodes which of them archives, and how far it has stored the changes and the blocks of uploads. */
 import { jsonKey, RegistryKey } from "../core/registry_client.ts";
 import type { Claim } from "../core/task_lease.ts";
 
@@ -11,3 +11,15 @@ export const ARCHIVER_KEY = new RegistryKey<{ readonly claim?: Claim }>(
 
 /** The last archived sequence of the files' database. Versions up to 0.6 do not write it. */
 export const ARCHIVED_KEY = jsonKey<number>("archived", 0);
+
+/**
+ * Records that the streams ended at `positions` at `time`, and that all their messages were archived. Stored as JSON.
+ */
+export interface Watermark {
+  /** Milliseconds since the epoch. */
+  readonly time: number;
+  readonly positions: readonly number[];
+}
+
+/** Tells all nodes how far the archive reaches. Versions up to 0.7 do not write it. */
+export const WATERMARK_KEY = jsonKey<Watermark | undefined>("archive-watermark", undefined);

@@ -21,3 +21,6 @@ export const DEFAULT_CONFLICT_BYTES = 64 * 2 ** 20;
 /** The maximum time that apply waits for the application's open transactions. */
 export const DEFAULT_MAX_APPLY_DELAY_MS = 5_000;
 export const MAX_ID_BLOCK = 65_536;
+
+/** How long a stopping node waits for its backup. The stop timeouts in packaging/ allow for it. */
+export const BACKUP_STOP_TIMEOUT_MS = 30_000;
