@@ -35,6 +35,7 @@ import {
   syncAtCheckpoints,
 } from "../sqlite/driver/pragmas.ts";
 import { createDirectoryDurably } from "../runtime/atomic_file.ts";
+import { markDamaged } from "./damage_marker.ts";
 
 const GROUP_WRITE_BIT = 0o020;
 /** A large file is truncated in steps of this size, with a pause after each step so that commits can proceed. */
@@ -215,10 +216,11 @@ const PROBLEM_MESSAGES: Partial<Record<ReturnType<typeof sqliteProblem>, string>
 
 /**
  * Converts a SQLite error about a database file to a user-facing error. Returns undefined for other errors, including
- * lock conflicts, which are transient.
+ * lock conflicts, which are transient. Every check reports its failure this way, so it also tells the node of damage.
  */
 export function toDatabaseError(path: string, error: unknown): MarmotError | undefined {
   if (error instanceof MarmotError) return error;
+  if (sqliteProblem(error) === "corrupt") markDamaged(path);
   const problem = PROBLEM_MESSAGES[sqliteProblem(error)];
   return problem === undefined
     ? undefined

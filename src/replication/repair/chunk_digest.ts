@@ -15,6 +15,7 @@ import { serializeKey } from "../../wire/row_key.ts";
 import { BucketSums, computeBucket, STEP_ROWS } from "./bucket_digests.ts";
 import { type ComparedTable, type RepairContext, SchemaChangedError } from "./context.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
+import { DAMAGE_REASON, markDamaged } from "../../state/damage_marker.ts";
 
 /** The number of buckets per chunk. Each holds few enough rows to list individually if its sums differ. */
 export const CHUNK_BUCKETS = 32;
@@ -47,6 +48,10 @@ export function buildChunkResponse(
       : digestChunk(shard, request, table, node);
     return { ...header, ...body, cannot: null };
   } catch (error) {
+    if (sqliteProblem(error) === "corrupt") {
+      markDamaged(node.dbPath);
+      return { ...header, ...EMPTY_BODY, cannot: DAMAGE_REASON };
+    }
     if (error instanceof SchemaChangedError || sqliteProblem(error) !== "other") return undefined;
     // This runs after an apply transaction has committed, so a bug is reported to the requester instead of thrown.
     const stack = error instanceof Error ? error.stack : errorMessage(error);

@@ -78,6 +78,10 @@ export class RepairContext {
     return this.components.installed.nodeId;
   }
 
+  get dbPath(): string {
+    return this.options.db.path;
+  }
+
   /** True on a read-only replica, whose own rows never take precedence. */
   get isReadOnly(): boolean {
     return this.options.tables.readOnly === true;

@@ -244,7 +244,7 @@ export class Verification {
       try {
         return read();
       } catch (error) {
-        if (!(error instanceof SchemaChangedError) && sqliteProblem(error) === "other") throw error;
+        if (!(error instanceof SchemaChangedError) && ["other", "corrupt"].includes(sqliteProblem(error))) throw error;
         await this.context.clock.sleep(BUSY_RETRY_MS, signal);
       }
     }

@@ -5,6 +5,18 @@ import { runInThread } from "../driver/worker_thread.ts";
 import { dropAllButSettings } from "../metadata/restored_settings.ts";
 
 /**
+ * Matches integrity_check results that do not indicate a damaged file: rows that violate constraints, which other
+ * nodes may have written under an older schema, and full-text indexes that the application left out of date.
+ */
+const TOLERATED_INTEGRITY_ERRORS =
+  /^(CHECK constraint failed in|(NULL|non-\w+|NUMERIC|TEXT) value in|malformed inverted index|unable to validate the inverted)/;
+
+/** @param problem a result of `checkIntegrity` */
+export function isDamage(problem: string): boolean {
+  return !TOLERATED_INTEGRITY_ERRORS.test(problem);
+}
+
+/**
  * Runs an integrity check, which reads the whole file. Rejects with the SQLite error if the check cannot run, for
  * example because an index needs an application-defined function.
  * @returns Up to 100 problems, or an empty array if the database is intact.
