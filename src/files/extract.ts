@@ -1,13 +1,14 @@
 /** Writes the files of a restored site next to its main database. */
-import { readdirSync, statSync } from "node:fs";
+import { existsSync, readdirSync, rmSync, statSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
 import { errorMessage } from "../core/errors.ts";
 import { FileTables } from "../sqlite/files/file_tables.ts";
-import { BlockStore } from "../state/block_store.ts";
+import { BlockStore, digestOf } from "../state/block_store.ts";
 import { placeFile } from "./apply.ts";
-import { Directories, isDirectoryPath, isPlainName } from "./directories.ts";
+import { Directories, isDirectoryPath, isPlainName, TEMPORARY_PREFIX } from "./directories.ts";
 import { placeDirectory } from "./directory_rows.ts";
 import { isFileError } from "./local_changes.ts";
+import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 export interface ExtractedDirectory {
   readonly path: string;
@@ -27,7 +28,10 @@ export async function extractFiles(
   const source = { tables, blocks: { store: new BlockStore(filesPath) } };
   const home = dirname(databases[0]!);
   const results: ExtractedDirectory[] = [];
-  for (const [name, paths] of Map.groupBy(tables.listVersions().keys(), (path) => path.split("/")[0]!)) {
+  const versions = tables.listVersions();
+  // Marks a directory that was empty before an interrupted restore of the same files.
+  const markerName = TEMPORARY_PREFIX + digestOf(new TextEncoder().encode([...versions].join()));
+  for (const [name, paths] of Map.groupBy(versions.keys(), (path) => path.split("/")[0]!)) {
     if (!isPlainName(name)) {
       results.push({ path: home, files: 0, failures: paths.map((path) => `${path}: its path is not allowed`) });
       continue;
@@ -36,10 +40,12 @@ export async function extractFiles(
     const root = basename(home) === name ? home : join(home, name);
     const isFile = statSync(root, { throwIfNoEntry: false })?.isDirectory() === false;
     const directories = new Directories(isFile ? [] : [root], databases);
-    if (isFile || readdirSync(root).some((entry) => !directories.isIgnored(root, entry))) {
+    const marker = join(root, markerName);
+    if (isFile || (!existsSync(marker) && readdirSync(root).some((entry) => !directories.isIgnored(root, entry)))) {
       results.push({ path: root, files: null, failures: [] });
       continue;
     }
+    writeFileAtomic(marker, "");
     const failures: string[] = [];
     let files = 0;
     for (const path of paths.sort()) {
@@ -55,6 +61,7 @@ export async function extractFiles(
         failures.push(`${path}: ${errorMessage(error)}`);
       }
     }
+    rmSync(marker);
     results.push({ path: root, files, failures });
   }
   return results;
