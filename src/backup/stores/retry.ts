@@ -13,6 +13,12 @@ const SERVER_ERROR = 500;
 const UNKNOWN_AUTHORITY =
   /UnknownIssuer|self.signed certificate|unable to (verify the first|get (local )?issuer) cert/i;
 
+/** Chunks and segments have about 4 MiB, which exceeds the default limit of some web servers. */
+export const TOO_LARGE = {
+  status: 413,
+  advice: "Let the server and its proxy accept uploads of 16 MB, for example with nginx's client_max_body_size.",
+} as const;
+
 /** Describes a failed attempt and whether a retry may succeed. */
 export interface RequestFailure {
   readonly reason: string;

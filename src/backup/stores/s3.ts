@@ -17,6 +17,7 @@ import {
   retryRequest,
   rootCauseMessage,
   storeError,
+  TOO_LARGE,
 } from "./retry.ts";
 import { fetchUnlessStalled } from "./stall_timeout.ts";
 import { isWebPage, parseResponse, textsAt } from "./xml.ts";
@@ -131,6 +132,8 @@ export class S3Store implements Store {
       // Amazon S3 reports a stalled upload as RequestTimeout, with status 400.
       const retryable = isRetryableStatus(response.status) || code === "RequestTimeout";
       const reason = message === "" ? code : `${code}: ${message.replace(/\.+$/, "")}`;
+      if (code === "RequestTimeTooSkewed") return { reason, retryable, advice: "Correct this machine's clock." };
+      if (response.status === TOO_LARGE.status) return { reason, retryable, advice: TOO_LARGE.advice };
       if (!NEEDS_VIRTUAL_HOST.test(reason)) return { reason, retryable };
       return { reason, retryable, advice: "Add addressing-style=virtual to the store's address." };
     } catch (error) {

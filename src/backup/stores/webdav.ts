@@ -8,6 +8,7 @@ import {
   retryRequest,
   rootCauseMessage,
   storeError,
+  TOO_LARGE,
 } from "./retry.ts";
 import { fetchUnlessStalled, type HttpRequest } from "./stall_timeout.ts";
 import { chooseTempName, DirectoryTracker, isTempFile, parentDirectory } from "./directory_tracking.ts";
@@ -21,6 +22,7 @@ const STATUS = {
   notAllowed: 405,
   conflict: 409,
   locked: 423,
+  badGateway: 502,
   full: 507,
 };
 /** Statuses that describe the state of a path. They are returned to the caller rather than treated as failures. */
@@ -47,6 +49,8 @@ export class WebDavStore implements Store {
   /** Directories that are known to exist. */
   private readonly knownDirectories = new Set<string>();
   private readonly directories = new DirectoryTracker();
+  /** Behind a TLS proxy, Apache takes a destination URL for that of another server, and answers with status 502. */
+  private movesByPath = false;
 
   constructor(private readonly options: WebDavOptions) {
     const { user, password = "", description } = options;
@@ -75,8 +79,12 @@ export class WebDavStore implements Store {
     const temporary = chooseTempName(name);
     const { status } = await this.request("PUT", temporary, signal, { body: data });
     if (!isOk(status)) return status;
-    const headers = { destination: this.buildUrl(name), overwrite: "T" };
-    const moved = await this.request("MOVE", temporary, signal, { headers });
+    const url = this.buildUrl(name);
+    const move = () => {
+      const headers = { destination: this.movesByPath ? new URL(url).pathname : url, overwrite: "T" };
+      return this.attempt("MOVE", temporary, signal, { headers });
+    };
+    const moved = await retryRequest(move, (failure) => this.toError(failure), signal);
     // WebDAV acknowledges a move with 201 or 204.
     if (moved.status === STATUS.ok && moved.data.length > 0) throw this.invalidResponseError(moved.status);
     return moved.status;
@@ -178,8 +186,12 @@ export class WebDavStore implements Store {
       if (status === STATUS.full) {
         return { reason: "it is full", retryable: false, advice: "Free space on the server." };
       }
-      const retryable = isRetryableStatus(status) || status === STATUS.locked;
-      return { reason: `${method}: status ${status} ${statusText}`.trimEnd(), retryable };
+      // The status 502 may have had another cause, so a server that rejects a path gets URLs again.
+      const isPathRejected = method === "MOVE" && new Headers(init.headers).get("destination")!.startsWith("/");
+      if (method === "MOVE") this.movesByPath = !isPathRejected && status === STATUS.badGateway;
+      const retryable = isRetryableStatus(status) || status === STATUS.locked || isPathRejected;
+      const reason = `${method}: status ${status} ${statusText}`.trimEnd();
+      return { reason, retryable, ...status === TOO_LARGE.status && { advice: TOO_LARGE.advice } };
     } catch (error) {
       signal.throwIfAborted();
       return { reason: rootCauseMessage(error), retryable: true };

@@ -1,7 +1,7 @@
 /** Tests how the S3 and WebDAV stores interpret responses. */
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { createServer, type ServerResponse } from "node:http";
+import { createServer, type IncomingMessage, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
 import { test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
@@ -20,9 +20,9 @@ function respondWith(status: number, body: string) {
 }
 
 /** Starts a server that calls `respond` after it has received a request. */
-async function serve(respond: (response: ServerResponse) => void) {
+async function serve(respond: (response: ServerResponse, request: IncomingMessage) => void) {
   const server = createServer((request, response) => {
-    request.resume().on("end", () => respond(response.setHeader("connection", "close")));
+    request.resume().on("end", () => respond(response.setHeader("connection", "close"), request));
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
   const endpoint = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
@@ -171,4 +171,23 @@ test("WebDAV deletes no directory to which another node may be adding a block", 
     await server.webdav.remove(`databases/files/${folder}/last`, SIGNAL);
   }
   assert.deepEqual(deleted, ["/databases/files/pieces/1/"]);
+});
+
+test("advises on a size limit and a wrong clock instead of the credentials", async () => {
+  using limited = await respondWith(413, "");
+  for (const store of [limited.s3, limited.webdav]) {
+    await assert.rejects(store.put("a", new Uint8Array(1), SIGNAL), /client_max_body_size/);
+  }
+  using skewed = await respondWith(403, "<Error><Code>RequestTimeTooSkewed</Code></Error>");
+  await assert.rejects(skewed.s3.get("a", SIGNAL), /machine's clock/);
+});
+
+test("moves by path after status 502, and by URL again if the server rejects that", async () => {
+  const [statuses, destinations] = [[502, 201, 400, 201], [] as unknown[]];
+  using server = await serve((response, { method, headers }) => {
+    if (method === "MOVE") destinations.push(headers.destination);
+    response.writeHead(method === "MOVE" ? statuses.shift()! : 201).end();
+  });
+  for (const name of ["a", "b"]) await server.webdav.put(name, new Uint8Array(1), SIGNAL);
+  assert.deepEqual(destinations, [`${server.endpoint}/a`, "/a", "/b", `${server.endpoint}/b`]);
 });
