@@ -28,8 +28,8 @@ x-node: &node
     - ALL
   security_opt:
     - no-new-privileges:true
-  # Allows time to finish requests and publish the application's last changes before shutdown.
-  stop_grace_period: 45s
+  # Allows time to finish requests, and to publish and back up the application's last changes before shutdown.
+  stop_grace_period: 75s
 
 services:
   first:

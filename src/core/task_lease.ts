@@ -28,7 +28,7 @@ export class TimestampClamp {
   }
 }
 
-/** The holder releases the lease by writing the entry without its claim. */
+/** A holder that has finished writes the entry without its claim. One that gives up calls `release`. */
 export class TaskLease<Entry extends { readonly claim?: Claim | undefined }> {
   private readonly claimTime: TimestampClamp;
   private acquiredAt = -Infinity;
@@ -69,6 +69,13 @@ export class TaskLease<Entry extends { readonly claim?: Claim | undefined }> {
   async renew(node: string): Promise<void> {
     const claim = { node, until: this.now() + this.options.durationMs };
     await this.key.update(this.registry, (entry) => ({ ...entry, claim }));
+  }
+
+  /** Lets another node take over at once. The expired claim stays, and shows that some node still attempts the task. */
+  async release(node: string): Promise<void> {
+    this.acquiredAt = -Infinity;
+    const claim = { node, until: this.now() - this.options.durationMs };
+    await this.key.update(this.registry, (entry) => entry.claim?.node === node ? { ...entry, claim } : undefined);
   }
 
   private isBlockedBy(claim: Claim | undefined, node: string, now: number): boolean {

@@ -4,42 +4,30 @@
  */
 import type { Broker } from "../core/broker_interface.ts";
 import { DEFAULT_VERIFY_EVERY_MS } from "../core/defaults.ts";
-import { readDatabaseClusterId } from "../cluster/membership.ts";
-import { FencedStore } from "../backup/stores/fenced.ts";
-import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
+import type { NodePlace } from "../state/data_directory.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Replication } from "../replication/loop.ts";
 import { type ListedNode, listNodes, listNodesCached } from "../cluster/node_directory.ts";
 import { reportStopped, respondToStatusPolls } from "../cluster/status_poll.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { WakeSource } from "../core/task_runner.ts";
-import { runArchiver } from "../backup/archive/archiver.ts";
 import { removeAbandonedTempFiles } from "../backup/snapshot/create.ts";
-import { SiteMarker } from "../backup/snapshot/site_mark.ts";
 import { expireTransfers } from "../backup/transfer/expiry.ts";
 import { serveStagedSnapshots } from "../backup/transfer/staged_snapshots.ts";
 import { serveSnapshotRequests } from "../backup/transfer/snapshot_transfer.ts";
-import { extendCoverage } from "../backup/restore/archive_coverage.ts";
-import {
-  type Coverage,
-  requestSnapshot,
-  runSnapshotScheduler,
-  type SnapshotPlan,
-} from "../backup/snapshot/scheduler.ts";
-import { TableMonitor } from "../backup/snapshot/table_monitor.ts";
 import { runBrokerCacheScheduler } from "../backup/snapshot/broker_cache_scheduler.ts";
 import { readStatusFile } from "../state/status.ts";
 import { monitorAbandonedTables } from "./abandoned_tables.ts";
 import { observeBackup } from "./backup_observer.ts";
 import { monitorRetention } from "./retention_monitor.ts";
 import { runVerifyScheduler } from "./verify_scheduler.ts";
-import { sleepUntilWoken } from "../core/async.ts";
-import { openBlockBackup } from "../backup/snapshot/block_backup.ts";
 import type { SiteLayout } from "../state/site_file.ts";
+import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
+import { BackupTasks } from "./backup_tasks.ts";
+import { monitorDamage } from "./damage_monitor.ts";
 
-/** Timeouts for the last steps of a shutdown, which must complete within two seconds. */
+/** Apart from the wait for the backup, a shutdown must complete within two seconds. */
 const STOP_REPORT_TIMEOUT_MS = 200;
-const ARCHIVE_FLUSH_TIMEOUT_MS = 600;
 const NO_QUORUM_MESSAGE = "broker cannot store messages; queuing changes locally";
 
 interface TaskContext {
@@ -65,9 +53,7 @@ interface TaskSettings {
 export class BackgroundTasks {
   private running: Promise<unknown> | undefined;
   private broker: Broker | undefined;
-  private archiving: Promise<void> | undefined;
-  private monitor: TableMonitor | undefined;
-  private readonly stopping = new AbortController();
+  private backup: BackupTasks | undefined;
   private readonly previousNodeId: string | undefined;
 
   /** Reads the previous node ID from the status file, so it must run before the node overwrites that file. */
@@ -94,16 +80,9 @@ export class BackgroundTasks {
     await this.running;
   }
 
-  /**
-   * Briefly waits for the latest changes to be archived. Any that are missed stay in the streams and are archived
-   * later.
-   */
+  /** Waits until the backup has the latest changes, or logs an error. They then stay in the streams. */
   async flushArchive(): Promise<void> {
-    this.stopping.abort();
-    if (this.archiving !== undefined) {
-      const stored = Promise.all([this.archiving, this.monitor?.check(), this.monitor?.scan()]).then(() => {});
-      await sleepUntilWoken(stored, (signal) => this.context.runtime.clock.sleep(ARCHIVE_FLUSH_TIMEOUT_MS, signal));
-    }
+    await this.backup?.finish();
   }
 
   /** Marks this node as stopped in the node directory, unless the broker is slow to respond. */
@@ -121,37 +100,16 @@ export class BackgroundTasks {
     return { ...context, dbPath: context.place.dbPath, status: () => context.replication().status() };
   }
 
-  private async runBackups(plan: SnapshotPlan, broker: Broker): Promise<void> {
-    const node = { ...this.nodeContext, marker: new SiteMarker(broker, this.context.runtime.log) };
-    const store = new FencedStore(plan.store, {
-      registry: broker.registry,
-      runtime: node.runtime,
-      location: formatLeaseHolder(node.place),
-      clusterId: () => readDatabaseClusterId(node.dbPath) ?? "unknown",
-      nodeId: () => node.replication().nodeId,
-      onTakeover: () => requestSnapshot(broker.registry),
-    });
-    const monitor = this.monitor = new TableMonitor(store, node);
-    const backup = { ...node, blocks: openBlockBackup(store, broker, node), streams: broker.streams };
-    const beforeWrite = () => monitor.check();
-    const settled = () => node.replication().waitUntilAcknowledged(node.signal);
-    const checkArchive = (previous: Coverage) => extendCoverage(store, previous, backup);
-    this.archiving = runArchiver(store, broker, { ...backup, stopping: this.stopping.signal, beforeWrite });
-    await Promise.all([
-      this.archiving,
-      monitor.run(node.activity),
-      store.keepRenewed(node.signal),
-      runSnapshotScheduler({ ...plan, store }, broker.registry, { ...backup, monitor, settled, checkArchive }),
-    ]);
-  }
-
   private async run(broker: Broker): Promise<void> {
     const { plan: { snapshots, snapshotEveryMs, verifyEveryMs = DEFAULT_VERIFY_EVERY_MS }, context } = this;
     this.broker = broker;
     const noQuorum = context.problems.condition({ subject: "broker", message: NO_QUORUM_MESSAGE, level: "warn" });
     broker.onTrouble?.((reason) => reason === undefined ? noQuorum.clear() : noQuorum.raise(reason));
     const node = this.nodeContext;
+    const settled = () => context.replication().waitUntilAcknowledged(context.signal);
+    this.backup = snapshots && new BackupTasks(snapshots, broker, { ...node, settled });
     await Promise.all([
+      monitorDamage(context),
       monitorRetention(broker, context),
       monitorAbandonedTables(broker, context),
       serveStagedSnapshots(broker, node),
@@ -161,9 +119,7 @@ export class BackgroundTasks {
         needsResync: () => context.replication().engine.tablesToResync.length > 0,
       }),
       respondToStatusPolls(broker.registry, { ...node, server: broker.server, previousId: this.previousNodeId }),
-      snapshots === undefined
-        ? runBrokerCacheScheduler(broker, node, snapshotEveryMs)
-        : this.runBackups(snapshots, broker),
+      this.backup?.run() ?? runBrokerCacheScheduler(broker, node, snapshotEveryMs),
       observeBackup(broker.registry, snapshots, {
         ...context,
         cursors: () => node.status().shards.map(({ cursor }) => cursor),

@@ -9,6 +9,7 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import { runTask } from "../core/task_runner.ts";
 import { type BackupState, readBackupFile, writeBackupFile } from "../state/backup_file.ts";
 import type { NodePlace } from "../state/data_directory.ts";
+import { WATERMARK_KEY } from "../cluster/archive_progress.ts";
 
 /** The cursors are compared with the last snapshot once per snapshot interval, but not more often than this. */
 const MIN_INTERVAL_MS = 600_000;
@@ -31,12 +32,18 @@ export async function observeBackup(
   if (!supportsWatch(registry)) return;
   const run = async () => {
     const record = await SNAPSHOT_KEY.getWatched(registry);
+    const watermark = await WATERMARK_KEY.getWatched(registry);
+    const until = Math.max(watermark?.time ?? 0, record.time);
     const previous = readBackupFile(place);
-    const state = deriveState(record, plan, cursors(), previous);
+    const state = {
+      ...deriveState(record, plan, cursors(), previous),
+      restorableUntil: until > 0 ? new Date(until).toISOString() : undefined,
+      archived: watermark?.positions,
+    };
     if (JSON.stringify(state) !== JSON.stringify(previous)) writeBackupFile(place, state);
     return Math.min(Math.max(state.everyMs, MIN_INTERVAL_MS), ASSUMED_INTERVAL_MS);
   };
-  const wakeOn = [SNAPSHOT_KEY.writes(registry)];
+  const wakeOn = [SNAPSHOT_KEY.writes(registry), WATERMARK_KEY.writes(registry)];
   await runTask({ name: "record the state of the backup", wakeOn, run }, { runtime, signal });
 }
 

@@ -7,7 +7,7 @@ import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { RowDifference, VerificationResult } from "../replication/repair/verification.ts";
 import type { Engine } from "../replication/engine.ts";
 import { fold } from "../sqlite/driver/quote.ts";
-import type { NodePlace } from "../state/data_directory.ts";
+import { type NodePlace, toDatabaseError } from "../state/data_directory.ts";
 import { msSince, type Problems } from "../core/problems.ts";
 import { BacklogTracker } from "../cluster/backlog_tracker.ts";
 import { listNodes } from "../cluster/node_directory.ts";
@@ -29,6 +29,7 @@ import { findOrphans, isCaughtUp } from "../doctor/orphan_check.ts";
 import { isConclusive, updateDifferingTables } from "./differing_tables.ts";
 import { listUncomparedTables } from "./uncompared_tables.ts";
 import { toDisplayValue } from "../wire/change.ts";
+import { DAMAGE_REASON } from "../state/damage_marker.ts";
 
 const EMPTY_SCHEDULE: VerifySchedule = { time: 0 };
 const SCHEDULE_KEY = jsonKey("verify", EMPTY_SCHEDULE);
@@ -372,7 +373,7 @@ class VerifyRun {
     let failure: string | null = null;
     const compared = this.compare(engine, signal, (result) => this.result = result);
     const done = compared.then(() => this.checkOrphans(signal)).then(() => true, (error) => {
-      failure = errorMessage(error);
+      failure = errorMessage(toDatabaseError(this.node.place.dbPath, error) ?? error);
       return true;
     });
     const pause = () =>
@@ -432,7 +433,7 @@ class VerifyRun {
     } catch (error) {
       signal.throwIfAborted();
       // A migration can remove a table during the check, which does not invalidate the comparison.
-      this.orphanResult = { orphansSkipped: errorMessage(error) };
+      this.orphanResult = { orphansSkipped: errorMessage(toDatabaseError(dbPath, error) ?? error) };
       runtime.log.warn("cannot check foreign keys during verification", { error: errorMessage(error) });
     }
   }
@@ -458,7 +459,7 @@ class VerifyRun {
     );
     return {
       isEqual: finished !== null && incomplete.length === 0 && differences === 0 && unfinished.length === 0 &&
-        silent.size === 0,
+        silent.size === 0 && !skipped.some(({ reason }) => reason === DAMAGE_REASON),
       finished,
       failure,
       nodes: this.nodes.map(({ id, name }) => ({ id, name })),

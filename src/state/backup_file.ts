@@ -12,6 +12,10 @@ export interface BackupState {
   readonly everyMs: number;
   /** The cluster's last snapshot in a store. */
   readonly snapshot?: { readonly time: string; readonly store: string } | undefined;
+  /** The time up to which the backup has every change. Absent before the first snapshot. */
+  readonly restorableUntil?: string | undefined;
+  /** The last archived sequence of each shard. */
+  readonly archived?: readonly number[] | undefined;
   /** The number of later snapshots that were skipped because the archive had all changes. */
   readonly skipped?: number | undefined;
   /** When this node first noticed that it has changes that follow the last stored or skipped snapshot. */

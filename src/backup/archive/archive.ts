@@ -11,6 +11,8 @@ import {
   type Segment,
   type SegmentName,
 } from "./segment.ts";
+import { readWriter } from "../stores/writer_record.ts";
+import type { Watermark } from "../../cluster/archive_progress.ts";
 
 const ARCHIVE_DIRECTORY = "messages";
 const WATERMARK_DIRECTORY = "seen";
@@ -18,15 +20,6 @@ const WATERMARK_DIRECTORY = "seen";
 const MERGE_RUN_LENGTH = 16;
 const MAX_MERGED_BYTES = 4 * 1024 * 1024;
 const MAX_MERGE_LEVEL = 3;
-
-/**
- * Records that the streams ended at `positions` at `time`, and that all their messages were archived. Stored as JSON.
- */
-export interface Watermark {
-  /** Milliseconds since the epoch. */
-  readonly time: number;
-  readonly positions: readonly number[];
-}
 
 /** Consecutive segments without a gap, oldest first. A chain read from the store is never empty. */
 export type SegmentChain = readonly SegmentName[];
@@ -152,10 +145,16 @@ export class Archive {
   }
 
   /**
-   * Returns the watermark, or undefined if it is missing or damaged. Without one, the archive counts as complete only up
-   * to its last message. An idle archiver replaces it.
+   * Returns the newest intact watermark. While the cluster is idle, that is the one in its writer record. Without any,
+   * the archive counts as complete only up to its last message.
    */
   async readWatermark(): Promise<Watermark | undefined> {
+    const own = await this.readWatermarkFile();
+    const renewed = (await readWriter(this.store, this.cluster, this.signal))?.watermark;
+    return (renewed?.time ?? 0) > (own?.time ?? 0) ? renewed : own;
+  }
+
+  private async readWatermarkFile(): Promise<Watermark | undefined> {
     const data = await this.store.get(`${WATERMARK_DIRECTORY}/${this.cluster}`, this.signal);
     if (data === undefined) return undefined;
     try {

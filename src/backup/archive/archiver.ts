@@ -10,7 +10,7 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import type { NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { supportsKeys } from "../../core/registry_client.ts";
-import { TaskLease } from "../../core/task_lease.ts";
+import { type Claim, TaskLease } from "../../core/task_lease.ts";
 import { BackupProblem } from "../snapshot/backup_problem.ts";
 import { type ArchivedStream, markBrokerErrors } from "./archived_stream.ts";
 import { Archive, isDamaged, type SegmentChain } from "./archive.ts";
@@ -30,12 +30,15 @@ import type { BlockBackup } from "../snapshot/block_backup.ts";
 import { segmentListName } from "../snapshot/stored_blocks.ts";
 import { withHeartbeat } from "../../core/heartbeat.ts";
 import { decodeMessage } from "../../wire/message_codec.ts";
-import { ARCHIVED_KEY, ARCHIVER_KEY } from "../../cluster/archive_progress.ts";
+import { ARCHIVED_KEY, ARCHIVER_KEY, WATERMARK_KEY } from "../../cluster/archive_progress.ts";
+import { BrokerUnreachableError, errorMessage } from "../../core/errors.ts";
 
 /** Another node takes over if the lease is not renewed within this time. */
 const LEASE_DURATION_MS = 30_000;
 /** How often an idle archiver checks its lease, and the other nodes try to acquire it. */
 const IDLE_INTERVAL_MS = 10_000;
+/** A stopping node takes the lease from a holder that has not archived its changes by then, and may be dead. */
+const STOP_TAKEOVER_MS = 7_000;
 /** The first message after a pause waits this long for the rest of its request. */
 const GATHER_MS = 250;
 /** The minimum delay between segments, unless there is a backlog. */
@@ -46,6 +49,8 @@ const TARGET_SEGMENT_BYTES = 4 * 1024 * 1024;
 const TARGET_SEGMENT_BLOCKS = 64;
 /** How often the archiver checks for segments that the remaining snapshots no longer need. */
 const PRUNE_INTERVAL_MS = 600_000;
+/** Each check is a billed listing. */
+const IDLE_PRUNE_INTERVAL_MS = 3_600_000;
 /** Limits the deletions between writes, because each may take 30 ms in a remote store. */
 const REMOVAL_BATCH_SIZE = 20;
 const REMOVAL_INTERVAL_MS = 250;
@@ -63,8 +68,8 @@ interface ArchiverContext {
   readonly runtime: Runtime;
   readonly problems: Problems;
   readonly signal: AbortSignal;
-  /** Signals a graceful shutdown. The archiver stores the remaining messages immediately and then exits. */
-  readonly stopping?: AbortSignal | undefined;
+  /** Returns when a graceful shutdown began, if it has. The archiver then stores messages without any delay. */
+  stoppingSince?(): number | undefined;
   /** Wakes the archiver when a cursor may have advanced. */
   readonly activity: WakeSource;
   status(): Pick<NodeStatus, "id" | "connected" | "shards">;
@@ -75,7 +80,7 @@ interface ArchiverContext {
 }
 
 /**
- * Archives messages until either signal is aborted. Does nothing with a custom broker that predates registry keys or
+ * Archives messages until the signal is aborted. Does nothing with a custom broker that predates registry keys or
  * stream reads.
  */
 export async function runArchiver(
@@ -85,45 +90,105 @@ export async function runArchiver(
 ): Promise<void> {
   const { registry, streams } = broker;
   if (!supportsKeys(registry) || streams.some(({ read }) => read === undefined)) return;
-  const { runtime: { clock }, problems, signal, stopping } = context;
-  const backupProblem = new BackupProblem("cannot archive changes; they remain in the streams", context);
-  const lease = new TaskLease(registry, ARCHIVER_KEY, { durationMs: LEASE_DURATION_MS, reentrant: true });
-  const holdsLease = async () => {
-    const { id, connected, shards } = context.status();
-    if (!connected || shards.some(({ stopped }) => stopped !== null)) return false;
-    return lease.isFresh || await lease.acquire(id);
-  };
-  let archiver: Archiver | undefined;
-  let pruneAt = -Infinity;
-  const run = async () => {
-    if (!await holdsLease()) {
-      archiver = undefined;
-      return noSnapshotProblem(problems).clear();
+  await new ArchiverTask(store, broker, context).run();
+}
+
+/** Runs an archiver while this node holds the lease, and hands the lease over after a failure. */
+class ArchiverTask {
+  private readonly lease: TaskLease<{ readonly claim?: Claim }>;
+  private archiver: Archiver | undefined;
+  private prunedAt = -Infinity;
+  private hasTakenOver = false;
+  /** The store's last error, and the watermark's time then. It stands until some node advances the archive. */
+  private failure: { readonly error: unknown; readonly archivedUntil: number | undefined } | undefined;
+
+  constructor(
+    private readonly store: Store,
+    private readonly broker: Pick<Broker, "registry" | "streams">,
+    private readonly context: ArchiverContext,
+  ) {
+    this.lease = new TaskLease(broker.registry, ARCHIVER_KEY, { durationMs: LEASE_DURATION_MS, reentrant: true });
+  }
+
+  async run(): Promise<void> {
+    const { context, broker: { registry } } = this;
+    const backupProblem = new BackupProblem("cannot archive changes; they remain in the streams", context);
+    const problem: TaskProblem = {
+      clear: () => backupProblem.clear(),
+      fail: (error) => {
+        // Reload the state from the store, because another node may have taken over.
+        this.archiver = undefined;
+        if (context.status().connected) backupProblem.fail(error);
+      },
+    };
+    const wakeOn: WakeSource[] = [
+      (wake) => context.activity(() => (this.archiver?.isIdle || this.isStopping) && wake()),
+      // A node that has failed waits for its retry, so that the others get a released lease first.
+      (wake) => ARCHIVER_KEY.watch(registry, () => this.archiver === undefined && this.failure === undefined && wake()),
+    ];
+    const timing = { wakeOn, intervalMs: IDLE_INTERVAL_MS, throttleMs: GATHER_MS };
+    await runTask({ ...timing, name: "archive changes", problem, run: () => this.step() }, context);
+    if (this.isStopping && this.archiver !== undefined) await this.release();
+  }
+
+  private get isStopping(): boolean {
+    return this.context.stoppingSince?.() !== undefined;
+  }
+
+  private async step(): Promise<number> {
+    const readTime = async () => (await WATERMARK_KEY.get(this.broker.registry))?.time;
+    let delayMs = Infinity;
+    if (await this.holdsLease()) {
+      try {
+        delayMs = await this.archive();
+      } catch (error) {
+        if (error instanceof BrokerUnreachableError || this.context.signal.aborted) throw error;
+        this.failure = { error, archivedUntil: await readTime() };
+        await this.release();
+        throw error;
+      }
+    } else {
+      this.archiver = undefined;
+      noSnapshotProblem(this.context.problems).clear();
+      if (this.failure !== undefined && this.failure.archivedUntil === await readTime()) throw this.failure.error;
     }
-    archiver ??= new Archiver(store, broker, context, holdsLease);
-    if (stopping?.aborted) return await archiver.flush();
+    this.failure = undefined;
+    return this.isStopping ? GATHER_MS : delayMs;
+  }
+
+  private async archive(): Promise<number> {
+    const now = this.context.runtime.clock.now();
+    const archiver = this.archiver ??= new Archiver(this.store, this.broker, this.context, () => this.holdsLease());
+    if (this.isStopping) return await archiver.flush().then(() => 0);
     // Prune first, because a full store has no room for new segments.
-    if (clock.now() >= pruneAt) {
+    if (now - this.prunedAt >= (archiver.isIdle ? IDLE_PRUNE_INTERVAL_MS : PRUNE_INTERVAL_MS)) {
       // Set this first, so that a pruning failure does not block archiving.
-      pruneAt = clock.now() + PRUNE_INTERVAL_MS;
+      this.prunedAt = now;
       await archiver.findUnused();
     }
-    return Math.min(await archiver.removeUnused(), await archiver.archiveNext());
-  };
-  const problem: TaskProblem = {
-    clear: () => backupProblem.clear(),
-    fail(error) {
-      // Reload the state from the store, because another node may have taken over.
-      archiver = undefined;
-      if (!signal.aborted && context.status().connected) backupProblem.fail(error);
-    },
-  };
-  const whileIdle: WakeSource = (wake) => context.activity(() => archiver?.isIdle && wake());
-  await runTask(
-    { name: "archive changes", wakeOn: [whileIdle], intervalMs: IDLE_INTERVAL_MS, throttleMs: GATHER_MS, problem, run },
-    { ...context, signal: stopping === undefined ? signal : AbortSignal.any([signal, stopping]) },
-  );
-  if (!signal.aborted) await run().catch(problem.fail);
+    const removalMs = await archiver.removeUnused();
+    // Another failure to write would discard the list of unused segments.
+    if (this.failure !== undefined) { while (await archiver.removeUnused() < Infinity) await this.holdsLease(); }
+    return Math.min(removalMs, await archiver.archiveNext());
+  }
+
+  private async holdsLease(): Promise<boolean> {
+    const { status, stoppingSince, runtime: { clock } } = this.context;
+    const { id, connected, shards } = status();
+    if (!connected || shards.some(({ stopped }) => stopped !== null)) return false;
+    if (!this.hasTakenOver && clock.now() - (stoppingSince?.() ?? Infinity) >= STOP_TAKEOVER_MS) {
+      await this.lease.renew(id);
+      this.hasTakenOver = true;
+    }
+    return this.lease.isFresh || await this.lease.acquire(id);
+  }
+
+  private async release(): Promise<void> {
+    const { status, runtime: { log } } = this.context;
+    await this.lease.release(status().id).catch((error) =>
+      log.debug("cannot release the archiver's lease; it will expire", { reason: errorMessage(error) })
+    );
+  }
 }
 
 function noSnapshotProblem(problems: Problems): Condition {
@@ -141,6 +206,8 @@ class Archiver {
   private end: { readonly positions: Positions; readonly time: number; readonly snapshot?: string } | undefined;
   private wroteAt = -Infinity;
   private watermarkAt = -Infinity;
+  /** The positions of the last watermark that this archiver has stored. */
+  private watermarked: Positions | undefined;
   /** The manifest names at the last search for unused segments. */
   private prunedManifestNames = "";
   /** Damaged segments at the end of the chain. They are removed once a replacement segment is written. */
@@ -288,7 +355,11 @@ class Archiver {
     const time = Math.min(now, ...states.map(({ time = now }) => time));
     const sequences = positions.map(({ sequence }) => sequence);
     const isCaughtUp = states.every(({ lastSequence }, shard) => lastSequence === sequences[shard]);
-    if (isCaughtUp) await this.archive.writeWatermark({ time, positions: sequences });
+    if (!isCaughtUp) return;
+    // The writer record takes later times to the store.
+    if (positions !== this.watermarked) await this.archive.writeWatermark({ time, positions: sequences });
+    this.watermarked = positions;
+    await WATERMARK_KEY.set(this.broker.registry, { time, positions: sequences });
   }
 
   /** Writes the next segment and returns whether it reaches `targets` on every shard. */
@@ -325,6 +396,7 @@ class Archiver {
     for (const segment of this.damaged) if (segment.name !== written.name) await this.archive.remove(segment);
     this.damaged = [];
     if (blocks !== undefined) await ARCHIVED_KEY.set(this.broker.registry, to[0]!.sequence);
+    await WATERMARK_KEY.set(this.broker.registry, { time, positions: to.map(({ sequence }) => sequence) });
     return to.every(({ sequence }, shard) => sequence >= targets[shard]!);
   }
 

@@ -11,7 +11,13 @@ import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { pollUntil } from "../../core/retry.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
-import { needsSchemaRestore, restoreSchema } from "./schema_restore.ts";
+import {
+  countRestoredRows,
+  listSchemaChanges,
+  needsSchemaRestore,
+  restoreSchema,
+  type SchemaChange,
+} from "./schema_restore.ts";
 import { type TouchedRow, TouchedRows } from "./touched_rows.ts";
 import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { countConflicts } from "../../sqlite/metadata/conflicts.ts";
@@ -52,6 +58,8 @@ export interface ClusterRestoreOptions {
   readonly streams: readonly ChangeStream[];
   /** The tables to restore. If empty, all replicated tables are restored. */
   readonly only: readonly string[];
+  /** Lets a restore of selected tables change their definitions. */
+  readonly force?: boolean;
   /** Confirms the writes so far. Given if the restore holds the write lease and may publish a migration. */
   readonly confirm?: (() => Promise<unknown>) | undefined;
   readonly clock: Clock;
@@ -77,6 +85,7 @@ interface TablePair {
 export class ClusterRestore {
   /** True if the restore undoes a migration. See schema_restore.ts. */
   readonly restoresSchema: boolean;
+  readonly schemaChanges: readonly SchemaChange[];
   private mapping!: TableMapping;
   private changeFeed!: ChangeFeedTable;
   private readonly pairs = new Map<string, TablePair>();
@@ -89,6 +98,22 @@ export class ClusterRestore {
   constructor(private readonly options: ClusterRestoreOptions) {
     this.restoresSchema = options.confirm !== undefined && needsSchemaRestore(options);
     if (!this.restoresSchema) this.loadSchema();
+    this.schemaChanges = this.restoresSchema ? listSchemaChanges(options) : [];
+    const redefined = this.schemaChanges.filter(({ action }) => action === "redefine").map(({ table }) => table);
+    if (options.only.length === 0 || options.force || redefined.length === 0) return;
+    throw restoreError(
+      `the definition of ${redefined.join(", ")} has changed since the recovery point. Restoring it would remove ` +
+        "newer columns and indexes, while the migration history still lists them. Restore to a file with --to and " +
+        "copy the rows back, or add --force to restore the old definition too",
+    );
+  }
+
+  /** Returns what `run` would return now, without writing. */
+  async preview(): Promise<ReadonlyMap<string, number>> {
+    if (this.restoresSchema) return countRestoredRows(this.options);
+    for (const pair of this.pairs.values()) await this.compare(pair);
+    const differing = this.pairs.values().filter(({ rows }) => rows.size > 0);
+    return new Map(differing.map(({ liveTable, rows }) => [toApplicationName(liveTable.name), rows.size]));
   }
 
   private loadSchema(): void {
@@ -128,17 +153,18 @@ export class ClusterRestore {
 
   /**
    * Restores the rows and returns the number of changed rows per table.
+   * @param beforeWrite called under the write lock, before anything has changed
    * @throws MarmotError (refused) if this node does not catch up with the streams.
    */
-  async run(): Promise<ReadonlyMap<string, number>> {
+  async run(beforeWrite?: () => Promise<void>): Promise<ReadonlyMap<string, number>> {
     await this.waitUntilCaughtUp();
     if (this.restoresSchema) {
       this.conflictsBefore = countConflicts(this.options.db);
-      return restoreSchema(this.options);
+      return await restoreSchema(this.options, beforeWrite);
     }
     const tables = [...this.pairs.keys()];
     for (let schemaChanges = 0;;) {
-      const changed = await this.tryOnce();
+      const changed = await this.tryOnce(beforeWrite);
       if (changed !== undefined) return changed;
       if (!this.hasSchemaChanged) continue;
       // A VACUUM also counts, and the node runs one on the files' database. Giving up would leave a site half restored.
@@ -168,7 +194,7 @@ export class ClusterRestore {
   /**
    * Makes one attempt. Returns undefined, without writing anything, if some concurrent changes could not be tracked.
    */
-  private async tryOnce(): Promise<ReadonlyMap<string, number> | undefined> {
+  private async tryOnce(beforeWrite?: () => Promise<void>): Promise<ReadonlyMap<string, number> | undefined> {
     const { db, clock, signal } = this.options;
     const deadline = clock.now() + BATCH_TIMEOUT_MS;
     while (!transaction(db, "DEFERRED", () => this.startTracking(deadline))) {
@@ -180,6 +206,7 @@ export class ClusterRestore {
       await this.collectTouchedRows();
       if (this.hasSchemaChanged || this.touchedRows.some(({ hasMissedRows }) => hasMissedRows)) return undefined;
       for (const [{ liveTable }, key] of this.pendingRows()) this.markTouched({ table: liveTable.name, key });
+      await beforeWrite?.();
       return this.changeFeed.withRecording(() => this.writeRows())();
     });
   }

@@ -27,6 +27,8 @@ export interface RecoveryTarget {
   readonly at?: number | undefined;
   /** A cluster ID or a prefix of one. */
   readonly cluster?: string | undefined;
+  /** The IDs of damaged snapshots to pass over. */
+  readonly without?: readonly string[];
 }
 
 /** A state that can be restored. All times in string form are ISO 8601. */
@@ -68,10 +70,11 @@ export class ArchiveGapError extends MarmotError {
  */
 export async function findRecoveryPoint(
   store: Store,
-  { id, at = Infinity, cluster }: RecoveryTarget,
+  { id, at = Infinity, cluster, without = [] }: RecoveryTarget,
   signal: AbortSignal,
 ): Promise<RecoveryPoint> {
-  const { manifests: all, unreadable } = await readManifests(store, signal);
+  const { manifests: readable, unreadable } = await readManifests(store, signal);
+  const all = readable.filter(({ id }) => !without.includes(id));
   const manifests = cluster === undefined ? all : all.filter((manifest) => manifest.cluster?.startsWith(cluster));
   const restoreError = (reason: string) =>
     new MarmotError(`Cannot restore from ${store.description}: ${reason}.`, EXIT.refused);
@@ -295,13 +298,21 @@ class RecoveryPointSearch {
    */
   private async findBaseSnapshot(
     chain: SegmentChain,
-    { positions: cut }: Cut,
+    cut: Cut,
     at: number,
   ): Promise<Manifest | undefined> {
-    const { from } = await this.archive.read(chain[0]!);
-    return this.manifests.findLast(({ positions, whole, time }) =>
-      Date.parse(time) <= at && whole !== undefined && isAtOrBefore(from, positions) && isAtOrAfter(cut, whole)
-    );
+    try {
+      const { from } = await this.archive.read(chain[0]!);
+      return this.manifests.findLast(({ positions, whole, time }) =>
+        Date.parse(time) <= at && whole !== undefined && isAtOrBefore(from, positions) &&
+        isAtOrAfter(cut.positions, whole)
+      );
+    } catch (error) {
+      // A later snapshot does not need the damaged segment.
+      const later = isDamaged(error) && chain.length > 1 && await this.findBaseSnapshot(chain.slice(1), cut, at);
+      if (!later) throw error;
+      return later;
+    }
   }
 
   /** Returns the time of the first snapshot or chain after `at` that indicates missing changes, if there is one. */

@@ -8,7 +8,7 @@ import { withProgress } from "../../core/progress.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { isStatementRejected, openDatabase, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { journalMode, switchToWal } from "../../sqlite/driver/pragmas.ts";
-import { checkIntegrity, disableWal, eraseInternalTables } from "../../sqlite/copy/finalize_restore.ts";
+import { checkIntegrity, disableWal, eraseInternalTables, isDamage } from "../../sqlite/copy/finalize_restore.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { damagedSnapshotError, type Manifest, readChunkList } from "../snapshot/manifest.ts";
 import { findRecoveryPoint, type RecoveryPoint, type RecoveryTarget } from "./recovery_points.ts";
@@ -16,6 +16,7 @@ import type { IncompleteTable } from "../snapshot/table_reports.ts";
 import { findStaleTables, mergeIncomplete, omitMigrated, type ReplayResult } from "./completeness.ts";
 import { downloadChunks, type TransferContext } from "../snapshot/chunks.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
+import { withIntactSnapshot } from "./intact_snapshot.ts";
 
 const TEMP_SUFFIX = ".marmot-restore";
 const REPLACE_BUSY_TIMEOUT_MS = 1_000;
@@ -23,13 +24,6 @@ const JOURNAL_SUFFIXES = DATABASE_FILE_SUFFIXES.slice(1);
 const UNCHECKED_WARNING = "cannot fully check the restored database without the application's functions or collations";
 const DIRECTORY_RENAMED_WARNING =
   "renamed the previous data directory because its broker holds the old cluster's changes";
-
-/**
- * Matches integrity_check results that do not indicate a damaged backup: rows that violate constraints, which other
- * nodes may have written under an older schema, and full-text indexes that the application left out of date.
- */
-const TOLERATED_INTEGRITY_ERRORS =
-  /^(CHECK constraint failed in|(NULL|non-\w+|NUMERIC|TEXT) value in|malformed inverted index|unable to validate the inverted)/;
 
 export interface RestoreOptions {
   readonly store: Store;
@@ -61,29 +55,54 @@ export interface RestoreResult extends RecoveryPoint {
  * @throws MarmotError. On failure, the database at `to` is unchanged.
  */
 export async function restoreToFile(options: RestoreOptions): Promise<RestoreResult> {
-  const { store, runtime, signal, force } = options;
-  // Resolve a symbolic link, so that its target is replaced and the link is preserved.
-  const to = existsSync(options.to) ? realpathSync(options.to) : resolve(options.to);
-  const point = options.point ?? await findRecoveryPoint(store, options.target, signal);
-  const { snapshot, messages } = point;
+  const restored = await stageRestore(options);
+  installRestored(options.to, restored.snapshot.id, options.runtime.log);
+  return restored;
+}
+
+/** Like `restoreToFile`, but leaves the database at its temporary path, for `installRestored`. */
+export async function stageRestore(options: RestoreOptions): Promise<RestoreResult> {
+  const { store, target, runtime, signal, force } = options;
+  const to = resolveDestination(options.to);
+  const wanted = options.point ?? await findRecoveryPoint(store, target, signal);
   checkDestination(to, force);
-  const stale = await findStaleTables(store, snapshot, options.target, signal);
-  let replayed: ReplayResult = { behind: snapshot.behind, hasMigrated: false };
-  await downloadSnapshot(to, snapshot, { store, ...runtime, signal }, async (tempPath) => {
-    if (messages !== undefined) replayed = await options.replay(tempPath, messages);
-    options.inspect?.(tempPath);
-    removeInternalTables(tempPath);
-    await withProgress(
-      runtime,
-      "checking integrity",
-      () => requireIntegrity(tempPath, snapshot, store, runtime.log, signal),
-    );
-    const old = statSync(to, { throwIfNoEntry: false });
-    if (old !== undefined) copyPermissions(old, tempPath, runtime.log);
-    prepareReplacement(to, snapshot.id, runtime.log);
+  const context = { store, ...runtime, signal };
+  return await withIntactSnapshot(wanted, target, context, async (point) => {
+    const { snapshot, messages } = point;
+    const stale = await findStaleTables(store, snapshot, target, signal);
+    let replayed: ReplayResult = { behind: snapshot.behind, hasMigrated: false };
+    await stageSnapshot(to, snapshot, context, async (tempPath) => {
+      if (messages !== undefined) replayed = await options.replay(tempPath, messages);
+      options.inspect?.(tempPath);
+      removeInternalTables(tempPath);
+      await withProgress(
+        runtime,
+        "checking integrity",
+        () => requireIntegrity(tempPath, snapshot, store, runtime.log, signal),
+      );
+      requireUnused(to);
+    });
+    const { behind } = replayed;
+    return { ...point, behind, incomplete: mergeIncomplete(omitMigrated(stale, replayed), behind) };
   });
-  const { behind } = replayed;
-  return { ...point, behind, incomplete: mergeIncomplete(omitMigrated(stale, replayed), behind) };
+}
+
+/**
+ * Replaces the database with the staged one, and sets its data directory aside.
+ * @param stagedFolder becomes the new data directory
+ */
+export function installRestored(destination: string, snapshotId: string, log: Log, stagedFolder?: string): void {
+  const to = resolveDestination(destination);
+  const old = statSync(to, { throwIfNoEntry: false });
+  if (old !== undefined) copyPermissions(old, restoreTempPath(to), log);
+  prepareReplacement(to, snapshotId, log);
+  if (stagedFolder !== undefined) renameDurably(stagedFolder, `${to}-marmot`);
+  renameDurably(restoreTempPath(to), to);
+}
+
+/** Resolves a symbolic link, so that its target is replaced and the link is preserved. */
+function resolveDestination(to: string): string {
+  return existsSync(to) ? realpathSync(to) : resolve(to);
 }
 
 /** Predicts the result of a restore without downloading the snapshot, so without the changes that replay would park. */
@@ -107,7 +126,12 @@ export function restoreTempPath(to: string): string {
  * @param finish Called with the temporary path before the rename.
  * @throws MarmotError. If the error is transient, the temporary file is kept so that the download can resume.
  */
-export async function downloadSnapshot(
+export async function downloadSnapshot(...[to, ...rest]: Parameters<typeof stageSnapshot>): Promise<void> {
+  await stageSnapshot(to, ...rest);
+  renameDurably(restoreTempPath(to), to);
+}
+
+async function stageSnapshot(
   to: string,
   manifest: Manifest,
   context: TransferContext,
@@ -124,7 +148,6 @@ export async function downloadSnapshot(
       using db = openDatabase(tempPath);
       switchToWal(db);
     }
-    renameDurably(tempPath, to);
   } catch (cause) {
     const error = isDiskFull(cause) ? diskFullError(to, cause) : cause;
     const isTransient = context.signal.aborted || error instanceof BrokerUnreachableError ||
@@ -183,7 +206,7 @@ async function requireIntegrity(
     log.warn(UNCHECKED_WARNING, { reason: errorMessage(error) });
     return [];
   });
-  const damage = found.find((reason) => !TOLERATED_INTEGRITY_ERRORS.test(reason));
+  const damage = found.find(isDamage);
   if (damage !== undefined) throw damagedSnapshotError(store, id, `the SQLite integrity check failed (${damage})`);
   if (found.length > 0) {
     log.warn("backup contains constraint violations or an outdated full-text index; restored unchanged", {
@@ -221,7 +244,8 @@ function prepareReplacement(to: string, id: string, log: Log): void {
   requireUnused(to, false);
   for (const suffix of JOURNAL_SUFFIXES) rmSync(to + suffix, { force: true });
   if (!existsSync(folder)) return;
-  const renamed = `${folder}-before-${id}`;
+  let renamed = `${folder}-before-${id}`;
+  for (let count = 2; existsSync(renamed); count++) renamed = `${folder}-before-${id}-${count}`;
   renameDurably(folder, renamed);
   log.warn(DIRECTORY_RENAMED_WARNING, { folder: renamed });
 }

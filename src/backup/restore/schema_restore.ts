@@ -10,7 +10,7 @@ import { isReadOnlyReplica } from "../../sqlite/changelog/read_only_triggers.ts"
 import { haveSameMigrations } from "../../sqlite/ddl/migration_tables.ts";
 import { readSchemaObjects } from "../../sqlite/ddl/schema_objects.ts";
 import { writeUserVersion } from "../../sqlite/ddl/user_version.ts";
-import { transaction } from "../../sqlite/driver/connection.ts";
+import { asyncTransaction } from "../../sqlite/driver/connection.ts";
 import { disableCheckConstraints } from "../../sqlite/driver/pragmas.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { attachImage } from "../../sqlite/image/image_file.ts";
@@ -30,6 +30,11 @@ export interface SchemaRestoreOptions {
   readonly only: readonly string[];
 }
 
+export interface SchemaChange {
+  readonly table: string;
+  readonly action: "create" | "drop" | "redefine";
+}
+
 /** Returns true if the node can publish a migration, and the selected tables have had one since the recovery point. */
 export function needsSchemaRestore({ db, past, only }: SchemaRestoreOptions): boolean {
   if (!mayCopyMigrations(db) || isReadOnlyReplica(db)) return false;
@@ -43,15 +48,20 @@ export function needsSchemaRestore({ db, past, only }: SchemaRestoreOptions): bo
 }
 
 /** Replaces the schema and the rows in one transaction, and returns the number of rows in each restored table. */
-export function restoreSchema({ id, db, past, only }: SchemaRestoreOptions): Map<string, number> {
-  const isSelected = (table: string) => only.length === 0 || only.map(fold).includes(fold(toApplicationName(table)));
+export async function restoreSchema(
+  options: SchemaRestoreOptions,
+  beforeWrite?: () => Promise<void>,
+): Promise<Map<string, number>> {
+  const { id, db, past, only } = options;
+  const isSelected = (table: string) => selects(only, table);
   const tables = readCapturedTables(past).tables.filter(({ name }) => isSelected(name));
   const path = `${past.path}-image`;
   try {
     const image = exportTables(past, path, new Set(tables.map(({ name }) => fold(name))));
     using _image = attachImage(db, path);
     disableCheckConstraints(db);
-    transaction(db, "IMMEDIATE", () => {
+    await asyncTransaction(db, async () => {
+      await beforeWrite?.();
       const objects = [
         ...readSchemaObjects(db).filter(({ table }) => !isSelected(table)),
         ...image.after.objects.filter(({ table }) => isSelected(table)),
@@ -72,5 +82,24 @@ export function restoreSchema({ id, db, past, only }: SchemaRestoreOptions): Map
   } finally {
     rmSync(path, { force: true });
   }
+  return countRestoredRows(options);
+}
+
+export function countRestoredRows({ past, only }: SchemaRestoreOptions): Map<string, number> {
+  const tables = readCapturedTables(past).tables.filter(({ name }) => selects(only, name));
   return new Map(tables.map(({ name }) => [toApplicationName(name), countTableRows(past, name)]));
+}
+
+/** Lists what `restoreSchema` does to the definitions of tables and views, including their indexes and triggers. */
+export function listSchemaChanges({ db, past, only }: SchemaRestoreOptions): SchemaChange[] {
+  const [now, then] = [db, past].map((one) => new Set(readSchemaObjects(one).map(({ table }) => fold(table))));
+  const tables = [...listDifferingTables(db, past)].filter((name) => !isMirror(name) && selects(only, name));
+  return tables.sort().map((table) => ({
+    table,
+    action: !now!.has(table) ? "create" : then!.has(table) ? "redefine" : "drop",
+  }));
+}
+
+function selects(only: readonly string[], table: string): boolean {
+  return only.length === 0 || only.map(fold).includes(fold(toApplicationName(table)));
 }

@@ -17,8 +17,8 @@ import {
 
 /** Archives lag by seconds, or by half a minute after a failover. Only the operator may give up more than this. */
 const MAX_SETBACK_MS = 120_000;
-/** These segments span at least the minute between two watermarks of an idle database. */
-const MARK_HISTORY = 16;
+/** These segments span at least `MAX_SETBACK_MS`. The watermark of an idle database can be older. */
+const MARK_HISTORY = 25;
 
 export interface DatabaseRecovery {
   /** The name of an auxiliary, or `MAIN_NAME`. */

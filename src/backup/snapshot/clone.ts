@@ -142,6 +142,18 @@ export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
   }
 }
 
+/**
+ * Turns a copy of a running node's pages into a clone, although the schema may have changed since.
+ * @param source must have read back the changes that were pending in the copy
+ * @param version its schema version at the time of the copy
+ */
+export function convertToClone(path: string, source: Database, version: number): void {
+  const options = { from: source.path, isStep: true };
+  const marks = prepareCopy(path, version, true, options);
+  if (marks === undefined) throw new Error("a migration or a large transaction was running");
+  if (marks.ends.size > 0) recordSourceCursors(path, readPositions(source), options);
+}
+
 /** Unlike a copy of its own, the caller's cannot be repeated. */
 function adoptPages(source: Database, to: string, isSourceRunning: boolean, options: CloneOptions): PendingMarks {
   const { path, version } = options.pages!;
@@ -216,7 +228,7 @@ function prepareCopy(
   path: string,
   version: number,
   isSourceRunning: boolean,
-  { from, isStep }: CloneOptions,
+  { from, isStep }: Pick<CloneOptions, "from" | "isStep">,
 ): PendingMarks | undefined {
   const copy = openDatabase(path);
   try {
@@ -310,7 +322,11 @@ async function waitFor<T>(
  * Records the source's cursors in the copy. The copy contains rows up to those positions, so it must stop if a stream
  * loses messages before them.
  */
-function recordSourceCursors(path: string, source: ReadonlyMap<number, Cursor>, { isStep }: CloneOptions): void {
+function recordSourceCursors(
+  path: string,
+  source: ReadonlyMap<number, Cursor>,
+  { isStep }: Pick<CloneOptions, "isStep">,
+): void {
   const copy = openDatabase(path);
   try {
     if (isStep) configureTemporaryCopy(copy);

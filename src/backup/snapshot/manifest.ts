@@ -70,7 +70,7 @@ export interface Manifest {
   readonly missingBlocks?: number;
   /** The baseline for table reports. Absent in older snapshots. */
   readonly tables?: readonly TableState[];
-  /** Set if the snapshot was taken ahead of schedule because of a schema change or capture gap. */
+  /** Set if the snapshot was taken by a command, or ahead of schedule because the archive lacks a change. */
   readonly unscheduled?: true;
   /** How many scheduled snapshots were skipped before this one, and the ID of the snapshot before them. */
   readonly skipped?: { readonly count: number; readonly base: string } | undefined;
@@ -185,11 +185,14 @@ export async function removeUnfinishedSnapshots(store: Store, since: string, sig
   for (const id of started) if (id < since && !finished.has(id + SUFFIX)) await removeSnapshot(store, id, signal);
 }
 
+export class SnapshotDamagedError extends MarmotError {}
+
 export function damagedSnapshotError(store: Store, id: string, reason: string): MarmotError {
-  return new MarmotError(
+  return new SnapshotDamagedError(
     `Cannot restore snapshot ${id} from ${store.description}: ${reason}. Run \`marmot snapshots\` ` +
       "and choose another snapshot.",
     EXIT.refused,
+    { cause: reason },
   );
 }
 

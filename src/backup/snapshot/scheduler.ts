@@ -116,6 +116,8 @@ export interface SnapshotContext {
   readonly streams?: readonly ChangeStream[];
   /** Resolves once the changes committed so far have been read back from the stream. */
   settled?(): Promise<void>;
+  /** Returns when a graceful shutdown began, if it has. A snapshot that the backup needs is then taken at once. */
+  stoppingSince?(): number | undefined;
   /** Reads the archive further. Returns a reason if it cannot stand in for a snapshot. */
   readonly checkArchive?: (previous: Coverage) => Promise<Coverage | string>;
 }
@@ -175,7 +177,7 @@ export class SnapshotScheduler {
     const problem = this.createProblem();
     let checkAt = -Infinity;
     const run = async () => {
-      if (clock.now() >= checkAt || this.isPromptDue()) {
+      if (clock.now() >= checkAt || this.isPromptDue() || this.isStopping) {
         // An attempt can copy the whole database, so a failure must not get the runner's quick retries.
         try {
           await this.check();
@@ -185,7 +187,8 @@ export class SnapshotScheduler {
         }
         checkAt = clock.now() + this.checkIntervalMs;
       }
-      return Math.min(Math.ceil(checkAt - clock.now()), monitor?.demand === "prompt" ? DEMAND_POLL_MS : Infinity);
+      const isUrgent = monitor?.demand === "prompt" || this.isStopping;
+      return Math.min(Math.ceil(checkAt - clock.now()), isUrgent ? DEMAND_POLL_MS : Infinity);
     };
     const wakeOn = monitor === undefined ? [] : [monitor.prompted.subscribe];
     await runTask({ name: "schedule snapshots", wakeOn, throttleMs: DEMAND_POLL_MS, run }, this.context);
@@ -193,7 +196,24 @@ export class SnapshotScheduler {
 
   /** Takes or skips a snapshot if one is due. */
   async check(): Promise<void> {
-    if (await this.claimIfDue() && !await this.trySkip()) await this.takeSnapshot();
+    const { problems, runtime: { log }, status } = this.context;
+    // The store may be full, and would then never get the snapshot after which it is pruned.
+    if (problems.active.some(({ code }) => code === "backup_failing")) {
+      await this.prune().catch((error) => log.debug("cannot prune the failing store", { reason: errorMessage(error) }));
+    }
+    if (!await this.claimIfDue()) return;
+    try {
+      if (!await this.trySkip()) await this.takeSnapshot();
+    } catch (error) {
+      await this.lease.release(status().id).catch((cause) =>
+        log.debug("cannot release the snapshot lease; it will expire", { reason: errorMessage(cause) })
+      );
+      throw error;
+    }
+  }
+
+  private get isStopping(): boolean {
+    return this.context.stoppingSince?.() !== undefined;
   }
 
   private get checkIntervalMs(): number {
@@ -205,7 +225,8 @@ export class SnapshotScheduler {
     const now = this.context.runtime.clock.now();
     this.attempts = this.attempts.filter((time) => now - time < UNSCHEDULED_WINDOW_MS);
     const backoffMs = Math.min(MAX_BACKOFF_MS, MIN_BACKOFF_MS * 2 ** (this.attempts.length - UNSCHEDULED_BURST));
-    return this.context.monitor?.demand === "prompt" && now - (this.attempts.at(-1) ?? -Infinity) >= backoffMs;
+    const hasWaited = this.isStopping || now - (this.attempts.at(-1) ?? -Infinity) >= backoffMs;
+    return this.context.monitor?.demand === "prompt" && hasWaited;
   }
 
   /** Favors a node with rows that the last snapshot lacks, and then the node that took that snapshot. */
@@ -334,8 +355,7 @@ export class SnapshotScheduler {
       const { id, bytes, stored } = manifest;
       problems.recordEvent("snapshotStored", { id, store: store.description, bytes, stored });
       await this.context.monitor?.refresh();
-      await this.removeExpired(manifest);
-      await this.context.blocks?.stored.prune(Date.now());
+      await this.prune(manifest);
       return manifest;
     } finally {
       if (isPrompt) this.attempts.push(runtime.clock.now());
@@ -346,17 +366,21 @@ export class SnapshotScheduler {
     return Promise.resolve({ id, node, time: Date.parse(time), positions, store: this.plan.store.description });
   }
 
-  private async removeExpired(newest: Manifest): Promise<void> {
+  /** Removes what has expired. @param taken the snapshot that this node has just stored */
+  private async prune(taken?: Manifest): Promise<void> {
     const { store } = this.plan;
-    const { signal } = this.context;
+    const { dbPath, streams = [], runtime: { log }, signal } = this.context;
     // The store may be shared with another cluster.
-    const snapshots = (await readManifests(store, signal)).manifests.filter(({ cluster }) =>
-      cluster === newest.cluster
-    );
-    const retained = selectRetained(snapshots, newest, this.plan);
+    const own = taken === undefined ? readDatabaseClusterId(dbPath) : taken.cluster;
+    const snapshots = (await readManifests(store, signal)).manifests.filter(({ cluster }) => cluster === own);
+    const newest = taken ?? snapshots.at(-1);
+    if (newest === undefined) return;
+    const now = taken === undefined ? Date.now() - await measureClockLead(streams, log) : Date.parse(taken.time);
+    const retained = selectRetained(snapshots, newest, this.plan, now);
     for (const { id } of snapshots) {
       if (!retained.some((snapshot) => snapshot.id === id)) await removeSnapshot(store, id, signal);
     }
+    await this.context.blocks?.stored.prune(Date.now());
     if (this.context.monitor === undefined || newest.cluster === null) return;
     await new TableReports(store, newest.cluster, signal).prune(
       Math.min(...retained.map(({ time }) => Date.parse(time))),

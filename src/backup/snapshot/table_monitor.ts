@@ -19,6 +19,8 @@ const MIN_SCAN_INTERVAL_MS = 2_000;
 /** Limits row scans to about 2% of elapsed time. */
 const IDLE_FACTOR = 50;
 const LIST_INTERVAL_MS = 60_000;
+/** Listings are billed, and `expectSnapshot` announces all but the manual snapshots. */
+const IDLE_LIST_INTERVAL_MS = 3_600_000;
 /** A migration is considered finished after this long without a schema change. */
 const QUIET_MS = 2_000;
 const MAX_DEBOUNCE_MS = 30_000;
@@ -29,6 +31,8 @@ export interface MonitorContext {
   readonly problems: Problems;
   readonly signal: AbortSignal;
   status(): { readonly id: string };
+  /** Returns when a graceful shutdown began, if it has. */
+  stoppingSince?(): number | undefined;
 }
 
 export class TableMonitor {
@@ -52,6 +56,7 @@ export class TableMonitor {
   private migration = { startedAt: -Infinity, changedAt: -Infinity };
   private checkedAt = Date.now();
   private activeAt = -Infinity;
+  private isActiveSinceListing = false;
 
   constructor(private readonly store: Store, private readonly context: MonitorContext) {
     const { dbPath, runtime, signal } = context;
@@ -68,6 +73,8 @@ export class TableMonitor {
     if (newest.tables === undefined) return "prompt";
     const stale = compareWithSnapshot(newest, current);
     if (stale.length === 0) return "none";
+    const isStopping = this.context.stoppingSince?.() !== undefined;
+    if (isStopping && stale.some(({ cause }) => cause !== "other-node")) return "prompt";
     const now = this.context.runtime.clock.now();
     const isQuiet = now - migration.changedAt >= QUIET_MS || now - migration.startedAt >= MAX_DEBOUNCE_MS;
     const isMigrated = stale.some(({ table, cause }) =>
@@ -104,6 +111,12 @@ export class TableMonitor {
     this.checkedAt = advance(this.checkedAt);
     this.watcher.scannedAt = advance(this.watcher.scannedAt);
     this.activeAt = now;
+    this.isActiveSinceListing = true;
+  }
+
+  /** Makes the next check look for a new snapshot. */
+  expectSnapshot(): void {
+    this.listing.at = -Infinity;
   }
 
   /** Reports any schema change or capture gap up to now. A failure is raised as a problem and retried later. */
@@ -125,7 +138,7 @@ export class TableMonitor {
   /** Looks for a new snapshot in the store, so that `demand` is up to date. */
   async refresh(): Promise<void> {
     await this.queue;
-    this.listing.at = -Infinity;
+    this.expectSnapshot();
     await this.check();
   }
 
@@ -203,7 +216,8 @@ export class TableMonitor {
 
   private async findNewSnapshot(): Promise<boolean> {
     const { runtime: { clock }, signal } = this.context;
-    if (clock.now() - this.listing.at < LIST_INTERVAL_MS) return false;
+    const isIdle = !this.isActiveSinceListing && this.demand === "none";
+    if (clock.now() - this.listing.at < (isIdle ? IDLE_LIST_INTERVAL_MS : LIST_INTERVAL_MS)) return false;
     const before = this.newest?.id;
     const names = (await listManifestNames(this.store, signal)).join();
     if (names !== this.listing.names) {
@@ -211,6 +225,7 @@ export class TableMonitor {
       this.newest = manifests.findLast(({ cluster }) => cluster === this.cluster);
     }
     this.listing = { names, at: this.newest === undefined ? -Infinity : clock.now() };
+    this.isActiveSinceListing = false;
     return this.newest?.id !== before;
   }
 }

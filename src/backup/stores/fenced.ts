@@ -15,6 +15,7 @@ import {
   wakeWriter,
   type WriterRecord,
 } from "./writer_record.ts";
+import { WATERMARK_KEY } from "../../cluster/archive_progress.ts";
 
 export const RENEW_INTERVAL_MS = 20_000;
 /** The interval while nothing else is written, because a versioned bucket keeps every renewal. */
@@ -93,7 +94,8 @@ export class FencedStore implements Store {
       const graceMs = record.node === node ? 0 : 1.5 * RENEW_INTERVAL_MS;
       if (clock.now() - firstSeenAt < dueMs + graceMs) return;
     }
-    const writer = { session: this.session, counter: ++this.counter, node, location, idle };
+    const watermark = await WATERMARK_KEY.get(registry);
+    const writer = { session: this.session, counter: ++this.counter, node, location, idle, watermark };
     await recordWriter({ store: this.inner, cluster: this.cluster, registry }, writer, observed?.record, signal);
   }
 

@@ -25,6 +25,8 @@ const recordSchema = v.object({
   time: v.number(),
   /** The cluster writes nothing and renews the record rarely, but promptly if the flag is cleared. */
   idle: v.optional(v.boolean()),
+  /** The archive's watermark, which would otherwise cost an idle cluster a second write. */
+  watermark: v.optional(v.object({ time: v.number(), positions: v.pipe(v.array(v.number()), v.readonly()) })),
 });
 
 export type WriterRecord = v.InferOutput<typeof recordSchema>;

@@ -7,7 +7,7 @@ import { ClusterRestore, type ClusterRestoreOptions } from "../../backup/restore
 import { listNodesWithout, VERSION_6_FEATURE } from "../../cluster/node_report.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { SCHEMA_MODE_KEY } from "../../schema/cluster_schema.ts";
 import {
   findDatabase,
@@ -33,7 +33,7 @@ import { waitForArchive } from "../../backup/restore/wait_for_archive.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { isUncapturedHistoryTable } from "../../core/table_filter.ts";
-import { formatCommand, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
+import { formatCommand, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { pollUntil } from "../../core/retry.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import { createDirectoryDurably } from "../../runtime/atomic_file.ts";
@@ -46,6 +46,9 @@ import { type NamedReport, reportFailure } from "./whole_site.ts";
 import { holdsUploads, openBlockBackup } from "../../backup/snapshot/block_backup.ts";
 import { shareBlocks, stageBlocks } from "../../backup/restore/block_restore.ts";
 import { describeRunningImports, keepUnimportedFiles } from "../../backup/restore/unimported_files.ts";
+import { withIntactSnapshot } from "../../backup/restore/intact_snapshot.ts";
+import type { SchemaChange } from "../../backup/restore/schema_restore.ts";
+import { UndoPoint } from "../../backup/restore/undo_point.ts";
 
 /** How long to wait for the running nodes to apply the restore. */
 const APPLY_TIMEOUT_MS = 60_000;
@@ -59,6 +62,7 @@ export interface ClusterRestoreRequest {
   /** Limits the restore unless it is empty. */
   readonly tables: readonly string[];
   readonly dryRun: boolean;
+  readonly force: boolean;
 }
 
 export interface RestoredDatabase extends Pick<SiteDatabase, "name" | "dbPath"> {
@@ -94,12 +98,13 @@ interface RestorePlan extends Pick<SiteDatabase, "name" | "dbPath"> {
 export async function restoreCluster(
   context: CommandContext,
   databases: readonly RestoredDatabase[],
-  { tables, dryRun }: ClusterRestoreRequest,
+  request: ClusterRestoreRequest,
 ): Promise<ClusterRestoreResult> {
+  const { tables, dryRun } = request;
   await using resources = new AsyncDisposableStack();
   const plans = await mapDatabases(
     databases,
-    (database) => planRestore(withDatabasePath(context, database.dbPath), database, tables, resources),
+    (database) => planRestore(withDatabasePath(context, database.dbPath), database, request, resources),
   );
   const { runtime, signal } = context;
   const offline = (await listNodes(plans[0]!.broker, runtime, signal)).filter(({ state }) => state !== "runs");
@@ -115,11 +120,18 @@ export async function restoreCluster(
       (signal, confirm) => applyPlans({ ...context, signal }, plans, tables, confirm),
     );
   }
-  const reports = plans.map(({ name, recoveryPoint: { time, snapshot } }) => ({
-    name,
-    text: `Would restore the cluster to ${time} (${snapshot.id}).`,
-    json: { dryRun, time, snapshot: snapshot.id },
-  }));
+  const reports = await mapDatabases(plans, async ({ name, recoveryPoint: { time, snapshot }, createRestore }) => {
+    const restore = createRestore(signal, () => Promise.resolve());
+    const [changed, { schemaChanges }] = [await restore.preview(), restore];
+    const summary = `Would restore the cluster to ${time} (${snapshot.id}). Rows to change per table: ${
+      formatRows(changed) || "none"
+    }.`;
+    return {
+      name,
+      text: joinLines([summary, ...formatSchemaChanges(schemaChanges)]),
+      json: { dryRun, time, snapshot: snapshot.id, changed: Object.fromEntries(changed), schemaChanges },
+    };
+  });
   return { reports };
 }
 
@@ -144,7 +156,7 @@ async function mapDatabases<D extends Pick<SiteDatabase, "name" | "dbPath">, T>(
 async function planRestore(
   context: CommandContext,
   { name, target }: RestoredDatabase,
-  only: readonly string[],
+  { tables: only, force }: ClusterRestoreRequest,
   resources: AsyncDisposableStack,
 ): Promise<RestorePlan> {
   const { site, runtime, runtime: { clock }, signal } = context;
@@ -164,20 +176,24 @@ async function planRestore(
     recoveryPoint = await findRecoveryPoint(store, wanted, signal);
   }
   requireSameCluster(dbPath, recoveryPoint, store);
-  const { snapshot, messages } = recoveryPoint;
-  const stale = await findStaleTables(store, snapshot, wanted, signal);
-  // Only the replay shows whether the archive has the migrations that made tables stale.
-  requireComplete(mergeIncomplete(messages === undefined ? stale : [], snapshot.behind), snapshot, only);
-  const folder = join(place.folder, `restored-${snapshot.id}`);
+  const folder = join(place.folder, `restored-${recoveryPoint.snapshot.id}`);
   const path = join(folder, "past.db");
   createDirectoryDurably(folder);
   resources.defer(() => rm(folder, { recursive: true, force: true }));
   removeDatabase(path);
   resources.defer(() => removeDatabaseGradually(path, clock, signal));
-  await downloadSnapshot(path, snapshot, { store, ...runtime, signal }, async (tempPath) => {
-    if (messages === undefined) return;
-    const replayed = await replayArchive(tempPath, messages, runtime);
-    requireComplete(mergeIncomplete(omitMigrated(stale, replayed), replayed.behind), snapshot, only);
+  const transfer = { store, ...runtime, signal };
+  const stale = await withIntactSnapshot(recoveryPoint, wanted, transfer, async (point) => {
+    const { snapshot, messages } = recoveryPoint = point;
+    const stale = await findStaleTables(store, snapshot, wanted, signal);
+    // Only the replay shows whether the archive has the migrations that made tables stale.
+    requireComplete(mergeIncomplete(messages === undefined ? stale : [], snapshot.behind), snapshot, only);
+    await downloadSnapshot(path, snapshot, transfer, async (tempPath) => {
+      if (messages === undefined) return;
+      const replayed = await replayArchive(tempPath, messages, runtime);
+      requireComplete(mergeIncomplete(omitMigrated(stale, replayed), replayed.behind), snapshot, only);
+    });
+    return stale;
   });
   const unimported = holdsUploads(site) ? await stageUploads(context, store, path, recoveryPoint) : [];
   const mayMigrate = await SCHEMA_MODE_KEY.get(broker.registry) === "replicated" &&
@@ -192,6 +208,7 @@ async function planRestore(
       past,
       streams,
       only,
+      force,
       clock,
       signal,
       confirm: mayMigrate ? confirm : undefined,
@@ -222,7 +239,7 @@ async function shareUploads(context: CommandContext, plans: readonly RestorePlan
   if (plan !== undefined) await shareBlocks(plan.pastPath, plan.dbPath, plan.broker, context);
 }
 
-/** Holds the write lease if the cluster uses it, so that no confirmed write is overridden without being in the snapshot. */
+/** Holds the write lease if the cluster uses it, so that every confirmed write reaches this node before the restore. */
 async function underWriteLease<T>(
   { site, runtime: { clock, log }, signal }: CommandContext,
   action: (signal: AbortSignal, confirm?: Confirm) => Promise<T>,
@@ -261,15 +278,20 @@ async function applyPlans(
     await restore.waitUntilCaughtUp();
     return restore;
   });
-  const saved = await saveCurrentState(context, plans);
-  const undo = formatUndoCommand(context, saved[0]!, only);
-  // The command can be killed between two databases.
-  runtime.log.info("saved the current state", { undo });
+  using resources = new DisposableStack();
+  const points = plans.map(({ dbPath, pastPath }) => {
+    const db = resources.use(openDatabase(dbPath, { readOnly: true, busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS }));
+    return resources.use(new UndoPoint(db, `${pastPath}-undo`));
+  });
+  const early = await saveState(context, plans);
+  const formatUndo = ([main]: readonly Manifest[]) =>
+    formatUndoCommand(context, main!, only, restores[0]!.restoresSchema);
+  runtime.log.info("saved the current state, in case this command is interrupted", { undo: formatUndo(early) });
   // The nodes may have removed unused blocks meanwhile.
   await shareUploads(context, plans);
   const runs: Promise<ReadonlyMap<string, number>>[] = [];
-  for (const restore of restores) {
-    runs.push(restore.run());
+  for (const [index, restore] of restores.entries()) {
+    runs.push(restore.run(() => points[index]!.capture()));
     // As long as nothing has changed, a failure ends the command.
     if (runs.length === 1) await mapDatabases(plans.slice(0, 1), () => runs[0]!);
     else await Promise.allSettled(runs);
@@ -277,25 +299,41 @@ async function applyPlans(
   // A node that is short of space keeps unused blocks for less time than a large restore takes.
   await shareUploads(context, plans);
   runtime.log.info("rows restored; waiting for the other nodes to apply them");
-  const reports = plans.map(({ name, dbPath, broker, recoveryPoint, stale, unimported }, index) => {
-    const finishing = runs[index]!.then(async (changed) => {
-      const overridden = await restores[index]!.waitForBarriers(() => waitForRunningNodes(broker, runtime, signal));
+  const outcomes = plans.map(async ({ broker }, index) => ({
+    changed: await runs[index]!,
+    overridden: await restores[index]!.waitForBarriers(() => waitForRunningNodes(broker, runtime, signal)),
+    schemaChanges: restores[index]!.schemaChanges,
+  }));
+  await Promise.allSettled(outcomes);
+  const exact = !points.some(({ hasNewCommits }) => hasNewCommits) ? early : await saveState(context, plans, points)
+    .catch((error) => void runtime.log.error("cannot save the replaced state", { reason: errorMessage(error) }));
+  const saved = exact ?? early;
+  const reports = plans.map(({ name, dbPath, recoveryPoint, stale, unimported }, index) => {
+    const finishing = outcomes[index]!.then((outcome) => {
       const skipped = only.length > 0
         ? []
         : findSkippedTables(recoveryPoint.snapshot, saved[index]!, stale).filter((table) =>
           !(restores[index]!.restoresSchema && isUncapturedHistoryTable(table))
         );
-      return describeRestore(recoveryPoint, { changed, overridden, skipped, unimported, previous: saved[index]!.id });
+      return describeRestore(
+        recoveryPoint,
+        { ...outcome, skipped, unimported, previous: saved[index]!.id },
+        exact !== undefined,
+      );
     });
     return reportFailure(name, finishing.catch((error) => Promise.reject(toCommandError(dbPath, error))));
   });
-  return { reports: await Promise.all(reports), undo };
+  return { reports: await Promise.all(reports), undo: formatUndo(saved) };
 }
 
-/** Takes a snapshot of each database. That of the first names the others, so that its ID stands for all. */
-async function saveCurrentState(
+/**
+ * Takes a snapshot of each database. That of the first names the others, so that its ID stands for all.
+ * @param points the states to save instead of the current ones
+ */
+async function saveState(
   { runtime, signal }: CommandContext,
   plans: readonly RestorePlan[],
+  points: readonly UndoPoint[] = [],
 ): Promise<Manifest[]> {
   const taken: { name: string; id: string }[] = [];
   const snapshots = await mapDatabases(plans.toReversed(), async (plan) => {
@@ -314,6 +352,8 @@ async function saveCurrentState(
       marker,
       companions,
       blocks,
+      unscheduled: true,
+      clone: await points[plans.indexOf(plan)]?.toClone(),
     });
     taken.push({ name, id: snapshot.id });
     return snapshot;
@@ -321,8 +361,14 @@ async function saveCurrentState(
   return snapshots.reverse();
 }
 
-function formatUndoCommand({ dbPath, effective }: CommandContext, { id }: Manifest, only: readonly string[]): string {
+function formatUndoCommand(
+  { dbPath, effective }: CommandContext,
+  { id }: Manifest,
+  only: readonly string[],
+  changesSchema: boolean,
+): string {
   const tables = only.map((table) => `--table=${table}`);
+  if (changesSchema && only.length > 0) tables.push("--force");
   const words = ["--cluster", ...repeatFlags(effective), ...tables, "--snapshot", id];
   return `${formatCommand("restore", dbPath)} ${words.map(quoteShellWord).join(" ")}`;
 }
@@ -331,25 +377,38 @@ interface RestoreOutcome {
   /** The number of changed rows by table. */
   readonly changed: ReadonlyMap<string, number>;
   readonly overridden: number;
+  readonly schemaChanges: readonly SchemaChange[];
   readonly skipped: readonly string[];
   readonly unimported: readonly string[];
   readonly previous: string;
 }
 
-function describeRestore({ time, snapshot }: RecoveryPoint, outcome: RestoreOutcome): Report {
+function formatRows(changed: ReadonlyMap<string, number>): string {
+  return [...changed].map(([table, count]) => `${table} ${count}`).join(", ");
+}
+
+function formatSchemaChanges(changes: readonly SchemaChange[]): string[] {
+  return changes.map(({ table, action }) => `Schema change: ${action} ${table}`);
+}
+
+function describeRestore({ time, snapshot }: RecoveryPoint, outcome: RestoreOutcome, isUndoExact: boolean): Report {
   const { changed, overridden, skipped, unimported } = outcome;
-  const rows = [...changed].map(([table, count]) => `${table} ${count}`).join(", ");
+  const rows = formatRows(changed);
   const lines = [
     rows === ""
       ? `No rows differed from the state at ${time}.`
       : `Restored the cluster to ${time}. Rows changed per table: ${rows}.`,
+    ...formatSchemaChanges(outcome.schemaChanges),
   ];
+  if (!isUndoExact) {
+    lines.push("The saved state may LACK the last writes before the restore. Only --at can return to them.");
+  }
   if (overridden > 0) {
     lines.push(
       `The restore overrode ${overridden} changes that other nodes wrote before applying it. \`marmot conflicts\` lists them.`,
     );
   }
-  const complete = skipped.length === 0 && unimported.length === 0;
+  const complete = isUndoExact && skipped.length === 0 && unimported.length === 0;
   if (unimported.length > 0) {
     lines.push(
       `NO file was deleted in ${unimported.join(", ")}, whose existing files were not all stored at that time.`,
@@ -366,7 +425,7 @@ function describeRestore({ time, snapshot }: RecoveryPoint, outcome: RestoreOutc
     ...outcome,
     changed: Object.fromEntries(changed),
   };
-  return { text: lines.join("\n"), json, exitCode: complete ? EXIT.ok : EXIT.incomplete };
+  return { text: joinLines(lines), json, exitCode: complete ? EXIT.ok : EXIT.incomplete };
 }
 
 /** Waits until all running nodes have applied the current contents of the streams. Logs a warning on timeout. */

@@ -3,8 +3,8 @@ import { existsSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
 import { findRecoveryPoint } from "../../backup/restore/recovery_points.ts";
-import { checkDestination, requireUnused } from "../../backup/restore/restore.ts";
-import { type DatabaseRecovery, findSiteRecovery } from "../../backup/restore/site_recovery.ts";
+import { checkDestination, installRestored, requireUnused, restoreTempPath } from "../../backup/restore/restore.ts";
+import { blame, type DatabaseRecovery, findSiteRecovery } from "../../backup/restore/site_recovery.ts";
 import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts";
 import { openAuxiliaryStore } from "../../backup/stores/auxiliary_store.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
@@ -15,11 +15,13 @@ import { filesDatabasePath, readSite, selectStarted, toKind } from "../../state/
 import { type CommandContext, openStore } from "./context.ts";
 import type { Report } from "./output.ts";
 import { type ClusterRestoreRequest, restoreCluster, type RestoredDatabase } from "./restore_cluster.ts";
-import { restore, type RestoreRequest } from "./snapshots.ts";
+import { type RestoreRequest, stageDatabase } from "./snapshots.ts";
 import { parseTimeArgument } from "./timestamps.ts";
-import { combineReports, describeFailure, type NamedReport, reportFailure } from "./whole_site.ts";
+import { combineReports, describeFailure, type NamedReport, toLabel } from "./whole_site.ts";
 import { downloadBlocks } from "../../backup/restore/block_restore.ts";
 import { describeLaterImports, describeRunningImports } from "../../backup/restore/unimported_files.ts";
+
+type PlacedRecovery = DatabaseRecovery & { readonly to: string };
 
 /** Restores the main database to `to`, and the others next to it. */
 export async function restoreSite(context: CommandContext, given: RestoreRequest): Promise<Report> {
@@ -31,16 +33,7 @@ export async function restoreSite(context: CommandContext, given: RestoreRequest
   const auxiliaries = stored.map((one) => ({ ...one, to: chooseDestination(one.name, given, main!.point.snapshot) }));
   // Every backup reaches the common time, so none needs a warning that it ends before the requested one.
   const request = alignment.kind === "set back" ? { ...given, at: undefined } : given;
-  const reports: NamedReport[] = [{ name: basename(to), ...await restore(context, main!, request) }];
-  const paths = [to, ...auxiliaries.map((auxiliary) => auxiliary.to)];
-  for (const auxiliary of auxiliaries) {
-    const { name } = auxiliary;
-    const writesFiles = toKind(name) === "files" && !dryRun;
-    if (writesFiles) createDataDirectory({ ...resolveDatabasePaths(to), created: false });
-    const restoring = restore(context, auxiliary, { ...request, to: auxiliary.to });
-    const finish = (report: Report) => writesFiles ? writeFiles(report, auxiliary, paths, context) : report;
-    reports.push(await reportFailure(name, restoring.then(finish)));
-  }
+  const reports = await restoreDatabases(context, main!, auxiliaries, request);
   const report = combineReports([...reports, ...missing.map(describeMissingBackup)]);
   if (alignment.kind !== "aligned") context.runtime.log.warn(alignment.message);
   if (alignment.kind !== "mixed") return report;
@@ -48,17 +41,58 @@ export async function restoreSite(context: CommandContext, given: RestoreRequest
   return { ...report, text, json: { ...report.json, complete: false }, exitCode: report.exitCode || EXIT.incomplete };
 }
 
+/** No database is installed before all are downloaded, so that the same command resumes an interrupted restore. */
+async function restoreDatabases(
+  context: CommandContext,
+  main: DatabaseRecovery,
+  auxiliaries: readonly PlacedRecovery[],
+  request: RestoreRequest,
+): Promise<NamedReport[]> {
+  const [{ to, dryRun }, { log }] = [request, context.runtime];
+  const reports: NamedReport[] = [{ name: basename(to), ...await stageDatabase(context, main, request) }];
+  const staged: PlacedRecovery[] = [];
+  let stagedFolder: string | undefined;
+  for (const auxiliary of auxiliaries) {
+    const [{ name, point }, own] = [auxiliary, { ...request, to: auxiliary.to }];
+    try {
+      if (toKind(name) !== "files" || dryRun) {
+        reports.push({ name, ...await stageDatabase(context, auxiliary, own) });
+        staged.push(auxiliary);
+        continue;
+      }
+      const paths = [request, ...auxiliaries.filter((other) => other !== auxiliary)].map(({ to }) =>
+        resolveDatabasePaths(to).dbPath
+      );
+      stagedFolder = `${restoreTempPath(paths[0]!)}-marmot`;
+      createDataDirectory({ dbPath: to, folder: stagedFolder, created: false });
+      const path = filesDatabasePath(stagedFolder);
+      const report = await stageDatabase(context, auxiliary, { ...own, force: true }, path);
+      installRestored(path, point.snapshot.id, log);
+      const reserved = [...paths, ...paths.map(restoreTempPath)];
+      reports.push({ name, ...await writeFiles(report, { ...auxiliary, to: path }, reserved, context) });
+    } catch (error) {
+      // Another run cannot repair a damaged backup, which must not withhold the other databases.
+      if (!(error instanceof MarmotError) || error.exitCode === EXIT.failure) blame(toLabel(name), error);
+      reports.push(describeFailure(name, error));
+    }
+  }
+  if (dryRun) return reports;
+  for (const { to, point } of staged) installRestored(to, point.snapshot.id, log);
+  installRestored(to, main.point.snapshot.id, log, stagedFolder);
+  return reports;
+}
+
 /** Writes the files that the restored database of --files contains, and adds them to its report. */
 async function writeFiles(
   report: Report,
-  backup: DatabaseRecovery & { readonly to: string },
+  backup: PlacedRecovery,
   databases: readonly string[],
   context: CommandContext,
 ): Promise<Report> {
   const [{ runtime, signal }, { store, to: path }] = [context, backup];
   const unimported = await describeLaterImports(path, backup, context) ?? describeRunningImports(path);
   const missing = await downloadBlocks(path, { ...runtime, store, signal });
-  const directories = await extractFiles(path, databases.map((one) => resolveDatabasePaths(one).dbPath), signal);
+  const directories = await extractFiles(path, databases, signal);
   const lines = directories.flatMap(({ path, files, failures }) => [
     files === null
       ? `Left ${path} alone, because it is not empty. Starting the site with --files writes the restored files.`

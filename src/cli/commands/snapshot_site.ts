@@ -43,7 +43,8 @@ async function snapshot(context: CommandContext, takeOver: boolean, moment: Mome
   const clone = (moment.clones ??= await cloneUnderLease(context)).get(findDatabase(dbPath, false).dbPath);
   const marker = broker && new SiteMarker(broker, runtime.log);
   const blocks = openBlockBackup(store, broker, context);
-  const manifest = await createSnapshot({ dbPath, site, store, runtime, signal, clockLeadMs, marker, blocks, clone });
+  const options = { dbPath, site, store, runtime, signal, clockLeadMs, marker, blocks, clone };
+  const manifest = await createSnapshot({ ...options, unscheduled: true });
   const summary = `Stored snapshot ${manifest.id} in ${store.description}: ${formatSnapshotSizes(manifest)}.`;
   const lines = [summary, ...describeOmissions(manifest)];
   if (manifest.missingBlocks) lines.push("It lacks some uploads. Start the nodes that have them, and try again.");

@@ -7,7 +7,7 @@ import { describeUnarchived, formatIncomplete } from "../../backup/restore/compl
 import { listStoredAuxiliaries, openAuxiliaryStore } from "../../backup/stores/auxiliary_store.ts";
 import { EXIT } from "../../core/errors.ts";
 import { formatBytes, SHORT_ID_LENGTH } from "../../core/format.ts";
-import { previewRestore, restoreToFile } from "../../backup/restore/restore.ts";
+import { previewRestore, stageRestore } from "../../backup/restore/restore.ts";
 import { replayArchive } from "../../backup/restore/replay.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { CHANGED_PATHS_TABLE } from "../../core/table_filter.ts";
@@ -85,16 +85,23 @@ async function listSnapshots(store: Store, signal: AbortSignal): Promise<Report>
   return { text, json: { snapshots: manifests, unreadable } };
 }
 
-/** `marmot restore --to FILE`: restores the backup of one database. */
-export async function restore(
+/**
+ * `marmot restore --to FILE`: prepares the restore of one database, which the caller installs.
+ * @param path the destination for now, if its directory is staged too
+ */
+export async function stageDatabase(
   context: CommandContext,
   database: DatabaseRecovery,
   { to, at, force, dryRun }: RestoreRequest,
+  path: string = to,
 ): Promise<Report> {
   const { runtime, runtime: { log }, signal } = context;
-  const restored = dryRun ? await previewRestore(database, signal) : await restoreToFile({
+  for (const reason of (await readManifests(database.store, signal)).unreadable) {
+    log.warn("passing over a snapshot", { reason });
+  }
+  const restored = dryRun ? await previewRestore(database, signal) : await stageRestore({
     ...database,
-    to,
+    to: path,
     force,
     replay: (tempPath, messages) => replayArchive(tempPath, messages, runtime),
     runtime,

@@ -4,8 +4,8 @@ import { invalidOptionError } from "./usage_errors.ts";
 /** A date with an optional time and offset, in the formats that `date`, SQLite and Marmot print. */
 const TIME = /^(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d)(:\d\d)?(?:[.,](\d+))?(?: ?(Z|[+-]\d\d(?::?\d\d)?))?)?$/i;
 const UNITS_MS: Readonly<Record<string, number>> = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000 };
-/** A write reaches the store within seconds, or within half a minute if another node has to take over archiving. */
-const MAX_ARCHIVE_DELAY_MS = 120_000;
+/** A write reaches the store within seconds, but an idle cluster takes this long to record that there was none. */
+const MAX_ARCHIVE_DELAY_MS = 400_000;
 /** Marmot prints times from the broker's clock, which may be ahead of the local clock by this much. */
 const MAX_CLOCK_SKEW_MS = 60_000;
 
@@ -51,7 +51,7 @@ export function describeMissingPeriod(at: number, until: string | undefined): st
   if (until === undefined || Date.parse(until) >= wanted) return undefined;
   const time = new Date(wanted).toISOString();
   const advice = wanted > now - MAX_ARCHIVE_DELAY_MS
-    ? "Recent changes may still be uploading; restore again in a minute"
+    ? "Recent changes may still be uploading; restore again in a few minutes"
     : "If a node is still running, start it with --store to archive the changes left in the streams, then restore again";
   return `the store has no changes between ${until} and ${time}. Any writes in that period are NOT in the restored ` +
     `database. ${advice}`;

@@ -23,6 +23,7 @@ import { type CommandContext, openStore } from "./context.ts";
 import type { Report } from "./output.ts";
 import { holdsUploads } from "../../backup/snapshot/block_backup.ts";
 import { verifyBlocks } from "../../backup/restore/block_restore.ts";
+import { findRecoveryPoint } from "../../backup/restore/recovery_points.ts";
 
 const POLL_INTERVAL_MS = 50;
 /** How long to wait for the test row to be read back from the stream. */
@@ -76,16 +77,25 @@ async function testRestore({ dbPath, site, runtime, signal }: CommandContext, st
     }
     const archivedAt = clock.now();
     let hasTestRow = false;
+    const target = { cluster: readDatabaseClusterId(place.dbPath) };
+    const point = await findRecoveryPoint(store, target, signal);
     const result = await restoreToFile({
       store,
       to,
-      target: { cluster: readDatabaseClusterId(place.dbPath) },
+      target,
+      point,
       force: false,
       replay: (tempPath, messages) => replayArchive(tempPath, messages, runtime),
       inspect: (tempPath) => hasTestRow = hasRow(tempPath, id),
       runtime,
       signal,
     });
+    if (result.snapshot !== point.snapshot) {
+      throw verifyError(
+        `snapshot ${point.snapshot.id} is damaged. Check the store, and run \`marmot snapshot\``,
+        EXIT.refused,
+      );
+    }
     if (!hasTestRow) {
       throw verifyError(
         "the restored database lacks the test row. Keep the other nodes' databases and report this as a bug",
@@ -138,6 +148,6 @@ function hasRow(path: string, id: string): boolean {
   return readRestoreCheck(db, id) !== undefined;
 }
 
-function verifyError(reason: string): MarmotError {
-  return new MarmotError(`Cannot verify the backup: ${reason}.`, EXIT.failure);
+function verifyError(reason: string, exitCode: MarmotError["exitCode"] = EXIT.failure): MarmotError {
+  return new MarmotError(`Cannot verify the backup: ${reason}.`, exitCode);
 }
