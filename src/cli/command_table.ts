@@ -615,7 +615,7 @@ Examples:
       clusterId: value("ID", "select a cluster if the store contains several"),
       cluster: flag("restore the running cluster of --db-path instead of creating a file"),
       table: list("TABLE", "with --cluster: restore only this table"),
-      dryRun: flag("show the recovery point without restoring"),
+      dryRun: flag("show the recovery point and what a rollback would change"),
     },
     notes: `
 The result is an ordinary SQLite database. Starting Marmot on it creates a new cluster. Stop the application before
@@ -629,14 +629,14 @@ Examples:
   marmot restore --store /mnt/backup/my --list                                    list the recovery points
   marmot restore --store /mnt/backup/my --at 2h --cluster --db-path app.db        roll back the running cluster
 `,
-    force: "replace the file at --to if it exists",
+    force: "replace the file at --to, or let --table change a table's definition",
     parse({ options: { table: tables, ...options }, force, ignore }) {
       const { to, at, snapshot, list, cluster, clusterId } = options;
       if (list) {
         ignore("with --list", "to", "at", "snapshot", "clusterId", "cluster", "table", "dryRun", "force");
         ignore("with --list", ...BROKER_SETTINGS);
-      } else if (cluster) ignore("with --cluster", "force");
-      else ignore("without --cluster", ...BROKER_SETTINGS);
+      } else if (!cluster) ignore("without --cluster", ...BROKER_SETTINGS);
+      else if (tables.length === 0) ignore("with --cluster", "force");
       if (at !== undefined && snapshot !== undefined) throw exclusiveOptionsError("--at", "--snapshot");
       if (cluster && to !== undefined) throw exclusiveOptionsError("--to", "--cluster");
       if (cluster && clusterId !== undefined) {

@@ -337,12 +337,11 @@ export const configSchema = v.object({
   }),
   snapshotKeep: option(wholeNumber(1, MAX_SNAPSHOTS, DEFAULT_SNAPSHOTS), {
     group: SNAPSHOTS,
-    help:
-      "number of snapshots to keep; the oldest are deleted first. By default, those skipped for few changes count too",
+    help: "number of scheduled snapshots to keep. By default, those skipped for few changes count too",
   }),
   snapshotMaxAge: option(optionalDuration(MIN_SNAPSHOT_EVERY, MAX_RETENTION_AGE), {
     group: SNAPSHOTS,
-    help: "also delete snapshots older than this, except for the newest one",
+    help: "also delete the snapshots that are not needed to go back this far",
     unset: "no age limit",
     example: "30d",
   }),

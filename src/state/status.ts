@@ -41,6 +41,7 @@ import { readProxyReport } from "./proxy_report_file.ts";
 import { type LastVerified, readVerifyFile } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { isAlone } from "./alone_marker.ts";
+import { readBackupFile } from "./backup_file.ts";
 
 /** The replication progress of one shard. */
 export interface ShardStatus {
@@ -148,6 +149,8 @@ export interface StatusReport {
   /** Tables whose next ID has reached at least half of the signed 32-bit integer range. */
   readonly largeIds?: readonly { readonly table: string; readonly next: number }[];
   readonly conflicts?: ConflictCounts;
+  /** The time up to which the cluster's backup has every change, as far as this node knows, in ISO 8601 format. */
+  readonly restorableUntil?: string | undefined;
   /** The time of the last restore test that recovered all writes made before it, in ISO 8601 format. */
   readonly restored?: string | undefined;
   /** The time and result of the last completed verification. */
@@ -315,6 +318,7 @@ function buildReport<T>(
     excluded: last?.excluded ?? [],
     largeIds: stored.largeIds,
     conflicts: stored.conflicts,
+    restorableUntil: readBackupFile(place)?.restorableUntil,
     restored: stored.restored,
     diskFull: findFullDisk(place),
     ...proxy && { proxy },
@@ -584,6 +588,7 @@ function formatConsistencyLines(report: StatusReport): string[] {
     lines.push(`conflicts  ${unresolved} unresolved (run marmot conflicts to list them)${losses}`);
   }
   if (conflicts?.dropped) lines.push(`conflicts  ${describeDroppedConflicts(conflicts.dropped)}`);
+  if (report.restorableUntil !== undefined) lines.push(`backup     can restore up to ${report.restorableUntil}`);
   if (report.restored !== undefined) {
     lines.push(`restore    last tested at ${report.restored}: all writes were recovered`);
   }

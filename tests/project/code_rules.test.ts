@@ -241,6 +241,7 @@ const WALL_CLOCK_FILES = [
   "src/backup/stores/writer_record.ts",
   "src/backup/snapshot/create.ts",
   "src/backup/restore/block_restore.ts",
+  "src/backup/restore/undo_point.ts",
   "src/backup/snapshot/site_clones.ts",
   "src/backup/restore/recovery_points.ts",
   "src/backup/snapshot/scheduler.ts",
@@ -278,6 +279,7 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   "src/sqlite/driver/wal_guard.ts": ["open"],
   // These fill a temporary file, which is discarded or moved into place with `renameDurably`.
   "src/backup/restore/restore.ts": ["writeFile"],
+  "src/backup/restore/undo_point.ts": ["writeFile"],
   "src/backup/snapshot/chunk_workers.ts": ["open"],
   "src/backup/snapshot/chunks.ts": ["open"],
   "src/backup/snapshot/clone.ts": ["rename", "writeFile"],
