@@ -158,7 +158,7 @@ async function fetchBackup(to: string, context: RestoreContext): Promise<boolean
 /** Restores the main database to `to`, and installs the site's other missing databases as they were at that time. */
 async function restoreLatest(to: string, manifests: readonly Manifest[], context: RestoreContext): Promise<void> {
   const { place, store, runtime, signal } = context;
-  const wanted = await latestBackup(store, manifests, basename(place.dbPath), signal);
+  const wanted = await latestBackup(store, manifests, basename(place.dbPath), signal, context);
   const { databases: [main, ...stored], missing, alignment } = await findSiteRecovery(store, wanted, signal);
   const lost = context.auxiliaries.filter(({ dbPath }) => isMissing(dbPath) || describeFile(dbPath) === "blank");
   const unsaved = lost.find(({ name }) => missing.includes(name));
