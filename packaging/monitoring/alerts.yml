@@ -118,6 +118,15 @@ groups:
           summary: "{{ $labels.instance }} has a persistent problem, such as a failing backup"
           description: "`marmot status` shows the cause."
 
+      # The time also advances while nothing is written. It is 0 before the first snapshot.
+      - alert: MarmotBackupBehind
+        expr: time() - max by (database) (marmot_backup_restorable_timestamp_seconds) > 300
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "The backup has not advanced for 15 minutes"
+          description: "Run `marmot status` on the nodes that have --store to see the cause."
+
       # Snapshots are at least daily while rows change. The timestamp is 0 if no snapshot is known. A backup that has
       # stopped shows much sooner, as the doctor's error backup_stale.
       - alert: MarmotNoSnapshot

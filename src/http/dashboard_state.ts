@@ -97,6 +97,7 @@ async function collectSiteState(site: ServedSite, query: URLSearchParams): Promi
     site: {
       proxy: reports[0]!.proxy,
       lease: combineLeases(reports),
+      restorableUntil: reports.map(({ restorableUntil = "" }) => restorableUntil).sort()[0] || undefined,
       uploads: uploads && describeUploads(uploads.facts),
     },
   };

@@ -80,6 +80,12 @@ function addDatabaseMetrics(metrics: Metrics, report?: ExaminedStatus, cluster?:
     addProxyMetrics(metrics, report);
   }
   if (cluster !== undefined) addClusterMetrics(metrics, cluster);
+  if (report === undefined || cluster?.storeUp === undefined) return;
+  metrics.gauge(
+    "backup_restorable_timestamp_seconds",
+    "Time up to which the backup has every change, or 0 if nothing can be restored yet.",
+    report.restorableUntil === undefined ? 0 : Date.parse(report.restorableUntil) / 1_000,
+  );
 }
 
 function addLeaseMetrics(metrics: Metrics, { lease, node }: StatusReport): void {

@@ -316,6 +316,7 @@ function backupCard(state) {
     (isBrokerDown(state) ? "warning" : "good");
   const summary = { good: "working", unknown: "unknown", warning: snapshot ? "paused" : "none", bad: "failing" };
   return factCard("Backup", [summary[level], level], [
+    ["restorable up to", state.site?.restorableUntil ? formatAge(state.site.restorableUntil) : "nothing yet"],
     ["last snapshot", snapshot === null ? "never" : formatAge(snapshot.time)],
     ["restore test", tested === null ? "never" : formatAge(tested), snapshot && !tested ? "warning" : undefined],
   ], snapshot?.store);

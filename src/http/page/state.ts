@@ -111,6 +111,8 @@ export interface Site {
   readonly proxy?: Report["proxy"];
   readonly lease?: Lease | undefined;
   readonly uploads?: Uploads | undefined;
+  /** The time that the backups of all databases reach. */
+  readonly restorableUntil?: string | undefined;
 }
 
 export interface Report {
