@@ -56,7 +56,11 @@ test("a cluster restore undoes a mistaken drop and a whole release, and can itse
   const restore = (...args: string[]) => succeed(marmot("restore", a, "--store", store, "--cluster", ...args));
   await restore("--at", time, "--table", "coupon");
   assert.deepEqual(describe(b), { ...released, coupon: before.coupon });
+  const price = ["--at", time, "--table", "price"];
+  await assert.rejects(restore(...price), /definition of price has changed.*--force/);
+  assert.match(await restore(...price, "--force", "--dry-run"), /price 1\.\nSchema change: redefine price/);
   const output = await restore("--at", time);
+  assert.match(output, /Schema change: drop added\nSchema change: redefine price/);
   for (const node of [a, b]) assert.deepEqual(describe(node), before);
   await restore("--snapshot", /--snapshot (\S+)/.exec(output)![1]!);
   assert.deepEqual(describe(b), { ...released, coupon: before.coupon });

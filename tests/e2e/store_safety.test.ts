@@ -139,5 +139,6 @@ test("exports the backup metrics while the store is unreachable", async () => {
   await using _running = await startLibrary({ ...prepare(folder), store: folder.file("unmounted"), http });
   const metrics = await (await fetch(`http://${http}/metrics`)).text();
   assert.match(metrics, /^marmot_last_snapshot_timestamp_seconds 0$/m);
+  assert.match(metrics, /^marmot_backup_restorable_timestamp_seconds [\d.]+$/m);
   assert.match(metrics, /^marmot_store_up 0$/m);
 });

@@ -32,7 +32,14 @@ test("uploads return from the archive and from snapshots, and a damaged block is
 
   const { undo } = JSON.parse(await run(`marmot restore live/app.db --cluster --at ${time} --json`));
   await untilHasOnly("live", "first");
-  await run(`marmot restore --store store --at ${time} --to past/app.db`);
+  // A block that cannot be written interrupts the restore, after the main database has been downloaded.
+  const [restore, staged] = [
+    `marmot restore --store store --at ${time} --to past/app.db`,
+    "past/app.db.marmot-restore-marmot",
+  ];
+  await assert.rejects(run(`mkdir ${staged}`, `touch ${staged}/blocks`, restore));
+  await run(`rm ${staged}/blocks`, restore);
+  assert.deepEqual(readdirSync(folder.file("past")).sort(), ["app.db", "app.db-marmot", "up"]);
   await untilHasOnly("past", "first");
   const digest = sha256Hex(contents.second);
   await run(`rm live/app.db-marmot/blocks/*/${digest}`, undo);

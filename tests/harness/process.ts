@@ -3,6 +3,7 @@ import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import process from "node:process";
+import { BACKUP_STOP_TIMEOUT_MS } from "../../src/core/defaults.ts";
 
 /**
  * The default timeout for waits. It is generous because installing triggers on 500 tables is slow on a busy machine.
@@ -150,7 +151,8 @@ class RunningProgram implements Program {
 
   async stop(): Promise<Exit> {
     this.signal("SIGTERM");
-    const timer = setTimeout(() => this.signal("SIGKILL"), STOP_TIMEOUT_MS);
+    const backupMs = this.child.spawnargs.some((word) => word.includes("--store")) ? BACKUP_STOP_TIMEOUT_MS : 0;
+    const timer = setTimeout(() => this.signal("SIGKILL"), STOP_TIMEOUT_MS + backupMs);
     try {
       return await this.exited;
     } finally {

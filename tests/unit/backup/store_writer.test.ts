@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { latestBackup } from "../../../src/backup/restore/latest_backup.ts";
-import { readManifests } from "../../../src/backup/snapshot/manifest.ts";
+import { readManifests, writeManifest } from "../../../src/backup/snapshot/manifest.ts";
 import {
   FencedStore,
   IDLE_AFTER_MS,
@@ -16,6 +16,7 @@ import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { ArchiveWorld, CLUSTER, SIGNAL } from "../../harness/archive_world.ts";
 import { createRecordingLog } from "../../harness/recording_log.ts";
 import { tempFolder } from "../../harness/tmp.ts";
+import { openAuxiliaryStore } from "../../../src/backup/stores/auxiliary_store.ts";
 
 const WAITING = /Backups resume in about a minute/;
 const FENCED = /another copy of this cluster \(production\)/;
@@ -171,4 +172,21 @@ test("an automatic restore selects the last of successive clusters and rejects c
   // The writer record shows that production was still running after this snapshot.
   await addSnapshot("staging", 3_000);
   await assert.rejects(select("a.db"), /c1 and staging used it at the same time/);
+});
+
+test("an automatic restore passes over an unfinished backup of a site, unless its cluster has run for long", async () => {
+  await using folder = await tempFolder();
+  const backups = new ArchiveWorld(folder);
+  const { store, log } = backups;
+  const selectAfter = async (ms: number, cluster: string) => {
+    backups.now += ms;
+    await backups.snapshot(0, [0, 0], cluster);
+    const site = { auxiliaries: [{ name: "--files" }], runtime: { log } };
+    return (await latestBackup(store, (await readManifests(store, SIGNAL)).manifests, "a.db", SIGNAL, site)).cluster;
+  };
+  await selectAfter(0, "whole");
+  const { manifests: [first] } = await readManifests(store, SIGNAL);
+  await writeManifest(openAuxiliaryStore(store, "--files"), { ...first!, site: "whole" }, [], SIGNAL);
+  assert.deepEqual([await selectAfter(1_000, "later"), await selectAfter(3_600_000, "later")], ["whole", "later"]);
+  assert.deepEqual(log.entries.map(({ fields }) => fields.cluster), ["later"]);
 });
