@@ -8,6 +8,7 @@ import { PUBLISH } from "./mutants_publish.ts";
 import { SCHEMA } from "./mutants_schema.ts";
 import { SITE } from "./mutants_site.ts";
 import { MERGE, MERGE_MIGRATIONS } from "./mutants_merge.ts";
+import { BACKUP } from "./mutants_backup.ts";
 
 /** Reintroduces bugs that were found while writing or running the simulation. */
 const REGRESSIONS: readonly Mutant[] = [
@@ -129,4 +130,5 @@ export const MUTANTS: readonly Mutant[] = [
   ...LEASE.map((one): Mutant => ({ ...one, mode: "--lease" })),
   ...SITE.map((one): Mutant => ({ ...one, mode: "--site" })),
   ...RESTORES.map((one): Mutant => ({ ...one, focus: "restore" })),
-].map((one) => ({ ...one, test: TEST_BY_NAME[one.name] }));
+  ...BACKUP,
+].map((one) => ({ test: TEST_BY_NAME[one.name], ...one }));

@@ -107,7 +107,7 @@ async function findTestFailure(folder: string, test: string): Promise<string | u
     : ["--bail", `--timeout=${TEST_TIMEOUT_MS}`];
   const { code, output } = await runRuntime(["test", ...options, file], folder);
   if (code === 0) return undefined;
-  const line = /^\(fail\) .*|^.* \.\.\. FAILED/m.exec(output)?.[0];
+  const line = /^\(fail\) .*|^.* \.\.\. FAILED|^ FAILED .*/m.exec(output)?.[0];
   if (line === undefined) throw new Error(`${file} exited without a failing test: ${output.slice(0, 300)}`);
   return line;
 }
