@@ -21,6 +21,7 @@ import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
 import { formatCommand, quoteShellWord } from "../core/format.ts";
 import type { Problems } from "../core/problems.ts";
 import { retryBroker, waitForBroker } from "../core/retry.ts";
+import { usesLegacyNames } from "../sqlite/catalog/name_rules.ts";
 import { readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
 import { ContentDigestReader, type TableDigests } from "../sqlite/copy/content_digest.ts";
 import { combineDigests, isBlank, listMissingObjects } from "../sqlite/copy/file_comparison.ts";
@@ -180,7 +181,8 @@ export class UnfamiliarFile {
   private async scanRows(db: Database, state: Database): Promise<NonNullable<UnfamiliarFile["scan"]>> {
     const { settings } = this.context;
     const byContent = readKeylessMode(state) === "content";
-    const reader = await this.run(() => new ContentDigestReader(db, settings, settings.rowidTables, byContent));
+    const rules = { ...settings, legacyNames: usesLegacyNames(state) };
+    const reader = await this.run(() => new ContentDigestReader(db, rules, settings.rowidTables, byContent));
     return { reader, rows: await reader.read(this.run, () => Promise.resolve()) };
   }
 

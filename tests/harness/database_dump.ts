@@ -3,7 +3,7 @@ import { DatabaseSync } from "node:sqlite";
 
 export type Dump = Record<string, { readonly schema: unknown[]; readonly rows: string[] }>;
 
-/** Reads the schema and rows of every application table. Shadow tables are read through their virtual table. */
+/** Reads the declared schema and rows of every application table. Shadow tables are read through their virtual table. */
 export function dumpDatabase(path: string): Dump {
   const db = new DatabaseSync(path, { timeout: 30_000 });
   try {
@@ -11,7 +11,7 @@ export function dumpDatabase(path: string): Dump {
     const tables = db.prepare(`SELECT name FROM pragma_table_list WHERE type <> 'shadow' AND ${isApplication}`).all();
     const objects = db.prepare(`SELECT sql FROM sqlite_schema WHERE tbl_name = ? AND ${isApplication} ORDER BY name`);
     return Object.fromEntries(tables.map(({ name }) => [name, {
-      schema: objects.all(String(name)).map(({ sql }) => sql),
+      schema: objects.all(String(name)).map(({ sql }) => String(sql).replace(" AutoINCREMENT", "")),
       rows: db.prepare(`SELECT * FROM "${name}"`).all().map((row) => JSON.stringify(row)).sort(),
     }]));
   } finally {

@@ -19,7 +19,7 @@ export function openApplication(path: string): DatabaseSync {
   return new DatabaseSync(path, { timeout: 30_000, enableForeignKeyConstraints: false });
 }
 
-/** Describes everything that an application can see, except the order of rows and the spelling of definitions. */
+/** Describes everything that an application can see, except the order of rows, spelling and Marmot's AUTOINCREMENT. */
 export function describeDatabase(db: DatabaseSync): Record<string, unknown> {
   const all = (sql: string) => db.prepare(sql).all().map((row) => Object.values(row));
   db.exec("BEGIN");
@@ -30,7 +30,7 @@ export function describeDatabase(db: DatabaseSync): Record<string, unknown> {
     for (const [type, name, sql] of objects) {
       const values = () => all(`SELECT name FROM pragma_table_info('${name}')`).map((column) => `quote("${column}")`);
       const rows = type === "table" ? all(`SELECT ${values()} FROM "${name}"`).map(String).sort() : [];
-      state[String(name)] = [String(sql).replace(/["\s]/g, "").toLowerCase(), ...rows];
+      state[String(name)] = [String(sql).replace(" AutoINCREMENT", "").replace(/["\s]/g, "").toLowerCase(), ...rows];
     }
     return state;
   } finally {

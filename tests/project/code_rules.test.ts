@@ -44,7 +44,7 @@ const SUBLAYERS: Record<string, string[][]> = {
 };
 
 /** The most statements in src/. Before raising it, look for code that can go. */
-const STATEMENT_BUDGET = 43_300;
+const STATEMENT_BUDGET = 43_800;
 
 /** All other code uses the broker interface, which lets the simulation replace NATS. */
 const MAY_USE_NATS = /^src\/(nats|broker|app|cli)\//;

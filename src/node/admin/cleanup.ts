@@ -9,6 +9,7 @@ import { countPending } from "../../sqlite/changelog/change_log.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openDatabase, sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
 import { dropInternalObjects, hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { findUncapturedRows } from "../../sqlite/mirror/install_mirrors.ts";
+import { usesLegacyNames } from "../../sqlite/catalog/name_rules.ts";
 import { readKeylessMode } from "../../sqlite/catalog/keyless_tables.ts";
 import { ContentDigestReader } from "../../sqlite/copy/content_digest.ts";
 import { combineDigests } from "../../sqlite/copy/file_comparison.ts";
@@ -80,7 +81,12 @@ function saveState(db: Database, place: NodePlace): ContentDigestReader | undefi
     backUpInternalTables(db, backupPath(place), false);
     if (!isSchemaInstalled(db) || isInMigration(db) || countPending(db).length > 0) return undefined;
     const [patterns, mode] = [readEffectiveFilter(db, { include: [], exclude: [] }), readKeylessMode(db)];
-    return new ContentDigestReader(db, patterns, mode === "rowid", mode === "content");
+    return new ContentDigestReader(
+      db,
+      { ...patterns, legacyNames: usesLegacyNames(db) },
+      mode === "rowid",
+      mode === "content",
+    );
   } catch (error) {
     if (sqliteProblem(error) === "busy") throw error;
     // Cleanup is the last resort for damaged tables. The next start then compares the rows with another node's.

@@ -7,7 +7,7 @@ import {
   isBackupToolTable,
   isMirror,
   recordsMigrations,
-  type TablePatterns,
+  type TableRules,
 } from "../../core/table_filter.ts";
 import { SqlText, type SqlValue } from "../../wire/change.ts";
 import { isStatementRejected } from "../driver/connection.ts";
@@ -36,7 +36,7 @@ export class ContentDigestReader {
 
   constructor(
     readonly db: Database,
-    private readonly patterns: TablePatterns,
+    private readonly patterns: TableRules,
     private readonly rowidTables: boolean,
     /** See `readSchema`. */
     private readonly byContent = false,

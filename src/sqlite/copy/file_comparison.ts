@@ -3,7 +3,6 @@ import { createHash } from "node:crypto";
 import type { Database } from "../../core/database_interface.ts";
 import { getExclusionReason, type TablePatterns } from "../../core/table_filter.ts";
 import { PREFIX, readSchema } from "../catalog/introspect.ts";
-import { hasDerivedKey } from "../catalog/keyless_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 import { hasRows } from "../metadata/capture_gaps.ts";
 import { readMirroredTables, readVirtualTables } from "../mirror/virtual_tables.ts";
@@ -16,9 +15,7 @@ export function combineDigests(tables: TableDigests): string {
 /** Returns true if the database has only empty tables and a migration history, as a framework's setup leaves it. */
 export function isBlank(db: Database): boolean {
   const tables = [...readSchema(db, false, true).tables.values()]
-    .filter((table) =>
-      getExclusionReason(table.name, { include: [], exclude: [] }, hasDerivedKey(table)) === undefined
-    );
+    .filter((table) => getExclusionReason(table.name, { include: [], exclude: [] }, table) === undefined);
   return ![...tables, ...readVirtualTables(db).supported].some(({ name }) => hasRows(db, name));
 }
 

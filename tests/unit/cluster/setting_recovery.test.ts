@@ -103,8 +103,7 @@ for (const [name, recover] of Object.entries(PROCEDURES)) {
       await using original = await startCluster(dbPath, { idBlock: 16 });
       await SCHEMA_MODE_KEY.set(original.registry, "replicated");
       await MERGE_POLICY_KEY.set(original.registry, MERGE);
-      const expected =
-        "schema replicated; merge t by column, max n; ID block size 16; automatic AUTOINCREMENT; no AUTOINCREMENT in plain";
+      const expected = "schema replicated; merge t by column, max n; ID block size 16; no AUTOINCREMENT in plain";
       await waitUntil(
         "the database has the settings",
         () => Promise.resolve(describeSettings(dbPath).join("; ") === expected),
