@@ -15,7 +15,8 @@ function hasInstalled(node: MigratingNode) {
 
 test("every node that takes the lease has the schema and rows of one database", () =>
   forEachSeed(2, async (seed) => {
-    await using cluster = await startMigratingCluster(INITIAL_SCHEMA);
+    // By default, a node installs a step only after a long pause. The first one does so after a short pause.
+    await using cluster = await startMigratingCluster(INITIAL_SCHEMA, [{ maxApplyDelayMs: 0 }]);
     const { nodes, plain } = cluster;
     const random = new Random(seed);
     const generator = new RandomMigrations(plain, random);
@@ -28,7 +29,7 @@ test("every node that takes the lease has the schema and rows of one database", 
         history.push(sql);
         node.app.exec(sql);
         // SQLite rejects dropping a column that was renamed since the triggers were installed.
-        if (random.below(6) > 0 && !sql.includes("RENAME COLUMN")) continue;
+        if ((random.below(2) > 0 || node !== nodes[0]) && !sql.includes("RENAME COLUMN")) continue;
         history.push("-- installed");
         await cluster.until("the step is installed", () => hasInstalled(node));
       }
