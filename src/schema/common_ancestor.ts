@@ -2,6 +2,7 @@
  * Infers a merge base for a node that has never applied a cluster schema, because it was offline or the cluster used
  * local schemas. The past names of tables and columns show which side has the older version of each table.
  */
+import { omitAddedKeyword } from "../sqlite/catalog/autoincrement.ts";
 import type { FormerSchema } from "../sqlite/metadata/schema_history_sync.ts";
 import type { StableIds, TableIds } from "../sqlite/ddl/stable_ids.ts";
 import { normalizeObjects, objectKey, type SchemaObject } from "../sqlite/ddl/schema_objects.ts";
@@ -33,7 +34,9 @@ export function findCommonAncestor(
   formerly: FormerSchema,
   initial: readonly SchemaObject[],
 ): CommonAncestor {
-  const definitions = [initial, local.objects, agreed.objects].map(normalizeObjects);
+  const definitions = [initial, local.objects, agreed.objects].map((objects) =>
+    normalizeObjects(objects.map((object) => ({ ...object, sql: omitAddedKeyword(object.sql) })))
+  );
   const isUnaltered = (name: string) =>
     new Set(definitions.map((side) => side.get(objectKey({ type: "table", name })))).size === 1;
   const localSide: SchemaSide = { names: local.names, formerly };

@@ -462,10 +462,7 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
     return ` since ${found.since}`;
   };
   const lines = [
-    `database   ${report.db}`,
-    `node       ${report.node ?? "never replicated"}`,
-    ...report.alone ? ["cluster    1 node: this node is alone, so no other node has its rows"] : [],
-    ...report.readOnly ? ["mode       read-only replica"] : [],
+    ...formatIdentityLines(report),
     ...formatProcessLines(report).filter((line) => main === undefined || !formatProcessLines(main).includes(line)),
   ];
   for (const { stream, cursor, end, publisher, stopped, behindSeconds = 0 } of report.shards) {
@@ -516,6 +513,15 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   }
   for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${reason}`);
   return joinLines(lines);
+}
+
+function formatIdentityLines(report: StatusReport): string[] {
+  return [
+    `database   ${report.db}`,
+    `node       ${report.node ?? "never replicated"}`,
+    ...report.alone ? ["cluster    1 node: this node is alone, so no other node has its rows"] : [],
+    ...report.readOnly ? ["mode       read-only replica"] : [],
+  ];
 }
 
 function formatProcessLines(report: StatusReport): string[] {

@@ -116,6 +116,11 @@ export function removeAutoincrement(db: Database, tables: readonly Table[]): voi
   editDefinitions(db, tables, withoutAutoincrement);
 }
 
+/** Returns SQL for comparisons in which Marmot's keyword does not count. */
+export function omitAddedKeyword(sql: string): string {
+  return sql.replaceAll(KEYWORD, "");
+}
+
 /** Returns true if Marmot has added AUTOINCREMENT to the table. */
 export function hasAddedKeyword({ sql }: Table): boolean {
   return scanTokens(sql).some(({ start, end }) => sql.slice(start - 1, end) === KEYWORD);

@@ -99,3 +99,13 @@ test("larger blocks keep all rows, also of a node that is offline and names the 
   assert.equal(countOverruns(node), 1);
   await assert.rejects(enlargeBlocks(cluster.registry, 128, {}), /have 256 IDs, and can only grow/);
 });
+
+test("the added keyword does not hide an index that was created before the first cluster schema", async () => {
+  await using cluster = await memoryCluster();
+  const [a, b] = [cluster.add(SCHEMA), cluster.add(SCHEMA)];
+  await a.start({ schema: "replicated" });
+  await until("the cluster has a schema", () => cluster.registry.entries.has("schema"));
+  await b.start();
+  b.app.exec("CREATE INDEX early ON t(v)");
+  await until("a has the index", () => a.value("SELECT 1 FROM sqlite_schema WHERE name = 'early'"));
+});
