@@ -177,6 +177,8 @@ test("rejects a truncated, expired or unknown invitation without creating a data
 });
 
 test("reports a gateway port that is in use, and invites on another port with the doctor summary", async (cluster) => {
+  const reverted = await runProgram([...marmotCommand(), "ids", cluster.a.path, "--revert", "page"]);
+  assert.equal(reverted.code, 0, reverted.stderr);
   await using other = await startNatsServer();
   const invite = (port: number) => {
     const address = `127.0.0.1:${port}`;
@@ -191,7 +193,7 @@ test("reports a gateway port that is in use, and invites on another port with th
   );
   const { code, stderr } = await invite(await freePort());
   assert.equal(code, 0, stderr);
-  assert.match(stderr, /Before you write on a second node: .*IDs can collide/);
+  assert.match(stderr, /Before you write on a second node: .*Keys can collide/);
 });
 
 test("rejects a node's own invitation and leaves the node unchanged", async (cluster) => {

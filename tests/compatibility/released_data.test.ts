@@ -65,9 +65,13 @@ for (const release of RELEASES) {
       await marmot("restore", "--to", folder.file("latest.db"));
       assert.deepEqual(queryDatabase(folder.file("latest.db"), SELECT_NOTES), latestRows);
       if (release !== VERSION_0_2) {
-        // The backup has the settings of a new cluster, which need no record.
+        // The ID policy is the only setting in which the backup differs from a new cluster.
+        const policy = "SELECT policy ->> 'all' AS automatic FROM __marmot__autoincrement";
+        assert.deepEqual(queryDatabase(folder.file("latest.db"), policy), [{ automatic: 0 }]);
         const internal = "SELECT name FROM sqlite_schema WHERE name GLOB '__marmot__*'";
-        return assert.deepEqual(queryDatabase(folder.file("latest.db"), internal), []);
+        return assert.deepEqual(queryDatabase(folder.file("latest.db"), internal), [{
+          name: "__marmot__autoincrement",
+        }]);
       }
       const [restored] = queryDatabase(folder.file("latest.db"), "SELECT settings FROM __marmot__restored_settings");
       assert.deepEqual(JSON.parse(String(restored!.settings)), { merge: { mode: "row", tables: [] }, keyless: false });

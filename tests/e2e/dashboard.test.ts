@@ -30,7 +30,10 @@ test("the dashboard works on plain HTTP from another host, and withdraws its ans
   await browser.open(`http://${REMOTE_HOST}:${port}/?token=${TOKEN}`);
 
   await browser.waitForText("#verdicts", /safe\? At risk IDs can collide.*machine\? No .*one NATS server.*Prevent ID/);
-  await browser.waitForText("[data-key=facts]", /1 of 1 complete.*Backup none last snapshot never.*lease not used/);
+  await browser.waitForText(
+    "[data-key=facts]",
+    /1 of 1 complete.*Backup none restorable up to .* last snapshot never.*lease not used/,
+  );
   await browser.waitForText(
     "section[data-key=nodes]",
     /2 of 2 running.*a\.db \(this node\) running.*b\.db running/,

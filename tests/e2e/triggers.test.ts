@@ -36,10 +36,10 @@ testTrigger("replicates a slug that an AFTER INSERT trigger generates", {
     await a.app.script("INSERT INTO post(title) VALUES ('Hello World'), ('Second')");
     await converged();
     await b.app.script(
-      "BEGIN; INSERT INTO post(title) VALUES ('Third'); UPDATE post SET title = 'x' WHERE id = 3; COMMIT",
+      "BEGIN; INSERT INTO post(title) VALUES ('Third'); UPDATE post SET title = 'x' WHERE id = last_insert_rowid(); COMMIT",
     );
     await converged();
-    assert.equal(await a.app.value("SELECT slug LIKE 'third-________' FROM post WHERE id = 3"), 1);
+    assert.equal(await a.app.value("SELECT slug LIKE 'third-________' FROM post WHERE title = 'x'"), 1);
   },
 });
 

@@ -176,6 +176,8 @@ async function changeSettings({ samples, a, b }: Pair): Promise<void> {
   await b.untilRow("SELECT 1 FROM __marmot__node WHERE name = 'merge' AND value LIKE '%body%'");
   await b.run(["conflicts", "--dismiss", "all"]);
   samples.add("cli/conflicts", await b.json(["conflicts"]));
+  // A new cluster has stored its policy before the recording began.
+  await a.run(["ids", "--manual"]);
   await a.run(["doctor", "--fix"]);
   await a.until("the ID policy is published", () => samples.has("registry/autoincrement $.all"));
   await a.invite();

@@ -35,6 +35,7 @@ const SETTINGS: Record<string, string | object> = {
 /** The other keys hold state that a new cluster does not need or derives again. */
 const STATE_KEYS = [
   "access",
+  "archive-watermark",
   "archived",
   "beginnings",
   "databases",
