@@ -149,7 +149,8 @@ export class LocalChanges {
     const renames = new Map<string, string>();
     for (const path of newNames) {
       const stats = this.stat(path);
-      if (!stats?.isFile()) continue;
+      // The path of a deleted directory has the status of the file that replaced it.
+      if (!stats?.isFile() || isDirectoryPath(path)) continue;
       const old = recorded.get(stats.ino);
       // A new file often gets the inode of a deleted one.
       if (old && old.path !== path && stats.birthtimeMs < old.ctimeMs + CTIME_STEP_MS) renames.set(path, old.path);

@@ -141,6 +141,16 @@ for (const isWatched of [true, false]) {
   }, isWatched);
 }
 
+testPair("a file replaces the directory that it was in", async (a, b) => {
+  await a.run(() => a.write("album/photo", "text"));
+  await a.run(() => {
+    fs.renameSync(a.at("album/photo"), a.at("moved"));
+    fs.rmdirSync(a.at("album"));
+    fs.renameSync(a.at("moved"), a.at("album"));
+  });
+  assert.deepEqual(await b.request(), { album: "text" });
+});
+
 testPair("a deleted directory comes back with a file that the deleting node did not know", async (a, b) => {
   await b.run(() => fs.mkdirSync(b.at("album"), 0o700));
   await b.mirror.stop(signal);
