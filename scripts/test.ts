@@ -2,13 +2,14 @@
  * Runs test files on Deno and Bun, each in its own process.
  *
  *     deno task test [--suite fast|integration|soak] [--deno] [--bun] [--program FILE] [--executables] [--jobs N]
- *                    [--rotate TURN] [WORD…]
+ *                    [--shard I/N] [WORD…]
  *
  * A WORD selects the files of any suite whose path contains it. --deno and --bun override the runtimes that
  * test_suites.ts assigns. --program runs the tests against a compiled executable. --executables runs the files that
  * test_suites.ts assigns to the executables in dist/ against those, and all others against the source. --jobs sets the
  * number of concurrent files, which otherwise depends on the number of cores. Reports are written to .test-results/.
- * --rotate adds a tenth of the tests that only the soak suite runs, at their normal sizes and with their fixed seeds.
+ * --suite may be repeated, and a file that belongs to several suites then runs once. --shard runs one of N parts of
+ * about the same duration. A suite repeats its failed files alone, which is reported but does not change the result.
  * The last line is `N passed, N failed`, and the exit code is 0 only if tests ran and none failed.
  */
 import { spawn } from "node:child_process";
@@ -32,6 +33,7 @@ import {
   total,
 } from "./test_results.ts";
 import { bunRuntime, denoRuntime, programRuntime, type TestRuntime } from "./test_runtimes.ts";
+import { parseShard, selectShard } from "./test_shards.ts";
 import {
   canTestExecutable,
   coresFor,
@@ -41,8 +43,6 @@ import {
   type RuntimeName,
   runtimesInSuite,
   runtimesOf,
-  runtimesOnlyInSoak,
-  selectRotation,
   type Suite,
   SUITES,
 } from "./test_suites.ts";
@@ -51,6 +51,8 @@ const FILE_TIMEOUT_MS = 900_000;
 const SOAK_SCALE = 10;
 const MAX_SEED = 2 ** 30;
 const SLOWEST_SHOWN = 5;
+/** More failed files than this are not caused by load. */
+const MAX_REPEATED_FILES = 5;
 const UNRECORDED_SECONDS = 30;
 const RESULTS = ".test-results";
 const RECORDED_SKIPS = "MARMOT_TEST_SKIPS";
@@ -73,6 +75,8 @@ interface FileResult extends Job {
   readonly reasons: readonly string[];
   readonly junit: string;
   readonly seconds: number;
+  /** The result of repeating a failed file while no other test ran. */
+  readonly alone?: "passed" | "failed again";
 }
 
 const print = (line = "") => void process.stdout.write(`${line}\n`);
@@ -84,13 +88,13 @@ function parseOptions() {
   return parseArgs({
     allowPositionals: true,
     options: {
-      suite: { type: "string", default: "fast" },
+      suite: { type: "string", multiple: true, default: ["fast"] },
       deno: { type: "boolean" },
       bun: { type: "boolean" },
       program: { type: "string" },
       executables: { type: "boolean" },
       jobs: { type: "string" },
-      rotate: { type: "string" },
+      shard: { type: "string", default: "1/1" },
     },
   });
 }
@@ -99,25 +103,28 @@ async function main(): Promise<number> {
   const { values, positionals } = parseOptions();
   const program = values.program === undefined ? undefined : resolve(values.program);
   process.chdir(fileURLToPath(new URL("..", import.meta.url)));
-  const suite = SUITES.find((name) => name === values.suite);
+  const suites = SUITES.filter((name) => values.suite.includes(name));
   const concurrency = values.jobs === undefined ? undefined : Number(values.jobs);
-  if (suite === undefined || concurrency !== undefined && !(concurrency >= 1)) {
+  if (suites.length < new Set(values.suite).size || concurrency !== undefined && !(concurrency >= 1)) {
     print(`--suite must be one of ${SUITES.join(", ")}, and --jobs must be at least 1.`);
     return 1;
   }
-  if (values.rotate !== undefined && !/^\d+$/.test(values.rotate)) {
-    print("--rotate must be a whole number.");
+  const shard = parseShard(values.shard);
+  if (shard === undefined) {
+    print("--shard must name one of several parts, such as 2/4.");
     return 1;
   }
   const forced = (["deno", "bun"] as const).filter((name) => values[name]);
   const files = await testFiles(positionals);
-  const rotated = values.rotate === undefined ? [] : selectRotation(files, Number(values.rotate));
-  const isIntegrationSuite = suite === "integration" && program === undefined && positionals.length === 0;
+  const isIntegrationSuite = suites.includes("integration") && program === undefined && positionals.length === 0;
   const selected = program === undefined
-    ? await sourceJobs(files, positionals.length > 0 ? undefined : suite, forced, rotated)
+    ? await sourceJobs(files, positionals.length > 0 ? undefined : suites, forced)
     : await executableJobs(program, files.filter(canTestExecutable));
-  const jobs = (values.executables ? await preferExecutables(selected, files) : selected)
-    .map((job): Job => ({ ...job, omitsSoak: isIntegrationSuite && !rotated.includes(job.file) }));
+  const allJobs = (values.executables ? await preferExecutables(selected, files) : selected)
+    .map((job): Job => ({ ...job, omitsSoak: isIntegrationSuite && !suites.includes("soak") }));
+  const durations: RunSummary["seconds"] = JSON.parse(await readFile(DURATIONS_FILE, "utf8"));
+  const estimateSeconds = ({ file }: Job) => durations[file] ?? UNRECORDED_SECONDS;
+  const jobs = selectShard(allJobs, shard, estimateSeconds);
   if (jobs.length === 0) {
     print(
       `No test file that runs ${program === undefined ? "without" : "with"} --program matches: ${
@@ -128,7 +135,7 @@ async function main(): Promise<number> {
   }
   const binary = await ensureNatsServer(env.MARMOT_NATS_SERVER, print);
   env.MARMOT_NATS_SERVER = binary.path;
-  if (suite === "soak") {
+  if (suites.includes("soak")) {
     env.TEST_SEED ??= String(randomInt(1, MAX_SEED));
     env.TEST_SCALE ??= String(SOAK_SCALE);
     print(`TEST_SEED=${env.TEST_SEED} TEST_SCALE=${env.TEST_SCALE}`);
@@ -142,9 +149,10 @@ async function main(): Promise<number> {
   print(
     [`nats-server ${binary.version}`, ...runtimes.values().map(({ name, version }) => `${name} ${version}`)].join(", "),
   );
-  const results = concurrency === undefined
-    ? await runAll(jobs, availableParallelism(), coresFor)
-    : await runAll(jobs, concurrency, () => 1);
+  const firstResults = concurrency === undefined
+    ? await runAll(jobs, availableParallelism(), coresFor, estimateSeconds)
+    : await runAll(jobs, concurrency, () => 1, estimateSeconds);
+  const results = positionals.length > 0 ? firstResults : await repeatFailures(firstResults);
   for (const [reports, runtime] of runtimes) {
     await report(
       runtime,
@@ -159,24 +167,23 @@ async function main(): Promise<number> {
   return totals.failed === 0 && totals.passed > 0 ? 0 : 1;
 }
 
-/** Returns the jobs that test the source with the files of one suite, or with all files if `suite` is undefined. */
+/** Returns the jobs that test the source with the files of some suites, or with all files if `suites` is undefined. */
 async function sourceJobs(
   files: readonly string[],
-  suite: Suite | undefined,
+  suites: readonly Suite[] | undefined,
   forced: readonly RuntimeName[],
-  rotated: readonly string[],
 ): Promise<Job[]> {
   const selectRuntimes = (file: string): readonly RuntimeName[] => {
-    if (forced.length === 0) return suite === undefined ? runtimesOf(file) : runtimesInSuite(file, suite);
-    return runtimesOf(file).length > 0 && (suite === undefined || isInSuite(file, suite)) ? forced : [];
+    if (forced.length === 0) return suites?.flatMap((suite) => runtimesInSuite(file, suite)) ?? runtimesOf(file);
+    const isSelected = suites?.some((suite) => isInSuite(file, suite)) ?? true;
+    return runtimesOf(file).length > 0 && isSelected ? forced : [];
   };
   const runtimes: Partial<Record<RuntimeName, TestRuntime>> = {};
   const jobs: Job[] = [];
   for (const file of files) {
-    const added = rotated.includes(file) ? runtimesOnlyInSoak(file) : [];
-    for (const name of new Set([...selectRuntimes(file), ...added])) {
+    for (const name of new Set(selectRuntimes(file))) {
       const runtime = runtimes[name] ??= name === "deno" ? denoRuntime() : await bunRuntime();
-      jobs.push({ file, runtime, reports: join(RESULTS, `${suite ?? "selected"}-${name}`) });
+      jobs.push({ file, runtime, reports: join(RESULTS, `${suites?.join("-") ?? "selected"}-${name}`) });
     }
   }
   return jobs;
@@ -203,12 +210,15 @@ async function testFiles(words: readonly string[]): Promise<string[]> {
 }
 
 /** Runs the jobs, keeping the total cost of the running jobs within `capacity`. */
-async function runAll(jobs: readonly Job[], capacity: number, cost: (file: string) => number): Promise<FileResult[]> {
+async function runAll(
+  jobs: readonly Job[],
+  capacity: number,
+  cost: (file: string) => number,
+  seconds: (job: Job) => number,
+): Promise<FileResult[]> {
   const results: FileResult[] = [];
   const running = new Set<Promise<void>>();
   let reserved = 0;
-  const durations: RunSummary["seconds"] = JSON.parse(await readFile(DURATIONS_FILE, "utf8"));
-  const seconds = ({ file }: Job) => durations[file] ?? UNRECORDED_SECONDS;
   // Long files start first, so that no core is idle while the run waits for its last file.
   for (const job of jobs.toSorted((a, b) => cost(b.file) - cost(a.file) || seconds(b) - seconds(a))) {
     while (running.size > 0 && reserved + cost(job.file) > capacity) await Promise.race(running);
@@ -222,6 +232,20 @@ async function runAll(jobs: readonly Job[], capacity: number, cost: (file: strin
   }
   await Promise.all(running);
   return results;
+}
+
+/** Tells a failure that depends on load or chance from one that does not. Both are failures. */
+async function repeatFailures(results: readonly FileResult[]): Promise<readonly FileResult[]> {
+  const hasFailed = ({ cases }: FileResult) => total(cases).failed > 0;
+  const failed = results.filter(hasFailed);
+  if (failed.length > MAX_REPEATED_FILES) return results;
+  const annotated = results.filter((result) => !hasFailed(result));
+  for (const result of failed) {
+    print(`Repeating ${result.file} alone.`);
+    const repeated = await runFile({ ...result, reports: join(result.reports, "alone") });
+    annotated.push({ ...result, alone: hasFailed(repeated) ? "failed again" : "passed" });
+  }
+  return annotated;
 }
 
 async function runFile(job: Job): Promise<FileResult> {
@@ -305,7 +329,10 @@ async function report(runtime: TestRuntime, reports: string, results: readonly F
 }
 
 function listFailures(results: readonly FileResult[]): string[] {
-  return results.flatMap(({ runtime, file, cases }) => describeFailures(runtime.name, file, cases));
+  return results.flatMap(({ runtime, file, cases, alone }) => [
+    ...describeFailures(runtime.name, file, cases),
+    ...alone === undefined ? [] : [`  Repeated alone, ${file} ${alone}.`],
+  ]);
 }
 
 function killAllGroups(): void {

@@ -296,21 +296,6 @@ export function runtimesInSuite(file: string, suite: Suite): RuntimeName[] {
   return isSplit && isBunSuite ? ["bun"] : [];
 }
 
-/** CI runs the tests that it otherwise leaves to the soak suite in this many parts, one for each commit. */
-export const ROTATION_PARTS = 10;
-
-/** Returns the runtimes on which only the soak suite runs a file. */
-export function runtimesOnlyInSoak(file: string): RuntimeName[] {
-  const inCi = [...runtimesInSuite(file, "fast"), ...runtimesInSuite(file, "integration")];
-  return runtimesInSuite(file, "soak").filter((runtime) => !inCi.includes(runtime));
-}
-
-/** Returns the files whose soak tests run in the given turn. Any `ROTATION_PARTS` consecutive turns cover all. */
-export function selectRotation(files: readonly string[], turn: number): string[] {
-  const omitted = files.filter((file) => runtimesOnlyInSoak(file).length > 0 || hasSoakOnlyTest(file));
-  return omitted.filter((_, index) => index % ROTATION_PARTS === turn % ROTATION_PARTS);
-}
-
 export function canTestExecutable(file: string): boolean {
   return isListed(file, STARTS_MARMOT);
 }

@@ -1,9 +1,12 @@
-# Runs .ci/run for each push and pull request. The release workflow calls it to run .ci/run --release.
+# Runs .ci/run in shards for each push and pull request, and with the soak suite every night. The release workflow calls
+# it to run .ci/run --release.
 name: ci
 on:
   push:
     branches: ["**"]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
   workflow_call:
     inputs:
       release:
@@ -15,12 +18,16 @@ permissions:
 
 jobs:
   check:
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1, 2, 3, 4]
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ inputs.release && 300 || 90 }}
     steps:
       - uses: actions/checkout@v4
         with:
-          # The history selects this commit's part of the soak suite, and has the previous release.
+          # The history has the previous release.
           fetch-depth: 0
           persist-credentials: false
       - uses: actions/setup-node@v4
@@ -33,11 +40,13 @@ jobs:
 
       # Root installs packages, and runs the tests that switch users, mount file systems or create networks.
       - name: Check
-        run: sudo env "PATH=$PATH" .ci/run ${{ inputs.release && '--release' || '' }}
+        run: >-
+          sudo env "PATH=$PATH" .ci/run --shard ${{ matrix.shard }}/${{ strategy.job-total }}
+          ${{ inputs.release && '--release' || github.event_name == 'schedule' && '--soak' || '' }}
 
       - uses: actions/upload-artifact@v4
         if: failure()
         with:
-          name: test-results
+          name: test-results-${{ matrix.shard }}
           path: .test-results
           include-hidden-files: true

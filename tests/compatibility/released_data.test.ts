@@ -25,6 +25,7 @@ import { RETENTION_FLAGS } from "../harness/compatibility/scenarios.ts";
 import { runProgram } from "../harness/process.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 /** The fixtures of version 0.2.0, which predate column merge and several files. */
@@ -48,9 +49,13 @@ function moveGateway(seed: VersionedNode, member: VersionedNode): void {
   }
 }
 
+/** The newest fixtures are those of the current version, and most users upgrade from the one before it. */
+const ALWAYS_STARTED = [VERSION_0_2, ...RELEASES.filter((name) => name !== VERSION_0_2).slice(-2)];
+
 for (const release of RELEASES) {
+  const testProcesses = ALWAYS_STARTED.includes(release) ? test : soakOnly(test);
   for (const kind of ["plain", "encrypted"]) {
-    test(`restores the snapshot and the change archive from the ${kind} store of ${release}`, async () => {
+    testProcesses(`restores the snapshot and the change archive from the ${kind} store of ${release}`, async () => {
       await using folder = await tempFolder();
       await extractFixture(release, `backup_${kind}`, folder.path);
       const { snapshots, snapshotRows, latestRows } = readFixture<ExpectedBackup>(release, `backup_${kind}`);
@@ -78,7 +83,7 @@ for (const release of RELEASES) {
     });
   }
 
-  test(`resumes a cluster of ${release} and accepts its invitation`, async () => {
+  testProcesses(`resumes a cluster of ${release} and accepts its invitation`, async () => {
     await using folder = await tempFolder();
     await extractFixture(release, "nodes", folder.path);
     await using a = await VersionedNode.createSeed(marmotCommand(), folder.file("a.db"), ...RETENTION_FLAGS);
@@ -105,7 +110,7 @@ for (const release of RELEASES) {
   });
 
   if (release !== VERSION_0_2) {
-    test(`reads the gateway addresses, backup state and store settings of ${release}`, async () => {
+    testProcesses(`reads the gateway addresses, backup state and store settings of ${release}`, async () => {
       await using folder = await tempFolder();
       await extractFixture(release, "nodes", folder.path);
       await extractFixture(release, "backup_plain", folder.path);

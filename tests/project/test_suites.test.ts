@@ -3,16 +3,15 @@ import assert from "node:assert/strict";
 import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
+import { parseShard, selectShard } from "../../scripts/test_shards.ts";
 import {
   canTestExecutable,
   EXECUTABLE_TESTS,
   isInSuite,
   isListed,
   LISTED_NAMES,
-  ROTATION_PARTS,
   runtimesInSuite,
   runtimesOf,
-  selectRotation,
 } from "../../scripts/test_suites.ts";
 import { PROJECT } from "../harness/runtime.ts";
 
@@ -78,14 +77,18 @@ test("the soak suite runs every file from which the integration suite omits a te
   assert.deepEqual(files.filter((file) => runtimesInSuite(file, "soak").length === 0), []);
 });
 
-test("ten consecutive turns of the rotation run each file that CI omits exactly once", () => {
-  const rotated = Array.from({ length: ROTATION_PARTS }, (_, turn) => selectRotation(FILES, 1_234 + turn)).flat();
-  assert.equal(new Set(rotated).size, rotated.length);
-  const omitted = FILES.filter((file) =>
-    runtimesInSuite(file, "fast").length + runtimesInSuite(file, "integration").length < runtimesOf(file).length ||
-    /\bsoakOnly\(/.test(readFileSync(join(PROJECT, file), "utf8"))
-  );
-  assert.deepEqual(rotated.toSorted(), omitted.toSorted());
+test("the shards run each file once, and differ by less than the heaviest file", () => {
+  const weigh = (file: string) => file.length ** 2;
+  for (const count of [1, 2, 4, 7]) {
+    const shards = Array.from({ length: count }, (_, i) => selectShard(FILES, parseShard(`${i + 1}/${count}`)!, weigh));
+    assert.deepEqual(shards.flat().sort(), FILES.toSorted());
+    const loads = shards.map((files) => files.reduce((sum, file) => sum + weigh(file), 0));
+    assert.ok(Math.max(...loads) - Math.min(...loads) < Math.max(...FILES.map(weigh)));
+  }
+});
+
+test("a shard must be one of its parts", () => {
+  assert.deepEqual(["0/4", "5/4", "1/0", "2", "", "1/2/3", "-1/2", "1.5/2"].filter(parseShard), []);
 });
 
 test("every test file has a runtime or tests the executable", () => {
