@@ -2,7 +2,8 @@
  * Creates a three-node cluster with the proxy and a backup store on a release, and upgrades one node at a time to the
  * current source while all nodes accept writes. It checks that every node has exactly the committed rows and every
  * confirmed request, that the release's snapshot and the continued archive restore, and that the cluster can then switch
- * to `serve` and gain a database and an upload directory. A release before 0.4 gets the proxy with that switch.
+ * to `serve` and gain a database and an upload directory.
+ * It repeats this with a plain cluster, which gets the proxy with that switch. Every cluster must keep its settings.
  * If the release has `--files`, a whole site is upgraded and migrated first, which needs the sqlite3 shell.
  *
  *     deno task test:upgrade RELEASE
@@ -20,6 +21,7 @@ import {
   VersionedNode,
 } from "../tests/harness/compatibility/node.ts";
 import { IssueSites } from "../tests/harness/compatibility/issue_sites.ts";
+import { readKeptSettings } from "../tests/harness/compatibility/kept_settings.ts";
 import { upgradeSite } from "../tests/harness/compatibility/site_upgrade.ts";
 import { runProgram } from "../tests/harness/process.ts";
 import { marmotCommand } from "../tests/harness/runtime.ts";
@@ -28,7 +30,7 @@ import { type TempFolder, tempFolder } from "../tests/harness/tmp.ts";
 const WRITE_INTERVAL_MS = 100;
 /** Generated keys make the check cover ID partitions too: if two nodes assign the same ID, a row is lost. */
 const SCHEMA = `PRAGMA journal_mode = WAL; CREATE TABLE note(id INTEGER PRIMARY KEY AUTOINCREMENT, body TEXT);
-  CREATE TABLE issue(id TEXT PRIMARY KEY, number INTEGER UNIQUE)`;
+  CREATE TABLE issue(id TEXT PRIMARY KEY, number INTEGER UNIQUE); CREATE TABLE tag(id INTEGER PRIMARY KEY)`;
 const ALL_NOTES = "SELECT * FROM note ORDER BY id";
 
 class Workload {
@@ -153,7 +155,8 @@ async function upgradeCluster(release: readonly string[], hasProxy: boolean): Pr
   a.exec(SCHEMA);
   await using sites = await IssueSites.start(nodes);
   const released = hasProxy ? sites : undefined;
-  await a.start(...released?.flagsOf(a) ?? []);
+  // Only the first start has this option, so the cluster must remember it.
+  await a.start(...released?.flagsOf(a) ?? ["--merge", "row"]);
   for (const node of [b, c]) await node.start("--join", await a.invite(), ...released?.flagsOf(node) ?? []);
   for (const node of nodes) await node.untilRow("SELECT 1 FROM __marmot__node WHERE name = 'lane'");
 
@@ -163,7 +166,9 @@ async function upgradeCluster(release: readonly string[], hasProxy: boolean): Pr
   await untilBrokersCurrent(nodes);
   await a.run(["snapshot"]);
   const { snapshots } = await a.json<{ snapshots: { id: string }[] }>(["snapshots"]);
+  const settings = await readKeptSettings(a, "tag");
   await upgradeUnderWrites(nodes, workload, released);
+  for (const node of nodes) assert.deepEqual(await readKeptSettings(node, "tag"), settings);
   await workload.untilReplicated();
   assert.deepEqual(bodies(a).sort(), workload.committed.toSorted());
   for (const node of [b, c]) assert.deepEqual(node.query(ALL_NOTES), a.query(ALL_NOTES));
@@ -181,7 +186,8 @@ async function main([checkout, ...extra]: readonly string[]): Promise<number> {
   const release = checkoutCommand(checkout);
   const { stdout: help } = await runProgram([...release, "--help", "--all"]);
   if (help.includes("--files")) await upgradeSite(release);
-  await upgradeCluster(release, help.includes("--proxy"));
+  if (help.includes("--proxy")) await upgradeCluster(release, true);
+  await upgradeCluster(release, false);
   return 0;
 }
 

@@ -13,6 +13,7 @@ export const INITIAL_SCHEMA: Migration = {
     CREATE TABLE issue(id TEXT PRIMARY KEY, number INTEGER UNIQUE);
     CREATE VIRTUAL TABLE search USING fts5(id, body);
     CREATE TABLE label(id INTEGER PRIMARY KEY, name TEXT); INSERT INTO label VALUES (1, 'Bug'), (2, 'Idea');
+    CREATE TABLE tag(id INTEGER PRIMARY KEY);
     CREATE TABLE draft(id INTEGER PRIMARY KEY); INSERT INTO draft VALUES (1)`,
   "queue.db": "PRAGMA journal_mode = WAL; CREATE TABLE job(id TEXT NOT NULL PRIMARY KEY)",
 };

@@ -11,6 +11,7 @@ import { runProgram } from "../process.ts";
 import { marmotCommand } from "../runtime.ts";
 import { tempFolder } from "../tmp.ts";
 import { IssueSites } from "./issue_sites.ts";
+import { readKeptSettings } from "./kept_settings.ts";
 import { queryDatabase, untilBrokersCurrent, VersionedNode } from "./node.ts";
 import {
   ADD_COLUMNS,
@@ -98,6 +99,7 @@ export async function upgradeSite(release: readonly string[]): Promise<void> {
   await a.run(["snapshot"]);
   const past = { ...listConfirmed(), time: new Date().toISOString() };
   hasFormed = true;
+  const settings = await readKeptSettings(a, "tag");
   const switchVersion = async (node: VersionedNode, command: readonly string[]) => {
     // Each version must also resume from what the other has left in a crash.
     await (node === b ? node.kill() : node.stop());
@@ -125,6 +127,7 @@ export async function upgradeSite(release: readonly string[]): Promise<void> {
   await sites.finish();
   await untilEverywhere(nodes, listConfirmed());
   await a.run(["verify"]);
+  for (const node of nodes) assert.deepEqual(await readKeptSettings(node, "tag"), settings);
   console.log(`Every node has the confirmed requests; ${countChunks(a, "part = -1")} uploads are in blocks.`);
   await checkBackups(nodes, store, past, listConfirmed());
 }
