@@ -16,6 +16,7 @@ const FAST: Names = [
   "project/code_rules",
   "project/flag_names",
   "project/json_reference",
+  "project/library_options",
   "project/reference_docs",
   "project/test_results",
   "project/test_suites",

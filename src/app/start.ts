@@ -6,7 +6,7 @@ import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { describeIgnoredOptions, describeOverriddenOptions } from "../config/ignored_options.ts";
 import type { Flags } from "../config/load.ts";
-import type { Config, OptionKey } from "../config/options.ts";
+import { type Config, NODE_OPTIONS, type OptionKey } from "../config/options.ts";
 import { parseStoredFlags } from "../config/stored_flags.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { BrokerUnreachableError, ClusterNotFormedError, EXIT, MarmotError } from "../core/errors.ts";
@@ -101,9 +101,8 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     if (checksName) provider = { ...provider, connect: withMainNameCheck(provider.connect, dbPath) };
     if (request.recoverMissingDatabase) await recoverMissingDatabase(config, provider, runtime, signal);
     const options = {
-      dbPath,
       ...buildNodeSettings(config),
-      startOver: config.startOver,
+      dbPath,
       auxiliaries,
       ...overrides,
       snapshots: await buildSnapshotPlan(effective) ?? overrides?.snapshots,
@@ -165,30 +164,8 @@ export async function startFromOptions(
 }
 
 function buildNodeSettings(config: Config): Partial<NodeOptions> {
-  return {
-    create: config.create,
-    wal: config.wal,
-    heal: config.heal,
-    readOnly: config.readOnly,
-    backfill: config.backfill,
-    rowidTables: config.rowidTables,
-    virtualTables: config.virtualTables,
-    triggeredTables: config.proxy !== undefined,
-    include: config.include,
-    exclude: config.exclude,
-    fixedColumns: config.fixedColumns,
-    shards: config.shards,
-    ids: config.ids,
-    idBlock: config.idBlock,
-    schema: config.schema,
-    merge: config.merge,
-    maxLockMs: config.maxLock,
-    maxApplyDelayMs: config.maxApplyDelay,
-    conflictLimit: config.conflictLimit,
-    conflictBytes: config.conflictBytes,
-    snapshotEveryMs: config.snapshotEvery,
-    verifyEveryMs: config.verifyEvery,
-  };
+  const settings = NODE_OPTIONS.entries().map(([name, { key }]) => [name, config[key]]);
+  return { ...Object.fromEntries(settings), triggeredTables: config.proxy !== undefined };
 }
 
 async function buildSnapshotPlan(effective: EffectiveConfig): Promise<SnapshotPlan | undefined> {

@@ -2,7 +2,7 @@
 import { choice, duration, hostPort, matching, option, string, urls } from "./option_types.ts";
 
 const DEFAULT_CLUSTER_NAME = "marmot";
-const EMBEDDED = "Embedded broker (used unless nats_url is set)";
+export const EMBEDDED = "Embedded broker (used unless nats_url is set)";
 
 export const embeddedBrokerOptions = {
   natsServer: option(string("PATH"), {

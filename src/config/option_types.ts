@@ -17,6 +17,8 @@ export type OptionMetadata = {
   readonly example?: string | number | readonly string[];
   /** Describes the behavior when an option without a default is not set. */
   readonly unset?: string;
+  /** The node receives the value, and the library accepts it. The name of a duration gets the suffix "Ms" there. */
+  readonly node?: true;
   /** The value must be the same on all nodes, so `marmot join-command` includes it. */
   readonly shared?: true;
   /** The value is never printed. */

@@ -1,9 +1,10 @@
 /**
- * Defines every option. Flags, MARMOT_* variables, TOML keys, --help, `marmot config` and the reference documentation
- * are all derived from this table. After changing it, run `deno task docs`.
+ * Defines every option. Flags, MARMOT_* variables, TOML keys, --help, `marmot config`, the library's options, a node's
+ * settings and the reference documentation are all derived from this table.
+ * After changing it, run `deno task docs`.
  */
 import * as v from "valibot";
-import { embeddedBrokerOptions } from "./broker_options.ts";
+import { EMBEDDED, embeddedBrokerOptions } from "./broker_options.ts";
 import {
   boolean,
   choice,
@@ -70,28 +71,35 @@ const STREAMS = "Streams (must match on all nodes)";
 const EXTERNAL = "External NATS server";
 const SNAPSHOTS = "Backup";
 const OUTPUT = "Monitoring, logging and configuration";
+/** The library accepts the options of these groups, unless its caller provides the broker. */
+export const CLUSTER_GROUPS: readonly string[] = [STREAMS, EXTERNAL, EMBEDDED, SNAPSHOTS];
 
 export const configSchema = v.object({
   dbPath: option(string("FILE"), {
     group: DATABASE,
+    node: true,
     help: "the SQLite database to replicate",
     example: "app.db",
     path: true,
   }),
   create: option(boolean(), {
     group: DATABASE,
+    node: true,
     help: "if the database file is missing, restore it from the store or create an empty one instead of failing",
   }),
   startOver: option(boolean(), {
     group: DATABASE,
+    node: true,
     help: "start with a new or empty database even if the store has a backup; existing files and backups are kept",
   }),
   wal: option(boolean(), {
     group: DATABASE,
+    node: true,
     help: "switch the database to WAL mode, in which readers and writers do not block each other",
   }),
   maxLock: option(optionalDuration(MIN_MAX_LOCK, MAX_MAX_LOCK), {
     group: DATABASE,
+    node: true,
     help:
       "split a replicated transaction that would hold the write lock longer than this; readers can see it partly applied",
     unset: "no limit; transactions are never split",
@@ -99,30 +107,37 @@ export const configSchema = v.object({
   }),
   maxApplyDelay: option(duration("0ms", MAX_APPLY_DELAY, formatDuration(DEFAULT_MAX_APPLY_DELAY_MS)), {
     group: DATABASE,
+    node: true,
     help: "how long replicated changes may wait for open transactions; use 0ms if all writes use BEGIN IMMEDIATE",
   }),
   heal: option(boolean(true), {
     group: DATABASE,
+    node: true,
     help: "resync from another node after falling behind the retention window; with --no-heal, stop with an error",
   }),
   conflictLimit: option(wholeNumber(1, MAX_CONFLICT_LIMIT, DEFAULT_CONFLICT_LIMIT), {
     group: DATABASE,
+    node: true,
     help: "maximum number of entries in the conflict log; `marmot status` counts those dropped beyond it",
   }),
   conflictBytes: option(size(MIN_CONFLICT_BYTES, MAX_CONFLICT_BYTES, formatSize(DEFAULT_CONFLICT_BYTES)), {
     group: DATABASE,
+    node: true,
     help: "maximum total size of the rows in the conflict log",
   }),
   verifyEvery: option(duration(MIN_VERIFY_EVERY, MAX_VERIFY_EVERY, "1d"), {
     group: DATABASE,
+    node: true,
     help: "interval at which one node compares all tables across the cluster; skipped if nothing was written",
   }),
   readOnly: option(boolean(), {
     group: DATABASE,
+    node: true,
     help: "make local writes to replicated tables fail, until Marmot is started without this option",
   }),
   backfill: option(boolean(), {
     group: DATABASE,
+    node: true,
     help: "publish the database's existing rows; use only for the first start of the first node",
   }),
   join: option(string("INVITATION"), {
@@ -134,18 +149,21 @@ export const configSchema = v.object({
   }),
   schema: option(optionalChoice("WHERE", ["replicated", "local"]), {
     group: TABLES,
+    node: true,
     help: "whether schema changes are sent to all nodes (replicated) or each node runs its own migrations (local)",
     unset: "the first node's setting, or local",
     example: "replicated",
   }),
   merge: option(optionalChoice("MODE", ["column", "row"]), {
     group: TABLES,
+    node: true,
     help: "whether an update replicates only the columns that it changes (column) or replaces the whole row (row)",
     unset: "the first node's setting, or column for a new cluster",
     example: "row",
   }),
   ids: option(optionalChoice("MODE", ["automatic", "manual"]), {
     group: TABLES,
+    node: true,
     help:
       "whether Marmot adds AUTOINCREMENT to tables whose IDs could collide (automatic) or leaves that to you (manual)",
     unset: "the first node's setting, or automatic for a new cluster",
@@ -153,27 +171,32 @@ export const configSchema = v.object({
   }),
   rowidTables: option(boolean(), {
     group: TABLES,
+    node: true,
     shared: true,
     help: "identify rows of tables without a primary key by rowid; inserts on different nodes can overwrite each other",
   }),
   virtualTables: option(boolean(), {
     group: TABLES,
+    node: true,
     help: "replicate FTS3, FTS4, FTS5 and R-tree tables that have their own content; permanent for the whole cluster",
   }),
   include: option(strings("PATTERN"), {
     group: TABLES,
+    node: true,
     shared: true,
     help: "replicate only tables that match one of these patterns (* matches any text, ? one character)",
     example: ["users", "order_*"],
   }),
   exclude: option(strings("PATTERN"), {
     group: TABLES,
+    node: true,
     shared: true,
     help: "do not replicate tables that match one of these patterns",
     example: ["cache_*"],
   }),
   fixedColumns: option(strings("PATTERN"), {
     group: TABLES,
+    node: true,
     shared: true,
     help: "use faster triggers for these tables; speeds up bulk writes, but SQLite then rejects DROP COLUMN",
     example: ["measurements"],
@@ -186,11 +209,13 @@ export const configSchema = v.object({
   }),
   shards: option(wholeNumber(1, MAX_SHARDS, DEFAULT_SHARDS), {
     group: STREAMS,
+    node: true,
     shared: true,
     help: "number of streams that rows are distributed over; with 1, transactions are atomic on all nodes",
   }),
   idBlock: option(evenNumber(MIN_ID_BLOCK, MAX_ID_BLOCK), {
     group: STREAMS,
+    node: true,
     shared: true,
     help:
       "number of AUTOINCREMENT IDs that a node reserves at a time; at least twice the rows that one statement inserts",
@@ -331,6 +356,7 @@ export const configSchema = v.object({
   }),
   snapshotEvery: option(duration(MIN_SNAPSHOT_EVERY, MAX_SNAPSHOT_EVERY, "1h"), {
     group: SNAPSHOTS,
+    node: true,
     help:
       "interval at which one node takes a snapshot; skipped if nothing changed and, unless a snapshot option is set, " +
       "for up to a day if little changed. Without a store, the broker keeps the last two",
@@ -405,3 +431,8 @@ export const OPTIONS: readonly ConfigOption[] = Object.entries(configSchema.entr
     ...v.getMetadata(schema),
   };
 });
+
+/** The options that a node receives, by their names in `NodeOptions`. */
+export const NODE_OPTIONS: ReadonlyMap<string, ConfigOption> = new Map(
+  OPTIONS.filter(({ node }) => node).map((option) => [option.key + (option.kind === "duration" ? "Ms" : ""), option]),
+);

@@ -72,20 +72,11 @@ export class DatabaseSession {
     const { db } = this;
     const { settings, membership, nodeSignal, initialMergePolicy, ...shared } = this.context;
     const { place, problems } = shared;
-    const { runtime, shards, maxLockMs, maxApplyDelayMs } = settings;
+    const { runtime, shards } = settings;
     await this.retry(() => requireShards(db, shards));
     await this.retry(() => configureJournal(db, settings.wal || place.created, runtime.log));
     const nonce = this.nonce = bytesToHex(runtime.random.bytes(8));
-    const options: ReplicationOptions = {
-      ...shared,
-      db,
-      nonce,
-      runtime,
-      tables: settings,
-      shards,
-      maxLockMs,
-      maxApplyDelayMs,
-    };
+    const options: ReplicationOptions = { ...shared, db, nonce, runtime, nodeSettings: settings, shards };
     // The constructor prepares statements, which reads the schema and can therefore hit a lock.
     const replication = this.replication = await this.retry(() => new Replication(options));
     replication.engine.configure({ keylessTables: membership.keylessTables });

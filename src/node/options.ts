@@ -11,7 +11,7 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import type { SchemaMode } from "../schema/cluster_schema.ts";
 import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import type { NodeStatus } from "../state/status.ts";
-import type { TablePatterns } from "../core/table_filter.ts";
+import type { ReplicationSettings } from "../replication/settings.ts";
 import type { IdMode } from "../sqlite/metadata/autoincrement_policy.ts";
 import type { MergeMode } from "../sqlite/metadata/merge_policy.ts";
 
@@ -72,22 +72,14 @@ export interface Node {
 }
 
 /** Options for a node. The defaults match the command line: all tables, one shard, and no optional flags. */
-export interface NodeOptions extends Partial<TablePatterns> {
+export interface NodeOptions extends Partial<ReplicationSettings> {
   readonly dbPath: string;
   /** Create an empty database if the file does not exist. */
   readonly create?: boolean;
   /** Switch the database to WAL mode. */
   readonly wal?: boolean;
-  /** Publish the existing rows on the first start. */
-  readonly backfill?: boolean;
-  /** Identify the rows of tables without a primary key by rowid instead of by content. */
-  readonly rowidTables?: boolean;
   /** Make the whole cluster replicate the full-text and R-tree tables that have their own content, permanently. */
   readonly virtualTables?: boolean;
-  /** With `virtualTables`, also replicate the tables that triggers fill. The application must write under the lease. */
-  readonly triggeredTables?: boolean;
-  /** Make local writes to replicated tables fail, until the node is started without this option. */
-  readonly readOnly?: boolean;
   /** The number of shards, which must equal the broker's number of streams. */
   readonly shards?: number;
   /** Whether Marmot adds AUTOINCREMENT where IDs could collide. The first node sets it. Defaults to "automatic". */
@@ -104,12 +96,6 @@ export interface NodeOptions extends Partial<TablePatterns> {
   readonly defaultSchema?: SchemaMode | undefined;
   /** Whether an update replicates its changed columns or its whole row. The first node sets it for the cluster. */
   readonly merge?: MergeMode | undefined;
-  /**
-   * Split an incoming batch that would hold the write lock longer than this. By default, a batch is one transaction.
-   */
-  readonly maxLockMs?: number | undefined;
-  /** The maximum time that applying changes waits for the application's open transactions. With 0 it never waits. */
-  readonly maxApplyDelayMs?: number | undefined;
   /** Maximum number of entries in the conflict log. */
   readonly conflictLimit?: number | undefined;
   /** Maximum total size of the rows in the conflict log. */
@@ -133,25 +119,4 @@ export interface NodeOptions extends Partial<TablePatterns> {
 }
 
 /** Node options with the defaults applied. */
-export type Settings =
-  & NodeOptions
-  & Required<
-    Omit<
-      NodeOptions,
-      | "signal"
-      | "ids"
-      | "usesLease"
-      | "defaultIds"
-      | "idBlock"
-      | "schema"
-      | "defaultSchema"
-      | "merge"
-      | "maxLockMs"
-      | "maxApplyDelayMs"
-      | "snapshots"
-      | "snapshotEveryMs"
-      | "verifyEveryMs"
-      | "conflictLimit"
-      | "conflictBytes"
-    >
-  >;
+export type Settings = NodeOptions & Required<Pick<NodeOptions, keyof typeof DEFAULTS>>;

@@ -46,17 +46,7 @@ import { computeMessageDigest } from "./stream/subscriber.ts";
 import type { Delivery, LastAccepted } from "../wire/acceptance.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeFrame } from "../wire/message_codec.ts";
-import type { TablePatterns } from "../core/table_filter.ts";
-
-/** Determines which tables are replicated, and how. */
-export interface TableOptions extends TablePatterns {
-  readonly rowidTables: boolean;
-  readonly backfill: boolean;
-  /** Rejects the application's writes, and never publishes the rows of a capture gap. */
-  readonly readOnly?: boolean | undefined;
-  /** Set only for an application that writes under the lease; see `NodeOptions`. */
-  readonly triggeredTables?: boolean | undefined;
-}
+import type { ReplicationSettings } from "./settings.ts";
 
 export interface EngineOptions {
   readonly db: Database;
@@ -67,7 +57,7 @@ export interface EngineOptions {
   readonly log: Log;
   readonly problems: Problems;
   readonly random: Random;
-  readonly tables: TableOptions;
+  readonly nodeSettings: ReplicationSettings;
   readonly shards: number;
   /** The uncompressed size at which a frame is full. One row may exceed it. */
   readonly frameBytes?: number | undefined;
@@ -75,8 +65,6 @@ export interface EngineOptions {
   readonly maySendVersion5?: (() => boolean) | undefined;
   /** The same for version 7. */
   readonly maySendVersion7?: (() => boolean) | undefined;
-  /** See `ApplierOptions.maxLockMs`. */
-  readonly maxLockMs?: number | undefined;
   /** Returns the table placements agreed so far, by folded table name. The map may gain entries later. */
   readonly getPlacements: (installed: InstalledState) => ReadonlyMap<string, TablePlacement>;
   /** Called when changes to a table are skipped or parked. */
@@ -174,7 +162,7 @@ export class Engine {
     this.capture = new Capture(options.db, options.shards, options.clock, options.frameBytes, options.maySendVersion5);
     this.repairContext = new RepairContext(this, options);
     this.repair = new RepairCoordinator(this.repairContext, () => random.bytes(1)[0]! / 256, wake);
-    this.installLogger = new InstallLogger(problems, log, options.tables.triggeredTables);
+    this.installLogger = new InstallLogger(problems, log, options.nodeSettings.triggeredTables);
   }
 
   get applier(): Applier {
@@ -194,7 +182,7 @@ export class Engine {
   }
 
   get isReadOnly(): boolean {
-    return this.options.tables.readOnly === true;
+    return this.options.nodeSettings.readOnly === true;
   }
 
   get parkedTables(): ParkedTable[] {
@@ -290,13 +278,13 @@ export class Engine {
    * @returns false if it stopped at `maxStatements`. Nothing may be published until another call has returned true
    */
   install(change?: SchemaChange, maxStatements: number = Infinity): boolean {
-    const { db, tables, random, shards, problems, mayRepairForeignKeys } = this.options;
+    const { db, nodeSettings, random, shards, problems, mayRepairForeignKeys } = this.options;
     const request: InstallRequest = {
-      patterns: tables,
-      rowidTables: tables.rowidTables,
+      patterns: nodeSettings,
+      rowidTables: nodeSettings.rowidTables,
       ...this.settings,
-      readOnly: tables.readOnly,
-      backfill: tables.backfill,
+      readOnly: nodeSettings.readOnly,
+      backfill: nodeSettings.backfill,
       shards,
       newId: (digits) => bytesToHex(random.bytes(digits / 2)),
       lastScannedSeq: (table) => this.capture.getScannedSeq(fold(table)),
@@ -314,7 +302,7 @@ export class Engine {
     const moved = new Set([...this.unloaded?.moved ?? [], ...result.moved]);
     const installed = this.unloaded = { ...result, moved, ids: this.ids };
     this.reportNotes(result.notes);
-    const mapping = new TableMapping(db, installed, tables, this.changeFeed);
+    const mapping = new TableMapping(db, installed, nodeSettings, this.changeFeed);
     const applier = this.loaded?.applier ?? this.createApplier(mapping);
     applier.useSchema(mapping);
     // Set both together. A lock can fail either of the steps above, and the installation is then repeated.
@@ -562,7 +550,7 @@ export class Engine {
   }
 
   private createApplier(mapping: TableMapping): Applier {
-    const { db, nonce, clock, shards, maxLockMs, onNotApplied } = this.options;
+    const { db, nonce, clock, shards, nodeSettings: { maxLockMs }, onNotApplied } = this.options;
     return new Applier({
       db,
       nodeId: mapping.installed.nodeId,

@@ -24,7 +24,8 @@ import { CommitWatcher, ReplacedError, SERVING_INTERVAL_MS } from "./capture/com
 import { TablePlacements } from "./capture/table_placement.ts";
 import { CaptureScheduler } from "./capture_scheduler.ts";
 import { AutoincrementSync, followMergePolicy } from "./cluster_settings.ts";
-import { DDL_BATCH_STATEMENTS, Engine, type TableOptions } from "./engine.ts";
+import { DDL_BATCH_STATEMENTS, Engine } from "./engine.ts";
+import type { ReplicationSettings } from "./settings.ts";
 import { ConflictLogger } from "./event_logging.ts";
 import { LeaseProtocol, type LeaseProtocolOptions } from "./lease/lease_protocol.ts";
 import { isCommand } from "./lease/write_lease.ts";
@@ -60,7 +61,7 @@ export interface ReplicationOptions extends Pick<LeaseProtocolOptions, "lease" |
   readonly nonce: string;
   readonly runtime: Runtime;
   readonly problems: Problems;
-  readonly tables: TableOptions;
+  readonly nodeSettings: ReplicationSettings;
   readonly shards: number;
   /** See `EngineOptions.frameBytes`. */
   readonly frameBytes: number | undefined;
@@ -69,8 +70,6 @@ export interface ReplicationOptions extends Pick<LeaseProtocolOptions, "lease" |
   readonly maySendVersion7: () => boolean;
   /** See `MigrationsOptions`. Without it, migrations always use the registry. */
   readonly maySendImages: (() => boolean | undefined) | undefined;
-  readonly maxLockMs: number | undefined;
-  readonly maxApplyDelayMs: number | undefined;
   /** Called after a step that saw a commit by any process, or a change of the schema, a cursor or the connection. */
   readonly onActivity: () => void;
   /** Called when another process publishes with this node's ID. */
@@ -117,13 +116,13 @@ export class Replication {
   constructor(private readonly options: ReplicationOptions) {
     const { db, place, runtime, problems, shards, leftBehind } = options;
     const { clock, log, random } = runtime;
-    const readOnly = options.tables.readOnly === true;
+    const readOnly = options.nodeSettings.readOnly === true;
     const wake = () => this.alarm.ring();
     const placements = this.placements = new TablePlacements(shards, problems, (tables) => this.holdTables(tables));
     const commits = this.commits = new CommitWatcher(db);
     const windows = new CommitWindows(db, runtime, {
       // The delay protects application transactions that read and then write. A read-only replica has none.
-      maxDelayMs: readOnly ? 0 : options.maxApplyDelayMs,
+      maxDelayMs: readOnly ? 0 : options.nodeSettings.maxApplyDelayMs,
       lastAppCommitAt: () => commits.lastAppCommitAt,
       isFarBehind: () => this.link.subscribers.some(({ isQueueFull }) => isQueueFull),
       hadOnlyReaders: readStatusFile(place)?.onlyReaders,
@@ -182,7 +181,7 @@ export class Replication {
   }
 
   private createWorkGaps(windows: CommitWindows): WorkGaps {
-    const { lease, maxApplyDelayMs, runtime: { clock } } = this.options;
+    const { lease, nodeSettings: { maxApplyDelayMs }, runtime: { clock } } = this.options;
     const listWork = () => {
       // No application opens the database of `--files`.
       if (lease.running.size === 0 || lease.site.files !== undefined || lease.isStopping) return [];
@@ -237,7 +236,8 @@ export class Replication {
 
   private createMigrations(): Migrations {
     const { options, engine, schema, link, inCommitWindow, captureScheduler: capture } = this;
-    const { place: { dbPath, folder }, tables: { include, exclude, fixedColumns, rowidTables, readOnly } } = options;
+    const { place: { dbPath, folder }, nodeSettings: { include, exclude, fixedColumns, rowidTables, readOnly } } =
+      options;
     return new Migrations({
       ...options,
       engine,

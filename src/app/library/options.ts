@@ -38,6 +38,10 @@ export interface ClusterOptions {
    * The HOST:PORT on which the embedded broker listens. Defaults to 127.0.0.1:4222, or a free port if that is in use.
    */
   readonly listen?: string;
+  /** With "never", an invited node never runs one of the cluster's brokers, which suits a laptop or another device. */
+  readonly broker?: "auto" | "never";
+  /** How long a broker of an automatic cluster may be offline before another node replaces it. Defaults to "10m". */
+  readonly replaceAfter?: string;
   /** The HOST:PORT on which the TLS gateway accepts invited nodes and their brokers. Defaults to 0.0.0.0:4223. */
   readonly brokerAddr?: string;
   /** The HOST:PORT at which other nodes reach the gateway, such as a DNS name. Defaults to the machine's addresses. */

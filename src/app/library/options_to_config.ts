@@ -1,35 +1,18 @@
 /** Converts library options to a configuration, and rewrites flag names in messages as option names. */
 import process from "node:process";
-import { OPTIONS } from "../../config/options.ts";
+import { CLUSTER_GROUPS, NODE_OPTIONS, OPTIONS } from "../../config/options.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import { type FlagValue, loadConfig } from "../../config/load.ts";
 import { didYouMean } from "../../config/suggest.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log, LogFields } from "../../core/runtime_interface.ts";
+import type { NodeOptions } from "../../node/options.ts";
 import type { StartOptions } from "./options.ts";
 
-/** Matches the configuration keys that are in ClusterOptions. Keys in neither list apply only to the CLI. */
-const CLUSTER_OPTION_PATTERN =
-  /^(join|nats|listen$|brokerAddr|advertise|cluster|leaf|tls|stream|subject|replicas|retention|updateStreams|store|snapshot\w)/;
-const NODE_OPTION_NAMES = [
-  ...[
-    "dbPath",
-    "create",
-    "wal",
-    "backfill",
-    "rowidTables",
-    "virtualTables",
-    "include",
-    "exclude",
-    "fixedColumns",
-    "shards",
-    "ids",
-    "idBlock",
-  ],
-  ...["schema", "merge", "maxLockMs", "heal", "snapshots", "verifyEveryMs", "connect", "runtime", "log", "signal"],
-  "readOnly",
-  ...["http", "httpTokenFile", "startOver", "conflictLimit", "conflictBytes", "snapshotEveryMs", "maxApplyDelayMs"],
-];
+/** `startNode` handles these itself. */
+const OWN_OPTION_NAMES = ["connect", "runtime", "log", "signal", "snapshots", "http", "httpTokenFile"];
+const NODE_OPTION_NAMES = [...NODE_OPTIONS.keys(), ...OWN_OPTION_NAMES];
+const CLUSTER_OPTIONS = OPTIONS.filter(({ key, group }) => key === "join" || CLUSTER_GROUPS.includes(group));
 
 /**
  * Checks that `dbPath` is set and that all options are known and compatible.
@@ -42,9 +25,8 @@ export function validateOptionNames(options: StartOptions): void {
       EXIT.usage,
     );
   }
-  const clusterOptionNames = OPTIONS.map(({ key }) => key).filter((key) => CLUSTER_OPTION_PATTERN.test(key));
   const given = Object.entries(options).filter(([, value]) => value !== undefined).map(([name]) => name);
-  const known = [...NODE_OPTION_NAMES, ...clusterOptionNames];
+  const known = [...NODE_OPTION_NAMES, ...CLUSTER_OPTIONS.map(({ key }) => key)];
   const problems = given.filter((name) => !known.includes(name)).map((name) =>
     `Cannot use ${name}: there is no such option.${didYouMean(name, known)}`
   );
@@ -66,6 +48,15 @@ export function buildConfig(
   );
   const flags = given.map(([key, value]) => [key, typeof value === "number" ? String(value) : value]);
   return loadConfig({ flags: { ...baseFlags, ...Object.fromEntries(flags) }, variables: {}, directory: process.cwd() });
+}
+
+/** Returns the durations that are given in milliseconds. They bypass the configuration and its limits. */
+export function selectDurations(options: StartOptions): Partial<NodeOptions> {
+  return Object.fromEntries(
+    Object.entries(options).filter(([name, value]) =>
+      value !== undefined && NODE_OPTIONS.get(name)?.kind === "duration"
+    ),
+  );
 }
 
 /** Matches flags and variables. Whole `marmot` commands match first, so that their flags are left unchanged. */

@@ -10,7 +10,13 @@ import type { Node as PlainNode } from "../../node/options.ts";
 import { describeLaggingNodes } from "../../cluster/node_directory.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
-import { buildConfig, translateError, translateLog, validateOptionNames } from "./options_to_config.ts";
+import {
+  buildConfig,
+  selectDurations,
+  translateError,
+  translateLog,
+  validateOptionNames,
+} from "./options_to_config.ts";
 import type { StartOptions } from "./options.ts";
 
 /** Each poll queries every node. */
@@ -69,21 +75,12 @@ function createStderrLog(): Log {
 }
 
 function start(options: StartOptions, runtime: Runtime): Promise<StartedNode> {
-  const { connect, dbPath, create = true, maxLockMs, verifyEveryMs, snapshots, snapshotEveryMs, maxApplyDelayMs } =
-    options;
+  const { connect, dbPath, create = true, snapshots } = options;
   if (connect !== undefined) return startFromOptions({ ...options, connect, runtime });
   return startFromConfig({
     given: buildConfig(options),
     reconfigure: (memberFlags) => buildConfig(options, memberFlags),
-    overrides: {
-      dbPath,
-      create,
-      maxLockMs,
-      maxApplyDelayMs,
-      verifyEveryMs,
-      snapshots,
-      ...snapshotEveryMs !== undefined && { snapshotEveryMs },
-    },
+    overrides: { ...selectDurations(options), dbPath, create, snapshots },
     runtime,
     signal: options.signal ?? new AbortController().signal,
   });

@@ -94,7 +94,7 @@ class Replayer {
       log,
       problems: new Problems({ clock, log }),
       random,
-      tables: { include, exclude: [], rowidTables, backfill: false },
+      nodeSettings: { include, exclude: [], rowidTables, backfill: false },
       shards: from.length,
       getPlacements: () => new Map(),
       onNotApplied: () => {},

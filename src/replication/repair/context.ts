@@ -66,7 +66,7 @@ export class RepairContext {
     private readonly components: EngineComponents,
     private readonly options: {
       readonly db: Database;
-      readonly tables: { readonly readOnly?: boolean | undefined };
+      readonly nodeSettings: { readonly readOnly?: boolean | undefined };
       readonly clock: Clock;
       readonly random: Random;
       readonly receives: (shard: number) => boolean;
@@ -84,7 +84,7 @@ export class RepairContext {
 
   /** True on a read-only replica, whose own rows never take precedence. */
   get isReadOnly(): boolean {
-    return this.options.tables.readOnly === true;
+    return this.options.nodeSettings.readOnly === true;
   }
 
   now(): number {

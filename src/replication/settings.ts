@@ -1,0 +1,19 @@
+/** Defines the options of a node that replication reads. They are passed down as one object. */
+import type { TablePatterns } from "../core/table_filter.ts";
+
+export interface ReplicationSettings extends TablePatterns {
+  /** Publish the existing rows on the first start. */
+  readonly backfill: boolean;
+  /** Identify the rows of tables without a primary key by rowid instead of by content. */
+  readonly rowidTables: boolean;
+  /** With `virtualTables`, also replicate the tables that triggers fill. The application must write under the lease. */
+  readonly triggeredTables?: boolean;
+  /** Make local writes to replicated tables fail, until the node is started without this option. */
+  readonly readOnly?: boolean;
+  /**
+   * Split an incoming batch that would hold the write lock longer than this. By default, a batch is one transaction.
+   */
+  readonly maxLockMs?: number | undefined;
+  /** The maximum time that applying changes waits for the application's open transactions. With 0 it never waits. */
+  readonly maxApplyDelayMs?: number | undefined;
+}
