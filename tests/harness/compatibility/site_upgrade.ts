@@ -59,6 +59,13 @@ function countChunks({ directory }: VersionedNode, condition: string): number {
   return queryDatabase(join(directory, "files.db"), `SELECT 1 FROM chunks WHERE ${condition}`).length;
 }
 
+/** Returns the digest of the new file. */
+function writeUpload(node: VersionedNode, name: string, bytes: number): string {
+  const content = randomBytes(bytes);
+  writeFileSync(locate(node.path, name), content);
+  return digestOf(content);
+}
+
 export async function upgradeSite(release: readonly string[]): Promise<void> {
   await using folder = await tempFolder();
   const [store, plain] = [folder.file("store"), folder.file("plain")];
@@ -68,11 +75,8 @@ export async function upgradeSite(release: readonly string[]): Promise<void> {
   await using c = await VersionedNode.create(release, folder.file("c", "app.db"), "--store", store);
   const nodes = [a, b, c];
   const written = new Map<string, string>();
-  const upload = (node: VersionedNode, name: string, bytes = UPLOAD_BYTES[written.size % UPLOAD_BYTES.length]!) => {
-    const content = randomBytes(bytes);
-    writeFileSync(locate(node.path, name), content);
-    written.set(name, digestOf(content));
-  };
+  const upload = (node: VersionedNode, name: string, bytes = UPLOAD_BYTES[written.size % UPLOAD_BYTES.length]!) =>
+    written.set(name, writeUpload(node, name, bytes));
   for (const path of [folder.file("a"), plain]) migrateFiles(path, INITIAL_SCHEMA);
   for (const bytes of EARLY_BYTES) upload(a, `early-${bytes}`, bytes);
   let hasFormed = false;
