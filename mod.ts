@@ -19,7 +19,7 @@
  *
  * `for await (const { changes } of node.changes())` iterates over the changes received from other nodes. With
  * `http: "127.0.0.1:9180"`, the node serves health checks, Prometheus metrics and a dashboard at that address (see
- * docs/guides/monitoring.md).
+ * docs/reference/http.md).
  *
  * `node.failed` resolves if the node cannot continue because another process has taken its identity. An unreachable
  * broker, a full disk or a table that rejects changes does not stop the node; `node.status()` reports these problems.

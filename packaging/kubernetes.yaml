@@ -8,7 +8,7 @@
 #     kubectl create secret generic app-invitation --from-file=invitation
 #
 # Until then, the other pods keep restarting. Keep the secret. If the pod that issued it loses its volume, that pod stays
-# unready until you replace the secret; see docs/guides/install.md.
+# unready until you replace the secret; see docs/operate/containers.md.
 apiVersion: v1
 kind: Service
 metadata:

@@ -110,7 +110,7 @@ async function createArchive(
   const files = [
     [program, target.platform === "win32" ? "marmot.exe" : "marmot"],
     [`${stem}.notices.txt`, "NOTICES.txt"],
-    ["docs/guides/install.md", "INSTALL.md"],
+    ["docs/start/install.md", "INSTALL.md"],
     ...["LICENSE", "CHANGELOG.md", "docs/config.toml"].map((
       path,
     ) => [path, path.replace(/.*\//, "")]),

@@ -156,7 +156,7 @@ for (const signal of ["SIGINT", "SIGTERM"] as const) process.on(signal, () => vo
 print(`Starting three nodes, each with its own database, in ${folder.path}. Press Ctrl-C to stop and clean up.\n`);
 try {
   await runDemo();
-  print("\nThe demo is complete. docs/tutorial.md shows how to do this by hand.");
+  print("\nThe demo is complete. docs/start/site.md shows how to do this by hand.");
   await shutDown(0);
 } catch (error) {
   // Errors during shutdown are expected and not worth reporting.

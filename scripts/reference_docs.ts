@@ -34,18 +34,18 @@ const COMMANDS_WITH_EXAMPLES: readonly string[] = ["cluster", "completion"];
 
 /** These pages say everything that a command's help notes do, so the reference links to them instead. */
 const COMMAND_GUIDES: Readonly<Record<string, string>> = {
-  conflicts: "[Work through conflicts](../guides/doctor.md#work-through-conflicts)",
-  doctor: "[Check a database](../guides/doctor.md#check-a-database)",
-  forget: "[Revoking access](../guides/security.md#revoking-access) and " +
-    "[Remove a database](../guides/site.md#remove-a-database)",
-  keyless: "[the switch for old clusters](older_versions.md#replicate-tables-without-a-primary-key)",
-  lock: "[Jobs and migrations](../guides/proxy.md#jobs-and-migrations)",
-  merge: "[the merge rules](../guides/merge.md#the-rules)",
-  reload: "[Restarts and reloads](proxy.md#restarts-and-reloads)",
-  restore: "[Restore to a file](../guides/backup.md#restore-to-a-file)",
-  schema: "[the schema modes](../guides/plain_migrations.md)",
-  serve: "[Serve a whole site](../guides/site.md)",
-  snapshot: "[Back up and restore](../guides/backup.md)",
+  conflicts: "[Work through conflicts](../plain/rules.md#work-through-conflicts)",
+  doctor: "[Check a database](../operate/monitor.md#check-a-database)",
+  forget: "[Revoking access](../operate/security.md#revoking-access) and " +
+    "[Remove a database](../site/data.md#remove-a-database)",
+  keyless: "[the switch for old clusters](../../CHANGELOG.md#replicate-tables-without-a-primary-key)",
+  lock: "[Jobs and migrations](../site/requests.md#jobs-and-migrations)",
+  merge: "[the merge rules](../plain/rules.md#the-rules)",
+  reload: "[Restarts and reloads](../site/deploy.md#restarts-and-reloads)",
+  restore: "[Restore to a file](../operate/recover.md#restore-to-a-file)",
+  schema: "[the schema modes](../plain/migrations.md)",
+  serve: "[Serve a whole site](../site/data.md)",
+  snapshot: "[Back up and restore](../operate/backup.md)",
 };
 
 const CONFIGURATION_INTRODUCTION = `Marmot reads options from these sources, in order of precedence:
@@ -74,13 +74,13 @@ const EVENTS_INTRODUCTION =
 [problem](json.md#problems) instead. A node logs each event, and counts it until the node stops.
 
 Match an event by its code. Its name is a longer identifier, and the only one that version 0.3 and older report. Codes
-and names [never change](../guides/upgrade.md#compatibility), but log messages may be reworded.`;
+and names [never change](../operate/upgrade.md#compatibility), but log messages may be reworded.`;
 
 const EVENT_PLACES = [
   ["Log", "The field `code`", "Not logged"],
   ["`marmot status --json`, `status.json` and `/state`", "`events[].code`", "`events[].event`"],
   ["The [library](library.md)'s `node.status()` and `readStatus()`", "`events[].code`", "`events[].event`"],
-  ["[Metrics](metrics.md)", "`marmot_events_by_code_total{code}`", "`marmot_events_total{event}`"],
+  ["[Metrics](http.md)", "`marmot_events_by_code_total{code}`", "`marmot_events_total{event}`"],
 ];
 
 /** Returns the content of each generated file by its path in the repository. */

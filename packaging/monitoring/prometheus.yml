@@ -1,4 +1,4 @@
-# Example configuration that scrapes one cluster. Start each node with --http (see docs/guides/monitoring.md).
+# Example configuration that scrapes one cluster. Start each node with --http (see docs/operate/monitor.md).
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

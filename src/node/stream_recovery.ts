@@ -18,7 +18,7 @@ import { decodeMessage } from "../wire/message_codec.ts";
 
 const READ_BATCH_BYTES = 1024 * 1024;
 const REINITIALIZATIONS_KEY = jsonKey<Reinitializations>("beginnings", {});
-/** Ends the errors that need an operator. See docs/guides/troubleshooting.md. */
+/** Ends the errors that need an operator. See docs/operate/recover.md. */
 const ROWS_UNCHANGED = "this node's rows are left unchanged";
 
 /** A shard whose stream lacks messages that this node has applied. */

@@ -1,16 +1,16 @@
-/** Follows docs/guides/production.md in network namespaces. It runs the unit's command, but not systemd itself. */
+/** Follows docs/site/production.md in network namespaces. It runs the unit's command, but not systemd itself. */
 import assert from "node:assert/strict";
 import { appendFileSync, copyFileSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { waitUntil } from "../harness/cluster.ts";
-import { blocksOf, readDocument, shellCommand } from "../harness/documents.ts";
+import { blocksOf, readDocument, readProductionGuide, shellCommand } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
 import type { Program } from "../harness/process.ts";
 import { PROJECT } from "../harness/runtime.ts";
 import { haveProgram, skipTest } from "../harness/skip.ts";
 
-const GUIDE = readDocument("docs/guides/production.md").replaceAll("10.0.0.9", "10.0.0.5").replaceAll(
+const GUIDE = readProductionGuide().replaceAll("10.0.0.9", "10.0.0.5").replaceAll(
   "10.0.0.",
   "10.77.0.",
 );

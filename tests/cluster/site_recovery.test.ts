@@ -82,7 +82,7 @@ test("a lost site returns from an empty machine to three nodes, and can be rolle
   await using machines = await Machines.start(3);
   await using running = new AsyncDisposableStack();
   const [a, b, c] = machines.all as [Machine, Machine, Machine];
-  const [, chapter = ""] = readDocument("docs/guides/backup.md").split("### Start a new cluster from a backup");
+  const [, chapter = ""] = readDocument("docs/operate/recover.md").split("## Start a new cluster from a backup");
   const [restore = [], invite = [], moveAside = []] = blocksOf(chapter.replaceAll("/mnt/backup/app", "../backup"));
   const formCluster = async (host: Machine, first: Program, store: string) => {
     await host.run(...invite);

@@ -123,7 +123,7 @@ test("the tutorial's site loses no confirmed write when a node is killed, and is
   if (!await canRun(context)) return;
   await using machines = await startMachines(1);
   const machine = machines.all[0]!;
-  const page = readPage(readDocument("docs/tutorial.md"));
+  const page = readPage(readDocument("docs/start/site.md"));
   {
     await using _alone = await startSite(machine, page.next());
     assert.equal(await machine.run(...page.next()), page.output());

@@ -1,8 +1,8 @@
-/** Runs the commands in docs/guides/backup.md against a real node and store. */
+/** Runs the commands of the backup and recovery pages against a real node and store. */
 import assert from "node:assert/strict";
 import { readdirSync } from "node:fs";
 import { test } from "node:test";
-import { blocksOf, readDocument } from "../harness/documents.ts";
+import { blocksOf, readSection } from "../harness/documents.ts";
 import { natsServerFlags } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -15,10 +15,13 @@ const TIME = /2026-01-31T12:00:05/g;
 test("the backup guide's commands create and test a backup, then restore a file, some rows and the cluster", async (context) => {
   if (!await haveProgram(context, ["sqlite3", "--version"])) return;
   await using folder = await tempFolder();
-  const guide = readDocument("docs/guides/backup.md");
-  const blocks = blocksOf(guide.slice(0, guide.indexOf("## Recover from a failure"))).map((lines) =>
-    lines.join("\n").replaceAll(STORE, folder.file("store"))
-  );
+  const guide = [
+    readSection("docs/operate/backup.md", "Set up backups"),
+    readSection("docs/operate/recover.md", "Restore to a file"),
+    readSection("docs/operate/recover.md", "Undo a mistake"),
+    readSection("docs/operate/backup.md", "Test the backup"),
+  ].join("\n");
+  const blocks = blocksOf(guide).map((lines) => lines.join("\n").replaceAll(STORE, folder.file("store")));
   const marmot = marmotCommand().map((word) => `'${word}'`).join(" ");
   const run = async (script: string): Promise<string> => {
     const command = ["bash", "-ec", `marmot() { ${marmot} "$@"; }\n${script}`];

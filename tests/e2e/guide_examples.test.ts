@@ -48,7 +48,7 @@ class Examples implements AsyncDisposable {
   }
 
   async follow(page: string, heading: string): Promise<void> {
-    for (const step of readSession(`docs/guides/${page}.md`, heading)) {
+    for (const step of readSession(`docs/${page}.md`, heading)) {
       if (step.kind === "command") await this.#check(step);
       else await this.#act(step.text);
     }
@@ -99,8 +99,8 @@ test("the examples in the guides print what the pages show", async (context) => 
   for (const name of ["a", "b", "store"]) mkdirSync(folder.file(name));
   await using examples = new Examples(folder);
   await examples.run("a", `sqlite3 app.db "${DATABASE}"`);
-  await examples.follow("doctor", "Check a database");
-  await examples.follow("doctor", "Apply the safe remedies");
+  await examples.follow("operate/monitor", "Check a database");
+  await examples.follow("operate/monitor", "Apply the safe remedies");
 
   await examples.run("a", `sqlite3 app.db "${COUNTERS}; INSERT INTO counters VALUES ('issues', 10)"`);
   const gateway = `127.0.0.1:${await freePort()}`;
@@ -108,16 +108,16 @@ test("the examples in the guides print what the pages show", async (context) => 
   await first.waitFor(/snapshot stored/);
   await examples.run("a", `marmot invite app.db --address ${gateway} > ../b/invitation`);
   await examples.start("b", "--join invitation --broker never");
-  await examples.follow("troubleshooting", "Read the status");
-  await examples.follow("merge", "An example");
-  await examples.follow("doctor", "Work through conflicts");
-  await examples.follow("merge", "Show and set the policy");
-  await examples.follow("merge", "Keep the larger value");
-  await examples.follow("plain_migrations", "Use local schemas");
+  await examples.follow("operate/troubleshoot", "Read the status");
+  await examples.follow("plain/rules", "An example");
+  await examples.follow("plain/rules", "Work through conflicts");
+  await examples.follow("plain/rules", "Show and set the policy");
+  await examples.follow("plain/rules", "Keep the larger value");
+  await examples.follow("plain/migrations", "Use local schemas");
   // The next command uses the last report of a node that does not respond in time, which must include its migration.
   await waitUntil("both nodes have reported the same schema", async () => {
     const { nodes } = JSON.parse(await examples.run("a", "marmot schema app.db --json"));
     return nodes.every(({ schema }: { schema: string }) => schema === "equal");
   });
-  await examples.follow("plain_migrations", "Use a replicated schema");
+  await examples.follow("plain/migrations", "Use a replicated schema");
 });

@@ -45,7 +45,7 @@ for (
     const python = await have(context);
     if (python === undefined) return;
     await using folder = await tempFolder();
-    const settings = blocksOf(readDocument("docs/guides/frameworks.md"), "python").map((lines) => lines.join("\n"))
+    const settings = blocksOf(readDocument("docs/site/recipes.md"), "python").map((lines) => lines.join("\n"))
       .find((block) => block.includes(name === "Django" ? "DATABASES" : "create_engine"));
     const input = `${READ_AND_WRITE}\n${settings}\n${rest}`;
     assert.equal(await runInstalled(python, ["-"], { cwd: folder.path, input }), "20000\n");
@@ -55,7 +55,7 @@ for (
 test("messages quoted in the troubleshooting guide exist in the source", () => {
   const sources = readdirSync(join(PROJECT, "src"), { recursive: true, encoding: "utf8" })
     .filter((name) => name.endsWith(".ts")).map((name) => readFileSync(join(PROJECT, "src", name), "utf8")).join("\n");
-  const [, ...chapters] = readDocument("docs/guides/troubleshooting.md").split(/^## /m);
+  const [, ...chapters] = readDocument("docs/operate/troubleshoot.md").split(/^## /m);
   const ours = chapters.filter((chapter) => /^Proxy problems|^Table problems|^Node problems/.test(chapter)).join("\n");
   const messages = [...ours.matchAll(/^\| `([^`]+)`/gm)].map(([, message]) => message!);
   assert.ok(messages.length > 10);

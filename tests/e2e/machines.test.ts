@@ -1,4 +1,4 @@
-/** Runs the commands from docs/guides/topologies.md on three simulated machines, then partitions their network. */
+/** Runs the commands from docs/operate/machines.md on three simulated machines, then partitions their network. */
 import assert from "node:assert/strict";
 import { copyFileSync } from "node:fs";
 import { join } from "node:path";
@@ -23,7 +23,7 @@ test("three machines form a cluster with the guide's commands, and converge afte
   if (!await Machines.isSupported()) return context.skip("network namespaces are not available");
   await using machines = await Machines.start(3);
   const [first, second, third] = machines.all as [Machine, Machine, Machine];
-  const [, chapter = ""] = readDocument("docs/guides/topologies.md").split("## Two machines\n");
+  const [, chapter = ""] = readDocument("docs/operate/machines.md").split("## Two machines\n");
   const [[inviteCommand], [joinCommand]] = blocksOf(chapter) as [[string], [string]];
   const database = new DatabaseSync(join(first.folder, "app.db"));
   database.exec("PRAGMA journal_mode = WAL; CREATE TABLE notes(id TEXT PRIMARY KEY)");
@@ -38,7 +38,7 @@ test("three machines form a cluster with the guide's commands, and converge afte
   await using _secondNode = await joinMachine(second);
   await using _thirdNode = await joinMachine(third);
   await firstNode.waitFor("cluster formed", { timeoutMs: CLUSTER_FORMED_TIMEOUT_MS });
-  const [example] = readSession("docs/guides/topologies.md", "Three machines");
+  const [example] = readSession("docs/operate/machines.md", "Three machines");
   assert.ok(example?.kind === "command");
   // A replica can be behind for a moment, and a node reports its broker only when it responds to the poll.
   let listed = "";

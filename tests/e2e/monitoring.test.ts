@@ -1,4 +1,4 @@
-/** Runs the examples in docs/guides/monitoring.md. */
+/** Runs the examples in docs/operate/monitor.md. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { mkdir, writeFile } from "node:fs/promises";
@@ -15,7 +15,8 @@ import { marmotCommand, PROJECT } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { soakOnly } from "../harness/soak.ts";
 
-const GUIDE = readFileSync(join(PROJECT, "docs", "guides", "monitoring.md"), "utf8");
+const GUIDE = ["operate/monitor.md", "operate/troubleshoot.md", "reference/http.md"]
+  .map((page) => readFileSync(join(PROJECT, "docs", page), "utf8")).join("\n");
 const NOTES = "PRAGMA journal_mode = WAL; CREATE TABLE notes(id INTEGER PRIMARY KEY, body TEXT)";
 const FAILURE = 1;
 const USAGE = 2;

@@ -40,7 +40,7 @@ test("a command line in one string is rejected", () => {
 });
 
 test("the settings of each application in the guide load and need no shell", () => {
-  const blocks = blocksOf(readDocument("docs/guides/applications.md"), "toml");
+  const blocks = blocksOf(readDocument("docs/site/recipes.md"), "toml");
   assert.ok(blocks.length > 0);
   for (const block of blocks) assert.match(load(block.join("\n")).command.join(" "), /^[\w./]+ [^{}$*~|&;]+$/);
 });

@@ -237,7 +237,7 @@ test("a node with changes missing from twice-reinitialized streams stops, keeps 
   await b.start();
   await assertStopsAndKeepsRows(b, "only b");
 
-  // Follow "Copy back rows that only one node has" in docs/guides/troubleshooting.md.
+  // Follow "Copy back rows that only one node has" in docs/operate/recover.md.
   const kept = cluster.folder.file("kept.db");
   await b.stop();
   await b.app.run("VACUUM INTO ?", kept);

@@ -1,4 +1,4 @@
-/** Runs the commands in docs/guides/topologies.md, with one directory standing in for each machine. */
+/** Runs the commands in docs/operate/machines.md, with one directory standing in for each machine. */
 import assert from "node:assert/strict";
 import { copyFileSync, mkdirSync, writeFileSync } from "node:fs";
 import { rm } from "node:fs/promises";
@@ -12,11 +12,13 @@ import { startProgram } from "../harness/process.ts";
 import { soakOnly } from "../harness/soak.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-const GUIDE = readDocument("docs/guides/topologies.md");
+const GUIDE = ["machines", "external-nats", "recover"].map((page) => readDocument(`docs/operate/${page}.md`)).join(
+  "\n",
+);
 
 /** Returns the lines of each code block in a section of the guide. */
 function readSectionBlocks(heading: string, language?: string): string[][] {
-  const [, rest = ""] = GUIDE.split(`## ${heading}\n`);
+  const [, rest = ""] = GUIDE.split(`# ${heading}\n`);
   return blocksOf(rest.split(/^##+ /m)[0]!, language);
 }
 
@@ -62,11 +64,8 @@ soakOnly(test)(
       string[],
       string[],
     ];
-    const [[invite], [joinCommand], newClusterCommands] = readSectionBlocks("Two machines") as [
-      [string],
-      [string],
-      string[],
-    ];
+    const [[invite], [joinCommand]] = readSectionBlocks("Two machines") as [[string], [string]];
+    const [newClusterCommands] = readSectionBlocks("Recover from the loss of the only broker") as [string[]];
     const [[inviteMany], [joinAtEdge]] = readSectionBlocks("Many machines at the edge") as [[string], [string]];
     const createGatewayFlags = async () => ["--broker-addr", `127.0.0.1:${await freePort()}`] as const;
     const sendInvitation = async (line: string, from: string, to: string) => {

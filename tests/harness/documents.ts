@@ -12,6 +12,22 @@ export function readDocument(name: string): string {
   return readFileSync(join(PROJECT, name), "utf8");
 }
 
+/** Returns the text under a heading of any level, up to the next subheading. Throws if the page lacks the heading. */
+export function readSection(name: string, heading: string): string {
+  const [, rest] = readDocument(name).split(`# ${heading}\n`);
+  if (rest === undefined) throw new Error(`${name} has no section "${heading}"`);
+  return rest.split(/^##+ /m)[0]!;
+}
+
+/** Returns the production guide, followed by the procedures that it links to. */
+export function readProductionGuide(): string {
+  return [
+    readDocument("docs/site/production.md"),
+    readSection("docs/site/deploy.md", "Deploy with a migration"),
+    readSection("docs/operate/machines.md", "Replace or retire a machine"),
+  ].join("\n");
+}
+
 /** Returns the lines of each fenced block in `language`. Blocks inside list items are unindented. */
 export function blocksOf(text: string, language = "sh"): string[][] {
   return [...text.matchAll(/^( *)```(\w*)\n(.*?)^\1```/gms)]

@@ -149,7 +149,7 @@ function lostRequestError(): MarmotError {
 function staticClusterError(action: ClusterRequest["action"]): MarmotError {
   return new MarmotError(
     `Cannot ${action} the cluster: its brokers are configured statically with --cluster-peers. ` +
-      "To return to a single broker, see docs/guides/topologies.md.",
+      "To return to a single broker, see docs/operate/machines.md.",
     EXIT.refused,
   );
 }

@@ -20,7 +20,7 @@ export async function takeOver(dbPath: string, force: boolean): Promise<string> 
   const others = await planTakeover(folder, isMember ? join(folder, KEY_FILE) : undefined);
   if (others === undefined) {
     throw takeoverError(
-      "this node does not run one of a cluster's brokers. See docs/guides/topologies.md for other ways to recover",
+      "this node does not run one of a cluster's brokers. See docs/operate/recover.md for other ways to recover",
     );
   }
   const reachable = await others.findReachablePeers();

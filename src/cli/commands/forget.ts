@@ -17,7 +17,7 @@ import { findAuxiliaryEntries, forgetSitePart } from "./forget_site.ts";
 import type { Report } from "./output.ts";
 
 const REPLACE_SECRET = "Run `marmot cluster shrink`, forget the node, then run `marmot cluster grow`";
-const SEE_MANUAL = 'See "Revoking access" in docs/guides/security.md';
+const SEE_MANUAL = 'See "Revoking access" in docs/operate/security.md';
 
 /**
  * Forgets a node.

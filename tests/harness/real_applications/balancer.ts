@@ -19,7 +19,7 @@ export interface BalancerOptions {
 export async function startBalancer({ deployment, log }: ScenarioContext, options: BalancerOptions): Promise<Program> {
   const { port, targets, hasHealthRoute } = options;
   const { program, env } = await ensureHaproxy(log);
-  const [example = []] = blocksOf(readDocument("docs/guides/production.md"), "haproxy");
+  const [example = []] = blocksOf(readDocument("docs/site/production.md"), "haproxy");
   const lines = example.filter((line) => hasHealthRoute || !line.includes("httpchk"))
     // The checks know each node under one name.
     .filter((line) => !line.includes(" backup "))

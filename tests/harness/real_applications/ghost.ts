@@ -56,7 +56,7 @@ async function installGhost({ deployment, log }: ScenarioContext, publicPort: nu
   const content = (node: NodeName) => deployment.folder.file(`ghost-${node}`);
   for (const node of NODES) await cp(join(home, "content"), content(node), { recursive: true });
   const preload = deployment.folder.file("sqlite_immediate.js");
-  await writeFile(preload, blocksOf(readDocument("docs/guides/applications.md"), "js").flat().join("\n"));
+  await writeFile(preload, blocksOf(readDocument("docs/site/recipes.md"), "js").flat().join("\n"));
   const server = (node: NodeName, port: number) => ({
     command: ["node", "--require", preload, "index.js"],
     cwd: home,

@@ -52,7 +52,7 @@ async function installRedmine({ deployment, log }: ScenarioContext): Promise<Sit
   const { home, template, createInstance } = await ensureRedmine(log);
   await copyFile(template, deployment.database("a"));
   const initializers = deployment.folder.file("initializers");
-  const [initializer = []] = blocksOf(readDocument("docs/guides/applications.md"), "ruby");
+  const [initializer = []] = blocksOf(readDocument("docs/site/recipes.md"), "ruby");
   await mkdir(initializers);
   await writeFile(join(initializers, "sqlite_immediate.rb"), initializer.join("\n"));
   const rubies = await onEveryNode((node) =>

@@ -31,7 +31,7 @@ export function renderCompatibility(page: string, results: readonly ScenarioResu
 function renderTable(results: readonly ScenarioResult[]): string {
   const header = ["Application", "Setup", "Confirmed writes", "Lost", "Other effects"];
   const rows = results.map(({ application, version, setup, confirmed, lost, anomalies, sideEffects }) => [
-    `[${application}](../guides/applications.md#${application.toLowerCase()}) ${version}`,
+    `[${application}](../site/recipes.md#${application.toLowerCase()}) ${version}`,
     setup,
     String(confirmed),
     String(lost.length),

@@ -1,11 +1,11 @@
-/** Runs the recipe for nginx and PHP-FPM from docs/guides/applications.md under the site's unit. */
+/** Runs the recipe for nginx and PHP-FPM from docs/site/recipes.md under the site's unit. */
 import assert from "node:assert/strict";
 import { readDocument } from "../documents.ts";
 import type { BootedNetwork } from "./booted_machines.ts";
 import { install, quote, START } from "./production.ts";
 import { Traffic } from "./traffic.ts";
 
-const RECIPE = readDocument("docs/guides/applications.md").split("## nginx and PHP-FPM")[1]!;
+const RECIPE = readDocument("docs/site/recipes.md").split("## nginx and PHP-FPM")[1]!;
 const TRACKER = `<?php
 if ($_SERVER['REQUEST_METHOD'] !== 'POST') exit($_SERVER['HTTPS'] ?? 'off');
 parse_str(file_get_contents('php://input'), $form);

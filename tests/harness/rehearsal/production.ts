@@ -1,12 +1,12 @@
-/** Follows docs/guides/production.md on booted machines, with its commands and the packaged units. */
+/** Follows docs/site/production.md on booted machines, with its commands and the packaged units. */
 import assert from "node:assert/strict";
 import { quoteShellWord } from "../../../src/core/format.ts";
-import { blocksOf, readDocument } from "../documents.ts";
+import { blocksOf, readDocument, readProductionGuide } from "../documents.ts";
 import { type ProgramResult, runProgram } from "../process.ts";
 import type { BootedMachine, BootedNetwork } from "./booted_machines.ts";
 import { Traffic } from "./traffic.ts";
 
-const GUIDE = readDocument("docs/guides/production.md");
+const GUIDE = readProductionGuide();
 const MOUNT_STORE = "mount --bind /shared/backup /mnt/backup";
 const SQLITE = "sqlite3 -cmd '.timeout 20000' app.db";
 export const START = /`sudo (systemctl enable .*?)`/.exec(GUIDE)![1]!;
