@@ -44,8 +44,8 @@ const COMMAND_GUIDES: Readonly<Record<string, string>> = {
   reload: "[Restarts and reloads](../site/deploy.md#restarts-and-reloads)",
   restore: "[Restore to a file](../operate/recover.md#restore-to-a-file)",
   schema: "[the schema modes](../plain/migrations.md)",
-  serve: "[Serve a whole site](../site/data.md)",
-  snapshot: "[Back up and restore](../operate/backup.md)",
+  serve: "[Databases, search and uploads](../site/data.md)",
+  snapshot: "[Back up](../operate/backup.md)",
 };
 
 const CONFIGURATION_INTRODUCTION = `Marmot reads options from these sources, in order of precedence:

@@ -4,7 +4,7 @@
  *     deno task test:applications [--save] [NAME...]
  *
  * A name selects one scenario. `--save` records the results in docs/test-results/applications.json and regenerates the
- * tables in docs/internals/applications.md, which also describes the method. Set MARMOT_PROGRAM to test an executable
+ * tables in docs/reference/applications.md, which also describes the method. Set MARMOT_PROGRAM to test an executable
  * instead of the source. CI does not run this task.
  *
  * The task needs Debian 12 with current package lists, Python 3.11 or newer with pip, Node.js 20 or 22 with npm and its

@@ -577,7 +577,7 @@ function wrongClusterError(): MarmotError {
     "Cannot join the cluster on this broker: this database belongs to a different cluster. " +
       `Use the broker address and prefixes of its own cluster, or ${SEPARATE_CLUSTER_ADVICE}. If its cluster is permanently lost, ` +
       "keep a copy of the database, delete the file, and start the node again with the same options. It will then fetch " +
-      'this cluster\'s database (see "Recover from a failure" in docs/operate/recover.md).',
+      'this cluster\'s database (see "Rejoin nodes from a previous cluster" in docs/operate/recover.md).',
     EXIT.refused,
   );
 }

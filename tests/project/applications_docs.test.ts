@@ -1,4 +1,4 @@
-/** Tests the compatibility table in docs/internals/applications.md, and how `deno task test:applications` counts losses. */
+/** Tests the compatibility table in docs/reference/applications.md, and how `deno task test:applications` counts losses. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";

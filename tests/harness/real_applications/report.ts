@@ -5,7 +5,7 @@ import { PROJECT } from "../runtime.ts";
 import { describeAnomalies, type ScenarioResult } from "./scenario.ts";
 
 export const RESULTS_FILE = join(PROJECT, "docs", "test-results", "applications.json");
-export const APPLICATIONS_PAGE = join(PROJECT, "docs", "internals", "applications.md");
+export const APPLICATIONS_PAGE = join(PROJECT, "docs", "reference", "applications.md");
 const BLOCK = /<!-- results -->\n.*?<!-- end -->/s;
 
 export function readSavedResults(): ScenarioResult[] {
