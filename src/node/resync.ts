@@ -167,7 +167,7 @@ export class Resync {
 
   /** Work that is still running could write after the rows are restored, so a resync then keeps the pending entries. */
   private mustRewind({ lease, migrations }: Replication): boolean {
-    return (lease.isRewinding || migrations.isDecided) && this.options.lease.running.size === 0;
+    return (lease.isRewinding || migrations.state.local === "image") && this.options.lease.running.size === 0;
   }
 
   private async handleTruncation(broker: Broker, reason: string): Promise<void> {
@@ -237,7 +237,7 @@ export class Resync {
     }
     if (await skipToReinitializedStart({ db, broker, write })) return void problems.recordEvent("streamResumed", {});
     const { migrations } = replication;
-    await pollUntil(() => !migrations.isPending || migrations.isDecided, DECISION_POLL_MS, runtime.clock, signal);
+    await pollUntil(() => ["none", "image"].includes(migrations.state.local), DECISION_POLL_MS, runtime.clock, signal);
     if (readGaps(db).length > 0 && !isResyncInProgress(db) && !this.options.readOnly && !this.mustRewind(replication)) {
       return "this node has rows that were written without capture triggers and have not been replicated";
     }
@@ -266,9 +266,9 @@ export class Resync {
   /** Migrations in the stream are not in the registry, so a node that skips or discards one needs the copy's schema. */
   private async adoptSchema(db: Database, replication: Replication, copy: Database): Promise<void> {
     const { place, retryDatabase } = this.options;
-    const { engine, migrations: { jobs, isDecided } } = replication;
+    const { engine, migrations: { jobs, state } } = replication;
     const { streamed } = await retryDatabase(() => readAppliedSchema(db));
-    if (!isDecided && streamed === readAppliedSchema(copy).streamed) return;
+    if (state.local !== "image" && streamed === readAppliedSchema(copy).streamed) return;
     await this.applyTransaction(replication, (work) => {
       markResyncStarted(db);
       this.acknowledge(engine, copy, work);

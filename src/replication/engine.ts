@@ -126,8 +126,6 @@ export class Engine {
   hasUnscannedCorrections = false;
   /** True if installations record pending migrations. */
   tracksMigrations = false;
-  /** True while this node has one, which will contain the pending entries. */
-  isPublishingPaused = false;
   private settings: InstallSettings = {};
   private selectDataVersion: Statement | undefined;
   private hasLoggedSinceScan = false;
@@ -441,7 +439,9 @@ export class Engine {
     if (!wasReady && publisher.epoch !== undefined && this.installed.hasUndo) return true;
     if (publisher.awaitsVerdict) return false;
     if (!publisher.canSend || this.applier.parkedTables.holdsPublishing) return false;
-    if (this.isPublishingPaused || findMigratingNode(this.applier.getAcceptanceState(0)) !== undefined) return false;
+    // An image will contain the pending entries.
+    if (this.applier.hasPendingMigration) return false;
+    if (findMigratingNode(this.applier.getAcceptanceState(0)) !== undefined) return false;
     const isFirst = this.capture.isBetweenBatches(shard);
     const part = this.capture.read(shard, cursor, publisher.isCongested && !isUrgent);
     if (part === undefined) return false;

@@ -322,8 +322,7 @@ export class Replication {
   }
 
   private requireStableSchema(): void {
-    const { captureScheduler, migrations } = this;
-    if (captureScheduler.isHoldingForMigration || migrations.jobs.isBusy) throw new BusyError("the schema is changing");
+    if (!this.migrations.allows("write")) throw new BusyError("the schema is changing");
   }
 
   useMergePolicy(policy: MergePolicy): void {
@@ -380,7 +379,7 @@ export class Replication {
   async waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
     const stop = AbortSignal.any([signal, this.ended.signal]);
     await this.captureScheduler.waitUntilAcknowledged(stop);
-    while (this.migrations.isPending) await this.options.runtime.clock.sleep(MIGRATION_POLL_MS, stop);
+    while (this.migrations.state.local !== "none") await this.options.runtime.clock.sleep(MIGRATION_POLL_MS, stop);
   }
 
   status(): NodeStatus {
@@ -438,7 +437,7 @@ export class Replication {
         throw new ReplacedError(TABLES_DROPPED_REASON);
       }
       const pollDelayMs = this.poll(now);
-      if (this.migrations.jobs.isBusy || this.captureScheduler.isHoldingForMigration || this.lease.fence.isFenced) {
+      if (!this.migrations.allows("write") || this.lease.fence.isFenced) {
         this.stepErrors.recordSuccess();
         this.reporter.write(now);
         return Math.min(pollDelayMs, this.commits.isServingRequests(now) ? SERVING_INTERVAL_MS : Infinity);
@@ -449,8 +448,7 @@ export class Replication {
         this.applyScheduler.step(this.link.subscribers),
       );
       if (this.lease.fence.isFenced) return 0;
-      if (this.migrations.isPending || this.migrations.migratingNode !== undefined) {
-        // Repairs would publish rows, and a checkpoint of the migration's WAL would stop the lease's heartbeats.
+      if (!this.migrations.allows("maintain")) {
         this.stepErrors.recordSuccess();
         this.reporter.write(now);
         return Math.min(pause, MIGRATION_POLL_MS);
@@ -468,10 +466,10 @@ export class Replication {
   private poll(now: number): number {
     const { captureScheduler: capture, migrations, schema, engine, options: { lease } } = this;
     migrations.jobs.reloadIfNeeded();
-    if (migrations.jobs.isBusy) return MIGRATION_POLL_MS;
+    if (!migrations.allows("scan")) return MIGRATION_POLL_MS;
     const [scans, hadSchema] = [capture.scans, schema.isApplied];
     const captureDelayMs = capture.pollForCommits(now);
-    if (migrations.jobs.isBusy) return MIGRATION_POLL_MS;
+    if (!migrations.allows("scan")) return MIGRATION_POLL_MS;
     // The rows of a data migration must not be published before its entry in the migration history.
     if (engine.tracksMigrations && capture.scans > scans && lease.running.values().some(isCommand)) {
       schema.requestCheck();

@@ -139,9 +139,7 @@ export class Confirmations {
       if (pending.request.kind === "barrier" && pending.progress.stage === "scanning") {
         pending.progress = { stage: "published", epoch };
       }
-      if (
-        (migrations.isPending || migrations.isApplying) && ["scanning", "publishing"].includes(pending.progress.stage)
-      ) {
+      if (!migrations.allows("confirm") && ["scanning", "publishing"].includes(pending.progress.stage)) {
         this.awaitImage(pending, now);
         continue;
       }

@@ -42,7 +42,7 @@ export class ConsecutiveIds {
   /** Ends the consecutive IDs of a node that has lost the lease or cannot release it. Returns the next call's delay. */
   step(now: number, turn: Turn | undefined): number {
     const { engine, lease, migrations } = this.options;
-    const isIdle = engine.ids.hasLease && lease.running.size === 0 && !migrations.isPending && !migrations.isApplying;
+    const isIdle = engine.ids.hasLease && lease.running.size === 0 && migrations.allows("confirm");
     const remainingMs = isIdle ? (turn?.lastBusyAt ?? -Infinity) + LINGER_MS - now : Infinity;
     if (remainingMs <= 0 && this.trySwitch(false) && turn !== undefined) this.publishCommits();
     const { retryMs } = this;

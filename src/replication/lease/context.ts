@@ -2,6 +2,7 @@
 import type { Broker } from "../../core/broker_interface.ts";
 import type { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
 import type { ParkedTable } from "../../sqlite/metadata/parked_changes.ts";
+import type { Activity, MigrationState } from "../migration_state.ts";
 import type { EngineComponents } from "../repair/context.ts";
 import type { Subscriber } from "../stream/subscriber.ts";
 
@@ -26,22 +27,17 @@ export interface LeaseLink {
 export interface LeaseCapture {
   readonly scans: number;
   readonly scansWithChanges: number;
-  readonly isHoldingForMigration: boolean;
   requestScan(): void;
   requestImmediateScan(): void;
 }
 
 /** See migration/migrations.ts. */
 export interface LeaseMigrations {
-  /** True while this database has a migration that the cluster lacks. No work starts, and none is confirmed. */
-  readonly isPending: boolean;
-  /** True while that migration may still be left to the registry. */
-  readonly isUndecided: boolean;
+  readonly state: MigrationState;
   readonly needsLease: boolean;
-  /** True while another node's migration keeps this node from applying later messages. */
-  readonly isApplying: boolean;
   /** The last time at which a migration has advanced. */
   readonly progressAt: number;
+  allows(activity: Activity): boolean;
   /** Sends the messages that are due. Call it during this node's turn, between batches. */
   advance(now: number, turn: MigrationTurn): void;
 }

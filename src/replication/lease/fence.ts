@@ -83,8 +83,8 @@ export class Fence {
     if (lease.mayHaveUnconfirmed) {
       // A resync is restoring the rows, or an installation may still find rows that were written without triggers.
       const isBusy = engine.publishers.length === 0 || schemaVersion(db) !== engine.installed.version ||
-        migrations.isUndecided;
-      if (isBusy || migrations.isPending || this.hasLocalChanges()) {
+        migrations.state.local === "undecided";
+      if (isBusy || migrations.state.local !== "none" || this.hasLocalChanges()) {
         const reason = isBusy ? undefined : rewind();
         // A local undo is already complete.
         if (this.isRewinding) this.rewinding.raise(reason ?? "restoring the rows of unconfirmed writes");

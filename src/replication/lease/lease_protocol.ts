@@ -337,7 +337,7 @@ export class LeaseProtocol implements LeaseSession {
       this.handledFence = lease.reportedRevocation = revokedTicket;
     }
     if (revokedTicket <= this.fence.settledTicket || !lease.mayHaveUnconfirmed) return;
-    const hasMigrated = !this.migrations.isPending &&
+    const hasMigrated = this.migrations.state.local === "none" &&
       engine.installed.version !== (this.admittedVersion ?? engine.installed.version);
     const detail = hasMigrated ? " during a migration, whose schema changes remain even if its rows are undone" : "";
     const error = new OutcomeUnknownError("revoked", `this node's write lease was revoked${detail}`);
@@ -365,11 +365,12 @@ export class LeaseProtocol implements LeaseSession {
 
   /** Returns true if no work or migration is running, but the release cannot be sent and messages wait for apply. */
   private needsApplyToRelease(now: number): boolean {
-    const { lease, engine: { publishers: [publisher] }, link: { subscribers: [subscriber] }, capture, schema } =
-      this.options;
+    const { lease, engine: { publishers: [publisher] }, link: { subscribers: [subscriber] }, schema } = this.options;
     if (lease.running.size > 0 || subscriber === undefined) return false;
     if (subscriber.stopped.reason !== undefined) return true;
-    if (this.migrations.isPending || capture.isHoldingForMigration || schema.getApplyDelayMs(now) > 0) return false;
+    if (!this.migrations.allows("admit") || !this.migrations.allows("write") || schema.getApplyDelayMs(now) > 0) {
+      return false;
+    }
     return subscriber.queue.length > 0 && (publisher?.kind !== "ready" || !this.confirmations.areLeasedWritesSent);
   }
 
@@ -430,12 +431,13 @@ export class LeaseProtocol implements LeaseSession {
 
   /** True if any database that this lease covers has a pending migration. */
   private get hasMigration(): boolean {
-    return this.options.lease.site.listMigrations().some(({ isPending }) => isPending);
+    return this.options.lease.site.listMigrations().some((migrations) => !migrations.allows("admit"));
   }
 
   private advanceMigration(now: number, intent: Intent): void {
     const { confirmations, options: { lease } } = this;
-    const turn = this.migrations.isPending || this.queue[0]?.isMigrating ? this.findOpenTurn(intent) : undefined;
+    const isMigrating = this.migrations.state.local !== "none" || this.queue[0]?.isMigrating;
+    const turn = isMigrating ? this.findOpenTurn(intent) : undefined;
     if (turn === undefined || !this.schemaHandover.confirmKnown()) return;
     const isAwaited = lease.site.hasWaiters || this.queue.length > 1 || !confirmations.isEmpty;
     this.migrations.advance(now, { ticket: turn.ticket, isWorkRunning: confirmations.hasUnfinishedWork, isAwaited });

@@ -120,7 +120,7 @@ export class Obstacles {
       const allowsForwarding = engine.publishers[0]?.isYielding === true;
       return { ...temporary("this node is catching up. Try again."), graceMs: CATCH_UP_GRACE_MS, allowsForwarding };
     }
-    if (migrations.isApplying || (migrations.isPending && !engine.applier.parkedTables.isEmpty)) {
+    if (!migrations.allows("catch up") || (!migrations.allows("admit") && !engine.applier.parkedTables.isEmpty)) {
       const applying = { ...temporary("this node is applying a migration. Try again."), graceMs: CATCH_UP_GRACE_MS };
       const isAdvancing = this.options.runtime.clock.now() - migrations.progressAt < GRACE_MS;
       return isAdvancing ? { ...applying, fails: [] } : applying;

@@ -37,7 +37,7 @@ export class ReadWaiters {
   /** What a read waits for unless its client has written later. A migration can take long, so the read precedes it. */
   private get horizon(): number {
     const { link, migrations } = this.options;
-    const commit = migrations.isApplying ? link.subscribers[0]?.queue.find(commitsMigration) : undefined;
+    const commit = migrations.allows("catch up") ? undefined : link.subscribers[0]?.queue.find(commitsMigration);
     return commit === undefined ? this.received : commit.sequence - 1;
   }
 
@@ -60,7 +60,7 @@ export class ReadWaiters {
   /** A pending migration applies its parked changes before long. */
   private get isHopeless(): boolean {
     const { migrations, isRewinding } = this.options;
-    return !this.matchesCursor && (this.isClosed || isRewinding() || !migrations.isPending);
+    return !this.matchesCursor && (this.isClosed || isRewinding() || migrations.state.local === "none");
   }
 
   /** Returns true if everything received is applied, and so is the stream up to `sequence` if one is given. */

@@ -26,6 +26,7 @@ import { commitsMigration } from "../../wire/image_codec.ts";
 import { findMigratingNode } from "../../wire/lease_records.ts";
 import type { LeaseCapture, LeaseEngine, LeaseLink, LeaseMigrations, MigrationTurn } from "../lease/context.ts";
 import type { NodeWriteLease } from "../lease/write_lease.ts";
+import { type Activity, allows, type LocalPhase, type MigrationState, type StreamPhase } from "../migration_state.ts";
 import type { CommitWindowRunner } from "../repair/context.ts";
 import { needsThread } from "./job_thread.ts";
 import { MigrationJobs, type MigrationJobsOptions } from "./jobs.ts";
@@ -47,10 +48,14 @@ const MAX_WRITING_MS = 600_000;
 export interface MigrationsOptions extends Omit<MigrationJobsOptions, "runtime">, Pick<ReceiverOptions, "resync"> {
   readonly db: Database;
   readonly runtime: Runtime;
-  readonly engine: LeaseEngine & { readonly tracksMigrations: boolean; isPublishingPaused: boolean };
+  readonly engine: LeaseEngine & { readonly tracksMigrations: boolean };
   readonly schema: SchemaReplicator;
   readonly link: LeaseLink;
-  readonly capture: LeaseCapture & { readonly isScanned: boolean; readonly isInstallPostponed: boolean };
+  readonly capture: LeaseCapture & {
+    readonly isHoldingForMigration: boolean;
+    readonly isScanned: boolean;
+    readonly isInstallPostponed: boolean;
+  };
   readonly lease: NodeWriteLease;
   readonly commits: { readonly lastAppCommitAt: number };
   readonly inCommitWindow: CommitWindowRunner;
@@ -86,16 +91,33 @@ export class Migrations implements LeaseMigrations {
     this.sender = new MigrationSender({ ...options, jobs, receiver });
   }
 
-  get isPending(): boolean {
+  get state(): MigrationState {
+    const changedBy = this.jobs.isBusy ? "job" : this.options.capture.isHoldingForMigration ? "application" : "nobody";
+    return { local: this.localPhase, stream: this.streamPhase, changedBy };
+  }
+
+  allows(activity: Activity): boolean {
+    return allows(this.state, activity);
+  }
+
+  private get localPhase(): LocalPhase {
     const { engine, capture, schema } = this.options;
-    return this.pending !== undefined ||
-      (engine.tracksMigrations && schema.isReplicated && capture.isHoldingForMigration);
+    if (this.pending !== undefined) return this.pending.route === "undecided" ? "undecided" : "image";
+    return engine.tracksMigrations && schema.isReplicated && capture.isHoldingForMigration ? "uninstalled" : "none";
+  }
+
+  private get streamPhase(): StreamPhase {
+    const { link, engine } = this.options;
+    if (this.receiver.isBlocked) return "due";
+    if (this.migratingNode === undefined) return "none";
+    const commit = link.subscribers[0]?.queue.find(commitsMigration);
+    return commit !== undefined && commit.message.origin !== engine.nodeId ? "due" : "announced";
   }
 
   /** True if the running work has made a schema change that is not installed, and that is published only at its end. */
   get awaitsWork(): boolean {
     const { db, capture, maySendImages } = this.options;
-    if (!capture.isHoldingForMigration || !this.isPending || maySendImages() === false) return false;
+    if (!capture.isHoldingForMigration || this.localPhase === "none" || maySendImages() === false) return false;
     if (readPendingMigration(db)?.isFinished) return false;
     const version = schemaVersion(db);
     if (this.forecast?.version !== version) {
@@ -104,30 +126,14 @@ export class Migrations implements LeaseMigrations {
     return this.forecast.hasEffect;
   }
 
-  get isUndecided(): boolean {
-    return this.pending?.route === "undecided";
-  }
-
-  /** True if the tables have a migration that only an image can publish. */
-  get isDecided(): boolean {
-    return this.pending !== undefined && !this.isUndecided;
-  }
-
   /** True if the schema replicator may propose this node's changes. */
   get usesRegistry(): boolean {
     return !this.options.engine.tracksMigrations || (this.isDeclined && this.isLoaded && this.pending === undefined);
   }
 
-  get isApplying(): boolean {
-    const { link, engine } = this.options;
-    if (this.receiver.isBlocked) return true;
-    const commit = this.migratingNode && link.subscribers[0]?.queue.find(commitsMigration);
-    return !!commit && commit.message.origin !== engine.nodeId;
-  }
-
   get needsLease(): boolean {
     const { lease, schema, runtime: { clock } } = this.options;
-    if (this.decided === undefined || this.isApplying) return false;
+    if (this.decided === undefined || this.streamPhase === "due") return false;
     if (lease.mayHaveUnconfirmed) return true;
     const isQuiet = clock.now() >= this.decided.at + QUIET_MS && schema.getApplyDelayMs(clock.now()) === 0;
     return !this.jobs.isBackingOff && (isQuiet || this.migratingNode === this.options.engine.nodeId);
@@ -141,12 +147,12 @@ export class Migrations implements LeaseMigrations {
   }
 
   /** The node whose announcement has been applied, and whose commit has not. */
-  get migratingNode(): string | undefined {
+  private get migratingNode(): string | undefined {
     return findMigratingNode(this.options.engine.applier.getAcceptanceState(0));
   }
 
   status(): Pick<NodeStatus, "migration"> {
-    const node = this.migratingNode ?? (this.isPending ? this.options.engine.nodeId : undefined);
+    const node = this.migratingNode ?? (this.localPhase !== "none" ? this.options.engine.nodeId : undefined);
     if (node === undefined) return {};
     const { jobs, receiver: { arrived, isBlocked } } = this;
     const [bytes, totalBytes] = [arrived?.bytes ?? 0, arrived?.packedBytes ?? 0];
@@ -187,9 +193,8 @@ export class Migrations implements LeaseMigrations {
       if (this.pending !== undefined) this.chooseRoute(this.pending, now);
     }
     const { migratingNode } = this;
-    // The main lease follows an auxiliary's migration, up to and including its end.
-    if (engine.isPublishingPaused) this.options.lease.site.wakeMain();
-    engine.isPublishingPaused = this.pending !== undefined;
+    // The main lease follows an auxiliary's migration. `load` reports its end.
+    if (this.pending !== undefined) this.options.lease.site.wakeMain();
     if (this.decided !== undefined && engine.publishers[0]?.kind === "ready" && !engine.capture.isBetweenBatches(0)) {
       engine.restartPublishers("a migration has interrupted a batch");
     }
@@ -219,6 +224,7 @@ export class Migrations implements LeaseMigrations {
       this.decided = undefined;
     }
     if (pending !== undefined) this.withdrawnInEpoch = undefined;
+    else if (this.pending !== undefined) this.options.lease.site.wakeMain();
     [this.pending, this.appliedImage, this.readAt] = [pending, appliedImage, this.describeScan()];
     engine.applier.hasPendingMigration = pending !== undefined;
   }
@@ -304,7 +310,7 @@ export class Migrations implements LeaseMigrations {
       return this.sender.advance(ticket, false);
     }
     const { epoch } = engine.publishers[0]!;
-    const isAbandoned = !this.isPending &&
+    const isAbandoned = this.localPhase === "none" &&
       findMigratingNode(this.options.link.subscribers[0]!.origins) === engine.nodeId;
     if (!isAbandoned || this.withdrawnInEpoch === epoch) return;
     this.withdrawnInEpoch = epoch;

@@ -69,7 +69,7 @@ export const LEASE: readonly Mutant[] = [
     "revoked lease not rewound",
     "a revoked node discards its unconfirmed writes",
     "replication/lease/fence",
-    "if (isBusy || migrations.isPending || this.hasLocalChanges()) {",
+    'if (isBusy || migrations.state.local !== "none" || this.hasLocalChanges()) {',
     "if (isBusy) {",
   ),
   mutant(

@@ -5,7 +5,7 @@ import { type ObstacleOptions, Obstacles } from "../../../../src/replication/lea
 
 test("a request waits for as long as its node makes progress with a migration", () => {
   let now = 0;
-  const migrations = { isApplying: true, progressAt: 0 };
+  const migrations = { allows: (activity: string) => activity !== "catch up", progressAt: 0 };
   const rejections: string[] = [];
   const obstacles = new Obstacles({
     runtime: { clock: { now: () => now } },
