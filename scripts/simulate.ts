@@ -40,13 +40,13 @@ const TESTED_PATHS = ["src", "tests/harness/simulation"];
 /** Applies to every history in this run, and is passed on to worker processes. */
 const MODE_FLAGS = ["--heal", "--lease", "--site"].filter((flag) => process.argv.includes(flag));
 
-const simulate = (options: HistoryOptions): Promise<HistoryResult> =>
-  runHistory({
-    ...options,
-    resyncs: MODE_FLAGS.length > 0,
-    leases: MODE_FLAGS.includes("--lease"),
-    site: MODE_FLAGS.includes("--site"),
-  });
+const MODE = {
+  resyncs: MODE_FLAGS.length > 0,
+  leases: MODE_FLAGS.includes("--lease"),
+  site: MODE_FLAGS.includes("--site"),
+};
+
+const simulate = (options: HistoryOptions): Promise<HistoryResult> => runHistory({ ...options, ...MODE });
 const print = (line: string) => void process.stdout.write(`${line}\n`);
 
 async function main(): Promise<number> {
@@ -117,7 +117,7 @@ async function runWorker(first: number, seeds: number, stride: number, seconds: 
 
 async function runUntilFailure(seeds: readonly number[], focus: Focus | undefined): Promise<number> {
   for (const seed of seeds) {
-    if (focus !== undefined && !hasFocus(seed, focus)) continue;
+    if (focus !== undefined && !hasFocus({ seed, ...MODE }, focus)) continue;
     const { failure } = await simulate({ seed });
     if (failure === undefined) continue;
     print(JSON.stringify({ seed, failure }));

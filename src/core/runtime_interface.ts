@@ -1,4 +1,5 @@
 /** Defines the clock, randomness, logging and file monitoring, so that tests and the simulation can replace them. */
+import type { Database } from "./database_interface.ts";
 
 export interface Clock {
   /** Returns a monotonic time in milliseconds. */
@@ -91,6 +92,8 @@ export interface FileOpenWatcher {
 
 /** The system services that a node uses. */
 export interface Runtime {
+  /** Lets the simulator inject faults into the connection of a migration's job. */
+  readonly wrapConnection?: (db: Database, job: { readonly name: string; readonly input: unknown }) => Database;
   readonly clock: Clock;
   readonly random: Random;
   readonly log: Log;

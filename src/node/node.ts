@@ -100,8 +100,6 @@ export class RunningNode implements Node {
   id = "";
   /** Overrides the frame size that capture uses. */
   protected readonly frameBytes: number | undefined = undefined;
-  /** If false, the node replicates migrations as it does beside nodes of version 0.6. */
-  protected readonly copiesMigrations: boolean = true;
   private readonly options: Settings;
   readonly failed: Promise<MarmotError>;
   readonly changes: Node["changes"];
@@ -272,7 +270,7 @@ export class RunningNode implements Node {
       frameBytes: this.frameBytes,
       maySendVersion5: () => this.messageVersion.isSupported(),
       maySendVersion7: () => this.basisVersion.isSupported(),
-      maySendImages: this.copiesMigrations ? () => this.imageVersion.decide() : undefined,
+      maySendImages: () => this.imageVersion.decide(),
       lease: this.writeLease,
       // A cluster's first leased write needs both results.
       listOldNodes: () => this.basisVersion.listOldNodes().then(() => this.messageVersion.listOldNodes()),

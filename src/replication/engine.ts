@@ -77,8 +77,6 @@ export interface EngineOptions {
   readonly mayRepairForeignKeys?: () => boolean;
   /** True for a copy that only replays messages. Apply then adds no entries, because they would never be published. */
   readonly isReplaying?: boolean;
-  /** Records the application's schema changes, so that they can be sent as images. */
-  readonly copiesMigrations?: boolean;
 }
 
 const EMPTIED_TABLE_PROBLEM = {
@@ -288,7 +286,7 @@ export class Engine {
       lastScannedSeq: (table) => this.capture.getScannedSeq(fold(table)),
       ids: this.ids,
       change,
-      migrations: this.options.copiesMigrations && !this.isReadOnly ? "tracked" : undefined,
+      migrations: !this.options.isReplaying && !this.isReadOnly ? "tracked" : undefined,
     };
     const result = this.partialInstall?.resume(request, maxStatements) ?? install(db, request, maxStatements);
     this.partialInstall = "isPartial" in result ? result : undefined;
@@ -325,8 +323,8 @@ export class Engine {
 
   /** Call it when the node has adopted its first cluster schema. */
   checkTracking(): void {
-    const { db, copiesMigrations = false } = this.options;
-    this.tracksMigrations = this.capture.skipsCounting = copiesMigrations && !this.isReadOnly && mayCopyMigrations(db);
+    const { db, isReplaying } = this.options;
+    this.tracksMigrations = this.capture.skipsCounting = !isReplaying && !this.isReadOnly && mayCopyMigrations(db);
   }
 
   /** Prepares for `install` after a migration's job has rewritten the tables and change logs on its own connection. */

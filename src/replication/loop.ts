@@ -68,8 +68,8 @@ export interface ReplicationOptions extends Pick<LeaseProtocolOptions, "lease" |
   /** Returns true if every node is known to read message version 5. It is cheap, and checks again if necessary. */
   readonly maySendVersion5: () => boolean;
   readonly maySendVersion7: () => boolean;
-  /** See `MigrationsOptions`. Without it, migrations always use the registry. */
-  readonly maySendImages: (() => boolean | undefined) | undefined;
+  /** See `MigrationsOptions`. */
+  readonly maySendImages: () => boolean | undefined;
   /** Called after a step that saw a commit by any process, or a change of the schema, a cursor or the connection. */
   readonly onActivity: () => void;
   /** Called when another process publishes with this node's ID. */
@@ -162,7 +162,6 @@ export class Replication {
       receives: (shard) => link.subscribers[shard]?.stopped.reason === undefined,
       wake,
       mayRepairForeignKeys: readOnly ? undefined : () => schema.isReplicated || options.maySendVersion5(),
-      copiesMigrations: options.maySendImages !== undefined,
     });
     const shared = { db, runtime, problems, engine, schema, link, commits, gaps, inCommitWindow, wake };
     const rescan = () => this.captureScheduler.requestScan();
@@ -250,7 +249,6 @@ export class Replication {
       },
       commits: this.commits,
       settings: { dbPath, folder, request: { patterns: { include, exclude, fixedColumns }, rowidTables, readOnly } },
-      maySendImages: options.maySendImages ?? (() => false),
       wake: () => this.alarm.ring(),
       resync: (reason) => options.leftBehind(reason, false),
       reload: () => {

@@ -4,6 +4,7 @@
  */
 import { statSync } from "node:fs";
 import { isMainThread, parentPort, Worker, workerData } from "node:worker_threads";
+import type { Runtime } from "../../core/runtime_interface.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { disableAutoCheckpoint, disableCheckConstraints, prepareCheckpoint } from "../../sqlite/driver/pragmas.ts";
@@ -36,11 +37,15 @@ export function needsThread(paths: readonly string[], imageBytes = 0): boolean {
   return sizes.reduce((sum, size) => sum + size, imageBytes) > MAX_INLINE_BYTES;
 }
 
-export function runJob<Name extends JobName>(job: Job<Name>, busyTimeoutMs: number): JobOutcome<Name> {
+export function runJob<Name extends JobName>(
+  job: Job<Name>,
+  busyTimeoutMs: number,
+  wrap?: Runtime["wrapConnection"],
+): JobOutcome<Name> {
   using db = openDatabase(job.dbPath, { busyTimeoutMs });
   disableCheckConstraints(db);
   disableAutoCheckpoint(db);
-  const context: JobContext = { ...job, db, events: [] };
+  const context: JobContext = { ...job, db: wrap?.(db, job) ?? db, events: [] };
   const result = JOBS[job.name](context, job.input as never) as JobResult<Name>;
   return { result, events: context.events };
 }

@@ -15,7 +15,7 @@ const MAX_INLINE_TABLES = 20;
 
 export interface MigrationJobsOptions {
   readonly settings: JobSettings;
-  readonly runtime: Pick<Runtime, "clock" | "log">;
+  readonly runtime: Pick<Runtime, "clock" | "log" | "wrapConnection">;
   readonly problems: Problems;
   readonly engine: Pick<LeaseEngine, "installed">;
   /** Discards what the engine has cached about the schema and the change logs. Throws if the database is locked. */
@@ -89,13 +89,13 @@ export class MigrationJobs {
     imageBytes: number,
     onResult?: (result: JobResult<Name>) => void,
   ): Promise<void> {
-    const { settings, problems, wake, runtime: { clock, log } } = this.options;
+    const { settings, problems, wake, runtime: { clock, log, wrapConnection } } = this.options;
     const job = { ...settings, name, input };
     this.current = name;
     const start = this.startedAt = clock.now();
     try {
       const isLarge = this.hasLargeSchema || needsThread([settings.dbPath, `${settings.dbPath}-wal`], imageBytes);
-      const { result, events } = isLarge ? await runJobInThread(job) : runJob(job, BUSY_MS);
+      const { result, events } = isLarge ? await runJobInThread(job) : runJob(job, BUSY_MS, wrapConnection);
       for (const event of events) problems.recordEvent(...event);
       log.debug("migration job completed", { job: name, ms: Math.round(clock.now() - start) });
       onResult?.(result);

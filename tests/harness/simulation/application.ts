@@ -45,7 +45,8 @@ export class Application {
   /** Runs the statements in a transaction. The returned function commits it, or rolls it back. */
   begin(sql: string): (commits: boolean) => boolean {
     const { app } = this.node.file;
-    app.exec(`BEGIN IMMEDIATE; ${sql}`);
+    // The query refreshes the cached schema, as in `changeSchema`.
+    app.exec(`BEGIN IMMEDIATE; SELECT 1 FROM sqlite_schema LIMIT 1; ${sql}`);
     const lock = this.heldLock = {};
     return (commits) => {
       if (this.heldLock !== lock) return false;

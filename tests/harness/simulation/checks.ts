@@ -64,8 +64,17 @@ function findCursorMessages(
         `the cursor of ${node.name} is at message ${cursor.sequence} of shard ${shard}, which never existed`,
       );
     }
-    return stored;
+    return findAppliedImage(world, node, stored) ?? stored;
   });
+}
+
+/** Returns the next message if it commits an image that has taken effect. The cursor follows in another transaction. */
+function findAppliedImage(world: World, { file }: SimulatedNode, cursor: StoredMessage): StoredMessage | undefined {
+  if (world.model.images.size === 0) return undefined;
+  let next = world.broker.streams[0]!.tip;
+  while (next !== undefined && next.previous !== cursor) next = next.previous;
+  const [applied] = file.rows("SELECT value FROM __marmot__node WHERE name = 'applied image'").map(Number);
+  return applied !== undefined && world.model.getOutcome(next).image === applied ? next : undefined;
 }
 
 /** Returns true while a clone contains changes from its source that its cursors have not yet passed. */
@@ -100,7 +109,7 @@ function checkAgainstModel(
  * (I5).
  * @returns the pending entries of the tables that do not migrate, with their original values
  */
-function checkNoEcho(world: World, node: SimulatedNode, { stamps: effects }: FileSummary): Entry[] {
+export function checkNoEcho(world: World, node: SimulatedNode, { stamps: effects }: FileSummary): Entry[] {
   const stamps = effects.map((effect) => effect.replace(WITHDRAWN_SUFFIX, ""));
   const others = node.file.migratingPending();
   const isNew = (stamp: string) => !world.entries.has(stamp);

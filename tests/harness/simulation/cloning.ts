@@ -29,14 +29,14 @@ export function cloneNode(
   const asleep = Promise.withResolvers<void>();
   const ahead = new Set(node.ahead);
   let [isCopied, hasPending, changes] = [false, false, 0];
-  // A copy with a partially applied batch is discarded and taken again, so record the state of each attempt.
+  // A copy with a partially applied batch or a migration is taken again, so record the state of each attempt.
   const recordAttempt = () => {
     if (isCopied) return;
     const pending = node.file.allPending();
     for (const { stamp } of pending) ahead.add(stamp);
     hasPending ||= pending.length > 0;
     changes = node.changes;
-    isCopied = !isPartiallyApplied(node);
+    isCopied = !isPartiallyApplied(node) && !isMigrating(node);
   };
   recordAttempt();
   const { signal } = node.cloneAbort;
@@ -78,6 +78,12 @@ export async function clonePeer(node: SimulatedNode, to: string): Promise<void> 
   node.wasResynced = true;
   world.entries.copyUncaptured(other.migrationModel, node.migrationModel);
   world.counters.add("resync copies");
+}
+
+function isMigrating({ world: { scenario }, file }: SimulatedNode): boolean {
+  const sql = `SELECT 1 FROM __marmot__node, pragma_schema_version WHERE name = 'pending migration'
+    OR name GLOB 'lease *' AND value GLOB '*isMigrating*' OR name = 'schema' AND value + 0 < schema_version`;
+  return scenario.hasLeases === true && scenario.replicatesSchema && file.rows(sql).length > 0;
 }
 
 function isHealthy({ alive }: SimulatedNode): boolean {

@@ -202,7 +202,7 @@ function checkNoWriteLost(world: World, nodes: readonly SimulatedNode[], entries
       const lost = world.entries.get(stamp);
       const isPatch = lost.patch !== undefined || lost.updatedId !== undefined;
       if (!isPatch || !(wasResynced || remoteDeletes.some((deleted) => mayDeleteRow(deleted, lost)))) {
-        throw new Violation(`a write on ${name} was lost: ${stamp}`);
+        throw new Violation(`a write on ${name} was lost: ${lost.table} ${lost.values} (${stamp})`);
       }
       world.counters.add("patches withdrawn");
     }

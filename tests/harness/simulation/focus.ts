@@ -8,6 +8,7 @@ export const FOCUSES = {
   truncation: ({ weights }) => weights.loseTail! > 0,
   rollback: ({ weights }) => weights.travel! > 0,
   "two UNIQUE columns": ({ sql }) => sql.some((statement) => statement.includes("v UNIQUE, w UNIQUE")),
+  image: ({ replicatesSchema }) => replicatesSchema,
 } satisfies Record<string, (scenario: Scenario) => boolean>;
 
 export type Focus = keyof typeof FOCUSES;

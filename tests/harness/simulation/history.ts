@@ -90,8 +90,8 @@ process.on("uncaughtException", (error) => {
 });
 
 /** Returns whether a seed's history belongs to a class, without running it. */
-export function hasFocus(seed: number, focus: Focus): boolean {
-  return FOCUSES[focus](drawSetting(seed, new Random(seed), false));
+export function hasFocus(options: HistoryOptions, focus: Focus): boolean {
+  return drawSettings(options, new Random(options.seed)).some(FOCUSES[focus]);
 }
 
 function drawSetting(seed: number, random: Random, resyncs: boolean): Scenario {
@@ -133,9 +133,21 @@ function drawSettings({ seed, resyncs = false, leases, site }: HistoryOptions, r
   return [seed % BACKGROUND_SEED_INTERVAL === 0 ? withBackgroundWrites(setting) : setting];
 }
 
+/** A migration's job has no runtime. The stable IDs that it draws affect the image's size, and thus its chunks. */
+function seedGlobalRandomness(seed: number): Disposable {
+  const random = new Random(seed + 1);
+  const value = (bytes: Uint8Array) => {
+    for (const index of bytes.keys()) bytes[index] = random.below(256);
+    return bytes;
+  };
+  Object.defineProperty(crypto, "getRandomValues", { value, configurable: true });
+  return { [Symbol.dispose]: () => void Reflect.deleteProperty(crypto, "getRandomValues") };
+}
+
 export async function runHistory(options: HistoryOptions): Promise<HistoryResult> {
   const { seed, steps, trace, resyncs = false, site = false } = options;
   const random = new Random(seed);
+  using _randomness = seedGlobalRandomness(seed);
   const settings = drawSettings(options, random);
   const setting = settings[0]!;
   const folder = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "marmot-sim-"));

@@ -1,7 +1,7 @@
 /**
  * Runs requests under the write lease, and checks its guarantees. A request creates the next numbered issue and
  * increments a counter, or only reads that counter. Some commit after their response, hang in their transaction or
- * create an index. A request ends with its Marmot process, as under `marmot run`. In a site, it first reads or
+ * migrate. A request ends with its Marmot process, as under `marmot run`. In a site, it first reads or
  * writes each of the other databases.
  */
 import {
@@ -13,11 +13,12 @@ import {
 import { decodeFrame } from "../../../src/wire/message_codec.ts";
 import type { Random } from "../random.ts";
 import { BACKGROUND_TABLES, BackgroundWrites } from "./background_writes.ts";
+import { ARTICLE_SQL, LeasedMigrations } from "./leased_migrations.ts";
 import type { Machine } from "./machine.ts";
 import type { SimulatedNode } from "./node.ts";
 import type { SimulatedProcess } from "./process.ts";
 import type { Scenario } from "./scenario.ts";
-import { twoColumnTable } from "./tables.ts";
+import { type TableSpec, twoColumnTable } from "./tables.ts";
 import { never } from "./virtual_time.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
@@ -51,13 +52,25 @@ const REGISTRY_INTERVAL = 3;
 const NOTIFICATION_DELAY_MS = 2_000;
 /** In such a history, one write in this many migrates. */
 const MIGRATION_INTERVAL = 5;
+/** Splits an image into a few chunks. */
+const MIN_IMAGE_PAYLOAD_BYTES = 700;
 /** Without faults, a request that hangs must lose the lease within this time while another node waits. */
 const MAX_HANG_MS = 60_000;
 const HANG_POLL_MS = 500;
 
 const IS_FENCED_SQL =
   `SELECT 1 FROM __marmot__node WHERE name = 'lease ' || (SELECT value FROM __marmot__node WHERE name = 'id')
-  AND value ->> '$.fence.ticket' > coalesce((SELECT value + 0 FROM __marmot__node WHERE name = 'settled ticket'), 0)`;
+  AND value ->> '$.fence.ticket' > coalesce((SELECT value + 0 FROM __marmot__node WHERE name = 'settled ticket'), 0)
+  OR name = 'pending migration' AND value ->> '$.isDiscarded'`;
+
+/** An image copies a table with NULL in a key, including rows that the reference model counts as one. */
+function withoutNullKeys(table: TableSpec): TableSpec {
+  const value = (column: string, random: Random) => {
+    const drawn = table.value(column, random);
+    return drawn === "NULL" && table.key.includes(column) ? "0" : drawn;
+  };
+  return { ...table, value };
+}
 
 /** Turns a history without migrations into one with leased requests. */
 export function withLeases(scenario: Scenario, random: Random): Scenario {
@@ -70,8 +83,9 @@ export function withLeases(scenario: Scenario, random: Random): Scenario {
     hasLeases: true,
     shards: 1,
     steps: scenario.steps + 6,
-    tables: [...scenario.tables, ...REQUEST_TABLES],
-    sql: [...scenario.sql, ...REQUEST_TABLES.flatMap(({ sql }) => sql)],
+    tables: [...hasRegistry ? scenario.tables.map(withoutNullKeys) : scenario.tables, ...REQUEST_TABLES],
+    sql: [...scenario.sql, ...REQUEST_TABLES.flatMap(({ sql }) => sql), ...hasRegistry ? [ARTICLE_SQL] : []],
+    maxPayload: Math.max(scenario.maxPayload, hasRegistry ? MIN_IMAGE_PAYLOAD_BYTES : 0),
     weights: {
       ...weights,
       write: 12,
@@ -86,7 +100,7 @@ export function withLeases(scenario: Scenario, random: Random): Scenario {
   };
 }
 
-/** Returns true from the commit that applies a node's revocation until it has rewound, or has found that it need not. */
+/** Returns true from the commit that revokes a node or discards its migration, until it has rewound or need not. */
 export function isFenced({ world, file }: SimulatedNode): boolean {
   return world.scenario.hasLeases === true && file.rows(IS_FENCED_SQL).length > 0;
 }
@@ -126,8 +140,7 @@ export class LeaseChecker {
   /** The issue number that each request has committed. */
   private readonly committed = new Map<number, { readonly number: number; readonly node: SimulatedNode }>();
   private readonly confirmed = new Set<number>();
-  /** The indexes that confirmed requests have created. */
-  private readonly indexes: string[] = [];
+  private readonly migrations = new LeasedMigrations();
   private hasHung = false;
   private highestConfirmed = 0;
   private followUps = MAX_FOLLOW_UPS;
@@ -206,12 +219,13 @@ export class LeaseChecker {
     const isRunning = () => process?.started === true && !process.dead;
     const count = Number(node.file.rows("SELECT n FROM counter")[0]?.[0] ?? 0);
     const [lastWriter] = node.file.rows(`SELECT n FROM issue WHERE id = ${count}`).map(([n]) => Number(n));
-    const isStale = count < this.highestConfirmed || !this.indexes.every((name) => node.file.has(name));
+    const isStale = count < this.highestConfirmed;
+    const difference = scenario.replicatesSchema ? this.migrations.compare(node) : "";
     world.trace(node.name, () => `request ${id} reads ${count}`);
     const migrates = scenario.replicatesSchema && random.below(MIGRATION_INTERVAL) === 0 && !this.isDrilling;
-    const index = migrates ? `migration_${id}` : undefined;
-    const sql = `REPLACE INTO issue VALUES (${count + 1}, ${id}); REPLACE INTO counter VALUES (1, ${count + 1})` +
-      (index === undefined ? "" : `; CREATE INDEX ${index} ON issue(n)`);
+    const sql = `REPLACE INTO issue VALUES (${count + 1}, ${id}); REPLACE INTO counter VALUES (1, ${count + 1}); ` +
+      (scenario.replicatesSchema && isWrite ? this.migrations.draw(node, id, migrates) : "");
+    if (isWrite) world.trace(node.name, () => `  ${sql}`);
     const end = isWrite ? node.application.begin(this.background.insertSql(id) + sql) : undefined;
     const commit = () => {
       if (!end?.(isRunning())) return;
@@ -220,11 +234,11 @@ export class LeaseChecker {
     };
     const confirm = () => {
       if (isStale) throw new Violation(`lease: the confirmed request ${id} on ${node.name} has read stale data`);
+      if (difference !== "") throw new Violation(`migration: request ${id} has read wrong tables\n${difference}`);
       // What a confirmed request has read must survive too.
       if (lastWriter !== undefined) this.confirmed.add(lastWriter);
       if (!isWrite || !isRunning()) return;
       if (!this.committed.has(id)) throw new Violation(`lease: request ${id} is confirmed before its commit`);
-      if (index !== undefined) this.indexes.push(index);
       this.confirmed.add(id);
       this.highestConfirmed = Math.max(this.highestConfirmed, count + 1);
     };
@@ -303,8 +317,10 @@ export class LeaseChecker {
       throw new Violation(`lease: the result is not serializable: the counter is ${count}, with issues ${[...issues]}`);
     }
     if (isEveryNodeHealthy) this.background.checkResult({ name, file }, this.confirmed);
+    if (this.world.scenario.replicatesSchema) this.migrations.checkResult({ name, file });
     const logged = file.rows(
-      "SELECT loser FROM __marmot__conflicts WHERE table_name = 'issue' AND winner_node = 'unknown' AND loser NOTNULL",
+      "SELECT loser FROM __marmot__conflicts WHERE table_name = 'issue' AND loser NOTNULL " +
+        "AND (winner_node = 'unknown' OR kind = 'skipped')",
     ).map(([frame]) => Number(decodeFrame(frame as Uint8Array)[0]!.changes[0]!.values[1]));
     for (const [id, { node }] of this.committed) {
       if (issues.has(id) && logged.includes(id) && !node.wasRolledBack) {

@@ -2,6 +2,7 @@
 import type { Focus } from "./focus.ts";
 import { type Mutant, mutant } from "./mutant.ts";
 import { APPLY } from "./mutants_apply.ts";
+import { IMAGE } from "./mutants_image.ts";
 import { LEASE } from "./mutants_lease.ts";
 import { MIGRATIONS } from "./mutants_migrations.ts";
 import { PUBLISH } from "./mutants_publish.ts";
@@ -128,6 +129,7 @@ export const MUTANTS: readonly Mutant[] = [
   })),
   ...[...MIGRATIONS, ...MERGE_MIGRATIONS].map((one): Mutant => ({ ...one, focus: "schema" })),
   ...LEASE.map((one): Mutant => ({ ...one, mode: "--lease" })),
+  ...IMAGE.map((one): Mutant => ({ ...one, mode: "--lease", focus: "image" })),
   ...SITE.map((one): Mutant => ({ ...one, mode: "--site" })),
   ...RESTORES.map((one): Mutant => ({ ...one, focus: "restore" })),
   ...BACKUP,

@@ -172,10 +172,10 @@ export class SimulatedNode {
     this.alive?.fileChanged(true);
   }
 
-  /** Generates a stamp on Marmot's connection. Only a direct insert into a change log may need one (I5). */
-  marmotStamp(sql: string): bigint {
+  /** Generates a stamp on Marmot's connection. Only a migration's job or an insert into a change log may need one (I5). */
+  marmotStamp(sql: string, isJob: boolean): bigint {
     const stamp = this.world.stamp();
-    if (sql.startsWith(`INSERT INTO "__marmot__`)) this.world.entries.expect(String(stamp));
+    if (isJob || sql.startsWith(`INSERT INTO "__marmot__`)) this.world.entries.expect(String(stamp));
     else this.world.reportViolation(new Violation(`I5: ${this.name} captured Marmot's own write: ${sql}`));
     return stamp;
   }

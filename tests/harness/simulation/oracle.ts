@@ -9,11 +9,13 @@ import { DatabaseSync, type StatementSync } from "node:sqlite";
 import { CONFLICT_SHAPE } from "../../../src/sqlite/metadata/conflicts.ts";
 import { parseLogName } from "../../../src/sqlite/changelog/triggers.ts";
 import { decodePayload, isRepairRange, isRepairRequest } from "../../../src/wire/gap_repair_codec.ts";
+import { decodeChunk } from "../../../src/wire/image_codec.ts";
 import type { LeaseRecord } from "../../../src/wire/lease_records.ts";
 import { decodeFrame, decodeMessage } from "../../../src/wire/message_codec.ts";
 import { VERIFY_SHAPE } from "../../../src/wire/verify_codec.ts";
 import type { StoredMessage } from "./cluster_broker.ts";
 import { describeEffect, type Entries, type Entry } from "./entries.ts";
+import { isArticleTable } from "./leased_migrations.ts";
 import { literal } from "./literals.ts";
 import { Violation } from "./violation.ts";
 import { isLargerSql } from "./merging.ts";
@@ -22,7 +24,7 @@ interface LastAccepted {
   readonly nonce: string;
   readonly epoch: number;
   readonly number: number;
-  /** True once a revocation or the first leased batch has closed the epoch. */
+  /** True once a revocation, a migration or the first leased batch has closed the epoch. */
   readonly isClosed?: boolean;
 }
 
@@ -30,6 +32,8 @@ interface LastAccepted {
 interface LeaseQueue {
   readonly waiting: readonly { readonly origin: string; readonly ticket: number }[];
   readonly requests: number;
+  /** The ticket whose migration has been announced and has not ended. */
+  readonly migrating?: number | undefined;
 }
 
 /** A shard's acceptance state after a message, and the changes that the message applies. */
@@ -43,6 +47,8 @@ export interface MessageOutcome {
   readonly parts: ReadonlyMap<string, readonly BatchPart[]>;
   /** The entries that take effect at this message, in order. */
   readonly entries: readonly Entry[];
+  /** The ID of the image that the message commits. */
+  readonly image?: number;
   /** Set if the message is a repair request. `table` is the table's original name. */
   readonly request?: { readonly id: string; readonly table: string };
 }
@@ -67,20 +73,26 @@ const EMPTY_OUTCOME: MessageOutcome = {
   entries: [],
 };
 
-/** Returns the lease after an accepted message. A revocation also closes the holder's epoch in `seen`. */
+/** Returns the lease after an accepted message. A revocation or a migration also closes epochs in `seen`. */
 function advanceLease(
-  { waiting, requests }: LeaseQueue,
+  lease: LeaseQueue,
   origin: string,
   record: LeaseRecord | undefined,
   seen: Map<string, LastAccepted>,
 ): LeaseQueue {
+  const { waiting, requests, migrating } = lease;
   const [holder, ...rest] = waiting;
-  const others = waiting.filter((one) => one.origin !== origin);
-  if (record?.kind === "release") return { waiting: others, requests };
-  if (record?.kind === "request" && others.length === waiting.length) {
-    return { waiting: [...waiting, { origin, ticket: requests + 1 }], requests: requests + 1 };
+  if (record?.kind === "migrated" && holder?.origin === origin) return { waiting, requests };
+  if (record?.kind === "migrate" && holder?.origin === origin && migrating !== holder.ticket) {
+    for (const [other, state] of seen) if (other !== origin) seen.set(other, { ...state, isClosed: true });
+    return { ...lease, migrating: holder.ticket };
   }
-  if (record?.kind !== "revoke" || record.ticket !== holder?.ticket) return { waiting, requests };
+  const others = waiting.filter((one) => one.origin !== origin);
+  if (record?.kind === "release") return { ...lease, waiting: others };
+  if (record?.kind === "request" && others.length === waiting.length) {
+    return { ...lease, waiting: [...waiting, { origin, ticket: requests + 1 }], requests: requests + 1 };
+  }
+  if (record?.kind !== "revoke" || record.ticket !== holder?.ticket) return lease;
   seen.set(holder.origin, { ...seen.get(holder.origin)!, isClosed: true });
   return { waiting: rest, requests };
 }
@@ -89,6 +101,8 @@ function advanceLease(
 export class StreamModel {
   private readonly outcomes = new Map<StoredMessage, MessageOutcome>();
 
+  /** The entries that each image stands for, by its ID. */
+  readonly images = new Map<number, readonly Entry[]>();
   /** Maps a shard and a transaction to the stamps that the transaction wrote on that shard. */
   private readonly batches = new Map<string, string>();
   private readonly states = new Map<string, number>();
@@ -139,7 +153,7 @@ export class StreamModel {
     const seen = before.seen.get(origin) ?? { nonce: "", epoch: 0, number: 0 };
     const higher = epoch > seen.epoch && number === 1;
     const next = epoch === seen.epoch && nonce === seen.nonce && number === seen.number + 1 && !seen.isClosed;
-    const { request: _, ...rest } = before;
+    const { request: _, image: __, ...rest } = before;
     const isStale = basis !== undefined && before.leasedBatches.slice(basis).some((holder) => holder !== origin);
     if ((!higher && !next) || isStale) return { ...rest, origin, entries: [] };
     const parts = new Map(before.parts);
@@ -158,6 +172,10 @@ export class StreamModel {
     if (last && kind === "question") {
       const { head } = decodePayload(payload(), isRepairRequest);
       return { ...accepted, entries: [], request: { id: head.id, table: this.originalName(head.shape.table) } };
+    }
+    if (kind === "image" && record?.kind === "migrated") {
+      const image = decodeChunk(frame).id;
+      return { ...accepted, image, entries: this.images.get(image)! };
     }
     if (last && kind === "range") return { ...accepted, entries: this.decodeRange(stored, origin, payload()) };
     const entries = last && kind === "changes" ? this.decodeBatch(batchParts) : [];
@@ -245,7 +263,7 @@ export class StreamModel {
   }
 
   private decodeEntries(frame: Uint8Array): Entry[] {
-    return decodeFrame(frame).filter(({ table }) => !PSEUDO_TABLES.includes(table)).flatMap((
+    return decodeFrame(frame).filter(({ table }) => !PSEUDO_TABLES.includes(table) && !isArticleTable(table)).flatMap((
       { columns, key, changes },
     ) =>
       changes.map(({ op, stamp, values, patch, omitted, isWithdrawn }) => {

@@ -8,6 +8,7 @@ import type { Log, LogFields, Runtime, Watcher } from "../../../src/core/runtime
 import { Random } from "../random.ts";
 import { clonePeer } from "./cloning.ts";
 import { Killed, wrapConnection } from "./connection.ts";
+import { JobObserver } from "./job_observer.ts";
 import { Link, type NetworkFaults } from "./link.ts";
 import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
@@ -46,8 +47,6 @@ export interface ProcessOptions {
 
 class InstrumentedNode extends RunningNode {
   protected override readonly frameBytes: number | undefined;
-  /** The oracle models row changes, not images. tests/property/migration_histories.test.ts covers those. */
-  protected override readonly copiesMigrations = false;
 
   constructor(nodeOptions: NodeOptions, place: NodePlace, lock: NodeLock, private readonly process: SimulatedProcess) {
     super(nodeOptions, place, lock);
@@ -109,6 +108,7 @@ export class SimulatedProcess {
       random: { bytes: (length) => Uint8Array.from({ length }, () => node.world.random.below(256)) },
       log: this.log(),
       watch: () => this.watch(),
+      wrapConnection: (db, job) => this.wrapJob(db, new JobObserver(node, job)),
       openTransactions: () => ({
         reading: () => this.reader(),
         writing: () => node.application.heldLock !== undefined,
@@ -122,8 +122,7 @@ export class SimulatedProcess {
       maxLockMs,
       // Without a policy in the registry, the nodes store the one from `getInitialMergePolicy`.
       merge: "row" as const,
-      // The histories choose their own IDs. tests/property/id_histories.test.ts covers those that SQLite assigns.
-      defaultIds: "manual" as const,
+      usesLease: node.world.scenario.hasLeases,
       runtime,
       connect: () => this.connect(),
     };
@@ -205,7 +204,13 @@ export class SimulatedProcess {
     this.clockOffsetMs += ms;
   }
 
-  wrap(db: Database): Database {
+  private wrapJob(db: Database, job: JobObserver): Database {
+    db.exec("PRAGMA busy_timeout = 0");
+    if (!this.options.node.world.scenario.wal) db.exec("PRAGMA journal_mode = MEMORY");
+    return this.wrap(db, job);
+  }
+
+  wrap(db: Database, job?: JobObserver): Database {
     const { node, speed } = this.options;
     const wrapped = wrapConnection(db, {
       before: (sql, executes) => {
@@ -214,10 +219,11 @@ export class SimulatedProcess {
         node.world.counters.add("statements");
         if (sql === "ROLLBACK") node.world.counters.add("Marmot transactions rolled back");
         node.beforeStatement(sql, executes);
+        if (executes) job?.beforeStatement(sql);
       },
       committed: () => node.marmotCommitted(),
       holder: () => node.application.heldLock,
-      random: (sql) => node.marmotStamp(sql),
+      random: (sql) => node.marmotStamp(sql, job !== undefined),
     });
     this.connections.push(wrapped);
     return wrapped;
