@@ -279,9 +279,11 @@ class Client {
     admission.addEventListener("abort", cancel, { once: true });
     try {
       await holds.enter(claim, signal);
-      const acquiring = claim.use === "named"
-        ? services.acquireNamedLock(claim.name, signal)
-        : services.lease.acquire({ ...claim.use === "worker" ? this.describeWorker(id, claim.name) : claim, signal });
+      const acquiring = claim.use === "named" ? services.acquireNamedLock(claim.name, signal) : services.lease.acquire({
+        ...claim.use === "worker" ? this.describeWorker(id, claim.name) : claim,
+        outlastsStalls: claim.use === "command",
+        signal,
+      });
       const hold: Hold = await acquiring.catch((error) => {
         holds.leave(claim);
         throw error;

@@ -14,6 +14,8 @@ export interface FollowOptions {
   readonly followsWorker?: boolean | undefined;
   /** True for work that waits for Marmot's own commits, which must therefore not be postponed until it ends. */
   readonly awaitsCommits?: boolean | undefined;
+  /** True for work that is costly to repeat. Other nodes then wait longer for a silent holder. */
+  readonly outlastsStalls?: boolean | undefined;
   /** Fails with "moved" as soon as another node offers to run the request. */
   readonly mayForward?: boolean | undefined;
   /** Keeps waiting until the broker has been unreachable for this long, instead of a few seconds. */

@@ -80,7 +80,7 @@ export class Confirmations {
     );
   }
 
-  private listWork(): Work[] {
+  listWork(): Work[] {
     return this.pending.flatMap(({ request }) => request.kind === "leased" ? request.work ?? [] : []);
   }
 

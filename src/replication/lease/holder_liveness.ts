@@ -26,7 +26,8 @@ export class HolderLiveness {
   private observedAt = -Infinity;
   private readonly machines: MachineWatch;
 
-  constructor(private readonly options: HolderLivenessOptions) {
+  /** @param isLocked returns true from when a locked command waits until it is confirmed */
+  constructor(private readonly options: HolderLivenessOptions, private readonly isLocked: () => boolean) {
     this.machines = new MachineWatch(options);
   }
 
@@ -85,7 +86,9 @@ export class HolderLiveness {
     const place = queue.findIndex(({ origin }) => origin === engine.nodeId);
     // All nodes wait for a migration, because they publish nothing until it ends.
     const isMigrating = holder?.isMigrating;
-    const mustBeat = isKeepingLease && (queue.length > 1 || isMigrating || holder!.use === "exclusive");
+    const isLocked = this.isLocked();
+    const mustBeat = isKeepingLease &&
+      (queue.length > 1 || isMigrating || holder!.use === "exclusive" || isLocked || this.heartbeat?.isLocked);
     const mustWatch = holder !== undefined && (place > 0 || place < 0 && (isMigrating || now < this.watchUntil));
     if (!mustBeat || this.heartbeat?.ticket !== holder!.ticket) this.heartbeat = undefined;
     if (
@@ -103,7 +106,7 @@ export class HolderLiveness {
       return watch.step(now, broker);
     }
     const heartbeat = this.heartbeat ??= new Heartbeat(holder!, this.options);
-    const delayMs = heartbeat.step(now, holder!.use, broker);
+    const delayMs = heartbeat.step(now, holder!.use, broker, isLocked);
     const remainingMs = this.getExclusiveMs(now);
     if (holder!.use !== "exclusive") return delayMs;
     if (remainingMs > 0) return Math.min(delayMs, remainingMs);
@@ -121,9 +124,8 @@ export class HolderLiveness {
   takeSilentHolder(now: number): OpenTicket | undefined {
     const { watch, options: { lease: { site } } } = this;
     if (watch === undefined) return undefined;
-    if (!(this.machines.isLost(now, watch.holder) || watch.isSilent || site.mayRevoke(watch.holder))) {
-      return undefined;
-    }
+    const isLost = !watch.mayBeLocked && this.machines.isLost(now, watch.holder);
+    if (!(isLost || watch.isSilent || site.mayRevoke(watch.holder))) return undefined;
     watch.reset(now);
     this.machines.reset(now, watch.holder);
     return watch.holder;

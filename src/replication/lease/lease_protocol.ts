@@ -102,7 +102,10 @@ export class LeaseProtocol implements LeaseSession {
       options.capture.requestImmediateScan();
     });
     this.offers = new Offers(options);
-    this.liveness = new HolderLiveness(options);
+    this.liveness = new HolderLiveness(options, () => {
+      const { waiters, running } = options.lease;
+      return [...waiters, ...running, ...this.confirmations.listWork()].some(({ outlastsStalls }) => outlastsStalls);
+    });
     this.lateCommits = new LateCommits(options);
     this.faults = new WriteFaults({
       isStorageFailing: () => options.stepErrors.isFailing || findFullDisk(options.place) !== undefined,

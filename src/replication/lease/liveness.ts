@@ -8,7 +8,7 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import type { LeaseUse } from "../../core/write_lease_interface.ts";
 import type { OpenTicket } from "../../wire/lease_records.ts";
 
-/** The holder's ticket and the time on its clock at which it sent the heartbeat. */
+/** The holder's ticket, the time on its clock at which it sent the heartbeat, and a 1 during a locked command. */
 const HEARTBEAT_KEY = textKey("write-lease.heartbeat");
 
 /**
@@ -20,7 +20,7 @@ export const SHARED_TIMES = { heartbeatMs: 1_000, probeMs: 500, silenceMs: 3_000
 const EXCLUSIVE_TIMES = { heartbeatMs: 3_000, probeMs: 2_000, silenceMs: 15_000, recoveryMs: 6_000 };
 const getTimes = (use: LeaseUse) => use === "exclusive" ? EXCLUSIVE_TIMES : SHARED_TIMES;
 
-/** Revoking a migration wastes all of its work, and its disk writes can stall the holder for seconds. */
+/** Revoking a migration or a locked command wastes all of its work, and its disk writes can stall the holder for seconds. */
 const MIGRATION_SILENCE_MS = 15_000;
 /** An exclusive holder stops its application after this time without a heartbeat, before a standby starts its own. */
 export const EXCLUSIVE_TIMEOUT_MS = 12_000;
@@ -53,8 +53,11 @@ export interface LivenessOptions {
 export class Heartbeat {
   /** The time at which the last successful heartbeat was sent. */
   reachedAt = -Infinity;
+  /** True if the last successful heartbeat has announced a locked command. */
+  isLocked = false;
   readonly ticket: number;
   private nextAt: number;
+  private wasLockSent = false;
 
   constructor({ ticket, use }: OpenTicket, private readonly options: LivenessOptions) {
     this.ticket = ticket;
@@ -62,11 +65,14 @@ export class Heartbeat {
   }
 
   /** Returns the time until the next call is due, in milliseconds. */
-  step(now: number, use: LeaseUse, { registry, streams }: Broker): number {
-    if (now < this.nextAt) return this.nextAt - now;
+  step(now: number, use: LeaseUse, { registry, streams }: Broker, isLocked: boolean): number {
+    const isNews = isLocked !== this.wasLockSent && this.nextAt < Infinity;
+    if (now < this.nextAt && !isNews) return this.nextAt - now;
+    this.wasLockSent = isLocked;
     const { runtime: { log }, wake } = this.options;
     this.nextAt = Infinity;
-    HEARTBEAT_KEY.set(registry, `${this.ticket} ${Math.round(now)}`).then(() => {
+    HEARTBEAT_KEY.set(registry, `${this.ticket} ${Math.round(now)}${isLocked ? " 1" : ""}`).then(() => {
+      this.isLocked = isLocked;
       if (streams[0]!.connected) this.reachedAt = Math.max(this.reachedAt, now);
       return getTimes(use).heartbeatMs;
     }, (error) => {
@@ -84,6 +90,8 @@ export class Heartbeat {
 export class HolderWatch {
   /** True if the ticket should be revoked. */
   isSilent = false;
+  /** True unless the holder is known to run no locked command. Its ticket does not tell one from a worker. */
+  mayBeLocked: boolean;
   private silentSince: number;
   /** The last time at which a sign of life arrived, or could not have. */
   private listeningSince = -Infinity;
@@ -95,6 +103,7 @@ export class HolderWatch {
 
   /** @param ahead the number of waiting nodes ahead of this one. They get the first chance to revoke. */
   constructor(readonly holder: OpenTicket, ahead: number, private readonly options: LivenessOptions) {
+    this.mayBeLocked = holder.use === "command";
     this.silentSince = options.runtime.clock.now() + ahead * SHARED_TIMES.silenceMs;
     this.nextProbeAt = this.silentSince + SHARED_TIMES.probeMs;
   }
@@ -128,12 +137,12 @@ export class HolderWatch {
     if (now < this.nextProbeAt) return this.nextProbeAt - now;
     const { runtime: { clock, log }, wake } = this.options;
     const { probeMs, silenceMs: usualMs, recoveryMs } = getTimes(this.holder.use);
-    const silenceMs = this.holder.isMigrating ? MIGRATION_SILENCE_MS : usualMs;
     this.nextProbeAt = Infinity;
     this.probe(now, broker).catch((error) => {
       log.debug("failed to check the write lease's holder", { error: String(error) });
       this.recordOutage(clock.now());
     }).then(() => {
+      const silenceMs = this.holder.isMigrating || this.mayBeLocked ? MIGRATION_SILENCE_MS : usualMs;
       const limit = Math.max(this.silentSince + silenceMs, this.listeningSince + recoveryMs);
       const untilLimitMs = limit + SILENCE_ROUND_TRIPS * this.roundTripMs - now;
       this.isSilent = untilLimitMs <= 0;
@@ -154,7 +163,8 @@ export class HolderWatch {
     this.roundTripMs = Math.min(this.roundTripMs, end - start);
     const wasSlow = end - start > SLOW_PROBE_ROUND_TRIPS * this.roundTripMs + SLOW_PROBE_MS;
     if (wasSlow) this.recordOutage(end);
-    const [ticket, stamp] = (value ?? "").split(" ").map(Number);
+    const [ticket, stamp, locked] = (value ?? "").split(" ").map(Number);
+    this.mayBeLocked = this.holder.use === "command" && ticket === this.holder.ticket && locked === 1;
     const isNew = this.heartbeat !== undefined && value !== this.heartbeat.value;
     if (isNew && ticket === this.holder.ticket) this.recordSign("heartbeat", stamp!, end);
     this.probedAt = end;

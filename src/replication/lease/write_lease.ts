@@ -155,6 +155,7 @@ export class NodeWriteLease implements WriteLease {
       followsWorker,
       isSuspended,
       awaitsCommits: waiter.awaitsCommits,
+      outlastsStalls: waiter.outlastsStalls,
       since: this.clock.now(),
       schemaVersion,
       lost: new AbortController(),

@@ -8,7 +8,7 @@ import { CommandLease } from "../../../../src/cli/supervisor/once.ts";
 import type { Registry } from "../../../../src/core/broker_interface.ts";
 import type { Runtime } from "../../../../src/core/runtime_interface.ts";
 import { startNode } from "../../../../src/node/node.ts";
-import { EXCLUSIVE_TIMEOUT_MS, HolderWatch } from "../../../../src/replication/lease/liveness.ts";
+import { EXCLUSIVE_TIMEOUT_MS, Heartbeat, HolderWatch } from "../../../../src/replication/lease/liveness.ts";
 import { OwnMessages } from "../../../../src/replication/lease/own_messages.ts";
 import { systemClock, systemRuntime } from "../../../../src/runtime/system_runtime.ts";
 import { encodeMessage } from "../../../../src/wire/message_codec.ts";
@@ -156,6 +156,23 @@ test("a broker election does not delay the replacement of an exclusive holder", 
 test("an exclusive holder has time to reconnect after an election, and more after a long outage", async () => {
   assert.equal(await watchThroughOutage(14_000, 19_500), Infinity);
   assert.equal(await watchThroughOutage(60_000, 72_000), Infinity);
+});
+
+test("a silent holder has 15 seconds during a locked command, and 3 seconds with only workers", async () => {
+  const measureSilence = async (...lockStates: boolean[]) => {
+    const [time, store, base] = [{ now: 0 }, new MemoryKeyValueStore(), memoryBroker(new MemoryStream("changes-1"))];
+    const change: Registry["change"] = (key, update) => Promise.resolve(store.change(key, update));
+    const broker = { ...base, registry: { ...base.registry, change } };
+    const holder = { origin: "a", ticket: 1, use: "command" } as const;
+    const options = { runtime: createRuntime(time), wake() {} };
+    const [heartbeat, watch] = [new Heartbeat(holder, options), new HolderWatch(holder, 0, options)];
+    for (const isLocked of lockStates) await setImmediate(heartbeat.step(0, holder.use, broker, isLocked));
+    while (!watch.isSilent) await setImmediate(watch.step(time.now += 500, broker));
+    return time.now;
+  };
+  assert.equal(await measureSilence(false, true), 15_000);
+  assert.equal(await measureSilence(false), 3_000);
+  assert.equal(await measureSilence(true, false), 3_000);
 });
 
 test("messages that wait behind each other count from when the broker stored them", () => {
