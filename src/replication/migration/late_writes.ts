@@ -126,15 +126,19 @@ export class LateWrites {
     return table !== undefined && fitChange(this.context.db, table, schema.encoding, change);
   }
 
-  private rejectEntry(shape: TableShape, { op, values }: ClassifiedEntry): void {
+  private rejectEntry(shape: TableShape, { op, values, stamp }: ClassifiedEntry): void {
     const change = op === OP_DELETE ? createDelete(shape.key.map((index) => values[index]!)) : createUpsert(values);
-    this.reject(shape, change, this.installed.nodeId);
+    this.reject(shape, { ...change, stamp }, this.installed.nodeId);
   }
 
   private reject(shape: TableShape, change: Change, node: string): void {
     const time = readPositions(this.context.db).get(0)?.time ?? 0;
     const conflict = describeSkippedChange(shape, change, { node, time }, this.installed.nodeId);
-    this.misfits.set(conflict.id, conflict);
+    // Another node, or a later migration, may discard another row with the same key.
+    this.misfits.set(conflict.id, {
+      ...conflict,
+      id: `${conflict.id}-${BigInt.asUintN(32, change.stamp).toString(16)}`,
+    });
   }
 
   /** Stores the conflicts, and reports what needs an operator. */
