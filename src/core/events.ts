@@ -90,6 +90,12 @@ export const EVENTS = {
     level: "warn",
     message: "a migration's rows arrived without firing the triggers that fill this unreplicated table; refill it",
   },
+  localRowsSetAside: {
+    code: "local_rows_set_aside",
+    name: "local rows set aside",
+    level: "warn",
+    message: "rows of unreplicated tables do not fit a migration and were removed; the file has the former tables",
+  },
   rewindOverflowed: {
     code: "rewind_overflowed",
     name: "discarded rows exceed the conflict log",
@@ -102,7 +108,7 @@ export const EVENTS = {
     code: "resync_started",
     name: "the streams have left this node behind: it gets its state from another one",
     level: "warn",
-    message: "node is behind the stream's retention window; resyncing from another node",
+    message: "node cannot catch up from the stream; resyncing from another node",
   },
   replicaResyncStarted: {
     code: "replica_resync_started",

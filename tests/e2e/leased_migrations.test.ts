@@ -288,3 +288,41 @@ test("the wait for a confirmation does not time out during a command's first tra
   }
   await Promise.all([confirmed, hold.release()]);
 });
+
+test("rows of excluded tables that violate a new constraint are set aside, by an image and by a resync", async () => {
+  const tables = ["visit", "hit", "score"];
+  const schema = [SHOP, ...tables.map((table) => `CREATE TABLE ${table}(id INTEGER PRIMARY KEY, path)`)].join(";");
+  await using cluster = await startMigratingCluster(schema, new Array(3).fill({ exclude: tables }));
+  const { nodes: [a, b, c] } = cluster;
+  for (const { app } of [b, c]) {
+    for (const table of tables) app.exec(`INSERT INTO ${table} VALUES (1, '/'), (2, '/'), (3, '/about')`);
+  }
+  await c.stop();
+  await a.lock(`CREATE UNIQUE INDEX visit_path ON visit(path); INSERT INTO coupon VALUES ('SALE');
+    ${rebuild("hit", "id INTEGER PRIMARY KEY, path UNIQUE", "*")};
+    ${rebuild("score", "id, path INTEGER PRIMARY KEY", "*")}`);
+  await b.lock("");
+  await purgeStream(cluster.server);
+  await c.start();
+  for (const node of [b, c]) {
+    await cluster.until("the migration has arrived", () => node.events.includes("local_rows_set_aside"));
+    assert.deepEqual(node.column("SELECT code FROM coupon"), ["SALE"]);
+    assert.deepEqual(tables.map((table) => node.column(`SELECT id FROM ${table} ORDER BY id`)), [[1, 3], [1, 3], []]);
+    const { fields } = node.log.entries.find(({ fields }) => fields.code === "local_rows_set_aside")!;
+    using saved = openDatabase(String(fields.file));
+    for (const table of tables) assert.equal(saved.prepare(`SELECT * FROM __marmot__rows_${table}`).all().length, 3);
+  }
+  assert.deepEqual([b, c].map(({ events }) => events.includes("resync_started")), [false, true]);
+});
+
+test("writes of two nodes that have the same key and do not fit a migration are both logged", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  const { nodes: [a, ...others] } = cluster;
+  for (const [index, other] of others.entries()) {
+    await other.stop();
+    other.app.exec(`INSERT INTO device VALUES ('phone', 'owner ${index}')`);
+  }
+  await cluster.migrate(a, "DROP TABLE device");
+  for (const other of others) await other.start();
+  await waitUntil("both rows are logged", async () => (await listSkipped(a)).join() === "device,device");
+});

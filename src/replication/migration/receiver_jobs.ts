@@ -5,7 +5,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { UnsupportedSchemaError } from "../../core/errors.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
 import { readLocalSchema } from "../../schema/admin.ts";
-import { readAppliedSchema, writeAppliedSchema } from "../../schema/cluster_schema.ts";
+import { type AgreedSchema, readAppliedSchema, writeAppliedSchema } from "../../schema/cluster_schema.ts";
 import { findRetainedTables, omitTables } from "../../schema/reconcile.ts";
 import { writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
@@ -15,8 +15,10 @@ import { readStableIds, writeStableIds } from "../../sqlite/ddl/stable_ids.ts";
 import { writeUserVersion } from "../../sqlite/ddl/user_version.ts";
 import { BusyError, canTakeWriteLock, isStatementRejected, openDatabase } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { attachImage, readImageContents } from "../../sqlite/image/image_file.ts";
+import { exportTable } from "../../sqlite/image/export_rows.ts";
+import { attachImage, createImage, readImageContents } from "../../sqlite/image/image_file.ts";
 import { patchTable, replaceTables, writeAffinities } from "../../sqlite/image/import_rows.ts";
+import { LocalRows } from "../../sqlite/image/local_rows.ts";
 import { identifyByName, listChangedTables } from "../../sqlite/image/schema_step.ts";
 import { exportTables, listDifferingTables, planImage } from "../../sqlite/image/whole_tables.ts";
 import { readInstalledState } from "../../sqlite/install/installed_state.ts";
@@ -92,7 +94,10 @@ function writeImage(context: JobContext, contents: MigrationContents, discardsEn
   const { step, plan, copied } = planImage(db, contents, patterns);
   const kept = new Set(plan.origins.values().map(({ table }) => table));
   const emptied = [...plan.scope.difference(kept)];
-  const earlier = new LateWrites(context, readInstalledState(db));
+  const former = readInstalledState(db);
+  const unreplicated = [...plan.origins].filter(([, { table }]) => !former.captured.has(table));
+  const local = new LocalRows(db, unreplicated.map(([name]) => name));
+  const earlier = new LateWrites(context, former);
   const taken = emptied.flatMap((table) => earlier.takeEntries(table, discardsEntries ? BULK_ENTRIES : Infinity));
   const rebuilt = new Map([...plan.scope].map((name) => {
     const origin = plan.origins.get(name);
@@ -106,7 +111,7 @@ function writeImage(context: JobContext, contents: MigrationContents, discardsEn
       // A renamed table brings its own log.
       if (plan.origins.has(table) && logs.has(table)) logs.drop(table);
     }
-    replaceTables(db, step, plan, copied);
+    replaceTables(db, step, plan, copied, local);
   };
   const installed = installInJob(context, { change: { apply, rebuilt } });
   for (const table of plan.scope) deleteTableGaps(db, table);
@@ -131,6 +136,19 @@ function writeImage(context: JobContext, contents: MigrationContents, discardsEn
   const own = readPendingMigration(db) === undefined || discardsEntries ? {} : Object.fromEntries(unaffected);
   writeStableIds(db, { ...Object.fromEntries(unaffected), ...contents.after.names, ...own });
   writeAppliedSchema(db, contents.after);
+  const trimmed = [...local.trimmed].map((name) => plan.origins.get(name)!.table);
+  if (trimmed.length > 0) saveLocalTables(context, trimmed, contents.after);
+}
+
+/** Saves the former rows of tables, which another connection still sees until the job commits. */
+function saveLocalTables({ dbPath, folder, events }: JobContext, tables: readonly string[], after: AgreedSchema): void {
+  const file = join(folder, `local-tables-${after.version}.db`);
+  using reader = openDatabase(dbPath);
+  createImage(reader, `${file}.new`, () => {
+    return { after, copied: tables.map((name) => exportTable(reader, name)), patched: [], affinities: [] };
+  });
+  renameDurably(`${file}.new`, file);
+  events.push(["localRowsSetAside", { tables: tables.join(", "), file }]);
 }
 
 /** Lists the tables that have no local writes for a resync to keep. */

@@ -46,9 +46,13 @@ export function planMigration(
 }
 
 /** Runs the statements of a plan. The caller must have started a transaction. */
-export function runMigration(db: Database, statements: readonly string[]): void {
+export function runMigration(
+  db: Database,
+  statements: readonly string[],
+  run = (sql: string): void => db.exec(sql),
+): void {
   try {
-    for (const sql of statements) db.exec(sql);
+    for (const sql of statements) run(sql);
   } finally {
     // A rollback does not reset this pragma.
     db.exec("PRAGMA legacy_alter_table = OFF");

@@ -26,7 +26,7 @@ const TOUCHED = "temp.marmot_touched";
 
 const list = (columns: readonly string[]) => columns.map(id).join();
 
-function describeTable(db: Database, table: string): CopiedTable {
+export function describeTable(db: Database, table: string): CopiedTable {
   const definition = "SELECT name, sql FROM main.sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE";
   const [name, sql] = db.prepare(definition).get(table)!.map(String) as [string, string];
   const columns = db.prepare("SELECT name FROM pragma_table_xinfo(?, 'main') WHERE NOT hidden").all(name).map(String);

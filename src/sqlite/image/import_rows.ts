@@ -18,12 +18,19 @@ import {
   type PatchedTable,
 } from "./image_file.ts";
 import { dropObjects, readTriggers, rebuildIndexes, refillVirtualTables } from "./local_effects.ts";
+import { LocalRows } from "./local_rows.ts";
 import { isStoredTable, listChangedObjects, type SchemaStep, type TablePlan } from "./schema_step.ts";
 
 const list = (columns: readonly string[]) => columns.map(id).join();
 
 /** Changes the schema and fills the copied tables. The tables in the plan's scope are left without Marmot's triggers. */
-export function replaceTables(db: Database, step: SchemaStep, plan: TablePlan, copied: readonly CopiedTable[]): void {
+export function replaceTables(
+  db: Database,
+  step: SchemaStep,
+  plan: TablePlan,
+  copied: readonly CopiedTable[],
+  local: LocalRows = new LocalRows(db, []),
+): void {
   if (plan.scope.size === 0) return;
   const changed = new Set(listChangedObjects(step).map(objectKey));
   const current = readSchemaObjects(db);
@@ -41,7 +48,7 @@ export function replaceTables(db: Database, step: SchemaStep, plan: TablePlan, c
     (!isStoredTable(object) || step.before.names[fold(object.name)] === undefined)
   );
   dropObjects(db, [...own, ...dependents, ...obsolete]);
-  runMigration(db, plan.statements);
+  runMigration(db, plan.statements, (sql) => local.run(sql));
   for (const table of copied) {
     if (table.mirrorSql !== undefined) db.exec(`DROP TABLE IF EXISTS main.${id(table.name)}; ${table.mirrorSql}`);
     // Unlike ABORT, FAIL needs no statement journal. An error ends the transaction anyway.
@@ -49,11 +56,12 @@ export function replaceTables(db: Database, step: SchemaStep, plan: TablePlan, c
   }
   const existing = new Set(readSchemaObjects(db).map(objectKey));
   const missing = wanted.filter((object) => !existing.has(objectKey(object)));
-  for (const type of OBJECT_TYPES) for (const object of missing) if (object.type === type) db.exec(object.sql);
+  for (const type of OBJECT_TYPES) for (const object of missing) if (object.type === type) local.create(object);
   for (const trigger of own) if (!isInScope(trigger)) db.exec(trigger.sql);
 
   const views = wanted.filter(({ type }) => type === "view");
   const filled = new Set([...copied, ...missing.filter(({ type }) => type === "table")].map(({ name }) => fold(name)));
+  for (const name of local.trimmed) filled.add(name);
   for (const { name, sql } of views) if (tokenize(sql).some((token) => filled.has(token))) filled.add(fold(name));
   rebuildIndexes(db, ({ name, content }) => filled.has(fold(name)) || filled.has(fold(content)));
   refillVirtualTables(db, ({ name, mirror }) => filled.has(fold(name)) || filled.has(fold(mirror)));
