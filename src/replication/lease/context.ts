@@ -2,7 +2,7 @@
 import type { Broker } from "../../core/broker_interface.ts";
 import type { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
 import type { ParkedTable } from "../../sqlite/metadata/parked_changes.ts";
-import type { Activity, MigrationState } from "../migration_state.ts";
+import type { Activity, MigrationState } from "./migration_state.ts";
 import type { EngineComponents } from "../repair/context.ts";
 import type { Subscriber } from "../stream/subscriber.ts";
 

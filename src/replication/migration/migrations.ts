@@ -26,7 +26,13 @@ import { commitsMigration } from "../../wire/image_codec.ts";
 import { findMigratingNode } from "../../wire/lease_records.ts";
 import type { LeaseCapture, LeaseEngine, LeaseLink, LeaseMigrations, MigrationTurn } from "../lease/context.ts";
 import type { NodeWriteLease } from "../lease/write_lease.ts";
-import { type Activity, allows, type LocalPhase, type MigrationState, type StreamPhase } from "../migration_state.ts";
+import {
+  type Activity,
+  allows,
+  type LocalPhase,
+  type MigrationState,
+  type StreamPhase,
+} from "../lease/migration_state.ts";
 import type { CommitWindowRunner } from "../repair/context.ts";
 import { needsThread } from "./job_thread.ts";
 import { MigrationJobs, type MigrationJobsOptions } from "./jobs.ts";
