@@ -326,3 +326,20 @@ test("writes of two nodes that have the same key and do not fit a migration are 
   for (const other of others) await other.start();
   await waitUntil("both rows are logged", async () => (await listSkipped(a)).join() === "device,device");
 });
+
+test("a holder rewinds a migration that has filled and dropped a table of its own", async () => {
+  await using cluster = await startMigratingCluster(SHOP);
+  const { nodes: [a, b] } = cluster;
+  const hold = await a.node.writeLease.acquire({ use: "command", awaitsCommits: true });
+  a.setOffline(true);
+  a.app.exec("CREATE TABLE scratch(id INT PRIMARY KEY); ALTER TABLE price ADD tax");
+  const triggers = "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 'scratch'";
+  await cluster.until("the table is captured", () => a.column(triggers).length > 0);
+  a.app.exec("INSERT INTO scratch VALUES (1); DROP TABLE scratch");
+  const released = assert.rejects(hold.release(), /Cannot confirm/);
+  await cluster.migrate(b, "INSERT INTO coupon VALUES ('SALE')");
+  a.setOffline(false);
+  await released;
+  await cluster.assertEqual();
+  assert.deepEqual(await listSkipped(a), ["scratch"]);
+});

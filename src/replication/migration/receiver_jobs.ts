@@ -98,7 +98,13 @@ function writeImage(context: JobContext, contents: MigrationContents, discardsEn
   const unreplicated = [...plan.origins].filter(([, { table }]) => !former.captured.has(table));
   const local = new LocalRows(db, unreplicated.map(([name]) => name));
   const earlier = new LateWrites(context, former);
-  const taken = emptied.flatMap((table) => earlier.takeEntries(table, discardsEntries ? BULK_ENTRIES : Infinity));
+  // A table that a discarded migration has created and dropped again is in neither schema, but its log remains.
+  const orphaned = discardsEntries
+    ? countPending(db).map(({ table }) => fold(table)).filter((name) => !former.captured.has(name))
+    : [];
+  const taken = [...emptied, ...orphaned].flatMap((table) =>
+    earlier.takeEntries(table, discardsEntries ? BULK_ENTRIES : Infinity)
+  );
   const rebuilt = new Map([...plan.scope].map((name) => {
     const origin = plan.origins.get(name);
     const columns = [...origin?.columns ?? []].map(([column, oldColumn]) => [oldColumn, column] as const);
