@@ -541,7 +541,7 @@ export class Engine {
   }
 
   private findPriority({ verdict, message }: Delivery): LeasePriority | undefined {
-    if (!verdict.isLeased || message.kind !== "changes" || !this.installed.hasUndo) return undefined;
+    if (!verdict.isLeased || message.kind !== "changes") return undefined;
     if (this.options.isReplaying || this.restoreBarrier.supersedes(0, message)) return undefined;
     const mayTakeEffect = message.basis === undefined && this.publishers[0]?.kind === "ready";
     return { isSent: (table, seq) => mayTakeEffect && this.capture.hasRead(0, fold(table), seq) };

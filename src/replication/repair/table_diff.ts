@@ -31,16 +31,10 @@ interface TablePair {
   readonly other: Table;
 }
 
-/** The rows that a table's entries up to `lastSeq` have written or displaced, as they were before. */
-interface Baseline {
-  readonly oldRows: ReadonlyMap<string, OldRow>;
-  readonly lastSeq: number;
-}
-
 export class TableDiff {
   private readonly pairs: readonly TablePair[];
-  /** By folded table name, for the tables with usable undo records. Undefined unless `yieldToSnapshot` was called. */
-  private baselines: Map<string, Baseline> | undefined;
+  /** The rows before the pending entries, by folded table name. Undefined unless these entries yield. */
+  private baselines: Map<string, ReadonlyMap<string, OldRow> | undefined> | undefined;
   /** The reason why the snapshot is unusable, if a table exists on only one side or has a different schema. */
   readonly schemaMismatch: string | undefined;
 
@@ -63,16 +57,11 @@ export class TableDiff {
   }
 
   /**
-   * In a cluster that uses the write lease, makes pending entries yield to the rows that the cluster has changed, because
-   * these may be confirmed. Where that is unknown, the entries win and the snapshot's row goes to the conflict log. Call
-   * it in a transaction, before the first difference is applied.
+   * Makes pending entries yield to every row that the cluster may have changed, because it may be confirmed. Call it in
+   * a transaction, before the first difference is applied.
    */
   yieldToSnapshot(): void {
-    this.baselines = new Map();
-    for (const [name, undo] of this.mapping.undoLogs) {
-      const oldRows = undo.readOldRows();
-      if (oldRows !== undefined) this.baselines.set(name, { oldRows, lastSeq: this.mapping.logs.get(name)!.highest() });
-    }
+    this.baselines = new Map(Array.from(this.mapping.undoLogs, ([name, undo]) => [name, undo.readOldRows()]));
   }
 
   /**
@@ -110,36 +99,29 @@ export class TableDiff {
     return (work) => {
       const pending = this.baselines && work.getPendingRows(target.local);
       if (pending === undefined) return applyChanges(work, changes, target, origin);
-      const baseline = this.baselines!.get(fold(table.name));
-      const { changed, unknown, unchanged } = Object.groupBy(
+      const oldRows = this.baselines!.get(fold(table.name));
+      const { changed, unchanged } = Object.groupBy(
         changes,
-        (change) => baseline === undefined ? "unknown" : compareWithBaseline(change, baseline, target, pending),
+        (change) => isUnchanged(change, oldRows, target, pending) ? "unchanged" : "changed",
       );
-      const priority = { isSent: () => false };
-      if (changed) applyChanges(work, changed, target, { ...origin, mayBeConfirmed: true, priority });
-      if (unknown) applyChanges(work, unknown, target, { ...origin, mayBeConfirmed: true });
+      if (changed) applyChanges(work, changed, target, { ...origin, priority: { isSent: () => false } });
       if (unchanged) applyChanges(work, unchanged, target, origin);
     };
   }
 }
 
-/** Determines whether the cluster has changed a differing row, or only pending entries have. */
-function compareWithBaseline(
+/** Returns true if the snapshot is known to have a row as it was before the pending entries. */
+function isUnchanged(
   change: Change,
-  { oldRows, lastSeq }: Baseline,
+  oldRows: ReadonlyMap<string, OldRow> | undefined,
   { local, mapping }: WriteTarget,
   pending: PendingRows,
-): "changed" | "unchanged" | "unknown" {
+): boolean {
   const key = extractKey(change, mapping);
-  const old = oldRows.get(local.undo!.nameKey(key));
-  if (old !== undefined) {
-    const isSame = change.op === OP_DELETE ? old.values === undefined : isEqual(change.values, old.values);
-    return isSame ? "unchanged" : "changed";
-  }
-  // No entry up to `lastSeq` explains the difference, but a later one may have written or displaced the row.
-  const mayBeLocal = pending.classify(key) !== "none" ||
-    change.op !== OP_DELETE && pending.hasUniqueValueOf(change.values, lastSeq);
-  return mayBeLocal ? "unknown" : "changed";
+  const old = oldRows?.get(local.undo!.nameKey(key));
+  if (old !== undefined) return change.op === OP_DELETE ? old.values === undefined : isEqual(change.values, old.values);
+  const [first] = pending.readEntries(key);
+  return change.op === OP_DELETE ? first?.op === OP_INSERT : isEqual(change.values, first?.before);
 }
 
 /** One side of a comparison: a table that can be scanned and searched by key. */
