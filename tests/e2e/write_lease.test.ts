@@ -112,6 +112,20 @@ test("a rewind after a resync keeps a confirmed write that equals the unconfirme
   assert.deepEqual(isolated.column("SELECT issues FROM project"), [1]);
 });
 
+test("a node that has never seen the lease yields to a confirmed write in a resync", async () => {
+  await using cluster = await startMembers(2);
+  const [absent, other] = cluster.members;
+  await absent.node.stop();
+  absent.app.exec("INSERT INTO issue VALUES (1, 'job'), (2, 'other job')");
+  await other.node.withWriteLease(() => other.createIssue("confirmed"));
+  await other.node.settled();
+  const broker = cluster.adopt(await other.connect(), (broker) => broker.close());
+  await broker.streams[0]!.beginAt!(other.node.cursors()[0]!);
+  await absent.start();
+  await waitForIssues(cluster.members, "1 confirmed,2 other job");
+  assert.deepEqual(absent.column("SELECT kind FROM __marmot__conflicts"), ["insert/insert"]);
+});
+
 test("work on three nodes is serialized, and the lease is free afterwards", async () => {
   await using cluster = await startMembers(3);
   const { members } = cluster;

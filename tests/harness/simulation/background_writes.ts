@@ -61,8 +61,8 @@ export class BackgroundWrites {
     for (const request of confirmed) {
       if (!present.has(request)) throw new Violation(`lease: the document of request ${request} is lost on ${name}`);
     }
-    // A holder's entries supersede the rows of a snapshot without a record, and a rollback loses records.
-    if (this.world.nodes.some((node) => node.wasResynced || node.wasRolledBack)) return;
+    // A rollback loses records.
+    if (this.world.nodes.some((node) => node.wasRolledBack)) return;
     for (const job of this.jobs.filter((job) => !present.has(job))) {
       if (!losers.includes(job)) throw new Violation(`lease: the document of job ${job} is lost without a record`);
       this.world.counters.add("jobs that yielded");
