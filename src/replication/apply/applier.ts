@@ -5,6 +5,7 @@
  */
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { TableChanges } from "../../wire/change.ts";
+import { listOpenTickets } from "../../wire/lease_records.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { ConflictRecorder } from "./conflict_recorder.ts";
 import { assertInvariant } from "../../core/errors.ts";
@@ -361,14 +362,22 @@ export class Applier {
       } else if (target.kind === "write" && !isInTable) {
         const isReplayed = localEntries !== undefined && !wasPending;
         const kind = this.classifyOrigin(origin, isReplayed, shard, sequence);
-        const priority = kind === "remote" ? this.options.findPriority(delivery) : undefined;
-        applyChanges(tx, rows, target, { kind, node: origin, time, priority });
+        const priority = origin === this.options.nodeId ? undefined : this.options.findPriority(delivery);
+        const isHolder = kind === "remote" && this.holdsLeaseAt(delivery, tx);
+        applyChanges(tx, rows, target, { kind, node: origin, time, priority, isHolder });
         if (this.hasPendingMigration) {
           // The migration may have converted a dropped column, and has not seen these values.
           this.conflictRecorder.recordSkipped(selectDroppedValues(run, target.mapping), { node: origin, time });
         }
       }
     }
+  }
+
+  /** A migration's updates do not count, because they would bring back every row that is deleted during it. */
+  private holdsLeaseAt({ message }: Delivery, tx: ApplyTransaction): boolean {
+    if (message.kind !== "changes" || this.hasPendingMigration || !this.mapping.installed.hasUndo) return false;
+    const origins = new Map([...this.getAcceptanceState(0), ...tx.shards.get(0)?.lastAccepted ?? []]);
+    return listOpenTickets(origins)[0]?.origin === this.options.nodeId;
   }
 
   /** @param isReplayed true for this node's own change that has no pending entry */

@@ -8,6 +8,7 @@
 import type { ClassifiedEntry } from "../../sqlite/changelog/change_log.ts";
 import { BusyError } from "../../sqlite/driver/connection.ts";
 import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
 import { ASSIGN, KEEP } from "../../wire/patch.ts";
 import type { PendingRows } from "./pending_rows.ts";
 import type { ChangeSource, LeasePriority } from "./precedence.ts";
@@ -44,9 +45,9 @@ export class YieldingEntries {
 
   /** Applies a leased change. Returns false, with nothing changed, if the usual precedence decides it instead. */
   yieldTo(change: Change, examined: ExaminedChange): boolean {
-    const { kind, state, write: { key } } = examined;
-    // Several rows can share a key that contains NULL, and a missing row cannot be created without all of its values.
-    if (change.isWithdrawn || key.includes(null) || examined.change.omitted !== undefined) return false;
+    const { kind, state } = examined;
+    if (change.isWithdrawn) return false;
+    if (examined.change.omitted !== undefined) return kind === "patch" && this.yieldDelete(change, examined.write);
     if (state.pending === "update" || state.pending === "insert or delete") {
       return kind !== "empty patch" && this.yieldRow(change, examined);
     }
@@ -54,6 +55,18 @@ export class YieldingEntries {
     if (state.uniqueHolder !== "pending") return false;
     this.write(change, examined.write);
     return true;
+  }
+
+  /** Withdraws the delete of a row that a patch cannot recreate, and asks the patch's origin for the whole row. */
+  private yieldDelete(change: Change, write: RowWrite): boolean {
+    const { tx, local, mapping, source, pending } = this.context;
+    const entries = pending.readEntries(write.key);
+    // An entry with one of the row's UNIQUE values would displace it on that node too.
+    if (entries.length === 0 || this.isSent(entries[0]!) || pending.hasUniqueValueOf(toRow(local, write))) return false;
+    this.record(change, write, entries, undefined);
+    tx.conflictRecorder.recordIncomplete(change, source, local, mapping);
+    this.withdraw(entries);
+    return tx.mustCommit = true;
   }
 
   /** Withdraws the entries of a row that one of them replaces or deletes. */
@@ -68,6 +81,7 @@ export class YieldingEntries {
     const write = isCorrection ? unpatched : { ...unpatched, carried, values: change.values };
     // Corrections of corrections would never end while the holder keeps writing the row.
     if (this.isSent(entries[0]!) && (isCorrection || leavesUnchanged(write, loser))) return false;
+    if (isCounted(local.table) && (this.isSent(entries[0]!) || leavesUnchanged(write, loser))) return false;
     // A correction repeats a row that the holder had, but an insert may be another record with its key.
     if (!isCorrection || change.op === OP_INSERT) this.record(change, write, entries, loser);
     this.withdraw(entries);
@@ -150,7 +164,9 @@ export class YieldingEntries {
   }
 
   private withdraw(entries: readonly ClassifiedEntry[]): void {
-    const { tx, local: { log }, pending } = this.context;
+    const { tx, local, local: { log, table, writer }, pending } = this.context;
+    // The published counts are computed from all entries, so these stay, and a correction follows them.
+    if (isCounted(table)) return tx.updates.correct(local, writer.extractKey(entries[0]!.values));
     for (const { seq, op, classification } of entries) {
       if (op === OP_DELETE || classification?.kind === "patch") log.withdrawPatch(seq);
       else log.withdraw(seq);

@@ -183,6 +183,11 @@ export class PendingUpdates {
     this.republished.set(table, keys.set(serializeKey(key, table.collations), key.map(copyValue)));
   }
 
+  isCorrected({ table, log }: LocalTable, key: Key): boolean {
+    return this.correctedLogs.has(log) &&
+      this.republished.get(table)?.has(serializeKey(key, table.collations)) === true;
+  }
+
   /** Returns true if the table was recreated empty, so that updating its rows on another node must bring them back. */
   isEmptied({ name }: Table): boolean {
     this.emptiedTables ??= new Set(readGaps(this.db).filter(({ isEmptied }) => isEmptied).map(({ table }) => table));

@@ -10,9 +10,9 @@
  */
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
 import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
-import { isCounted } from "../../wire/counted_rows.ts";
 import type { LostUpdates } from "./conflict_recorder.ts";
 import { requireCaptured, YieldingEntries } from "./lease_priority.ts";
+import { keepLeasedUpdates } from "./leased_updates.ts";
 import type { ParkedChange, PatchFinder } from "./parked_conflicts.ts";
 import type { LaterParkedChanges } from "./parked_lookahead.ts";
 import type { PendingRows } from "./pending_rows.ts";
@@ -105,17 +105,17 @@ class Pipeline {
       byConstraint: mapping.displaces,
       onDisplace: (key, winner) => this.recordDisplacedPatches(key, winner),
     }, parked?.later);
-    // The rows of a counted table have no identity, so none can replace another.
-    const priority = isCounted(local.table) ? undefined : origin.priority;
+    const { priority } = origin;
     this.yielding = pending && priority &&
       new YieldingEntries({ tx, local, mapping, source: origin, priority, pending, writes: this.writes });
   }
 
   run(changes: readonly ParkedChange[]): void {
     const { tx, local, mapping, lookup, writes } = this;
+    const mayDisplaceLeased = this.origin.isHolder && local.table.uniques.length > 0 && local.pending.mayHaveUpdates;
     for (const change of changes) {
       const key = extractKey(change, mapping);
-      if (!lookup.isUncontested(change, key)) this.applyContested(change, key);
+      if (mayDisplaceLeased || !lookup.isUncontested(change, key)) this.applyContested(change, key);
       else writes.queue(change, key, change.patch === undefined ? undefined : lookup.mapPatch(change.patch).carried);
     }
     writes.flush();
@@ -129,11 +129,14 @@ class Pipeline {
   private applyContested(change: ParkedChange, key: Key): void {
     this.writes.flush();
     const examined = this.lookup.examine(change, key);
-    if (this.origin.kind === "remote" && examined.state.pending !== "none") {
-      const { tx: { conflictRecorder: { contestedRows } }, local: { table: { name } } } = this;
-      contestedRows.set(name, (contestedRows.get(name) ?? 0) + 1);
+    const { tx, local, mapping, pending, origin: source } = this;
+    if (source.kind === "remote" && examined.state.pending !== "none") {
+      const { contestedRows } = tx.conflictRecorder;
+      contestedRows.set(local.table.name, (contestedRows.get(local.table.name) ?? 0) + 1);
     }
-    const { action, conflict } = decide(examined.kind, this.origin.kind, examined.state, this.origin.mayBeConfirmed);
+    const { action, conflict } = decide(examined.kind, source.kind, examined.state, source.priority !== undefined);
+    const holder = source.isHolder && pending && { tx, local, mapping, source, pending };
+    if (holder && keepLeasedUpdates(holder, examined, action)) return;
     if (action !== "withdraw" && this.yielding?.yieldTo(change, examined)) return;
     // The record of lost updates shows the local row and its entries, which the write removes.
     if (conflict === "updates lost") this.record(conflict, examined);

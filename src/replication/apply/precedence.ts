@@ -22,7 +22,11 @@ export interface LeasePriority {
 
 export type ChangeOrigin =
   & ChangeSource
-  & { readonly priority?: LeasePriority | undefined; readonly mayBeConfirmed?: boolean }
+  & {
+    readonly priority?: LeasePriority | undefined;
+    /** True if this node holds the write lease at the change, so that its pending updates may be confirmed. */
+    readonly isHolder?: boolean;
+  }
   & (
     /** Another node's change, applied as it arrives. */
     | { readonly kind: "remote" }

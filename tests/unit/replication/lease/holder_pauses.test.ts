@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { HolderPauses } from "../../../../src/replication/lease/holder_pauses.ts";
+import { PublishGate } from "../../../../src/replication/lease/publish_gate.ts";
 import type { Delivery } from "../../../../src/wire/acceptance.ts";
 import { waitUntil } from "../../../harness/cluster.ts";
 import { memoryCluster } from "../../../harness/memory_cluster.ts";
@@ -27,6 +28,18 @@ test("pauses for a node that never succeeds grow to 5 seconds, and take a twenti
   assert.equal(remaining.reduce((a, b) => Math.max(a, b)), 5_000);
   assert.equal(Math.round(100 * remaining.filter((ms) => ms > 0).length / remaining.length), 5);
   assert.deepEqual([1_000_000, 2_000_000].map((now) => pauses.findFirstRejection("b", now)), [0, undefined]);
+});
+
+test("a node warns after two minutes of rejections, until a batch is accepted", () => {
+  let warning: string | undefined;
+  const condition = () => ({ raise: (reason: string) => warning = reason, clear: () => warning = undefined });
+  const engine = { nodeId: "b", installed: { hasUndo: true }, publishers: [{ observeReceived() {} }] };
+  const gate = new PublishGate(engine as never, { condition } as never);
+  const isWarning = [STALE, STALE, STALE, STALE, ACCEPTED].map((delivery, step) => {
+    gate.getDelayMs({ queue: [{ ...delivery, sequence: step + 1 }], received: step + 1 } as never, 50_000 * step);
+    return warning?.includes("`marmot lock`") === true;
+  });
+  assert.deepEqual(isWarning, [false, false, false, true, false]);
 });
 
 test("a write without the lease arrives during a command that always has a batch in flight", async () => {

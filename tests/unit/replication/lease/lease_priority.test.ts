@@ -5,6 +5,7 @@ import type { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { TableDiff } from "../../../../src/replication/repair/table_diff.ts";
 import { transaction } from "../../../../src/sqlite/driver/connection.ts";
+import { writeAheadPositions } from "../../../../src/sqlite/metadata/cursors.ts";
 import { adoptSnapshotMetadata } from "../../../../src/sqlite/metadata/resync_state.ts";
 import type { MergeMode } from "../../../../src/sqlite/metadata/merge_policy.ts";
 import { toDisplayValue } from "../../../../src/wire/change.ts";
@@ -25,9 +26,12 @@ const SCHEMAS = [
   "CREATE TABLE t(k TEXT COLLATE NOCASE PRIMARY KEY, u NOT NULL UNIQUE, v UNIQUE, w) WITHOUT ROWID",
   "CREATE TABLE t(k INTEGER PRIMARY KEY AUTOINCREMENT, u, v, w); CREATE UNIQUE INDEX t_u ON t(abs(u)) WHERE u > 1",
 ];
+const NULLABLE_KEY = "CREATE TABLE t(k INT PRIMARY KEY, u UNIQUE, v, w)";
+const COUNTED = "CREATE TABLE t(k, u, v, w)";
+const OPTIONS = { keylessTables: true, maySendVersion5: () => true };
 const prepare = (app: DatabaseSync) => app.exec("PRAGMA synchronous = OFF; PRAGMA journal_mode = MEMORY");
 const toPolicy = (mode: MergeMode, max: string[] = []) => ({ mode, tables: [{ table: "t", mode, max }] });
-const dump = (member: CoreMember) => member.rows("SELECT * FROM t ORDER BY k").join(" ");
+const dump = (member: CoreMember) => member.rows("SELECT * FROM t ORDER BY k, u, v, w").join(" ");
 
 function useLease({ node }: CoreMember): void {
   node.engine.configure({ undo: true });
@@ -45,7 +49,7 @@ async function startPair(
   mergePolicy = toPolicy("column"),
   maySendVersion7 = () => true,
 ): Promise<CorePair> {
-  const pair = await corePair(`${schema}; ${OTHER_TABLE}`, { mergePolicy, prepare, maySendVersion7 });
+  const pair = await corePair(`${schema}; ${OTHER_TABLE}`, { ...OPTIONS, mergePolicy, prepare, maySendVersion7 });
   [pair.a, pair.b].forEach(useLease);
   await pair.converged();
   sendRecord(pair.a, "request");
@@ -141,6 +145,66 @@ for (const [name, unleased, leased, rows, ...losers] of CASES) {
     assert.deepEqual([dump(pair.a), ...listLosers(pair.a)], [rows, ...losers]);
   });
 }
+
+const REMOVALS = [
+  ["a delete", "DELETE FROM t", "update/delete deleted"],
+  ["a replacement", "REPLACE INTO t VALUES (1, 'a', 7, 7); UPDATE t SET w = 8", "update/update 1,a,1,8"],
+  ["a displacement", "REPLACE INTO t VALUES (2, 'a', 7, 7)", "displaced 2,a,7,7"],
+] as const;
+
+for (const [name, unleased, loser] of REMOVALS) {
+  for (const isSent of [false, true]) {
+    test(`${name} that reaches the stream first yields to an update that is ${isSent ? "sent" : "unsent"}`, async () => {
+      await using pair = await startPair();
+      const { a, b, stream } = pair;
+      b.run(unleased + ";" + insert("3, 'more', 0, 0"));
+      await converge([b.node], [stream]);
+      a.run("UPDATE t SET v = 1");
+      if (isSent) {
+        a.node.publish(0);
+        sendRecord(a, "release");
+        stream.flush();
+      }
+      a.node.receive(0, Infinity);
+      a.node.apply(0);
+      await pair.converged("t");
+      assert.equal(dump(b), "1,a,1,0 3,more,0,0");
+      assert.ok(listLosers(a).includes(loser), listLosers(a).join(" "));
+    });
+  }
+}
+
+test("a delete yields to a patch that omits a large value", async () => {
+  await using pair = await startPair(`${TABLE}; UPDATE t SET w = hex(zeroblob(9000))`);
+  await writeConcurrently(pair, "DELETE FROM t", "UPDATE t SET v = 1");
+  await pair.converged();
+  await pair.converged("t");
+  assert.deepEqual(pair.b.rows("SELECT v, length(w) FROM t"), [[1, 18_000]]);
+  assert.ok(listLosers(pair.a).includes("update/delete deleted"));
+});
+
+test("an insert yields a key that contains NULL", async () => {
+  await using pair = await startPair(NULLABLE_KEY);
+  await writeDuringRestart(pair, insert("NULL, 'job', 0, 0"), insert("NULL, 'paid', 0, 0"));
+  assert.equal(dump(pair.a), ",paid,0,0");
+  assert.match(listLosers(pair.a).join(), /job/);
+});
+
+test("a delete in a counted table yields to a new copy of its row", async () => {
+  await using pair = await startPair(`${COUNTED}; ${insert("1, 'a', 0, 0")}`);
+  await writeDuringRestart(pair, "DELETE FROM t", insert("1, 'a', 0, 0"));
+  assert.deepEqual([dump(pair.a), ...listLosers(pair.a)], ["1,a,0,0 1,a,0,0", "update/delete deleted"]);
+});
+
+test("a clone's write yields while the clone catches up", async () => {
+  await using pair = await startPair();
+  const { a, b, stream } = pair;
+  a.run(insert("2, 'paid', 0, 0"));
+  await converge([a.node], [stream]);
+  writeAheadPositions(b.node.db, new Map([[0, { sequence: stream.messages.length, digest: null, time: 0 }]]));
+  await writeDuringRestart(pair, insert("2, 'job', 0, 0"), "SELECT 1");
+  assert.deepEqual([dump(a), ...listLosers(a)], ["1,a,0,0 2,paid,0,0", "insert/insert 2,job,0,0"]);
+});
 
 test("the first leased batch after an upgrade rejects an update that is in flight without a basis", async () => {
   let isUpgraded = false;
@@ -258,26 +322,30 @@ for (const mode of ["row", "column"] as const) {
   });
 }
 
-test("a resync without undo records logs the rows that entries replace", async () => {
+test("a resync without undo records keeps the inserts and updates that replace nothing", async () => {
   await using pair = await startPair();
-  const result = await resync(pair, JOBS, PAID, (rows) => {
+  const result = await resync(pair, `UPDATE t SET u = 'kept'; ${JOBS}`, PAID, (rows) => {
     pair.b.node.mapping.undoLogs.get("t")!.invalidate();
     rows.yieldToSnapshot();
   });
-  assert.deepEqual(result, ["1,a,0,0 2,job,0,0 8,more,0,0 9,b,9,9", "displaced 3,b,0,0", "insert/insert 2,paid,0,0"]);
+  assert.deepEqual(result, [
+    "1,kept,0,0 2,paid,0,0 3,b,0,0 8,more,0,0",
+    "displaced 9,b,9,9",
+    "insert/insert 2,job,0,0",
+  ]);
 });
 
-test("writes during a resync remain and log the rows that they replace, while earlier ones yield", async () => {
+test("writes during a resync yield to every row that they would replace", async () => {
   await using pair = await startPair();
   const result = await resync(pair, insert("9, 'b', 9, 9"), PAID, (rows) => {
     rows.yieldToSnapshot();
     pair.b.run("REPLACE INTO t VALUES (2, 'job', 0, 0), (5, 'a', 5, 5)");
   });
   assert.deepEqual(result, [
-    "2,job,0,0 3,b,0,0 5,a,5,5",
-    "displaced 1,a,0,0",
+    "1,a,0,0 2,paid,0,0 3,b,0,0",
+    "displaced 5,a,5,5",
     "displaced 9,b,9,9",
-    "insert/insert 2,paid,0,0",
+    "insert/insert 2,job,0,0",
   ]);
 });
 
@@ -318,7 +386,7 @@ function writeRandomly(member: CoreMember, random: Random): void {
 test("random writes on the holder and two other nodes converge", async () => {
   await forEachSeed(10, async (seed) => {
     const random = new Random(seed);
-    const schema = random.pick(SCHEMAS);
+    const schema = random.pick([...SCHEMAS, NULLABLE_KEY, COUNTED, "CREATE TABLE t(k, u UNIQUE, v, w)"]);
     const mergePolicy = random.pick([toPolicy("row"), toPolicy("column"), toPolicy("column", ["w"])]);
     await using pair = await startPair(schema, mergePolicy, () => seed % 3 > 0);
     const { a, b, stream } = pair;
@@ -327,13 +395,18 @@ test("random writes on the holder and two other nodes converge", async () => {
     const path = join(dirname(a.node.db.path), "c.db");
     using stack = new DisposableStack();
     const c = stack.adopt(
-      new CoreMember({ ...sources, streams: [stream], path, mergePolicy }, `${schema}; ${OTHER_TABLE}`, prepare),
+      new CoreMember(
+        { ...OPTIONS, ...sources, streams: [stream], path, mergePolicy },
+        `${schema}; ${OTHER_TABLE}`,
+        prepare,
+      ),
       (c) => c.close(),
     );
     useLease(c);
     for (let step = 1; step <= 240; step++) {
       const [member, action] = [random.pick([a, b, c]), random.below(40)];
-      if (action < 22) writeRandomly(member, random);
+      if (action < 4 && schema === NULLABLE_KEY) member.run(`REPLACE INTO t VALUES (NULL, ${action}, ${step}, 0)`);
+      else if (action < 22) writeRandomly(member, random);
       else if (action < 28) random.pick([a, member]).node.publish(0);
       else if (action < 32) stream.flush();
       else if (action < 33) member.restart();
@@ -352,7 +425,7 @@ test("random writes on the holder and two other nodes converge", async () => {
   });
 });
 
-test("after random writes and a resync, each row that the holder changed is kept or logged", async () => {
+test("after random writes and a resync, each row that the holder changed is kept", async () => {
   await forEachSeed(10, async (seed) => {
     const random = new Random(seed);
     await using pair = await startPair(random.pick(SCHEMAS), toPolicy("row"));
@@ -370,6 +443,6 @@ test("after random writes and a resync, each row that the holder changed is kept
       rows.yieldToSnapshot();
       if (random.below(3) === 0) write(b);
     });
-    assert.deepEqual(changed.filter((row) => !result.join(" ").includes(row)), []);
+    assert.deepEqual(changed.filter((row) => !result[0]!.includes(row)), []);
   });
 });
