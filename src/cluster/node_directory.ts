@@ -7,7 +7,14 @@ import { jsonKey, supportsWatch } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import type { NodeReport } from "./node_report.ts";
-import { collectReports, deleteReport, NODES_KEY, readLatestReport, RESPONSE_TIMEOUT_MS } from "./status_poll.ts";
+import {
+  collectReports,
+  deleteReport,
+  NODES_KEY,
+  readLatestReport,
+  RESPONSE_TIMEOUT_MS,
+  WAITING_POLL_PREFIX,
+} from "./status_poll.ts";
 import { runTask, type TaskContext } from "../core/task_runner.ts";
 import { setAlone } from "../state/alone_marker.ts";
 
@@ -136,7 +143,7 @@ export async function describeLaggingNodes(
   runtime: Pick<Runtime, "clock" | "random">,
   signal: AbortSignal,
 ): Promise<string[]> {
-  const call = newPollId(runtime);
+  const call = WAITING_POLL_PREFIX + newPollId(runtime);
   const nodes = await collectReports(registry, call, runtime.clock, signal);
   return nodes.flatMap(({ name, call: respondedTo, cursors, stops, time, unwrittenFiles, incomplete }) => {
     if (respondedTo !== call) {

@@ -27,11 +27,15 @@ export const RESPONSE_TIMEOUT_MS = 3_000;
 const CHECK_INTERVAL_MS = 100;
 const DIGEST_DIGITS = 16;
 
+export const WAITING_POLL_PREFIX = "wait-";
+
 interface RespondingNode extends ReportSource {
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
   /** The node ID that last used this data directory. It differs if the database was lost and fetched from a peer. */
   readonly previousId?: string | undefined;
+  /** Called for each poll of a command that waits for this node's cursors. */
+  readonly onAwaited?: () => void;
 }
 
 type DirectRegistry = Registry & Required<Pick<Registry, "put" | "onWrite">>;
@@ -75,6 +79,7 @@ export async function respondToStatusPolls(registry: Registry, node: RespondingN
       wake();
     });
   const run = async () => {
+    if (pollId.startsWith(WAITING_POLL_PREFIX)) node.onAwaited?.();
     const report = createReport(registry, node, pollId);
     entry.checkIdentity(report);
     await registry.put(getReportKey(report.id).name, JSON.stringify(report));

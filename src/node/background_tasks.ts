@@ -5,6 +5,7 @@
 import type { Broker } from "../core/broker_interface.ts";
 import { DEFAULT_VERIFY_EVERY_MS } from "../core/defaults.ts";
 import type { NodePlace } from "../state/data_directory.ts";
+import { requestCommit } from "../state/commit_request.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Replication } from "../replication/loop.ts";
 import { type ListedNode, listNodes, listNodesCached } from "../cluster/node_directory.ts";
@@ -107,6 +108,7 @@ export class BackgroundTasks {
     broker.onTrouble?.((reason) => reason === undefined ? noQuorum.clear() : noQuorum.raise(reason));
     const node = this.nodeContext;
     const settled = () => context.replication().waitUntilAcknowledged(context.signal);
+    const onAwaited = () => requestCommit(context.place.folder);
     this.backup = snapshots && new BackupTasks(snapshots, broker, { ...node, settled });
     await Promise.all([
       monitorDamage(context),
@@ -118,7 +120,12 @@ export class BackgroundTasks {
         ...node,
         needsResync: () => context.replication().engine.tablesToResync.length > 0,
       }),
-      respondToStatusPolls(broker.registry, { ...node, server: broker.server, previousId: this.previousNodeId }),
+      respondToStatusPolls(broker.registry, {
+        ...node,
+        server: broker.server,
+        previousId: this.previousNodeId,
+        onAwaited,
+      }),
       this.backup?.run() ?? runBrokerCacheScheduler(broker, node, snapshotEveryMs),
       observeBackup(broker.registry, snapshots, {
         ...context,

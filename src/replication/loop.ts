@@ -13,6 +13,7 @@ import { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
 import { BusyError } from "../sqlite/driver/connection.ts";
 import { isSchemaInstalled } from "../sqlite/install/installed_state.ts";
 import { deleteParkedChanges } from "../sqlite/metadata/parked_changes.ts";
+import { takeCommitRequest } from "../state/commit_request.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { MetadataBackup } from "../state/metadata_backup.ts";
 import { type NodeStatus, readStatusFile, StatusFile } from "../state/status.ts";
@@ -198,6 +199,7 @@ export class Replication {
       hasWaiters: () => lease.waiters.size > 0,
       isMigrating: () => this.migrations.awaitsWork,
       isIdleSince: (time) => this.commits.lastAppCommitAt <= time && !windows.hasOpenTransaction,
+      takeRequest: () => takeCommitRequest(this.options.place.folder),
     });
   }
 

@@ -35,12 +35,16 @@ export interface WorkGapOptions {
   readonly isMigrating: () => boolean;
   /** Returns true if the application has no open transaction, and has not committed since the given time. */
   readonly isIdleSince: (time: number) => boolean;
+  /** Returns true if another process has asked for the commits since the previous call. */
+  readonly takeRequest: () => boolean;
 }
 
 export class WorkGaps {
   /** Set from the first postponed commit until none is left. */
   private postponedSince: number | undefined;
   private wasPostponedInStep = false;
+  /** The requests since `postponedSince`. The first may stem from a wait that has ended. */
+  private requests = 0;
   private hold: { readonly since: number; running: number; progressAt: number } | undefined;
   /** The time at which the holds so far amount to HOLD_SHARE. */
   private repaidAt = -Infinity;
@@ -66,7 +70,9 @@ export class WorkGaps {
     const now = clock.now();
     const waitedMs = now - (this.postponedSince ??= now);
     const { idleMs, maxMs } = isMigrating() ? MIGRATION_LIMITS : LIMITS;
-    const isDue = waitedMs >= maxMs || isAwaited() || (waitedMs >= idleMs && isIdleSince(now - idleMs));
+    if (waitedMs >= idleMs && this.options.takeRequest()) this.requests++;
+    const isDue = waitedMs >= maxMs || isAwaited() ||
+      (waitedMs >= idleMs && (this.requests > 1 || isIdleSince(now - idleMs)));
     const isShort = (since: number) => now - since < Math.min(SHORT_WORK_MS, maxDelayMs);
     if (isDue && !listWork().some(isShort)) return false;
     if (this.hold === undefined && hasWaiters() && !isMigrating()) {
@@ -88,7 +94,7 @@ export class WorkGaps {
     const { hold, wasPostponedInStep, options: { clock, listWork } } = this;
     const isFinished = !wasPostponedInStep && !hasQueuedMessages;
     this.wasPostponedInStep = false;
-    if (isFinished) this.postponedSince = undefined;
+    if (isFinished) [this.postponedSince, this.requests] = [undefined, 0];
     if (hold === undefined) return Infinity;
     const [now, running] = [clock.now(), listWork().length];
     if (running < hold.running) [hold.running, hold.progressAt] = [running, now];

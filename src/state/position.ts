@@ -8,6 +8,7 @@ import { formatPosition, matchPosition, type Position } from "../core/position.t
 
 import { isSchemaInstalled } from "../sqlite/install/installed_state.ts";
 import { listUnrepairedTables, readPendingMigration } from "../sqlite/metadata/pending_migration.ts";
+import { requestCommit } from "./commit_request.ts";
 import { findDatabase, isRunning, toCommandError } from "./data_directory.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import { countTablesStillPending, type PendingMarks, readPendingMarks } from "../sqlite/changelog/change_log.ts";
@@ -157,6 +158,7 @@ export async function pollDatabase<T extends object>(
     if (now - start >= timeoutMs) {
       throw waitFailedError(`timed out after ${timeoutMs / 1_000} s on ${place.dbPath}: ${result}`);
     }
+    requestCommit(place.folder);
   }
 }
 

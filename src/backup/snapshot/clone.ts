@@ -18,6 +18,7 @@ import {
   shareWithGroup,
   toCommandError,
 } from "../../state/data_directory.ts";
+import { requestCommit } from "../../state/commit_request.ts";
 import { ProgressReporter } from "../../core/progress.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
@@ -310,6 +311,7 @@ async function waitFor<T>(
     const result = checkUnlessBusy(check);
     if (result !== undefined) return result;
     if (!isSourceRunning()) throw notRunningError(from, problem);
+    requestCommit(findDatabase(from, false).folder);
     if (clock.now() - loggedAt >= WAIT_LOG_INTERVAL_MS) {
       log.info(waiting, { from });
       loggedAt = clock.now();

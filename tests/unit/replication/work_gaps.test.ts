@@ -4,7 +4,15 @@ import { test } from "node:test";
 import { WorkGaps } from "../../../src/replication/work_gaps.ts";
 
 function createFixture(maxDelayMs?: number) {
-  const state = { now: 0, work: [0], hasWaiters: false, isMigrating: false, isIdle: false, isAwaited: false };
+  const state = {
+    now: 0,
+    work: [0],
+    hasWaiters: false,
+    isMigrating: false,
+    isIdle: false,
+    isAwaited: false,
+    requests: 0,
+  };
   const gaps = new WorkGaps({
     clock: { now: () => state.now },
     maxDelayMs,
@@ -12,6 +20,7 @@ function createFixture(maxDelayMs?: number) {
     hasWaiters: () => state.hasWaiters,
     isMigrating: () => state.isMigrating,
     isIdleSince: () => state.isIdle,
+    takeRequest: () => state.requests-- > 0,
   });
   const tryCommit = () => {
     const isPostponed = gaps.postpones(() => state.isAwaited);
@@ -24,6 +33,8 @@ function createFixture(maxDelayMs?: number) {
 for (
   const [situation, changes, expectedMs] of [
     ["work that never pauses", {}, 30_000],
+    ["long work, if another process keeps asking for it,", { requests: Infinity }, 2_050],
+    ["long work, if a wait has ended,", { requests: 1 }, 30_000],
     ["idle work", { isIdle: true }, 2_000],
     ["long work, if it is awaited,", { isAwaited: true }, 2_000],
     ["long work, if a new request needs it,", { isAwaited: true, hasWaiters: true }, 250],
