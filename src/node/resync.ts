@@ -305,7 +305,8 @@ export class Resync {
       markResyncStarted(db);
       this.acknowledge(engine, copy, work);
     });
-    if (rewind === undefined && this.mustYield(replication, copy)) await apply(() => rows.yieldToSnapshot());
+    const winner = rewind === undefined ? this.findLeasedSide(replication, copy) : undefined;
+    if (winner !== undefined) await apply(() => rows.setWinner(winner));
     setResyncing(place.folder, true);
     for (const difference of rewind?.steps() ?? rows.differences()) {
       if (difference !== undefined) await apply(difference);
@@ -329,18 +330,23 @@ export class Resync {
     this.completeRewind(rewind.discarded);
   }
 
-  /** Returns true if the copy may have leased writes that this node lacks, and the pending entries have no lease. */
-  private mustYield({ engine: { applier, nodeId }, lease: { fence } }: Replication, copy: Database): boolean {
+  /** Returns the side that may have leased writes which the other side lacks. */
+  private findLeasedSide(
+    { engine, lease: { fence } }: Replication,
+    copy: Database,
+  ): "entries" | "snapshot" | undefined {
+    const { applier, nodeId } = engine;
     const [known, latest] = [applier.getAcceptanceState(0), new CursorStore(copy).readOrigins(0)];
     const [ownKnown, own] = [known, latest].map((origins) => origins.get(nodeId)?.lease);
     const isOpen = own?.use != null && own.ticket === ownKnown?.ticket;
     const isRevoked = (own?.fence?.ticket ?? 0) > fence.settledTicket;
     // Entries that were written under the lease are either all published or all discarded.
-    if (this.options.lease.mayHaveUnconfirmed && (isOpen || isRevoked)) return false;
-    return latest.entries().some(([origin, { lease }]) => {
+    if (this.options.lease.mayHaveUnconfirmed && (isOpen || isRevoked)) return isOpen ? "entries" : undefined;
+    const hasMissedTurn = latest.entries().some(([origin, { lease }]) => {
       const { ticket = 0, use = null } = known.get(origin)?.lease ?? {};
       return lease !== undefined && (lease.ticket !== ticket || use !== null || !applier.parkedTables.isEmpty);
     });
+    return hasMissedTurn ? "snapshot" : undefined;
   }
 
   /** Deletes pending entries that the cluster has already accepted. Republishing them could overwrite newer changes. */

@@ -134,7 +134,8 @@ class Pipeline {
       const { contestedRows } = tx.conflictRecorder;
       contestedRows.set(local.table.name, (contestedRows.get(local.table.name) ?? 0) + 1);
     }
-    const { action, conflict } = decide(examined.kind, source.kind, examined.state, source.priority !== undefined);
+    const mayBeConfirmed = source.priority !== undefined || source.isHolder;
+    const { action, conflict } = decide(examined.kind, source.kind, examined.state, mayBeConfirmed);
     const holder = source.isHolder && pending && { tx, local, mapping, source, pending };
     if (holder && keepLeasedUpdates(holder, examined, action)) return;
     if (action !== "withdraw" && this.yielding?.yieldTo(change, examined)) return;

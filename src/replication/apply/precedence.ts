@@ -122,7 +122,7 @@ export interface Decision {
 
 type OriginKind = ChangeOrigin["kind"];
 
-/** @param mayBeConfirmed true for a snapshot's row that may have been written under the lease, so its loss is logged */
+/** @param mayBeConfirmed true if either side may have been written under the lease, so that the loser is logged */
 export function decide(change: ChangeKind, origin: OriginKind, row: RowState, mayBeConfirmed = false): Decision {
   if (change === "withdrawn patch") return { action: "ignore", conflict: undefined };
   if (change === "withdrawn update") return { action: "displace others", conflict: undefined };

@@ -33,8 +33,9 @@ interface TablePair {
 
 export class TableDiff {
   private readonly pairs: readonly TablePair[];
-  /** The rows before the pending entries, by folded table name. Undefined unless these entries yield. */
+  /** The rows before the pending entries, by folded table name. Undefined unless `setWinner` was called. */
   private baselines: Map<string, ReadonlyMap<string, OldRow> | undefined> | undefined;
+  private isHolder = false;
   /** The reason why the snapshot is unusable, if a table exists on only one side or has a different schema. */
   readonly schemaMismatch: string | undefined;
 
@@ -57,10 +58,11 @@ export class TableDiff {
   }
 
   /**
-   * Makes pending entries yield to every row that the cluster may have changed, because it may be confirmed. Call it in
-   * a transaction, before the first difference is applied.
+   * Decides whether the holder's pending entries win, or every row that the cluster may have changed and confirmed. The
+   * loser is logged. Call it in a transaction, before the first difference is applied.
    */
-  yieldToSnapshot(): void {
+  setWinner(winner: "entries" | "snapshot"): void {
+    this.isHolder = winner === "entries";
     this.baselines = new Map(Array.from(this.mapping.undoLogs, ([name, undo]) => [name, undo.readOldRows()]));
   }
 
@@ -104,7 +106,8 @@ export class TableDiff {
         changes,
         (change) => isUnchanged(change, oldRows, target, pending) ? "unchanged" : "changed",
       );
-      if (changed) applyChanges(work, changed, target, { ...origin, priority: { isSent: () => false } });
+      const rule = this.isHolder ? { isHolder: true } : { priority: { isSent: () => false } };
+      if (changed) applyChanges(work, changed, target, { ...origin, ...rule });
       if (unchanged) applyChanges(work, unchanged, target, origin);
     };
   }

@@ -286,7 +286,7 @@ async function resync(
   pair: CorePair,
   unleased: string,
   leased: string,
-  begin = (rows: TableDiff) => rows.yieldToSnapshot(),
+  begin = (rows: TableDiff) => rows.setWinner("snapshot"),
 ) {
   const { a, b, stream } = pair;
   b.run(unleased);
@@ -326,7 +326,7 @@ test("a resync without undo records keeps the inserts and updates that replace n
   await using pair = await startPair();
   const result = await resync(pair, `UPDATE t SET u = 'kept'; ${JOBS}`, PAID, (rows) => {
     pair.b.node.mapping.undoLogs.get("t")!.invalidate();
-    rows.yieldToSnapshot();
+    rows.setWinner("snapshot");
   });
   assert.deepEqual(result, [
     "1,kept,0,0 2,paid,0,0 3,b,0,0 8,more,0,0",
@@ -338,7 +338,7 @@ test("a resync without undo records keeps the inserts and updates that replace n
 test("writes during a resync yield to every row that they would replace", async () => {
   await using pair = await startPair();
   const result = await resync(pair, insert("9, 'b', 9, 9"), PAID, (rows) => {
-    rows.yieldToSnapshot();
+    rows.setWinner("snapshot");
     pair.b.run("REPLACE INTO t VALUES (2, 'job', 0, 0), (5, 'a', 5, 5)");
   });
   assert.deepEqual(result, [
@@ -346,6 +346,18 @@ test("writes during a resync yield to every row that they would replace", async 
     "displaced 5,a,5,5",
     "displaced 9,b,9,9",
     "insert/insert 2,job,0,0",
+  ]);
+});
+
+test("in a resync of the holder, its entries win and the losers are logged", async () => {
+  await using pair = await corePair(TABLE, { prepare, mergePolicy: toPolicy("column") });
+  useLease(pair.b);
+  const [pending, missed] = [`UPDATE t SET v = 1; ${PAID}`, `DELETE FROM t; ${JOBS}`];
+  assert.deepEqual(await resync(pair, pending, missed, (rows) => rows.setWinner("entries")), [
+    "1,a,1,0 2,paid,0,0 3,b,0,0 8,more,0,0",
+    "displaced 9,b,9,9",
+    "insert/insert 2,job,0,0",
+    "update/delete deleted",
   ]);
 });
 
@@ -440,7 +452,7 @@ test("after random writes and a resync, each row that the holder changed is kept
     const changed = dump(a).split(" ").filter((row) => row !== "" && !before.includes(row));
     const result = await resync(pair, "SELECT 1", "SELECT 1", (rows) => {
       if (random.below(4) === 0) b.node.mapping.undoLogs.get("t")!.invalidate();
-      rows.yieldToSnapshot();
+      rows.setWinner("snapshot");
       if (random.below(3) === 0) write(b);
     });
     assert.deepEqual(changed.filter((row) => !result[0]!.includes(row)), []);
