@@ -171,14 +171,21 @@ export function lockFilePath({ folder }: NodePlace): string {
 
 /**
  * Acquires the node lock, or returns undefined if another process holds it.
- * @param waitMs How long to wait for the lock. `isRunning` in another process may hold it briefly.
+ * @param waitMs How long to wait for a node that is exiting. If it is positive, a slow `isRunning` in another process
+ * is always waited for.
  */
 export function tryLockNode(place: NodePlace, waitMs = 0): NodeLock | undefined {
-  const path = lockFilePath(place);
+  for (;;) {
+    const lock = openLock(lockFilePath(place), waitMs, lockFile);
+    if (lock !== undefined || waitMs === 0 || isRunning(place)) return lock;
+  }
+}
+
+function openLock(path: string, waitMs: number, acquire: (lock: Database) => unknown): NodeLock | undefined {
   const lock = withErrorContext(`Cannot lock ${path}`, () => openDatabase(path, { busyTimeoutMs: waitMs }));
   try {
     withErrorContext(`Cannot lock ${path}`, () => chmodSync(path, PRIVATE_FILE_MODE));
-    lockFile(lock);
+    acquire(lock);
     return { release: () => lock.close() };
   } catch (error) {
     lock.close();
@@ -198,7 +205,8 @@ export function isRunning(place: NodePlace): boolean {
     () => statSync(path, { throwIfNoEntry: false }),
   );
   if (found === undefined) return false;
-  const lock = tryLockNode(place);
+  // A read takes only a shared lock, which neither a starting node nor another probe mistakes for a running node.
+  const lock = openLock(path, 0, journalMode);
   lock?.release();
   return lock === undefined;
 }
