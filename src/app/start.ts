@@ -113,7 +113,9 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     const hasProxy = config.proxy !== undefined;
     const mayBeWitness = request.runsAlone === true && !hasProxy && hasOwnBrokers && broker === "auto";
     site = new Site(options, auxiliaries, { hasProxy, isMainNew, mayBeWitness, brokerFailed: provider.failed });
-    const started = await startFromOptions({ ...options, hasOwnBrokers }, close, (main) => site!.start(main, close));
+    // A site's machines may boot before their NATS server. For other new nodes, the address is more likely to be wrong.
+    const waitsForBroker = hasOwnBrokers || (request.isSite && !request.isTransient && config.natsUrl.length > 0);
+    const started = await startFromOptions({ ...options, waitsForBroker }, close, (main) => site!.start(main, close));
     saveSettings(started.node.dbPath, { ...effective, joinCommand: request.joinCommand }, runtime.log);
     return { ...started, site, wasRestored: started.wasRestored || site.hasFetched };
   } catch (error) {
@@ -145,14 +147,13 @@ function prepareDirectories({ given, auxiliaries = [], runtime }: StartRequest):
 
 /** Starts a node on a broker that the caller provides. @throws MarmotError */
 export async function startFromOptions(
-  options: NodeOptions & { readonly startOver?: boolean; readonly hasOwnBrokers?: boolean },
+  options: NodeOptions & { readonly startOver?: boolean; readonly waitsForBroker?: boolean },
   close: StartedNode["close"] = () => Promise.resolve(),
   start: (options: StartupOptions) => Promise<Node> = (options) => startNode(options, { beforeUnlock: close }),
 ): Promise<StartedNode> {
-  // An external server that a new node cannot reach is more likely to be misconfigured than slow.
   // A node starts without a cluster that is still forming, because the other machines may be waiting for it.
   const isTransient = (error: unknown) =>
-    options.hasOwnBrokers === true && error instanceof BrokerUnreachableError &&
+    options.waitsForBroker === true && error instanceof BrokerUnreachableError &&
     !(error instanceof ClusterNotFormedError);
   const withRetries = (open: NodeOptions["connect"]): NodeOptions["connect"] => (place, signal) =>
     waitForBroker("waiting for the broker", () => open(place, signal), options.runtime, signal, isTransient);
