@@ -5,27 +5,37 @@
 import { readFileSync } from "node:fs";
 import { hostname } from "node:os";
 import { untilAborted } from "../core/async.ts";
-import type { Broker, Registry } from "../core/broker_interface.ts";
+import type { Broker } from "../core/broker_interface.ts";
 import type { Config } from "../config/options.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { parseHostPort } from "../config/value_parsers.ts";
-import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
+import { BrokerUnreachableError, ClusterNotFormedError, EXIT, MarmotError } from "../core/errors.ts";
 import { quoteShellWord } from "../core/format.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { type BrokerOptions, connectBroker, type NatsBroker } from "../nats/jetstream_broker.ts";
 import type { NatsAuth } from "../nats/credentials.ts";
 import { classifyConnectError, isCertificateUntrusted } from "../nats/errors.ts";
-import { requireValidClock } from "../broker/gateway/client.ts";
-import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
+import { findReachableGateways, requireValidClock } from "../broker/gateway/client.ts";
+import { BROKERS_KEY, ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { readFreeBytes } from "../broker/server/disk_space.ts";
-import { formatHostPort, type HostPort } from "../broker/server/server_config.ts";
+import { formatHostPort } from "../broker/server/server_config.ts";
 import type { EmbeddedServer } from "../broker/server/supervisor.ts";
 import type { Log } from "../core/runtime_interface.ts";
-import { WILDCARD_HOSTS } from "./local_addresses.ts";
+import { formatNodeName, getGatewayAddress, WILDCARD_HOSTS } from "./local_addresses.ts";
 import { buildJoinInfo, formatJoinCommands, type JoinInfo, saveJoinInfo } from "./join_info.ts";
-import { MemberBrokerProvider, type StandaloneHost } from "./member_broker.ts";
-import { EmbeddedBroker, type EmbeddedBrokerOptions, parseServerAddress } from "./embedded_broker.ts";
+import { BrokerPeer } from "../broker/autocluster/peer.ts";
+import { findGatewaysIfStale } from "../broker/autocluster/seed_rejoin.ts";
+import { createDirectoryError } from "../broker/server/error_messages.ts";
+import { createBrokerDirectories, getBrokerFiles, loadOrCreatePublicKey } from "../broker/server/files.ts";
+import { parseNatsAddress } from "../nats/address.ts";
+import type { GatewayAccess } from "../nats/options.ts";
+import { readMemberFile } from "../state/membership_file.ts";
+import { saveGateways } from "./known_gateways.ts";
+import { EmbeddedBroker, type EmbeddedBrokerOptions } from "./embedded_broker.ts";
 import { resolveNatsAuth } from "./resolve_config.ts";
+
+const GATEWAY_URL_PREFIX = "marmot://";
+const TOPOLOGY_TIMEOUT_MS = 10_000;
 
 export interface BrokerProvider {
   /**
@@ -41,47 +51,45 @@ export interface BrokerProvider {
 /** Returns the provider that the configuration selects. */
 export function createBrokerProvider(effective: EffectiveConfig, log: Log): BrokerProvider {
   const announce = createAnnouncer(log);
-  if (effective.config.natsUrl.length === 0) {
-    const own = new EmbeddedBrokerProvider(effective, log, announce);
-    return {
-      connect: (place, signal) => own.connect(place, signal),
-      close: () => own.close(),
-      failed: own.embedded.failed,
-    };
-  }
-  const connect = async (place: NodePlace, signal: AbortSignal, urls?: readonly string[]) => {
-    const { config } = effective;
-    const natsUrl = [...urls ?? config.natsUrl];
-    const broker = await connectServer({ ...effective, config: { ...config, natsUrl } }, log, signal);
-    announce(place, buildJoinInfo(effective));
-    return broker;
+  const { natsUrl, natsCredentials } = effective.config;
+  const failure = Promise.withResolvers<MarmotError>();
+  let node: BrokerNode | undefined;
+  const connect = async (place: NodePlace, signal: AbortSignal) => {
+    if (node === undefined) {
+      // A gateway's address may also have been configured manually, without an invitation.
+      const member = natsUrl.some(isGatewayUrl) ? readMemberFile(place.folder) : undefined;
+      if (natsUrl.length > 0 && member === undefined) {
+        const broker = await connectServer(effective, log, signal);
+        announce(place, buildJoinInfo(effective));
+        return broker;
+      }
+      const identity = member === undefined
+        ? await loadSeedIdentity(effective, place)
+        : { key: member.key, keyFile: natsCredentials!, flags: member.flags, isSeed: false };
+      signal.throwIfAborted();
+      node ??= new BrokerNode(effective, place, identity, { announce, fail: failure.resolve }, log);
+    }
+    return await node.connect(signal);
   };
-  if (!effective.config.natsUrl.some(isGatewayUrl)) {
-    return { connect: (place, signal) => connect(place, signal), close: () => Promise.resolve() };
+  return { connect, close: async () => await node?.close(), failed: failure.promise };
+}
+
+type Identity = Pick<EmbeddedBrokerOptions, "key" | "keyFile" | "flags" | "isSeed">;
+
+async function loadSeedIdentity(effective: EffectiveConfig, place: NodePlace): Promise<Identity> {
+  rejectTlsInAutoCluster(effective.config, place);
+  const files = getBrokerFiles(place.folder);
+  try {
+    await createBrokerDirectories(place.folder, files);
+    const key = await loadOrCreatePublicKey(files.credentials);
+    return { key, keyFile: files.credentials, flags: buildJoinInfo(effective).flags, isSeed: true };
+  } catch (error) {
+    throw createDirectoryError(files, error);
   }
-  // A member runs the only broker if the cluster shrinks to it.
-  const ownBroker = { natsUrl: [], natsCredentials: undefined, natsCa: undefined, broker: "auto" as const };
-  const own = new EmbeddedBrokerProvider(
-    { ...effective, config: { ...effective.config, ...ownBroker } },
-    log,
-    announce,
-  );
-  const member = new MemberBrokerProvider(
-    effective,
-    log,
-    connect,
-    (other, signal) => connectServer(other, log, signal),
-    own,
-  );
-  return {
-    connect: (place, signal) => member.connect(place, signal),
-    close: () => member.close(),
-    failed: own.embedded.failed,
-  };
 }
 
 function isGatewayUrl(url: string): boolean {
-  return url.startsWith("marmot://");
+  return url.startsWith(GATEWAY_URL_PREFIX);
 }
 
 type Announce = (place: NodePlace, info: JoinInfo) => void;
@@ -107,11 +115,22 @@ function createAnnouncer(log: Log): Announce {
   };
 }
 
-/** Connects to the NATS servers listed in `nats_url`. */
-export async function connectServer(effective: EffectiveConfig, log: Log, signal: AbortSignal): Promise<NatsBroker> {
+/** Connects to the NATS servers listed in `nats_url`, or to those of `target`. */
+export async function connectServer(
+  effective: EffectiveConfig,
+  log: Log,
+  signal: AbortSignal,
+  target?: Pick<BrokerOptions, "urls" | "gateways">,
+): Promise<NatsBroker> {
   const { config } = effective;
   const auth = resolveNatsAuth(effective);
-  const options = { ...buildBrokerOptions(effective), urls: config.natsUrl, auth, tls: buildClientTls(config) };
+  const options = {
+    ...buildBrokerOptions(effective),
+    urls: config.natsUrl,
+    auth,
+    tls: buildClientTls(config),
+    ...target,
+  };
   try {
     return await connectUnlessAborted(options, log, signal);
   } catch (error) {
@@ -122,71 +141,159 @@ export async function connectServer(effective: EffectiveConfig, log: Log, signal
   }
 }
 
-/** Starts the embedded broker on demand and connects to it. */
-class EmbeddedBrokerProvider implements StandaloneHost {
-  readonly embedded: EmbeddedBroker;
+/** Connects the seed or an invited node to its own broker if that is usable, and otherwise to another node's gateway. */
+class BrokerNode {
+  readonly #local: EmbeddedBroker;
+  readonly #peer: BrokerPeer;
+  readonly #plans: ClusterPlanStore;
+  /** The broker that the saved join information names, or undefined before the first connection. */
+  #announced: { readonly server: EmbeddedServer | undefined } | undefined;
 
   constructor(
     private readonly effective: EffectiveConfig,
+    private readonly place: NodePlace,
+    private readonly identity: Identity,
+    private readonly events: { readonly announce: Announce; readonly fail: (error: MarmotError) => void },
     private readonly log: Log,
-    private readonly announce: Announce,
   ) {
-    const { config } = effective;
-    // Leaf nodes address JetStream by its domain, and an automatically formed cluster has no domain.
-    const canGrow = config.broker === "auto" && config.clusterAddr === undefined && config.leafUrl.length === 0 &&
-      config.leafAddr === undefined && !(config.tlsCert !== undefined && config.listen !== undefined);
-    const { flags } = buildJoinInfo(effective);
-    const { replaceAfter: replaceAfterMs, advertiseAddr } = config;
-    this.embedded = new EmbeddedBroker(
-      { server: buildServerOptions(config), canGrow, replaceAfterMs, advertiseAddr, flags },
-      log,
-    );
+    const [{ config }, { folder, dbPath }] = [effective, place];
+    this.#plans = new ClusterPlanStore(folder);
+    this.#local = new EmbeddedBroker({
+      ...identity,
+      folder,
+      name: formatNodeName(dbPath),
+      server: buildServerOptions(config),
+      gateway: getGatewayAddress(config),
+      advertiseAddr: config.advertiseAddr,
+    }, log);
+    this.#peer = new BrokerPeer(this.#local, {
+      ...identity,
+      folder,
+      isCandidate: config.broker === "auto",
+      program: config.natsServer,
+      replaceAfterMs: config.replaceAfter,
+      fetchTopology: async (addresses) => {
+        const broker = await this.#open(addresses, AbortSignal.timeout(TOPOLOGY_TIMEOUT_MS));
+        return await BROKERS_KEY.get(broker.registry).finally(() => broker.close());
+      },
+      readGateways: () => readMemberFile(folder)?.addresses ?? [],
+      saveGateways: (gateways, current) => void saveGateways(folder, gateways, current),
+      onSuperseded: events.fail,
+    }, log);
+    this.#local.changes.subscribe(() => {
+      if (this.#local.isSeed && this.#announced && this.#announced.server !== this.#local.server) this.#announce();
+    });
   }
 
-  async connect(place: NodePlace, signal: AbortSignal): Promise<Broker> {
-    const { config } = this.effective;
-    rejectTlsInAutoCluster(config, place);
-    const { server, monitor } = await untilAborted(this.embedded.start(place), signal);
-    const { credentialsFile } = server;
-    const auth: NatsAuth = { kind: "credentials", file: credentialsFile };
-    await monitor?.requireQuorum();
-    const options = { ...buildBrokerOptions(this.effective), urls: [server.url], auth, tls: server.tls };
-    const broker = await connectUnlessAborted(options, this.log, signal).catch(async (error) => {
-      throw await monitor?.explainError(error) ?? (config.leafUrl.length > 0 ? error : explainOwnBrokerError(error));
-    });
-    await this.#follow(place, server, broker.registry);
+  async connect(signal: AbortSignal): Promise<Broker> {
+    const [local, { config }] = [this.#local, this.effective];
+    await untilAborted(this.#peer.start(), signal);
+    const broker = await this.#connectUsable(signal);
+    this.#announce();
+    local.follow(broker.registry);
+    if (this.#mayCluster) {
+      this.#peer.follow(broker);
+      // Another node may have restarted with new addresses.
+      broker.onConnection((isConnected) => {
+        if (isConnected && !local.isStandalone) local.exchange.announce();
+      });
+    }
+    const storesStreams = () => local.server !== undefined && config.leafUrl.length === 0;
     return {
       ...broker,
-      description: `embedded ${broker.description}`,
-      server: () => this.embedded.name,
-      freeBytes: async () => config.leafUrl.length > 0 ? undefined : await readFreeBytes(place.folder),
-      onTrouble: (listener) => this.embedded.trouble.subscribe(listener),
+      description: local.isSeed ? `embedded ${broker.description}` : broker.description,
+      server: () => local.server?.name,
+      freeBytes: async () => storesStreams() ? await readFreeBytes(this.place.folder) : undefined,
+      onTrouble: (listener) => local.quorumStatus.subscribe(listener),
     };
   }
 
-  async adopt(place: NodePlace, registry: Registry): Promise<HostPort> {
-    const { server } = await this.embedded.start(place);
-    await this.#follow(place, server, registry);
-    return parseServerAddress(server);
+  async close(): Promise<void> {
+    await this.#peer.close();
+    await this.#local.close();
   }
 
-  /** Starts the work that needs the registry, and records how commands reach the broker. */
-  async #follow(place: NodePlace, server: EmbeddedServer, registry: Registry): Promise<void> {
+  /** False for a seed whose options rule out an automatic cluster, which has no domain for leaf nodes to address. */
+  get #mayCluster(): boolean {
+    const { broker, clusterAddr, leafUrl, leafAddr, tlsCert, listen } = this.effective.config;
+    if (!this.identity.isSeed || !this.#local.isStandalone) return true;
+    return broker === "auto" && clusterAddr === undefined && leafUrl.length === 0 && leafAddr === undefined &&
+      (tlsCert === undefined || listen === undefined);
+  }
+
+  /** Skips this node's broker while it lacks a quorum, which the other brokers may have. */
+  async #connectUsable(signal: AbortSignal): Promise<NatsBroker> {
+    const { isSeed, serving } = this.#local;
+    const { natsUrl, natsCa, leafUrl } = this.effective.config;
+    const quorumError: unknown = await serving?.monitor?.requireQuorum().catch((error) => error);
+    const own = quorumError === undefined ? [this.#peer.ownAddress ?? []].flat() : [];
+    const configured = serving === undefined ? natsUrl.map((url) => parseNatsAddress(url).hostPort) : [];
+    const gateways = [...new Set([...configured, ...this.#peer.listGateways()])];
+    if (own.length + gateways.length === 0 && quorumError !== undefined) throw quorumError;
+    try {
+      return await this.#connectCurrent([...own, ...gateways], signal).catch(async (error) => {
+        if (isSeed || error instanceof BrokerUnreachableError) throw error;
+        // The rejection may come from an address that now belongs to another machine, which is no reason to give up.
+        const reachable = await findReachableGateways(gateways, readFileSync(natsCa!, "utf8"), signal);
+        return await this.#connectCurrent([...own, ...reachable], signal);
+      });
+    } catch (error) {
+      if (!(error instanceof BrokerUnreachableError)) throw error;
+      const cause = isSeed && leafUrl.length === 0 && (serving?.monitor === undefined || gateways.length > 0)
+        ? explainOwnBrokerError(error)
+        : error;
+      throw quorumError ?? await serving?.monitor?.explainError(cause) ?? cause;
+    }
+  }
+
+  /** Skips the broker of a seed that was restored to an earlier state, which serves until it discovers the cluster. */
+  async #connectCurrent(addresses: readonly string[], signal: AbortSignal): Promise<NatsBroker> {
+    const broker = await this.#open(addresses, signal);
+    if (this.#local.isSeed) return broker;
+    const others = await findGatewaysIfStale(this.#plans, broker.registry, broker.address()).catch(async (error) => {
+      await broker.close();
+      throw error;
+    });
+    if (others === undefined) return broker;
+    await broker.close();
+    const remaining = addresses.filter((address) => others.includes(address));
+    if (remaining.length > 0) return await this.#connectCurrent(remaining, signal);
+    throw new ClusterNotFormedError(
+      `The broker at ${broker.address()} has state from before the cluster formed, and no other broker is reachable. ` +
+        "Local changes are still being captured.",
+    );
+  }
+
+  #open(addresses: readonly string[], signal: AbortSignal): Promise<NatsBroker> {
+    const { server, isSeed } = this.#local;
+    const auth: NatsAuth = { kind: "credentials", file: this.identity.keyFile };
+    const gateways: GatewayAccess = {
+      ownAddress: () => this.#peer.ownAddress,
+      readAuthorities: () => this.#local.isSeed ? this.#plans.authorities : "",
+      retriesRejections: isSeed,
+    };
+    const target = this.#mayCluster
+      ? { urls: addresses.map((address) => GATEWAY_URL_PREFIX + address), gateways }
+      : { urls: [server!.url] };
+    if (!isSeed) return connectServer(this.effective, this.log, signal, target);
+    const options = { ...buildBrokerOptions(this.effective), ...target, auth, tls: server?.tls };
+    return connectUnlessAborted(options, this.log, signal);
+  }
+
+  /** Records how commands reach the broker. */
+  #announce(): void {
+    const { server, isSeed } = this.#local;
+    this.#announced = { server };
+    if (!isSeed) return this.events.announce(this.place, buildJoinInfo(this.effective));
+    if (server === undefined) return;
     const { credentialsFile, tls } = server;
     const url = buildAdvertisedUrl(server, this.effective.config);
-    this.announce(place, buildJoinInfo(this.effective, { url, credentialsFile, caFile: tls?.caFile }));
-    this.embedded.startSeed(place, registry);
-    await this.embedded.followRevocations(place, registry);
-  }
-
-  close(): Promise<void> {
-    return this.embedded.close();
+    this.events.announce(this.place, buildJoinInfo(this.effective, { url, credentialsFile, caFile: tls?.caFile }));
   }
 }
 
 /** Replaces the advice to check an address that the operator has never configured. */
-function explainOwnBrokerError(error: unknown): unknown {
-  if (!(error instanceof BrokerUnreachableError)) return error;
+function explainOwnBrokerError(error: BrokerUnreachableError): BrokerUnreachableError {
   const { state } = classifyConnectError(error.cause ?? error);
   const message = `Cannot use this node's broker yet: ${state}. Check the machine's CPU load and disk.`;
   return new BrokerUnreachableError(message, { cause: error });

@@ -65,6 +65,7 @@ export class NatsLink {
     readonly description: string,
     readonly log: Log,
     private readonly advice?: string,
+    private readonly retriesRejections = false,
   ) {
     this.#maxPayload = connection.info?.max_payload ?? 0;
     this.leaderChanges = new LeaderChanges(connection);
@@ -183,7 +184,7 @@ export class NatsLink {
   #classifyServerError(error: Error): PermissionViolationError | MarmotError | undefined {
     if (error instanceof errors.PermissionViolationError) return error;
     const { isPermanent: rejection, state, advice } = classifyConnectError(error);
-    if (!rejection) return undefined;
+    if (!rejection || this.retriesRejections) return undefined;
     const message = `Cannot reach the ${this.description}: ${state}. ${this.advice ?? advice}`;
     return this.#rejection = new MarmotError(message, EXIT.broker, { cause: error });
   }
@@ -204,7 +205,7 @@ function isOptionalDenial(error: Error): boolean {
 export async function connectNats(options: NatsOptions, log: Log): Promise<NatsLink> {
   const addresses = options.urls.map(parseNatsAddress);
   if (addresses.length === 0) throw new MarmotError("Cannot connect to NATS: no address. Set --nats-url.", EXIT.usage);
-  const connection = await connectFirst(addresses, buildConnectionOptions(options, addresses));
+  const connection = await connectFirst(addresses, options);
   try {
     const server = connection.getServer();
     requireVersion(connection.info?.version ?? "unknown", server);
@@ -215,6 +216,7 @@ export async function connectNats(options: NatsOptions, log: Log): Promise<NatsL
       `nats-server ${connection.info?.version} at ${server}`,
       log,
       getGatewayAdvice(addresses),
+      options.gateways?.retriesRejections,
     );
   } catch (error) {
     await connection.close();
@@ -226,7 +228,7 @@ function buildConnectionOptions(options: NatsOptions, addresses: readonly NatsAd
   const authenticator = createAuthenticator(options.auth, addresses);
   const tls = options.tls ?? (addresses.some((address) => address.tls) ? {} : undefined);
   if (tls !== undefined) checkTls(tls);
-  const gatewayTls = { ...tls, handshakeFirst: true, servername: GATEWAY_SERVER_NAME };
+  const gatewayTls = { ...tls, handshakeFirst: true, servername: GATEWAY_SERVER_NAME, gateways: options.gateways };
   return {
     name: options.name ?? "marmot",
     timeout: CONNECT_TIMEOUT_MS,
@@ -240,7 +242,7 @@ function buildConnectionOptions(options: NatsOptions, addresses: readonly NatsAd
     ...(authenticator === undefined ? {} : { authenticator }),
     ...(tls === undefined ? {} : { tls }),
     // Ignore the addresses that the brokers advertise, because other machines cannot reach them.
-    ...(addresses.some(({ isGateway }) => isGateway)
+    ...(options.gateways !== undefined || addresses.some(({ isGateway }) => isGateway)
       ? { tls: gatewayTls, ignoreClusterUpdates: true, reconnectToServer: preferKnownServers }
       : {}),
   };
@@ -264,8 +266,9 @@ export const preferKnownServers: ReconnectToServerHandler = (servers) => {
  */
 async function connectFirst(
   addresses: readonly NatsAddress[],
-  options: NodeConnectionOptions,
+  given: NatsOptions,
 ): Promise<NatsConnection> {
+  const options = buildConnectionOptions(given, addresses);
   try {
     const connect = ({ hostPort }: NatsAddress) => connectWithRetry({ ...options, servers: [hostPort] });
     const connection = await raceStaggered(addresses, connect, (late) => void late.close());
@@ -273,7 +276,9 @@ async function connectFirst(
     return connection;
   } catch (error) {
     if (!(error instanceof AggregateError)) throw error;
-    throw combineConnectErrors(addresses, error.errors);
+    const combined = combineConnectErrors(addresses, error.errors);
+    if (!given.gateways?.retriesRejections) throw combined;
+    throw new BrokerUnreachableError(combined.message, { cause: error.errors[0] });
   }
 }
 

@@ -13,11 +13,22 @@ export interface NatsTls {
   readonly keyFile?: string;
 }
 
+/** Lets one connection move between a node's own broker and the gateways of a cluster that may not exist yet. */
+export interface GatewayAccess {
+  /** Returns the HOST:PORT of the node's own broker, which is reached directly. All other addresses are gateways. */
+  ownAddress(): string | undefined;
+  /** Returns the gateways' CA certificates in PEM format, in addition to those of `caFile`. */
+  readAuthorities(): string;
+  /** True if some gateways may reject a valid key. Before version 0.8, only the seed's broker accepted the seed. */
+  readonly retriesRejections: boolean;
+}
+
 export interface NatsOptions {
   /** One or more addresses, each written as `nats://…`, `tls://…` or `host:port`. */
   readonly urls: readonly string[];
   readonly auth?: NatsAuth | undefined;
   readonly tls?: NatsTls | undefined;
+  readonly gateways?: GatewayAccess | undefined;
   /** The client name shown in the server's connection list. */
   readonly name?: string | undefined;
 }

@@ -6,7 +6,7 @@ import { errors, type Parser, setTransportFactory, timeout } from "@nats-io/tran
 // The package's index does not export this module. The pinned version in package.json keeps the path stable.
 import { nodeResolveHost, NodeTransport } from "@nats-io/transport-node/lib/node_transport.js";
 import { createTlsAdapter } from "../runtime/tls.ts";
-import { findBrokerBehind } from "./gateway_bypass.ts";
+import type { GatewayAccess } from "./options.ts";
 import { useResponseTimeouts } from "./response_timeout.ts";
 import { setAlignedInterval } from "../core/ticks.ts";
 
@@ -30,6 +30,12 @@ const GREETING_TIMEOUT_MS = 5_000;
  * broker exits, and its requests have timeouts, so frequent pings would only wake both processes.
  */
 export const LOCAL_REQUEST_OPTIONS: ConnectionOptions = { pingInterval: 60_000 };
+
+/** The TLS options that nats.js passes through for a connection to gateways. */
+interface GatewayTls {
+  readonly servername: string;
+  readonly gateways?: GatewayAccess;
+}
 
 /**
  * Fixes these defects of NodeTransport:
@@ -68,9 +74,10 @@ class GuardedTransport extends NodeTransport {
     }
   }
 
-  private async open(server: Server & { tlsName: string }, { tls, ...options }: ConnectionOptions): Promise<void> {
-    const broker = tls?.handshakeFirst ? await findBrokerBehind(server.listen) : undefined;
-    if (broker !== undefined) return super.connect({ hostname: broker.host, port: broker.port, tlsName: "" }, options);
+  private open(server: Server & { tlsName: string }, { tls, ...options }: ConnectionOptions): Promise<void> {
+    const own = (tls as GatewayTls | undefined)?.gateways?.ownAddress();
+    // nats.js has already resolved a host name, which remains in `tlsName`.
+    if (own === server.listen || own === `${server.tlsName}:${server.port}`) return super.connect(server, options);
     // nats.js passes `host` through to node:tls.
     const withHost = tls && { host: server.hostname, ...tls };
     return super.connect(server, withHost === undefined ? options : { ...options, tls: withHost });
@@ -84,8 +91,9 @@ class GuardedTransport extends NodeTransport {
   /** Only gateways expect the handshake first. nats.js needs a stream with `encrypted`, not an actual socket. */
   override async tlsFirst({ hostname: host, port }: { hostname: string; port: number }): Promise<TLSSocket> {
     const { ca = "" } = await this.loadClientCerts() as { ca?: unknown };
-    const { servername } = this.options.tls as { servername: string };
-    const options = { host, port, authority: String(ca), servername, protocols: [] };
+    const { servername, gateways } = this.options.tls as GatewayTls;
+    const authority = String(ca) + (gateways?.readAuthorities() ?? "");
+    const options = { host, port, authority, servername, protocols: [] };
     return Object.assign(await createTlsAdapter().connect(options), { encrypted: true }) as TLSSocket;
   }
 

@@ -1,21 +1,22 @@
-/** Tests that a connection to this process's own gateway goes straight to the broker behind it. */
+/** Tests that a connection to a cluster's gateways reaches the node's own broker directly. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { addGatewayBypass } from "../../src/nats/gateway_bypass.ts";
-import { connectTransport } from "../../src/nats/transport.ts";
-import { freePort, startNatsServer } from "../harness/nats.ts";
+import { BrokerUnreachableError } from "../../src/core/errors.ts";
+import { connectNats } from "../../src/nats/connection.ts";
+import { startNatsServer } from "../harness/nats.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 
-test("bypasses only the given gateway, under its address, and only until it closes", async () => {
-  await using server = await startNatsServer({ jetstream: false });
-  const [own, other] = [`127.0.0.1:${await freePort()}`, `127.0.0.1:${await freePort()}`];
-  const connect = (servers: string) => connectTransport({ servers, tls: { handshakeFirst: true } });
-  const [broker, closed] = [{ host: "127.0.0.1", port: Number(new URL(server.url).port) }, new AbortController()];
-  addGatewayBypass((gateway) => gateway === own ? Promise.resolve(broker) : undefined, closed.signal);
-  const connection = await connect(own);
-  const address = connection.getServer();
-  await connection.close();
-  assert.equal(address, own);
-  await assert.rejects(connect(other), /refused/);
-  closed.abort();
-  await assert.rejects(connect(own), /refused/);
+test("connects without TLS only to the node's own broker, by address or by name", async () => {
+  await using server = await startNatsServer();
+  const connect = (address: string, own: string | undefined) => {
+    const gateways = { ownAddress: () => own, readAuthorities: () => "", retriesRejections: true };
+    return connectNats({ urls: [`marmot://${address}`], gateways }, createRecordingLog());
+  };
+  for (const address of [`127.0.0.1:${server.port}`, `localhost:${server.port}`]) {
+    const link = await connect(address, address);
+    const reported = link.connection.getServer();
+    await link.close();
+    assert.equal(reported, address);
+    await assert.rejects(connect(address, undefined), BrokerUnreachableError);
+  }
 });

@@ -4,7 +4,12 @@ import { mkdirSync } from "node:fs";
 import { test } from "node:test";
 import { EmbeddedBroker, parseServerAddress } from "../../src/app/embedded_broker.ts";
 import { ClusterPlanStore, hashSecret } from "../../src/broker/server/cluster_topology.ts";
-import { getBrokerFiles, readBrokerState, writeBrokerState } from "../../src/broker/server/files.ts";
+import {
+  getBrokerFiles,
+  loadOrCreatePublicKey,
+  readBrokerState,
+  writeBrokerState,
+} from "../../src/broker/server/files.ts";
 import { freePort, natsServerProgram } from "../harness/nats.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { tempFolder } from "../harness/tmp.ts";
@@ -14,9 +19,20 @@ async function startBroker(folder: string, port: number) {
   const files = getBrokerFiles(folder);
   mkdirSync(files.folder, { recursive: true });
   writeBrokerState(files, { serverName: "marmot-test", mode: "single", port });
-  const options = { server: { program: await natsServerProgram() }, canGrow: true, replaceAfterMs: 600_000, flags: [] };
-  const broker = new EmbeddedBroker(options, createRecordingLog());
-  const { server } = await broker.start({ dbPath: `${folder}.db`, folder, created: false });
+  const identity = {
+    folder,
+    name: "a",
+    key: await loadOrCreatePublicKey(files.credentials),
+    keyFile: files.credentials,
+  };
+  const options = {
+    server: { program: await natsServerProgram() },
+    gateway: { host: "127.0.0.1", port: 0 },
+    flags: [],
+  };
+  const broker = new EmbeddedBroker({ ...identity, ...options, isSeed: true }, createRecordingLog());
+  await broker.start();
+  const server = broker.server!;
   return { server, port: parseServerAddress(server).port, [Symbol.asyncDispose]: () => broker.close() };
 }
 
@@ -38,7 +54,8 @@ test("the first node of a cluster moves to another port if its own was taken whi
   await using folder = await tempFolder();
   await using other = await startBroker(folder.file("other"), await freePort());
   const [plans, secret] = [new ClusterPlanStore(folder.file("first")), "s".repeat(32)];
-  const members = ["b", "c"].map((key) => ({ key, name: key, addresses: [], authority: "" }));
+  const keys = await Promise.all(["b", "c"].map((name) => loadOrCreatePublicKey(folder.file(name))));
+  const members = keys.map((key) => ({ key, name: key, addresses: [], authority: "" }));
   plans.write({ id: "x", digest: hashSecret(secret), members, users: [], ready: true });
   plans.writeSecret(secret);
   await using first = await startBroker(folder.file("first"), other.port);

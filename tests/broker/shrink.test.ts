@@ -3,13 +3,14 @@ import assert from "node:assert/strict";
 import { mkdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { test } from "node:test";
+import { Notifier } from "../../src/core/task_runner.ts";
 import type { Registry } from "../../src/core/broker_interface.ts";
 import { connectBroker, type NatsBroker } from "../../src/nats/jetstream_broker.ts";
-import { createGatewayCertificates } from "../../src/broker/gateway/certificate_authority.ts";
 import { GatewayStore } from "../../src/broker/gateway/store.ts";
 import { convertToStandaloneStore } from "../../src/broker/autocluster/clustered_server.ts";
 import { findGatewaysIfStale } from "../../src/broker/autocluster/seed_rejoin.ts";
-import { ClusterSeed } from "../../src/broker/autocluster/seed.ts";
+import type { LocalBroker } from "../../src/broker/autocluster/local_broker.ts";
+import { BrokerPeer } from "../../src/broker/autocluster/peer.ts";
 import {
   type ClusterPlan,
   ClusterPlanStore,
@@ -20,7 +21,7 @@ import {
 import { consolidateStreams } from "../../src/broker/autocluster/shrink.ts";
 import { BrokerReplacer } from "../../src/broker/autocluster/replace_server.ts";
 import { becomeSoleMember } from "../../src/broker/autocluster/forced_takeover.ts";
-import { DEFAULT_MONITOR_TIMINGS } from "../../src/broker/server/cluster_monitor.ts";
+import { DEFAULT_MONITOR_TIMINGS, QuorumStatus } from "../../src/broker/server/cluster_monitor.ts";
 import { loadOrCreatePublicKey } from "../../src/broker/server/files.ts";
 import { buildPauseUpdate } from "../../src/nats/stream_pause.ts";
 import type { EmbeddedServer } from "../../src/broker/server/supervisor.ts";
@@ -124,23 +125,39 @@ async function createPlan(file: string): Promise<ClusterPlan> {
 }
 
 /** Starts the component of the seed node that manages the cluster. */
-async function startSeed(
-  server: EmbeddedServer,
-  registry: Registry,
-  restartBroker = () => Promise.resolve(),
-): Promise<ClusterSeed> {
-  const folder = dirname(server.credentialsFile);
-  new GatewayStore(folder).saveSettings({ host: "127.0.0.1", port: 1 }, await createGatewayCertificates());
-  return new ClusterSeed({
+async function startSeed(server: EmbeddedServer, connection: NatsBroker, onRestart = () => {}): Promise<BrokerPeer> {
+  const [folder, keyFile] = [dirname(server.credentialsFile), server.credentialsFile];
+  const [self] = (await createPlan(keyFile)).members;
+  const unexpected = () => assert.fail("the seed's broker is already running and stays in the cluster");
+  const local: LocalBroker = {
+    isSeed: true,
+    get isStandalone() {
+      return (new ClusterPlanStore(folder).read()?.members.length ?? 1) === 1;
+    },
+    server,
+    quorumStatus: new QuorumStatus(),
+    changes: new Notifier(),
+    describe: () => self!,
+    locate: () => [],
+    restartAsSeed: () => Promise.try(onRestart),
+    start: unexpected,
+    stop: unexpected,
+    openGateway: unexpected,
+    waitForGateway: unexpected,
+  };
+  const peer = new BrokerPeer(local, {
     folder,
-    name: "one",
-    registry,
-    addressesOf: () => ["one:1"],
-    restartBroker,
-    server: () => server,
-    reload: () => Promise.resolve(),
+    key: self!.key,
+    keyFile,
+    isCandidate: true,
     replaceAfterMs: 600_000,
+    fetchTopology: () => Promise.resolve(undefined),
+    readGateways: unexpected,
+    saveGateways: unexpected,
+    onSuperseded: unexpected,
   }, createRecordingLog());
+  peer.follow(connection);
+  return peer;
 }
 
 function connect({ url, credentialsFile: file }: EmbeddedServer, replicas: number): Promise<NatsBroker> {
@@ -160,7 +177,7 @@ test("shrinks although a broker was lost before it learned of the cluster, and k
   const update = { cluster, single: true, informed: ["two"], admitted: { two: [INVITED_NODE_KEY] } };
   await eventually(() => updateTopology(broker.registry, (topology) => ({ ...topology, ...update })));
   let isStandalone = false;
-  const seed = await startSeed(server, broker.registry, () => Promise.resolve(void (isStandalone = true)));
+  const seed = await startSeed(server, broker, () => void (isStandalone = true));
   await waitUntil("the seed node restarts its broker as standalone", () => Promise.resolve(isStandalone));
   await seed.close();
   // This node was invited by the second node.
@@ -177,9 +194,10 @@ test("a node that was offline during a shrink can return after the cluster is al
   becomeSoleMember(first, cluster, cluster.members[0]!.key);
   await convertToStandaloneStore(first, createRecordingLog());
   await using one = await startEmbedded({ folder: first, listen: await reserveAddress() });
-  const { registry, close } = await connect(one.server, 1);
+  const connection = await connect(one.server, 1);
+  const { registry, close } = connection;
   await updateTopology(registry, (topology) => ({ ...topology, cluster, single: true }));
-  const seed = await startSeed(one.server, registry);
+  const seed = await startSeed(one.server, connection);
   await waitUntil(
     "the cluster is removed from the topology",
     async () => (await readTopology(registry)).cluster === undefined,

@@ -2,10 +2,8 @@
  * Keeps a member connected to its own broker while that broker is usable. Going through another node's gateway adds
  * half a round trip to everything that the node publishes or receives.
  */
-import { sleepUnlessAborted } from "../../core/async.ts";
-import { errorMessage } from "../../core/errors.ts";
+import { runTask } from "../../core/task_runner.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
-import { alignDelay } from "../../core/ticks.ts";
 import type { ClusterInspector } from "../server/cluster_view.ts";
 
 const CHECK_INTERVAL_MS = 3_000;
@@ -18,7 +16,7 @@ export interface BrokerSelectorOptions {
   /** Queries the node's own broker. */
   readonly inspector: Pick<ClusterInspector, "isHealthy" | "fetchRoles" | "close">;
   readonly clock: Clock;
-  /** Returns the local address of this node's gateway, or undefined while it does not serve clients. */
+  /** Returns the address of this node's broker, or undefined while it does not serve clients. */
   ownAddress(): string | undefined;
   currentAddress(): string;
   /** Returns the addresses of the other brokers' gateways that respond. */
@@ -29,10 +27,14 @@ export interface BrokerSelectorOptions {
 
 export class BrokerSelector {
   readonly #shutdown = new AbortController();
+  #nextCheck: number;
   #cutOffSince: number | undefined;
 
   constructor(private readonly options: BrokerSelectorOptions, private readonly log: Log) {
-    void this.#run();
+    this.#nextCheck = options.clock.now() + CHECK_INTERVAL_MS;
+    // If the node's broker is down, the check fails and the connection fails over by itself.
+    const task = { name: "check this node's broker", intervalMs: CHECK_INTERVAL_MS, run: () => this.#check() };
+    void runTask(task, { runtime: { clock: options.clock, log }, signal: this.#shutdown.signal });
   }
 
   async close(): Promise<void> {
@@ -40,25 +42,17 @@ export class BrokerSelector {
     await this.options.inspector.close();
   }
 
-  async #run(): Promise<void> {
-    const { signal } = this.#shutdown;
+  async #check(): Promise<number | void> {
     const { clock } = this.options;
-    for (let delayMs = CHECK_INTERVAL_MS; await sleepUnlessAborted(clock, alignDelay(clock.now(), delayMs), signal);) {
-      delayMs = CHECK_INTERVAL_MS;
-      try {
-        const addresses = await this.#chooseAddresses();
-        if (addresses.length === 0 || signal.aborted) continue;
-        [delayMs, this.#cutOffSince] = [SWITCH_INTERVAL_MS, undefined];
-        const isOwn = addresses[0] === this.options.ownAddress();
-        this.log.info(
-          isOwn ? "reconnecting to this node's own broker" : "this node's broker has no leader; trying another",
-        );
-        await this.options.switchTo(addresses);
-      } catch (error) {
-        // If the node's broker is down, the connection fails over by itself.
-        this.log.debug("cannot check this node's broker", { error: errorMessage(error) });
-      }
-    }
+    if (clock.now() < this.#nextCheck) return this.#nextCheck - clock.now();
+    const addresses = await this.#chooseAddresses();
+    if (addresses.length === 0 || this.#shutdown.signal.aborted) return;
+    [this.#nextCheck, this.#cutOffSince] = [clock.now() + SWITCH_INTERVAL_MS, undefined];
+    const isOwn = addresses[0] === this.options.ownAddress();
+    this.log.info(
+      isOwn ? "reconnecting to this node's own broker" : "this node's broker has no leader; trying another",
+    );
+    await this.options.switchTo(addresses);
   }
 
   /** Returns the addresses to switch to, or none to keep the connection. */

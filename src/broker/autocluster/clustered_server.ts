@@ -38,13 +38,15 @@ export interface ClusterBrokerOptions {
   /** The address for local clients. Defaults to the stored port to which the gateway forwards. */
   readonly listen?: HostPort | undefined;
   /** Replaces that default with this port, or with a free one if it is in use. */
-  readonly previousPort?: number;
+  readonly previousPort?: number | undefined;
   /** The path of the nats-server binary (--nats-server). */
   readonly program?: string | undefined;
   /** Returns the public nkeys to accept. Called at each start and reload. */
   readonly users: () => readonly string[];
   /** Returns the addresses at which to try a member's gateway. Defaults to those in the plan. */
   readonly locate?: (member: BrokerCandidate) => readonly string[];
+  /** Cancels the start. */
+  readonly signal?: AbortSignal;
 }
 
 export class ClusterBroker {
@@ -83,7 +85,7 @@ export class ClusterBroker {
     try {
       const listen = options.listen ?? (previousPort === undefined ? ports.clients : undefined);
       const settings = { folder: folder.path, program, listen, previousPort, cluster, users: refreshUsers };
-      const server = await startServer(settings, log);
+      const server = await startServer({ ...settings, signal: options.signal }, log);
       return new ClusterBroker(server, new ClusterMonitor(server, cluster, log), routeProxy, refreshRoutes);
     } catch (error) {
       await routeProxy.close();
@@ -126,14 +128,6 @@ async function ensureFreePorts(folder: ClusterPlanStore, log: Log): Promise<Brok
   // An orphaned broker of this node may still hold the ports.
   await stopOrphanedServers(getBrokerFiles(folder.path), log);
   return await areFree() ? ports : await folder.choosePorts();
-}
-
-/** Deletes the standalone store after its streams were migrated to the cluster. Returns true if it existed. */
-export async function removeStandaloneStore(nodeFolder: string): Promise<boolean> {
-  const { store } = getBrokerFiles(nodeFolder);
-  if (!existsSync(store)) return false;
-  await rm(store, { recursive: true, force: true });
-  return true;
 }
 
 /** Makes the store of the cluster's last broker the standalone store. Can be repeated after an interruption. */

@@ -1,90 +1,68 @@
 /**
- * Manages the broker role of a node that joined by invitation. The node registers as a candidate and runs a broker once
- * a cluster plan includes it. It remains a client of the cluster's gateways, including its own.
+ * Keeps a node's broker and its list of gateways in line with the topology in the registry. An invited node registers
+ * as a candidate, and every node runs a broker while the cluster plan includes it.
  */
 import { setTimeout as sleep } from "node:timers/promises";
+import { sleepUnlessAborted } from "../../core/async.ts";
+import { Notifier, runTask } from "../../core/task_runner.ts";
 import type { Registry } from "../../core/broker_interface.ts";
-import { type ClusterNotFormedError, errorMessage } from "../../core/errors.ts";
+import { errorMessage, type MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { Alarm, sleepUnlessAborted, sleepUntilWoken } from "../../core/async.ts";
-import { alignDelay } from "../../core/ticks.ts";
-import { addGatewayBypass } from "../../nats/gateway_bypass.ts";
-import { systemClock } from "../../runtime/system_runtime.ts";
-import type { GatewayEntry } from "../gateway/address_book.ts";
-import { AddressExchange, type StoredMembership } from "../gateway/address_exchange.ts";
-import { createGatewayCertificates } from "../gateway/certificate_authority.ts";
-import { DEFAULT_GATEWAY_PORT } from "../gateway/protocol.ts";
-import { Gateway } from "../gateway/server.ts";
-import { type GatewaySettings, GatewayStore } from "../gateway/store.ts";
-import { QuorumStatus } from "../server/cluster_monitor.ts";
-import { ClusterInspector } from "../server/cluster_view.ts";
-import { formatHostPort, type HostPort, toConnectableAddress } from "../server/server_config.ts";
-import { findStablePort, probePort } from "../server/ports.ts";
-import { ClusterBroker } from "./clustered_server.ts";
-import { buildRejoinState, listOtherGateways, predatesCluster } from "./seed_rejoin.ts";
+import type { NatsBroker } from "../../nats/jetstream_broker.ts";
+import { systemClock, systemRuntime } from "../../runtime/system_runtime.ts";
+import { GatewayStore } from "../gateway/store.ts";
+import { readMemberKeys } from "../server/authorized_keys.ts";
 import {
   type BrokerCandidate,
   BROKERS_KEY,
   type BrokerTopology,
   type ClusterPlan,
   ClusterPlanStore,
-  hashSecret,
   parseTopology,
   publishMemberReport,
+  readTopology,
   updateTopology,
   withdrawCandidate,
 } from "../server/cluster_topology.ts";
+import { ClusterInspector } from "../server/cluster_view.ts";
+import type { EmbeddedServer } from "../server/supervisor.ts";
 import { BrokerSelector } from "./broker_selector.ts";
 import { findReachableAddresses, findTakeoverNode } from "./candidates.ts";
+import type { LocalBroker } from "./local_broker.ts";
 import { BrokerReplacer } from "./replace_server.ts";
+import { ClusterSeed, finishMigration } from "./seed.ts";
+import { listOtherGateways, predatesCluster, staleDirectoryError } from "./seed_rejoin.ts";
 import { isShrinkingTo, shrinkCluster } from "./shrink.ts";
 
 /** Polling covers lost change notifications. */
 const POLL_INTERVAL_MS = 5_000;
+/** The node's whole shutdown must fit in two seconds. */
 const CLOSE_TIMEOUT_MS = 300;
 /** The minimum interval between checks whether the cluster has continued without this node's broker. */
 const REMOVAL_CHECK_INTERVAL_MS = 10_000;
-/** How long to wait for the gateway to listen. A gateway that cannot listen logs the error and retries. */
-const GATEWAY_OPEN_TIMEOUT_MS = 5_000;
 /** How long a switch of brokers tries only its target. */
 const SWITCH_TIMEOUT_MS = 5_000;
 
 export interface BrokerPeerOptions {
   /** The absolute path of the data directory, `<database>-marmot`. */
   readonly folder: string;
-  /** The host name and database path, for display. */
-  readonly name: string;
-  /** This node's public nkey. */
+  /** This node's public nkey, and the file that contains its seed. */
   readonly key: string;
-  /** The file that contains the seed of that key. */
   readonly keyFile: string;
   /** Whether this node is willing to run a broker. */
   readonly isCandidate: boolean;
-  /** The listen address of this node's gateway. */
-  readonly listen: HostPort;
-  /** The command-line flags for nodes that join through this gateway. */
-  readonly flags: readonly string[];
   /** How long a broker may be offline before it is replaced. */
   readonly replaceAfterMs: number;
   /** The path of the nats-server binary (--nats-server). */
   readonly program?: string | undefined;
-  /** Returns the addresses at which other machines can reach a listener. */
-  addressesOf(listen: HostPort): string[];
   /** Reads the topology through other gateways. Rejects if none of them responds. */
-  fetchTopology(gateways: readonly BrokerCandidate[]): Promise<BrokerTopology | undefined>;
-  /**
-   * Stores the cluster's gateways and returns their addresses, nearest first.
-   * @param current the HOST:PORT of the node's current connection
-   */
-  saveGateways(gateways: KnownGateways, current: string): readonly string[];
-  /** Stores the new addresses of a gateway and returns the addresses of all gateways. */
-  saveMovedGateway(addresses: readonly string[]): readonly string[];
-  readMembership(): StoredMembership | undefined;
-  /**
-   * Called once the cluster has shrunk to this node. The caller must close the peer and run a standalone broker.
-   * @param gateway the local HOST:PORT of this node's gateway
-   */
-  onSoleMember(gateway: string): void;
+  fetchTopology(addresses: readonly string[]): Promise<BrokerTopology | undefined>;
+  /** Returns the gateway addresses in an invited node's membership, nearest first. */
+  readGateways(): readonly string[];
+  /** @param current the HOST:PORT of the node's current connection */
+  saveGateways(gateways: KnownGateways, current: string): void;
+  /** Called if the cluster has continued without this node and no longer accepts its key. */
+  onSuperseded(error: MarmotError): void;
 }
 
 export interface KnownGateways {
@@ -94,223 +72,182 @@ export interface KnownGateways {
   readonly offered?: readonly BrokerCandidate[];
 }
 
-/** The node's connection to the cluster. */
-export interface PeerConnection {
-  readonly registry: Registry;
-  /** Returns the HOST:PORT of the current connection. */
-  address(): string;
-  /** Sets the addresses to use for reconnecting. */
-  setServers(addresses: readonly string[]): void;
-  reconnect(): Promise<void>;
-  onConnection(listener: (connected: boolean) => void): () => void;
-}
-
 export class BrokerPeer {
-  readonly quorumStatus = new QuorumStatus();
   readonly #shutdown = new AbortController();
+  readonly #changes = new Notifier();
   readonly #plans: ClusterPlanStore;
-  readonly #gatewayStore: GatewayStore;
-  readonly #exchange: AddressExchange;
   #running: Promise<void> | undefined;
-  #connection: PeerConnection | undefined;
-  #gateway: Gateway | undefined;
-  #broker: ClusterBroker | undefined;
+  #connection: NatsBroker | undefined;
+  #seed: ClusterSeed | undefined;
   #replacer: BrokerReplacer | undefined;
   #selector: BrokerSelector | undefined;
-  readonly #changed = new Alarm();
+  /** The only addresses to try during a switch of brokers. */
+  #switchTargets: readonly string[] | undefined;
   /** The last logged reason that the broker failed to start. */
   #lastFailure = "";
   #nextRemovalCheck = 0;
   /** The most recently stored gateways, serialized for comparison. */
   #savedGateways = "";
-  /** The addresses of all known gateways. */
-  #servers: readonly string[] = [];
 
-  constructor(private readonly options: BrokerPeerOptions, private readonly log: Log) {
+  constructor(
+    private readonly local: LocalBroker,
+    private readonly options: BrokerPeerOptions,
+    private readonly log: Log,
+  ) {
     this.#plans = new ClusterPlanStore(options.folder);
-    this.#gatewayStore = new GatewayStore(options.folder);
-    this.#exchange = new AddressExchange({
-      ...options,
-      listOwnAddresses: () => this.#gateway?.listen === undefined ? [] : options.addressesOf(this.#gateway.listen),
-      onMove: (gateway) => this.#followMove(gateway),
-    }, log);
-    addGatewayBypass(
-      (gateway) => gateway === this.#ownAddress ? this.#plans.ports().then(({ clients }) => clients) : undefined,
-      this.#shutdown.signal,
-    );
+    local.changes.subscribe(() => this.#updateServers());
   }
 
   /**
-   * Starts this node's broker if it has a plan. Call this before connecting, because the quorum may depend on this
-   * broker. If the broker fails to start, it is retried later and the node uses the other brokers.
+   * Starts this node's broker, if it has one. Call this before connecting, because the quorum may depend on it. If a
+   * clustered broker fails to start, it is retried later and the node uses the other brokers.
    */
   async start(): Promise<void> {
-    if (this.#broker !== undefined) return;
-    try {
-      const plan = this.#plans.read();
-      if (plan === undefined || !this.#shouldRunBroker(plan)) {
-        // A seed that has moved announces its addresses through this gateway.
-        if (this.options.isCandidate && this.#gatewayStore.settings() !== undefined) await this.#openGateway();
-        return;
-      }
-      const locate = (member: BrokerCandidate) => this.#exchange.listAddresses(member);
-      const takeoverNode = plan.ready ? await findTakeoverNode(plan, this.options.key, locate) : undefined;
-      if (takeoverNode !== undefined) return await this.#leaveCluster([takeoverNode], undefined);
-      // Start the broker first, because it may change the ports to which the gateway forwards.
-      await this.#startBroker(plan).finally(() => this.#openGateway());
-      await this.#waitForGateway();
-    } catch (error) {
-      this.#logFailure(error);
+    const { local, options: { folder, isCandidate } } = this;
+    if (local.server !== undefined) return;
+    if (local.isStandalone) return await local.start();
+    const plan = this.#plans.read();
+    if (plan?.ready === true && await this.#leaveIfTakenOver(plan)) return;
+    const runsBroker = plan !== undefined && this.#shouldRunBroker(plan);
+    if (runsBroker) await this.#startBroker(plan);
+    // A seed that has moved announces its addresses through a candidate's gateway.
+    if (runsBroker || (isCandidate && new GatewayStore(folder).settings() !== undefined)) {
+      await local.openGateway().catch((error) => this.#logFailure(error));
     }
   }
 
   /** Starts following the topology in the registry. A later call replaces the connection. */
-  follow(connection: PeerConnection): void {
+  follow(connection: NatsBroker): void {
     [this.#connection, this.#savedGateways] = [connection, ""];
-    BROKERS_KEY.watch(connection.registry, () => this.#changed.ring());
+    this.#updateServers();
+    BROKERS_KEY.watch(connection.registry, () => this.#changes.notify());
     // A new connection may lead to a different broker, so check the topology immediately.
-    connection.onConnection((isConnected) => {
-      this.#changed.ring();
-      // The seed may have restarted with other addresses.
-      if (isConnected) this.#exchange.announce();
-    });
-    this.#followRevocations();
-    this.#running ??= this.#run();
+    connection.onConnection(() => this.#changes.notify());
+    this.#running ??= runTask({
+      name: "reconcile the broker cluster's topology",
+      wakeOn: [this.#changes.subscribe, this.local.changes.subscribe],
+      intervalMs: POLL_INTERVAL_MS,
+      run: () =>
+        this.#reconcile(this.#connection!).catch(async (error) => {
+          await this.#retireIfRemoved();
+          throw error;
+        }),
+    }, { runtime: systemRuntime(this.log), signal: this.#shutdown.signal });
   }
 
-  #followMove({ addresses }: GatewayEntry): void {
-    this.#setServers(this.options.saveMovedGateway(addresses));
-    this.#broker?.refreshRoutes();
+  /** The HOST:PORT of this node's broker while it serves clients. */
+  get ownAddress(): string | undefined {
+    const { server, isSeed } = this.local;
+    return server !== undefined && (isSeed || this.#plans.read()?.ready)
+      ? new URL(server.url).host.toLowerCase()
+      : undefined;
   }
 
-  /** The local address of this node's gateway while it serves clients. An advertised one may lead through a router. */
-  get #ownAddress(): string | undefined {
-    const listen = this.#gateway?.listen;
-    if (listen === undefined || this.#broker === undefined || this.#plans.read()?.ready !== true) return undefined;
-    return formatHostPort(toConnectableAddress(listen));
-  }
-
-  #setServers(addresses: readonly string[]): void {
-    this.#servers = addresses;
-    const own = this.#ownAddress;
-    this.#connection?.setServers(own === undefined ? addresses : [...new Set([own, ...addresses])]);
-  }
-
-  #createSelector({ server }: ClusterBroker): BrokerSelector {
-    return new BrokerSelector({
-      inspector: new ClusterInspector(server),
-      clock: systemClock,
-      ownAddress: () => this.#ownAddress,
-      currentAddress: () => this.#connection!.address(),
-      findOtherGateways: async () => {
-        const others = this.#plans.read()?.members.filter(({ key }) => key !== this.options.key) ?? [];
-        return (await Promise.all(others.map(findReachableAddresses))).flat();
-      },
-      switchTo: async (addresses) => {
-        this.#connection!.setServers(addresses);
-        try {
-          await this.#connection!.reconnect();
-          await sleepUnlessAborted(systemClock, SWITCH_TIMEOUT_MS, this.#shutdown.signal);
-        } finally {
-          this.#setServers(this.#servers);
-        }
-      },
-    }, this.log);
-  }
-
-  #followRevocations(): void {
-    if (this.#connection === undefined) return;
-    const { key, name } = this.options;
-    this.#gateway?.revocations.follow({ registry: this.#connection.registry, key, name, isSeed: false });
-  }
-
-  /** Returns an error that names the missing brokers if this node's broker is in a cluster without a quorum. */
-  async getQuorumError(): Promise<ClusterNotFormedError | undefined> {
-    if (this.#broker === undefined || this.#plans.read()?.ready !== true) return undefined;
-    return await this.#broker.monitor.requireQuorum().then(() => undefined, (error) => error);
-  }
-
-  /** The HOST:PORT addresses of this node's gateway, as published to other nodes. */
-  get addresses(): readonly string[] {
-    const settings = this.#gatewayStore.settings();
-    return settings === undefined ? [] : this.options.addressesOf(settings.listen);
-  }
-
-  /** The nats-server name of this node's broker, if it runs one. */
-  get server(): string | undefined {
-    return this.#broker?.server.name;
+  /** Returns the addresses of the other nodes' gateways, nearest first. */
+  listGateways(): string[] {
+    const { local } = this;
+    if (local.isStandalone) return [];
+    const known = local.isSeed ? this.#others.flatMap((other) => local.locate(other)) : this.options.readGateways();
+    // If the broker hangs, each address of its gateway would delay the failover by a timeout.
+    const own = this.ownAddress === undefined ? [] : local.describe().addresses;
+    return [...new Set(known)].filter((address) => !own.includes(address));
   }
 
   async close(): Promise<void> {
-    this.#shutdown.abort();
-    this.#exchange.close();
+    this.#shutdown.abort(new Error("the node is stopping"));
     await Promise.race([this.#running, sleep(CLOSE_TIMEOUT_MS)]);
-    await this.#stopBroker();
-    await this.#gateway?.close();
+    await this.#stopMaintenance();
   }
 
-  async #run(): Promise<void> {
-    const { signal } = this.#shutdown;
-    while (!signal.aborted) {
-      const changed = this.#changed.next();
-      try {
-        await this.#reconcile(this.#connection!);
-      } catch (error) {
-        if (!signal.aborted) this.log.debug("cannot reconcile broker cluster topology", { error: String(error) });
-        await this.#retireIfRemoved();
-      }
-      const delayMs = alignDelay(performance.now(), POLL_INTERVAL_MS);
-      await sleepUntilWoken(
-        changed,
-        (woken) => sleepUnlessAborted(systemClock, delayMs, AbortSignal.any([signal, woken])),
-      );
+  get #others(): BrokerCandidate[] {
+    return this.#plans.read()?.members.filter(({ key }) => key !== this.options.key) ?? [];
+  }
+
+  #updateServers(): void {
+    if (this.#connection === undefined || this.#shutdown.signal.aborted) return;
+    const servers = this.#switchTargets ?? [this.ownAddress ?? [], this.listGateways()].flat();
+    if (servers.length > 0) this.#connection.setServers(servers);
+  }
+
+  #createSelector(server: EmbeddedServer): BrokerSelector {
+    return new BrokerSelector({
+      inspector: new ClusterInspector(server),
+      clock: systemClock,
+      ownAddress: () => this.ownAddress,
+      currentAddress: () => this.#connection!.address(),
+      findOtherGateways: async () => (await Promise.all(this.#others.map(findReachableAddresses))).flat(),
+      switchTo: (addresses) => this.#switchTo(addresses),
+    }, this.log);
+  }
+
+  async #switchTo(addresses: readonly string[]): Promise<void> {
+    this.#switchTargets = addresses;
+    try {
+      this.#updateServers();
+      await this.#connection!.reconnect();
+      await sleepUnlessAborted(systemClock, SWITCH_TIMEOUT_MS, this.#shutdown.signal);
+    } finally {
+      this.#switchTargets = undefined;
+      this.#updateServers();
     }
   }
 
   /** Brings this node's candidacy, gateway list and broker into line with the topology in the registry. */
-  async #reconcile(connection: PeerConnection): Promise<void> {
-    const { registry } = connection;
+  async #reconcile({ registry, address }: NatsBroker): Promise<void> {
+    const { local } = this;
+    if (local.isStandalone) {
+      this.#seed ??= new ClusterSeed(local, { ...this.options, signal: this.#shutdown.signal }, this.log);
+      return await this.#seed.reconcile(registry);
+    }
     // A broker without a quorum may have been removed, which is checked when the registry proves unreachable.
-    const stored = await (this.quorumStatus.isLost ? BROKERS_KEY.get(registry) : BROKERS_KEY.getWatched(registry));
+    let stored = await (local.quorumStatus.isLost ? BROKERS_KEY.get(registry) : BROKERS_KEY.getWatched(registry));
     const localPlan = this.#plans.read();
+    if (local.isSeed && stored?.cluster?.ready !== true) stored = await this.#publishPlan(localPlan!, registry);
     // The entry is only ever updated, never deleted, so its absence does not mean that the plan was canceled.
     if (stored === undefined && localPlan !== undefined) return;
     const topology = stored ?? parseTopology(undefined);
     if (localPlan?.ready === true && predatesCluster(localPlan, topology)) {
-      return await this.#avoidStaleBroker(localPlan, connection);
+      // The seed was restored to an earlier state, and still serves its old broker.
+      const message = "broker has state from before the cluster was created; switching to another broker";
+      this.log.warn(message, { address: address() });
+      return await this.#switchTo(listOtherGateways(localPlan, address()));
     }
-    if (this.options.isCandidate) await this.#registerCandidate(topology, registry);
-    else if (topology.offers.some(({ key }) => key === this.options.key)) {
-      await withdrawCandidate(registry, this.options.key);
-    }
+    if (!local.isSeed) await this.#updateCandidacy(topology, registry);
     if (localPlan?.ready === true && this.#isRemoved(localPlan, topology)) {
-      return await this.#retire(localPlan, topology, connection);
+      return await this.#retire(localPlan, topology);
     }
     const { cluster, offers, over } = topology;
     // Store the candidates too, so that this node can find a cluster that forms while it is offline.
     this.#saveGateways(
-      cluster?.ready === true ? { running: cluster.members } : {
-        running: over === undefined ? [] : [over.by],
-        offered: offers,
-      },
-      connection,
+      cluster?.ready === true
+        ? { running: cluster.members }
+        : { running: over === undefined ? [] : [over.by], offered: offers },
     );
     await this.#applyPlan(cluster);
     if (cluster?.ready !== true) return;
     await this.#acknowledgePlan(topology, registry);
-    if (this.#broker === undefined) return;
-    this.#selector ??= this.#createSelector(this.#broker);
-    await this.#maintainCluster(this.#broker, registry);
+    if (local.server !== undefined) await this.#maintainCluster(local.server, registry);
   }
 
-  /** Switches gateways if the seed was restored to a state before the cluster and still serves its old broker. */
-  async #avoidStaleBroker(localPlan: ClusterPlan, connection: PeerConnection): Promise<void> {
-    this.log.warn("broker has state from before the cluster was created; switching to another broker", {
-      address: connection.address(),
-    });
-    connection.setServers(listOtherGateways(localPlan, connection.address()));
-    this.#savedGateways = "";
-    await connection.reconnect();
+  /** Publishes the seed's ready plan after the migration, or after the registry was lost. */
+  async #publishPlan(plan: ClusterPlan, registry: Registry): Promise<BrokerTopology> {
+    const topology = await readTopology(registry);
+    const isOwn = topology.cluster === undefined ? topology.over === undefined : topology.cluster.id === plan.id;
+    if (!isOwn || topology.cluster?.ready === true) return topology;
+    // Without the seed's report, the next member's report would remove the nodes that the seed has admitted.
+    return await this.#publishReport(
+      registry,
+      (before) => before.cluster?.ready ? before : { ...before, cluster: plan },
+    );
+  }
+
+  #publishReport(registry: Registry, prepare?: (topology: BrokerTopology) => BrokerTopology): Promise<BrokerTopology> {
+    const admitted = readMemberKeys(this.options.folder);
+    return publishMemberReport(
+      registry,
+      { ...this.local.describe(), admitted, server: this.local.server?.name },
+      prepare,
+    );
   }
 
   /** Returns true if the cluster has continued without this node's broker. */
@@ -321,25 +258,24 @@ export class BrokerPeer {
     return cluster.id !== localPlan.id || (cluster.ready && !this.#isMember(cluster));
   }
 
-  /**
-   * Checks through the other gateways whether this broker was removed, and retires it if so. This is needed when the
-   * node's own connection cannot reach the registry. Returns true if the broker was retired.
-   */
-  async #retireIfRemoved(): Promise<boolean> {
+  /** Asks the other gateways whether this broker was removed, because the node's connection cannot read the registry. */
+  async #retireIfRemoved(): Promise<void> {
     const localPlan = this.#plans.read();
-    if (localPlan?.ready !== true || performance.now() < this.#nextRemovalCheck) return false;
-    const others = localPlan.members.filter(({ key }) => key !== this.options.key);
-    try {
-      const topology = await this.options.fetchTopology(others);
-      if (topology === undefined || !this.#isRemoved(localPlan, topology)) return false;
-      await this.#retire(localPlan, topology, this.#connection);
-      return true;
-    } catch {
-      // The other gateways are unreachable too.
-      return false;
-    } finally {
-      this.#nextRemovalCheck = performance.now() + REMOVAL_CHECK_INTERVAL_MS;
+    if (localPlan?.ready !== true || performance.now() < this.#nextRemovalCheck || this.#shutdown.signal.aborted) {
+      return;
     }
+    // The other gateways may be unreachable too, or no longer accept this node.
+    const topology = await this.options.fetchTopology(this.#others.flatMap(({ addresses }) => addresses))
+      .catch((error) => void this.log.debug("cannot query the other brokers", { error: errorMessage(error) }));
+    this.#nextRemovalCheck = performance.now() + REMOVAL_CHECK_INTERVAL_MS;
+    if (topology === undefined) await this.#leaveIfTakenOver(localPlan);
+    else if (this.#isRemoved(localPlan, topology)) await this.#retire(localPlan, topology);
+  }
+
+  async #leaveIfTakenOver(plan: ClusterPlan): Promise<boolean> {
+    const successor = await findTakeoverNode(plan, this.options.key, (member) => this.local.locate(member));
+    if (successor !== undefined) await this.#leaveCluster([successor]);
+    return successor !== undefined;
   }
 
   #isMember(plan: ClusterPlan): boolean {
@@ -352,126 +288,110 @@ export class BrokerPeer {
   }
 
   /** Publishes this node's member report and carries out a shrink or the replacement of a broker. */
-  async #maintainCluster({ server }: ClusterBroker, registry: Registry): Promise<void> {
-    const { key, replaceAfterMs } = this.options;
-    const topology = await publishMemberReport(registry, {
-      key,
-      admitted: this.#admittedKeys,
-      server: server.name,
-      addresses: this.addresses,
-    });
-    const { signal } = this.#shutdown;
-    const gateway = this.#ownAddress;
-    if (gateway !== undefined && isShrinkingTo(key, topology)) {
-      const isAlone = await shrinkCluster({ ...this.options, server, registry, signal }, this.log);
-      if (isAlone) this.options.onSoleMember(gateway);
-      return;
+  async #maintainCluster(server: EmbeddedServer, registry: Registry): Promise<void> {
+    const options = { ...this.options, server, registry, plans: this.#plans, signal: this.#shutdown.signal };
+    options.signal.throwIfAborted();
+    this.#selector ??= this.#createSelector(server);
+    const replacer = this.#replacer ??= new BrokerReplacer(options, this.log);
+    const topology = await this.#publishReport(registry);
+    if (!isShrinkingTo(options.key, topology)) {
+      if (this.local.isSeed) await finishMigration(options.folder, topology, server, this.log);
+      await replacer.reconcile(topology, registry);
+    } else if (await shrinkCluster(options, this.log)) {
+      this.#seed = undefined;
+      await this.#stopMaintenance();
+      await this.local.restartAsSeed();
+      // The node may have been using a broker that has not learned of the shrink.
+      if (this.#connection!.address() !== this.ownAddress) await this.#connection!.reconnect();
+      this.log.info("cluster shrunk; this node now runs the only broker");
     }
-    const options = { server, plans: this.#plans, replaceAfterMs, signal };
-    await (this.#replacer ??= new BrokerReplacer(options, this.log)).reconcile(topology, registry);
   }
 
-  get #admittedKeys(): string[] {
-    return this.#gatewayStore.members().map(({ key }) => key);
-  }
-
-  async #registerCandidate({ offers }: BrokerTopology, registry: Registry): Promise<void> {
-    const { key, name, addressesOf } = this.options;
-    const { listen, authority } = await this.#openGateway();
-    const self: BrokerCandidate = { key, name, addresses: addressesOf(listen), authority };
-    if (offers.some((candidate) => JSON.stringify(candidate) === JSON.stringify(self))) return;
-    await this.#waitForGateway();
+  async #updateCandidacy({ offers }: BrokerTopology, registry: Registry): Promise<void> {
+    const { key, folder, isCandidate } = this.options;
+    const offer = offers.find((candidate) => candidate.key === key);
+    if (!isCandidate) return offer && await withdrawCandidate(registry, key);
+    await this.local.openGateway();
+    const self = this.local.describe();
+    if (JSON.stringify(offer) === JSON.stringify(self)) return;
+    await this.local.waitForGateway();
     await updateTopology(registry, (topology) => {
       return { ...topology, offers: [...topology.offers.filter((candidate) => candidate.key !== key), self] };
     });
-    this.log.info("registered as a candidate for the three-broker cluster", { listen: listen.port });
+    const listen = new GatewayStore(folder).settings()?.listen.port;
+    this.log.info("registered as a candidate for the three-broker cluster", { listen });
   }
 
   /** Stores the plan and starts the broker if the plan includes this node. */
   async #applyPlan(plan: ClusterPlan | undefined): Promise<void> {
     const localPlan = this.#plans.read();
     const isMember = plan !== undefined && this.#isMember(plan) && this.#shouldRunBroker(plan);
-    if (localPlan?.ready !== true && localPlan !== undefined && (!isMember || localPlan.id !== plan.id)) {
+    if (localPlan?.ready === false && (!isMember || localPlan.id !== plan.id)) {
       // The previous plan was abandoned.
-      await this.#stopBroker();
+      await this.local.stop();
       this.#plans.clear();
     }
-    if (!isMember || (localPlan?.ready === true && localPlan.id !== plan.id)) return;
+    if (!isMember || (localPlan?.ready === true && !plan.ready)) return;
     if (JSON.stringify(this.#plans.read()) !== JSON.stringify(plan)) {
       this.#plans.write(plan);
-      await this.#broker?.server.reload();
+      this.#updateServers();
+      await this.local.server?.reload();
     }
-    if (this.#broker === undefined) await this.#startBroker(plan);
+    if (this.local.server === undefined) await this.#startBroker(plan);
   }
 
   /** Retires this node's broker after it was replaced or the cluster was reduced to one broker. */
-  async #retire(
-    localPlan: ClusterPlan,
-    topology: BrokerTopology,
-    connection: PeerConnection | undefined,
-  ): Promise<void> {
+  async #retire(localPlan: ClusterPlan, topology: BrokerTopology): Promise<void> {
     const first = topology.over === undefined ? localPlan.members.slice(0, 1) : [topology.over.by];
-    if (connection !== undefined) await this.#acknowledgePlan(topology, connection.registry);
-    await this.#leaveCluster(topology.cluster?.members ?? first, connection);
+    // The broker that the node is using may have lost its quorum for good.
+    await this.#acknowledgePlan(topology, this.#connection!.registry)
+      .catch((error) => this.log.debug("cannot acknowledge the new plan", { error: errorMessage(error) }));
+    await this.#leaveCluster(topology.cluster?.members ?? first);
   }
 
-  async #leaveCluster(running: readonly BrokerCandidate[], connection: PeerConnection | undefined): Promise<void> {
-    this.#saveGateways({ running }, connection);
-    await this.#stopBroker();
+  /** @throws MarmotError (refused) on the seed, which needs an invitation to continue as a client */
+  async #leaveCluster(running: readonly BrokerCandidate[]): Promise<void> {
+    this.#shutdown.signal.throwIfAborted();
+    if (this.local.isSeed) {
+      const successor = running.find(({ key }) => key !== this.options.key)?.name ?? "another node";
+      const error = staleDirectoryError(this.options.folder, successor, `${successor} took over the cluster`);
+      this.options.onSuperseded(error);
+      throw error;
+    }
+    this.#saveGateways({ running });
+    await this.#stopMaintenance();
+    await this.local.stop();
     this.#plans.retire();
-    this.#setServers(this.#servers);
-    this.quorumStatus.update(undefined);
+    this.local.quorumStatus.update(undefined);
     this.log.info("this node's broker was removed from the cluster");
   }
 
-  async #stopBroker(): Promise<void> {
-    const [broker, replacer, selector] = [this.#broker, this.#replacer, this.#selector];
-    this.#broker = this.#replacer = this.#selector = undefined;
+  async #stopMaintenance(): Promise<void> {
+    const [replacer, selector] = [this.#replacer, this.#selector];
+    this.#replacer = this.#selector = this.#switchTargets = undefined;
     await Promise.all([replacer?.close(), selector?.close()]);
-    await broker?.stop();
-  }
-
-  /** Stores the secret and returns true if it matches the plan's digest, which also authenticates the sender. */
-  #acceptSecret(secret: string): boolean {
-    const plan = this.#plans.read();
-    if (plan === undefined || hashSecret(secret) !== plan.digest) return false;
-    this.#plans.writeSecret(secret);
-    this.#changed.ring();
-    return true;
   }
 
   async #startBroker(plan: ClusterPlan): Promise<void> {
     // The secret has not been delivered yet.
     if (this.#plans.secret(plan) === undefined) return;
-    const { folder, key, program } = this.options;
-    const users = () => [...new Set([...this.#plans.read()?.users ?? [], ...this.#admittedKeys])];
-    const locate = (member: BrokerCandidate) => this.#exchange.listAddresses(member);
-    try {
-      this.#broker = await ClusterBroker.start({ folder, key, plan, program, users, locate }, this.log);
-    } catch (error) {
-      this.#logFailure(error);
-      throw error;
-    }
-    this.#lastFailure = "";
-    // No client depends on the cluster before its plan is ready, so a missing quorum is not yet a problem.
-    this.#broker.monitor.quorumStatus.subscribe((reason) => {
-      this.quorumStatus.update(this.#plans.read()?.ready === true ? reason : undefined);
-    });
+    await this.local.start().then(() => this.#lastFailure = "", (error) => this.#logFailure(error));
   }
 
   #logFailure(error: unknown): void {
     const reason = errorMessage(error);
-    if (reason !== this.#lastFailure) {
-      this.log.warn("cannot start this node's cluster broker; retrying", { reason });
-    }
+    if (reason === this.#lastFailure || this.#shutdown.signal.aborted) return;
+    this.log.warn("cannot start this node's cluster broker; retrying", { reason });
     this.#lastFailure = reason;
   }
 
-  #saveGateways(gateways: KnownGateways, connection: PeerConnection | undefined): void {
+  /** The seed has no membership to update. It finds the gateways in its plan. */
+  #saveGateways(gateways: KnownGateways): void {
     const text = JSON.stringify(gateways);
-    if (text === this.#savedGateways) return;
-    this.#setServers(this.options.saveGateways(gateways, connection?.address() ?? ""));
+    if (text === this.#savedGateways || this.local.isSeed) return;
+    this.options.saveGateways(gateways, this.#connection?.address() ?? "");
     this.#savedGateways = text;
+    this.#updateServers();
   }
 
   /** Records in the registry that this node knows all of the cluster's gateways. */
@@ -482,48 +402,5 @@ export class BrokerPeer {
       registry,
       (topology) => ({ ...topology, informed: [...new Set([...topology.informed, key])] }),
     );
-  }
-
-  async #waitForGateway(): Promise<void> {
-    await Promise.race([
-      this.#gateway?.opened,
-      sleepUnlessAborted(systemClock, GATEWAY_OPEN_TIMEOUT_MS, this.#shutdown.signal),
-    ]);
-  }
-
-  async #openGateway(): Promise<GatewaySettings> {
-    const savedSettings = this.#gatewayStore.settings();
-    if (this.#gateway !== undefined) return savedSettings!;
-    const { folder, flags } = this.options;
-    const { listen } = savedSettings ?? this.options;
-    // A member must keep its port, because the other members know it.
-    const keepsPort = this.#plans.read() !== undefined || await probePort(listen) === "free";
-    const port = keepsPort ? listen.port : await findStablePort(listen.host);
-    // Nodes that share a machine cannot all have the default port.
-    const level = listen.port === DEFAULT_GATEWAY_PORT ? "info" : "warn";
-    if (!keepsPort) this.log[level]("gateway port is in use; using a different port", { busy: listen.port, port });
-    const settings = this.#gatewayStore.saveSettings(
-      { ...listen, port },
-      savedSettings ?? await createGatewayCertificates(),
-    );
-    const backend = {
-      address: async () => {
-        const { clients, routes } = await this.#plans.ports();
-        // Clients must not write to the cluster before its plan is ready.
-        return { clients: this.#plans.read()?.ready === true ? clients : undefined, routes };
-      },
-      reload: async () => {
-        this.#changed.ring();
-        await this.#broker?.server.reload();
-      },
-      receive: (secret: string) => this.#acceptSecret(secret),
-      recall: async (key: string) =>
-        this.#connection && await buildRejoinState(this.#plans, this.#connection.registry, key),
-      exchangeAddresses: (announcement: unknown) => this.#exchange.receive(announcement),
-    };
-    this.#gateway = new Gateway(folder, backend, flags, this.log);
-    void this.#gateway.opened.then(() => this.#exchange.announce());
-    this.#followRevocations();
-    return settings;
   }
 }

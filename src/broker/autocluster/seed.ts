@@ -1,26 +1,22 @@
 /**
- * Migrates the seed node's standalone broker to a cluster of three once two candidates are available, and shrinks the
- * cluster on request. The standalone store remains authoritative until all streams are copied, and any failure falls
- * back to it. Atomically writing the plan with `ready` set commits the migration.
+ * Migrates the seed node's standalone broker to a cluster of three once two candidates are available. The standalone
+ * store remains authoritative until all streams are copied, and any failure falls back to it. Atomically writing the
+ * plan with `ready` set commits the migration.
  */
 import { randomBytes } from "node:crypto";
-import { readFile } from "node:fs/promises";
+import { existsSync } from "node:fs";
+import { readFile, rm } from "node:fs/promises";
 import { join } from "node:path";
-import { setTimeout as sleep } from "node:timers/promises";
-import { sleepUnlessAborted } from "../../core/async.ts";
 import { errorMessage } from "../../core/errors.ts";
 import type { Registry } from "../../core/broker_interface.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { alignDelay } from "../../core/ticks.ts";
-import { systemClock } from "../../runtime/system_runtime.ts";
-import { GatewayStore } from "../gateway/store.ts";
-import type { HostPort } from "../server/server_config.ts";
+import { readMemberKeys } from "../server/authorized_keys.ts";
 import { ClusterInspector } from "../server/cluster_view.ts";
-import { getBrokerFiles, loadOrCreatePublicKey } from "../server/files.ts";
+import { getBrokerFiles } from "../server/files.ts";
 import { stopOrphanedServers } from "../server/orphan_processes.ts";
 import { findStablePort } from "../server/ports.ts";
 import { type EmbeddedServer, startServer } from "../server/supervisor.ts";
-import { ClusterBroker, removeStandaloneStore } from "./clustered_server.ts";
+import { ClusterBroker } from "./clustered_server.ts";
 import { findClusterToRejoin, prepareRejoin } from "./seed_rejoin.ts";
 import { enforceReplicaCounts } from "./replica_count.ts";
 import { deliverClusterSecret, isCandidateReachable } from "./candidates.ts";
@@ -31,7 +27,6 @@ import {
   openJetStreamSession,
   waitForReplicas,
 } from "./migrate_streams.ts";
-import { isShrinkingTo, shrinkCluster } from "./shrink.ts";
 import {
   type BrokerCandidate,
   BROKERS_KEY,
@@ -40,16 +35,14 @@ import {
   type ClusterPlan,
   ClusterPlanStore,
   hashSecret,
-  publishMemberReport,
-  readTopology,
+  parseTopology,
   updateTopology,
 } from "../server/cluster_topology.ts";
 import { measureDirectorySize } from "./disk_space_check.ts";
-import { BrokerReplacer } from "./replace_server.ts";
+import type { LocalBroker } from "./local_broker.ts";
 import { CLUSTER_SIZE, computeReplicaCount } from "../../nats/replica_count.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
-const POLL_INTERVAL_MS = 2_000;
 /** The time limit for the three brokers to connect to each other. Replication continues during this time. */
 const FORMATION_TIMEOUT_MS = 60_000;
 /** The longest time that replication may pause for the migration. If it takes longer, the broker stays standalone. */
@@ -65,87 +58,45 @@ const SLOW_RETRY_DELAY_MS = 6 * 3_600_000;
 const UNREACHABLE_RETRY_DELAY_MS = 30_000;
 /** How often to check for an existing cluster that this node has no record of. */
 const REJOIN_CHECK_INTERVAL_MS = 30_000;
-/** The node's whole shutdown must fit in two seconds. */
-const CLOSE_TIMEOUT_MS = 300;
 const ID_BYTES = 8;
 const SECRET_BYTES = 24;
 
 export interface ClusterSeedOptions {
   /** The absolute path of the data directory, `<database>-marmot`. */
   readonly folder: string;
-  /** The host name and database path, for display. */
-  readonly name: string;
   /** The path of the nats-server binary (--nats-server). */
   readonly program?: string | undefined;
-  readonly registry: Registry;
-  /** Returns the addresses at which other machines can reach a listener. */
-  addressesOf(listen: HostPort): string[];
-  /**
-   * Stops this node's broker, runs `whileStopped` and starts the broker again. It starts as a cluster member if the
-   * plan is ready by then. Clients wait until it is back.
-   */
-  restartBroker(whileStopped: () => Promise<void>): Promise<void>;
-  /** Returns this node's broker, if it is running. */
-  server(): EmbeddedServer | undefined;
-  /** Makes the broker accept the users in the current plan. */
-  reload(): Promise<void>;
-  /** How long a broker may be offline before it is replaced. */
-  readonly replaceAfterMs: number;
+  readonly signal: AbortSignal;
 }
 
 export class ClusterSeed {
-  readonly #shutdown = new AbortController();
-  readonly #running: Promise<void>;
   readonly #plans: ClusterPlanStore;
-  readonly #gatewayStore: GatewayStore;
   #nextAttempt = 0;
   #nextRejoinCheck = 0;
   /** The number of failed attempts, by the public nkey of each candidate involved. */
   readonly #failureCounts = new Map<string, number>();
   #loggedUnreachable = "";
-  /** True once all members know the cluster and the standalone store has been deleted. */
-  #isFinalized = false;
-  #replacer: BrokerReplacer | undefined;
   /** True once any abandoned plan has been removed from the registry. */
   #isStalePlanCleared = false;
-  /** True if the candidates in the registry may differ from the stored copy. */
-  #haveCandidatesChanged = true;
 
-  constructor(private seedOptions: ClusterSeedOptions, private readonly log: Log) {
-    this.#plans = new ClusterPlanStore(seedOptions.folder);
-    this.#gatewayStore = new GatewayStore(seedOptions.folder);
+  constructor(
+    private readonly local: Pick<LocalBroker, "describe" | "restartAsSeed">,
+    private readonly options: ClusterSeedOptions,
+    private readonly log: Log,
+  ) {
+    this.#plans = new ClusterPlanStore(options.folder);
     if (this.#plans.wasMigrationTooSlow) this.#nextAttempt = performance.now() + SLOW_RETRY_DELAY_MS;
-    this.follow(seedOptions.registry);
-    this.#running = this.#run();
   }
 
-  /** Continues on the node's new connection. */
-  follow(registry: Registry): void {
-    this.seedOptions = { ...this.seedOptions, registry };
-    this.#haveCandidatesChanged = true;
-    BROKERS_KEY.watch(registry, () => this.#haveCandidatesChanged = true);
-  }
-
-  async close(): Promise<void> {
-    this.#shutdown.abort(new Error("the node is stopping"));
-    await Promise.race([this.#running, sleep(CLOSE_TIMEOUT_MS)]);
-    await this.#replacer?.close();
-  }
-
-  async #run(): Promise<void> {
-    const { signal } = this.#shutdown;
-    while (await sleepUnlessAborted(systemClock, alignDelay(performance.now(), POLL_INTERVAL_MS), signal)) {
-      try {
-        if (this.#plans.read()?.ready === true) await this.#maintainCluster();
-        else if (!await this.#rejoinIfNeeded()) {
-          if (!this.#isStalePlanCleared) await this.#clearStalePlan();
-          if (this.#haveCandidatesChanged) await this.#readAndSaveCandidates();
-          if (performance.now() >= this.#nextAttempt) await this.#tryFormCluster();
-        }
-      } catch (error) {
-        if (!signal.aborted) this.log.debug("cannot reconcile broker cluster topology", { error: String(error) });
-      }
-    }
+  /** Forms or rejoins a cluster if possible. Call this regularly while the broker is standalone. */
+  async reconcile(registry: Registry): Promise<void> {
+    if (await this.#rejoinIfNeeded()) return;
+    const { offers, single } = this.#isStalePlanCleared
+      ? await BROKERS_KEY.getWatched(registry) ?? parseTopology(undefined)
+      : await this.#clearStalePlan(registry);
+    // A node that is restored from a copy of this directory queries the candidates for a cluster.
+    this.#plans.candidates = offers;
+    if (!single && performance.now() >= this.#nextAttempt) await this.#tryFormCluster(offers, registry);
   }
 
   /**
@@ -155,61 +106,17 @@ export class ClusterSeed {
   async #rejoinIfNeeded(): Promise<boolean> {
     if (performance.now() < this.#nextRejoinCheck) return false;
     this.#nextRejoinCheck = performance.now() + REJOIN_CHECK_INTERVAL_MS;
-    const { part } = await findClusterToRejoin(this.seedOptions.folder).catch(() => undefined) ?? {};
+    const { part } = await findClusterToRejoin(this.options.folder).catch(() => undefined) ?? {};
     if (part === undefined || part === "too old") return false;
-    await this.seedOptions.restartBroker(() => prepareRejoin(this.seedOptions.folder, part, this.log));
+    await this.local.restartAsSeed(() => prepareRejoin(this.options.folder, part, this.log));
     return true;
   }
 
-  get #admittedKeys(): string[] {
-    return this.#gatewayStore.members().map(({ key }) => key);
-  }
-
-  /** Publishes the ready plan and this node's members, stores any changes to the plan, and maintains the cluster. */
-  async #maintainCluster(): Promise<void> {
-    const { addressesOf, folder, registry, reload, replaceAfterMs } = this.seedOptions;
-    const plan = this.#plans.read()!;
-    const server = this.seedOptions.server();
-    const addresses = addressesOf(this.#gatewayStore.settings()!.listen);
-    const report = { key: plan.members[0]!.key, admitted: this.#admittedKeys, server: server?.name, addresses };
-    const topology = await publishMemberReport(registry, report, (topology) => {
-      const isKnown = topology.cluster?.ready === true && topology.cluster.id === plan.id;
-      return isKnown ? topology : { ...topology, cluster: plan };
-    });
-    // The cluster has shrunk to another node. With that plan, this broker would also restart as the only one.
-    if (!topology.cluster!.members.some(({ key }) => key === report.key)) return;
-    if (JSON.stringify(topology.cluster) !== JSON.stringify(plan)) {
-      this.#plans.write(topology.cluster!);
-      await reload();
-    }
-    if (server === undefined) return;
-    if (isShrinkingTo(report.key, topology)) return await this.#shrink(report.key, server);
-    if (!this.#isFinalized && !topology.single) await this.#finalizeMigration(topology, folder, server);
-    const options = { server, plans: this.#plans, replaceAfterMs, signal: this.#shutdown.signal };
-    await (this.#replacer ??= new BrokerReplacer(options, this.log)).reconcile(topology, registry);
-  }
-
-  /** Deletes the standalone store once all members know the cluster and the streams are sufficiently replicated. */
-  async #finalizeMigration(
-    { cluster, informed, size }: BrokerTopology,
-    folder: string,
-    server: EmbeddedServer,
-  ): Promise<void> {
-    const others = cluster!.members.slice(1);
-    if (!others.every(({ key }) => informed.includes(key))) return;
-    if ((await enforceReplicaCounts(server, computeReplicaCount(cluster!.members.length, size))).length > 0) return;
-    const wasRemoved = await removeStandaloneStore(folder);
-    this.#isFinalized = true;
-    if (!wasRemoved) return;
-    const fields = { with: others.map(({ name }) => name).join(", ") };
-    this.log.info("broker cluster formed; it tolerates the loss of any one node", fields);
-  }
-
   /** Removes a failed, interrupted or dissolved plan from the registry, so that its members stop their brokers. */
-  async #clearStalePlan(): Promise<void> {
+  async #clearStalePlan(registry: Registry): Promise<BrokerTopology> {
     const { takenOverClusterIds: ids } = this.#plans;
-    const by = ids.length > 0 ? await this.#describeSelf() : undefined;
-    await updateTopology(this.seedOptions.registry, (before) => {
+    const by = ids.length > 0 ? this.local.describe() : undefined;
+    const cleared = await updateTopology(registry, (before) => {
       const topology = by === undefined ? before : { ...before, over: { ids: [...ids], by } };
       const { cluster, offers } = topology;
       if (cluster === undefined) return topology;
@@ -225,61 +132,20 @@ export class ClusterSeed {
         : topology;
     });
     this.#isStalePlanCleared = true;
-  }
-
-  /** Returns this node's entry for a plan's member list. */
-  async #describeSelf(): Promise<BrokerCandidate> {
-    const { folder, name, addressesOf } = this.seedOptions;
-    const { authority, listen } = this.#gatewayStore.settings()!;
-    return {
-      key: await loadOrCreatePublicKey(getBrokerFiles(folder).credentials),
-      name,
-      addresses: addressesOf(listen),
-      authority,
-    };
-  }
-
-  /** Reduces the cluster to this node's broker. */
-  async #shrink(key: string, server: EmbeddedServer): Promise<void> {
-    const { folder, registry } = this.seedOptions;
-    if (!await shrinkCluster({ folder, key, server, registry, signal: this.#shutdown.signal }, this.log)) return;
-    await this.#replacer?.close();
-    [this.#replacer, this.#isFinalized, this.#isStalePlanCleared] = [undefined, false, false];
-    await this.seedOptions.restartBroker(() => Promise.resolve());
-    this.log.info("cluster shrunk; this node now runs the only broker");
-  }
-
-  /**
-   * Reads the topology and stores its candidates, so that a node restored from a copy of this directory can query them
-   * for a cluster.
-   */
-  async #readAndSaveCandidates(): Promise<BrokerTopology> {
-    this.#haveCandidatesChanged = false;
-    try {
-      const topology = await readTopology(this.seedOptions.registry);
-      this.#plans.candidates = topology.offers;
-      return topology;
-    } catch (error) {
-      this.#haveCandidatesChanged = true;
-      throw error;
-    }
+    return cleared;
   }
 
   /** Tries to form a cluster if enough candidates are reachable, and schedules a retry if that fails. */
-  async #tryFormCluster(): Promise<void> {
-    const members = this.#admittedKeys;
-    if (members.length < CLUSTER_SIZE - 1) return;
-    // A candidate can be readable before its change notification arrives, and must be stored before it is selected.
-    const { offers, single } = await this.#readAndSaveCandidates();
-    if (single) return;
+  async #tryFormCluster(offers: readonly BrokerCandidate[], registry: Registry): Promise<void> {
+    const members = readMemberKeys(this.options.folder);
     const selected = await this.#selectCandidates(offers.filter(({ key }) => members.includes(key)));
     if (selected === undefined) return;
     const names = selected.map(({ name }) => name).join(", ");
     try {
       this.log.info("forming a three-broker cluster", { with: names });
-      await this.#formCluster(selected);
+      await this.#formCluster(selected, registry);
     } catch (error) {
-      if (this.#shutdown.signal.aborted) return;
+      if (this.options.signal.aborted) return;
       for (const { key } of selected) this.#failureCounts.set(key, this.#getFailureCount({ key }) + 1);
       const failures = Math.max(...selected.map((candidate) => this.#getFailureCount(candidate)));
       const isSlow = error instanceof MigrationTooSlowError;
@@ -318,10 +184,10 @@ export class ClusterSeed {
     return undefined;
   }
 
-  async #formCluster(others: readonly BrokerCandidate[]): Promise<void> {
-    const { folder, program } = this.seedOptions;
+  async #formCluster(others: readonly BrokerCandidate[], registry: Registry): Promise<void> {
+    const { folder, program } = this.options;
     const { credentials, store } = getBrokerFiles(folder);
-    const self = await this.#describeSelf();
+    const self = this.local.describe();
     const { key } = self;
     const secret = randomBytes(SECRET_BYTES).toString("base64url");
     const plan: ClusterPlan = {
@@ -342,7 +208,8 @@ export class ClusterSeed {
     let newBroker: ClusterBroker | undefined;
     try {
       this.#isStalePlanCleared = false;
-      await this.#publishPlan(plan);
+      // A new cluster has a new secret, and `servers` must list only the nodes that know it.
+      await updateTopology(registry, (topology) => ({ ...topology, cluster: plan, informed: [], servers: {} }));
       newBroker = await ClusterBroker.start({ folder, key, plan, program, users: () => [] }, this.log);
       const deadline = this.#createDeadline(FORMATION_TIMEOUT_MS);
       const formed = [
@@ -356,7 +223,7 @@ export class ClusterSeed {
       );
       const ms = Math.round(performance.now() - started);
       this.log.info("broker routes established; pausing replication to migrate the streams", { ms });
-      await this.seedOptions.restartBroker(() => this.#migrateOrAbandon(newBroker!, plan));
+      await this.local.restartAsSeed(() => this.#migrateOrAbandon(newBroker!, plan));
     } catch (error) {
       await this.#abandonAttempt(newBroker);
       throw error;
@@ -378,7 +245,7 @@ export class ClusterSeed {
       await this.#migrateStreams(newBroker, plan, deadline);
     } catch (cause) {
       await this.#abandonAttempt(newBroker);
-      if (!deadline.aborted || this.#shutdown.signal.aborted) throw cause;
+      if (!deadline.aborted || this.options.signal.aborted) throw cause;
       throw new MigrationTooSlowError(
         `the stream migration did not finish within ${MIGRATION_TIMEOUT_MS / 60_000} min`,
         { cause },
@@ -388,7 +255,7 @@ export class ClusterSeed {
 
   /** Copies the streams from the standalone broker, which runs on a private port, and then marks the plan ready. */
   async #migrateStreams(newBroker: ClusterBroker, plan: ClusterPlan, deadline: AbortSignal): Promise<void> {
-    const { folder, program } = this.seedOptions;
+    const { folder, program } = this.options;
     const listen = { host: "127.0.0.1", port: await findStablePort("127.0.0.1") };
     const standalone = await startServer({ folder, program, listen, signal: deadline }, this.log);
     const sessions: JetStreamSession[] = [];
@@ -412,20 +279,29 @@ export class ClusterSeed {
     }
     // The new broker must restart on the clients' address. A clean stop also persists the stream assignments.
     await newBroker.stop();
-    this.#shutdown.signal.throwIfAborted();
-    this.#plans.write({ ...plan, users: this.#admittedKeys, ready: true });
-  }
-
-  async #publishPlan(cluster: ClusterPlan): Promise<void> {
-    await updateTopology(this.seedOptions.registry, (topology) => {
-      // A new cluster has a new secret, and `servers` must list only the nodes that know it.
-      return { ...topology, cluster, informed: [], servers: {} };
-    });
+    this.options.signal.throwIfAborted();
+    this.#plans.write({ ...plan, users: readMemberKeys(this.options.folder), ready: true });
   }
 
   #createDeadline(ms: number): AbortSignal {
-    return AbortSignal.any([this.#shutdown.signal, AbortSignal.timeout(ms)]);
+    return AbortSignal.any([this.options.signal, AbortSignal.timeout(ms)]);
   }
+}
+
+/** Deletes the standalone store once all members know the cluster and the streams are sufficiently replicated. */
+export async function finishMigration(
+  folder: string,
+  { cluster, informed, single, size }: BrokerTopology,
+  server: EmbeddedServer,
+  log: Log,
+): Promise<void> {
+  const { store } = getBrokerFiles(folder);
+  const others = cluster!.members.slice(1);
+  if (single || !existsSync(store) || !others.every(({ key }) => informed.includes(key))) return;
+  if ((await enforceReplicaCounts(server, computeReplicaCount(cluster!.members.length, size))).length > 0) return;
+  await rm(store, { recursive: true, force: true });
+  const fields = { with: others.map(({ name }) => name).join(", ") };
+  log.info("broker cluster formed; it tolerates the loss of any one node", fields);
 }
 
 /** Awaits `work`. If it fails after the deadline, throws an error with `message` instead of the generic abort error. */

@@ -7,7 +7,7 @@ import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
-import { ClusterNotFormedError } from "../../core/errors.ts";
+import { ClusterNotFormedError, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { GatewayStore } from "../gateway/store.ts";
 import { createBrokerDirectories, getBrokerFiles, loadOrCreatePublicKey, writeBrokerState } from "../server/files.ts";
@@ -138,5 +138,13 @@ export async function prepareRejoin(
     {
       with: plan.members.slice(1).map(({ name }) => name).join(", "),
     },
+  );
+}
+
+export function staleDirectoryError(folder: string, successor: string, event: string): MarmotError {
+  return new MarmotError(
+    `Cannot run the embedded broker: ${folder} is out of date, because it dates from before ${event}. ` +
+      `Remove that directory, run \`marmot invite\` on ${successor}, and start this node with --join.`,
+    EXIT.refused,
   );
 }

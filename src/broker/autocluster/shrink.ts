@@ -39,8 +39,8 @@ export interface ShrinkOptions {
   readonly folder: string;
   /** This node's public nkey. */
   readonly key: string;
-  /** The file that contains the seed of that key, if the node joined by invitation. */
-  readonly keyFile?: string;
+  /** The file that contains the seed of that key. */
+  readonly keyFile: string;
   readonly server: EmbeddedServer;
   readonly registry: Registry;
   readonly signal: AbortSignal;
@@ -68,7 +68,7 @@ export async function shrinkCluster(
   if (!isShrinkingTo(key, topology)) return false;
   // From this point, the node can start alone even after a crash.
   const reducedPlan = becomeSoleMember(folder, topology.cluster!, key, keyFile);
-  // The seed never acknowledges a plan.
+  // The seed is either this node or offline.
   const others = topology.cluster!.members.slice(1).map((member) => member.key).filter((other) => other !== key);
   await dismissMembers(registry, reducedPlan, others, createDeadline(LEAVE_TIMEOUT_MS)).catch((error) =>
     log.debug("some members will learn of the shrink from the gateway", { reason: String(error) })

@@ -3,11 +3,10 @@
  * the stored addresses no longer work. One working address between two nodes, in either direction, is enough.
  */
 import { readFileSync } from "node:fs";
-import { setTimeout as sleep } from "node:timers/promises";
 import * as v from "valibot";
-import { Alarm, sleepUntilWoken } from "../../core/async.ts";
+import { Notifier, runTask } from "../../core/task_runner.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { timeUntilTick } from "../../core/ticks.ts";
+import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { raceStaggered } from "../../nats/staggered_connect.ts";
 import { excludeRevokedKeys, readMemberKeys } from "../server/authorized_keys.ts";
 import { ClusterPlanStore } from "../server/cluster_topology.ts";
@@ -49,7 +48,7 @@ export interface AddressExchangeOptions {
   readonly keyFile: string;
   /** Returns the current addresses of this node's gateway, or none if it is closed. */
   listOwnAddresses(): readonly string[];
-  /** Absent on the seed. */
+  /** The seed has none. */
   readMembership?(): StoredMembership | undefined;
   /** Called after a gateway has turned out to have other addresses than the stored ones. */
   onMove(gateway: GatewayEntry): void;
@@ -57,7 +56,7 @@ export interface AddressExchangeOptions {
 
 export class AddressExchange {
   readonly #shutdown = new AbortController();
-  readonly #wake = new Alarm();
+  readonly #wake = new Notifier();
   readonly #book: AddressBook;
   readonly #plans: ClusterPlanStore;
   /** The CA certificates of the gateways that know `#announced`. */
@@ -77,13 +76,17 @@ export class AddressExchange {
   /** Exchanges addresses with all contacts now, and from then on whenever this node's addresses change. */
   announce(): void {
     this.#startOver();
-    this.#wake.ring();
-    this.#running ??= this.#run();
+    this.#wake.notify();
+    this.#running ??= runTask({
+      name: "exchange gateway addresses",
+      wakeOn: [this.#wake.subscribe],
+      intervalMs: POLL_INTERVAL_MS,
+      run: () => this.#informContacts(),
+    }, { runtime: systemRuntime(this.log), signal: this.#shutdown.signal });
   }
 
   close(): void {
     this.#shutdown.abort();
-    this.#wake.ring();
   }
 
   /** Returns all addresses at which a broker's gateway may be reachable, starting with the most recent ones. */
@@ -134,19 +137,8 @@ export class AddressExchange {
     return { key, authority, addresses: [...listOwnAddresses()] };
   }
 
-  async #run(): Promise<void> {
-    while (!this.#shutdown.signal.aborted) {
-      const woken = this.#wake.next();
-      const delayMs = await this.#informContacts().catch((error) => {
-        this.log.debug("cannot exchange gateway addresses", { error: String(error) });
-        return POLL_INTERVAL_MS;
-      });
-      await sleepUntilWoken(woken, (signal) => sleep(delayMs, undefined, { signal, ref: false }));
-    }
-  }
-
-  /** Announces this node's addresses to the contacts that lack them, and returns the delay until the next round. */
-  async #informContacts(): Promise<number> {
+  /** Announces this node's addresses to the contacts that lack them, and returns the delay until a retry. */
+  async #informContacts(): Promise<number | void> {
     const addresses = [...this.options.listOwnAddresses()];
     if (addresses.join() !== this.#announced.join()) {
       this.#announced = addresses;
@@ -155,7 +147,7 @@ export class AddressExchange {
     const isPending = ({ authority }: Contact) => !this.#informed.has(authority);
     const pending = this.#isSettled ? [] : this.#listContacts().filter(isPending);
     this.#isSettled = pending.length === 0;
-    if (this.#isSettled) return timeUntilTick(performance.now(), POLL_INTERVAL_MS);
+    if (this.#isSettled) return;
     if (performance.now() >= this.#nextRetry) {
       const delayMs = this.#retryDelayMs;
       this.#retryDelayMs = Math.min(delayMs * 2, MAX_RETRY_DELAY_MS);
@@ -163,7 +155,7 @@ export class AddressExchange {
       const self = this.#describeSelf();
       await Promise.all(pending.map((contact) => this.#inform(contact, self)));
     }
-    return Math.max(0, Math.min(POLL_INTERVAL_MS, this.#nextRetry - performance.now()));
+    return Math.max(0, this.#nextRetry - performance.now());
   }
 
   async #inform(contact: Contact, self: GatewayEntry): Promise<void> {
@@ -205,6 +197,6 @@ export class AddressExchange {
 
   #retryNow(): void {
     [this.#retryDelayMs, this.#nextRetry] = [RETRY_DELAY_MS, 0];
-    this.#wake.ring();
+    this.#wake.notify();
   }
 }

@@ -1,11 +1,11 @@
 /** Keeps a gateway's stored revocations in step with the rest of the cluster. */
-import { setTimeout as sleep } from "node:timers/promises";
-import { Alarm, sleepUntilWoken, untilAborted } from "../../core/async.ts";
+import { untilAborted } from "../../core/async.ts";
+import { Notifier, runTask } from "../../core/task_runner.ts";
 import { BrokerUnreachableError } from "../../core/errors.ts";
 import { LogThrottle } from "../../core/log_throttle.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { type KeyValueRegistry } from "../../core/registry_client.ts";
-import { timeUntilTick } from "../../core/ticks.ts";
+import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { type BrokerCandidate, type ClusterPlan, ClusterPlanStore } from "../server/cluster_topology.ts";
 import { ACCESS_KEY, publishReport, readAccess } from "./access_registry.ts";
 import { fetchRevocations } from "./client.ts";
@@ -32,7 +32,7 @@ export interface GatewaySession {
 export class RevocationSync {
   readonly #store: GatewayStore;
   readonly #plans: ClusterPlanStore;
-  readonly #wake = new Alarm();
+  readonly #wake = new Notifier();
   readonly #warnings = new LogThrottle(WARNING_INTERVAL_MS);
   /** Callers of `refresh` that wait for the next successful round. */
   readonly #waiters = new Set<() => void>();
@@ -81,19 +81,17 @@ export class RevocationSync {
 
   #requestRound(): void {
     this.#lastRound = undefined;
-    this.#wake.ring();
+    this.#wake.notify();
   }
 
   async #run(): Promise<void> {
-    while (!this.signal.aborted) {
-      const woken = this.#wake.next();
-      await this.#sync(this.#session!).catch((error) => {
-        this.#lastRound = undefined;
-        this.#logFailure(error);
-      });
-      const delayMs = timeUntilTick(performance.now(), POLL_INTERVAL_MS);
-      await sleepUntilWoken(woken, (signal) => sleep(delayMs, undefined, { signal, ref: false }));
-    }
+    await runTask({
+      name: "sync revocations",
+      wakeOn: [this.#wake.subscribe],
+      intervalMs: POLL_INTERVAL_MS,
+      problem: { fail: (error) => this.#fail(error), clear() {} },
+      run: () => this.#sync(this.#session!),
+    }, { runtime: systemRuntime(this.log), signal: this.signal });
     this.#unsubscribe?.();
   }
 
@@ -117,9 +115,10 @@ export class RevocationSync {
     await publishReport(registry, key, { name, isSeed, admitted, applied, invitations }, access);
   }
 
-  #logFailure(error: unknown): void {
+  #fail(error: unknown): void {
+    this.#lastRound = undefined;
     const reason = String(error);
-    if (this.signal.aborted || !this.#warnings.shouldLog(reason, performance.now())) return;
+    if (!this.#warnings.shouldLog(reason, performance.now())) return;
     // The node reports broker outages separately.
     const level = error instanceof BrokerUnreachableError ? "debug" : "warn";
     this.log[level]("cannot sync revocations with the cluster; retrying", { reason });

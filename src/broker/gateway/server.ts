@@ -1,10 +1,9 @@
 /** Runs the gateway, which admits invited nodes and forwards the connections of existing members to the broker. */
 import { setTimeout as sleep } from "node:timers/promises";
-import { sleepUnlessAborted } from "../../core/async.ts";
+import { runTask } from "../../core/task_runner.ts";
 import { errorMessage } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { timeUntilTick } from "../../core/ticks.ts";
-import { systemClock } from "../../runtime/system_runtime.ts";
+import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { ClusterPlanStore } from "../server/cluster_topology.ts";
 import { formatHostPort, type HostPort } from "../server/server_config.ts";
 import { GatewayStore } from "./store.ts";
@@ -58,7 +57,12 @@ export class Gateway {
     this.store = new GatewayStore(nodeFolder);
     this.loadedVersion = this.store.version;
     this.revocations = new RevocationSync(nodeFolder, () => this.reloadIfChanged(), log, this.shutdown.signal);
-    this.polling = this.poll();
+    this.polling = runTask({
+      name: "update the gateway",
+      intervalMs: POLL_INTERVAL_MS,
+      problem: { fail: (error) => this.logFailure(error), clear() {} },
+      run: () => this.updateListener().then(() => this.reloadIfChanged()),
+    }, { runtime: systemRuntime(log), signal: this.shutdown.signal });
   }
 
   /** Resolves when the gateway first starts listening. */
@@ -75,19 +79,6 @@ export class Gateway {
     this.shutdown.abort();
     await this.polling;
     await this.proxy?.close();
-  }
-
-  private async poll(): Promise<void> {
-    const { signal } = this.shutdown;
-    while (!signal.aborted) {
-      try {
-        await this.updateListener();
-        await this.reloadIfChanged();
-      } catch (error) {
-        this.logFailure(error);
-      }
-      await sleepUnlessAborted(systemClock, timeUntilTick(performance.now(), POLL_INTERVAL_MS), signal);
-    }
   }
 
   private async reloadIfChanged(): Promise<void> {
@@ -122,7 +113,7 @@ export class Gateway {
     await this.proxy?.close();
     this.proxy = undefined;
     this.proxy = await startTlsProxy(settings, address, (request) => this.respond(request)).catch((error) => {
-      this.store.recordListenFailure(settings.listen, describeError(error));
+      this.store.recordListenFailure(settings.listen, errorMessage(error));
       throw error;
     });
     this.store.clearListenFailure();
@@ -132,7 +123,7 @@ export class Gateway {
   }
 
   private logFailure(error: unknown): void {
-    const reason = describeError(error);
+    const reason = errorMessage(error);
     if (reason !== this.lastFailure) this.log.error("gateway cannot accept remote nodes", { reason });
     this.lastFailure = reason;
   }
@@ -180,10 +171,6 @@ export class Gateway {
     this.log.info("node joined", { name });
     return { flags: this.flags };
   }
-}
-
-function describeError(error: unknown): string {
-  return errorMessage(error);
 }
 
 /** Parses an untrusted request, and coerces its fields to the expected types. */

@@ -4,12 +4,12 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import { headers, type NatsConnection } from "@nats-io/transport-node";
-import { sleepUnlessAborted } from "../../core/async.ts";
+import { runTask } from "../../core/task_runner.ts";
 import { BrokerUnreachableError, ClusterNotFormedError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { createAuthenticator } from "../../nats/credentials.ts";
 import { connectTransport, LOCAL_REQUEST_OPTIONS } from "../../nats/transport.ts";
-import { systemClock } from "../../runtime/system_runtime.ts";
+import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { decodePulse, PULSE_SUBJECT } from "../../wire/lease_pulse.ts";
 import { type ClusterOptions, formatHostPort } from "./server_config.ts";
 import { chooseLeaderTransfer } from "./leader_balancing.ts";
@@ -30,7 +30,6 @@ import {
 } from "./cluster_view.ts";
 import type { EmbeddedServer } from "./supervisor.ts";
 import { quoteShellWord } from "../../core/format.ts";
-import { alignDelay } from "../../core/ticks.ts";
 
 export interface MonitorTimings {
   /** How often the cluster's state is polled. */
@@ -94,6 +93,8 @@ export class ClusterMonitor {
   #stableSince = 0;
   #heldUntil = 0;
   #hadQuorum = false;
+  #failedPolls = 0;
+  readonly #startedAt = performance.now();
   readonly #residence = new LeaseResidence();
   #client: Promise<NatsConnection> | undefined;
 
@@ -104,7 +105,8 @@ export class ClusterMonitor {
     private readonly timings = DEFAULT_MONITOR_TIMINGS,
   ) {
     this.#inspector = new ClusterInspector(server);
-    void this.#monitor();
+    const task = { name: "read the broker cluster's status", intervalMs: timings.pollIntervalMs, startsAsleep: true };
+    void runTask({ ...task, run: () => this.#poll() }, { runtime: systemRuntime(log), signal: this.#shutdown.signal });
   }
 
   /**
@@ -177,28 +179,20 @@ export class ClusterMonitor {
     return `Waiting for the brokers at ${unreachable.join(", ")}. ${WRITES_QUEUED_NOTE}.${advice}`;
   }
 
-  async #monitor(): Promise<void> {
-    const { signal } = this.#shutdown;
-    let failedPolls = 0;
-    while (await sleepUnlessAborted(systemClock, alignDelay(performance.now(), this.timings.pollIntervalMs), signal)) {
-      try {
-        const role = await this.#inspector.fetchMetaRole();
-        // The other brokers are queried only in doubt, so that an idle cluster causes little traffic.
-        const isAvailable = role !== "unknown" || hasQuorum(await this.#inspector.fetchView(false));
-        if (signal.aborted) return;
-        this.#hadQuorum ||= isAvailable;
-        // A single failed poll may be caused by a late response, so it is not reported.
-        failedPolls = isAvailable ? 0 : failedPolls + 1;
-        if (failedPolls !== 1) {
-          this.quorumStatus.update(failedPolls === 0 ? undefined : await this.#describeMissingBrokers());
-        }
-        if (role === "leader") await this.#placeLeaders();
-        else this.#leaders = "";
-      } catch (error) {
-        // The node's own connection reports broker outages.
-        this.log.debug("cannot read broker cluster status", { error: String(error) });
-      }
+  async #poll(): Promise<void> {
+    const role = await this.#inspector.fetchMetaRole();
+    // The other brokers are queried only in doubt, so that an idle cluster causes little traffic.
+    const isAvailable = role !== "unknown" || hasQuorum(await this.#inspector.fetchView(false));
+    const isStarting = !isAvailable && performance.now() < this.#startedAt + this.timings.pollIntervalMs;
+    if (isStarting || this.#shutdown.signal.aborted) return;
+    this.#hadQuorum ||= isAvailable;
+    // A single failed poll may be caused by a late response, so it is not reported.
+    this.#failedPolls = isAvailable ? 0 : this.#failedPolls + 1;
+    if (this.#failedPolls !== 1) {
+      this.quorumStatus.update(isAvailable ? undefined : await this.#describeMissingBrokers());
     }
+    if (role === "leader") await this.#placeLeaders();
+    else this.#leaders = "";
   }
 
   /** Moves leaders, but only after leadership has been stable for a while. */

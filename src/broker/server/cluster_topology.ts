@@ -191,6 +191,11 @@ export class ClusterPlanStore {
     return plan?.ready === true && plan.members.length === 1;
   }
 
+  /** The CA certificates of the members' gateways. */
+  get authorities(): string {
+    return this.read()?.members.map(({ authority }) => authority).join("") ?? "";
+  }
+
   write(plan: ClusterPlan): void {
     this.#writeJson("plan.json", plan);
   }

@@ -1,5 +1,5 @@
 /** Translates nats-server's errors and log lines into messages that tell a Marmot user what to do. */
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { formatHostPort, type HostPort } from "./server_config.ts";
 import type { BrokerFiles, BrokerMode } from "./files.ts";
 import type { ServerLogLine } from "./log_tail.ts";
@@ -89,4 +89,14 @@ export function translateLogLine(line: ServerLogLine, files: BrokerFiles): Trans
   }
   if (line.level === "error") return { level: "warn", message: "embedded broker reported an error" };
   return line.level === "warn" ? { level: "debug", message: "embedded broker reported a warning" } : undefined;
+}
+
+export function createDirectoryError({ folder }: BrokerFiles, cause: unknown): MarmotError {
+  if (cause instanceof MarmotError) return cause;
+  return new MarmotError(
+    `Cannot start the embedded broker: ${folder} is not usable: ${errorMessage(cause)}. ` +
+      "Make sure that this user can write to it and that its disk has free space.",
+    EXIT.broker,
+    { cause },
+  );
 }

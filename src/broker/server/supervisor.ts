@@ -2,7 +2,7 @@
 import { resolve } from "node:path";
 import process from "node:process";
 import { sleepUnlessAborted } from "../../core/async.ts";
-import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import type { NatsTls } from "../../nats/options.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
@@ -20,7 +20,13 @@ import {
 } from "./server_config.ts";
 import { resetStoreIfCorrupt } from "./store_integrity.ts";
 import { hasFreeSpace, isDiskFull } from "./disk_space.ts";
-import { AddressInUseError, createModeChangeError, createStartError, translateLogLine } from "./error_messages.ts";
+import {
+  AddressInUseError,
+  createDirectoryError,
+  createModeChangeError,
+  createStartError,
+  translateLogLine,
+} from "./error_messages.ts";
 import {
   type BrokerFiles,
   type BrokerMode,
@@ -114,13 +120,7 @@ export async function startServer(options: ServerOptions, log: Log): Promise<Emb
   const binary = await selectBinary(options);
   const files = getBrokerFiles(options.folder);
   const startPlan = await prepareStart(options, files, log).catch((error: unknown) => {
-    if (error instanceof MarmotError) throw error;
-    throw new MarmotError(
-      `Cannot start the embedded broker: ${files.folder} is not usable: ${errorMessage(error)}. ` +
-        "Make sure that this user can write to it and that its disk has free space.",
-      EXIT.broker,
-      { cause: error },
-    );
+    throw createDirectoryError(files, error);
   });
   const server = new SupervisedServer(binary, files, startPlan, log);
   if (options.cluster !== undefined) {
