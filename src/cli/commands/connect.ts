@@ -1,6 +1,7 @@
 /** Connects a command to the broker that a database's node uses, and looks up the cluster's nodes. */
 import process from "node:process";
 import { errors } from "@nats-io/transport-node";
+import { ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import { listNodesWithout } from "../../cluster/node_report.ts";
 import { openAuxiliaryBroker } from "../../cluster/site_databases.ts";
@@ -50,8 +51,25 @@ async function connectMainBroker(
   try {
     return await connectServer(effective, SILENT_LOG, signal);
   } catch (error) {
-    throw error instanceof BrokerUnreachableError ? explainUnreachableBroker(error, dbPath) : error;
+    if (!(error instanceof BrokerUnreachableError)) throw error;
+    return await connectSeedPeer(effective, dbPath, signal) ?? Promise.reject(explainUnreachableBroker(error, dbPath));
   }
+}
+
+/** The seed's saved settings name only its own broker. Returns undefined if no other broker accepts it either. */
+async function connectSeedPeer(
+  effective: EffectiveConfig,
+  dbPath: string,
+  signal: AbortSignal,
+): Promise<Broker | undefined> {
+  const plans = new ClusterPlanStore(findDatabase(dbPath, false).folder);
+  const plan = readJoinInfo(dbPath)?.isOwn ? plans.read() : undefined;
+  const urls = plan?.ready ? plan.members.slice(1).flatMap(({ addresses }) => addresses) : [];
+  if (urls.length === 0) return undefined;
+  const gateways = { ownAddress: () => undefined, readAuthorities: () => plans.authorities, retriesRejections: true };
+  return await connectServer(effective, SILENT_LOG, signal, { urls, gateways }).catch((error) =>
+    error instanceof BrokerUnreachableError ? undefined : Promise.reject(error)
+  );
 }
 
 /** Rewords the error for an embedded broker, where the operator has configured no address that could be checked. */
