@@ -48,24 +48,20 @@ interface InstallRequest {
 
 /**
  * The official archives of NATS_SERVER_VERSION. Platforms without an entry are never downloaded. Add only digests of
- * real release files.
+ * real release files, such as those in the Dockerfiles of nats-io/nats-docker.
  */
 const OFFICIAL_RELEASES: Readonly<Record<string, Release>> = {
   "linux-x64": {
     file: `nats-server-v${NATS_SERVER_VERSION}-linux-amd64.tar.gz`,
-    sha256: "5e3b603d47c447bda1f77f9ac16dbf91c90aac4ff3681f8fbbc7201e4ed99355",
+    sha256: "464f118a8aecf293e405514c1ab2c197a5d9209e58e36a5d05ad9577e5ee9b99",
   },
   "linux-arm64": {
     file: `nats-server-v${NATS_SERVER_VERSION}-linux-arm64.tar.gz`,
-    sha256: "673a98d3faa79dde3f9ebf16d6dfac36a5f694e7ad2015e4954dd7939c85cd4c",
+    sha256: "d86b596f7fb232e3ba297b5fb9d342d72af1e51feb37d9f777e54f3e02906451",
   },
   "linux-arm": {
     file: `nats-server-v${NATS_SERVER_VERSION}-linux-arm7.tar.gz`,
-    sha256: "c8796b63a8603fdebabd63146ac3d3997c29a2829fdd2af6db320f4a287f2e71",
-  },
-  "win32-x64": {
-    file: `nats-server-v${NATS_SERVER_VERSION}-windows-amd64.zip`,
-    sha256: "f66f840a211ab665083b88e9b7edbcf6296cda143be47e53e6f6bb8520692bbb",
+    sha256: "510062f25ee6552d65fd5c3cc8600e62f5c618ba3c2a5364b97a8f6cebea31f6",
   },
 };
 
@@ -125,7 +121,7 @@ async function fetchNatsServer(request: InstallRequest, isUsable: () => Promise<
   }
   throw new Error(
     `Cannot get nats-server ${NATS_SERVER_VERSION}: ${failures.join("; ")}. ` +
-      "Install Go 1.25 or newer and try again, or pass --nats-server PATH.",
+      "Install Go 1.26 or newer and try again, or pass --nats-server PATH.",
   );
 }
 

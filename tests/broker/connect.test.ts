@@ -5,13 +5,14 @@ import { writeFile } from "node:fs/promises";
 import { type AddressInfo, connect, createServer, type Socket } from "node:net";
 import { test } from "node:test";
 import { nkeys, type Server } from "@nats-io/transport-node";
+import { readNatsServerVersion } from "../../src/broker/server/find_binary.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/core/errors.ts";
 import { connectNats, preferKnownServers } from "../../src/nats/connection.ts";
 import type { NatsOptions } from "../../src/nats/options.ts";
 import { connectTransport } from "../../src/nats/transport.ts";
 import { type Certificates, makeCertificates } from "../harness/certificates.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
-import { freePort, startNatsServer } from "../harness/nats.ts";
+import { freePort, natsServerProgram, startNatsServer } from "../harness/nats.ts";
 import { makeJwtAccounts } from "../harness/nats_accounts.ts";
 import { withTimeout } from "../harness/process.ts";
 import { haveProgram, type SkippableTest } from "../harness/skip.ts";
@@ -50,9 +51,13 @@ async function assertPermanentError(options: NatsOptions, exitCode: number, patt
 test("accepts a user and password from the options or the URL, and omits them from the description", async () => {
   await using server = await startNatsServer({ config: `authorization { user: ann, password: "p@ss/word" }` });
   const auth = { kind: "password", user: "ann", password: "p@ss/word" } as const;
-  assert.equal(await assertConnects({ urls: [server.url], auth }), `nats-server 2.14.5 at 127.0.0.1:${server.port}`);
+  const version = await readNatsServerVersion(await natsServerProgram());
+  assert.equal(
+    await assertConnects({ urls: [server.url], auth }),
+    `nats-server ${version} at 127.0.0.1:${server.port}`,
+  );
   const url = `nats://ann:p%40ss%2Fword@127.0.0.1:${server.port}`;
-  assert.equal(await assertConnects({ urls: [url] }), `nats-server 2.14.5 at 127.0.0.1:${server.port}`);
+  assert.equal(await assertConnects({ urls: [url] }), `nats-server ${version} at 127.0.0.1:${server.port}`);
 });
 
 test("reports a wrong password as a permanent error that names the flags but not the password", async () => {

@@ -9,7 +9,9 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
 
 /** The release that Marmot is tested with. */
-export const NATS_SERVER_VERSION = "2.14.5";
+export const NATS_SERVER_VERSION = "2.14.10";
+/** The oldest release that is used without --nats-server. Earlier versions of Marmot installed it. */
+const MIN_DISCOVERED_VERSION = "2.14.5";
 /** The oldest release that --nats-server accepts. Leases need its per-key TTL. */
 export const MIN_NATS_SERVER_VERSION = "2.11.0";
 /** Only ends a program that is not nats-server. An overloaded machine can need many seconds to load the real one. */
@@ -23,10 +25,10 @@ export interface NatsServerBinary {
   readonly version: string;
 }
 
-/** Returns the cache path of the tested release, which may not exist. Returns undefined if the user has no cache. */
-export function getCachedNatsServerPath(): string | undefined {
+/** Returns the cache path of a release, which may not exist. Returns undefined if the user has no cache. */
+export function getCachedNatsServerPath(version = NATS_SERVER_VERSION): string | undefined {
   const folder = getCacheDirectory();
-  return folder && join(folder, "marmot", `nats-server-${NATS_SERVER_VERSION}`, BINARY_NAME);
+  return folder && join(folder, "marmot", `nats-server-${version}`, BINARY_NAME);
 }
 
 /** Returns the name of the npm package that scripts/pack.ts builds for a `node:process` platform and architecture. */
@@ -64,8 +66,8 @@ function getHomeDirectory(): string | undefined {
 }
 
 /**
- * Returns the binary given with --nats-server. Without one, searches the npm package, PATH and the user's cache for the
- * tested release or a newer one, and returns undefined if there is none.
+ * Returns the binary given with --nats-server. Without one, searches the npm package, PATH and the user's cache for a
+ * recent release, and returns undefined if there is none.
  * @param explicit the value of --nats-server
  * @throws MarmotError (broker) if the explicit binary is missing, is not nats-server or is too old
  */
@@ -76,10 +78,11 @@ export async function findNatsServer(explicit?: string): Promise<NatsServerBinar
     findPackagedNatsServer(),
     ...folders.map((folder) => join(folder, BINARY_NAME)),
     getCachedNatsServerPath(),
+    getCachedNatsServerPath(MIN_DISCOVERED_VERSION),
   ];
   for (const path of paths.filter((path) => path !== undefined)) {
     const version = await readNatsServerVersion(path);
-    if (version !== undefined && isCompatibleVersion(version, NATS_SERVER_VERSION)) return { path, version };
+    if (version !== undefined && isCompatibleVersion(version, MIN_DISCOVERED_VERSION)) return { path, version };
   }
   return undefined;
 }
@@ -89,7 +92,7 @@ export async function requireNatsServer(explicit?: string): Promise<NatsServerBi
   const found = await findNatsServer(explicit);
   if (found !== undefined) return found;
   throw new MarmotError(
-    `Cannot start the embedded broker: nats-server ${NATS_SERVER_VERSION} or newer was not found in PATH or at ` +
+    `Cannot start the embedded broker: nats-server ${MIN_DISCOVERED_VERSION} or newer was not found in PATH or at ` +
       `${
         getCachedNatsServerPath() ?? "~/.cache"
       }. Specify a binary with --nats-server PATH, or use an external NATS server ` +
