@@ -67,6 +67,13 @@ export class Machine {
     this.address = address;
   }
 
+  /** Kills every process on the machine, as a power failure would. */
+  async killProcesses(): Promise<void> {
+    const pids = (await runChecked(["ip", "netns", "pids", this.namespace])).match(/\d+/g) ?? [];
+    // This fails for a process that has just exited, and continues with the others.
+    await runProgram(["sh", "-c", `kill -KILL ${pids.join(" ")}`]);
+  }
+
   /** Takes the machine's link down. Packets are silently dropped in both directions. */
   async disconnect(): Promise<void> {
     await ip("-n", this.bridgeNamespace, "link", "set", this.bridgePort, "down");
