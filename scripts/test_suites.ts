@@ -204,6 +204,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
   "dist/marmot": [
     "cluster/default_histories",
     "cluster/executable",
+    "cluster/fault_matrix",
     "cluster/site_recovery",
     "cluster/slow_machine",
     "cluster/tutorial",
