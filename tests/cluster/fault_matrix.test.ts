@@ -32,7 +32,8 @@ class Site implements AsyncDisposable {
     const application = `python3 '${join(PROJECT, "examples/tracker.py")}' app.db 3000`;
     const node = await machine.spawn(`${program} serve app.db ${options} -- ${application}`);
     this.nodes.set(machine, node);
-    await node.waitFor("The tracker is listening");
+    const isListening = () => Promise.resolve(node.output.includes("The tracker is listening"));
+    await this.#waitUntil(`${machine.address} runs the application`, isListening);
   }
 
   async form(program = "marmot"): Promise<void> {
