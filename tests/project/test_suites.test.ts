@@ -37,6 +37,7 @@ test("the fast and integration suites together run every file once, except for s
     "tests/cluster/autocluster.test.ts",
     "tests/cluster/demo.test.ts",
     "tests/cluster/distant_brokers.test.ts",
+    "tests/cluster/fault_matrix_invited.test.ts",
     "tests/cluster/five_brokers.test.ts",
     "tests/cluster/manifest_full_stop.test.ts",
     "tests/cluster/manifests.test.ts",
