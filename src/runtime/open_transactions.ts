@@ -6,6 +6,7 @@ import { statSync } from "node:fs";
 import type { OpenTransactions } from "../core/runtime_interface.ts";
 import { createFileLocks } from "./file_locks.ts";
 import type { ByteRange, FileLocks } from "./file_locks_interface.ts";
+import { locateOriginal } from "./original_database.ts";
 
 /**
  * Byte offsets in the -shm file of the commit counter, the last committed frame, the number of checkpointed frames and
@@ -31,7 +32,7 @@ export type TransactionDetectorFactory = (dbPath: string) => OpenTransactions | 
 export function createDetectorFactory(locks: FileLocks | undefined): TransactionDetectorFactory {
   if (locks === undefined) return () => undefined;
   const files = new ShmDescriptors(locks);
-  return (dbPath) => new WalTransactionDetector(`${dbPath}-shm`, files);
+  return (dbPath) => new WalTransactionDetector(dbPath, files);
 }
 
 let systemFactory: TransactionDetectorFactory | undefined;
@@ -73,7 +74,7 @@ class WalTransactionDetector implements OpenTransactions {
   private readonly header = new DataView(new ArrayBuffer(HEADER_BYTES));
   private readonly headerBytes = new Uint8Array(this.header.buffer);
 
-  constructor(private readonly path: string, private readonly files: ShmDescriptors) {}
+  constructor(private readonly dbPath: string, private readonly files: ShmDescriptors) {}
 
   reading(): number | undefined {
     if (performance.now() >= this.nextResolveAt) this.resolveDescriptor();
@@ -120,6 +121,6 @@ class WalTransactionDetector implements OpenTransactions {
 
   private resolveDescriptor(): void {
     this.nextResolveAt = performance.now() + RESOLVE_INTERVAL_MS;
-    this.descriptor = this.files.getDescriptor(this.path);
+    this.descriptor = this.files.getDescriptor(`${locateOriginal(this.dbPath)}-shm`);
   }
 }

@@ -36,6 +36,8 @@ import {
 } from "../sqlite/driver/pragmas.ts";
 import { createDirectoryDurably } from "../runtime/atomic_file.ts";
 import { markDamaged } from "./damage_marker.ts";
+import { originalPath } from "../runtime/original_database.ts";
+import { resolveDatabasePaths } from "./database_paths.ts";
 
 const GROUP_WRITE_BIT = 0o020;
 /** A large file is truncated in steps of this size, with a pause after each step so that commits can proceed. */
@@ -107,6 +109,8 @@ function suggestDatabase(path: string): string {
  */
 export function findDatabase(path: string, create: boolean): NodePlace {
   const created = !existsSync(path);
+  // A maintenance command may delete its working copy before it writes a new one.
+  if (created && existsSync(originalPath(path))) return { ...resolveDatabasePaths(path), created: false };
   if (created) {
     if (!create) {
       throw new MarmotError(

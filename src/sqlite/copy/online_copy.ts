@@ -10,6 +10,7 @@ import { runInThread, WorkerThread } from "../driver/worker_thread.ts";
 import { retry, type RetryPolicy } from "../../core/retry.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
+import { locateOriginal } from "../../runtime/original_database.ts";
 
 const MEGABYTE = 1024 * 1024;
 /**
@@ -79,8 +80,9 @@ export async function copyDatabase(
   maxLockedCopyBytes: number = MAX_LOCKED_COPY_BYTES,
 ): Promise<void> {
   signal.throwIfAborted();
-  const size = statSync(source.path).size + (statSync(`${source.path}-wal`, { throwIfNoEntry: false })?.size ?? 0);
-  const job = { from: source.path, to, held: true, busyTimeoutMs: BUSY_TIMEOUT_MS, syncedBytes: SYNC_INTERVAL_BYTES };
+  const from = locateOriginal(source.path);
+  const size = statSync(from).size + (statSync(`${from}-wal`, { throwIfNoEntry: false })?.size ?? 0);
+  const job = { from, to, held: true, busyTimeoutMs: BUSY_TIMEOUT_MS, syncedBytes: SYNC_INTERVAL_BYTES };
   if (size <= MAX_INLINE_COPY_BYTES) return await copyPages(job);
   if (journalMode(source) === "wal") return await runInThread(copyPages, job, signal);
   const fileCopyPath = `${to}-moment`;

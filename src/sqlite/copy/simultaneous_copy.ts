@@ -2,6 +2,7 @@
 import { BUSY_TIMEOUT_MS } from "../driver/connection.ts";
 import { runInThread } from "../driver/worker_thread.ts";
 import { SYNC_INTERVAL_BYTES } from "./online_copy.ts";
+import { locateOriginal } from "../../runtime/original_database.ts";
 
 interface CopyJob {
   /** Each `to` is an empty file. None grows before the moment has passed. */
@@ -12,7 +13,8 @@ interface CopyJob {
 
 /** Returns the schema version of each source at that moment. */
 export function copySimultaneously(pairs: CopyJob["pairs"], signal: AbortSignal): Promise<number[]> {
-  return runInThread(copyAll, { pairs, timeout: BUSY_TIMEOUT_MS, syncedBytes: SYNC_INTERVAL_BYTES }, signal);
+  const located = pairs.map(({ from, to }) => ({ from: locateOriginal(from), to }));
+  return runInThread(copyAll, { pairs: located, timeout: BUSY_TIMEOUT_MS, syncedBytes: SYNC_INTERVAL_BYTES }, signal);
 }
 
 /** Runs in a worker thread, so it must be self-contained. */

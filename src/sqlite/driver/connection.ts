@@ -10,6 +10,7 @@ import type {
   Statement,
 } from "../../core/database_interface.ts";
 import { ReaderWalGuard } from "./wal_guard.ts";
+import { locateOriginal } from "../../runtime/original_database.ts";
 
 /** The result codes from sqlite.org/rescode.html that callers distinguish. */
 const SQLITE_BUSY = 5;
@@ -46,8 +47,8 @@ export interface ConnectionOptions {
  */
 export function openDatabase(path: string, options: ConnectionOptions = {}): Database & Disposable {
   // Read the inode before opening. If the file is replaced in between, the stale inode reveals the replacement.
-  const inode = readInode(path);
-  const db = new DatabaseSync(path, {
+  const inode = readInode(locateOriginal(path));
+  const db = new DatabaseSync(locateOriginal(path), {
     enableForeignKeyConstraints: false,
     // The application's triggers and CHECK constraints may rely on this default of standard SQLite builds.
     enableDoubleQuotedStringLiterals: true,
@@ -67,7 +68,8 @@ export class ReplacedError extends Error {}
 
 /** Returns true if the path no longer refers to the open file, or if its WAL was deleted. */
 export function isReplaced(db: Database): boolean {
-  return readInode(db.path) !== db.inode || db.walGuard?.isWalDeleted() === true;
+  const isMoved = readInode(db.path) !== db.inode && readInode(locateOriginal(db.path)) !== db.inode;
+  return isMoved || db.walGuard?.isWalDeleted() === true;
 }
 
 /** Returns the inode of a path, or 0 if it does not exist. */

@@ -12,6 +12,7 @@ import { closeSync, existsSync, fstatSync, fsyncSync, openSync, readSync } from 
 import process from "node:process";
 import { DatabaseSync, type StatementSync } from "node:sqlite";
 import type { WalGuard } from "../../core/database_interface.ts";
+import { locateOriginal } from "../../runtime/original_database.ts";
 
 /** The two salt values in the WAL header, which change on every reset. See sqlite.org/fileformat.html#walformat. */
 const SALT_OFFSET = 16;
@@ -99,7 +100,7 @@ export class ReaderWalGuard implements WalGuard {
   /** Opens the second connection once the database has a WAL. */
   private attach(): Reader | undefined {
     if (this.reader !== undefined) return this.reader;
-    const { path } = this;
+    const path = this.path && locateOriginal(this.path);
     if (path === null || !existsSync(`${path}-wal`)) return undefined;
     const db = new DatabaseSync(path, { readOnly: true });
     try {
