@@ -50,6 +50,8 @@ import type { ImageHeader } from "../../wire/image_codec.ts";
 import { installInJob, type JobContext, type MigrationContents, requireInstalled, writeInJob } from "./job_context.ts";
 import { LateWrites } from "./late_writes.ts";
 import { locateImage, packImage } from "./packed_image.ts";
+import { findUniqueInputs } from "../../sqlite/catalog/merge_rules.ts";
+import type { Table } from "../../sqlite/catalog/introspect.ts";
 
 /** Returns the reason if a receiver could not create the changed tables, for example for lack of a collation. */
 export function findUncopyable(db: Database, replaced: readonly string[]): string | undefined {
@@ -129,8 +131,10 @@ function exportContents(db: Database, pending: PendingMigration, ends: ReadonlyM
   const captured = readCapturedTables(db).tables.filter(({ name }) => isMirror(name) || fold(name) in after.names);
   const shared = new Set([...captured.map(({ name }) => fold(name)), ...Object.keys(local.ledgers)]);
   const histories = haveSameMigrations(local.ledgers, base.ledgers) ? [] : Object.keys(local.ledgers);
+  const rewritten = selectRewritten(pending, captured);
+  const unexplained = pending.replaced.filter((name) => !rewritten.has(name));
   const replaced = new Set(
-    pending.isComplete ? shared : [...pending.replaced, ...readGaps(db).map(({ table }) => table), ...histories],
+    pending.isComplete ? shared : [...unexplained, ...readGaps(db).map(({ table }) => table), ...histories],
   );
   // Dropping a column and adding it again takes two statements.
   const mayHideColumns = pending.statements >= countNeededStatements({ before, after }) + 2;
@@ -141,6 +145,7 @@ function exportContents(db: Database, pending: PendingMigration, ends: ReadonlyM
       after.names[name]?.columns[fold(column)] !== undefined && !origins.get(name)?.columns.has(fold(column))
     );
     const suspects = mayHideColumns && !isMirror(name) ? findSuspectColumns(db, table, added) : [];
+    suspects.push(...rewritten.get(name)?.filter((column) => !suspects.includes(column)) ?? []);
     if (!ends.has(name) && suspects.length === 0) return [];
     if (!canPatch(db, table)) replaced.add(name);
     return { name, table, added, suspects };
@@ -155,6 +160,19 @@ function exportContents(db: Database, pending: PendingMigration, ends: ReadonlyM
       .map(({ table, added, suspects }) => exportPatch(db, table, added, suspects)),
     affinities: readAffinities(db),
   };
+}
+
+/** Returns the rewritten columns of the tables in which updating them row by row can violate no constraint. */
+function selectRewritten(
+  { rewritten = [] }: PendingMigration,
+  tables: readonly Table[],
+): Map<string, readonly string[]> {
+  return new Map(rewritten.filter(([name, columns]) => {
+    const table = tables.find((table) => fold(table.name) === name);
+    if (table === undefined) return false;
+    const identifying = [...table.key.map(fold), ...findUniqueInputs(table)];
+    return columns.every((column) => table.columns.includes(column) && !identifying.includes(fold(column)));
+  }));
 }
 
 /** Deletes the entries that a committed image contains. Returns false if the file has lost that migration. */

@@ -26,6 +26,8 @@ export interface PendingMigration {
   readonly statements: number;
   /** The folded names of the tables whose change logs do not explain their rows. */
   readonly replaced: readonly string[];
+  /** Those of them in which only the values of some columns are unexplained. */
+  readonly rewritten?: readonly (readonly [table: string, columns: readonly string[]])[] | undefined;
   /**
    * "undecided": it may still turn out to change nothing, or to need the registry. "image": it will be sent as an image.
    * "image only": the change logs were not migrated, so their entries cannot be published.
@@ -63,8 +65,14 @@ export function updatePendingMigration(
   writeMetadata(db, PENDING_KEY, JSON.stringify({ ...pending, ...change(pending) }));
 }
 
-export function markReplaced(db: Database, table: string): void {
-  updatePendingMigration(db, ({ replaced }) => ({ replaced: [...new Set([...replaced, fold(table)])] }));
+/** @param columns given if only their values have changed without being logged */
+export function markReplaced(db: Database, table: string, columns?: readonly string[]): void {
+  updatePendingMigration(db, ({ replaced, rewritten }) => ({
+    replaced: [...new Set([...replaced, fold(table)])],
+    rewritten: columns === undefined || replaced.includes(fold(table))
+      ? rewritten?.filter(([name]) => name !== fold(table))
+      : [...rewritten ?? [], [fold(table), columns]],
+  }));
 }
 
 export function deletePendingMigration(db: Database): void {
