@@ -85,6 +85,12 @@ export class ApplicationMonitor {
     this.change("starting");
   }
 
+  /** Ends a hold without waiting for a probe, as at the first start. */
+  release(): void {
+    this.hold("unchecked");
+    this.process = "serving";
+  }
+
   /** Ends all waits and probes. */
   stop(): void {
     this.stopped.abort();

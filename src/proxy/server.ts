@@ -82,6 +82,7 @@ export class ProxyServer {
   private server: Server | undefined;
   private isDraining = false;
   private isLeaving = false;
+  private isInMaintenance = false;
   private healthCheckedAt = -Infinity;
   /** The clients whose request this node's application is serving, or is about to. */
   private readonly served = new Set<Client>();
@@ -181,6 +182,16 @@ export class ProxyServer {
     // An application that stops gracefully would wait for these connections.
     for (const client of this.served) if (!isBusy(client)) client.connection.destroy();
     this.context.upstream.closeIdle();
+  }
+
+  /** The health check passes until the application has started again, because the balancer has no better node. */
+  holdForMaintenance(): Promise<void> {
+    this.isInMaintenance = !this.isStandby;
+    return this.holdRequests();
+  }
+
+  releaseRequests(): void {
+    this.context.application.release();
   }
 
   /** Holds requests until a new process of the application has answered a probe. */
@@ -428,6 +439,7 @@ export class ProxyServer {
     const { context, clock } = this;
     if (this.isStandby) return APPLICATION_PROBLEMS.standby;
     if (this.isLeaving) return "the application is about to stop";
+    if (this.isInMaintenance) return undefined;
     if (this.reads.stamps.read().resync === undefined) return RESYNC_PROBLEM;
     const { application } = context;
     const [listening, , node] = await context.limit(HEALTH_TIMEOUT_MS, (signal) =>
@@ -469,6 +481,7 @@ export class ProxyServer {
   private reportApplication(previous: ApplicationState): void {
     const { state } = this.context.application;
     const { host, port } = this.settings.target;
+    if (state !== "starting") this.isInMaintenance = false;
     if (state === "down" || state === "hung") this.log.warn(APPLICATION_PROBLEMS[state], { target: `${host}:${port}` });
     else if (state === "up" && previous !== "starting") this.log.info("the application is answering again");
     if (state === "up") [this.readFailures, this.writeFailures].forEach((failures) => failures.clear());

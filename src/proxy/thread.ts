@@ -22,7 +22,14 @@ export interface ProxyStart {
   readonly waitsForAddress: boolean;
 }
 
-type Method = "leaveBalancer" | "leaveToStandbys" | "holdRequests" | "expectProcess" | "checkApplication";
+type Method =
+  | "holdForMaintenance"
+  | "releaseRequests"
+  | "leaveBalancer"
+  | "leaveToStandbys"
+  | "holdRequests"
+  | "expectProcess"
+  | "checkApplication";
 type Request = { readonly method: Method } | { readonly drainMs: number };
 type Command = { readonly isStandby: boolean } | Request & { readonly id: number };
 type Event =
