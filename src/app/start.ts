@@ -28,6 +28,7 @@ import { type Auxiliary, hasFile } from "../site/auxiliary.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { readInheritedFlags } from "../state/membership_file.ts";
 import { retireLoneBroker } from "./cleaned_node.ts";
+import { discardWorkingCopy } from "../site/working_copy.ts";
 
 export interface StartRequest {
   /** The configuration as the caller specified it, without the flags of a saved membership. */
@@ -76,6 +77,9 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
   const auxiliaries = [...request.auxiliaries ?? []];
   if (given.config.files.length > 0) auxiliaries.push(prepareDirectories(request));
   const dbPath = requireDatabase(given);
+  for (const database of [{ dbPath }, ...request.auxiliaries ?? []]) {
+    await discardWorkingCopy(database.dbPath, runtime.log);
+  }
   const isMainNew = !hasFile(dbPath);
   const checksName = request.isSite === true && isNewNode(dbPath);
   const joined = await resolveMembership(given, runtime.log, signal);

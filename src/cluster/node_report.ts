@@ -20,6 +20,7 @@ export const TRIGGERED_TABLES_FEATURE = "triggered-tables";
 export const ALL_NAMES_FEATURE = "all-names";
 export const FILES_2_FEATURE = "files-2";
 export const SURVIVOR_FEATURE = "shrink-survivor";
+export const MAINTENANCE_FEATURE = "maintenance";
 /** These names are checked before a feature is used in the whole cluster. */
 const FEATURES = [
   "keyless",
@@ -32,6 +33,7 @@ const FEATURES = [
   VERSION_6_FEATURE,
   SURVIVOR_FEATURE,
   VERSION_7_FEATURE,
+  MAINTENANCE_FEATURE,
 ];
 /** Limits the size of a report. Changes to further tables stay parked on nodes that never had them. */
 const MAX_DROPPED_TABLES = 100;

@@ -28,7 +28,7 @@ export const EVENTS = {
     name: "the database differed from the cluster's and was replaced",
     level: "warn",
     message: "the database file did not have the cluster's rows; kept a copy and replaced it with another node's. " +
-      "To import rows, write them with SQL",
+      "To import a file, use `marmot import`, or `marmot lock --maintenance` for a command that replaces it",
   },
   databaseRolledBack: {
     code: "database_rolled_back",
