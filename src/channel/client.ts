@@ -11,6 +11,7 @@ import {
   type ClientMessage,
   type Failure,
   type IncomingMail,
+  isLasting,
   type NodeMessage,
   type OutgoingMail,
   type Progress,
@@ -32,7 +33,7 @@ export class NodeAbsentError extends MarmotError {
 /** A `LeaseHold` or named lock of the node. It is lost, and released, if the channel closes. */
 export interface RemoteHold {
   readonly lost: AbortSignal;
-  /** For a worker. It is aborted, with the `LeaseUse` as its reason, when another node needs the lease. */
+  /** For a lasting claim. It is aborted, with a `LeaseUse` as its reason, when the program must stop. */
   readonly wanted?: AbortSignal | undefined;
   /** The node's commit counter when the hold began. */
   readonly commits: number;
@@ -179,14 +180,14 @@ class Session {
     const hold = ++this.lastId;
     const lost = new AbortController();
     this.holds.set(hold, lost);
-    if (claim.use === "worker") this.workers.set(hold, new AbortController());
+    if (isLasting(claim)) this.workers.set(hold, new AbortController());
     const { commits } = await this.call("acquire", claim, signal, hold).catch((error) => {
       this.holds.delete(hold);
       this.workers.delete(hold);
       throw error;
     });
     // Requests and commands need no deadline: they promise only that their writes are fenced, not that they run alone.
-    const watch = claim.use === "request" || claim.use === "command" ? undefined : this.watchDeadline(hold, lost);
+    const watch = isLasting(claim) ? this.watchDeadline(hold, lost) : undefined;
     const explain = (error: unknown) => Promise.reject(error === this.ended ? lost.signal.reason : error);
     return {
       commits,

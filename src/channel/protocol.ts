@@ -33,6 +33,16 @@ export type Claim =
   | { readonly use: "worker"; readonly name: string }
   | { readonly use: "named"; readonly name: string };
 
+/** Returns true for the claims of programs that run indefinitely, and can be told to stop. */
+export function isLasting({ use }: Claim): boolean {
+  return use !== "request" && use !== "command";
+}
+
+/** The steps of a maintenance. If the connection ends before the last one, the node abandons it. */
+export type MaintenanceStep =
+  | { readonly step: "pause" | "reinstate" | "end" }
+  | { readonly step: "install"; readonly databases: readonly string[] };
+
 /** The node's state when it replied. */
 export interface Progress {
   /** Changes whenever the application commits. */
@@ -69,6 +79,7 @@ export interface Calls {
   contestedRows(argument: null): readonly ContestedRows[];
   /** Returns false on a standby, which runs no application. */
   reload(argument: null): boolean;
+  maintain(argument: MaintenanceStep): null;
   /** Announces a proxy that listens on the node's address as soon as that is free. */
   awaitAddress(argument: null): null;
 }
@@ -106,7 +117,7 @@ export type NodeMessage =
   | { readonly id: number; readonly result: unknown }
   | { readonly id: number; readonly failure: Failure }
   | { readonly lost: number; readonly failure: Failure }
-  /** Another node needs the lease that this worker holds. */
+  /** Another node needs the lease that this worker holds, or a maintenance needs the holder to stop. */
   | { readonly wanted: number; readonly use: LeaseUse }
   | IncomingMail
   /** The node may have changes to apply. It is sent on connection, and then at most once after each `catchUp`. */

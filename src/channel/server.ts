@@ -14,7 +14,17 @@ import type { NewFilesQuestion } from "../runtime/event_signal.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { Connection } from "./connection.ts";
 import { MailboxService } from "./mailbox_service.ts";
-import { type Calls, type Claim, type ClientMessage, type Failure, type Progress, receive, send } from "./protocol.ts";
+import {
+  type Calls,
+  type Claim,
+  type ClientMessage,
+  type Failure,
+  isLasting,
+  type MaintenanceStep,
+  type Progress,
+  receive,
+  send,
+} from "./protocol.ts";
 import { ChannelListener } from "./socket.ts";
 
 /** The part of a `LeaseHold` that a named lock also has. */
@@ -24,6 +34,11 @@ export interface Hold {
   getRemainingMs?(): number;
   confirm?(signal: AbortSignal): Promise<Pick<Progress, "position">>;
   release(signal: AbortSignal): Promise<Pick<Progress, "position">>;
+}
+
+export interface Maintenance {
+  advance(step: MaintenanceStep, signal: AbortSignal): Promise<void>;
+  close(): Promise<void>;
 }
 
 /** What the node offers on the channel. */
@@ -37,13 +52,20 @@ export interface ChannelServices {
   changeRoutes?(changes: RouteChanges): Promise<void>;
   listContestedRows?(): readonly ContestedRows[];
   reload?(): Promise<boolean>;
+  createMaintenance?(): Maintenance;
   onClose?(): void;
 }
 
 /** Differs from every value of the commit counter. */
 const UNKNOWN_COMMITS = -1;
 
+/** A hung worker delays a pause for longer than a maintenance waits, but not forever. */
+const PAUSE_TIMEOUT_MS = 50_000;
+
 class StoppingError extends Error {}
+
+/** Clients repeat a claim that fails like this. */
+const PAUSED = new StoppingError("it is paused for maintenance");
 
 export class ChannelServer {
   private readonly clients = new Set<Client>();
@@ -85,6 +107,17 @@ export class ChannelServer {
     return this.clients.values().some(({ awaitsAddress }) => awaitsAddress);
   }
 
+  /** Stops the workers and the exclusive application, and keeps them waiting until `resume`. */
+  async pause(): Promise<void> {
+    this.holds.isPaused = true;
+    for (const client of this.clients) client.stopLasting();
+    await this.holds.waitForLasting(AbortSignal.timeout(PAUSE_TIMEOUT_MS));
+  }
+
+  resume(): void {
+    this.holds.isPaused = false;
+  }
+
   /** Leaves all waiting and future claims to the process that takes over. */
   stopAdmitting(): void {
     this.holds.admission.abort(new StoppingError("it is stopping"));
@@ -104,6 +137,7 @@ export class ChannelServer {
 
 /** Counts the holds of all clients, including those that are being acquired or released. */
 class Holds {
+  isPaused = false;
   readonly admission = new AbortController();
   private readonly counts = { request: 0, command: 0, exclusive: 0, named: 0, worker: 0 };
   /** Commands on one node share its grant, so they are put in order here. */
@@ -122,6 +156,13 @@ class Holds {
     this.ended.ring();
   }
 
+  async waitForLasting(signal: AbortSignal): Promise<void> {
+    const { counts } = this;
+    while (counts.named + counts.worker + counts.exclusive > 0 && !signal.aborted) {
+      await this.ended.nextUnlessAborted(signal);
+    }
+  }
+
   async waitForRequests(signal: AbortSignal): Promise<void> {
     while (this.counts.request + this.counts.worker > 0 && !signal.aborted) await this.ended.nextUnlessAborted(signal);
   }
@@ -133,6 +174,9 @@ class Client {
   private readonly calls = new Map<number, AbortController>();
   private readonly held = new Map<number, { readonly claim: Claim; readonly hold: Hold }>();
   private readonly replies = new Set<Promise<void>>();
+  /** The calls that wait for a lasting claim. */
+  private readonly standingBy = new Set<AbortController>();
+  private maintenance: Maintenance | undefined;
   private knowsOfBacklog = false;
   private isClosing = false;
   private mailbox: MailboxService | undefined;
@@ -152,6 +196,9 @@ class Client {
     this.closeMailbox();
     for (const call of this.calls.values()) call.abort();
     await Promise.all(this.replies);
+    await this.maintenance?.close().catch((error) =>
+      this.log.warn("cannot end the maintenance", { reason: errorMessage(error) })
+    );
     // A release would let a stopping node hand over the lease while the work still runs.
     if (this.isClosing) return;
     // The client is gone, so nobody waits for the confirmation.
@@ -167,6 +214,13 @@ class Client {
   stopWorkers(): void {
     for (const [id, { claim }] of this.held) {
       if (claim.use === "worker") void send(this.connection, { wanted: id, use: "command" });
+    }
+  }
+
+  stopLasting(): void {
+    for (const call of this.standingBy) call.abort(PAUSED);
+    for (const [id, { claim }] of this.held) {
+      if (isLasting(claim)) void send(this.connection, { wanted: id, use: "command" });
     }
   }
 
@@ -228,6 +282,9 @@ class Client {
         return null;
       case "reload":
         return await this.services.reload?.() ?? false;
+      case "maintain":
+        await (this.maintenance ??= this.services.createMaintenance!()).advance(message.argument, signal);
+        return null;
       case "awaitAddress":
         this.awaitsAddress = true;
         return null;
@@ -276,6 +333,10 @@ class Client {
     const admission = holds.admission.signal;
     const cancel = () => call.abort();
     admission.throwIfAborted();
+    if (isLasting(claim)) {
+      if (holds.isPaused) throw PAUSED;
+      this.standingBy.add(call);
+    }
     admission.addEventListener("abort", cancel, { once: true });
     try {
       await holds.enter(claim, signal);
@@ -289,14 +350,16 @@ class Client {
         throw error;
       });
       this.held.set(id, { claim, hold });
+      if (holds.isPaused) this.stopLasting();
       const reportLoss = () => void send(this.connection, { lost: id, failure: toFailure(hold.lost.reason) });
       if (hold.lost.aborted) reportLoss();
       else hold.lost.addEventListener("abort", reportLoss, { once: true });
       return { commits: readCommits(services.lease) };
     } catch (error) {
       admission.throwIfAborted();
-      throw error;
+      throw signal.reason === PAUSED ? PAUSED : error;
     } finally {
+      this.standingBy.delete(call);
       admission.removeEventListener("abort", cancel);
     }
   }

@@ -120,6 +120,7 @@ Example:
     options: {
       name: value("NAME", "hold the lock with this name instead of the write lease; does not block writers"),
       withLease: flag("with --name, run on the node that holds the write lease, and keep the lease there"),
+      maintenance: flag("stop the applications of all nodes, and run the command on ordinary database files"),
     },
     notes: `
 Marmot must be running on the database, as the same user. The command sees all confirmed writes. The exit code is the
@@ -129,18 +130,24 @@ With --name, the command runs on one node, and the others stand by until it exit
 --with-lease if it writes and the site uses --proxy-forward. When another node needs the lease, the command gets
 SIGTERM and starts again on the next holder.
 
+With --maintenance, all nodes hold their requests and stop their applications and workers. The command gets the
+databases without Marmot's triggers, tables and connections. If it exits with ${EXIT.ok}, every node gets the result.
+Otherwise the site continues with the old databases. Changes to uploads are kept in both cases.
+
 Examples:
   marmot lock app.db -- ./manage.py clearsessions                      a cron job or a migration
+  marmot lock app.db --maintenance -- ./manage.py migrate              an upgrade that breaks the old release
   marmot lock app.db --name queue --with-lease -- ./manage.py worker   a queue consumer, started on every node
 `,
     acceptsTrailing: true,
     withoutJson: true,
-    parse({ options: { name, withLease = false }, trailing: program }) {
+    parse({ options: { name, withLease = false, maintenance }, trailing: program }) {
       if (name?.trim() === "") throw usageError("Cannot use an empty --name. Name the lock, as in `--name queue`.");
       if (withLease && name === undefined) {
         throw usageError("Cannot use --with-lease without --name. Name the worker, as in `--name queue --with-lease`.");
       }
-      if (program.length > 0) return { program, name, withLease };
+      if (maintenance && name !== undefined) throw exclusiveOptionsError("--maintenance", "--name");
+      if (program.length > 0) return { program, name, withLease, maintenance };
       throw usageError("Cannot lock without a command. Put it after --, as in `marmot lock app.db -- COMMAND`.");
     },
     run: async (request, flags) => (await import("./supervisor/lock.ts")).lock(await loadMainContext(flags), request),
@@ -654,6 +661,30 @@ Examples:
       const { restoreRunningSite, restoreSite } = await import("./commands/restore_site.ts");
       return request.cluster ? restoreRunningSite(context, request) : restoreSite(context, request);
     },
+  }),
+
+  import: defineCommand({
+    description: "give all nodes the contents of a database file",
+    group: "backup",
+    usage: "--db-path FILE [options] SOURCE",
+    options: { dryRun: flag("show what the import would change") },
+    notes: `
+Marmot must be running on the database. Rows and tables that the file lacks are deleted. The previous contents are
+saved in the data directory, and the command prints how to return to them.
+
+A site pauses as for \`marmot lock --maintenance\`. With plain replication, the file must have the cluster's schema.
+
+Examples:
+  marmot import app.db new.db --dry-run    count the rows that differ
+  marmot import app.db new.db              replace the contents on all nodes
+`,
+    operand: "required",
+    parse({ options: { dryRun }, operand: file }) {
+      if (file !== undefined) return { file, dryRun };
+      throw usageError("Cannot import without a file. Name it, as in `marmot import app.db new.db`.");
+    },
+    run: async (request, flags) =>
+      (await import("./supervisor/import.ts")).importFile(await loadContext(flags), request),
   }),
 
   config: defineCommand({

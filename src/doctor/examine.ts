@@ -1,4 +1,5 @@
 /** Combines the checks of `marmot doctor`, in full for the command and without reading rows for summaries. */
+import process from "node:process";
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, MarmotError } from "../core/errors.ts";
 import { formatCount } from "../core/format.ts";
@@ -26,6 +27,7 @@ import { checkSchema, listExcludedTables, type TableSettings } from "./schema_ch
 import { checkFreePages } from "./space_check.ts";
 import { checkTimestampConflicts } from "./timestamp_conflicts.ts";
 import { checkVerification } from "./verification_check.ts";
+import { readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
 
 /** The settings to assume where the node has not recorded its own. */
 export interface DoctorSettings extends TableSettings {
@@ -77,10 +79,11 @@ export async function examine(
   const found = isCertain ? { orphaned_rows: items } : { possible_orphans: items.map(({ sql: _, ...item }) => item) };
   const timestamps = withDatabase(report.db, { readOnly: true }, checkTimestampConflicts);
   const space = withDatabase(report.db, { readOnly: true }, checkFreePages);
+  const tools = withDatabase(report.db, { readOnly: true }, checkMigrationTool);
   const excluded = withDatabase(report.db, { readOnly: true }, (db) => listExcludedTables(db, settings));
   const connections = report.running ? await checkConnections(report.db, context.runtime, context.signal) : {};
   const findings = buildFindings(
-    { ...observe(report, settings, BUSY_TIMEOUT_MS), ...found, ...timestamps, ...space, ...connections },
+    { ...observe(report, settings, BUSY_TIMEOUT_MS), ...found, ...timestamps, ...space, ...tools, ...connections },
     dbPath,
   );
   return excluded.length === 0 ? findings : { ...findings, excluded };
@@ -110,6 +113,11 @@ export function addFindings(
 export function readSchemaKey(db: Database): string {
   const installedVersion = hasInternalTables(db) ? readMetadata(db, "schema") : undefined;
   return [db.inode, schemaVersion(db), installedVersion, journalMode(db), hasLocalSchema(db)].join();
+}
+
+function checkMigrationTool(db: Database): Observations {
+  const usesPrisma = readSchemaObjects(db).some(({ name }) => name === "_prisma_migrations");
+  return usesPrisma && !process.env.PRISMA_SCHEMA_DISABLE_ADVISORY_LOCK ? { exclusive_migrations: [{}] } : {};
 }
 
 function hasLocalSchema(db: Database): boolean {

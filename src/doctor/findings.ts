@@ -258,6 +258,15 @@ const ADVICE = {
       "Keep connections open: set CONN_MAX_AGE to None in Django, or PDO::ATTR_PERSISTENT to true in PHP and in " +
       "Laravel's connection options. Elsewhere, use a connection pool.",
   },
+  exclusive_migrations: {
+    severity: "warning",
+    title: () => "Prisma's migrations need the database to themselves",
+    consequence: 'Beside the connection of Marmot, they fail with "database is locked".',
+    remedy: (command) =>
+      `Set PRISMA_SCHEMA_DISABLE_ADVISORY_LOCK=1 for them, or run them with: ${
+        command("lock")
+      } --maintenance -- COMMAND`,
+  },
   free_pages: {
     severity: "warning",
     title: () => "The database file consists mostly of free pages",

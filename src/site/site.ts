@@ -20,6 +20,7 @@ import { type Auxiliary, type AuxiliaryOptions, hasFile, wasAuxiliary } from "./
 import { IncompleteCommandError, SiteRequirements } from "./requirements.ts";
 import { SiteConnection } from "./connection.ts";
 import { markIfAlone } from "../cluster/node_directory.ts";
+import { SitePause } from "./site_pause.ts";
 
 const POLL_INTERVAL_MS = 100;
 /** How often to look for a database that the application has yet to create. */
@@ -39,6 +40,7 @@ interface SiteSettings extends Pick<AuxiliaryContext, "isMainNew"> {
 export class Site implements LateAuxiliaries {
   /** The latest report of the proxy, if any. */
   proxyReport: ProxyReport | undefined;
+  readonly pause: SitePause;
   private main!: RunningNode;
   private lease: SiteLease | undefined;
   private readonly connection = new SiteConnection();
@@ -57,6 +59,7 @@ export class Site implements LateAuxiliaries {
     private readonly settings: SiteSettings,
   ) {
     this.signal = AbortSignal.any([options.signal, this.shutdown.signal]);
+    this.pause = new SitePause(options.runtime, this.signal);
     this.requirements = new SiteRequirements(options.dbPath, auxiliaries);
   }
 
@@ -102,7 +105,9 @@ export class Site implements LateAuxiliaries {
     }
     this.hasStarted = true;
     for (const runner of this.runners) void this.startEventually(runner);
-    return this.buildNode();
+    const node = this.buildNode();
+    void main.joined.then(({ registry }) => this.pause.follow(node, registry));
+    return node;
   }
 
   private createRunner(auxiliary: Auxiliary): AuxiliaryRunner {
@@ -142,7 +147,10 @@ export class Site implements LateAuxiliaries {
   private async startEventually(runner: AuxiliaryRunner): Promise<void> {
     const { signal, settings: { hasProxy }, options: { runtime: { clock } } } = this;
     while (!runner.isRegistered && !signal.aborted) {
-      await this.tryToAdvance(runner, () => !hasProxy || this.proxyReport?.application === "up");
+      // A database that a maintenance command creates must stay an ordinary file until that has ended.
+      if (!this.pause.hasWorkingCopies) {
+        await this.tryToAdvance(runner, () => !hasProxy || this.proxyReport?.application === "up");
+      }
       this.report();
       const hasProblem = this.findProblem() !== undefined;
       await sleepUnlessAborted(clock, hasProblem ? RETRY_INTERVAL_MS : FILE_POLL_INTERVAL_MS, signal);

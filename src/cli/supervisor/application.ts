@@ -10,16 +10,22 @@ import { sendSignal } from "../../runtime/process_tree.ts";
 import { onControlSignal } from "./control_signals.ts";
 import { CAN_GROUP, ProcessGuard, spawnPaused } from "./process_guard.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
+import { Alarm } from "../../core/async.ts";
 
 /** On a terminal, SIGINT is not forwarded, because Ctrl-C already reaches the whole foreground process group. */
 const TERMINATING_SIGNALS: readonly NodeJS.Signals[] = ["SIGTERM", "SIGINT", "SIGQUIT"];
 /** Shells report termination by a signal as this value plus the signal number. */
 const SIGNAL_EXIT_CODE_BASE = 128;
 const NOT_FOUND_EXIT_CODE = 127;
+/** How long the application has to exit for a maintenance. */
+const PAUSE_GRACE_MS = 20_000;
 
 export class Application {
   private child: ChildProcess | undefined;
   private guard: ProcessGuard | undefined;
+  private exited: Promise<number> | undefined;
+  private isPaused = false;
+  private readonly resumed = new Alarm();
   private readonly stopController = new AbortController();
   /** True once a signal has asked the application to exit. The sender is unlikely to wait long. */
   isTerminating = false;
@@ -51,6 +57,32 @@ export class Application {
    * neither it nor its own child processes outlive the call or Marmot.
    */
   async run(cancel?: AbortSignal): Promise<number> {
+    for (;;) {
+      while (this.isPaused) {
+        const ended = AbortSignal.any([this.stop, cancel ?? this.stop]);
+        await this.resumed.nextUnlessAborted(ended);
+        if (ended.aborted) return EXIT.ok;
+      }
+      const code = await (this.exited = this.runProcess(cancel));
+      if (!this.isPaused || this.isTerminating) return code;
+    }
+  }
+
+  /** Stops the process without ending `run`, which starts another one after `resume`. */
+  async pause(): Promise<void> {
+    this.isPaused = true;
+    this.forward("SIGTERM");
+    const timer = setTimeout(() => this.forward("SIGKILL"), PAUSE_GRACE_MS);
+    await this.exited;
+    clearTimeout(timer);
+  }
+
+  resume(): void {
+    this.isPaused = false;
+    this.resumed.ring();
+  }
+
+  private async runProcess(cancel: AbortSignal | undefined): Promise<number> {
     const [program = "", ...args] = this.command;
     const { promise, resolve } = Promise.withResolvers<number>();
     const onSpawnError = ({ message }: Error) => {

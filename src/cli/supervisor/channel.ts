@@ -14,6 +14,7 @@ import type { AuxiliaryHooks } from "../../site/site_lease.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { proxyReportPath } from "../../state/proxy_report_file.ts";
 import { CommandLease, LEASE_TIMEOUT_MS, waitUntilCaughtUp } from "./once.ts";
+import { pauseError, SiteMaintenance } from "../../site/maintenance.ts";
 
 /** A node is unhealthy if it has not applied what the stream held this long ago. */
 const MAX_LAG_MS = 10_000;
@@ -60,6 +61,10 @@ export async function openChannel(
           .map(([table, all]) => ({ table, rows: all.reduce((sum, [, rows]) => sum + rows, 0) }));
       },
       reload,
+      createMaintenance: () => {
+        if (!started.site?.hasJoined) throw pauseError("this node has not reached its broker. See `marmot status`");
+        return new SiteMaintenance(started.broker()!, started.site.pause, runtime);
+      },
       onClose: () => closed.abort(),
     };
     return await ChannelServer.open(place.folder, services, log, hasRunBefore);

@@ -30,16 +30,17 @@ export interface LockRequest {
   readonly program: readonly string[];
   readonly name: string | undefined;
   readonly withLease: boolean;
+  readonly maintenance: boolean;
 }
 
 export async function lock(
   { dbPath, runtime }: CommandContext,
-  { program, name, withLease }: LockRequest,
+  { program, name, withLease, maintenance }: LockRequest,
 ): Promise<Report> {
   const place = findDatabase(dbPath, false);
   const application = new Application(program, runtime.log, markAsLocked(place, name));
   const exitCode = name === undefined
-    ? await runUnderLease(place, application, runtime)
+    ? await (maintenance ? runPaused : runUnderLease)(place, application, runtime)
     : await runWhileHeld({ place, claim: { use: withLease ? "worker" : "named", name }, application, runtime });
   if (exitCode === undefined) {
     throw new MarmotError("Stopped by a signal before the command could finish under the lock.", EXIT.failure);
@@ -84,6 +85,15 @@ async function runUnderLease(place: NodePlace, application: Application, runtime
     log.error(errorMessage(error));
   }
   return code;
+}
+
+async function runPaused(place: NodePlace, application: Application, runtime: Runtime): Promise<number> {
+  const { runMaintenance } = await import("./maintenance.ts");
+  const node = connectNode(place, application, runtime.clock);
+  await node.call("progress", null).catch((cause) => {
+    throw new MarmotError(`Cannot pause the site: ${describeAbsence(place)}.`, EXIT.failure, { cause });
+  });
+  return await runMaintenance({ node, place, runtime, stop: application.stop }, application);
 }
 
 /** Even a canceled call waits for the node's reply, which must not keep a stopped command from exiting. */

@@ -31,16 +31,20 @@ export async function releaseWithProgress(
   await hold.release(AbortSignal.any([stop, stalled.signal])).finally(() => clearInterval(timer));
 }
 
-/** Returns a function that explains a failed command if it has renamed a column. SQLite's error names only a trigger. */
+/** Returns a function that explains how Marmot may have caused a failure. SQLite's error names only a trigger. */
 export function watchRenames(place: NodePlace, { clock, log }: Runtime, stop: AbortSignal): () => Promise<void> {
   const countRenames = () =>
     readStatusFile(place)?.events?.find(({ code }) => code === EVENTS.columnRenamed.code)?.times;
   const before = countRenames();
   return async () => {
     await sleepUnlessAborted(clock, STATUS_LAG_MS, stop);
-    if (countRenames() === before) return;
+    if (countRenames() === before) {
+      return log.info("if the command failed on a __marmot__ trigger or a locked database, run it with --maintenance");
+    }
     log.warn("the command has renamed a column before it failed", {
-      hint: "if SQLite named a __marmot__ trigger when it dropped that column, run the DROP COLUMN again; it works now",
+      hint:
+        "if SQLite named a __marmot__ trigger when it dropped that column, run the DROP COLUMN again; it works now. " +
+        "To run the whole migration without these triggers, use `marmot lock --maintenance`",
     });
   };
 }

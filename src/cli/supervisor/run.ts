@@ -42,6 +42,9 @@ const BRIEF_DRAIN_MS = 1_000;
 /** How long running requests delay the application's stop signal, or the exit after its crash. */
 const REQUEST_GRACE_MS = 5_000;
 const POLL_INTERVAL_MS = 100;
+/** How long a start waits to learn of a maintenance. Reads must not depend on the broker. */
+const MAINTENANCE_CHECK_MS = 3_000;
+const MAINTENANCE_POLL_MS = 5;
 const READY_INTERVAL_MS = 500;
 
 interface RunOptions
@@ -90,7 +93,8 @@ export async function runNode(options: RunOptions): Promise<number> {
   const start = async (signal: AbortSignal): Promise<LocalNode> => {
     const started = await startNode(options, runtime, signal);
     http?.attachNode(started);
-    services.channel = await openChannel(started, runtime, !isFirstStart, () => reload(services, options));
+    services.channel = await openChannel(started, runtime, !isFirstStart, () => reload(services, options, started));
+    await followMaintenance(started, services, options, runtime);
     if (options.isSite || given.config.proxy !== undefined) {
       await watchForStrayWrites(started, given.config.files, runtime, stop);
       const others = started.site?.auxiliaries.filter(({ kind }) => kind === "application") ?? [];
@@ -120,10 +124,46 @@ export async function runNode(options: RunOptions): Promise<number> {
   }
 }
 
-async function reload({ restarter }: Services, { application, restart }: RunOptions): Promise<boolean> {
+async function reload(
+  { restarter }: Services,
+  { application, restart }: RunOptions,
+  { site }: StartedNode,
+): Promise<boolean> {
+  if (site?.pause.isPaused) throw reloadError("the site is paused for maintenance, and restarts it afterwards");
   if (restarter !== undefined) return await restarter.reload();
   if (application === undefined) throw reloadError("this node was started without a command");
   throw reloadError(restart ? "the node is still starting. Try again" : "the node was started without --restart");
+}
+
+/** Lets a maintenance stop the services, and keeps the application from starting in the middle of one. */
+async function followMaintenance(
+  { site }: StartedNode,
+  services: Services,
+  { application, exclusive, once, restart }: RunOptions,
+  { clock }: Runtime,
+): Promise<void> {
+  // An exclusive application is stopped through the channel, because it must also release the lease.
+  const supervised = exclusive || once ? undefined : application;
+  if (site?.hasJoined) {
+    await pollUntil(
+      () => site.pause.isKnown,
+      MAINTENANCE_POLL_MS,
+      clock,
+      new AbortController().signal,
+      MAINTENANCE_CHECK_MS,
+    );
+  }
+  await site?.pause.attach({
+    async pause() {
+      await services.proxy?.call("holdForMaintenance");
+      await Promise.all([supervised?.pause(), services.channel?.pause()]);
+    },
+    resume() {
+      void services.proxy?.call(restart ? "expectProcess" : "releaseRequests");
+      services.channel?.resume();
+      supervised?.resume();
+    },
+  });
 }
 
 /** The balancer keeps a node whose address another process takes over. */

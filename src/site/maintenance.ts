@@ -1,0 +1,113 @@
+/** The node's side of a maintenance that a local command runs. It cleans up however that command ends. */
+import type { Maintenance } from "../channel/server.ts";
+import type { MaintenanceStep } from "../channel/protocol.ts";
+import { listNodes, readNodeReports } from "../cluster/node_directory.ts";
+import { listNodesWithout, MAINTENANCE_FEATURE } from "../cluster/node_report.ts";
+import type { Broker } from "../core/broker_interface.ts";
+import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { withHeartbeat } from "../core/heartbeat.ts";
+import { pollUntil, retryBroker } from "../core/retry.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
+import { removeDatabase } from "../state/data_directory.ts";
+import { bytesToHex } from "../wire/bytes.ts";
+import { MAINTENANCE_KEY, type MaintenanceRecord, type SitePause } from "./site_pause.ts";
+import { COMMAND_EXIT_MS, installWorkingCopy, reinstateOriginal, workingCopyPath } from "./working_copy.ts";
+
+const HEARTBEAT_INTERVAL_MS = 2_000;
+const POLL_INTERVAL_MS = 100;
+const BROKER_TIMEOUT_MS = 15_000;
+/** Covers the time that running requests, applications and workers have to finish. */
+const PAUSE_TIMEOUT_MS = 45_000;
+const NEVER = new AbortController().signal;
+
+export class SiteMaintenance implements Maintenance {
+  private readonly id: string;
+  private readonly closed = Promise.withResolvers<void>();
+  private replaced: readonly string[] = [];
+
+  constructor(private readonly broker: Broker, private readonly pause: SitePause, private readonly runtime: Runtime) {
+    this.id = bytesToHex(runtime.random.bytes(8));
+  }
+
+  async advance(request: MaintenanceStep, signal: AbortSignal): Promise<void> {
+    switch (request.step) {
+      case "pause":
+        return await this.pauseNodes(signal);
+      case "install":
+        // The command has the lease by now, so no node can resume without revoking it.
+        await this.requireRunning(signal);
+        this.pause.hasWorkingCopies = true;
+        this.replaced = request.databases;
+        return this.replaced.forEach(installWorkingCopy);
+      case "reinstate":
+        return this.reinstate();
+      case "end":
+        return void await this.retry(() => this.update("ended"), signal);
+    }
+  }
+
+  async close(): Promise<void> {
+    this.closed.resolve();
+    if (this.replaced.length > 0) {
+      if (this.pause.hasWorkingCopies) await this.runtime.clock.sleep(COMMAND_EXIT_MS, NEVER);
+      this.reinstate();
+      this.replaced.map(workingCopyPath).forEach(removeDatabase);
+    }
+    await this.update("abandoned");
+  }
+
+  private reinstate(): void {
+    this.replaced.forEach(reinstateOriginal);
+    this.pause.hasWorkingCopies = false;
+  }
+
+  private async pauseNodes(signal: AbortSignal): Promise<void> {
+    const { id, broker, broker: { registry }, runtime, runtime: { clock, log } } = this;
+    const old = listNodesWithout(MAINTENANCE_FEATURE, await this.retry(() => readNodeReports(registry), signal));
+    if (old.length > 0) {
+      throw pauseError(`Marmot is too old on ${old.join(", ")}. Upgrade it, or run \`marmot forget\` for a lost node`);
+    }
+    let awaited = (await this.retry(() => listNodes(broker, runtime, signal), signal))
+      .filter(({ state }) => state === "runs");
+    const record = { id, state: "running", beat: 0, paused: [] } as const;
+    const claim = () => MAINTENANCE_KEY.update(registry, ({ state }) => state === "running" ? undefined : record);
+    if (this.pause.hasWorkingCopies || (await this.retry(claim, signal)).id !== id) {
+      throw pauseError("another maintenance is running. Try again when it has ended");
+    }
+    void withHeartbeat({
+      clock,
+      intervalMs: HEARTBEAT_INTERVAL_MS,
+      send: () => this.update("running"),
+      onError: (error) => log.debug("cannot renew the maintenance", { reason: errorMessage(error) }),
+    }, () => this.closed.promise);
+    const haveAllPaused = async () => {
+      const { paused } = await this.requireRunning(signal);
+      awaited = awaited.filter(({ id }) => !paused.includes(id));
+      return awaited.length === 0;
+    };
+    if (await pollUntil(haveAllPaused, POLL_INTERVAL_MS, clock, signal, PAUSE_TIMEOUT_MS)) return;
+    const names = awaited.map(({ name }) => name).join(", ");
+    throw pauseError(`the application or a worker has not stopped on ${names}. See the log there, and try again`);
+  }
+
+  private async requireRunning(signal: AbortSignal): Promise<MaintenanceRecord> {
+    const record = await this.retry(() => MAINTENANCE_KEY.get(this.broker.registry), signal);
+    if (record.id === this.id && record.state === "running") return record;
+    throw pauseError("the other nodes have not heard from this one, and have resumed. Try again");
+  }
+
+  private update(state: MaintenanceRecord["state"]): Promise<unknown> {
+    return MAINTENANCE_KEY.update(this.broker.registry, (record) => {
+      const isOwn = record.id === this.id && record.state === "running";
+      return isOwn ? { ...record, state, beat: record.beat + 1 } : undefined;
+    });
+  }
+
+  private retry<T>(request: () => Promise<T>, signal: AbortSignal): Promise<T> {
+    return retryBroker(request, this.runtime.clock, signal, BROKER_TIMEOUT_MS);
+  }
+}
+
+export function pauseError(cause: string): MarmotError {
+  return new MarmotError(`Cannot pause the site: ${cause}.`, EXIT.failure);
+}

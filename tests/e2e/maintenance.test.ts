@@ -1,0 +1,216 @@
+/** Tests `marmot lock --maintenance` and `marmot import` on running nodes. */
+import assert from "node:assert/strict";
+import { existsSync, readFileSync, writeFileSync } from "node:fs";
+import { test } from "node:test";
+import { EXIT } from "../../src/core/errors.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { startCluster, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { freePort } from "../harness/nats.ts";
+import { type Program, runProgram, startProgram } from "../harness/process.ts";
+import { request } from "../harness/raw_http.ts";
+import { marmotCommand, scriptCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
+
+const prepare = `PRAGMA journal_mode = WAL; CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT);
+  CREATE TABLE post(id INTEGER PRIMARY KEY, version INTEGER, tag TEXT);
+  WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 12000) INSERT INTO post SELECT i, 0, 'a' FROM n`;
+const UPDATE = "UPDATE post SET version = version + 1";
+const VERSIONS = "SELECT DISTINCT version FROM post";
+
+/** Runs SQL with the file to itself, and exits with the code that it then reads from its input. */
+const UPGRADE = `import sqlite3, sys
+db = sqlite3.connect(sys.argv[1], timeout=0, isolation_level=None)
+db.execute("PRAGMA locking_mode = EXCLUSIVE")
+assert not db.execute("SELECT 1 FROM sqlite_master WHERE sql GLOB '*marmot*' OR sql GLOB '*AutoINC*'").fetchall()
+db.executescript(sys.argv[2])
+print("upgraded", flush=True)
+sys.exit(int(input()))`;
+
+const marmot = (...words: string[]) => runProgram([...marmotCommand(), ...words]);
+
+function query(path: string, sql: string): string {
+  using db = openDatabase(path, { busyTimeoutMs: 30_000 });
+  return db.prepare(sql).all().join(";");
+}
+
+class Machine {
+  program!: Program;
+  port = 0;
+  readonly path: string;
+
+  constructor(private readonly node: TestNode, private readonly flags: readonly string[]) {
+    this.path = node.path;
+  }
+
+  async start(): Promise<void> {
+    const target = await freePort();
+    this.port = await freePort();
+    const proxy = ["--proxy", `127.0.0.1:${this.port}`, "--proxy-target", `http://127.0.0.1:${target}`];
+    const application = [...scriptCommand("tests/harness/issue_tracker.ts"), this.path, `${target}`];
+    const words = ["serve", this.path, ...this.node.args, ...proxy, ...this.flags, "--", ...application];
+    this.program = await startProgram([...marmotCommand(), ...words]);
+    await this.program.waitFor(/tracker \d+ is listening|standing by/);
+  }
+
+  upgrade(sql: string): Promise<Program> {
+    return startProgram([
+      ...marmotCommand(),
+      "lock",
+      this.path,
+      "--maintenance",
+      "--",
+      "python3",
+      "-c",
+      UPGRADE,
+      this.path,
+      sql,
+    ]);
+  }
+
+  write(): Promise<void> {
+    return waitUntil("a write is confirmed", async () => (await request(this.port, "POST /new", "x")).status === 303);
+  }
+
+  expect(sql: string, rows: string): Promise<void> {
+    return waitUntil(`${sql} returns ${rows}`, () => Promise.resolve(query(this.path, sql) === rows));
+  }
+}
+
+/** Only the second machine has --restart. */
+async function startSite(stack: AsyncDisposableStack, ...flags: string[]): Promise<[Machine, Machine]> {
+  const cluster = stack.use(await startCluster({ nodes: 2, prepare, args: ["--schema", "replicated"] }));
+  await Promise.all(cluster.nodes.map((node) => node.stop()));
+  const machines: [Machine, Machine] = [new Machine(cluster.a, flags), new Machine(cluster.b, [...flags, "--restart"])];
+  for (const machine of machines) {
+    stack.defer(async () => void await machine.program.kill());
+    await machine.start();
+    await machines[0].write();
+  }
+  return machines;
+}
+
+async function finish(command: Program, code: number): Promise<void> {
+  command.write(`${code}\n`);
+  assert.equal((await command.exited).code, code, command.output);
+}
+
+test("requests and workers wait for an upgrade, and a failed one changes nothing", async () => {
+  await using stack = new AsyncDisposableStack();
+  const [a, b] = await startSite(stack);
+  const script = "trap 'echo worker ended; exit' TERM; echo worker began; sleep 600 & wait";
+  const worker = stack.use(
+    await startProgram([...marmotCommand(), "lock", b.path, "--name", "queue", "--", "sh", "-c", script]),
+  );
+  await worker.waitFor("worker began");
+  const command = stack.use(
+    await a.upgrade(`${UPDATE}; BEGIN; ALTER TABLE issue RENAME title TO old;
+    ALTER TABLE issue ADD title TEXT; UPDATE issue SET title = upper(old); ALTER TABLE issue DROP old; COMMIT`),
+  );
+  await command.waitFor("upgraded");
+  await worker.waitFor("worker ended");
+  const from = worker.output.length;
+  const held = [request(a.port, "GET /issue/1"), request(b.port, "GET /issue/1"), request(b.port, "POST /new", "held")];
+  assert.equal((await request(b.port, "GET /.marmot/health")).status, 200);
+  assert.match((await marmot("lock", b.path, "--maintenance", "--", "true")).stderr, /another maintenance/);
+  await finish(command, 0);
+  assert.deepEqual((await Promise.all(held)).map(({ status, body }) => body || status), ["X", "X", 303]);
+  assert.equal(query(b.path, VERSIONS), "1");
+  await worker.waitFor("worker began", { from });
+
+  await finish(stack.use(await b.upgrade("DROP TABLE post")), 9);
+  const replaced = await marmot("lock", a.path, "--maintenance", "--", "sh", "-c", 'rm "$0"; echo text >"$0"', a.path);
+  assert.match(replaced.stderr, /result is unusable.*No database has changed/);
+  for (const machine of [a, b]) {
+    await machine.write();
+    assert.equal(query(machine.path, VERSIONS), "1");
+  }
+});
+
+test("a standby imports another schema while an exclusive application runs", async () => {
+  await using stack = new AsyncDisposableStack();
+  const [a, b] = await startSite(stack, "--exclusive");
+  const file = `${b.path}.new`;
+  query(file, "CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT NOT NULL)");
+  query(file, "INSERT INTO issue VALUES (1, 'imported')");
+  const { code, stdout, stderr } = await marmot("import", b.path, file);
+  assert.equal(code, 0, stderr);
+  assert.match(stdout, /redefine issue\n.*drop post/);
+  await a.expect("SELECT title FROM issue", "imported");
+  await waitUntil("one node serves the rows", async () => {
+    const answers = await Promise.all([a, b].map(({ port }) => request(port, "GET /issue/1")));
+    return answers.some(({ body }) => body === "imported");
+  });
+});
+
+/** What the command or the other node prints at each step, and whether the result can be committed by then. */
+const STEPS = {
+  pause: { by: "node", line: "pausing for maintenance", mayCommit: false },
+  command: { by: "command", line: "upgraded", mayCommit: false },
+  comparison: { by: "command", line: "comparing the result", mayCommit: true },
+  publication: { by: "command", line: "waiting for the cluster", mayCommit: true },
+  resumption: { by: "node", line: "resuming after maintenance", mayCommit: true },
+} as const;
+
+async function killAt(victim: "node" | "command", steps: readonly (keyof typeof STEPS)[]): Promise<void> {
+  await using stack = new AsyncDisposableStack();
+  const [a, b] = await startSite(stack);
+  for (const step of steps) {
+    const { by, line, mayCommit } = STEPS[step];
+    const [before, from] = [Number(query(b.path, VERSIONS)), b.program.output.length];
+    await using command = await a.upgrade(`${UPDATE}; CREATE TABLE at_${step}(id INTEGER PRIMARY KEY)`);
+    if (mayCommit) command.write("0\n");
+    await (by === "node" ? b.program.waitFor(line, { from }) : command.waitFor(line));
+    await (victim === "node" ? a.program : command).kill();
+    const { code } = await command.exited;
+    await b.program.waitFor("resuming after maintenance", { from });
+    const added = Number(query(b.path, VERSIONS)) - before;
+    assert.ok((code === 0 ? [1] : mayCommit ? [0, 1] : [0]).includes(added), `${step}: ${command.output}`);
+    await b.write();
+    if (victim === "node") await a.start();
+    await a.write();
+    for (const machine of [a, b]) {
+      await machine.expect(VERSIONS, `${before + added}`);
+      await machine.expect(`SELECT count(*) FROM sqlite_schema WHERE name = 'at_${step}'`, `${added}`);
+    }
+    await b.expect("SELECT * FROM issue", query(a.path, "SELECT * FROM issue"));
+    assert.equal(existsSync(`${a.path}-marmot/original`), false);
+  }
+}
+
+test("the site continues with its old database if the node is killed during the command", () =>
+  killAt("node", ["command"]));
+
+test("all nodes or none get the result if `marmot lock` is killed", () =>
+  killAt("command", ["command", "publication"]));
+
+soakOnly(test)(
+  "all nodes or none get the result if the node is killed at any other step",
+  () => killAt("node", ["pause", "comparison", "publication", "resumption"]),
+);
+
+test("with plain replication, an import is checked, previewed, published and undone", async () => {
+  await using cluster = await startCluster({ nodes: 2, prepare });
+  const { a, b } = cluster;
+  const [file, bad] = [`${a.path}.new`, `${a.path}.bad`];
+  {
+    using db = openDatabase(file);
+    db.exec(`${prepare}; DELETE FROM post WHERE id = 1; ${UPDATE} WHERE id < 4; INSERT INTO issue VALUES (1, 'new')`);
+  }
+  for (
+    const content of ["", "text", readFileSync(file).subarray(0, 20_000), readFileSync(file).fill(7, 20_000, 30_000)]
+  ) {
+    writeFileSync(bad, content);
+    assert.equal((await marmot("import", a.path, bad)).code, EXIT.database);
+  }
+  assert.match((await marmot("import", a.path, file, "--dry-run")).stdout, /issue: 1 row\n {2}post: 3 rows/);
+  const state = "SELECT count(*), sum(version), (SELECT count(*) FROM issue) FROM post";
+  assert.equal(query(a.path, state), "12000,0,0");
+  const { undo } = JSON.parse((await marmot("import", a.path, file, "--json")).stdout);
+  await cluster.converged();
+  assert.equal(query(b.path, state), "11999,2,1");
+  assert.equal((await marmot(...undo.split(" ").slice(1))).code, 0);
+  await cluster.converged();
+  assert.equal(query(b.path, state), "12000,0,0");
+  query(file, "ALTER TABLE post ADD note");
+  assert.match((await marmot("import", a.path, file)).stderr, /other definitions of post/);
+});
