@@ -131,7 +131,7 @@ export class ChannelServer {
     this.unsubscribe();
     this.services.onClose?.();
     this.listener.close();
-    for (const client of this.clients) client.close();
+    await Promise.all(this.clients.values().map((client) => client.close()));
   }
 }
 
@@ -177,6 +177,7 @@ class Client {
   /** The calls that wait for a lasting claim. */
   private readonly standingBy = new Set<AbortController>();
   private maintenance: Maintenance | undefined;
+  private maintenanceClosed: Promise<void> | undefined;
   private knowsOfBacklog = false;
   private isClosing = false;
   private mailbox: MailboxService | undefined;
@@ -196,18 +197,23 @@ class Client {
     this.closeMailbox();
     for (const call of this.calls.values()) call.abort();
     await Promise.all(this.replies);
-    await this.maintenance?.close().catch((error) =>
-      this.log.warn("cannot end the maintenance", { reason: errorMessage(error) })
-    );
+    await this.closeMaintenance();
     // A release would let a stopping node hand over the lease while the work still runs.
     if (this.isClosing) return;
     // The client is gone, so nobody waits for the confirmation.
     await Promise.allSettled([...this.held.keys()].map((id) => this.release(id, AbortSignal.abort())));
   }
 
-  close(): void {
+  /** A maintenance must return the databases while this process still has the node lock. */
+  async close(): Promise<void> {
     this.isClosing = true;
     this.connection.end();
+    await this.closeMaintenance();
+  }
+
+  private closeMaintenance(): Promise<void> | undefined {
+    return this.maintenanceClosed ??= this.maintenance?.close()
+      .catch((error) => this.log.warn("cannot end the maintenance", { reason: errorMessage(error) }));
   }
 
   /** A worker that exits in time spares its node a revocation. */

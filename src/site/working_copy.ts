@@ -40,18 +40,18 @@ export function reinstateOriginal(dbPath: string): void {
   clearStaging(dbPath);
 }
 
-/** Removes what an interrupted maintenance has left. Call it before a starting node looks at the database. */
+/** Recovers from an interrupted maintenance. Call it before a starting node looks at the database. */
 export async function discardWorkingCopy(path: string, log: Log): Promise<void> {
   if (!existsSync(dirname(path))) return;
   const { dbPath, folder } = resolveDatabasePaths(path);
-  if (![originalPath(dbPath), workingCopyPath(dbPath)].some((file) => existsSync(file))) return;
+  if (!existsSync(originalPath(dbPath))) return;
   await sleep(COMMAND_EXIT_MS);
   const lock = tryLockNode({ dbPath, folder, created: false }, COMMAND_EXIT_MS);
   if (lock === undefined) return;
   try {
-    log.warn("discarding the working copy of an interrupted maintenance", { db: dbPath });
+    // The copy stays, because somebody may have taken it for the database while the node was down.
+    log.warn("a maintenance was interrupted; returning to the original database", { kept: workingCopyPath(dbPath) });
     reinstateOriginal(dbPath);
-    removeDatabase(workingCopyPath(dbPath));
   } finally {
     lock.release();
   }
