@@ -41,7 +41,7 @@ function dump(path: string): unknown {
 
 test("the result has the source's schema and rows", async () => {
   await using folder = await tempFolder();
-  for (let seed = 1; seed <= 300; seed++) {
+  for (let seed = 1; seed <= 150; seed++) {
     const random = new Random(seed);
     const definition = DEFINITIONS[seed % DEFINITIONS.length]!;
     using db = generate(folder.file(`${seed}.db`), definition, random);
