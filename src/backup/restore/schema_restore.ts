@@ -7,7 +7,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { isMirror, toApplicationName } from "../../core/table_filter.ts";
 import { readLocalSchema } from "../../schema/admin.ts";
 import { isReadOnlyReplica } from "../../sqlite/changelog/read_only_triggers.ts";
-import type { SchemaChange } from "../../sqlite/copy/file_import.ts";
+import type { SchemaChange } from "../../sqlite/image/file_import.ts";
 import { haveSameMigrations } from "../../sqlite/ddl/migration_tables.ts";
 import { readSchemaObjects } from "../../sqlite/ddl/schema_objects.ts";
 import { writeUserVersion } from "../../sqlite/ddl/user_version.ts";

@@ -7,7 +7,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCommand, formatCount, joinLines, quoteShellWord } from "../../core/format.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { syncDirectory } from "../../runtime/atomic_file.ts";
-import { FileImport } from "../../sqlite/copy/file_import.ts";
+import { FileImport } from "../../sqlite/image/file_import.ts";
 import { createOrdinaryCopy, findFileProblem } from "../../sqlite/copy/ordinary_file.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openDatabase, transaction } from "../../sqlite/driver/connection.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";

@@ -13,7 +13,7 @@ import { SCHEMA_MODE_METADATA_KEY } from "../../sqlite/metadata/restored_setting
 import { workingCopyPath } from "../../site/working_copy.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { isReadOnlyReplica } from "../../sqlite/changelog/read_only_triggers.ts";
-import { FileImport } from "../../sqlite/copy/file_import.ts";
+import { FileImport } from "../../sqlite/image/file_import.ts";
 import { createOrdinaryCopy, findFileProblem } from "../../sqlite/copy/ordinary_file.ts";
 import {
   asyncTransaction,

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Database } from "../../../src/core/database_interface.ts";
-import { FileImport } from "../../../src/sqlite/copy/file_import.ts";
+import { FileImport } from "../../../src/sqlite/image/file_import.ts";
 import { openDatabase, transaction } from "../../../src/sqlite/driver/connection.ts";
 import { Random } from "../../harness/random.ts";
 import { tempFolder } from "../../harness/tmp.ts";

@@ -10,8 +10,8 @@ import { isVirtualTable, normalizeSql } from "../ddl/normalize.ts";
 import { OBJECT_TYPES, objectKey, type SchemaObject } from "../ddl/schema_objects.ts";
 import { disableCheckConstraints } from "../driver/pragmas.ts";
 import { fold, id } from "../driver/quote.ts";
-import { dropObjects, readTriggers } from "../image/local_effects.ts";
-import { isStoredTable } from "../image/schema_step.ts";
+import { dropObjects, readTriggers } from "./local_effects.ts";
+import { isStoredTable } from "./schema_step.ts";
 import { markReplaced } from "../metadata/pending_migration.ts";
 import { countRows, RowDifference } from "./row_difference.ts";
 

@@ -2,7 +2,7 @@
 import type { Database } from "../../core/database_interface.ts";
 import { findRowidAlias } from "../ddl/migration_planner.ts";
 import { id } from "../driver/quote.ts";
-import { differsSql } from "../image/image_file.ts";
+import { differsSql } from "./image_file.ts";
 
 export class RowDifference {
   readonly deleted: number;
