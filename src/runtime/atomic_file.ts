@@ -95,6 +95,12 @@ export function linkDurably(from: string, to: string): boolean {
   return true;
 }
 
+/** Adds a name without opening the file, which would release this process's SQLite locks on it. */
+export function linkEntry(from: string, to: string): void {
+  linkSync(from, to);
+  syncDirectory(dirname(to));
+}
+
 /** Creates a directory and its missing parents, which by default only their owner can use. */
 export function createDirectoryDurably(path: string, mode: number = PRIVATE_DIRECTORY_MODE): void {
   const parents: string[] = [];
