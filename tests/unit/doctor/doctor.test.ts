@@ -31,6 +31,13 @@ function listTables({ findings }: Findings, kind: FindingKind): (string | undefi
   return findings.find((finding) => finding.kind === kind)?.items.map(({ table }) => table) ?? [];
 }
 
+test("names the setting that Prisma's migrations need", async () => {
+  await using cluster = await memoryCluster();
+  const { findings } = await runDoctor(cluster.add("CREATE TABLE _prisma_migrations(id TEXT PRIMARY KEY)"));
+  const { remedy } = findings.find(({ kind }) => kind === "exclusive_migrations")!;
+  assert.match(remedy, /PRISMA_SCHEMA_DISABLE_ADVISORY_LOCK=1.*--maintenance/);
+});
+
 test("reports the risks of a plain database, worst first, without changing it", async () => {
   await using cluster = await memoryCluster();
   const a = cluster.add(`PRAGMA journal_mode = DELETE;
