@@ -2,11 +2,11 @@
  * Puts a working copy at a database's path, and takes it away again. Hard links keep the original and its WAL, so open
  * connections and their locks stay valid. While the directory with those links exists, it is the database.
  */
-import { existsSync, linkSync, rmSync } from "node:fs";
+import { existsSync, rmSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Log } from "../core/runtime_interface.ts";
-import { createDirectoryDurably, moveEntry, syncDirectory } from "../runtime/atomic_file.ts";
+import { createDirectoryDurably, linkEntry, moveEntry } from "../runtime/atomic_file.ts";
 import { originalPath } from "../runtime/original_database.ts";
 import { DATABASE_FILE_SUFFIXES, removeDatabase, tryLockNode } from "../state/data_directory.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
@@ -59,8 +59,7 @@ export async function discardWorkingCopy(path: string, log: Log): Promise<void> 
 
 /** The main file comes last, so that nobody opens it without its WAL. */
 function linkFiles(from: string, to: string): void {
-  for (const suffix of listSuffixes(from).reverse()) linkSync(from + suffix, to + suffix);
-  syncDirectory(dirname(to));
+  for (const suffix of listSuffixes(from).reverse()) linkEntry(from + suffix, to + suffix);
 }
 
 function listSuffixes(dbPath: string): string[] {

@@ -1,8 +1,8 @@
 /** Makes and checks database files that have nothing of Marmot's. */
-import { statSync, writeFileSync } from "node:fs";
+import { statSync } from "node:fs";
 import type { Database } from "../../core/database_interface.ts";
 import { errorMessage } from "../../core/errors.ts";
-import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
+import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { restoreDeclaredKeys, runIntegrityCheck } from "../catalog/autoincrement.ts";
 import { dropInternalObjects } from "../catalog/internal_tables.ts";
 import { readSchemaObjects } from "../ddl/schema_objects.ts";
@@ -12,7 +12,7 @@ import { HeldState } from "./held_state.ts";
 
 /** Copies the committed state, as the application would have it without Marmot. */
 export async function createOrdinaryCopy(db: Database, path: string): Promise<void> {
-  writeFileSync(path, "", { mode: PRIVATE_FILE_MODE });
+  writeFileAtomic(path, "");
   using state = new HeldState(db.path);
   await state.copyTo(path);
   using copy = openDatabase(path);
