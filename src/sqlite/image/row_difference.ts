@@ -27,7 +27,8 @@ export class RowDifference {
     this.isSameRow = key.map(([name, collation]) => `t.${id(name)} = s.${id(name)} COLLATE ${id(collation)}`)
       .join(" AND ");
     const tests = stored.map((column) => `max(${differs([column])})`);
-    const pairs = `${target} JOIN ${source} ON ${this.isSameRow}`;
+    // In the order of a covering index, each lookup would read another page.
+    const pairs = `${target} NOT INDEXED CROSS JOIN ${source} ON ${this.isSameRow}`;
     const [updated, ...flags] = db.prepare(`SELECT count(*), ${tests.join()} FROM ${pairs} WHERE ${differs(stored)}`)
       .get()!;
     const common = countRows(db, pairs);
