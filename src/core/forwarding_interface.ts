@@ -1,5 +1,8 @@
 /** Defines how the proxies of different nodes find and reach each other. See docs/internals/forwarding.md. */
 
+/** Reaches every mailbox since version 0.8, including that of the sender. */
+export const BROADCAST_ADDRESS = "0000000000000000";
+
 /** The lease holder's promise to run other nodes' requests while it has this ticket. */
 export interface Offer {
   readonly ticket: number;

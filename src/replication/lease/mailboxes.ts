@@ -1,6 +1,7 @@
 /** Carries the holder's announcements and the messages of this node's proxies over the broker. */
 import type { Messenger } from "../../core/broker_interface.ts";
 import {
+  BROADCAST_ADDRESS,
   type Forwarding,
   isAddress,
   type Mailbox,
@@ -67,6 +68,9 @@ export class Mailboxes implements Forwarding {
       log.warn("forwarded requests, with their cookies and passwords, reach the broker unencrypted; use a tls:// URL");
     }
     for (const entry of this.entries) this.subscribe(entry);
+    messenger.subscribe(`${BROADCAST_ADDRESS}.in`, (data) => {
+      if (data !== undefined) this.entries.forEach(({ recipient }) => recipient.onMessage(data));
+    });
     messenger.subscribe(ANNOUNCEMENT_SUBJECT, (data) => {
       const announcement = data && parseAnnouncement(data);
       if (announcement === undefined) return log.debug("ignoring a malformed announcement of the lease's holder");
