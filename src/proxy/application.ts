@@ -37,6 +37,8 @@ class RefusedError extends HttpError {
 
 export class ApplicationMonitor {
   onChange: ((previous: ApplicationState) => void) | undefined;
+  /** Runs once a new process has answered the probe, while requests are still held. */
+  beforeServing: (() => Promise<void>) | undefined;
   /** The latest server error with which an unchecked process has answered the probe. */
   startError: { readonly status: number; readonly at: number } | undefined;
   /** With --restart, a process gets requests only after it has answered a probe, and until it is about to stop. */
@@ -105,7 +107,8 @@ export class ApplicationMonitor {
     return this.process === "serving" ? this.open(sends) : Promise.reject(new RefusedError());
   }
 
-  private async open(sends: "heads" | "bodies"): Promise<Connection> {
+  /** Like `connect`, but also to a process that gets no requests yet. */
+  async open(sends: "heads" | "bodies"): Promise<Connection> {
     try {
       const isCheap = sends === "heads" && HAS_DENO_SOCKETS;
       const connection = await (isCheap ? this.openCheaply() : Connection.open(this.target, true));
@@ -192,19 +195,17 @@ export class ApplicationMonitor {
     const fields = `Host: ${this.host}\r\nUser-Agent: Marmot\r\nConnection: close\r\n`;
     void connection.write(toBytes(`GET ${HEALTH_PATH} HTTP/1.1\r\n${fields}\r\n`));
     const head = await readResponseHead(connection, "GET").catch(() => undefined);
-    if (head !== undefined) this.recordProbe(head.status);
+    if (head !== undefined) await this.recordProbe(head.status);
     else if (this.answeredAt < since && this.current !== "hung") this.recordFailure("down");
-    // Closing with unread data would reset the connection, which applications log as an error.
-    connection.endWriting();
-    while (await connection.read() !== undefined);
-    connection.destroy();
+    await closeProbe(connection);
   }
 
-  private recordProbe(status: number): void {
+  private async recordProbe(status: number): Promise<void> {
     if (this.process === "unchecked") {
       this.startError = status < 500 ? undefined : { status, at: this.clock.now() };
       if (this.startError !== undefined) return this.recordFailure("down");
-      this.process = "serving";
+      await this.beforeServing?.();
+      if (this.process === "unchecked") this.process = "serving";
     }
     this.recordAnswer();
   }
@@ -230,4 +231,11 @@ export class ApplicationMonitor {
     this.current = state;
     if (state !== previous) this.onChange?.(previous);
   }
+}
+
+/** Closing with unread data would reset the connection, which applications log as an error. */
+export async function closeProbe(connection: Connection): Promise<void> {
+  connection.endWriting();
+  while (await connection.read() !== undefined);
+  connection.destroy();
 }

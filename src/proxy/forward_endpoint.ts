@@ -1,9 +1,10 @@
 /** Keeps this proxy's mailbox open on its node, and passes each packet to its tunnel. */
+import { Buffer } from "node:buffer";
 import { randomBytes } from "node:crypto";
 import type { IncomingMail } from "../channel/protocol.ts";
 import { Alarm } from "../core/async.ts";
 import { errorMessage } from "../core/errors.ts";
-import type { Offer } from "../core/forwarding_interface.ts";
+import { BROADCAST_ADDRESS, type Offer } from "../core/forwarding_interface.ts";
 import type { ProxyContext } from "./context.ts";
 import { decodePacket, encodePacket, type Packet, type Visitor } from "./forward_packet.ts";
 import { Peer, Tunnel } from "./forward_tunnel.ts";
@@ -18,6 +19,8 @@ const SENDER_TIMEOUT_MS = 15_000;
 const DRAIN_POLL_MS = 10;
 
 export class Endpoint {
+  /** Answers the `askPeers` of other proxies, and receives their answers. */
+  pages: { isWorking(origin: string): Promise<boolean>; onConfirmed(): void } | undefined;
   private state: "closed" | "open" | "draining" = "closed";
   private isAccepting = false;
   private readonly address = randomBytes(8).toString("hex");
@@ -69,6 +72,11 @@ export class Endpoint {
     });
   }
 
+  /** Asks the other proxies whether their front page works. */
+  askPeers(origin: string): void {
+    if (this.isOpen) this.getPeer(BROADCAST_ADDRESS).send({ kind: "check", id: 0 }, Buffer.from(origin));
+  }
+
   openTunnel(address: string, visitor: Visitor): Tunnel {
     return new Tunnel(this.getPeer(address), ++this.lastId, visitor);
   }
@@ -115,6 +123,8 @@ export class Endpoint {
     const { from, kind, id, visitor } = packet;
     const peer = this.getPeer(from);
     peer.heardAt = this.context.clock.now();
+    if (kind === "check") return void this.answerCheck(packet);
+    if (kind === "works") return this.pages?.onConfirmed();
     if (kind === "ping") return peer.send({ kind: "pong", id });
     if (kind === "pong") {
       peer.roundTripMs = Math.min(peer.roundTripMs, peer.heardAt - id);
@@ -126,6 +136,11 @@ export class Endpoint {
     const tunnel = peer.tunnels.get(-id);
     if (tunnel !== undefined) tunnel.handlePacket(packet);
     else if (kind !== "reset" && kind !== "refuse") peer.sendOutcome(-id);
+  }
+
+  private async answerCheck({ from, id, piece }: Packet): Promise<void> {
+    if (from === this.address || !this.isAccepting) return;
+    if (await this.pages?.isWorking(piece.toString())) this.getPeer(from).send({ kind: "works", id });
   }
 
   /** A stopping node waits for this, so that a rolling deploy loses no response. */

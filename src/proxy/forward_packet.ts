@@ -15,8 +15,9 @@ export interface Visitor {
 /**
  * "data" and "end" carry a piece, which may be empty. "reset" breaks a tunnel, and "refuse" also promises that the request
  * never reaches the application. "resend" asks for lost pieces. "ping" and "pong" belong to no tunnel.
+ * Neither do "check", which asks every proxy to request its front page, and the answer "works".
  */
-const KINDS = ["data", "end", "reset", "refuse", "resend", "ping", "pong"] as const;
+const KINDS = ["data", "end", "reset", "refuse", "resend", "ping", "pong", "check", "works"] as const;
 
 export interface Header {
   readonly kind: typeof KINDS[number];

@@ -222,7 +222,7 @@ function isAsset(head: ResponseHead): boolean {
 }
 
 /** True for a response that is the same for every visitor. With a cookie, shared caches would not store it. */
-function isStatic(head: ResponseHead): boolean {
+export function isStatic(head: ResponseHead): boolean {
   const control = getField(head, "cache-control") ?? "";
   if (getField(head, "set-cookie") !== undefined || /\b(private|no-store)\b/i.test(control)) return false;
   if (/\b(public|s-maxage|immutable)\b/i.test(control) || head.status === 304) return true;

@@ -21,7 +21,9 @@ import type { Visitor } from "./forward_packet.ts";
 import { serveForwarded } from "./forward_receiver.ts";
 import { Sender } from "./forward_sender.ts";
 import type { Tunnel } from "./forward_tunnel.ts";
+import { fetchFrontPage } from "./front_page.ts";
 import { HttpError, readRequestHead } from "./http.ts";
+import { PAGE_PROBLEM, PageHealth } from "./page_health.ts";
 import { Reads, RESYNC_PROBLEM } from "./reads.ts";
 import { RecentFailures } from "./recent_failures.ts";
 import { ResponseTimes } from "./response_times.ts";
@@ -62,6 +64,7 @@ interface TimedClient extends Client {
 export class ProxyServer {
   private readonly context: ProxyContext;
   private readonly reads: Reads;
+  private readonly pages: PageHealth;
   private readonly rules: RouteRules;
   private readonly autoRoutes: AutoRoutes | undefined;
   /** Learned routes are served as reads from a failure to get the lease until a probe has succeeded. */
@@ -99,8 +102,19 @@ export class ProxyServer {
     this.context = new ProxyContext(settings, new ChannelClient(settings.folder, clock), clock, log);
     this.context.application.onChange = (previous) => this.reportApplication(previous);
     this.reads = new Reads(this.context);
+    const fetchPage = (origin?: string) => fetchFrontPage(this.context, origin, (target) => this.isWriting(target));
+    this.pages = new PageHealth(this.context, fetchPage, (origin) => this.endpoint?.askPeers(origin));
+    this.context.upstream.onResponse = (exchange, head) => this.pages.recordResponse(exchange, head);
+    this.context.application.beforeServing = () => this.pages.checkNewProcess();
     if (settings.isForwarding) {
       this.endpoint = new Endpoint(this.context, (tunnel, visitor) => this.acceptForwarded(tunnel, visitor));
+      this.endpoint.pages = {
+        isWorking: async (origin) => (await fetchPage(origin)).status < 500 && !await this.findHealthProblem(),
+        onConfirmed: () => {
+          this.pages.recordConfirmation();
+          this.updateOffer();
+        },
+      };
       this.sender = new Sender(this.context, this.endpoint);
       this.standby = new StandbyRequests(this.context, this.sender, () => this.isDraining);
     }
@@ -138,7 +152,9 @@ export class ProxyServer {
         const reason = `it answers GET ${HEALTH_PATH} with ${application.startError.status}, and must answer below 500`;
         this.context.warn("the application gets no requests yet", reason);
       }
+      if (this.pages.isWithdrawn) this.context.warn("out of the load balancer until GET / works again", PAGE_PROBLEM);
       void application.check();
+      void this.pages.checkIfDue().then(() => this.updateOffer());
     }
   }
 
@@ -203,6 +219,14 @@ export class ProxyServer {
     const { application } = this.context;
     await application.check();
     return { isUp: application.state === "up", errorStatus: application.startError?.status };
+  }
+
+  beginReload(): Promise<void> {
+    return this.pages.beginReload();
+  }
+
+  judgeRelease(): ReturnType<PageHealth["judgeRelease"]> {
+    return this.pages.judgeRelease();
   }
 
   /** Stops listening, and waits for the running requests. The signal ends the wait, except for uploads, but no request. */
@@ -398,6 +422,7 @@ export class ProxyServer {
     const { context, sender } = this;
     const serveLocally = (mayForward: boolean) =>
       context.application.whenAccepting(async () => {
+        if (this.pages.isWithdrawn) throw new (mayForward ? LeaseMovedError : HttpError)(503, PAGE_PROBLEM);
         const timeoutMs = deadline === undefined ? undefined : deadline - this.clock.now();
         if (timeoutMs !== undefined && timeoutMs <= 0) throw new HttpError(503, "the write lease is not available");
         const hold = await acquire(context, { mayForward, bodyBytes: exchange.body?.length }, false, timeoutMs);
@@ -410,10 +435,18 @@ export class ProxyServer {
     return sender === undefined ? serveLocally(false) : sender.serve(exchange, serveLocally);
   }
 
+  /** True if a GET request is declared to write, or has been seen to. */
+  private isWriting(target: string): boolean {
+    const { key, needsLease } = this.reads.routes.find({ method: "GET", target });
+    return needsLease || this.rules.isWrite("GET", target) || this.autoRoutes?.findByKey(key) !== undefined;
+  }
+
   /** Tells the node whether this proxy can run other nodes' requests. */
   private updateOffer(): void {
     if (this.server !== undefined) {
-      void this.endpoint?.register(this.context.application.state === "up" && !this.isDraining);
+      void this.endpoint?.register(
+        this.context.application.state === "up" && !this.isDraining && !this.pages.isWithdrawn,
+      );
     }
   }
 
@@ -450,6 +483,7 @@ export class ProxyServer {
       ]));
     this.silentSince = node.status === "fulfilled" ? undefined : this.silentSince ?? clock.now();
     if (application.state !== "up") return APPLICATION_PROBLEMS[application.state];
+    if (this.pages.isWithdrawn) return PAGE_PROBLEM;
     if (listening.status === "rejected") return APPLICATION_PROBLEMS.down;
     if (node.status === "fulfilled") return node.value.problem;
     return clock.now() - this.silentSince! > MAX_NODE_SILENCE_MS ? "this node is not replicating" : undefined;
@@ -495,7 +529,7 @@ export class ProxyServer {
     const { application, node } = this.context;
     const report = {
       application: application.state,
-      failing: this.readFailures.describe() ?? this.writeFailures.describe(),
+      failing: this.pages.isWithdrawn ? PAGE_PROBLEM : this.readFailures.describe() ?? this.writeFailures.describe(),
       requests: this.requests,
       successfulWrites: this.successfulWrites,
       readTime: this.readTimes.summarize(),

@@ -29,7 +29,9 @@ type Method =
   | "leaveToStandbys"
   | "holdRequests"
   | "expectProcess"
-  | "checkApplication";
+  | "checkApplication"
+  | "beginReload"
+  | "judgeRelease";
 type Request = { readonly method: Method } | { readonly drainMs: number };
 type Command = { readonly isStandby: boolean } | Request & { readonly id: number };
 type Event =

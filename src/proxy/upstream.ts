@@ -33,6 +33,7 @@ export function isEndless(head: ResponseHead): boolean {
 }
 
 export class Upstream {
+  onResponse: ((exchange: Exchange, head: ResponseHead) => void) | undefined;
   /** Connections that can serve another read, with the most recently used one last. */
   private readonly idle: Connection[] = [];
   /** The number of idle connections that have not been used since the last `closeUnused`. */
@@ -114,7 +115,9 @@ export class Upstream {
     try {
       const head = await readResponseHead(connection, request.method);
       if (head?.status === 101 && getUpgrade(request) === undefined) throw new Error("no upgrade was requested");
-      if (head !== undefined) this.application.recordAnswer(head.status < 400 ? getField(request, "host") : undefined);
+      if (head === undefined) return undefined;
+      this.onResponse?.(exchange, head);
+      this.application.recordAnswer(head.status < 400 ? getField(request, "host") : undefined);
       return head;
     } catch (error) {
       connection.destroy();

@@ -1,6 +1,6 @@
 /** Tests --restart and `marmot reload`, and what systemd learns about a site's application. */
 import assert from "node:assert/strict";
-import { writeFileSync } from "node:fs";
+import { rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import process from "node:process";
 import { test } from "node:test";
@@ -70,6 +70,35 @@ test("requests and locks outlast a broken release, its rollback and a crash", as
   assert.equal((await request(site.port, "GET /issue/2")).body, "held");
   site.marmot.signal("SIGTERM");
   assert.equal((await site.marmot.exited).code, 143);
+});
+
+test("a release whose pages fail stops the deploy, and its node withdraws unless it is the last", async () => {
+  await using cluster = await startStopped(2);
+  await using first = await serve(cluster.a, ["--restart"]);
+  await using second = await serve(cluster.b, ["--restart"]);
+  await Promise.all([first.waitUntilHealthy(), second.waitUntilHealthy()]);
+  const marker = `${cluster.a.path}.broken`;
+  const release = `${WORKING} ${quoteShellWord(marker)}`;
+  const waitUntilWithdrawn = () =>
+    waitUntil("the node withdraws", async () => {
+      await request(first.port, "POST /new", "failing");
+      return (await request(first.port, "GET /.marmot/health")).body.includes("works on another");
+    });
+  writeFileSync(marker, "");
+  const failed = await first.deploy(release);
+  assert.match(failed.stderr, /answers GET \/ with status 500/);
+  assert.equal(failed.code, 1);
+  await waitUntilWithdrawn();
+  rmSync(marker);
+  await first.waitUntilHealthy();
+
+  assert.equal((await request(first.port, "POST /new", "as the holder")).status, 303);
+  writeFileSync(marker, "");
+  await waitUntilWithdrawn();
+  assert.notEqual((await request(first.port, "POST /new", "rejected")).status, 500);
+  assert.equal((await request(second.port, "POST /new", "moved")).status, 303);
+  await second.marmot.kill();
+  await first.waitUntilHealthy();
 });
 
 test("an exclusive application keeps its lease through a reload, and gives it up with a broken release", async () => {

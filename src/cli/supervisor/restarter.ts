@@ -15,6 +15,7 @@ const START_TIMEOUT_MS = 60_000;
 /** Without the proxy, a release counts as started once it has run for this long. */
 const SURVIVAL_MS = 3_000;
 const POLL_INTERVAL_MS = 100;
+const PAGE_RETRY_MS = 2_000;
 
 /** One process of the application. */
 interface Run {
@@ -89,6 +90,7 @@ export class Restarter {
     this.runtime.log.info("reloading the application");
     const ended = new AbortController();
     try {
+      await this.proxy?.call("beginReload");
       if (!this.isExclusive) await this.proxy?.call("leaveBalancer");
       await this.proxy?.call("holdRequests");
       const run = await this.replaceProcess();
@@ -122,13 +124,18 @@ export class Restarter {
     const { proxy, runtime: { clock } } = this;
     if (proxy === undefined) return void await sleepUnlessAborted(clock, SURVIVAL_MS, signal);
     const deadline = clock.now() + START_TIMEOUT_MS;
+    let reason = "is not ready at --proxy-target";
     while (await sleepUnlessAborted(clock, POLL_INTERVAL_MS, signal) && clock.now() < deadline) {
       const { isUp, errorStatus } = await proxy.call("checkApplication") ?? {};
-      if (isUp) return undefined;
       // Servers answer with 502 or 503 while they start.
       if (errorStatus === 500) return "answers with status 500";
+      if (!isUp) continue;
+      const failure = await proxy.call("judgeRelease");
+      if (failure === undefined || failure.status === 500) return failure?.reason;
+      reason = failure.reason;
+      await sleepUnlessAborted(clock, PAGE_RETRY_MS, signal);
     }
-    return `is not ready at --proxy-target after ${START_TIMEOUT_MS / 1000} seconds`;
+    return `${reason} after ${START_TIMEOUT_MS / 1000} seconds`;
   }
 
   private isStopping(cancel: AbortSignal): boolean {
