@@ -6,7 +6,7 @@ import { latestBackup } from "../backup/restore/latest_backup.ts";
 import { replayArchive } from "../backup/restore/replay.ts";
 import { downloadSnapshot, restoreToFile } from "../backup/restore/restore.ts";
 import { type DatabaseRecovery, findSiteRecovery } from "../backup/restore/site_recovery.ts";
-import { type Manifest, readManifests } from "../backup/snapshot/manifest.ts";
+import { type Manifest, readManifests, SnapshotDamagedError } from "../backup/snapshot/manifest.ts";
 import { isEmptyFile } from "../backup/transfer/clone_from_cluster.ts";
 import { installDatabase } from "../backup/transfer/install_database.ts";
 import { readRegistryClusterId } from "../cluster/membership.ts";
@@ -144,15 +144,32 @@ async function fetchBackup(to: string, context: RestoreContext): Promise<boolean
   }
   if (!isMissing(context.place.dbPath)) return false;
   // The broker outlived the disk. An unmodified snapshot rejoins that cluster and catches up from its streams.
-  const snapshot = manifests.findLast((manifest) => manifest.cluster === cluster);
+  const snapshot = await downloadIntact(to, manifests.filter((manifest) => manifest.cluster === cluster), context);
   if (snapshot === undefined) return false;
   runtime.log.warn("database is missing; rejoining the cluster from its latest snapshot", { snapshot: snapshot.id });
-  await downloadSnapshot(to, snapshot, { store, ...runtime, signal }, () => Promise.resolve());
   if (isOfUploads(snapshot)) {
     // The streams have only the rows. The node asks its peers for the blocks that the store lacks, or reports them.
     await downloadBlocks(to, { store, ...runtime, signal }, await new StoredBlocks(store, signal).listSince(snapshot));
   }
   return true;
+}
+
+/** Downloads the newest intact snapshot, if there are any. @throws SnapshotDamagedError if all are damaged */
+async function downloadIntact(
+  to: string,
+  snapshots: readonly Manifest[],
+  { store, runtime, signal }: RestoreContext,
+): Promise<Manifest | undefined> {
+  for (const snapshot of snapshots.toReversed()) {
+    try {
+      await downloadSnapshot(to, snapshot, { store, ...runtime, signal }, () => Promise.resolve());
+      return snapshot;
+    } catch (error) {
+      if (!(error instanceof SnapshotDamagedError) || snapshot === snapshots[0]) throw error;
+      runtime.log.warn("a snapshot is damaged; using an earlier one", { reason: String(error.cause) });
+    }
+  }
+  return undefined;
 }
 
 /** Restores the main database to `to`, and installs the site's other missing databases as they were at that time. */

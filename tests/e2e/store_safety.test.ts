@@ -1,6 +1,6 @@
 /** Tests that a backup is not overwritten by a node that starts on an empty disk or by a cloned server. */
 import assert from "node:assert/strict";
-import { cpSync, existsSync, mkdirSync } from "node:fs";
+import { cpSync, existsSync, mkdirSync, readdirSync, writeFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { EXIT, startNode, type StartOptions } from "../../mod.ts";
@@ -77,7 +77,7 @@ test("restores the latest backup on each empty disk unless startOver is set", as
   assert.throws(() => query(fresh.node.dbPath, SELECT_NOTES_SQL), /no such table/);
 });
 
-test("rejoins its cluster from the backup if the broker outlived the disk", async () => {
+test("rejoins its cluster from the last intact snapshot if the broker outlived the disk", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const { dbPath, store } = prepare(folder);
@@ -85,7 +85,10 @@ test("rejoins its cluster from the backup if the broker outlived the disk", asyn
   await first.waitFor("snapshot stored");
   query(dbPath, "INSERT INTO notes VALUES ('b')");
   await marmot(EXIT.ok, "wait", dbPath);
+  await marmot(EXIT.ok, "snapshot", dbPath, "--store", store, "--nats-url", server.url);
   await first.kill();
+  const chunks = readdirSync(store, { recursive: true, encoding: "utf8" }).filter((name) => name.endsWith("/000000"));
+  writeFileSync(folder.file("store", chunks.sort().at(-1)!), "damaged");
   await using second = await startLibrary({ dbPath: createDisk(folder, "second"), store, natsUrl: server.url });
   await waitUntil(
     "the restored node has caught up",
