@@ -62,6 +62,7 @@ export interface SnapshotOptions {
   readonly isInNode?: boolean;
   /** See `Manifest.unscheduled`. */
   readonly unscheduled?: boolean;
+  readonly followsGap?: Manifest["followsGap"];
   readonly skipped?: Manifest["skipped"];
   /** The result of `measureClockLead`. */
   readonly clockLeadMs?: number | undefined;
@@ -144,6 +145,7 @@ export async function createSnapshot(options: SnapshotOptions): Promise<Manifest
         stored,
         ...missingBlocks ? { missingBlocks } : {},
         ...unscheduled ? { unscheduled } : {},
+        ...options.followsGap ? { followsGap: true } : {},
       },
       chunks,
       signal,

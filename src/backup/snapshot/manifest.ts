@@ -72,6 +72,8 @@ export interface Manifest {
   readonly tables?: readonly TableState[];
   /** Set if the snapshot was taken by a command, or ahead of schedule because the archive lacks a change. */
   readonly unscheduled?: true;
+  /** Set if the archive had no earlier snapshot to continue from. */
+  readonly followsGap?: true | undefined;
   /** How many scheduled snapshots were skipped before this one, and the ID of the snapshot before them. */
   readonly skipped?: { readonly count: number; readonly base: string } | undefined;
 }

@@ -14,7 +14,7 @@ export interface Retention {
   readonly maySkip?: boolean;
 }
 
-type Candidate = Pick<Manifest, "id" | "time" | "unscheduled" | "skipped" | "tables" | "migrations">;
+type Candidate = Pick<Manifest, "id" | "time" | "unscheduled" | "followsGap" | "skipped" | "tables" | "migrations">;
 
 /** @param snapshots those of one cluster, oldest first */
 export function selectRetained(
@@ -33,12 +33,12 @@ export function selectRetained(
   const first = bases.length < keep ? "" : bases[0]!;
   // Each kind is counted separately, so that none shortens the window or leaves a hole in it.
   const isExtra = ({ id, unscheduled }: Candidate) => unscheduled && id > first;
-  const migrated = snapshots.filter((one, index) => isExtra(one) && followsMigration(one, snapshots[index - 1]));
-  const others = snapshots.filter((one) => isExtra(one) && !migrated.includes(one));
+  const needed = snapshots.filter((one, index) => isExtra(one) && startsHistory(one, snapshots[index - 1]));
+  const others = snapshots.filter((one) => isExtra(one) && !needed.includes(one));
   const kept = [
     newest,
     ...scheduled,
-    ...migrated.slice(-Math.max(keep, MAX_MIGRATION_SNAPSHOTS)),
+    ...needed.slice(-Math.max(keep, MAX_MIGRATION_SNAPSHOTS)),
     ...others.slice(-keep),
   ];
   const start = Math.max(...kept.map(({ time }) => Date.parse(time)).filter((time) => time <= now - maxAgeMs));
@@ -46,7 +46,7 @@ export function selectRetained(
 }
 
 /** Returns true if the archive may be unable to reach the snapshot from the previous one. */
-function followsMigration({ tables = [], migrations }: Candidate, previous: Candidate | undefined): boolean {
-  return previous === undefined || migrations !== previous.migrations ||
+function startsHistory({ tables = [], migrations, followsGap }: Candidate, previous: Candidate | undefined): boolean {
+  return previous === undefined || followsGap || migrations !== previous.migrations ||
     diffTables(previous.tables ?? [], tables).some(({ cause }) => cause !== "uncaptured");
 }

@@ -264,18 +264,18 @@ export class SnapshotScheduler {
       const isWanted = record.isWanted === true && Math.abs(now - record.time) >= everyMs / CHECKS_PER_INTERVAL;
       const wasClockSetBack = record.node === node && record.time > now;
       const isOld = Math.round(Math.abs(now - record.time) / everyMs) >= MAX_INTERVALS;
-      const isForced = isWanted || wasClockSetBack || (isDue && (isMissing || (isOld && skipped !== undefined)));
+      const isForced = wasClockSetBack || (isDue && (isWanted || isMissing || (isOld && skipped !== undefined)));
       const isScheduled = isForced || (isDue && !isUnchanged);
       // Without further changes, this snapshot is the last skipped one, and must not be counted twice.
       const count = (skipped?.count ?? 0) - Number(isScheduled && isUnchanged);
       this.due = {
         time: now,
         previous: record,
-        isSkippable: maySkip && !isForced && !isOld && !hasUnarchived && parked.length === 0,
+        isSkippable: maySkip && !isWanted && !isForced && !isOld && !hasUnarchived && parked.length === 0,
         scheduledAt: isScheduled ? undefined : last,
         skipped: count > 0 && !isMissing ? { count, base: record.id! } : undefined,
       };
-      return isScheduled || isPrompt;
+      return isScheduled || isWanted || isPrompt;
     });
   }
 
@@ -333,7 +333,7 @@ export class SnapshotScheduler {
     const isPrompt = this.isPromptDue();
     try {
       const { store } = this.plan;
-      const { due: { scheduledAt, skipped }, isThrottled, heartbeat } = this;
+      const { due: { scheduledAt, skipped, previous }, isThrottled, heartbeat } = this;
       const { manifest, known: record } = await withHeartbeat(heartbeat, async () => {
         await this.context.blocks?.waitForScan();
         // Older row digests would differ from the snapshot's, and a restore would take that for a later change.
@@ -345,8 +345,9 @@ export class SnapshotScheduler {
         const background = { ...runtime, log: redirectProgress(runtime.log, undefined) };
         const clockLeadMs = await measureClockLead(this.context.streams ?? [], runtime.log);
         const options = { dbPath, store, runtime: background, signal, isThrottled, unscheduled, skipped, clockLeadMs };
-        const { marker, blocks } = this.context;
-        const manifest = await createSnapshot({ ...options, site: this.context.site, marker, blocks, isInNode: true });
+        const { site, marker, blocks } = this.context;
+        const followsGap = previous.isWanted;
+        const manifest = await createSnapshot({ ...options, site, marker, blocks, followsGap, isInNode: true });
         const record = await this.createRecord(manifest);
         // The schedule follows the nodes' clocks.
         return { manifest, known: { ...record, time: record.time + clockLeadMs } };

@@ -73,6 +73,22 @@ test("a changed unreplicated table and a request each get a snapshot", async () 
   assert.equal(await world.passHours(1), 3);
 });
 
+test("the snapshots that gaps force do not shorten the history, and manual ones do not displace them", async () => {
+  await using world = await setUp();
+  const { store, context, monitor } = world.backup;
+  const plan = { store, everyMs: 3_600_000, keep: 2, maySkip: true };
+  for (let gap = 0; gap < 3; gap++) {
+    await requestSnapshot(world.registry);
+    await SNAPSHOT_KEY.update(world.registry, (record) => ({ ...record, time: record.time - plan.everyMs / 5 }));
+    await new SnapshotScheduler(plan, world.registry, { ...context, monitor }).check();
+  }
+  const stored = await world.backup.listSnapshots();
+  assert.deepEqual(stored.map(({ unscheduled }) => unscheduled), [undefined, true, true, true]);
+  const manual = ["x", "y", "z"].map((id) => ({ ...stored.at(-1)!, id, followsGap: undefined }));
+  const retained = selectRetained([...stored, ...manual], manual.at(-1)!, plan);
+  assert.deepEqual(stored.filter((snapshot) => !retained.includes(snapshot)), []);
+});
+
 test("a damaged segment does not stand in for a snapshot", async () => {
   await using world = await setUp();
   const { backup } = world;
