@@ -13,6 +13,8 @@ const ADVICE = "To choose a backup, run `marmot restore --cluster-id ID --to FIL
 const MAX_UNFINISHED_MS = 600_000;
 const UNFINISHED_WARNING = "passing over a newer backup, because its cluster stopped before it had stored the whole " +
   "site; `marmot restore --cluster-id` recovers the rows that it has";
+const WHOLE_WARNING = "the newest backup lacks a part of the site, but has run too long to be passed over; " +
+  "`marmot restore --cluster-id` can restore this older, whole one instead";
 
 interface Backup {
   readonly target: RecoveryTarget;
@@ -69,7 +71,7 @@ export async function latestBackup(
 async function findUnfinished(
   store: Store,
   backups: readonly Backup[],
-  { auxiliaries }: WantedSite,
+  { auxiliaries, runtime }: WantedSite,
   signal: AbortSignal,
 ): Promise<Backup[]> {
   const stored = await Promise.all(
@@ -79,5 +81,7 @@ async function findUnfinished(
     stored.every(({ manifests }) => manifests.length === 0 || manifests.some(({ site }) => site === target.cluster))
   );
   const later = whole < 0 ? [] : backups.slice(whole + 1);
-  return later.reduce((sum, { start, end }) => sum + end - start, 0) <= MAX_UNFINISHED_MS ? later : [];
+  if (later.reduce((sum, { start, end }) => sum + end - start, 0) <= MAX_UNFINISHED_MS) return later;
+  runtime.log.warn(WHOLE_WARNING, { cluster: backups[whole]!.target.cluster });
+  return [];
 }

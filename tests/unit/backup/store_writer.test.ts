@@ -188,5 +188,5 @@ test("an automatic restore passes over an unfinished backup of a site, unless it
   const { manifests: [first] } = await readManifests(store, SIGNAL);
   await writeManifest(openAuxiliaryStore(store, "--files"), { ...first!, site: "whole" }, [], SIGNAL);
   assert.deepEqual([await selectAfter(1_000, "later"), await selectAfter(3_600_000, "later")], ["whole", "later"]);
-  assert.deepEqual(log.entries.map(({ fields }) => fields.cluster), ["later"]);
+  assert.deepEqual(log.entries.map(({ fields }) => fields.cluster), ["later", "whole"]);
 });
