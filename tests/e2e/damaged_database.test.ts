@@ -20,13 +20,11 @@ test("verify names the repair of a damaged node, which is then no longer ready",
   const start = Math.floor(file.indexOf("article 1000.") / PAGE_BYTES) * PAGE_BYTES;
   writeFileSync(b.path, file.fill(0, start, start + PAGE_BYTES));
   await b.start();
-  await cluster.settled();
-  const verify = () => runProgram([...marmotCommand(), "verify", a.path]);
-  let { code, stdout } = await verify();
-  // On a busy machine, a node that has just started can miss the status poll.
-  for (let retries = 2; retries > 0 && stdout.includes("did not respond"); retries--) {
-    ({ code, stdout } = await verify());
-  }
+  // `start` and `settled` only read the database, which looks ready before the new process has connected.
+  const { nodes } = cluster;
+  const marmot = (command: string, ...flags: string[]) => runProgram([...marmotCommand(), command, a.path, ...flags]);
+  await waitUntil("both nodes run", async () => (await marmot("wait", "--nodes", "all")).code === 0, { nodes });
+  const { code, stdout } = await marmot("verify");
   assert.match(stdout, /article was not compared on .* is damaged.*aside/);
   assert.doesNotMatch(stdout, /forget/);
   assert.equal(code, 1);

@@ -173,6 +173,19 @@ test("replaces a damaged last segment without delaying new changes", async () =>
   assert.equal((await listRecoveryRanges(world.store, SIGNAL)).length, 1);
 });
 
+test("passes over a damaged first segment only if a later snapshot replaces it", async () => {
+  await using folder = await tempFolder();
+  const world = new ArchiveWorld(folder);
+  await world.snapshot();
+  await world.archiveSegments([0, 1]);
+  const later = await world.snapshot();
+  await world.archiveSegments([0]);
+  writeFileSync(folder.file("messages", CLUSTER, world.segments[0]!), "damaged");
+  assert.deepEqual(await world.readUntil(), world.positions);
+  await removeSnapshot(world.store, later, SIGNAL);
+  await assert.rejects(world.readUntil(), /damaged/);
+});
+
 test("does not list a directory for each removed file, and removes the directory with its last file", async () => {
   await using folder = await tempFolder();
   const store = new FilesystemStore(folder.path);
