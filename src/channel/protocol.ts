@@ -72,6 +72,8 @@ export interface Calls {
   offer(argument: null): Offer | null;
   /** Later calls only change `isAccepting`. Returns the size limit of a packet, if the node knows it. */
   openMailbox(argument: { readonly address: string; readonly isAccepting: boolean } & Abilities): number | null;
+  /** Holds write requests until this connection ends. Returns false if some are still running. */
+  holdWrites(argument: null): boolean;
   closeMailbox(argument: null): null;
   report(argument: ProxyReport): null;
   /** Replies once the cluster and the node's file have the changed rules of `--proxy-write auto`. */

@@ -26,6 +26,7 @@ import {
   send,
 } from "./protocol.ts";
 import { ChannelListener } from "./socket.ts";
+import { RequestGate } from "./request_gate.ts";
 
 /** The part of a `LeaseHold` that a named lock also has. */
 export interface Hold {
@@ -139,6 +140,7 @@ export class ChannelServer {
 class Holds {
   isPaused = false;
   readonly admission = new AbortController();
+  readonly gate = new RequestGate();
   private readonly counts = { request: 0, command: 0, exclusive: 0, named: 0, worker: 0 };
   /** Commands on one node share its grant, so they are put in order here. */
   private readonly ended = new Alarm();
@@ -151,8 +153,9 @@ class Holds {
     this.counts[use]++;
   }
 
-  leave({ use }: Claim): void {
-    this.counts[use]--;
+  leave(claim: Claim): void {
+    this.gate.leave(claim);
+    this.counts[claim.use]--;
     this.ended.ring();
   }
 
@@ -194,6 +197,7 @@ class Client {
     await receive<ClientMessage>(this.connection, (message) => this.handle(message))
       .catch((error) => this.log.warn("closing a local connection", { reason: errorMessage(error) }));
     this.connection.destroy();
+    this.holds.gate.leave(this);
     this.closeMailbox();
     for (const call of this.calls.values()) call.abort();
     await Promise.all(this.replies);
@@ -276,6 +280,8 @@ class Client {
         return progress(await lease.confirmUnleased(signal));
       case "hasNewFiles":
         return await this.services.hasNewFiles?.(message.argument) ?? false;
+      case "holdWrites":
+        return await this.holds.gate.close(this);
       case "health":
         return { problem: this.services.findHealthProblem() };
       case "offer":
@@ -345,6 +351,7 @@ class Client {
     }
     admission.addEventListener("abort", cancel, { once: true });
     try {
+      if (claim.use === "request") await holds.gate.enter(claim, signal);
       await holds.enter(claim, signal);
       const acquiring = claim.use === "named" ? services.acquireNamedLock(claim.name, signal) : services.lease.acquire({
         ...claim.use === "worker" ? this.describeWorker(id, claim.name) : claim,

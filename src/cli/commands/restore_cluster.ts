@@ -264,6 +264,15 @@ async function underWriteLease<T>(
   }
 }
 
+/** Until the result is closed, no request can keep its row in one database and lose its upload in the next. */
+async function holdWrites({ site, runtime: { clock, log } }: CommandContext): Promise<ChannelClient> {
+  const node = new ChannelClient(findDatabase(site.main, false).folder, clock);
+  const reason = await node.call("holdWrites", null)
+    .then((isIdle) => isIdle ? undefined : "a request is still running", errorMessage);
+  if (reason !== undefined) log.warn("a concurrent request may be rolled back in only some databases", { reason });
+  return node;
+}
+
 /** Saves the current state, writes the restored rows and waits for them to replicate. */
 async function applyPlans(
   context: CommandContext,
@@ -289,6 +298,7 @@ async function applyPlans(
   runtime.log.info("saved the current state, in case this command is interrupted", { undo: formatUndo(early) });
   // The nodes may have removed unused blocks meanwhile.
   await shareUploads(context, plans);
+  const gate = resources.adopt(plans.length > 1 ? await holdWrites(context) : undefined, (gate) => gate?.close());
   const runs: Promise<ReadonlyMap<string, number>>[] = [];
   for (const [index, restore] of restores.entries()) {
     runs.push(restore.run(() => points[index]!.capture()));
@@ -296,6 +306,7 @@ async function applyPlans(
     if (runs.length === 1) await mapDatabases(plans.slice(0, 1), () => runs[0]!);
     else await Promise.allSettled(runs);
   }
+  gate?.close();
   // A node that is short of space keeps unused blocks for less time than a large restore takes.
   await shareUploads(context, plans);
   runtime.log.info("rows restored; waiting for the other nodes to apply them");

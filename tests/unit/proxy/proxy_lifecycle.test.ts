@@ -242,3 +242,17 @@ test("a restarted application gets no request until it answers a probe without a
   await server.send(OK);
   assert.match(await client.receiveHead(), /^HTTP\/1.1 200 /);
 });
+
+test("a command that holds writes waits for the running ones, and new ones wait until it disconnects", async () => {
+  await using site = await startSite();
+  const running = await site.forward(POST, "hi");
+  const command = new ChannelClient(site.settings.folder, systemClock);
+  const holding = command.call("holdWrites", null).then((isIdle) => [isIdle, site.lease.holdCount]);
+  await command.call("progress", null);
+  await site.send(POST);
+  await running.server.send(OK);
+  assert.deepEqual(await holding, [true, 0]);
+  assert.match((await site.forward(GET)).request, /^GET /);
+  command.close();
+  assert.match(await (await site.application.accept()).receiveHead(), /^POST /);
+});
