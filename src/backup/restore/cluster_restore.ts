@@ -9,7 +9,7 @@ import { type ColumnMapping, type LocalTable, TableMapping } from "../../replica
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { pollUntil } from "../../core/retry.ts";
+import { pollUntil, retryBroker } from "../../core/retry.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import {
   countRestoredRows,
@@ -164,7 +164,7 @@ export class ClusterRestore {
     }
     const tables = [...this.pairs.keys()];
     for (let schemaChanges = 0;;) {
-      const changed = await this.tryOnce(beforeWrite);
+      const changed = await this.outlastOutage(() => this.tryOnce(beforeWrite));
       if (changed !== undefined) return changed;
       if (!this.hasSchemaChanged) continue;
       // A VACUUM also counts, and the node runs one on the files' database. Giving up would leave a site half restored.
@@ -175,6 +175,11 @@ export class ClusterRestore {
     }
   }
 
+  /** A reconnection must not leave a site half restored. */
+  private outlastOutage<T>(step: () => Promise<T>): Promise<T> {
+    return retryBroker(step, this.options.clock, this.options.signal, CATCH_UP_TIMEOUT_MS);
+  }
+
   private get hasSchemaChanged(): boolean {
     return schemaVersion(this.options.db) !== this.mapping.installed.version;
   }
@@ -182,7 +187,9 @@ export class ClusterRestore {
   /** If this node had not yet reached the barrier of an earlier restore, that restore would supersede this one. */
   async waitUntilCaughtUp(): Promise<void> {
     const { db, streams, clock, signal } = this.options;
-    const ends = await Promise.all(streams.map(async (stream) => (await stream.state()).lastSequence));
+    const ends = await this.outlastOutage(() =>
+      Promise.all(streams.map(async (stream) => (await stream.state()).lastSequence))
+    );
     const isCaughtUp = () => {
       const cursors = readPositions(db);
       return ends.every((end, shard) => (cursors.get(shard)?.sequence ?? 0) >= end);
@@ -224,7 +231,7 @@ export class ClusterRestore {
     // The node holds a migration back until its command has ended or asks for a confirmation.
     if (this.restoresSchema) await this.options.confirm!();
     while (!hasAllBarriers()) await clock.sleep(POLL_INTERVAL_MS, signal);
-    await waitForNodes();
+    await this.outlastOutage(waitForNodes);
     return countConflicts(db) - this.conflictsBefore;
   }
 

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { copyFileSync } from "node:fs";
 import { test } from "node:test";
 import { ClusterRestore } from "../../../src/backup/restore/cluster_restore.ts";
+import { BrokerUnreachableError } from "../../../src/core/errors.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { readConflicts } from "../../../src/sqlite/metadata/conflicts.ts";
 import { settle } from "../../harness/core_node.ts";
@@ -289,3 +290,21 @@ for (
     assert.deepEqual(b.rows("SELECT v FROM t"), [["past"]]);
   });
 }
+
+test("a restore outlasts a reconnection to the broker", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'past')");
+  await using folder = await tempFolder();
+  const { a, stream } = pair;
+  await pair.converged("t");
+  copyFileSync(a.node.db.path, folder.file("past.db"));
+  a.run("UPDATE t SET v = 'wrong'");
+  await pair.converged("t");
+  using db = openDatabase(a.node.db.path);
+  using past = openDatabase(folder.file("past.db"));
+  const { state } = stream;
+  stream.state = () => Promise.reject(new BrokerUnreachableError("the connection is lost"));
+  const clock = { now: () => 0, sleep: () => Promise.resolve(void (stream.state = state)) };
+  const { signal } = new AbortController();
+  await new ClusterRestore({ id: "1", db, past, streams: [stream], only: [], clock, signal }).run();
+  assert.deepEqual(a.rows("SELECT v FROM t"), [["past"]]);
+});
