@@ -54,6 +54,13 @@ function judgeData(concerns: readonly Concern[], { nodes }: Facts): Verdict {
   if (worst !== undefined) {
     return { level: worst.level, answer: DATA_ANSWERS[worst.level], reason: summarize(concerns) };
   }
+  // The backup lags, and its store may be on the same disk. The topology's concern has the remedy.
+  const [host, ...otherHosts] = new Set(nodes.map(({ name }) => splitNodeName(name).host));
+  if (otherHosts.length === 0) {
+    const reason =
+      `No node runs outside the machine ${host}. If it is lost, you need a backup that is stored elsewhere.`;
+    return { level: "warning", answer: DATA_ANSWERS.warning, reason };
+  }
   const copies = formatCount(nodes.filter(({ health }) => health === "ok").length, "node");
   return { level: "good", answer: "Yes", reason: `It is current on ${copies} and is backed up.` };
 }

@@ -105,11 +105,19 @@ test("a rewind blocks this node, and is not blamed on the brokers", () => {
 
 test("one broker, or several on one machine, do not tolerate its loss", () => {
   const quorum = quorumOf("current");
-  assertAnswers({ quorum, nodes: listNodes({}) }, "Yes | No | Add a machine");
+  assertAnswers({ quorum, nodes: listNodes({}) }, "Not entirely | No | Add a machine");
   assertAnswers({ quorum }, "Yes | No | Grow to three brokers");
-  assertAnswers({ quorum, nodes: listNodes({ server: undefined }) }, "Yes | No | Replicate the streams");
+  assertAnswers({ quorum, nodes: listNodes({ server: undefined }) }, "Not entirely | No | Replicate the streams");
   assertAnswers({ nodes: listNodes({}, {}, { name: "web1:/b.db" }) }, "Yes | No | Use separate machines");
-  assertAnswers({ nodes: listNodes({ server: undefined }) }, "Yes | No | Add a machine");
+  assertAnswers({ nodes: listNodes({ server: undefined }) }, "Not entirely | No | Add a machine");
+});
+
+test("data is not safe while all nodes share one machine, even with a tested backup", () => {
+  const nodes = listNodes({}, { name: "web1:/b.db" }, { name: "web1:/c.db" });
+  assertAnswers({ nodes }, "Not entirely | No | Use separate machines");
+  assert.match(decide({ nodes }).verdicts.data.reason, /the machine web1/);
+  assertAnswers({ nodes, backup: { ...BACKUP, storeUp: false } }, "At risk | No | Check the backup");
+  assertAnswers({ nodes: listNodes({}, {}), quorum: quorumOf("current") }, "Yes | No | Add a machine");
 });
 
 test("the weakest stream decides, and a stream without a leader has no quorum", () => {
