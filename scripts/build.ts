@@ -16,6 +16,7 @@ import { constants, zstdCompressSync } from "node:zlib";
 import { VERSION } from "../src/core/version.ts";
 import { NATS_SERVER_VERSION } from "../src/broker/server/find_binary.ts";
 import { writeArchive } from "./build/archive.ts";
+import { listArchiveContents } from "./build/archive_contents.ts";
 import { compile, findCompilerRuntime } from "./build/compile.ts";
 import { listComponents } from "./build/contents.ts";
 import { readGoBuildInfo } from "./build/go_build_info.ts";
@@ -106,19 +107,14 @@ async function createArchive(
   program: string,
 ): Promise<ArtifactInfo> {
   const title = `marmot-${VERSION}-${target.name}`;
-  const units = ["marmot", "marmot-site", "marmot-worker", "marmot-cron"].map((name) => `${name}@.service`);
-  const files = [
-    [program, target.platform === "win32" ? "marmot.exe" : "marmot"],
-    [`${stem}.notices.txt`, "NOTICES.txt"],
-    ["docs/start/install.md", "INSTALL.md"],
-    ...["LICENSE", "CHANGELOG.md", "docs/config.toml"].map((
-      path,
-    ) => [path, path.replace(/.*\//, "")]),
-    ...(target.platform === "linux" ? units.map((unit) => [`packaging/${unit}`, unit]) : []),
-  ];
+  const files = new Map([
+    [target.platform === "win32" ? "marmot.exe" : "marmot", program],
+    ["NOTICES.txt", `${stem}.notices.txt`],
+    ...listArchiveContents(target.platform),
+  ]);
   const extension = target.platform === "win32" ? ".zip" : runtime === "bun" ? ".tar.xz" : ".tar.gz";
   const archive = join(DIST, `${title}${extension}`);
-  await writeArchive(archive, title, new Map(files.map(([from = "", to = ""]) => [to, from])));
+  await writeArchive(archive, title, files);
   await copyFile(`${stem}.cdx.json`, join(DIST, `${title}.cdx.json`));
   return await describeArtifact(archive);
 }

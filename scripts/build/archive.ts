@@ -19,8 +19,11 @@ export async function writeArchive(path: string, directory: string, files: Reado
   }
   const staging = await mkdtemp(join(dirname(path), ".archive-"));
   try {
-    await mkdir(join(staging, directory));
-    for (const [name, source] of files) await copyFile(source, join(staging, directory, name));
+    for (const [name, source] of files) {
+      const destination = join(staging, directory, name);
+      await mkdir(dirname(destination), { recursive: true });
+      await copyFile(source, destination);
+    }
     await run("tar", ["-a", "-cf", path, "-C", staging, directory]);
   } finally {
     await rm(staging, { recursive: true });

@@ -123,7 +123,7 @@ function checkConnection({ report }: Facts): Concern[] {
     ],
     advice: "New writes stay on this machine, and those that need the write lease fail. If the brokers are forming " +
       "a cluster or electing a leader, wait. Otherwise, start them or repair the network. If a majority is lost for " +
-      'good, see "Choose a topology" in the manual.',
+      "good, see docs/operate/recover.md.",
     command: formatCommand("status", report.db),
   }];
 }

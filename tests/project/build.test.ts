@@ -93,11 +93,11 @@ for (const [extension, reader] of [["zip", "zipfile"], ["tar.gz", "tarfile"]]) {
     ]);
     for (const [name, content] of contents) await writeFile(folder.file(name), content);
     const archive = folder.file(`release.${extension}`);
-    await writeArchive(archive, "release", new Map(contents.keys().map((name) => [name, folder.file(name)])));
+    await writeArchive(archive, "release", new Map(contents.keys().map((name) => [`docs/${name}`, folder.file(name)])));
     const { code, stderr } = await runProgram(["python3", "-m", reader!, "-e", archive, folder.file("extracted")]);
     assert.equal(code, 0, stderr);
     for (const [name, content] of contents) {
-      assert.ok(content.equals(await readFile(folder.file("extracted", "release", name))), name);
+      assert.ok(content.equals(await readFile(folder.file("extracted", "release", "docs", name))), name);
     }
   });
 }

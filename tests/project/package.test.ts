@@ -53,6 +53,7 @@ test("the packed files replicate a row in an empty project", async () => {
     );
     await assertReplicates(toolchain, project, env, runCommand);
   }
+  assert.ok((await readdir(project.file("node_modules", "marmot", "docs", "operate"))).includes("recover.md"));
 });
 
 async function assertReplicates(
