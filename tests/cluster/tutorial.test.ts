@@ -45,6 +45,17 @@ async function startSite(machine: Machine, lines: readonly string[]): Promise<Pr
   return site;
 }
 
+async function startNode(machine: Machine, lines: readonly string[]): Promise<Program> {
+  const node = await machine.spawn(...lines);
+  await node.waitFor(/ connected broker=/);
+  return node;
+}
+
+async function sendInvitation(from: Machine, to: Machine, lines: readonly string[]): Promise<void> {
+  await from.run(...lines);
+  copyFileSync(join(from.folder, "invitation"), join(to.folder, "invitation"));
+}
+
 /** Masks what differs between runs: directories, IDs, numbers and their units. */
 function mask(output: string): string {
   return output.replace(/\/\S*\//g, "").replace(/\b[0-9a-f]{6,}\b|\d+(\.\d+)?( (m?s|[KM]?B)\b)?/g, "N");
@@ -70,11 +81,7 @@ test("the README's commands replicate two copies, show a conflict and start afre
   const page = readPage(/^## Replicate a database$(.*?)^## /ms.exec(readDocument("README.md"))![1]!);
   assert.match(page.next()[0]!, / task build$/);
   const [first, second, [sql, ...writes]] = [page.next(), page.next(), page.next()];
-  const start = async (...lines: string[]) => {
-    const node = await machine.spawn(...lines);
-    await node.waitFor(/ connected broker=/);
-    return node;
-  };
+  const start = (...lines: string[]) => startNode(machine, lines);
   const expectOutput = async (lines: string[], shown = page.output()) => {
     const output = await machine.run(sql!, ...lines);
     assert.ok(matchesShown(output, shown), output);
@@ -92,6 +99,53 @@ test("the README's commands replicate two copies, show a conflict and start afre
   await using _a = await start(first.at(-1)!);
   await using _b = await start(second.at(-1)!);
   await expectOutput(writes, "Emma\nSanditon\nUlysses\nUlysses");
+  assert.deepEqual([page.commands, page.outputs], [[], []]);
+});
+
+test("the replication tutorial keeps both machines' rows, shows a conflict and cleans up", async (context) => {
+  if (!await canRun(context) || !await haveProgram(context, ["sqlite3", "--version"])) return;
+  await using machines = await startMachines(2);
+  const [first, second] = machines.all as [Machine, Machine];
+  const page = readPage(readDocument("docs/start/replicate.md"));
+  assert.deepEqual((await first.run(...page.next())).match(/^(WARNING|ERROR).*/gm), ["WARNING: No continuous backup"]);
+  await using a = await startNode(first, page.next());
+  await sendInvitation(first, second, page.next());
+  const [joining, [sql = "", ...write]] = [page.next(), page.next()];
+  await using b = await startNode(second, joining);
+  await Promise.all(machines.all.map((machine) => machine.run(sql, ...write)));
+  assert.equal(await first.run(sql, ...page.next()), page.output());
+  await b.stop();
+  await first.run(sql, ...page.next(), "marmot wait app.db");
+  await second.run(sql, ...page.next());
+  await using restarted = await startNode(second, joining);
+  const conflicts = await second.run(...page.next());
+  assert.ok(matchesShown(conflicts, page.output()), conflicts);
+  await restarted.stop();
+  await a.stop();
+  const cleanup = page.next();
+  for (const machine of machines.all) {
+    await machine.run(...cleanup);
+    assert.deepEqual(machine.query("SELECT body FROM notes ORDER BY id"), ["second", "hello", "hello"]);
+  }
+  assert.deepEqual([page.commands, page.outputs], [[], []]);
+});
+
+test("the recipe for offline devices keeps the imports of a disconnected device and its server", async (context) => {
+  if (!await canRun(context) || !await haveProgram(context, ["sqlite3", "--version"])) return;
+  await using machines = await startMachines(2);
+  const [server, device] = machines.all as [Machine, Machine];
+  const page = readPage(readDocument("docs/plain/offline.md"));
+  await using _server = await startNode(server, page.next());
+  await sendInvitation(server, device, page.next());
+  const [joining, write] = [page.next(), page.next()];
+  await (await startNode(device, joining)).stop();
+  await device.disconnect();
+  await using offline = await device.spawn(...joining);
+  await offline.waitFor(/capturing/);
+  await device.run(...write);
+  await server.run(...write, "marmot wait app.db");
+  await device.reconnect();
+  assert.equal(await device.run(...page.next()), page.output());
   assert.deepEqual([page.commands, page.outputs], [[], []]);
 });
 
