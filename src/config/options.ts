@@ -358,12 +358,13 @@ export const configSchema = v.object({
     group: SNAPSHOTS,
     node: true,
     help:
-      "interval at which one node takes a snapshot; skipped if nothing changed and, unless a snapshot option is set, " +
-      "for up to a day if little changed. Without a store, the broker keeps the last two",
+      "take a snapshot at this interval if rows changed. While no snapshot option is set, a database that changes " +
+      "little gets only one a day; pass 1h to get one every hour. Without a store, the broker keeps the last two",
   }),
   snapshotKeep: option(wholeNumber(1, MAX_SNAPSHOTS, DEFAULT_SNAPSHOTS), {
     group: SNAPSHOTS,
-    help: "number of scheduled snapshots to keep. By default, those skipped for few changes count too",
+    help: "keep this many scheduled snapshots, such as 31 daily ones for a month. While no snapshot option is set, " +
+      "Marmot keeps those that cover the last 48 hours with changes",
   }),
   snapshotMaxAge: option(optionalDuration(MIN_SNAPSHOT_EVERY, MAX_RETENTION_AGE), {
     group: SNAPSHOTS,
