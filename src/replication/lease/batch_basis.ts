@@ -8,6 +8,8 @@ export class BatchBasis {
   private basis = 0;
   private withdrawals = 0;
   private isContested = false;
+  /** Stays set, because a new node suspends the version check, possibly before the first leased batch is read back. */
+  private isInUse = false;
 
   constructor(private readonly engine: LeaseEngine, private readonly maySendVersion7: () => boolean = () => false) {}
 
@@ -19,7 +21,8 @@ export class BatchBasis {
     if (isFirst) [this.withdrawals, this.isContested] = [applier.withdrawals, false];
     this.isContested ||= !isHolder && findLeasedBatch(origins, nodeId) > this.basis;
     const basis = this.basis = this.current;
-    return basis > 0 || (isHolder && this.maySendVersion7()) ? { basis, isContested: this.isContested } : {};
+    this.isInUse ||= basis > 0 || (isHolder && this.maySendVersion7());
+    return this.isInUse ? { basis, isContested: this.isContested } : {};
   }
 
   /** The newest batch's basis. It follows apply until an entry is withdrawn, which the batch may contain. */

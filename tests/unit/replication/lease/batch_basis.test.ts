@@ -1,0 +1,17 @@
+/** Tests when a node's batches name the leased batch that they have yielded to. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { BatchBasis } from "../../../../src/replication/lease/batch_basis.ts";
+import type { LeaseEngine } from "../../../../src/replication/lease/context.ts";
+
+test("a holder keeps sending a basis if a node starts before its first leased batch is read back", () => {
+  const origins = new Map([["holder", { nonce: "a", epoch: 1, number: 2, lease: { ticket: 1, use: "request" } }]]);
+  const engine = { nodeId: "holder", applier: { withdrawals: 0, getAcceptanceState: () => origins } };
+  let areAllNodesChecked = false;
+  const batches = new BatchBasis(engine as unknown as LeaseEngine, () => areAllNodesChecked);
+  assert.equal(batches.describePart(true).basis, undefined);
+  areAllNodesChecked = true;
+  assert.equal(batches.describePart(true).basis, 0);
+  areAllNodesChecked = false;
+  assert.equal(batches.describePart(true).basis, 0);
+});
