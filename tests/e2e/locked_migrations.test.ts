@@ -1,9 +1,10 @@
 /** Tests what the commands do around a migration under `marmot lock`, with a database that needs the jobs' thread. */
 import assert from "node:assert/strict";
 import { mkdirSync, readdirSync } from "node:fs";
+import { dirname, join } from "node:path";
 import { isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { describeDatabase, openApplication } from "../harness/migrating_cluster.ts";
-import { runProgram } from "../harness/process.ts";
+import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const SCHEMA = `PRAGMA journal_mode = WAL;
@@ -15,6 +16,7 @@ const RELEASE = `BEGIN IMMEDIATE; CREATE TABLE new__price(id INTEGER PRIMARY KEY
   INSERT INTO new__price SELECT id, 100 * euros, note FROM price; DROP TABLE price; ALTER TABLE new__price RENAME TO price;
   DROP TABLE coupon; CREATE TABLE added(id INT PRIMARY KEY); INSERT INTO schema_migrations VALUES (2);
   PRAGMA user_version = 2; COMMIT`;
+const IDLE = "echo application is idle; exec sleep 600";
 
 const test = isolatedClusterTests({ nodes: 2, prepare: SCHEMA, args: ["--schema", "replicated"] });
 
@@ -88,4 +90,17 @@ test("no check succeeds while the rows of a table that was rebuilt without the l
   await b.start();
   await succeed(marmot("wait", a, "--nodes", "all", "--timeout", "90s"));
   assert.equal(Number(await b.app.value("SELECT cents FROM price")), 700);
+});
+
+test("a snapshot of a site in a locked script uses the lease of that script", async ({ a, b, folder }) => {
+  const [store, uploads] = [folder.file("store"), join(dirname(a.path), "uploads")];
+  for (const path of [store, uploads]) mkdirSync(path);
+  await Promise.all([a.stop(), b.stop()]);
+  const options = [...a.args, "--store", store, "--files", uploads];
+  await using site = await startProgram([...marmotCommand(), "serve", a.path, ...options, "--", "sh", "-c", IDLE]);
+  await site.waitFor("application is idle");
+  const { code, stdout, stderr } = await marmot("lock", a, "--", ...marmotCommand(), "snapshot", a.path, "--json");
+  assert.equal(code, 0, stderr);
+  assert.doesNotMatch(stderr, /no common time/);
+  assert.equal(JSON.parse(stdout).databases.length, 1);
 });

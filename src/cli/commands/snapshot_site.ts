@@ -9,6 +9,7 @@ import { findDatabase, isRunning, removeDatabase } from "../../state/data_direct
 import { selectStarted } from "../../state/site_file.ts";
 import { readStatusFile } from "../../state/status.ts";
 import { type CommandContext, openStore } from "./context.ts";
+import { findEnclosingLock } from "./locked_script.ts";
 import type { Report } from "./output.ts";
 import { describeOmissions, formatSnapshotSizes } from "./snapshots.ts";
 import { connectIfRunning, requireStoreWriter } from "./store_writer.ts";
@@ -63,7 +64,11 @@ async function cloneUnderLease(context: CommandContext): Promise<ReadonlyMap<str
   const node = new ChannelClient(place.folder, clock);
   try {
     const limit = () => AbortSignal.any([signal, AbortSignal.timeout(LEASE_TIMEOUT_MS)]);
-    const hold = readStatusFile(place)?.lease && await node.acquire({ use: "command", awaitsCommits: true }, limit());
+    // A script under `marmot lock` has the lease already, and would wait for itself.
+    const isLocked = findEnclosingLock(place).holder !== undefined;
+    const hold = isLocked
+      ? undefined
+      : readStatusFile(place)?.lease && await node.acquire({ use: "command", awaitsCommits: true }, limit());
     return await cloneSite(paths, context, () => hold?.release(limit()));
   } catch (error) {
     signal.throwIfAborted();
