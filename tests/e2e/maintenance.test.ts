@@ -2,7 +2,9 @@
 import assert from "node:assert/strict";
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
+import { requireWritable } from "../../src/cli/supervisor/maintenance.ts";
 import { EXIT } from "../../src/core/errors.ts";
+import { readFreeBytes } from "../../src/runtime/free_space.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { startCluster, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
@@ -10,6 +12,7 @@ import { type Program, runProgram, startProgram } from "../harness/process.ts";
 import { request } from "../harness/raw_http.ts";
 import { marmotCommand, scriptCommand } from "../harness/runtime.ts";
 import { soakOnly } from "../harness/soak.ts";
+import { tempFolder } from "../harness/tmp.ts";
 
 const prepare = `PRAGMA journal_mode = WAL; CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT);
   CREATE TABLE post(id INTEGER PRIMARY KEY, version INTEGER, tag TEXT);
@@ -187,6 +190,14 @@ soakOnly(test)(
   "all nodes or none get the result if the node is killed at any other step",
   () => killAt("node", ["pause", "comparison", "publication", "resumption"]),
 );
+
+test("a file that the disk cannot hold three times is refused", async () => {
+  await using folder = await tempFolder();
+  using db = openDatabase(folder.file("app.db"));
+  db.exec(prepare);
+  requireWritable([db]);
+  assert.throws(() => requireWritable([db], readFreeBytes(db.path)), /Free .* more\. No database has changed/);
+});
 
 test("with plain replication, an import is checked, previewed, published and undone", async () => {
   await using cluster = await startCluster({ nodes: 2, prepare });
