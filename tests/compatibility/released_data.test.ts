@@ -70,10 +70,12 @@ for (const release of RELEASES) {
       await marmot("restore", "--to", folder.file("latest.db"));
       assert.deepEqual(queryDatabase(folder.file("latest.db"), SELECT_NOTES), latestRows);
       if (release !== VERSION_0_2) {
+        const internal = "SELECT name FROM sqlite_schema WHERE name GLOB '__marmot__*'";
+        const hasDefaultIds = RELEASES.indexOf(release) >= RELEASES.indexOf("0.8.0");
+        if (hasDefaultIds) return assert.deepEqual(queryDatabase(folder.file("latest.db"), internal), []);
         // The ID policy is the only setting in which the backup differs from a new cluster.
         const policy = "SELECT policy ->> 'all' AS automatic FROM __marmot__autoincrement";
         assert.deepEqual(queryDatabase(folder.file("latest.db"), policy), [{ automatic: 0 }]);
-        const internal = "SELECT name FROM sqlite_schema WHERE name GLOB '__marmot__*'";
         return assert.deepEqual(queryDatabase(folder.file("latest.db"), internal), [{
           name: "__marmot__autoincrement",
         }]);
