@@ -7,6 +7,7 @@ import type { SchemaHistory } from "../metadata/schema_history.ts";
 import { hasInternalTables, readMetadata } from "../catalog/internal_tables.ts";
 import { fold } from "../driver/quote.ts";
 import { readSchema, type Schema, schemaVersion, type Table } from "../catalog/introspect.ts";
+import { listLoggedTables } from "../changelog/change_log.ts";
 import { parseTriggerColumns, parseTriggerName } from "../changelog/triggers.ts";
 import { UNDO_TABLE } from "../changelog/undo_triggers.ts";
 
@@ -58,7 +59,7 @@ export function readInstalledState(db: Database): InstalledState {
     excluded: [],
     inclusions: readInclusions(db, names),
     names,
-    logs: new Set(tables.map(({ name }) => fold(name))),
+    logs: new Set(listLoggedTables(db).map(fold)),
     moved: new Set(),
     renames: new Map(),
     notes: [],
