@@ -181,13 +181,28 @@ function ignoreLateErrors(socket: Socket): void {
   socket.on("error", ignore);
 }
 
+function selectGuardedTransport(): void {
+  setTransportFactory({ factory: () => new GuardedTransport(), dnsResolveFn: nodeResolveHost });
+}
+
+/** The factory is global, and a program that runs Marmot as a library replaces it whenever it calls `connect` itself. */
+function keepGuardedTransport(connection: NatsConnectionImpl): void {
+  const protocol = connection.protocol as unknown as { prepare(): unknown };
+  const prepare = protocol.prepare.bind(protocol);
+  protocol.prepare = () => {
+    selectGuardedTransport();
+    return prepare();
+  };
+}
+
 /** Replaces `connect` from @nats-io/transport-node. */
 export async function connectTransport(
   { pingInterval = TICK_MS, ...options }: ConnectionOptions,
 ): Promise<NatsConnection> {
-  setTransportFactory({ factory: () => new GuardedTransport(), dnsResolveFn: nodeResolveHost });
+  selectGuardedTransport();
   const maxPingOut = Number.MAX_SAFE_INTEGER;
   const connection = await NatsConnectionImpl.connect({ maxPingOut, ...options }) as NatsConnectionImpl;
+  keepGuardedTransport(connection);
   watchLiveness(connection, pingInterval);
   reconnectOnProtocolErrors(connection);
   // With rare pings, a server that hangs would delay a request's timeout for minutes.

@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { writeFile } from "node:fs/promises";
 import { type AddressInfo, connect, createServer, type Socket } from "node:net";
 import { test } from "node:test";
-import { nkeys, type Server } from "@nats-io/transport-node";
+import { connect as connectPlainly, type NatsConnectionImpl, nkeys, type Server } from "@nats-io/transport-node";
 import { readNatsServerVersion } from "../../src/broker/server/find_binary.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/core/errors.ts";
 import { connectNats, preferKnownServers } from "../../src/nats/connection.ts";
@@ -409,6 +409,18 @@ test("prefers the address that worked over many unresponsive ones when reconnect
     await connection.close();
     for (const other of silent) other.close();
   }
+});
+
+test("reconnects with its own transport after the program has opened another connection", async () => {
+  await using server = await startNatsServer();
+  await using connection = await connectTransport({ servers: server.url, reconnectTimeWait: 10 }) as NatsConnectionImpl;
+  const first = connection.protocol.transport;
+  await using _other = await connectPlainly({ servers: server.url });
+  const states = connection.status()[Symbol.asyncIterator]();
+  await connection.reconnect();
+  while ((await states.next()).value?.type !== "reconnect");
+  assert.notEqual(connection.protocol.transport, first);
+  assert.equal(connection.protocol.transport.constructor, first.constructor);
 });
 
 test("alternates between known and untried addresses when reconnecting", () => {
