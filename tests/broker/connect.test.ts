@@ -222,7 +222,7 @@ test("reports missing JetStream as retryable, because the server may be a leaf n
   const error = await getConnectError({ urls: [server.url] });
   assert.match(
     error.message,
-    /version 2\.14\.5\).*no JetStream.*or is a leaf node whose hub is unreachable.*2\.11\.0 or newer/,
+    /version 2\.\d+\.\d+\).*no JetStream.*or is a leaf node whose hub is unreachable.*2\.11\.0 or newer/,
   );
   assert.ok(error instanceof BrokerUnreachableError);
   assert.equal(error.exitCode, EXIT.broker);

@@ -50,7 +50,12 @@ test("every command that reports something prints only JSON with --json", async 
   assert.equal((await json("verify")).isEqual, true);
   assert.equal((await json("join-command")).commands.length, 2);
   assert.equal((await json("clone", "--to", "clone.db")).to, "clone.db");
-  assert.deepEqual(await json("import", "clone.db", "--dry-run"), { dryRun: true, changed: {}, schemaChanges: [] });
+  assert.deepEqual(await json("import", "clone.db", "--dry-run"), {
+    dryRun: true,
+    changed: {},
+    schemaChanges: [],
+    undo: null,
+  });
   assert.deepEqual(await json("diagnose"), { file: folder.file("marmot-diagnosis.json") });
   assert.deepEqual(await json("cluster", "shrink"), { action: "shrink", state: "completed", brokers: 1 });
   const { id: invitation } = await json("invite", "--broker-addr", `127.0.0.1:${await freePort()}`);
