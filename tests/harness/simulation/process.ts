@@ -96,6 +96,7 @@ export class SimulatedProcess {
   private clockOffsetMs = 0;
   private readonly connections: Database[] = [];
   private lock: NodeLock | undefined;
+  private latestMs = -Infinity;
   /** Seeds the delays of this process's timers. */
   private readonly salt: number;
   private readonly watchers = new Set<SimulatedWatcher>();
@@ -238,7 +239,9 @@ export class SimulatedProcess {
 
   private now(): number {
     this.spend(0);
-    return this.options.node.world.time.now + this.turnWorkMs + this.clockOffsetMs;
+    // The next event can precede the end of a long turn, but a real clock never goes back.
+    const now = this.options.node.world.time.now + this.turnWorkMs + this.clockOffsetMs;
+    return this.latestMs = Math.max(this.latestMs, now);
   }
 
   /** Simulates a periodic reader. Its schedule uses no random numbers, so it does not affect what a seed draws. */
