@@ -96,6 +96,7 @@ test("the command-line reference's commands and exit codes match the help", asyn
     "doctor",
     "forget",
     "ids",
+    "import",
     "invite",
     "join-command",
     "keyless",

@@ -39,6 +39,7 @@ function query(path: string, sql: string): string {
 class Machine {
   program!: Program;
   port = 0;
+  confirmed = 0;
   readonly path: string;
 
   constructor(private readonly node: TestNode, private readonly flags: readonly string[]) {
@@ -70,8 +71,9 @@ class Machine {
     ]);
   }
 
-  write(): Promise<void> {
-    return waitUntil("a write is confirmed", async () => (await request(this.port, "POST /new", "x")).status === 303);
+  async write(): Promise<void> {
+    await waitUntil("a write is confirmed", async () => (await request(this.port, "POST /new", "x")).status === 303);
+    this.confirmed++;
   }
 
   expect(sql: string, rows: string): Promise<void> {
@@ -175,7 +177,10 @@ async function killAt(victim: "node" | "command", steps: readonly (keyof typeof 
       await machine.expect(VERSIONS, `${before + added}`);
       await machine.expect(`SELECT count(*) FROM sqlite_schema WHERE name = 'at_${step}'`, `${added}`);
     }
-    await b.expect("SELECT * FROM issue", query(a.path, "SELECT * FROM issue"));
+    // A forwarded write is confirmed before the node that received the request has applied it.
+    const readIssues = ({ path }: Machine) => query(path, "SELECT * FROM issue");
+    await a.expect(`SELECT count(*) >= ${a.confirmed + b.confirmed} FROM issue`, "1");
+    await waitUntil("both nodes have the same issues", () => Promise.resolve(readIssues(a) === readIssues(b)));
     assert.equal(existsSync(`${a.path}-marmot/original`), false);
   }
 }

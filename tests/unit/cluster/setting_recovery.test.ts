@@ -45,6 +45,7 @@ const STATE_KEYS = [
   "imports",
   "conversion",
   "main-link",
+  "maintenance",
   "messages",
   "newest-snapshots",
   "nodes",
