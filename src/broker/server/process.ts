@@ -13,7 +13,7 @@ import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
 const READY_POLL_INTERVAL_MS = 10;
 /** A slower start is reported, and reported again each time the elapsed time doubles. */
 const SLOW_START_MS = 5_000;
-/** Marmot's whole shutdown must fit in two seconds. Killing the broker loses nothing, because it syncs every write. */
+/** Marmot's shutdown should fit in two seconds. Killing the broker loses nothing, because it syncs every write. */
 const STOP_TIMEOUT_MS = 600;
 const MAX_OUTPUT_LENGTH = 8_192;
 /** How long to wait for remaining output after the process exits. */

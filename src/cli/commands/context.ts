@@ -11,8 +11,8 @@ import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { readSite, type SiteLayout, viewFrom } from "../../state/site_file.ts";
 import { createCommandLog, printError } from "./output.ts";
 
-/** The process is forced to exit if a graceful shutdown takes longer than this. */
-const STOP_TIMEOUT_MS = 2_000;
+/** The process is forced to exit if a graceful shutdown takes longer than this. Its own waits need two seconds. */
+const STOP_TIMEOUT_MS = 5_000;
 /**
  * Signals within this window count as one. A signal sent to the process group arrives twice, directly and through `deno
  * task`, faster than a person can repeat it.
