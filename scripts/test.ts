@@ -120,7 +120,8 @@ async function main(): Promise<number> {
   const selected = program === undefined
     ? await sourceJobs(files, positionals.length > 0 ? undefined : suites, forced)
     : await executableJobs(program, files.filter(canTestExecutable));
-  const allJobs = (values.executables ? await preferExecutables(selected, files) : selected)
+  const isSelected = (file: string) => positionals.length > 0 || suites.some((suite) => isInSuite(file, suite));
+  const allJobs = (values.executables ? await preferExecutables(selected, files.filter(isSelected)) : selected)
     .map((job): Job => ({ ...job, omitsSoak: isIntegrationSuite && !suites.includes("soak") }));
   const durations: RunSummary["seconds"] = JSON.parse(await readFile(DURATIONS_FILE, "utf8"));
   const estimateSeconds = ({ file }: Job) => durations[file] ?? UNRECORDED_SECONDS;
