@@ -23,3 +23,6 @@ export interface Watermark {
 
 /** Tells all nodes how far the archive reaches. Versions up to 0.7 do not write it. */
 export const WATERMARK_KEY = jsonKey<Watermark | undefined>("archive-watermark", undefined);
+
+/** Where the store keeps each cluster's watermark. */
+export const WATERMARK_DIRECTORY = "seen";

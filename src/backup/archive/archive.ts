@@ -12,10 +12,9 @@ import {
   type SegmentName,
 } from "./segment.ts";
 import { readWriter } from "../stores/writer_record.ts";
-import type { Watermark } from "../../cluster/archive_progress.ts";
+import { type Watermark, WATERMARK_DIRECTORY } from "../../cluster/archive_progress.ts";
 
 const ARCHIVE_DIRECTORY = "messages";
-const WATERMARK_DIRECTORY = "seen";
 /** Runs of this many segments at one level are merged, up to MAX_MERGED_BYTES and MAX_MERGE_LEVEL. */
 const MERGE_RUN_LENGTH = 16;
 const MAX_MERGED_BYTES = 4 * 1024 * 1024;

@@ -15,7 +15,7 @@ import {
   wakeWriter,
   type WriterRecord,
 } from "./writer_record.ts";
-import { WATERMARK_KEY } from "../../cluster/archive_progress.ts";
+import { WATERMARK_DIRECTORY, WATERMARK_KEY } from "../../cluster/archive_progress.ts";
 
 export const RENEW_INTERVAL_MS = 20_000;
 /** The interval while nothing else is written, because a versioned bucket keeps every renewal. */
@@ -61,7 +61,8 @@ export class FencedStore implements Store {
   }
 
   put: Store["put"] = (name, data, signal) => {
-    this.wroteAt = this.context.runtime.clock.now();
+    // A watermark only records that nothing has changed, up to a minute after the last change.
+    if (!name.startsWith(`${WATERMARK_DIRECTORY}/`)) this.wroteAt = this.context.runtime.clock.now();
     return this.guard(signal, () => this.inner.put(name, data, signal));
   };
   get: Store["get"] = (name, signal) => this.guard(signal, () => this.inner.get(name, signal));

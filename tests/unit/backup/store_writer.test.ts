@@ -138,6 +138,8 @@ test("an idle cluster renews its record rarely, and often again once any node wr
   };
   await countRenewals(2 * IDLE_AFTER_MS);
   assert.equal(await countRenewals(4 * IDLE_RENEW_INTERVAL_MS), 4);
+  const writeWatermark = () => peer.put(`seen/${CLUSTER}`, new Uint8Array(1), SIGNAL);
+  assert.equal(await countRenewals(IDLE_RENEW_INTERVAL_MS, writeWatermark), 1);
   assert.equal(await countRenewals(5 * RENEW_INTERVAL_MS, () => peer.put("f/a", new Uint8Array(1), SIGNAL)), 5);
 });
 
