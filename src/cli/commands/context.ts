@@ -9,6 +9,7 @@ import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { readSite, type SiteLayout, viewFrom } from "../../state/site_file.ts";
+import { wasStartedUnderLock } from "./enclosing_lock.ts";
 import { createCommandLog, printError } from "./output.ts";
 
 /** The process is forced to exit if a graceful shutdown takes longer than this. Its own waits need two seconds. */
@@ -41,7 +42,7 @@ export async function loadContext(flags: Flags): Promise<CommandContext> {
   for (const warning of effective.warnings) printError(warning);
   const log = createCommandLog(effective);
   const [runtime, { dbPath }] = [systemRuntime(log), effective.config];
-  if (dbPath !== undefined && Object.keys(process.env).some((name) => name.startsWith("__MARMOT_LOCK_"))) {
+  if (dbPath !== undefined && wasStartedUnderLock()) {
     await (await import("./locked_script.ts")).publishScriptMigration(dbPath, runtime.clock);
   }
   let signal: AbortSignal | undefined;

@@ -1,7 +1,5 @@
-/** Recognizes a command that a script runs under `marmot lock`, and publishes that script's migration first. */
-import { createHash } from "node:crypto";
+/** Publishes the migration of a script under `marmot lock` before that script's next Marmot command runs. */
 import { existsSync } from "node:fs";
-import process from "node:process";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openDatabase, transaction } from "../../sqlite/driver/connection.ts";
 import { isSchemaInstalled } from "../../sqlite/install/installed_state.ts";
@@ -10,21 +8,13 @@ import {
   readPendingMigration,
   updatePendingMigration,
 } from "../../sqlite/metadata/pending_migration.ts";
-import { findDatabase, type NodePlace } from "../../state/data_directory.ts";
+import { findDatabase } from "../../state/data_directory.ts";
 import { findAdvancingMigration } from "../../state/migration_status.ts";
 import { pollDatabase } from "../../state/position.ts";
 import { readSite, selectStarted } from "../../state/site_file.ts";
-import { sendSignal } from "../../runtime/process_tree.ts";
+import { findEnclosingLock } from "./enclosing_lock.ts";
 
 const STALL_TIMEOUT_MS = 60_000;
-
-/** Returns the environment variable that names a lock's holder, and that process if this one is its descendant. */
-export function findEnclosingLock({ folder }: NodePlace, name?: string): { variable: string; holder?: number } {
-  const digest = createHash("sha256").update(JSON.stringify([folder, name])).digest("hex").slice(0, 16);
-  const variable = `__MARMOT_LOCK_${digest}`;
-  const holder = Number(process.env[variable]);
-  return holder > 0 && sendSignal(holder, 0) ? { variable, holder } : { variable };
-}
 
 /** The node holds a migration back until its script ends, so a snapshot or a wait in that script would never end. */
 export async function publishScriptMigration(dbPath: string, clock: Clock): Promise<void> {

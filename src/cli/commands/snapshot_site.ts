@@ -9,7 +9,7 @@ import { findDatabase, isRunning, removeDatabase } from "../../state/data_direct
 import { selectStarted } from "../../state/site_file.ts";
 import { readStatusFile } from "../../state/status.ts";
 import { type CommandContext, openStore } from "./context.ts";
-import { findEnclosingLock } from "./locked_script.ts";
+import { findEnclosingLock } from "./enclosing_lock.ts";
 import type { Report } from "./output.ts";
 import { describeOmissions, formatSnapshotSizes } from "./snapshots.ts";
 import { connectIfRunning, requireStoreWriter } from "./store_writer.ts";

@@ -7,7 +7,7 @@ import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
 import type { CommandContext } from "../commands/context.ts";
-import { findEnclosingLock } from "../commands/locked_script.ts";
+import { findEnclosingLock } from "../commands/enclosing_lock.ts";
 import { releaseWithProgress, watchRenames } from "./lock_migration.ts";
 import { acquireWithLease, stopWhenWanted } from "./lock_worker.ts";
 import type { Report } from "../commands/output.ts";

@@ -25,6 +25,7 @@ import { journalMode, readDatabaseSize } from "../../sqlite/driver/pragmas.ts";
 import { mayCopyMigrations } from "../../sqlite/metadata/pending_migration.ts";
 import { findDatabase, type NodePlace, removeDatabase, toCommandError } from "../../state/data_directory.ts";
 import { listStartedAuxiliaries } from "../../state/site_file.ts";
+import { wasStartedUnderLock } from "../commands/enclosing_lock.ts";
 import type { Application } from "./application.ts";
 import { releaseWithProgress } from "./lock_migration.ts";
 
@@ -120,7 +121,7 @@ export async function whilePaused<T>(
   write: (lost: AbortSignal) => Promise<T>,
 ): Promise<T> {
   const { clock, log } = runtime;
-  if (Object.keys(process.env).some((name) => name.startsWith("__MARMOT_LOCK_"))) {
+  if (wasStartedUnderLock()) {
     throw refuse(
       place.dbPath,
       "pausing the site would stop or await the `marmot lock` around this command. Remove that one",
