@@ -132,7 +132,8 @@ class Session {
   private lastId = 0;
   private readonly calls = new Map<number, PromiseWithResolvers<unknown>>();
   private readonly holds = new Map<number, AbortController>();
-  private readonly workers = new Map<number, AbortController>();
+  /** For each lasting hold, the signal with which the node asks its program to stop. */
+  private readonly stopRequests = new Map<number, AbortController>();
   private ended: NodeAbsentError | undefined;
 
   constructor(readonly connection: Connection, private readonly clock: Clock) {}
@@ -144,7 +145,7 @@ class Session {
         this.node = message;
         onBehind(message.cluster);
       } else if ("mail" in message) onMail(message);
-      else if ("wanted" in message) this.workers.get(message.wanted)?.abort(message.use);
+      else if ("wanted" in message) this.stopRequests.get(message.wanted)?.abort(message.use);
       else if ("lost" in message) this.holds.get(message.lost)?.abort(toError(message.failure));
       else if ("failure" in message) this.calls.get(message.id)?.reject(toError(message.failure));
       else this.calls.get(message.id)?.resolve(message.result);
@@ -180,10 +181,10 @@ class Session {
     const hold = ++this.lastId;
     const lost = new AbortController();
     this.holds.set(hold, lost);
-    if (isLasting(claim)) this.workers.set(hold, new AbortController());
+    if (isLasting(claim)) this.stopRequests.set(hold, new AbortController());
     const { commits } = await this.call("acquire", claim, signal, hold).catch((error) => {
       this.holds.delete(hold);
-      this.workers.delete(hold);
+      this.stopRequests.delete(hold);
       throw error;
     });
     // Requests and commands need no deadline: they promise only that their writes are fenced, not that they run alone.
@@ -192,11 +193,11 @@ class Session {
     return {
       commits,
       lost: lost.signal,
-      wanted: this.workers.get(hold)?.signal,
+      wanted: this.stopRequests.get(hold)?.signal,
       confirm: (signal) => this.call("confirm", { hold }, signal).catch(explain),
       release: (signal) => {
         watch?.abort();
-        this.workers.delete(hold);
+        this.stopRequests.delete(hold);
         return this.call("release", { hold }, signal).catch(explain).finally(() => this.holds.delete(hold));
       },
     };

@@ -33,9 +33,11 @@ export type Claim =
   | { readonly use: "worker"; readonly name: string }
   | { readonly use: "named"; readonly name: string };
 
-/** Returns true for the claims of programs that run indefinitely, and can be told to stop. */
+/** The uses of programs that run indefinitely, and can be told to stop. */
+export const LASTING_USES: readonly Claim["use"][] = ["worker", "named", "exclusive"];
+
 export function isLasting({ use }: Claim): boolean {
-  return use !== "request" && use !== "command";
+  return LASTING_USES.includes(use);
 }
 
 /** The steps of a maintenance. If the connection ends before the last one, the node abandons it. */

@@ -20,6 +20,7 @@ import {
   type ClientMessage,
   type Failure,
   isLasting,
+  LASTING_USES,
   type MaintenanceStep,
   type Progress,
   receive,
@@ -112,7 +113,7 @@ export class ChannelServer {
   async pause(): Promise<void> {
     this.holds.isPaused = true;
     for (const client of this.clients) client.stopLasting();
-    await this.holds.waitForLasting(AbortSignal.timeout(PAUSE_TIMEOUT_MS));
+    await this.holds.waitUntilEnded(LASTING_USES, AbortSignal.timeout(PAUSE_TIMEOUT_MS));
   }
 
   resume(): void {
@@ -128,7 +129,7 @@ export class ChannelServer {
   /** Lets running requests and workers finish until the signal is aborted. Their holds, and all other ones, are then lost. */
   async close(signal: AbortSignal): Promise<void> {
     this.stopAdmitting();
-    await this.holds.waitForRequests(signal);
+    await this.holds.waitUntilEnded(["request", "worker"], signal);
     this.unsubscribe();
     this.services.onClose?.();
     this.listener.close();
@@ -159,15 +160,8 @@ class Holds {
     this.ended.ring();
   }
 
-  async waitForLasting(signal: AbortSignal): Promise<void> {
-    const { counts } = this;
-    while (counts.named + counts.worker + counts.exclusive > 0 && !signal.aborted) {
-      await this.ended.nextUnlessAborted(signal);
-    }
-  }
-
-  async waitForRequests(signal: AbortSignal): Promise<void> {
-    while (this.counts.request + this.counts.worker > 0 && !signal.aborted) await this.ended.nextUnlessAborted(signal);
+  async waitUntilEnded(uses: readonly Claim["use"][], signal: AbortSignal): Promise<void> {
+    while (uses.some((use) => this.counts[use] > 0) && !signal.aborted) await this.ended.nextUnlessAborted(signal);
   }
 }
 
