@@ -210,7 +210,8 @@ export class Resync {
         return true;
       }
       this.blocked.raise(this.blockedReason);
-      if (this.mustRewind(replication)) {
+      // A node that only has an unconfirmed migration reconnects like any other, so that it reports its stopped shards.
+      if (replication.lease.isRewinding && this.mustRewind(replication)) {
         await clock.sleep(Math.min(retryDelayMs, REWIND_RETRY_DELAY_MS * ++failedRewinds), this.options.signal);
         continue;
       }
