@@ -13,6 +13,7 @@ const MERGING_BY_SEED: readonly Merging[] = ["row", "row", "column", "column", "
 const SWITCH_WEIGHT = 8;
 const OP_DELETE = 3;
 const OP_MERGED_UPDATE = 4;
+const OP_WITHDRAWN_PATCH = 6;
 
 export function chooseMerging(seed: number): Merging {
   return MERGING_BY_SEED[seed % MERGING_BY_SEED.length]!;
@@ -68,6 +69,8 @@ export interface LoggedRow {
 export function classifyLogged(table: TableSpec, row: LoggedRow): Pick<Entry, "op" | "patch" | "changed" | "before"> {
   const { op, values, before, isRaised } = row;
   if (op <= OP_DELETE) return { op };
+  // A migration's correction can be withdrawn before the checks have seen it.
+  if (op === OP_WITHDRAWN_PATCH) return { op: 2, patch: new Map() };
   if (op !== OP_MERGED_UPDATE || before === undefined) return { op: 2 };
   const changed = table.columns.filter((_, index) => values[index] !== before[index]);
   const isWhole = changed.some((column) => table.key.includes(column) || isUniqueColumn(table, column)) ||
