@@ -155,6 +155,23 @@ test("a receiver's pending writes are kept if they fit, and are otherwise logged
   assert.deepEqual(await listSkipped(b), ["coupon", "device", "price", "price"]);
 });
 
+test("a receiver's pending row does not displace a migration's row with the same computed UNIQUE value", async () => {
+  await using cluster = await startMigratingCluster(`${SHOP};
+    CREATE TABLE account(id INTEGER PRIMARY KEY, name); CREATE UNIQUE INDEX account_name ON account(lower(name));
+    CREATE TABLE tag(id INTEGER PRIMARY KEY, name, slug AS (lower(name)) UNIQUE)`);
+  const { nodes: [a, b] } = cluster;
+  const insert = (row: string) => `INSERT INTO account VALUES (${row}); INSERT INTO tag VALUES (${row})`;
+  await b.stop();
+  b.app.exec(insert("1, 'Admin'"));
+  await cluster.migrate(a, `${TO_CENTS}; ${insert("2, 'admin'")}`);
+  await b.start();
+  await cluster.assertEqual();
+  // The pending rows may not have been published yet. A later write is confirmed only after them.
+  await cluster.migrate(b, "INSERT INTO coupon VALUES ('SALE')");
+  await cluster.assertEqual();
+  assert.deepEqual(await listSkipped(b), ["account", "tag"]);
+});
+
 test("a node that has missed an expired migration resyncs with the schema and keeps its own write", async () => {
   await using cluster = await startMigratingCluster(SHOP);
   const { nodes: [a, b], plain } = cluster;

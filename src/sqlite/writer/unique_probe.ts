@@ -49,7 +49,7 @@ export class UniqueProbe {
   constructor(
     private readonly db: Database,
     private readonly table: Table,
-    policy: TriggerPolicy,
+    policy: Pick<TriggerPolicy, "withStubs">,
     private readonly encoding: TextEncoding,
   ) {
     this.name = `temp.${id(`marmot_twin_${table.name}`)}`;
