@@ -41,6 +41,10 @@ class Nodes implements AsyncDisposable {
     for (const machine of machines) await machine.changeAddress(`10.77.0.${100 + this.#moves++}`);
   }
 
+  async waitUntilKnown(moved: Machine, to: Machine): Promise<void> {
+    await this.#programs.get(to)!.waitFor(new RegExp(`has new addresses .*${moved.address}:`));
+  }
+
   /** Writes a row on each machine and waits until each has all rows. */
   async expectReplication(description: string, machines = this.machines): Promise<void> {
     for (const machine of machines) machine.query(`INSERT INTO notes VALUES ('${this.#rows++}')`);
@@ -71,6 +75,8 @@ testOnMachines("two nodes without names reconnect after either one moves", 2, as
   await nodes.expectReplication("the member finds the running seed");
   await nodes.move(member);
   await nodes.expectReplication("the member reconnects from its new address");
+  // The member announces its address separately. Until then, another move would leave no working address.
+  await nodes.waitUntilKnown(member, seed);
   await nodes.stop(seed, member);
   await nodes.move(seed);
   await Promise.all(all.map((machine) => nodes.start(machine)));
