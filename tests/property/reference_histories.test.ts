@@ -66,6 +66,9 @@ class Application {
    * The expected rows of `granted` by mark: the natural key of the referenced permission and the last value written.
    */
   readonly granted = new Map<string, readonly [permission: string, said: number]>();
+  /** The rows that were deleted after a rebuild, before the table had triggers again. */
+  readonly deletedInGap = new Map<string, readonly [permission: string, said: number]>();
+  hasRebuilt = false;
   private lastValue = 0;
 
   constructor(
@@ -84,6 +87,7 @@ class Application {
 
   /** Rebuilds the table as a migration does, which causes a capture gap while references are being repaired. */
   rebuild(): void {
+    this.hasRebuilt = true;
     const [sql] = this.member.rows("SELECT sql FROM sqlite_schema WHERE name = 'granted'").flat();
     this.member.run(`PRAGMA foreign_keys = OFF; ${String(sql).replace(/"?granted"?/, "made")};
       INSERT INTO made SELECT * FROM granted; DROP TABLE granted; ALTER TABLE made RENAME TO granted;
@@ -96,6 +100,8 @@ class Application {
     const mark = random.pick([...granted.keys()]);
     if (random.below(12) === 0) {
       member.run(`DELETE FROM granted WHERE mark = '${mark}'`);
+      const triggers = member.rows("SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 'granted'");
+      if (triggers.length === 0) this.deletedInGap.set(mark, granted.get(mark)!);
       granted.delete(mark);
     } else {
       member.run(`UPDATE granted SET said = ${++this.lastValue} WHERE mark = '${mark}'`);
@@ -177,6 +183,13 @@ async function checkHistory(seed: number, shape: Shape): Promise<void> {
     for (let round = 0; round < 6; round++) await converge(members.map(({ node }) => node), streams);
     const granted = `SELECT mark, (${shape.parentNameSql}), said FROM granted ORDER BY mark`;
     const all = applications.flatMap((application) => [...application.granted]);
+    // If two nodes have a gap, an uncaptured delete on one looks like an uncaptured insert on the other, which is kept.
+    if (applications.filter(({ hasRebuilt }) => hasRebuilt).length > 1) {
+      const present = members[0]!.rows("SELECT mark FROM granted").flat();
+      all.push(
+        ...applications.flatMap(({ deletedInGap }) => [...deletedInGap]).filter(([mark]) => present.includes(mark)),
+      );
+    }
     const written = all.map(([mark, rest]) => [mark, ...rest]).sort(([a], [b]) => a! < b! ? -1 : 1);
     for (const member of members) {
       assert.deepEqual(member.rows("SELECT * FROM pragma_foreign_key_check"), []);
