@@ -244,11 +244,14 @@ const CPU_BOUND: Names = ["property/"];
 /** These tests run many processes, which need spare CPU time to start. They mostly wait for timeouts and elections. */
 const MANY_PROCESSES: Names = ["cluster/"];
 
-/**
- * These count transactions that start between Marmot's last check for readers and its commit. That interval grows whenever
- * another test preempts the process, so they run alone.
- */
-const RUNS_ALONE: Names = ["e2e/deferred", "applications/django_deferred"];
+const RUNS_ALONE: Names = [
+  // These count transactions that start between Marmot's last check for readers and its commit. That interval grows
+  // whenever another test preempts the process.
+  "e2e/deferred",
+  "applications/django_deferred",
+  // This needs the broker's default port to stay in use, and the nodes of other tests take and release that port.
+  "broker/server_start",
+];
 
 /** Every name above, so that a test can detect names that no longer exist. */
 export const LISTED_NAMES: Names = [

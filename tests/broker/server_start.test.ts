@@ -15,7 +15,7 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const DEFAULT_PORT = 4222;
 
-/** Listens on a port, unless it is already in use. */
+/** Listens on a port, unless it is already in use. This file runs alone, so no other test can release the port. */
 async function occupy(port: number): Promise<AsyncDisposable> {
   const server: Server = createServer();
   await new Promise<void>((resolve) => {
@@ -103,7 +103,7 @@ test("restricts the data directory to its owner, and keeps secrets out of argume
 
 test("keeps its credentials, name, port and messages across restarts", async () => {
   await using folder = await tempFolder();
-  // Avoid the default port, which another test could take between the two starts.
+  // The default port would be the same at both starts even if it were not stored.
   await using _ = await occupy(DEFAULT_PORT);
   const options = { folder: folder.file("my.db-marmot") };
   const starts: string[] = [];
