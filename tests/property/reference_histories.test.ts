@@ -5,6 +5,7 @@
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { readGaps } from "../../src/sqlite/metadata/capture_gaps.ts";
 import { converge, settle } from "../harness/core_node.ts";
 import { CoreMember } from "../harness/core_pair.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
@@ -67,8 +68,9 @@ class Application {
    */
   readonly granted = new Map<string, readonly [permission: string, said: number]>();
   /** The rows that were deleted after a rebuild, before the table had triggers again. */
-  readonly deletedInGap = new Map<string, readonly [permission: string, said: number]>();
-  hasRebuilt = false;
+  private readonly deletedInGap = new Map<string, readonly [permission: string, said: number]>();
+  /** The rows of `deletedInGap` whose gap overlapped a gap of another node. */
+  readonly mayReturn = new Map<string, readonly [permission: string, said: number]>();
   private lastValue = 0;
 
   constructor(
@@ -87,11 +89,26 @@ class Application {
 
   /** Rebuilds the table as a migration does, which causes a capture gap while references are being repaired. */
   rebuild(): void {
-    this.hasRebuilt = true;
     const [sql] = this.member.rows("SELECT sql FROM sqlite_schema WHERE name = 'granted'").flat();
     this.member.run(`PRAGMA foreign_keys = OFF; ${String(sql).replace(/"?granted"?/, "made")};
       INSERT INTO made SELECT * FROM granted; DROP TABLE granted; ALTER TABLE made RENAME TO granted;
       PRAGMA foreign_keys = ON`);
+  }
+
+  private hasTriggers(): boolean {
+    return this.member.rows("SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 'granted'").length > 0;
+  }
+
+  private hasGap(): boolean {
+    return !this.hasTriggers() || readGaps(this.member.node.db).length > 0;
+  }
+
+  /** If two nodes have a gap, an uncaptured delete on one looks like an uncaptured insert on the other, which is kept. */
+  trackOverlap(applications: readonly Application[]): void {
+    if (this.deletedInGap.size === 0) return;
+    if (!this.hasGap()) return this.deletedInGap.clear();
+    if (!applications.some((other) => other !== this && other.hasGap())) return;
+    for (const [mark, row] of this.deletedInGap) this.mayReturn.set(mark, row);
   }
 
   /** Updates or deletes one of this node's rows. The row may reference a parent that any node inserted. */
@@ -100,8 +117,7 @@ class Application {
     const mark = random.pick([...granted.keys()]);
     if (random.below(12) === 0) {
       member.run(`DELETE FROM granted WHERE mark = '${mark}'`);
-      const triggers = member.rows("SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 'granted'");
-      if (triggers.length === 0) this.deletedInGap.set(mark, granted.get(mark)!);
+      if (!this.hasTriggers()) this.deletedInGap.set(mark, granted.get(mark)!);
       granted.delete(mark);
     } else {
       member.run(`UPDATE granted SET said = ${++this.lastValue} WHERE mark = '${mark}'`);
@@ -177,19 +193,15 @@ async function checkHistory(seed: number, shape: Shape): Promise<void> {
       const isOffline = time % (applications.length + 1) === applications.indexOf(application);
       if (random.below(3) === 0) application.step(time);
       else if (!isOffline) await runRandomNodeStep(application);
+      for (const each of applications) each.trackOverlap(applications);
     }
     // Converge several times, because control messages are published after the changes that they refer to.
     const members = applications.map(({ member }) => member);
     for (let round = 0; round < 6; round++) await converge(members.map(({ node }) => node), streams);
     const granted = `SELECT mark, (${shape.parentNameSql}), said FROM granted ORDER BY mark`;
     const all = applications.flatMap((application) => [...application.granted]);
-    // If two nodes have a gap, an uncaptured delete on one looks like an uncaptured insert on the other, which is kept.
-    if (applications.filter(({ hasRebuilt }) => hasRebuilt).length > 1) {
-      const present = members[0]!.rows("SELECT mark FROM granted").flat();
-      all.push(
-        ...applications.flatMap(({ deletedInGap }) => [...deletedInGap]).filter(([mark]) => present.includes(mark)),
-      );
-    }
+    const present = members[0]!.rows("SELECT mark FROM granted").flat();
+    all.push(...applications.flatMap(({ mayReturn }) => [...mayReturn]).filter(([mark]) => present.includes(mark)));
     const written = all.map(([mark, rest]) => [mark, ...rest]).sort(([a], [b]) => a! < b! ? -1 : 1);
     for (const member of members) {
       assert.deepEqual(member.rows("SELECT * FROM pragma_foreign_key_check"), []);
