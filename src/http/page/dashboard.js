@@ -23,7 +23,7 @@ const CONFLICT_DESCRIPTIONS = {
   "update/update": "Two nodes updated the same row.",
   "update/delete": "One node updated the row and another deleted it.",
   "displaced": "Another row has the same UNIQUE value.",
-  "skipped": "A node whose table has another key skipped the change.",
+  "skipped": "The change did not fit a migrated table and was skipped.",
   "rewound": "An unconfirmed write was undone when its node lost the write lease.",
 };
 /** Worst first. @type {Record<ShownNode["health"], [text: string, className: string]>} */

@@ -23,7 +23,7 @@ const KIND_DESCRIPTIONS: Readonly<Record<ConflictKind, string>> = {
   "update/update": "two nodes updated the same row",
   "update/delete": "one node updated the row and another deleted it",
   "displaced": "another row has the same UNIQUE value; one row was deleted",
-  "skipped": "a node whose table has another key skipped the change; it may be lost",
+  "skipped": "the change did not fit a migrated table and was skipped; it may be lost",
   "rewound": "the write was not confirmed when its node lost the write lease, and was undone",
 };
 
