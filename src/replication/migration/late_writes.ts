@@ -2,13 +2,13 @@
  * Handles the writes that a migration has not seen: the changes that its origin had missed, and a receiver's pending
  * entries. Each is kept if it fits the migrated table, and otherwise goes to the conflict log.
  */
-import type { Table } from "../../sqlite/catalog/introspect.ts";
 import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
-import { type ChangeLog, type ClassifiedEntry, deleteEntriesThrough } from "../../sqlite/changelog/change_log.ts";
+import { type ClassifiedEntry, deleteEntriesThrough } from "../../sqlite/changelog/change_log.ts";
+import { findDisplacedKeys } from "../../sqlite/changelog/displaced_keys.ts";
 import { ChangeLogMigrator } from "../../sqlite/changelog/log_migration.ts";
 import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
-import { OP_WITHDRAWN, OP_WITHDRAWN_PATCH } from "../../sqlite/changelog/update_classifier.ts";
-import { fold, id } from "../../sqlite/driver/quote.ts";
+import { OP_WITHDRAWN } from "../../sqlite/changelog/update_classifier.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
 import { fitChange, type NamedChange, type NamedValue } from "../../sqlite/image/fit_change.ts";
 import { LocalEffects, refillVirtualTables } from "../../sqlite/image/local_effects.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
@@ -16,7 +16,6 @@ import { readPositions } from "../../sqlite/metadata/cursors.ts";
 import { ParkedChangeStore } from "../../sqlite/metadata/parked_changes.ts";
 import { markReplaced } from "../../sqlite/metadata/pending_migration.ts";
 import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
-import { UniqueProbe } from "../../sqlite/writer/unique_probe.ts";
 import {
   type Change,
   isIdenticalValue,
@@ -95,29 +94,11 @@ export class LateWrites {
       const hasValues = row && listWritten(entry).every((index) => isIdenticalValue(row[index]!, entry.values[index]!));
       if (entry.op === OP_DELETE ? row !== undefined : !hasValues) this.rejectEntry(log.shape, entry);
     }
-    const displaced = this.findDisplacedKeys(table, log).filter((key) =>
+    const displaced = findDisplacedKeys(db, table, table.uniques, installed.schema.encoding).filter((key) =>
       !newest.has(serializeKey(key, table.collations))
     );
     new ChangeLogMigrator(db).recaptureStaleRows(table, 0);
     recaptureRows(db, table, displaced, installed.schema.encoding);
-  }
-
-  /**
-   * Returns the keys of the rows that the entries will displace on other nodes, if a UNIQUE constraint has an expression
-   * or a generated column. `recaptureStaleRows` compares only stored columns.
-   */
-  private findDisplacedKeys(table: Table, log: ChangeLog): SqlValue[][] {
-    const stored = new Set(table.columns.map(id));
-    if (table.uniques.every(({ terms }) => terms.every(({ sql }) => stored.has(sql)))) return [];
-    // A stub would stay on the job's connection, and give wrong values to the tables that it writes next.
-    const policy = { withStubs: <T>(compile: () => T) => compile() };
-    const probe = new UniqueProbe(this.context.db, table, policy, this.installed.schema.encoding);
-    const keys = new Map<string, SqlValue[]>();
-    for (const { op, values } of log.readEntries(0, log.highest())) {
-      if (op === OP_DELETE || op === OP_WITHDRAWN_PATCH) continue;
-      for (const { key } of probe.findConflicts(values)) keys.set(serializeKey(key, table.collations), key);
-    }
-    return [...keys.values()];
   }
 
   /** Applies all parked changes, whose tables must then be copied. */

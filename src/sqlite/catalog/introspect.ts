@@ -419,7 +419,7 @@ const DEFAULT_KEYWORDS = /^(NULL|TRUE|FALSE|CURRENT_TIME|CURRENT_DATE|CURRENT_TI
  * Returns a predicate that tests whether a UNIQUE value depends on a column, directly or through an expression.
  * Expressions are searched by substring, so the predicate can return false positives.
  */
-function createUniqueColumnTest(
+export function createUniqueColumnTest(
   uniques: readonly UniqueConstraint[],
   stored: ReadonlySet<string>,
   sql: string,

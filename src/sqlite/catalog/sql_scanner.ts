@@ -69,6 +69,23 @@ export function parseGeneratedExpressions(sql: string): string[] {
   return found;
 }
 
+/** Replaces the condition of each CHECK constraint in a CREATE TABLE statement with one that is always true. */
+export function disableChecks(sql: string): string {
+  const wordOrSymbol = /[\w$\P{ASCII}]+|./suy;
+  let result = "";
+  for (let i = 0; i < sql.length;) {
+    wordOrSymbol.lastIndex = i;
+    const token = sql.slice(i, skipQuoted(sql, i)) || wordOrSymbol.exec(sql)![0];
+    result += token;
+    i += token.length;
+    if (fold(token) !== "check") continue;
+    const open = findTopLevel(sql, i, (char) => char === "(");
+    result += " (1)";
+    i = findTopLevel(sql, open + 1, (char) => char === ")") + 1;
+  }
+  return result;
+}
+
 /** Replaces each comment with a space. A trailing comment would otherwise swallow any SQL that is appended. */
 export function stripComments(sql: string): string {
   let plain = "";

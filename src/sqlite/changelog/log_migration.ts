@@ -4,7 +4,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { renameAll } from "../catalog/renames.ts";
 import { isStatementRejected } from "../driver/connection.ts";
 import { fold, id, knownCollate } from "../driver/quote.ts";
-import { constraintName, type Table } from "../catalog/introspect.ts";
+import type { Table, UniqueConstraint } from "../catalog/introspect.ts";
 import { DROPPED_COLUMN_MARKER } from "./column_fallback.ts";
 import { IS_ENTRY, logName, valueColumn } from "./triggers.ts";
 import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
@@ -22,6 +22,26 @@ const TEMP_COPY_TABLE = "marmot_log_copy";
 /** Returns SQL for a key column of the row aliased `t`, with the primary key's collation. */
 function keyColumnSql({ key, collations }: Table, column: string): string {
   return `t.${id(column)}${knownCollate(collations[key.indexOf(column)] ?? "BINARY")}`;
+}
+
+/** Returns a query for the row of the entry aliased `e`. */
+function selectRowSql(table: Table): string {
+  const sameKey = table.key.map((column) => `${keyColumnSql(table, column)} IS e.${id(valueColumn(column))}`);
+  return `SELECT 1 FROM main.${id(table.name)} AS t WHERE ${sameKey.join(" AND ")}`;
+}
+
+/** Returns an SQL condition that is true if the entry aliased `e` and its row have identical values in `columns`. */
+export function matchesRowSql(table: Table, columns: readonly string[] = table.columns): string {
+  // A column's collation or affinity can make different values compare as equal.
+  const exact = (value: string) => [`${value} COLLATE BINARY`, `typeof(${value})`];
+  const currentValues = columns.flatMap((column) => exact(`t.${id(column)}`)).join(", ");
+  const loggedValues = columns.flatMap((column) => exact(`e.${id(valueColumn(column))}`)).join(", ");
+  return `EXISTS (${selectRowSql(table)} AND (${currentValues}) IS (${loggedValues}))`;
+}
+
+/** Returns true if a constraint covers every row and consists of columns that entries contain. */
+export function isPlainConstraint({ columns }: Table, { terms, where }: UniqueConstraint): boolean {
+  return where === null && terms.every(({ sql }) => columns.some((column) => id(column) === sql));
 }
 
 /**
@@ -223,20 +243,14 @@ export class ChangeLogMigrator {
   /**
    * Logs rows again that older entries would displace under a newly added UNIQUE constraint. Entries are published with
    * the current constraints, so on other nodes they would delete rows with which they legitimately coexisted here.
-   *
-   * Expression indexes and partial indexes are skipped because they may call application-defined functions.
-   * @param previousConstraints The constraints in effect when the entries were logged, as returned by `constraintName`.
+   * @param added The new constraints. Those that are not plain are left to `findDisplacedKeys`.
    */
-  recaptureDisplacedRows(table: Table, previousConstraints: readonly string[]): void {
-    if (!this.needsValues) return;
-    const stored = new Set(table.columns.map(id));
+  recaptureDisplacedRows(table: Table, added: readonly UniqueConstraint[]): void {
     // Without COLLATE BINARY, DISTINCT would need the columns' collations, which may be application-defined.
     const values = table.columns.map((column) => `${rowValueSql(column)} COLLATE BINARY`).join(", ");
     const names = table.columns.map((column) => id(valueColumn(column))).join(", ");
     const sameRow = table.key.map((key) => `${keyColumnSql(table, key)} IS e.${id(valueColumn(key))}`).join(" AND ");
-    for (const unique of table.uniques) {
-      const isPlain = unique.where === null && unique.terms.every(({ sql }) => stored.has(sql));
-      if (!isPlain || previousConstraints.includes(constraintName(unique))) continue;
+    for (const unique of added.filter((unique) => isPlainConstraint(table, unique))) {
       const columns = table.columns.filter((column) => unique.terms.some(({ sql }) => sql === id(column)));
       const findCollation = (column: string) => unique.terms.find(({ sql }) => sql === id(column))!.collation;
       const sameValue = columns.map((column) =>
@@ -257,16 +271,8 @@ export class ChangeLogMigrator {
     const log = id(logName(table.name));
     const keys = table.key.map((column) => id(valueColumn(column))).join(", ");
     const last = `SELECT max(seq) FROM ${log} WHERE ${IS_ENTRY} AND seq > ${since} GROUP BY ${keys}`;
-    const sameKey = table.key.map((column) => `${keyColumnSql(table, column)} IS e.${id(valueColumn(column))}`).join(
-      " AND ",
-    );
-    const row = `SELECT 1 FROM main.${id(table.name)} AS t WHERE ${sameKey}`;
-    // A column's collation or affinity can make different values compare as equal.
-    const exact = (value: string) => [`${value} COLLATE BINARY`, `typeof(${value})`];
-    const currentValues = table.columns.flatMap((column) => exact(`t.${id(column)}`)).join(", ");
-    const loggedValues = table.columns.flatMap((column) => exact(`e.${id(valueColumn(column))}`)).join(", ");
     return `seq IN (${last}) AND ` +
-      `CASE op WHEN ${OP_DELETE} THEN EXISTS (${row}) ELSE NOT EXISTS (${row} AND (${currentValues}) IS (${loggedValues})) END`;
+      `CASE op WHEN ${OP_DELETE} THEN EXISTS (${selectRowSql(table)}) ELSE NOT ${matchesRowSql(table)} END`;
   }
 
   /**

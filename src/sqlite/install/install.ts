@@ -37,6 +37,8 @@ import {
 } from "../metadata/pending_migration.ts";
 import { FIRST_INSTALL_KEY, type InstalledState, type InstallNote, isPartlyInstalled } from "./installed_state.ts";
 import { ChangeLogMigrator, type ColumnRename, findRecreatedColumns } from "../changelog/log_migration.ts";
+import { findDisplacedKeys } from "../changelog/displaced_keys.ts";
+import { recaptureRows } from "../changelog/recapture_rows.ts";
 import { type KnownTable, SchemaHistory } from "../metadata/schema_history.ts";
 import {
   createInternalTables,
@@ -54,6 +56,7 @@ import { recordRenames } from "../ddl/stable_ids.ts";
 import type { MigrationPlan } from "../ddl/migration_planner.ts";
 import { detectRenamedColumns, updateSample } from "../metadata/row_samples.ts";
 import {
+  constraintName,
   PREFIX,
   readSchema,
   type Schema,
@@ -560,9 +563,7 @@ class Installation {
       this.addNote("triggersReordered", table.name, "an application trigger was created after the capture triggers");
     }
     const previousFingerprint = known?.shape?.fingerprint ?? table.fingerprint;
-    if (hasLog && previousFingerprint !== table.fingerprint) {
-      this.logs.recaptureDisplacedRows(table, this.names.getUniqueConstraints(table.name, previousFingerprint) ?? []);
-    }
+    if (hasLog && previousFingerprint !== table.fingerprint) this.recaptureDisplacedRows(table, previousFingerprint);
     const hadNoTriggers = captureTriggers.length === 0 && !this.previousNames.has(fold(table.name)) &&
       rebuilt === undefined;
     // A table that reuses the name of a renamed or dropped table is a different table.
@@ -584,6 +585,16 @@ class Installation {
     updateSample(this.db, table, this.schema.encoding);
     if (backfilledThrough !== undefined) this.names.recordBackfill(table.name, added, backfilledThrough);
     if (!isFirstInstall) this.markInitialEntries(table.name, isNew && hadNoTriggers, added, since);
+  }
+
+  /** Logs the rows again that pending entries would displace under the UNIQUE constraints that the table has gained. */
+  private recaptureDisplacedRows(table: Table, previousFingerprint: string): void {
+    if (this.request.migrations === "copied") return;
+    const previous = this.names.getUniqueConstraints(table.name, previousFingerprint) ?? [];
+    const added = table.uniques.filter((unique) => !previous.includes(constraintName(unique)));
+    const displaced = findDisplacedKeys(this.db, table, added, this.schema.encoding);
+    this.logs.recaptureDisplacedRows(table, added);
+    recaptureRows(this.db, table, displaced, this.schema.encoding);
   }
 
   /** Every node publishes its rows of such a table, which merges them. The operator decides for any other exclusion. */

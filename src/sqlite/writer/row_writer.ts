@@ -10,7 +10,7 @@ import { id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { RowRejectedError } from "./row_rejection.ts";
 import type { TriggerPolicy } from "./trigger_policy.ts";
-import { buildFillValues, UniqueProbe } from "./unique_probe.ts";
+import { buildFillValues, UniqueProbe } from "../catalog/unique_probe.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 
 /** The limit of the per-table statement cache. Real combinations of operation and value types stay far below it. */

@@ -3,11 +3,10 @@ import type { SqlValue } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
 import { isStatementRejected } from "../driver/connection.ts";
-import { findTopLevel } from "../catalog/sql_scanner.ts";
-import { COLUMNS_TABLE } from "../catalog/internal_tables.ts";
+import { findTopLevel } from "./sql_scanner.ts";
+import { COLUMNS_TABLE } from "./internal_tables.ts";
 import { fold, id } from "../driver/quote.ts";
-import type { Table } from "../catalog/introspect.ts";
-import type { TriggerPolicy } from "./trigger_policy.ts";
+import type { Table } from "./introspect.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 
@@ -49,7 +48,7 @@ export class UniqueProbe {
   constructor(
     private readonly db: Database,
     private readonly table: Table,
-    policy: Pick<TriggerPolicy, "withStubs">,
+    policy: { withStubs<T>(compile: () => T): T },
     private readonly encoding: TextEncoding,
   ) {
     this.name = `temp.${id(`marmot_twin_${table.name}`)}`;
