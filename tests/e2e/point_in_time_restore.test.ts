@@ -14,7 +14,9 @@ const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args]);
 
 const listSegments = (store: string): string[] => {
   const [cluster] = readdirSync(join(store, "messages"));
-  return readdirSync(join(store, "messages", cluster!)).map((name) => join(store, "messages", cluster!, name)).sort();
+  // The store creates the two directories one after the other.
+  if (cluster === undefined) return [];
+  return readdirSync(join(store, "messages", cluster)).map((name) => join(store, "messages", cluster, name)).sort();
 };
 
 /** Waits until all changes so far are archived. */
