@@ -54,7 +54,7 @@ test("keeps a configured limit, even on nodes that do not have the setting", asy
   assert.deepEqual([await configured.fit(10), await node.fit(10), await node.fit(100_000)], [100, 100, 100]);
 });
 
-test("derives the limit from the smallest disk among the brokers that store a stream", async () => {
+soakOnly(test)("derives the limit from the smallest disk among the brokers that store a stream", async () => {
   await using brokers = await ThreeBrokers.start({
     pollIntervalMs: 3_600_000,
     rebalanceAfterMs: 3_600_000,

@@ -25,6 +25,7 @@ import { createFileTables } from "../../src/sqlite/files/file_tables.ts";
 import { BLOCK_BYTES, BlockStore, digestOf } from "../../src/state/block_store.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const { signal } = new AbortController();
@@ -210,31 +211,34 @@ testPair("a request waits for its own large file, but not for that of a concurre
   assert.deepEqual([storedFirst, listStored()], [["uploads/export"], ["uploads/export", "uploads/video"]]);
 });
 
-testPair("a request leaves a concurrent upload that was still small when its confirmation began", async (a) => {
-  await a.start();
-  const [started, resumed] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
-  a.sync["outgoing"].captureUnleased = () => Promise.resolve();
-  const upload = a.request(() => (started.resolve(), resumed.promise), 6 * BLOCK_BYTES + 500);
-  await started.promise;
-  const { blocks, tables } = a.sync["context"];
-  // The application writes the rest while the first block is being sent.
-  const { share } = blocks;
-  blocks.share = (digest, data) => {
-    blocks.share = share;
-    fs.appendFileSync(a.at("video"), Buffer.alloc(4 * BLOCK_BYTES, 2));
-    return blocks.share(digest, data);
-  };
-  await a.request(() => {
-    fs.writeFileSync(a.at("video"), Buffer.alloc(2 * BLOCK_BYTES, 1));
-    fs.writeFileSync(a.at("note"), "text");
-  });
-  const storedFirst = [...tables.listVersions().keys()];
-  resumed.resolve();
-  await upload;
-  assert.deepEqual([storedFirst, tables.find("uploads/video")?.size], [["uploads/note"], 6 * BLOCK_BYTES]);
-});
+soakOnly(testPair)(
+  "a request leaves a concurrent upload that was still small when its confirmation began",
+  async (a) => {
+    await a.start();
+    const [started, resumed] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
+    a.sync["outgoing"].captureUnleased = () => Promise.resolve();
+    const upload = a.request(() => (started.resolve(), resumed.promise), 6 * BLOCK_BYTES + 500);
+    await started.promise;
+    const { blocks, tables } = a.sync["context"];
+    // The application writes the rest while the first block is being sent.
+    const { share } = blocks;
+    blocks.share = (digest, data) => {
+      blocks.share = share;
+      fs.appendFileSync(a.at("video"), Buffer.alloc(4 * BLOCK_BYTES, 2));
+      return blocks.share(digest, data);
+    };
+    await a.request(() => {
+      fs.writeFileSync(a.at("video"), Buffer.alloc(2 * BLOCK_BYTES, 1));
+      fs.writeFileSync(a.at("note"), "text");
+    });
+    const storedFirst = [...tables.listVersions().keys()];
+    resumed.resolve();
+    await upload;
+    assert.deepEqual([storedFirst, tables.find("uploads/video")?.size], [["uploads/note"], 6 * BLOCK_BYTES]);
+  },
+);
 
-testPair("a request leaves a concurrent upload whose file was stored while it was empty", async (a) => {
+soakOnly(testPair)("a request leaves a concurrent upload whose file was stored while it was empty", async (a) => {
   await a.start();
   const [started, resumed] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
   a.sync["outgoing"].captureUnleased = () => Promise.resolve();
@@ -322,7 +326,7 @@ testPair("a NATS user without access to object stores still replicates large fil
   await assert.rejects(convert, /no permission for .*\$O\./);
 }, 'no_auth_user: u\nauthorization { users: [{ user: u, password: p, permissions: { publish: { deny: "$O.>" } } }] }');
 
-testPair("a NATS account without room for another stream still replicates large files", async (a, b) => {
+soakOnly(testPair)("a NATS account without room for another stream still replicates large files", async (a, b) => {
   await Promise.all([a.start(), b.start()]);
   await b.expect("video", await a.upload("video", 1.5));
   assert.deepEqual(b.sync["context"].tables.listFilesToConvert(), ["uploads/video"]);
@@ -373,7 +377,7 @@ testPair("the broker takes the rest of a large upload once a node fails to store
   await b.expect("video", video);
 });
 
-testPair("the broker takes the rest of a large upload after a slow delivery", async (a, b) => {
+soakOnly(testPair)("the broker takes the rest of a large upload after a slow delivery", async (a, b) => {
   await Promise.all([a.start(), b.start()]);
   pretendToHostBroker(a);
   const { blocks } = b.sync["context"];

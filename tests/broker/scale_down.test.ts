@@ -125,7 +125,7 @@ soakOnly(test)("removes a broker from the streams if the leader died while remov
   await assertRemovalFinishes([...followers, leader!], name);
 });
 
-test("restores a replica for which nats-server found no broker", async () => {
+soakOnly(test)("restores a replica for which nats-server found no broker", async () => {
   await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
   const servers = await createStream(brokers);
   await using client = await brokers.all[0]!.client();
@@ -158,7 +158,7 @@ test("a replacement is behind until it has taken over the replicas of the lost b
   await eventually(async () => assert.equal(await readState(), "behind"));
 });
 
-test("a node that connected to five brokers creates a bucket after a reduction to three", async () => {
+soakOnly(test)("a node that connected to five brokers creates a bucket after a reduction to three", async () => {
   await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
   const { url, credentialsFile: file } = brokers.all[0]!.server;
   const options = { urls: [url], auth: { kind: "credentials", file } as const, replicas: 3 };

@@ -199,7 +199,7 @@ soakOnly(test)("completes a clone although the broker restarts during the snapsh
   }
 });
 
-test("reports no problem if the account lacks the storage or permission to cache snapshots", async () => {
+soakOnly(test)("reports no problem if the account lacks the storage or permission to cache snapshots", async () => {
   const user = "user: m, password: secret";
   const subjects = `["marmot.changes-1", "$JS.API.>", "$JS.FC.>", "$KV.>", "_INBOX.>"]`;
   const accounts = [

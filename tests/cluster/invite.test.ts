@@ -11,6 +11,7 @@ import { type Cluster, isolatedClusterTests, waitUntil } from "../harness/cluste
 import { freePort, startNatsServer } from "../harness/nats.ts";
 import { type Program, type ProgramResult, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { GATEWAY_SERVER_NAME } from "../../src/nats/address.ts";
 
 const FAILURE = 1;
@@ -96,37 +97,40 @@ test("joins with an invitation and restarts without one", async (cluster) => {
   assert.equal(await other.app.value("SELECT count(*) FROM page"), ROWS + 3);
 });
 
-test("reads an invitation from a file, the environment or standard input, even if an application has the database open", async (cluster) => {
-  const invitation = await createInvitation(cluster, "--uses", "3");
-  writeFileSync(cluster.folder.file("invitation"), `${invitation}\n`);
-  await using _ = await startRemoteNode(
-    createDatabasePath(cluster, "file"),
-    "--join",
-    cluster.folder.file("invitation"),
-  );
-  const path = createDatabasePath(cluster, "variable");
-  await using app = await App.start(path);
-  assert.equal(await app.value("SELECT count(*) FROM sqlite_schema"), 0);
-  const command = [...marmotCommand(), "--db-path", path];
-  await using byVariable = await startProgram(command, { env: { MARMOT_JOIN: invitation } });
-  await byVariable.waitFor(/ connected broker=/);
-  assert.equal(await app.value("SELECT count(*) FROM page"), ROWS);
-  const third = createDatabasePath(cluster, "input");
-  await using byInput = await startProgram([...marmotCommand(), "--db-path", third, "--join", "-"]);
-  byInput.write(invitation);
-  await byInput.waitFor(/ connected broker=/);
-  const fourth = await runProgram([
-    ...marmotCommand(),
-    "--db-path",
-    createDatabasePath(cluster, "fourth"),
-    "--join",
-    invitation,
-  ]);
-  assert.equal(fourth.code, REFUSED, fourth.stderr);
-  assert.match(fourth.stderr, /the invitation was used already/);
-});
+test(
+  "reads an invitation from a file, the environment or standard input, even if an application has the database open",
+  async (cluster) => {
+    const invitation = await createInvitation(cluster, "--uses", "3");
+    writeFileSync(cluster.folder.file("invitation"), `${invitation}\n`);
+    await using _ = await startRemoteNode(
+      createDatabasePath(cluster, "file"),
+      "--join",
+      cluster.folder.file("invitation"),
+    );
+    const path = createDatabasePath(cluster, "variable");
+    await using app = await App.start(path);
+    assert.equal(await app.value("SELECT count(*) FROM sqlite_schema"), 0);
+    const command = [...marmotCommand(), "--db-path", path];
+    await using byVariable = await startProgram(command, { env: { MARMOT_JOIN: invitation } });
+    await byVariable.waitFor(/ connected broker=/);
+    assert.equal(await app.value("SELECT count(*) FROM page"), ROWS);
+    const third = createDatabasePath(cluster, "input");
+    await using byInput = await startProgram([...marmotCommand(), "--db-path", third, "--join", "-"]);
+    byInput.write(invitation);
+    await byInput.waitFor(/ connected broker=/);
+    const fourth = await runProgram([
+      ...marmotCommand(),
+      "--db-path",
+      createDatabasePath(cluster, "fourth"),
+      "--join",
+      invitation,
+    ]);
+    assert.equal(fourth.code, REFUSED, fourth.stderr);
+    assert.match(fourth.stderr, /the invitation was used already/);
+  },
+);
 
-test("admits several nodes at the same time", async (cluster) => {
+soakOnly(test)("admits several nodes at the same time", async (cluster) => {
   const invitation = parseInvitation(await createInvitation(cluster, "--uses", "20"));
   const { addresses: [servers], authority: ca } = invitation;
   const tls = { handshakeFirst: true, ca, servername: GATEWAY_SERVER_NAME };
@@ -176,27 +180,30 @@ test("rejects a truncated, expired or unknown invitation without creating a data
   assert.match((await stranger).stderr, /Cannot reach the inviting node.*certificate/i);
 });
 
-test("reports a gateway port that is in use, and invites on another port with the doctor summary", async (cluster) => {
-  const reverted = await runProgram([...marmotCommand(), "ids", cluster.a.path, "--revert", "page"]);
-  assert.equal(reverted.code, 0, reverted.stderr);
-  await using other = await startNatsServer();
-  const invite = (port: number) => {
-    const address = `127.0.0.1:${port}`;
-    const addressFlags = ["--address", address, "--broker-addr", address];
-    return runProgram([...marmotCommand(), "invite", "--db-path", cluster.a.path, ...addressFlags]);
-  };
-  const portInUse = await invite(other.port);
-  assert.equal(portInUse.code, FAILURE, portInUse.stderr);
-  assert.match(
-    portInUse.stderr,
-    new RegExp(`on port ${other.port}: .*in use.*Choose another port with --address HOST:PORT`, "i"),
-  );
-  const { code, stderr } = await invite(await freePort());
-  assert.equal(code, 0, stderr);
-  assert.match(stderr, /Before you write on a second node: .*Keys can collide/);
-});
+soakOnly(test)(
+  "reports a gateway port that is in use, and invites on another port with the doctor summary",
+  async (cluster) => {
+    const reverted = await runProgram([...marmotCommand(), "ids", cluster.a.path, "--revert", "page"]);
+    assert.equal(reverted.code, 0, reverted.stderr);
+    await using other = await startNatsServer();
+    const invite = (port: number) => {
+      const address = `127.0.0.1:${port}`;
+      const addressFlags = ["--address", address, "--broker-addr", address];
+      return runProgram([...marmotCommand(), "invite", "--db-path", cluster.a.path, ...addressFlags]);
+    };
+    const portInUse = await invite(other.port);
+    assert.equal(portInUse.code, FAILURE, portInUse.stderr);
+    assert.match(
+      portInUse.stderr,
+      new RegExp(`on port ${other.port}: .*in use.*Choose another port with --address HOST:PORT`, "i"),
+    );
+    const { code, stderr } = await invite(await freePort());
+    assert.equal(code, 0, stderr);
+    assert.match(stderr, /Before you write on a second node: .*Keys can collide/);
+  },
+);
 
-test("rejects a node's own invitation and leaves the node unchanged", async (cluster) => {
+soakOnly(test)("rejects a node's own invitation and leaves the node unchanged", async (cluster) => {
   const { a } = cluster;
   const invitation = await createInvitation(cluster);
   const join = () => runProgram([...marmotCommand(), a.path, "--join", invitation]);
@@ -228,7 +235,7 @@ test("restores the inviting node's lost database from an invited node", async (c
   await waitUntil("the invited node receives the row", hasPage(other.app, -2));
 });
 
-test("downloads the database again after a member is moved and only a WAL file remains", async (cluster) => {
+soakOnly(test)("downloads the database again after a member is moved and only a WAL file remains", async (cluster) => {
   const invitation = await createInvitation(cluster);
   const path = createDatabasePath(cluster, "before");
   await (await startRemoteNode(path, "--join", invitation))[Symbol.asyncDispose]();
@@ -294,7 +301,7 @@ test("lists the cluster's nodes and locks out a forgotten node", async (cluster)
   assert.equal(readFileSync(path).length > 0, true);
 });
 
-test("uses the running node's --broker-addr in an invitation by default", async (cluster) => {
+soakOnly(test)("uses the running node's --broker-addr in an invitation by default", async (cluster) => {
   const path = createDatabasePath(cluster, "told");
   // Only Linux has loopback addresses other than 127.0.0.1 by default.
   const address = `127.0.0.${process.platform === "linux" ? 2 : 1}:${await freePort()}`;

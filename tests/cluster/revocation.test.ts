@@ -9,6 +9,7 @@ import { joinNode, SEED_NODE_OPTIONS } from "../harness/autocluster.ts";
 import { isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const GROW_TIMEOUT_MS = 90_000;
 
@@ -45,7 +46,7 @@ test("lists and revokes an invitation that another node issued", async (cluster)
   assert.match(join.stderr, /invitation was revoked/);
 });
 
-test("forgets a node while its inviter is offline, and a broker node after a shrink", async (cluster) => {
+soakOnly(test)("forgets a node while its inviter is offline, and a broker node after a shrink", async (cluster) => {
   const { a } = cluster;
   const b = await joinNode(cluster, "b");
   const c = await joinNode(cluster, "c");

@@ -12,6 +12,7 @@ import type { Program } from "../harness/process.ts";
 import { PROJECT } from "../harness/runtime.ts";
 import { waitForConfirmations } from "../harness/sample_site.ts";
 import { haveProgram } from "../harness/skip.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const EXAMPLES = ["tracker.py", "visitors.py"];
 
@@ -102,52 +103,60 @@ test("the README's commands replicate two copies, show a conflict and start afre
   assert.deepEqual([page.commands, page.outputs], [[], []]);
 });
 
-test("the replication tutorial keeps both machines' rows, shows a conflict and cleans up", async (context) => {
-  if (!await canRun(context) || !await haveProgram(context, ["sqlite3", "--version"])) return;
-  await using machines = await startMachines(2);
-  const [first, second] = machines.all as [Machine, Machine];
-  const page = readPage(readDocument("docs/start/replicate.md"));
-  assert.deepEqual((await first.run(...page.next())).match(/^(WARNING|ERROR).*/gm), ["WARNING: No continuous backup"]);
-  await using a = await startNode(first, page.next());
-  await sendInvitation(first, second, page.next());
-  const [joining, [sql = "", ...write]] = [page.next(), page.next()];
-  await using b = await startNode(second, joining);
-  await Promise.all(machines.all.map((machine) => machine.run(sql, ...write)));
-  assert.equal(await first.run(sql, ...page.next()), page.output());
-  await b.stop();
-  await first.run(sql, ...page.next(), "marmot wait app.db");
-  await second.run(sql, ...page.next());
-  await using restarted = await startNode(second, joining);
-  const conflicts = await second.run(...page.next());
-  assert.ok(matchesShown(conflicts, page.output()), conflicts);
-  await restarted.stop();
-  await a.stop();
-  const cleanup = page.next();
-  for (const machine of machines.all) {
-    await machine.run(...cleanup);
-    assert.deepEqual(machine.query("SELECT body FROM notes ORDER BY id"), ["second", "hello", "hello"]);
-  }
-  assert.deepEqual([page.commands, page.outputs], [[], []]);
-});
+soakOnly(test)(
+  "the replication tutorial keeps both machines' rows, shows a conflict and cleans up",
+  async (context) => {
+    if (!await canRun(context) || !await haveProgram(context, ["sqlite3", "--version"])) return;
+    await using machines = await startMachines(2);
+    const [first, second] = machines.all as [Machine, Machine];
+    const page = readPage(readDocument("docs/start/replicate.md"));
+    assert.deepEqual((await first.run(...page.next())).match(/^(WARNING|ERROR).*/gm), [
+      "WARNING: No continuous backup",
+    ]);
+    await using a = await startNode(first, page.next());
+    await sendInvitation(first, second, page.next());
+    const [joining, [sql = "", ...write]] = [page.next(), page.next()];
+    await using b = await startNode(second, joining);
+    await Promise.all(machines.all.map((machine) => machine.run(sql, ...write)));
+    assert.equal(await first.run(sql, ...page.next()), page.output());
+    await b.stop();
+    await first.run(sql, ...page.next(), "marmot wait app.db");
+    await second.run(sql, ...page.next());
+    await using restarted = await startNode(second, joining);
+    const conflicts = await second.run(...page.next());
+    assert.ok(matchesShown(conflicts, page.output()), conflicts);
+    await restarted.stop();
+    await a.stop();
+    const cleanup = page.next();
+    for (const machine of machines.all) {
+      await machine.run(...cleanup);
+      assert.deepEqual(machine.query("SELECT body FROM notes ORDER BY id"), ["second", "hello", "hello"]);
+    }
+    assert.deepEqual([page.commands, page.outputs], [[], []]);
+  },
+);
 
-test("the recipe for offline devices keeps the imports of a disconnected device and its server", async (context) => {
-  if (!await canRun(context) || !await haveProgram(context, ["sqlite3", "--version"])) return;
-  await using machines = await startMachines(2);
-  const [server, device] = machines.all as [Machine, Machine];
-  const page = readPage(readDocument("docs/plain/offline.md"));
-  await using _server = await startNode(server, page.next());
-  await sendInvitation(server, device, page.next());
-  const [joining, write] = [page.next(), page.next()];
-  await (await startNode(device, joining)).stop();
-  await device.disconnect();
-  await using offline = await device.spawn(...joining);
-  await offline.waitFor(/capturing/);
-  await device.run(...write);
-  await server.run(...write, "marmot wait app.db");
-  await device.reconnect();
-  assert.equal(await device.run(...page.next()), page.output());
-  assert.deepEqual([page.commands, page.outputs], [[], []]);
-});
+test(
+  "the recipe for offline devices keeps the imports of a disconnected device and its server",
+  async (context) => {
+    if (!await canRun(context) || !await haveProgram(context, ["sqlite3", "--version"])) return;
+    await using machines = await startMachines(2);
+    const [server, device] = machines.all as [Machine, Machine];
+    const page = readPage(readDocument("docs/plain/offline.md"));
+    await using _server = await startNode(server, page.next());
+    await sendInvitation(server, device, page.next());
+    const [joining, write] = [page.next(), page.next()];
+    await (await startNode(device, joining)).stop();
+    await device.disconnect();
+    await using offline = await device.spawn(...joining);
+    await offline.waitFor(/capturing/);
+    await device.run(...write);
+    await server.run(...write, "marmot wait app.db");
+    await device.reconnect();
+    assert.equal(await device.run(...page.next()), page.output());
+    assert.deepEqual([page.commands, page.outputs], [[], []]);
+  },
+);
 
 test("the README's commands put an existing site on further machines", async (context) => {
   if (!await canRun(context)) return;

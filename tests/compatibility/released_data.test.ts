@@ -55,7 +55,9 @@ const ALWAYS_STARTED = [VERSION_0_2, ...RELEASES.filter((name) => name !== VERSI
 for (const release of RELEASES) {
   const testProcesses = ALWAYS_STARTED.includes(release) ? test : soakOnly(test);
   for (const kind of ["plain", "encrypted"]) {
-    testProcesses(`restores the snapshot and the change archive from the ${kind} store of ${release}`, async () => {
+    // Deriving the key takes seconds for each command, and its format is the same in all releases.
+    const testStore = kind === "plain" || release === VERSION_0_2 ? testProcesses : soakOnly(test);
+    testStore(`restores the snapshot and the change archive from the ${kind} store of ${release}`, async () => {
       await using folder = await tempFolder();
       await extractFixture(release, `backup_${kind}`, folder.path);
       const { snapshots, snapshotRows, latestRows } = readFixture<ExpectedBackup>(release, `backup_${kind}`);

@@ -11,6 +11,7 @@ import { quoteShellWord } from "../../src/core/format.ts";
 import { freePort, type NatsServer, natsServerFlags, startNatsServer } from "../harness/nats.ts";
 import { type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 /** Slightly longer than the window in which Marmot treats two signals as one. */
@@ -73,7 +74,7 @@ async function startSlowToStop(folder: TempFolder, server: NatsServer): Promise<
   return marmot;
 }
 
-test("treats two simultaneous signals as one, as when a process group is signaled", async () => {
+soakOnly(test)("treats two simultaneous signals as one, as when a process group is signaled", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   await using marmot = await startSlowToStop(folder, server);
@@ -127,7 +128,7 @@ test("every line of a JSON log is valid JSON, including a startup error", async 
   assert.equal(lines.at(-1).level, "ERROR");
 });
 
-test("a first start with an unreachable NATS server exits with code 4 and reports the address", async () => {
+soakOnly(test)("a first start with an unreachable NATS server exits with code 4 and reports the address", async () => {
   await using folder = await tempFolder();
   const port = await freePort();
   const { code, stderr } = await run(

@@ -49,7 +49,7 @@ const singleShardTest = clusterTests({ nodes: NODES });
 const shardedTest = clusterTests({ nodes: NODES, args: ["--shards", "4"] });
 
 for (const seed of SEEDS) {
-  singleShardTest(
+  soakOnly(singleShardTest)(
     `three nodes converge after concurrent writes to the same rows (seed ${seed})`,
     (cluster) => runConflictingWrites(cluster, seed),
   );

@@ -4,6 +4,7 @@ import { copyFile, rename, rm } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Cluster, clusterTests, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { sized } from "../harness/seeds.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const KILLS = 12;
 const PREPARE =
@@ -95,7 +96,7 @@ async function countRows({ nodes }: Cluster, where: string): Promise<number[]> {
   );
 }
 
-restoreTest("a database restored from an older copy while Marmot is stopped catches up", async (cluster) => {
+soakOnly(restoreTest)("a database restored from an older copy while Marmot is stopped catches up", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1, NULL)");
   await converged();
@@ -135,28 +136,31 @@ restoreTest("changes pending in a restored copy do not overwrite newer values", 
   assert.equal(await a.app.value("SELECT n FROM t WHERE id = 'pending'"), 3);
 });
 
-restoreTest("reinitializes when the database file is replaced by an older copy while Marmot runs", async (cluster) => {
-  const { a, b, folder, converged } = cluster;
-  await a.app.script("INSERT INTO t VALUES ('before', 1, NULL)");
-  await converged();
-  await backup(a, folder.file("old.db"));
-  await a.app.script("INSERT INTO t VALUES ('of a', 1, NULL)");
-  await b.app.script("INSERT INTO t VALUES ('of b', 1, NULL)");
-  await converged();
-  await restoreCopy(a, folder.file("old.db"));
-  await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL)");
-  await waitUntil(
-    "b has the new row",
-    async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1,
-    {
-      nodes: [a, b],
-    },
-  );
-  await converged();
-  assert.deepEqual(await countRows(cluster, "id IN ('before', 'of a', 'of b', 'anew')"), [4, 4]);
-});
+soakOnly(restoreTest)(
+  "reinitializes when the database file is replaced by an older copy while Marmot runs",
+  async (cluster) => {
+    const { a, b, folder, converged } = cluster;
+    await a.app.script("INSERT INTO t VALUES ('before', 1, NULL)");
+    await converged();
+    await backup(a, folder.file("old.db"));
+    await a.app.script("INSERT INTO t VALUES ('of a', 1, NULL)");
+    await b.app.script("INSERT INTO t VALUES ('of b', 1, NULL)");
+    await converged();
+    await restoreCopy(a, folder.file("old.db"));
+    await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL)");
+    await waitUntil(
+      "b has the new row",
+      async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1,
+      {
+        nodes: [a, b],
+      },
+    );
+    await converged();
+    assert.deepEqual(await countRows(cluster, "id IN ('before', 'of a', 'of b', 'anew')"), [4, 4]);
+  },
+);
 
-restoreTest("detects an older copy restored with SQLite's backup API while Marmot runs", async (cluster) => {
+soakOnly(restoreTest)("detects an older copy restored with SQLite's backup API while Marmot runs", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1, NULL)");
   await converged();

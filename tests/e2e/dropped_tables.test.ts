@@ -8,6 +8,7 @@ import { join } from "node:path";
 import { type Cluster, clusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const EXIT_REFUSED = 6;
 const test = clusterTests({
@@ -111,7 +112,7 @@ test("a killed node does not replay its last changes over the writes whose entri
   await waitForRows([a, b], [["ada", 2], ["cid", 3]]);
 });
 
-test("a killed node replays its change that follows another node's change", async (cluster) => {
+soakOnly(test)("a killed node replays its change that follows another node's change", async (cluster) => {
   const { a, b, converged } = cluster;
   await killWithOldPositions(cluster, async () => {
     await b.app.script("UPDATE account SET balance = 1");
@@ -133,7 +134,7 @@ test("a node replays its last changes after a reboot, because a power failure ma
   await waitForRows([a, b], [["ada", 1], ["ben", 3]]);
 });
 
-test("recovers when only some of the internal tables are dropped", async ({ a, b, converged }) => {
+soakOnly(test)("recovers when only some of the internal tables are dropped", async ({ a, b, converged }) => {
   await dropInternalTables(a, "%s");
   await dropInternalTables(b, "account_change_log");
   for (const node of [a, b]) {

@@ -10,6 +10,7 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const REFUSED = 6;
 const TABLE = "PRAGMA journal_mode = WAL; CREATE TABLE member(id TEXT PRIMARY KEY, name)";
@@ -66,21 +67,24 @@ test("a database with the cluster's initial rows can join later and receives all
   assert.equal(await readClusterId(b), await readClusterId(a));
 });
 
-emptyTest("a cluster that started empty admits an empty database and rejects one with rows", async (cluster) => {
-  await cluster.a.app.script(ROWS);
-  await cluster.converged();
-  const b = await joinNode(cluster, "b", "PRAGMA journal_mode = WAL");
-  await b.app.script(TABLE);
-  await cluster.converged();
-  assert.equal(await b.app.value("SELECT count(*) FROM member"), 2);
-  const message = await expectRejection(
-    cluster,
-    "other",
-    `${TABLE}; INSERT INTO member VALUES ('z', 'Zoe')`,
-    "--backfill",
-  );
-  assert.match(message, /or start with an empty database, which will receive all rows/);
-});
+soakOnly(emptyTest)(
+  "a cluster that started empty admits an empty database and rejects one with rows",
+  async (cluster) => {
+    await cluster.a.app.script(ROWS);
+    await cluster.converged();
+    const b = await joinNode(cluster, "b", "PRAGMA journal_mode = WAL");
+    await b.app.script(TABLE);
+    await cluster.converged();
+    assert.equal(await b.app.value("SELECT count(*) FROM member"), 2);
+    const message = await expectRejection(
+      cluster,
+      "other",
+      `${TABLE}; INSERT INTO member VALUES ('z', 'Zoe')`,
+      "--backfill",
+    );
+    assert.match(message, /or start with an empty database, which will receive all rows/);
+  },
+);
 
 emptyTest("rejects an empty database once the streams have discarded changes", async (cluster) => {
   await cluster.a.app.script(ROWS);
@@ -118,7 +122,7 @@ test("rejects a database that belongs to a different cluster", async ({ a, folde
   assert.equal(await movedApp.value(cluster), await app.value(cluster));
 });
 
-test("a cluster that predates cluster IDs receives an ID when its nodes restart", async (cluster) => {
+soakOnly(test)("a cluster that predates cluster IDs receives an ID when its nodes restart", async (cluster) => {
   const { a, server, nodes, converged } = cluster;
   await joinNode(cluster, "b", `${TABLE}; ${ROWS}`);
   await converged();

@@ -19,6 +19,7 @@ import {
   startMigratingCluster,
 } from "../harness/migrating_cluster.ts";
 import { purgeStream } from "../harness/nats.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const numbers = (count: number) => `WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ${count})`;
@@ -90,21 +91,24 @@ test("a holder that is cut off during the transfer returns to the cluster's stat
   await cluster.assertEqual();
 });
 
-test("a transfer continues after its origin reconnects, a receiver restarts and the schema changes again", async () => {
-  await using cluster = await startMigratingCluster(SHOP);
-  const { nodes: [a, b], plain } = cluster;
-  a.link.bytesPerSecond = 200_000;
-  const migrating = cluster.migrate(a, ADD_PHOTO);
-  await cluster.until("the transfer has begun", () => isTransferring(b));
-  a.link.cut();
-  for (const db of [a.app, plain]) db.exec("ALTER TABLE photo RENAME TO picture; UPDATE price SET note = NULL");
-  await b.stop();
-  await b.start();
-  a.link.bytesPerSecond = Infinity;
-  await migrating;
-  await cluster.assertEqual();
-  assert.ok(!b.events.includes("resync_started"));
-});
+soakOnly(test)(
+  "a transfer continues after its origin reconnects, a receiver restarts and the schema changes again",
+  async () => {
+    await using cluster = await startMigratingCluster(SHOP);
+    const { nodes: [a, b], plain } = cluster;
+    a.link.bytesPerSecond = 200_000;
+    const migrating = cluster.migrate(a, ADD_PHOTO);
+    await cluster.until("the transfer has begun", () => isTransferring(b));
+    a.link.cut();
+    for (const db of [a.app, plain]) db.exec("ALTER TABLE photo RENAME TO picture; UPDATE price SET note = NULL");
+    await b.stop();
+    await b.start();
+    a.link.bytesPerSecond = Infinity;
+    await migrating;
+    await cluster.assertEqual();
+    assert.ok(!b.events.includes("resync_started"));
+  },
+);
 
 test("a migration without the lease keeps the confirmed rows that it missed, or reports them", async () => {
   await using cluster = await startMigratingCluster(SHOP);
@@ -132,7 +136,7 @@ test("a migration that all nodes run at once takes effect once", async () => {
   assert.equal(cluster.nodes.filter(({ events }) => events.includes("migration_discarded")).length, 2);
 });
 
-test("migrations of different tables without the lease both take effect", async () => {
+soakOnly(test)("migrations of different tables without the lease both take effect", async () => {
   await using cluster = await startMigratingCluster(SHOP);
   const { nodes: [a, b], plain } = cluster;
   for (const db of [plain, a.app]) db.exec(TO_CENTS);
@@ -155,22 +159,25 @@ test("a receiver's pending writes are kept if they fit, and are otherwise logged
   assert.deepEqual(await listSkipped(b), ["coupon", "device", "price", "price"]);
 });
 
-test("a receiver's pending row does not displace a migration's row with the same computed UNIQUE value", async () => {
-  await using cluster = await startMigratingCluster(`${SHOP};
+soakOnly(test)(
+  "a receiver's pending row does not displace a migration's row with the same computed UNIQUE value",
+  async () => {
+    await using cluster = await startMigratingCluster(`${SHOP};
     CREATE TABLE account(id INTEGER PRIMARY KEY, name); CREATE UNIQUE INDEX account_name ON account(lower(name));
     CREATE TABLE tag(id INTEGER PRIMARY KEY, name, slug AS (lower(name)) UNIQUE)`);
-  const { nodes: [a, b] } = cluster;
-  const insert = (row: string) => `INSERT INTO account VALUES (${row}); INSERT INTO tag VALUES (${row})`;
-  await b.stop();
-  b.app.exec(insert("1, 'Admin'"));
-  await cluster.migrate(a, `${TO_CENTS}; ${insert("2, 'admin'")}`);
-  await b.start();
-  await cluster.assertEqual();
-  // The pending rows may not have been published yet. A later write is confirmed only after them.
-  await cluster.migrate(b, "INSERT INTO coupon VALUES ('SALE')");
-  await cluster.assertEqual();
-  assert.deepEqual(await listSkipped(b), ["account", "tag"]);
-});
+    const { nodes: [a, b] } = cluster;
+    const insert = (row: string) => `INSERT INTO account VALUES (${row}); INSERT INTO tag VALUES (${row})`;
+    await b.stop();
+    b.app.exec(insert("1, 'Admin'"));
+    await cluster.migrate(a, `${TO_CENTS}; ${insert("2, 'admin'")}`);
+    await b.start();
+    await cluster.assertEqual();
+    // The pending rows may not have been published yet. A later write is confirmed only after them.
+    await cluster.migrate(b, "INSERT INTO coupon VALUES ('SALE')");
+    await cluster.assertEqual();
+    assert.deepEqual(await listSkipped(b), ["account", "tag"]);
+  },
+);
 
 test("a node that has missed an expired migration resyncs with the schema and keeps its own write", async () => {
   await using cluster = await startMigratingCluster(SHOP);
@@ -184,22 +191,29 @@ test("a node that has missed an expired migration resyncs with the schema and ke
   await cluster.assertEqual();
 });
 
-test("an update of very many rows sends only the changed column, and the change feed names its table", async () => {
-  await using cluster = await startMigratingCluster("CREATE TABLE post(id INTEGER PRIMARY KEY, score INT, body BLOB)");
-  const { nodes: [a, b] } = cluster;
-  await a.lock(`${numbers(100_000)} INSERT INTO post SELECT i, i, hex(randomblob(20)) || printf('%.160c', 'x') FROM n`);
-  await b.lock("");
-  const feed = b.node.changes({ heartbeatMs: 600_000 })[Symbol.asyncIterator]();
-  await feed.next();
-  const sentBefore = a.link.bytesToTarget;
-  await a.lock("BEGIN IMMEDIATE; UPDATE post SET score = -score; DELETE FROM post WHERE id % 10 = 0; COMMIT");
-  assert.ok(a.link.bytesToTarget - sentBefore < 2_000_000);
-  assert.deepEqual((await feed.next()).value.changes, [{ table: "post", key: null, row: null }]);
-  await a.lock("ALTER TABLE post ADD COLUMN rank INT; UPDATE post SET rank = id % 7");
-  const summary = "SELECT count(*) || sum(score) || sum(rank) || hex(max(body)) FROM post";
-  await b.node.withWriteLease(() => assert.deepEqual(b.column(summary), a.column(summary)));
-  assert.deepEqual(b.column("SELECT count(*) FROM post WHERE score = -id AND rank = id % 7"), [90_000]);
-});
+test(
+  "an update of very many rows sends only the changed column, and the change feed names its table",
+  async () => {
+    await using cluster = await startMigratingCluster(
+      "CREATE TABLE post(id INTEGER PRIMARY KEY, score INT, body BLOB)",
+    );
+    const { nodes: [a, b] } = cluster;
+    await a.lock(
+      `${numbers(100_000)} INSERT INTO post SELECT i, i, hex(randomblob(20)) || printf('%.160c', 'x') FROM n`,
+    );
+    await b.lock("");
+    const feed = b.node.changes({ heartbeatMs: 600_000 })[Symbol.asyncIterator]();
+    await feed.next();
+    const sentBefore = a.link.bytesToTarget;
+    await a.lock("BEGIN IMMEDIATE; UPDATE post SET score = -score; DELETE FROM post WHERE id % 10 = 0; COMMIT");
+    assert.ok(a.link.bytesToTarget - sentBefore < 2_000_000);
+    assert.deepEqual((await feed.next()).value.changes, [{ table: "post", key: null, row: null }]);
+    await a.lock("ALTER TABLE post ADD COLUMN rank INT; UPDATE post SET rank = id % 7");
+    const summary = "SELECT count(*) || sum(score) || sum(rank) || hex(max(body)) FROM post";
+    await b.node.withWriteLease(() => assert.deepEqual(b.column(summary), a.column(summary)));
+    assert.deepEqual(b.column("SELECT count(*) FROM post WHERE score = -id AND rank = id % 7"), [90_000]);
+  },
+);
 
 test("search indexes, excluded tables and read-only replicas follow a migration", async () => {
   const index = `CREATE TRIGGER indexed AFTER INSERT ON price
@@ -221,7 +235,7 @@ test("search indexes, excluded tables and read-only replicas follow a migration"
   assert.throws(() => c.app.exec("DELETE FROM price"), /read-only/);
 });
 
-test("a table that other nodes cannot create leaves them replicating", async () => {
+soakOnly(test)("a table that other nodes cannot create leaves them replicating", async () => {
   await using cluster = await startMigratingCluster(SHOP);
   const { nodes: [a, b] } = cluster;
   a.app.function("own", { deterministic: true }, (value) => value);
@@ -230,7 +244,7 @@ test("a table that other nodes cannot create leaves them replicating", async () 
   assert.ok(a.log.entries.some(({ level, fields }) => level === "warn" && /function: own/.test(`${fields.reason}`)));
 });
 
-test("a search index can return to earlier columns that another node had replaced", async () => {
+soakOnly(test)("a search index can return to earlier columns that another node had replaced", async () => {
   const create = (columns: string) =>
     `CREATE VIRTUAL TABLE search USING fts5(${columns}); INSERT INTO search(a) VALUES (1)`;
   await using cluster = await startMigratingCluster(create("a"));
@@ -284,7 +298,7 @@ test("a read waits for a migration only if its client has written since", async 
   assert.deepEqual(b.column("SELECT max(amount) FROM price"), [2_000]);
 });
 
-test("the wait for a confirmation does not time out during a command's first transaction", async () => {
+soakOnly(test)("the wait for a confirmation does not time out during a command's first transaction", async () => {
   await using cluster = await startMigratingCluster(SHOP);
   const { nodes: [a] } = cluster;
   const hold = await a.node.writeLease.acquire({ use: "command" });
@@ -306,33 +320,36 @@ test("the wait for a confirmation does not time out during a command's first tra
   await Promise.all([confirmed, hold.release()]);
 });
 
-test("rows of excluded tables that violate a new constraint are set aside, by an image and by a resync", async () => {
-  const tables = ["visit", "hit", "score"];
-  const schema = [SHOP, ...tables.map((table) => `CREATE TABLE ${table}(id INTEGER PRIMARY KEY, path)`)].join(";");
-  await using cluster = await startMigratingCluster(schema, new Array(3).fill({ exclude: tables }));
-  const { nodes: [a, b, c] } = cluster;
-  for (const { app } of [b, c]) {
-    for (const table of tables) app.exec(`INSERT INTO ${table} VALUES (1, '/'), (2, '/'), (3, '/about')`);
-  }
-  await c.stop();
-  await a.lock(`CREATE UNIQUE INDEX visit_path ON visit(path); INSERT INTO coupon VALUES ('SALE');
+soakOnly(test)(
+  "rows of excluded tables that violate a new constraint are set aside, by an image and by a resync",
+  async () => {
+    const tables = ["visit", "hit", "score"];
+    const schema = [SHOP, ...tables.map((table) => `CREATE TABLE ${table}(id INTEGER PRIMARY KEY, path)`)].join(";");
+    await using cluster = await startMigratingCluster(schema, new Array(3).fill({ exclude: tables }));
+    const { nodes: [a, b, c] } = cluster;
+    for (const { app } of [b, c]) {
+      for (const table of tables) app.exec(`INSERT INTO ${table} VALUES (1, '/'), (2, '/'), (3, '/about')`);
+    }
+    await c.stop();
+    await a.lock(`CREATE UNIQUE INDEX visit_path ON visit(path); INSERT INTO coupon VALUES ('SALE');
     ${rebuild("hit", "id INTEGER PRIMARY KEY, path UNIQUE", "*")};
     ${rebuild("score", "id, path INTEGER PRIMARY KEY", "*")}`);
-  await b.lock("");
-  await purgeStream(cluster.server);
-  await c.start();
-  for (const node of [b, c]) {
-    await cluster.until("the migration has arrived", () => node.events.includes("local_rows_set_aside"));
-    assert.deepEqual(node.column("SELECT code FROM coupon"), ["SALE"]);
-    assert.deepEqual(tables.map((table) => node.column(`SELECT id FROM ${table} ORDER BY id`)), [[1, 3], [1, 3], []]);
-    const { fields } = node.log.entries.find(({ fields }) => fields.code === "local_rows_set_aside")!;
-    using saved = openDatabase(String(fields.file));
-    for (const table of tables) assert.equal(saved.prepare(`SELECT * FROM __marmot__rows_${table}`).all().length, 3);
-  }
-  assert.deepEqual([b, c].map(({ events }) => events.includes("resync_started")), [false, true]);
-});
+    await b.lock("");
+    await purgeStream(cluster.server);
+    await c.start();
+    for (const node of [b, c]) {
+      await cluster.until("the migration has arrived", () => node.events.includes("local_rows_set_aside"));
+      assert.deepEqual(node.column("SELECT code FROM coupon"), ["SALE"]);
+      assert.deepEqual(tables.map((table) => node.column(`SELECT id FROM ${table} ORDER BY id`)), [[1, 3], [1, 3], []]);
+      const { fields } = node.log.entries.find(({ fields }) => fields.code === "local_rows_set_aside")!;
+      using saved = openDatabase(String(fields.file));
+      for (const table of tables) assert.equal(saved.prepare(`SELECT * FROM __marmot__rows_${table}`).all().length, 3);
+    }
+    assert.deepEqual([b, c].map(({ events }) => events.includes("resync_started")), [false, true]);
+  },
+);
 
-test("writes of two nodes that have the same key and do not fit a migration are both logged", async () => {
+soakOnly(test)("writes of two nodes that have the same key and do not fit a migration are both logged", async () => {
   await using cluster = await startMigratingCluster(SHOP);
   const { nodes: [a, ...others] } = cluster;
   for (const [index, other] of others.entries()) {
@@ -344,7 +361,7 @@ test("writes of two nodes that have the same key and do not fit a migration are 
   await waitUntil("both rows are logged", async () => (await listSkipped(a)).join() === "device,device");
 });
 
-test("a holder rewinds a migration that has filled and dropped a table of its own", async () => {
+soakOnly(test)("a holder rewinds a migration that has filled and dropped a table of its own", async () => {
   await using cluster = await startMigratingCluster(SHOP);
   const { nodes: [a, b] } = cluster;
   const hold = await a.node.writeLease.acquire({ use: "command", awaitsCommits: true });

@@ -6,6 +6,7 @@ import { isolatedClusterTests, type TestNode, waitUntil } from "../harness/clust
 import { describeDatabase, openApplication } from "../harness/migrating_cluster.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const SCHEMA = `PRAGMA journal_mode = WAL;
   CREATE TABLE price(id INTEGER PRIMARY KEY AUTOINCREMENT, euros INT, note); INSERT INTO price VALUES (1, 7, 'a');
@@ -92,7 +93,7 @@ test("no check succeeds while the rows of a table that was rebuilt without the l
   assert.equal(Number(await b.app.value("SELECT cents FROM price")), 700);
 });
 
-test("a snapshot of a site in a locked script uses the lease of that script", async ({ a, b, folder }) => {
+soakOnly(test)("a snapshot of a site in a locked script uses the lease of that script", async ({ a, b, folder }) => {
   const [store, uploads] = [folder.file("store"), join(dirname(a.path), "uploads")];
   for (const path of [store, uploads]) mkdirSync(path);
   await Promise.all([a.stop(), b.stop()]);

@@ -7,6 +7,7 @@ import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "..
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const STREAM = "marmot-changes-1";
 const SUBJECT = "marmot.changes-1";
@@ -66,7 +67,7 @@ test("with --no-heal, a node that missed purged messages stops its shard, and a 
   assert.equal(await a.app.value("SELECT group_concat(id) FROM t"), "before,missed,of c");
 });
 
-test("stops the shard if the stream was recreated and has grown past the cursor", async (cluster) => {
+soakOnly(test)("stops the shard if the stream was recreated and has grown past the cursor", async (cluster) => {
   const { a, b, nodes, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1)");
   await converged();

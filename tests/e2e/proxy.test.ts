@@ -10,6 +10,7 @@ import { freePort } from "../harness/nats.ts";
 import { type Program, runProgram, startProgram, WAIT_TIMEOUT_MS, withTimeout } from "../harness/process.ts";
 import { Peer, request } from "../harness/raw_http.ts";
 import { marmotCommand, scriptCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const prepare = "PRAGMA journal_mode = WAL; CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT)";
 
@@ -64,7 +65,7 @@ test("concurrent writes on two nodes are all kept, can be read on the other node
   assert.match(await report("doctor"), /--proxy-write "GET \/import\/\*"/);
 });
 
-test("large bodies reach a slow reader intact, as a write and as a read", async () => {
+soakOnly(test)("large bodies reach a slow reader intact, as a write and as a read", async () => {
   await using cluster = await startStopped(1);
   await using site = await startSite(cluster.a, ["--proxy-read", "POST /echo"]);
   const body = randomBytes(12 * 2 ** 20).toString("latin1");

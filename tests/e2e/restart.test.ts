@@ -14,6 +14,7 @@ import { runProgram, startProgram } from "../harness/process.ts";
 import { request } from "../harness/raw_http.ts";
 import { marmotCommand, PROJECT, scriptCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const prepare = "PRAGMA journal_mode = WAL; CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT)";
 const WORKING = `exec ${scriptCommand("tests/harness/issue_tracker.ts").map(quoteShellWord).join(" ")} "$@"`;
@@ -101,22 +102,25 @@ test("a release whose pages fail stops the deploy, and its node withdraws unless
   await first.waitUntilHealthy();
 });
 
-test("an exclusive application keeps its lease through a reload, and gives it up with a broken release", async () => {
-  await using cluster = await startStopped(2);
-  await using active = await serve(cluster.a, ["--restart", "--exclusive"]);
-  await active.waitUntilHealthy();
-  await using standby = await serve(cluster.b, ["--restart", "--exclusive"]);
-  await standby.marmot.waitFor("standing by");
-  assert.match((await standby.deploy(WORKING)).stdout, /standby/);
-  assert.equal((await active.deploy(WORKING)).code, 0);
-  assert.doesNotMatch(standby.marmot.output, /tracker/);
-  assert.equal((await active.deploy(CRASHING)).code, 1);
-  await standby.waitUntilHealthy();
-  assert.equal((await request(standby.port, "POST /new", "moved")).status, 303);
-  assert.match((await request(active.port, "GET /.marmot/health")).body, /standby/);
-});
+soakOnly(test)(
+  "an exclusive application keeps its lease through a reload, and gives it up with a broken release",
+  async () => {
+    await using cluster = await startStopped(2);
+    await using active = await serve(cluster.a, ["--restart", "--exclusive"]);
+    await active.waitUntilHealthy();
+    await using standby = await serve(cluster.b, ["--restart", "--exclusive"]);
+    await standby.marmot.waitFor("standing by");
+    assert.match((await standby.deploy(WORKING)).stdout, /standby/);
+    assert.equal((await active.deploy(WORKING)).code, 0);
+    assert.doesNotMatch(standby.marmot.output, /tracker/);
+    assert.equal((await active.deploy(CRASHING)).code, 1);
+    await standby.waitUntilHealthy();
+    assert.equal((await request(standby.port, "POST /new", "moved")).status, 303);
+    assert.match((await request(active.port, "GET /.marmot/health")).body, /standby/);
+  },
+);
 
-test("an exclusive application leaves a balancer that falls back to its standby", async () => {
+soakOnly(test)("an exclusive application leaves a balancer that falls back to its standby", async () => {
   await using cluster = await startStopped(2);
   await using active = await serve(cluster.a, ["--exclusive"]);
   await active.waitUntilHealthy();
@@ -148,7 +152,7 @@ test("systemd's service is ready only once the application answers", async (cont
   await manager.waitFor("READY=1");
 });
 
-test("a write waits through a broker outage that fails a command", async () => {
+soakOnly(test)("a write waits through a broker outage that fails a command", async () => {
   await using cluster = await startStopped(1);
   await using site = await serve(cluster.a, []);
   assert.equal((await request(site.port, "POST /new", "before")).status, 303);
@@ -173,7 +177,7 @@ test("a site stops its application and exits when its node has a fatal error", a
   assert.equal((await site.marmot.exited).code, EXIT.conflict);
 });
 
-test("a reload names what it lacks", async () => {
+soakOnly(test)("a reload names what it lacks", async () => {
   await using cluster = await startStopped(1);
   assert.match((await runCommand("reload", cluster.a.path)).stderr, /Marmot is not running/);
   await using site = await serve(cluster.a, []);

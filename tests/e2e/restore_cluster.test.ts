@@ -87,35 +87,38 @@ test("restores all nodes to a point in time and continues replicating", async (c
   await assertRejected(/the columns or constraints of table visit have changed since the recovery point/, "--at", time);
 });
 
-test("a rollback under the lease ends during writes, and its undo has those that it removed", async (cluster) => {
-  const { a, b, folder } = cluster;
-  const store = folder.file("store");
-  mkdirSync(store);
-  await a.stop();
-  await a.start("--store", store);
-  await waitForLog(a, /snapshot stored/);
-  const marmot = async (command: string, ...args: string[]) => {
-    const { code, stdout, stderr } = await runProgram([...marmotCommand(), command, a.path, ...args]);
-    assert.equal(code, 0, stderr);
-    return stdout;
-  };
-  const restore = (...args: string[]) => marmot("restore", "--store", store, "--cluster", "--json", ...args);
-  await marmot("lock", "--", "true");
-  await waitUntil("the status shows the lease", async () => (await readStatus(a.path)).lease !== undefined);
-  const time = new Date().toISOString();
-  let [written, isRestoring] = [0, true];
-  const write = async () => {
-    for (; isRestoring; await sleep(20)) await a.app.run(`INSERT INTO visit(page) VALUES (${++written})`);
-  };
-  const [report] = await Promise.all([restore("--at", time).finally(() => isRestoring = false), write()]);
-  await cluster.converged();
-  const listPages = async () => (await b.app.run("SELECT page FROM visit ORDER BY page")).map(Number);
-  const kept = await listPages();
-  assert.ok(kept.length < written);
-  await restore("--snapshot", JSON.parse(report).previous);
-  await cluster.converged();
-  assert.deepEqual([...await listPages(), ...kept], Array.from({ length: written }, (_, index) => index + 1));
-});
+soakOnly(test)(
+  "a rollback under the lease ends during writes, and its undo has those that it removed",
+  async (cluster) => {
+    const { a, b, folder } = cluster;
+    const store = folder.file("store");
+    mkdirSync(store);
+    await a.stop();
+    await a.start("--store", store);
+    await waitForLog(a, /snapshot stored/);
+    const marmot = async (command: string, ...args: string[]) => {
+      const { code, stdout, stderr } = await runProgram([...marmotCommand(), command, a.path, ...args]);
+      assert.equal(code, 0, stderr);
+      return stdout;
+    };
+    const restore = (...args: string[]) => marmot("restore", "--store", store, "--cluster", "--json", ...args);
+    await marmot("lock", "--", "true");
+    await waitUntil("the status shows the lease", async () => (await readStatus(a.path)).lease !== undefined);
+    const time = new Date().toISOString();
+    let [written, isRestoring] = [0, true];
+    const write = async () => {
+      for (; isRestoring; await sleep(20)) await a.app.run(`INSERT INTO visit(page) VALUES (${++written})`);
+    };
+    const [report] = await Promise.all([restore("--at", time).finally(() => isRestoring = false), write()]);
+    await cluster.converged();
+    const listPages = async () => (await b.app.run("SELECT page FROM visit ORDER BY page")).map(Number);
+    const kept = await listPages();
+    assert.ok(kept.length < written);
+    await restore("--snapshot", JSON.parse(report).previous);
+    await cluster.converged();
+    assert.deepEqual([...await listPages(), ...kept], Array.from({ length: written }, (_, index) => index + 1));
+  },
+);
 
 soakOnly(test)("the restore also overrides the earlier writes of a node that must resync", async (cluster) => {
   const { a, b, folder } = cluster;

@@ -105,22 +105,27 @@ test("starts the application while another process replicates, and takes over it
   await waitUntil("b has all rows", async () => await rows() === expected, { nodes: [b] });
 });
 
-test("--once publishes its command's writes through another process, or takes over if that stops", async (cluster) => {
-  const { a, b, converged } = cluster;
-  const program = `import os, sqlite3, sys
+soakOnly(test)(
+  "--once publishes its command's writes through another process, or takes over if that stops",
+  async (cluster) => {
+    const { a, b, converged } = cluster;
+    const program = `import os, sqlite3, sys
 if len(sys.argv) > 3: os.kill(int(sys.argv[3]), 9)
 db = sqlite3.connect(sys.argv[1], timeout=30, isolation_level=None)
 db.execute("INSERT INTO page VALUES (?)", (sys.argv[2],))`;
-  const runOnce = async (...args: string[]) => {
-    const command = ["run", "--once", a.path, ...a.args, "--", "python3", "-c", program, a.path, ...args];
-    const { code, stderr } = await runProgram([...marmotCommand(), ...command]);
-    assert.equal(code, 0, stderr);
-    assert.deepEqual((await a.app.replicationState()).pending, {});
-    return stderr;
-  };
-  assert.doesNotMatch(await runOnce("alongside"), /took over/);
-  await converged();
-  assert.match(await runOnce("after a crash", String(a.marmot!.pid)), /took over replication/);
-  await a.kill();
-  await waitUntil("b has both rows", async () => await b.app.value("SELECT count(*) FROM page") === 2, { nodes: [b] });
-});
+    const runOnce = async (...args: string[]) => {
+      const command = ["run", "--once", a.path, ...a.args, "--", "python3", "-c", program, a.path, ...args];
+      const { code, stderr } = await runProgram([...marmotCommand(), ...command]);
+      assert.equal(code, 0, stderr);
+      assert.deepEqual((await a.app.replicationState()).pending, {});
+      return stderr;
+    };
+    assert.doesNotMatch(await runOnce("alongside"), /took over/);
+    await converged();
+    assert.match(await runOnce("after a crash", String(a.marmot!.pid)), /took over replication/);
+    await a.kill();
+    await waitUntil("b has both rows", async () => await b.app.value("SELECT count(*) FROM page") === 2, {
+      nodes: [b],
+    });
+  },
+);

@@ -4,6 +4,7 @@ import { test as plainTest } from "node:test";
 import { sqliteShell } from "../harness/app.ts";
 import { clusterTests, startCluster, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { haveProgram } from "../harness/skip.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const SHELL_VERSION_COMMAND = ["sqlite3", "--version"];
 const SHORT_LIVED_WRITERS = 40;
@@ -12,7 +13,7 @@ const rollbackJournalTest = clusterTests({
   prepare: "PRAGMA journal_mode = DELETE; CREATE TABLE t(id INTEGER PRIMARY KEY, v)",
 });
 
-rollbackJournalTest(
+soakOnly(rollbackJournalTest)(
   "replicates databases with a rollback journal and preserves their journal mode",
   async ({ a, b, schema, converged }) => {
     await schema("CREATE TABLE other(id INTEGER PRIMARY KEY, v UNIQUE)");
@@ -65,7 +66,7 @@ plainTest("recommends --wal once, and switches the database to WAL mode if the f
   await waitUntil("the database is in WAL mode", async () => await mode() === "wal", { nodes: [a] });
 });
 
-plainTest("replicates writes from the sqlite3 shell with trusted_schema off", async (context) => {
+soakOnly(plainTest)("replicates writes from the sqlite3 shell with trusted_schema off", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"]) || !await haveProgram(context, SHELL_VERSION_COMMAND)) {
     return;
   }

@@ -31,6 +31,7 @@ import { freePort, startNatsServer } from "../harness/nats.ts";
 import { runProgram, WAIT_TIMEOUT_MS } from "../harness/process.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const CREATE = "PRAGMA journal_mode = WAL; CREATE TABLE item(number INTEGER PRIMARY KEY);";
@@ -143,7 +144,7 @@ test("a site gains a database that the application creates, and a node without i
   assert.equal(await (await world.start("b", [])).node.withWriteLease(() => count("b/app.db", INSERT)), 1);
 });
 
-test("a new database is required only once a node that has it can serve", async () => {
+soakOnly(test)("a new database is required only once a node that has it can serve", async () => {
   await using world = await createWorld();
   world.count("a/new.db", CREATE);
   // Nothing starts this proxy, so its application is never up.
@@ -155,7 +156,7 @@ test("a new database is required only once a node that has it can serve", async 
   await waitUntil("the other node notices", () => Promise.resolve(without.site!.lacksDatabase));
 });
 
-test("new databases and uploads can be fetched without the only node that had them", async () => {
+soakOnly(test)("new databases and uploads can be fetched without the only node that had them", async () => {
   await using world = await createWorld();
   const { count, locate } = world;
   const before = await world.start("b", []);
@@ -201,7 +202,7 @@ test("a node with a mistyped name confirms nothing and does not stop the others"
   assert.equal(readFileSync(locate("a/uploads/x"), "utf8"), "1");
 });
 
-test("a further directory on a read-only node does not stop the writable ones", async () => {
+soakOnly(test)("a further directory on a read-only node does not stop the writable ones", async () => {
   await using world = await createWorld();
   const a = await world.start("a", [], { files: ["a/up"] });
   const b = await world.start("b", [], { files: ["b/up", "b/other"], readOnly: true });
@@ -210,7 +211,7 @@ test("a further directory on a read-only node does not stop the writable ones", 
   assert.equal(await a.node.withWriteLease(() => world.count("a/app.db", INSERT)), 1);
 });
 
-test("a node that fails while an auxiliary waits for the site's data ends its start", async () => {
+soakOnly(test)("a node that fails while an auxiliary waits for the site's data ends its start", async () => {
   await using world = await createWorld();
   const failure = new MarmotError("Cannot continue replicating.", EXIT.failure);
   world.count("a/queue.db", CREATE);
@@ -249,7 +250,7 @@ test("doctor reports an application that writes to another database", async () =
   await expectFindings("unlisted_database");
 });
 
-test("a cluster whose main files have different names can become a site and grow", async () => {
+soakOnly(test)("a cluster whose main files have different names can become a site and grow", async () => {
   await using world = await createWorld();
   const { count, locate } = world;
   for (const path of ["b/second.db", "c/third.db"]) count(path, CREATE);

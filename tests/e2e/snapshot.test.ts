@@ -20,6 +20,7 @@ import { App } from "../harness/app.ts";
 import { type Cluster, clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { HIDDEN_ROWID } from "../harness/unreplicated_table.ts";
 
 const EXIT_FAILURE = 1;
@@ -145,18 +146,21 @@ test("rejects a snapshot with a damaged or missing chunk and leaves no files beh
   await assertSucceeds(restore());
 });
 
-test("ignores an incomplete snapshot and still lists the others if a manifest is unreadable", async (cluster) => {
-  const store = await createStoreWithSnapshot(cluster, "unfinished");
-  const id = findSnapshotId(store);
-  const manifest = join(store, "snapshots", `${id}.json`);
-  writeFileSync(join(store, "snapshots", "20990101t000000000z-aaaaaa.json"), "{");
-  const listed = await assertSucceeds(marmot("snapshots", "--store", store));
-  assert.match(listed, new RegExp(`^${id}.*\\n.*20990101t000000000z-aaaaaa.json cannot be read: it is damaged`));
-  await assertSucceeds(marmot("restore", "--store", store, "--to", cluster.folder.file("other.db")));
-  rmSync(manifest);
-  const restore = marmot("restore", "--store", store, "--to", cluster.folder.file("none.db"));
-  await assertFails(restore, EXIT_REFUSED, /there is no snapshot/);
-});
+soakOnly(test)(
+  "ignores an incomplete snapshot and still lists the others if a manifest is unreadable",
+  async (cluster) => {
+    const store = await createStoreWithSnapshot(cluster, "unfinished");
+    const id = findSnapshotId(store);
+    const manifest = join(store, "snapshots", `${id}.json`);
+    writeFileSync(join(store, "snapshots", "20990101t000000000z-aaaaaa.json"), "{");
+    const listed = await assertSucceeds(marmot("snapshots", "--store", store));
+    assert.match(listed, new RegExp(`^${id}.*\\n.*20990101t000000000z-aaaaaa.json cannot be read: it is damaged`));
+    await assertSucceeds(marmot("restore", "--store", store, "--to", cluster.folder.file("other.db")));
+    rmSync(manifest);
+    const restore = marmot("restore", "--store", store, "--to", cluster.folder.file("none.db"));
+    await assertFails(restore, EXIT_REFUSED, /there is no snapshot/);
+  },
+);
 
 test("resumes an interrupted restore without downloading earlier chunks again", async (cluster) => {
   const { a, folder } = cluster;
@@ -284,7 +288,7 @@ test("preserves tables that are not captured yet and rows that violate a constra
   await cluster.settled();
 });
 
-test("does not replay a leftover WAL file into the restored database", async (cluster) => {
+soakOnly(test)("does not replay a leftover WAL file into the restored database", async (cluster) => {
   const store = await createStoreWithSnapshot(cluster, "left");
   const to = cluster.folder.file("left.db");
   {
@@ -303,19 +307,22 @@ test("does not replay a leftover WAL file into the restored database", async (cl
   await assertSucceeds(marmot("restore", "--store", store, "--to", cluster.folder.file("second.db")));
 });
 
-test("restores through a symbolic link and preserves the link and the file's permissions", async (cluster) => {
-  const store = await createStoreWithSnapshot(cluster, "linked");
-  const [real, link] = [cluster.folder.file("real.db"), cluster.folder.file("link.db")];
-  writeFileSync(real, "", { mode: 0o600 });
-  chmodSync(real, 0o664);
-  symlinkSync(real, link);
-  await assertSucceeds(marmot("restore", "--store", store, "--to", link, "--force"));
-  assert.ok(lstatSync(link).isSymbolicLink());
-  assert.equal(statSync(real).mode & 0o777, 0o664);
-  assert.ok(statSync(real).size > 0);
-});
+soakOnly(test)(
+  "restores through a symbolic link and preserves the link and the file's permissions",
+  async (cluster) => {
+    const store = await createStoreWithSnapshot(cluster, "linked");
+    const [real, link] = [cluster.folder.file("real.db"), cluster.folder.file("link.db")];
+    writeFileSync(real, "", { mode: 0o600 });
+    chmodSync(real, 0o664);
+    symlinkSync(real, link);
+    await assertSucceeds(marmot("restore", "--store", store, "--to", link, "--force"));
+    assert.ok(lstatSync(link).isSymbolicLink());
+    assert.equal(statSync(real).mode & 0o777, 0o664);
+    assert.ok(statSync(real).size > 0);
+  },
+);
 
-test("concurrent first snapshots in a new encrypted store can all be restored", async ({ a, folder }) => {
+soakOnly(test)("concurrent first snapshots in a new encrypted store can all be restored", async ({ a, folder }) => {
   const store = folder.file("together");
   mkdirSync(store);
   writeFileSync(folder.file("together-passphrase"), "together\n", { mode: 0o600 });

@@ -4,6 +4,7 @@ import { readStatus, type StatusReport } from "../../src/state/status.ts";
 import { isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const test = isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)" });
 
@@ -60,7 +61,7 @@ test("status --check fails only while a table is parked, the broker is unreachab
   assert.deepEqual([code, (JSON.parse(json) as StatusReport).running], [1, false]);
 });
 
-test("status counts every table rebuild and every ID collision", async (cluster) => {
+soakOnly(test)("status counts every table rebuild and every ID collision", async (cluster) => {
   const { a, b, server, converged } = cluster;
   const rebuild = "BEGIN; CREATE TABLE u(id INTEGER PRIMARY KEY, v); DROP TABLE t; ALTER TABLE u RENAME TO t; COMMIT";
   for (let times = 1; times <= 2; times++) {

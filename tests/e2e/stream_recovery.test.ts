@@ -10,6 +10,7 @@ import { connectNats } from "../../src/nats/connection.ts";
 import { readStatus } from "../../src/state/status.ts";
 import { type Cluster, isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const prepare = "PRAGMA journal_mode = WAL; CREATE TABLE note(id TEXT PRIMARY KEY, body)";
 const test = isolatedClusterTests({ broker: "embedded", prepare });
@@ -122,7 +123,7 @@ testWithThreeNodes(
   },
 );
 
-testWithExternalBroker(
+soakOnly(testWithExternalBroker)(
   "recovers after all streams are deleted, whether the nodes are running or stopped",
   async (cluster) => {
     const { a, b, nodes } = cluster;
@@ -181,69 +182,75 @@ test("a node stops and keeps its newer rows when the broker's machine is restore
   await assertStopsAndKeepsRows(b, "lost");
 });
 
-test("every node keeps its rows after one node ran in isolation on old copies of its database and broker store", async (cluster) => {
-  const { a, b, converged } = cluster;
-  await writeNotes(a, "first");
-  await converged();
-  await a.stop();
-  const [store, old, newerStore] = [getStorePath(a), `${a.folder}.old`, `${a.folder}.since`];
-  cpSync(store, old, { recursive: true });
-  cpSync(a.path, `${a.path}.old`);
-  await a.start();
-  await writeNotes(a, "a since");
-  await writeNotes(b, "b since");
-  await converged();
-  await b.stop();
-  await a.stop();
-  renameSync(store, newerStore);
-  renameSync(old, store);
-  await a.restartApp(() => {
-    for (const path of [`${a.path}-wal`, `${a.path}-shm`]) rmSync(path, { force: true });
-    renameSync(`${a.path}.old`, a.path);
-    return Promise.resolve();
-  });
-  await a.start();
-  await writeNotes(a, "alone");
-  await converged({ nodes: [a] });
-  await a.stop();
-  rmSync(store, { recursive: true });
-  renameSync(newerStore, store);
-  await a.start();
-  await b.start();
-  await assertStopsAndKeepsRows(a, "alone");
-  const names = ["first", "a since", "b since"];
-  assert.deepEqual(await Promise.all(names.map((name) => countNotes(b, name))), names.map(() => 10));
-});
-
-test("a node with changes missing from twice-reinitialized streams stops, keeps its rows and can be recovered manually", async (cluster) => {
-  const { a, b, converged } = cluster;
-  await writeNotes(a, "both");
-  await converged();
-  await a.freezeWhenUnlocked();
-  await writeNotes(b, "only b");
-  const isReadBack = async () => (await readStatus(b.path)).pending.length === 0;
-  await waitUntil("b has read its changes back from the stream", isReadBack, { nodes: [b] });
-  await a.kill();
-  await b.kill();
-  for (const time of [1, 2]) {
-    rmSync(getStorePath(a), { recursive: true });
+soakOnly(test)(
+  "every node keeps its rows after one node ran in isolation on old copies of its database and broker store",
+  async (cluster) => {
+    const { a, b, converged } = cluster;
+    await writeNotes(a, "first");
+    await converged();
+    await a.stop();
+    const [store, old, newerStore] = [getStorePath(a), `${a.folder}.old`, `${a.folder}.since`];
+    cpSync(store, old, { recursive: true });
+    cpSync(a.path, `${a.path}.old`);
     await a.start();
-    await waitForLog(a, /reinitialized from this node's state/, time);
-    await writeNotes(a, `since ${time}`);
+    await writeNotes(a, "a since");
+    await writeNotes(b, "b since");
+    await converged();
+    await b.stop();
+    await a.stop();
+    renameSync(store, newerStore);
+    renameSync(old, store);
+    await a.restartApp(() => {
+      for (const path of [`${a.path}-wal`, `${a.path}-shm`]) rmSync(path, { force: true });
+      renameSync(`${a.path}.old`, a.path);
+      return Promise.resolve();
+    });
+    await a.start();
+    await writeNotes(a, "alone");
     await converged({ nodes: [a] });
     await a.stop();
-  }
-  await a.start();
-  await b.start();
-  await assertStopsAndKeepsRows(b, "only b");
+    rmSync(store, { recursive: true });
+    renameSync(newerStore, store);
+    await a.start();
+    await b.start();
+    await assertStopsAndKeepsRows(a, "alone");
+    const names = ["first", "a since", "b since"];
+    assert.deepEqual(await Promise.all(names.map((name) => countNotes(b, name))), names.map(() => 10));
+  },
+);
 
-  // Follow "Copy back rows that only one node has" in docs/operate/recover.md.
-  const kept = cluster.folder.file("kept.db");
-  await b.stop();
-  await b.app.run("VACUUM INTO ?", kept);
-  await b.restartWithoutDatabase();
-  await b.app.script(`ATTACH '${kept}' AS kept; INSERT OR IGNORE INTO note SELECT * FROM kept.note; DETACH kept`);
-  await converged();
-  const names = ["both", "since 1", "since 2", "only b", "later"];
-  assert.deepEqual(await Promise.all(names.map((name) => countNotes(a, name))), names.map(() => 10));
-});
+soakOnly(test)(
+  "a node with changes missing from twice-reinitialized streams stops, keeps its rows and can be recovered manually",
+  async (cluster) => {
+    const { a, b, converged } = cluster;
+    await writeNotes(a, "both");
+    await converged();
+    await a.freezeWhenUnlocked();
+    await writeNotes(b, "only b");
+    const isReadBack = async () => (await readStatus(b.path)).pending.length === 0;
+    await waitUntil("b has read its changes back from the stream", isReadBack, { nodes: [b] });
+    await a.kill();
+    await b.kill();
+    for (const time of [1, 2]) {
+      rmSync(getStorePath(a), { recursive: true });
+      await a.start();
+      await waitForLog(a, /reinitialized from this node's state/, time);
+      await writeNotes(a, `since ${time}`);
+      await converged({ nodes: [a] });
+      await a.stop();
+    }
+    await a.start();
+    await b.start();
+    await assertStopsAndKeepsRows(b, "only b");
+
+    // Follow "Copy back rows that only one node has" in docs/operate/recover.md.
+    const kept = cluster.folder.file("kept.db");
+    await b.stop();
+    await b.app.run("VACUUM INTO ?", kept);
+    await b.restartWithoutDatabase();
+    await b.app.script(`ATTACH '${kept}' AS kept; INSERT OR IGNORE INTO note SELECT * FROM kept.note; DETACH kept`);
+    await converged();
+    const names = ["both", "since 1", "since 2", "only b", "later"];
+    assert.deepEqual(await Promise.all(names.map((name) => countNotes(a, name))), names.map(() => 10));
+  },
+);

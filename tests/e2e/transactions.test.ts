@@ -55,7 +55,7 @@ test("replicates a bulk insert in atomic transactions of 100 rows", async ({ a, 
   for (const { app } of nodes) await app.script("DROP TABLE many");
 });
 
-test("never exposes a partial transfer between two rows", async ({ a, b, schema, converged }) => {
+soakOnly(test)("never exposes a partial transfer between two rows", async ({ a, b, schema, converged }) => {
   await schema(
     "CREATE TABLE account(id INTEGER PRIMARY KEY, balance INTEGER, transfers INTEGER DEFAULT 0); CREATE TABLE journal(id INTEGER PRIMARY KEY, amount INTEGER)",
   );

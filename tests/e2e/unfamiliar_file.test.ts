@@ -8,6 +8,7 @@ import { joinNode } from "../harness/autocluster.ts";
 import { type Cluster, isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { soakOnly } from "../harness/soak.ts";
 
 const REFUSED = 6;
 const SCHEMA = `PRAGMA journal_mode = WAL; CREATE TABLE note(id INTEGER PRIMARY KEY, body);
@@ -51,7 +52,7 @@ async function createImport({ folder }: Cluster): Promise<string> {
 const restore = ({ app }: TestNode, path: string) =>
   app.python(`import sqlite3; sqlite3.connect(${JSON.stringify(path)}).backup(db)`);
 
-loneTest(
+soakOnly(loneTest)(
   "a cleaned lone node starts a new cluster with another shard count and without its deleted rows",
   async (cluster) => {
     const { a } = cluster;
@@ -110,7 +111,7 @@ pairTest("a cleaned member catches up, and is refused once it has rows that the 
   assert.equal(await b.app.value("SELECT id FROM local_cache"), "mine");
 });
 
-pairTest("cleaned nodes wait until they have the same rows", async (cluster) => {
+soakOnly(pairTest)("cleaned nodes wait until they have the same rows", async (cluster) => {
   const { a, b, nodes } = cluster;
   await expectNotes(cluster, []);
   for (const node of nodes) await clean(node).then(() => write(node, node.name));

@@ -9,6 +9,7 @@ import { ChannelClient } from "../../src/channel/client.ts";
 import { systemClock } from "../../src/runtime/system_runtime.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { runLines, startLine } from "../harness/documents.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const site = (home: string) => `marmot ${home}/app.db --files ${home}/up --wal --create --store store`;
@@ -55,33 +56,36 @@ test("uploads return from the archive and from snapshots, and a damaged block is
   await assert.rejects(run("cd damaged", damage, "marmot restore --store store --to app.db >&2"), /INCOMPLETE/);
 });
 
-test("a restore reports a directory that was imported later, and a rollback deletes nothing in it", async () => {
-  await using folder = await tempFolder();
-  const run = (...lines: string[]) => runLines(lines, folder.path);
-  await run("mkdir -p live/avatars store past damaged");
-  await using first = await startLine(site("live"), folder.path);
-  await first.waitFor(/(snapshot stored.*){2}/s);
-  writeFileSync(folder.file("live/avatars/old"), randomBytes(100_000));
-  const time = new Date().toISOString();
-  await first.stop();
-  await using second = await startLine(`${site("live")} --files live/avatars`, folder.path);
-  await run("marmot lock live/app.db -- touch live/up/new", "marmot wait live/app.db");
-  const output = await run(`marmot restore live/app.db --cluster --at ${time} || echo code $?`);
-  assert.match(output, /NO file was deleted in avatars.*code 7/s);
-  assert.equal(await run("marmot lock live/app.db -- find live/avatars live/up -type f"), "live/avatars/old");
-  await run("marmot lock live/app.db -- rm live/avatars/old");
-  assert.match(await run(`marmot restore live/app.db --cluster --at ${time} || echo code $?`), /avatars.*code 7/s);
-  await second.stop();
+soakOnly(test)(
+  "a restore reports a directory that was imported later, and a rollback deletes nothing in it",
+  async () => {
+    await using folder = await tempFolder();
+    const run = (...lines: string[]) => runLines(lines, folder.path);
+    await run("mkdir -p live/avatars store past damaged");
+    await using first = await startLine(site("live"), folder.path);
+    await first.waitFor(/(snapshot stored.*){2}/s);
+    writeFileSync(folder.file("live/avatars/old"), randomBytes(100_000));
+    const time = new Date().toISOString();
+    await first.stop();
+    await using second = await startLine(`${site("live")} --files live/avatars`, folder.path);
+    await run("marmot lock live/app.db -- touch live/up/new", "marmot wait live/app.db");
+    const output = await run(`marmot restore live/app.db --cluster --at ${time} || echo code $?`);
+    assert.match(output, /NO file was deleted in avatars.*code 7/s);
+    assert.equal(await run("marmot lock live/app.db -- find live/avatars live/up -type f"), "live/avatars/old");
+    await run("marmot lock live/app.db -- rm live/avatars/old");
+    assert.match(await run(`marmot restore live/app.db --cluster --at ${time} || echo code $?`), /avatars.*code 7/s);
+    await second.stop();
 
-  const restore = (home: string) =>
-    run(`marmot restore --store store --at ${time} --to ${home}/app.db 2>&1 && echo whole || echo code $?`);
-  assert.match(await restore("past"), /INCOMPLETE: the existing files of avatars.*code 7/s);
-  assert.equal(await run("find past -name '*latest*'"), "");
-  await run("rm -r $(ls -d store/databases/*/pieces/* | tail -n +2)");
-  assert.match(await restore("damaged"), /check that no directory of --files is missing.*whole$/s);
-});
+    const restore = (home: string) =>
+      run(`marmot restore --store store --at ${time} --to ${home}/app.db 2>&1 && echo whole || echo code $?`);
+    assert.match(await restore("past"), /INCOMPLETE: the existing files of avatars.*code 7/s);
+    assert.equal(await run("find past -name '*latest*'"), "");
+    await run("rm -r $(ls -d store/databases/*/pieces/* | tail -n +2)");
+    assert.match(await restore("damaged"), /check that no directory of --files is missing.*whole$/s);
+  },
+);
 
-test("the snapshots of a busy site have one time, which is listed and restores whole", async () => {
+soakOnly(test)("the snapshots of a busy site have one time, which is listed and restores whole", async () => {
   await using folder = await tempFolder();
   const run = (...lines: string[]) => runLines(lines, folder.path);
   await run("mkdir live store new");

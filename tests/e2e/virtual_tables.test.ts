@@ -97,26 +97,29 @@ test("restores the rows of a point in time, to a file and to the running cluster
   await marmot("verify", a.path, "--table", "search");
 });
 
-test("a rewind undoes the writes of a killed lease holder, and the conflict log restores them", async (cluster) => {
-  const { a, b } = cluster;
-  await reset(cluster);
-  await using job = await startProgram([
-    ...marmotCommand(),
-    "lock",
-    b.path,
-    "--",
-    "sh",
-    "-c",
-    "echo held; exec sleep 600",
-  ]);
-  await job.waitFor("held");
-  await b.kill();
-  await b.app.script("UPDATE search SET title = 'stale' WHERE rowid = 1; INSERT INTO search VALUES ('unconfirmed')");
-  await marmot("lock", a.path, "--", "true");
-  await b.start();
-  await waitForTitles([a, b], "1 one, 2 two");
-  const find = async () => (await listConflicts(a.path, {})).find(({ loser }) => loser.row?.title === "unconfirmed");
-  await waitUntil("the conflict has arrived", async () => await find() !== undefined);
-  await restoreConflict(a.path, (await find())!.id);
-  await waitForTitles([a, b], "1 one, 2 two, 3 unconfirmed");
-});
+soakOnly(test)(
+  "a rewind undoes the writes of a killed lease holder, and the conflict log restores them",
+  async (cluster) => {
+    const { a, b } = cluster;
+    await reset(cluster);
+    await using job = await startProgram([
+      ...marmotCommand(),
+      "lock",
+      b.path,
+      "--",
+      "sh",
+      "-c",
+      "echo held; exec sleep 600",
+    ]);
+    await job.waitFor("held");
+    await b.kill();
+    await b.app.script("UPDATE search SET title = 'stale' WHERE rowid = 1; INSERT INTO search VALUES ('unconfirmed')");
+    await marmot("lock", a.path, "--", "true");
+    await b.start();
+    await waitForTitles([a, b], "1 one, 2 two");
+    const find = async () => (await listConflicts(a.path, {})).find(({ loser }) => loser.row?.title === "unconfirmed");
+    await waitUntil("the conflict has arrived", async () => await find() !== undefined);
+    await restoreConflict(a.path, (await find())!.id);
+    await waitForTitles([a, b], "1 one, 2 two, 3 unconfirmed");
+  },
+);

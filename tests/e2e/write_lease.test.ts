@@ -19,6 +19,7 @@ import { waitUntilListed } from "../harness/node_directory.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { createRunningClock } from "../harness/running_clock.ts";
 import { SlowLink } from "../harness/slow_link.ts";
+import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
 import { readResyncStamp } from "../../src/state/resync_marker.ts";
 
@@ -93,7 +94,7 @@ function waitForIssues(members: readonly Member[], expected: string): Promise<vo
   return until(`the issues are ${expected}`, () => members.every(({ issues }) => issues === expected));
 }
 
-test("a rewind after a resync keeps a confirmed write that equals the unconfirmed one", async () => {
+soakOnly(test)("a rewind after a resync keeps a confirmed write that equals the unconfirmed one", async () => {
   await using cluster = await startMembers(2);
   const [isolated, other] = cluster.members;
   const hold = await isolated.node.writeLease.acquire({ use: "request" });
@@ -112,7 +113,7 @@ test("a rewind after a resync keeps a confirmed write that equals the unconfirme
   assert.deepEqual(isolated.column("SELECT issues FROM project"), [1]);
 });
 
-test("a node that has never seen the lease yields to a confirmed write in a resync", async () => {
+soakOnly(test)("a node that has never seen the lease yields to a confirmed write in a resync", async () => {
   await using cluster = await startMembers(2);
   const [absent, other] = cluster.members;
   await absent.node.stop();
@@ -219,45 +220,51 @@ test("two revoked nodes undo their writes without a snapshot, although the third
   await waitForIssues(survivors, "1 confirmed 0,2 confirmed 1,3 later,8 deleted,9 displaced");
 });
 
-test("a rewind that waits for another node reports one revocation, and does not blame the broker", async () => {
-  await using cluster = await startMembers(2);
-  const [revoked, other] = cluster.members;
-  const hold = await revoked.node.writeLease.acquire({ use: "request", holdLimitMs: 0 });
-  await other.node.withWriteLease(() => other.createIssue("confirmed"));
-  await other.node.stop();
-  // Writes that precede a schema change cannot be undone locally.
-  revoked.app.exec("INSERT INTO visit VALUES ('late'); VACUUM");
-  await assert.rejects(hold.release(), { name: "OutcomeUnknownError" });
-  await waitUntil(
-    "the status shows the rewind",
-    async () => /^broker .*\(paused for the rewind\)$/m.test(formatStatus(await readStatus(revoked.path))),
-  );
-  assert.equal(listNotReadyReasons({ running: true, ...revoked.node.status() })[0], "node is rewinding");
-  await other.start();
-  await revoked.node.withWriteLease(() => revoked.createIssue("next"));
-  const { events = [], lease } = revoked.node.status();
-  assert.equal(lease!.rewinds, 1);
-  assert.deepEqual(events.filter(({ code }) => code === "lease_revoked").map(({ times }) => times), [1]);
-});
+soakOnly(test)(
+  "a rewind that waits for another node reports one revocation, and does not blame the broker",
+  async () => {
+    await using cluster = await startMembers(2);
+    const [revoked, other] = cluster.members;
+    const hold = await revoked.node.writeLease.acquire({ use: "request", holdLimitMs: 0 });
+    await other.node.withWriteLease(() => other.createIssue("confirmed"));
+    await other.node.stop();
+    // Writes that precede a schema change cannot be undone locally.
+    revoked.app.exec("INSERT INTO visit VALUES ('late'); VACUUM");
+    await assert.rejects(hold.release(), { name: "OutcomeUnknownError" });
+    await waitUntil(
+      "the status shows the rewind",
+      async () => /^broker .*\(paused for the rewind\)$/m.test(formatStatus(await readStatus(revoked.path))),
+    );
+    assert.equal(listNotReadyReasons({ running: true, ...revoked.node.status() })[0], "node is rewinding");
+    await other.start();
+    await revoked.node.withWriteLease(() => revoked.createIssue("next"));
+    const { events = [], lease } = revoked.node.status();
+    assert.equal(lease!.rewinds, 1);
+    assert.deepEqual(events.filter(({ code }) => code === "lease_revoked").map(({ times }) => times), [1]);
+  },
+);
 
-test("a rewind from a snapshot ends while the application keeps writing, also to a table without a key", async () => {
-  await using cluster = await startMembers(2);
-  const [busy, other] = cluster.members;
-  await other.node.withWriteLease(() => other.app.exec("INSERT INTO visit VALUES ('kept'), ('kept')"));
-  const hold = await busy.node.writeLease.acquire({ use: "request", holdLimitMs: 0 });
-  await other.node.withWriteLease(() => other.createIssue("confirmed"));
-  busy.app.exec("DELETE FROM visit WHERE rowid = 1; INSERT INTO visit VALUES ('late'); VACUUM");
-  await assert.rejects(hold.release(), { name: "OutcomeUnknownError" });
-  // Each of these writes builds on a row that is being discarded, and none takes the lease.
-  while (busy.node.status().lease!.rewinds === 0) {
-    busy.app.exec("INSERT INTO visit SELECT 'late' FROM visit WHERE page = 'late' LIMIT 1");
-    busy.app.exec("UPDATE project SET issues = issues + 100");
-    await sleep(1);
-  }
-  await busy.node.withWriteLease(() => busy.createIssue("next"));
-  await waitForIssues(cluster.members, "1 confirmed,2 next");
-  for (const member of cluster.members) assert.deepEqual(member.column("SELECT page FROM visit"), ["kept", "kept"]);
-});
+soakOnly(test)(
+  "a rewind from a snapshot ends while the application keeps writing, also to a table without a key",
+  async () => {
+    await using cluster = await startMembers(2);
+    const [busy, other] = cluster.members;
+    await other.node.withWriteLease(() => other.app.exec("INSERT INTO visit VALUES ('kept'), ('kept')"));
+    const hold = await busy.node.writeLease.acquire({ use: "request", holdLimitMs: 0 });
+    await other.node.withWriteLease(() => other.createIssue("confirmed"));
+    busy.app.exec("DELETE FROM visit WHERE rowid = 1; INSERT INTO visit VALUES ('late'); VACUUM");
+    await assert.rejects(hold.release(), { name: "OutcomeUnknownError" });
+    // Each of these writes builds on a row that is being discarded, and none takes the lease.
+    while (busy.node.status().lease!.rewinds === 0) {
+      busy.app.exec("INSERT INTO visit SELECT 'late' FROM visit WHERE page = 'late' LIMIT 1");
+      busy.app.exec("UPDATE project SET issues = issues + 100");
+      await sleep(1);
+    }
+    await busy.node.withWriteLease(() => busy.createIssue("next"));
+    await waitForIssues(cluster.members, "1 confirmed,2 next");
+    for (const member of cluster.members) assert.deepEqual(member.column("SELECT page FROM visit"), ["kept", "kept"]);
+  },
+);
 
 test("an idle holder that is revoked keeps what it wrote without the lease, even after a restart", async () => {
   await using cluster = await startMembers(2);
@@ -348,7 +355,7 @@ test("with local schemas, the rows of a rebuilt table have reached the next hold
   assert.equal(await next, "1 converted,2 added");
 });
 
-test("a migration does not wait for a table that was rebuilt before it began", async () => {
+soakOnly(test)("a migration does not wait for a table that was rebuilt before it began", async () => {
   await using cluster = await startMembers(2);
   const [first, second] = cluster.members;
   await second.node.withWriteLease(() => second.createIssue("old"));
@@ -362,7 +369,7 @@ test("a migration does not wait for a table that was rebuilt before it began", a
   assert.ok(hasGap());
 });
 
-test("a large write on a slow link keeps its lease while another node waits", async () => {
+soakOnly(test)("a large write on a slow link keeps its lease while another node waits", async () => {
   await using cluster = await startMembers(2);
   const [slow, other] = cluster.members;
   let next: Promise<unknown> | undefined;

@@ -16,8 +16,6 @@ export interface SourceFile {
   /** The imports that are loaded with the file, which excludes type-only and dynamic imports. */
   readonly loads: readonly string[];
   readonly functions: readonly { readonly line: number; readonly lines: number }[];
-  /** The number of statements and class members, except imports. Comments and line breaks do not affect it. */
-  readonly statements: number;
 }
 
 /** Parses the given files, and all TypeScript files in the given folders. */
@@ -55,10 +53,6 @@ export function parseSource(path: string, text: string): SourceFile {
   const addFunction = ({ start, end }: Span) => {
     functions.push({ line: countLines(0, start), lines: countLines(start, end) });
   };
-  let statements = 0;
-  const addStatements = ({ body }: { body: readonly { type: string }[] }) => {
-    statements += body.filter(({ type }) => type !== "ImportDeclaration").length;
-  };
   for (const { start, end } of comments) blank(start, end);
   new Visitor({
     Literal(node) {
@@ -74,14 +68,10 @@ export function parseSource(path: string, text: string): SourceFile {
     ImportExpression({ source }) {
       if (source.type === "Literal") imports.push(String(source.value));
     },
-    Program: addStatements,
-    BlockStatement: addStatements,
-    ClassBody: addStatements,
-    SwitchCase: ({ consequent }) => addStatements({ body: consequent }),
     FunctionDeclaration: addFunction,
     FunctionExpression: addFunction,
     ArrowFunctionExpression: addFunction,
   }).visit(program);
   const strings = literals.sort((a, b) => a.start - b.start).map(({ start, end }) => text.slice(start, end));
-  return { path, code: code.join(""), strings, imports, loads, functions, statements };
+  return { path, code: code.join(""), strings, imports, loads, functions };
 }

@@ -92,12 +92,6 @@ test("functions have at most 70 lines", () => {
   );
 });
 
-test("the count of statements ignores imports, comments and line breaks", () => {
-  const dense = "function f(a) { const b = a + 1; return b; }";
-  const spacious = 'import "x";\n// Adds one.\nfunction f(\n  a,\n) {\n  const b = a +\n 1;\n\n  return b;\n}';
-  assert.deepEqual([dense, spacious].map((text) => parseSource("f.ts", text).statements), [3, 3]);
-});
-
 test("every source file belongs to a layer and imports only from lower layers", () => {
   const files = PRODUCT_FILES.filter(({ path }) => path.startsWith("src/"));
   assertNoViolations(
