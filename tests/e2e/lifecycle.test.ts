@@ -1,6 +1,5 @@
 /** Tests starting, stopping, cloning and cleaning up a node, and its status report. */
 import assert from "node:assert/strict";
-import { existsSync } from "node:fs";
 import { App } from "../harness/app.ts";
 import { type Cluster, clusterTests, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
@@ -150,7 +149,7 @@ test("clone fails if a stopped source has pending changes", async (cluster) => {
   );
 });
 
-test("clone fails if the source drops a column while its pending changes are being read back", async (cluster) => {
+test("clone copies again if the source drops a column while its pending changes are being read back", async (cluster) => {
   const { a, server, folder, captured, converged } = cluster;
   await converged();
   await server!.stop();
@@ -161,10 +160,9 @@ test("clone fails if the source drops a column while its pending changes are bei
   await a.app.script("ALTER TABLE t DROP COLUMN v");
   await captured(["t"], [a]);
   await server!.restart();
-  assert.equal((await cloning.exited).code, REFUSED, cloning.stderr);
-  assert.match(cloning.stderr, /its schema changed .*Try again/);
-  assert.equal(existsSync(path), false);
-  await cloneNode(cluster, a, "c");
+  assert.equal((await cloning.exited).code, 0, cloning.stderr);
+  await using copy = await App.start(path);
+  assert.equal(await copy.value("SELECT count(*) FROM pragma_table_info('t') WHERE name = 'v'"), 0);
 });
 
 test("clone succeeds if only Marmot's internal schema changes while it waits", async (cluster) => {

@@ -159,9 +159,7 @@ for (const kind of [SFTP, WEBDAV]) {
     createStoreFolder(remote, "db");
     await using cluster = await startCluster({ nodes: 1 });
     const { a, folder } = cluster;
-    await cluster.schema(
-      "CREATE TABLE page(id INTEGER PRIMARY KEY AUTOINCREMENT, body); INSERT INTO page VALUES (1, 'one')",
-    );
+    await cluster.schema("CREATE TABLE page(id INTEGER PRIMARY KEY, body); INSERT INTO page VALUES (1, 'one')");
     const env = { MARMOT_STORE_KEY_ID: login.keyId, MARMOT_STORE_SECRET: login.secret };
     const marmot = (...args: string[]) =>
       runProgram([...marmotCommand(), ...args, "--store", remote.store("db")], { env });

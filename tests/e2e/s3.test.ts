@@ -101,9 +101,7 @@ test("stores and restores a snapshot with credentials from the AWS environment v
   if (s3 === undefined) return;
   await using cluster = await startCluster({ nodes: 1 });
   const { a, folder } = cluster;
-  await cluster.schema(
-    "CREATE TABLE page(id INTEGER PRIMARY KEY AUTOINCREMENT, body); INSERT INTO page VALUES (1, 'one')",
-  );
+  await cluster.schema("CREATE TABLE page(id INTEGER PRIMARY KEY, body); INSERT INTO page VALUES (1, 'one')");
   const env = { AWS_ACCESS_KEY_ID: S3_KEY.keyId, AWS_SECRET_ACCESS_KEY: S3_KEY.secret };
   const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args, "--store", s3.store("db")], { env });
   const stored = await marmot("snapshot", "--db-path", a.path);

@@ -231,7 +231,7 @@ test("a restored database cannot join its original cluster but can start a new o
 test("takes a consistent snapshot while the application is writing", async (cluster) => {
   const { a, folder } = cluster;
   await cluster.schema(
-    "CREATE TABLE account(id INTEGER PRIMARY KEY AUTOINCREMENT, amount); INSERT INTO account VALUES (1, 500), (2, 500)",
+    "CREATE TABLE account(id INTEGER PRIMARY KEY, amount); INSERT INTO account VALUES (1, 500), (2, 500)",
   );
   const ended = folder.file("ended");
   await using writer = await a.startExtraApp();
@@ -281,11 +281,6 @@ test("preserves tables that are not captured yet and rows that violate a constra
   assert.equal(await app.value("SELECT count(*) FROM seen"), 1);
   assert.equal(await app.value("SELECT count(*) FROM cache_page"), 0);
   await a.start();
-  // The node now adds AUTOINCREMENT to the new tables. A snapshot of the next test would refuse that schema change.
-  const converted = `SELECT count(*) FROM sqlite_schema
-    WHERE name IN ('priced', 'memo', 'invoice') AND sql LIKE '%AUTOINCREMENT%'`;
-  await waitUntil("the new tables have AUTOINCREMENT", async () => await a.app.value(converted) === 3, { nodes: [a] });
-  await cluster.settled();
 });
 
 soakOnly(test)("does not replay a leftover WAL file into the restored database", async (cluster) => {

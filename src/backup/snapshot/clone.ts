@@ -53,6 +53,7 @@ import { dropUndoObjects } from "../../sqlite/install/undo_install.ts";
 
 const POLL_INTERVAL_MS = 100;
 const WAIT_LOG_INTERVAL_MS = 5_000;
+const MAX_ATTEMPTS = 5;
 const GROUP_PERMISSIONS = 0o070;
 const OTHER_PERMISSIONS = 0o007;
 const COPY_RESTART_WARNING =
@@ -87,6 +88,18 @@ export interface CloneOptions {
  * @throws MarmotError. On failure, `to` is not created.
  */
 export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
+  for (let attempt = 1;; attempt++) {
+    try {
+      return await attemptClone(options);
+    } catch (error) {
+      if (!(error instanceof SchemaChangedError) || options.pages || attempt === MAX_ATTEMPTS) throw error;
+      options.log.info("the schema has changed; copying the database again", { from: options.from });
+    }
+  }
+}
+
+/** Like `cloneDatabase`, but fails if a migration or the node's own AUTOINCREMENT changes the schema meanwhile. */
+export async function attemptClone(options: CloneOptions): Promise<boolean> {
   const { from, log } = options;
   const to = resolve(options.to);
   const paths = findDatabase(from, false);
@@ -190,9 +203,11 @@ function notRunningError(from: string, problem: string): MarmotError {
   );
 }
 
+class SchemaChangedError extends MarmotError {}
+
 function schemaChangedError(from: string): MarmotError {
-  return new MarmotError(
-    `Cannot clone ${from}: its schema changed while pending changes were being read back from the stream. Try again.`,
+  return new SchemaChangedError(
+    `Cannot clone ${from}: its schema changed while pending changes were being read back from the stream. Try again after the migrations.`,
     EXIT.refused,
   );
 }

@@ -1,5 +1,5 @@
 /** Copies a node's file for a clone or a resync. Virtual time is paused during the copy, which takes real time. */
-import { cloneDatabase } from "../../../src/backup/snapshot/clone.ts";
+import { attemptClone } from "../../../src/backup/snapshot/clone.ts";
 import { isPartiallyApplied } from "./checks.ts";
 import type { Position } from "./cluster_broker.ts";
 import type { SimulatedNode } from "./node.ts";
@@ -51,7 +51,7 @@ export function cloneNode(
       })
     );
   };
-  const result = cloneDatabase({ from: node.path, to, log: SILENT, signal, clock: { now: () => time.now, sleep } })
+  const result = attemptClone({ from: node.path, to, log: SILENT, signal, clock: { now: () => time.now, sleep } })
     .then((): CloneState => {
       const aheadTo = new Map(node.aheadTo);
       for (const [shard, cursor] of hasPending ? node.file.cursors() : []) {

@@ -96,3 +96,21 @@ test("a clone is not released until its source has read back the pending entries
   lock.release();
   assert.deepEqual(b.rows("SELECT v FROM t"), [["pending"]]);
 });
+
+test("a clone copies again if the schema changes while it waits for pending entries", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  await pair.converged();
+  pair.a.run("INSERT INTO t VALUES (1, 'never published')");
+  const from = pair.a.node.db.path;
+  const paths = findDatabase(from, false);
+  mkdirSync(paths.folder);
+  using _lock = { [Symbol.dispose]: tryLockNode(paths)!.release };
+  const sleep = () => {
+    for (const { app } of [pair.a, pair.b]) app.exec("ALTER TABLE t DROP COLUMN v");
+    return pair.converged();
+  };
+  const { signal } = new AbortController();
+  await cloneDatabase({ from, to: `${from}.clone`, log: createRecordingLog(), clock: { now: () => 0, sleep }, signal });
+  using clone = openDatabase(`${from}.clone`);
+  assert.deepEqual(clone.prepare("SELECT * FROM t").all(), [[1n]]);
+});
