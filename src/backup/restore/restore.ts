@@ -17,6 +17,7 @@ import { findStaleTables, mergeIncomplete, omitMigrated, type ReplayResult } fro
 import { downloadChunks, type TransferContext } from "../snapshot/chunks.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
 import { withIntactSnapshot } from "./intact_snapshot.ts";
+import { giveToDirectoryOwner } from "../../runtime/file_owner.ts";
 
 const TEMP_SUFFIX = ".marmot-restore";
 const REPLACE_BUSY_TIMEOUT_MS = 1_000;
@@ -95,6 +96,7 @@ export function installRestored(destination: string, snapshotId: string, log: Lo
   const to = resolveDestination(destination);
   const old = statSync(to, { throwIfNoEntry: false });
   if (old !== undefined) copyPermissions(old, restoreTempPath(to), log);
+  else giveToDirectoryOwner(restoreTempPath(to), log);
   prepareReplacement(to, snapshotId, log);
   if (stagedFolder !== undefined) renameDurably(stagedFolder, `${to}-marmot`);
   renameDurably(restoreTempPath(to), to);

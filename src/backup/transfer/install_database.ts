@@ -7,6 +7,7 @@ import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { findTablesLosingData } from "../../sqlite/copy/content_digest.ts";
 import { overwriteDatabase, readModificationTimes } from "../../sqlite/copy/online_copy.ts";
 import { linkDurably } from "../../runtime/atomic_file.ts";
+import { giveToDirectoryOwner } from "../../runtime/file_owner.ts";
 
 /** Writes that are closer together than this may have the same modification time. */
 const MTIME_RESOLUTION_MS = 20;
@@ -22,6 +23,7 @@ export async function installDatabase(
   signal: AbortSignal,
 ): Promise<void> {
   try {
+    giveToDirectoryOwner(downloaded, runtime.log);
     // Replacing the file would leave an application that has it open writing to an unlinked file.
     while (!linkDurably(downloaded, to)) {
       const modifiedAt = readModificationTimes(to);

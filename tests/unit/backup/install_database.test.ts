@@ -1,6 +1,7 @@
 /** Tests installing the cluster's database at a path where an application has already created one. */
 import assert from "node:assert/strict";
-import { readdirSync, symlinkSync } from "node:fs";
+import { chmodSync, chownSync, readdirSync, statSync, symlinkSync, writeFileSync } from "node:fs";
+import process from "node:process";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { resolveDatabasePaths } from "../../../src/state/database_paths.ts";
@@ -102,4 +103,18 @@ test("preserves a symbolic link to a file that does not exist yet", async () => 
   symlinkSync("disk.db", folder.file("my.db"));
   assert.equal(resolveDatabasePaths(folder.file("my.db")).dbPath, folder.file("disk.db"));
   assert.deepEqual(readdirSync(folder.path), ["my.db"]);
+});
+
+test("root opens a new database only to those who control its directory", async (context) => {
+  if (process.geteuid?.() !== 0) return context.skip("only root can give a file away");
+  for (const [directoryMode, fileMode] of [[0o755, 0o600], [0o775, 0o660], [0o1777, 0o600]] as const) {
+    await using folder = await tempFolder();
+    chownSync(folder.path, 1234, 5678);
+    chmodSync(folder.path, directoryMode);
+    const [downloaded, to] = [folder.file("fetched.db"), folder.file("my.db")];
+    writeFileSync(downloaded, "", { mode: 0o600 });
+    await installDatabase(downloaded, to, systemRuntime(createRecordingLog()), new AbortController().signal);
+    const { uid, gid, mode } = statSync(to);
+    assert.deepEqual([uid, gid, mode & 0o777], [1234, 5678, fileMode]);
+  }
 });
