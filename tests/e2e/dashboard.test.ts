@@ -32,7 +32,7 @@ test("the dashboard works on plain HTTP from another host, and withdraws its ans
   await browser.waitForText("#verdicts", /safe\? At risk IDs can collide.*machine\? No .*one NATS server.*Prevent ID/);
   await browser.waitForText(
     "[data-key=facts]",
-    /1 of 1 complete.*Backup none restorable up to .* last snapshot never.*lease not used/,
+    /1 of 1 complete.*Backup none restorable up to .* last snapshot never(?!.*Write lease)/,
   );
   await browser.waitForText(
     "section[data-key=nodes]",

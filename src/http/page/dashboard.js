@@ -322,9 +322,8 @@ function backupCard(state) {
   ], snapshot?.store);
 }
 
-/** @param {State} state @param {Site} site */
-function leaseCard(state, { lease }) {
-  if (lease === undefined) return factCard("Write lease", ["not used"], [], "Writes do not take turns.");
+/** @param {State} state @param {NonNullable<Site["lease"]>} lease */
+function leaseCard(state, lease) {
   const { holder, use, queue, acquired, waitSeconds, rewinds, rewinding, writesOutside } = lease;
   const summary = rewinding ? "rewinding" : holder === null ? "free" : `held (${use})`;
   return factCard(
@@ -552,7 +551,12 @@ function render(state) {
     ...report.proxy === undefined ? [] : [chartCard("Requests served/s", "requests")],
   ];
   const siteCards = [...applicationCard(site), ...uploadsCard(site)];
-  const facts = [quorumCard(state), backupCard(state), leaseCard(state, site), checksCard(report)];
+  const facts = [
+    quorumCard(state),
+    backupCard(state),
+    ...site.lease ? [leaseCard(state, site.lease)] : [],
+    checksCard(report),
+  ];
   const unresolved = report.conflicts?.unresolved ?? 0;
   const shown = unresolved > conflicts.length ? `: the newest ${conflicts.length} of ${formatNumber(unresolved)}` : "";
   /** @param {HTMLElement[]} cards */
