@@ -3,11 +3,17 @@
 import process from "node:process";
 import { isMainThread, workerData } from "node:worker_threads";
 import { clearScreen, printError, printReport } from "./src/cli/commands/output.ts";
+import { COMMANDS } from "./src/cli/command_table.ts";
+import { formatOverview } from "./src/cli/help.ts";
 import { parseArguments } from "./src/cli/parse.ts";
 import { EXIT, MarmotError } from "./src/core/errors.ts";
 import { rememberWorkingDirectory } from "./src/runtime/working_directory.ts";
 
 async function main(): Promise<number> {
+  if (process.argv.length === 2 && !process.env.MARMOT_DB_PATH && !process.env.MARMOT_CONFIG) {
+    // The usage error still follows, so that a service without its configuration fails.
+    printReport({ text: formatOverview(COMMANDS), json: {} }, false);
+  }
   const { run, request, flags, json, warnings } = parseArguments(process.argv.slice(2), process.env);
   for (const warning of warnings) printError(warning);
   rememberWorkingDirectory();

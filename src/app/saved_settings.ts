@@ -57,7 +57,7 @@ export function saveSettings(
     secretFiles: Object.fromEntries(secretFiles),
   };
   try {
-    const path = resolveSettingsPath(dbPath);
+    const path = join(resolveDatabasePaths(dbPath).folder, SETTINGS_FILE);
     // If the write fails, commands must not use the store of an earlier start.
     rmSync(path, { force: true });
     writeFileAtomic(path, `${JSON.stringify(settings)}\n`);

@@ -9,7 +9,7 @@ import type { Flags } from "../config/load.ts";
 import { type Config, NODE_OPTIONS, type OptionKey } from "../config/options.ts";
 import { parseStoredFlags } from "../config/stored_flags.ts";
 import type { Broker } from "../core/broker_interface.ts";
-import { BrokerUnreachableError, ClusterNotFormedError, EXIT, MarmotError } from "../core/errors.ts";
+import { BrokerUnreachableError, ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { waitForBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
@@ -29,6 +29,8 @@ import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { readInheritedFlags } from "../state/membership_file.ts";
 import { retireLoneBroker } from "./cleaned_node.ts";
 import { discardWorkingCopy } from "../site/working_copy.ts";
+import { recordStartupWait } from "../state/startup.ts";
+import { describeUnmatchedPatterns } from "../doctor/pattern_check.ts";
 
 export interface StartRequest {
   /** The configuration as the caller specified it, without the flags of a saved membership. */
@@ -119,8 +121,13 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     site = new Site(options, auxiliaries, { hasProxy, isMainNew, mayBeWitness, brokerFailed: provider.failed });
     // A site's machines may boot before their NATS server. For other new nodes, the address is more likely to be wrong.
     const waitsForBroker = hasOwnBrokers || (request.isSite && !request.isTransient && config.natsUrl.length > 0);
-    const started = await startFromOptions({ ...options, waitsForBroker }, close, (main) => site!.start(main, close));
-    saveSettings(started.node.dbPath, { ...effective, joinCommand: request.joinCommand }, runtime.log);
+    const onStarted = () => saveSettings(dbPath, { ...effective, joinCommand: request.joinCommand }, runtime.log);
+    const started = await startFromOptions(
+      { ...options, waitsForBroker, onStarted },
+      close,
+      (main) => site!.start(main, close),
+    );
+    logUnmatchedPatterns(started.node.dbPath, config, runtime);
     return { ...started, site, wasRestored: started.wasRestored || site.hasFetched };
   } catch (error) {
     // If only another database of the site was rejected, the node is a member of the cluster.
@@ -128,6 +135,14 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     await close();
     if (joined !== undefined && error instanceof WrongMainNameError) passOnKey(dbPath, error.expected);
     throw error;
+  }
+}
+
+function logUnmatchedPatterns(dbPath: string, config: Config, { log }: Runtime): void {
+  try {
+    for (const problem of describeUnmatchedPatterns(dbPath, config)) log.warn(problem);
+  } catch (error) {
+    log.info("cannot check the table patterns; run `marmot doctor`", { reason: errorMessage(error) });
   }
 }
 
@@ -151,10 +166,15 @@ function prepareDirectories({ given, auxiliaries = [], runtime }: StartRequest):
 
 /** Starts a node on a broker that the caller provides. @throws MarmotError */
 export async function startFromOptions(
-  options: NodeOptions & { readonly startOver?: boolean; readonly waitsForBroker?: boolean },
+  given: StartupOptions & { readonly startOver?: boolean; readonly waitsForBroker?: boolean },
   close: StartedNode["close"] = () => Promise.resolve(),
   start: (options: StartupOptions) => Promise<Node> = (options) => startNode(options, { beforeUnlock: close }),
 ): Promise<StartedNode> {
+  const onWait: Runtime["onWait"] = (reason) =>
+    recordStartupWait(resolveDatabasePaths(given.dbPath).folder, given.runtime.log, reason);
+  // The library's caller may pass an instance of a class, whose methods a spread would lose.
+  const runtime: Runtime = Object.setPrototypeOf({ ...given.runtime, onWait }, given.runtime);
+  const options = { ...given, runtime };
   // A node starts without a cluster that is still forming, because the other machines may be waiting for it.
   const isTransient = (error: unknown) =>
     options.waitsForBroker === true && error instanceof BrokerUnreachableError &&

@@ -6,7 +6,7 @@ import { EXIT } from "../core/errors.ts";
 import { quoteShellWord } from "../core/format.ts";
 import { type CommandDefinition, defineCommand, flag, list, value } from "./command_definition.ts";
 import { BROKER_SETTINGS, SETTINGS } from "./command_settings.ts";
-import { loadContext, loadMainContext } from "./commands/context.ts";
+import { loadContext, loadInstalledContext, loadMainContext } from "./commands/context.ts";
 import { exclusiveOptionsError, usageError } from "./commands/usage_errors.ts";
 import { forWholeSite } from "./commands/whole_site.ts";
 
@@ -413,7 +413,7 @@ Examples:
       throw usageError("Cannot use --restore with --dismiss. Run them as separate commands.");
     },
     run: async (request, flags) =>
-      (await import("./commands/conflicts.ts")).conflicts(await loadContext(flags), request),
+      (await import("./commands/conflicts.ts")).conflicts(await loadInstalledContext(flags), request),
   }),
 
   verify: defineCommand({
@@ -453,7 +453,7 @@ Examples:
       );
     },
     async run(request, flags) {
-      const context = await loadContext(flags);
+      const context = await loadInstalledContext(flags);
       if (request.restore) {
         const { forSiteWithUploads } = await import("./commands/with_uploads.ts");
         return forSiteWithUploads(context, (await import("./commands/verify_restore.ts")).verifyRestore);
@@ -501,7 +501,7 @@ Examples:
       return { mode, drop, decide } as const;
     },
     async run(request, flags) {
-      const [{ schema }, context] = [await import("./commands/schema.ts"), await loadContext(flags)];
+      const [{ schema }, context] = [await import("./commands/schema.ts"), await loadInstalledContext(flags)];
       if (request.decide || request.drop !== undefined) return schema(context, request);
       return forWholeSite(context, (one) => schema(one, request), { skipsOwnDatabases: true });
     },
@@ -541,7 +541,8 @@ Examples:
       }
       return { table, by, max, reset } as const;
     },
-    run: async (request, flags) => (await import("./commands/merge.ts")).merge(await loadContext(flags), request),
+    run: async (request, flags) =>
+      (await import("./commands/merge.ts")).merge(await loadInstalledContext(flags), request),
   }),
 
   ids: defineCommand({
@@ -562,7 +563,7 @@ Examples:
     run: async (request, flags) =>
       request.block === undefined
         ? (await import("./commands/ids.ts")).ids(await loadContext(flags), request)
-        : (await import("./commands/id_blocks.ts")).changeIdBlock(await loadContext(flags), request.block),
+        : (await import("./commands/id_blocks.ts")).changeIdBlock(await loadInstalledContext(flags), request.block),
   }),
 
   keyless: defineCommand({
@@ -584,7 +585,7 @@ Examples:
       throw usageError(`Unknown action ${JSON.stringify(operand)}: use \`marmot keyless replicate\`.`);
     },
     run: async ({ replicate }, flags) =>
-      (await import("./commands/keyless.ts")).keyless(await loadContext(flags), replicate),
+      (await import("./commands/keyless.ts")).keyless(await loadInstalledContext(flags), replicate),
   }),
 
   snapshot: defineCommand({
@@ -596,7 +597,7 @@ Examples:
     parse: ({ force }) => ({ force }),
     async run({ force }, flags) {
       const { snapshotSite } = await import("./commands/snapshot_site.ts");
-      return snapshotSite(await loadContext(flags), force);
+      return snapshotSite(await loadInstalledContext(flags), force);
     },
   }),
 
@@ -684,7 +685,7 @@ Examples:
       throw usageError("Cannot import without a file. Name it, as in `marmot import app.db new.db`.");
     },
     run: async (request, flags) =>
-      (await import("./supervisor/import.ts")).importFile(await loadContext(flags), request),
+      (await import("./supervisor/import.ts")).importFile(await loadInstalledContext(flags), request),
   }),
 
   config: defineCommand({

@@ -11,13 +11,13 @@ export const DEFAULT_COMMAND_USAGE = "--db-path FILE [options]";
 export const DESCRIPTION = "Replicates an SQLite database between nodes that all read and write their own file.\n" +
   "Runs alongside the application until it receives SIGTERM or Ctrl-C.";
 
-const START_HELP = `Run a web site; on further machines, add --join INVITATION before the --:
-  marmot serve app.db --files uploads --proxy 0.0.0.0:8080 \\
-    --proxy-target http://127.0.0.1:3000 -- node server.js
-
-Or replicate only a database, whose writes can then conflict:
+const START_HELP = `Replicate a database, whose copies all accept writes:
   marmot app.db                     replicate until Ctrl-C; --create creates it
-  marmot app.db --join INVITATION   join the cluster that issued the invitation`;
+  marmot app.db --join INVITATION   join the cluster that issued the invitation
+
+Or run a web site without conflicts; on further machines, add --join INVITATION:
+  marmot serve app.db --files uploads --proxy 0.0.0.0:8080 \\
+    --proxy-target http://127.0.0.1:3000 -- node server.js`;
 
 const HELP_COLUMNS = 80;
 

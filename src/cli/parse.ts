@@ -300,7 +300,8 @@ function normalizeFlags(argv: readonly string[], options: readonly Option[]): st
     const [, name, value] = /^--?([a-z][a-z-]+)(?:=(.*))?$/s.exec(word) ?? [];
     const option = known.get(`--${name}`);
     if (option === undefined) {
-      rewritten.push(word);
+      // Commander would read -verbose as -v followed by -erbose.
+      rewritten.push(/^-v[a-z-]{3}/.test(word) ? `-${word}` : word);
     } else if (option.required) {
       rewritten.push(value === undefined ? `--${name}` : `--${name}=${value}`);
       const next = argv[index + 1];

@@ -1,5 +1,7 @@
 /** Loads the configuration from defaults, the TOML file, environment variables and flags, in rising precedence. */
-import { dirname, resolve } from "node:path";
+import { existsSync } from "node:fs";
+import { homedir } from "node:os";
+import { dirname, join, resolve } from "node:path";
 import { parse as parseToml, TomlError } from "smol-toml";
 import * as v from "valibot";
 import { type Config, type ConfigOption, type OptionKey, OPTIONS, VARIABLE_PREFIX } from "./options.ts";
@@ -9,6 +11,7 @@ import { findConflicts, separateCredentials } from "./validate.ts";
 import type { EffectiveConfig, Origin } from "./effective.ts";
 import { didYouMean, suggest } from "./suggest.ts";
 import { findKeyPosition } from "./toml_position.ts";
+import { describeGoOption } from "./go_options.ts";
 
 /** Variables that Kubernetes injects when the namespace has a service named marmot or marmot-something. */
 const SERVICE_LINK =
@@ -61,7 +64,7 @@ export function loadConfig(sources: ConfigSources): EffectiveConfig {
     }
     const locate = (value: unknown) =>
       option.path && !URL_SCHEME.test(String(value))
-        ? resolve(getBaseDirectory(origin, sources), String(value))
+        ? resolvePath(getBaseDirectory(origin, sources), String(value))
         : value;
     values.set(option.key, Array.isArray(checked.output) ? checked.output.map(locate) : locate(checked.output));
     origins.set(option.key, origin);
@@ -75,6 +78,12 @@ export function loadConfig(sources: ConfigSources): EffectiveConfig {
   const conflictMessages = findConflicts(effective);
   if (conflictMessages.length > 0) throw new MarmotError(conflictMessages.join("\n"), EXIT.usage);
   return effective;
+}
+
+/** Expands a leading `~`, unless a directory has that name, because versions before 0.9 may have put data there. */
+function resolvePath(directory: string, path: string): string {
+  const isInHome = /^~(\/|$)/.test(path) && !existsSync(join(directory, "~"));
+  return isInHome ? join(homedir(), path.slice(1)) : resolve(directory, path);
 }
 
 function formatLocation(origin: Origin): string {
@@ -131,9 +140,11 @@ function readConfigFile({ file }: ConfigSources, problems: string[]): Setting[] 
     const origin: Origin = { kind: "file", path: file.path, ...findKeyPosition(file.text, key) };
     const option = known.get(key);
     if (option === undefined) {
-      problems.push(
-        `Cannot use ${key}${formatLocation(origin)}: there is no such option.${didYouMean(key, known.keys())}`,
-      );
+      const other = OPTIONS.find(({ tomlKey }) => tomlKey === key);
+      const reason = other === undefined
+        ? `there is no such option.${describeGoOption(key) ?? didYouMean(key, known.keys())}`
+        : `it cannot be set in a file. Use --${other.flag} or the variable ${other.variable}.`;
+      problems.push(`Cannot use ${key}${formatLocation(origin)}: ${reason}`);
       continue;
     }
     const written = option.secret ? key : `${key} = ${describeValue(option, value)}`;

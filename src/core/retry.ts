@@ -45,14 +45,13 @@ export function retryBroker<T>(
 }
 
 /**
- * Retries a step of a node's start without a deadline, because exiting would not make the broker any faster. The node
- * has no status yet, so the log shows the problem.
+ * Retries a step of a node's start without a deadline, because exiting would not make the broker any faster.
  * @param message says what the node is waiting for
  */
 export function waitForBroker<T>(
   message: string,
   request: () => Promise<T>,
-  { clock, log }: Pick<Runtime, "clock" | "log">,
+  { clock, log, onWait }: Pick<Runtime, "clock" | "log" | "onWait">,
   signal: AbortSignal,
   isTransient: (error: unknown) => boolean = (error) => error instanceof BrokerUnreachableError,
 ): Promise<T> {
@@ -60,12 +59,14 @@ export function waitForBroker<T>(
   const policy: RetryPolicy = (error, attempt) => {
     if (signal.aborted || !isTransient(error)) return undefined;
     const reason = errorMessage(error);
+    onWait?.(`${message}: ${reason}`);
     // One failure is normal while the brokers restart or elect a leader.
     if (attempt === 0) log.info(message, { reason });
     else if (warnings.shouldLog(reason, clock.now())) log.warn(message, { reason });
     return Math.min(BROKER_RETRY_MS * 2 ** attempt, MAX_BROKER_RETRY_MS);
   };
-  return retry(request, policy, clock, signal);
+  const result = retry(request, policy, clock, signal);
+  return onWait === undefined ? result : result.finally(() => onWait(undefined));
 }
 
 /**

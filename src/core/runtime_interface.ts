@@ -92,6 +92,8 @@ export interface FileOpenWatcher {
 
 /** The system services that a node uses. */
 export interface Runtime {
+  /** Receives what a step of the start is waiting for, and undefined once it continues. */
+  readonly onWait?: (reason: string | undefined) => void;
   /** Lets the simulator inject faults into the connection of a migration's job. */
   readonly wrapConnection?: (db: Database, job: { readonly name: string; readonly input: unknown }) => Database;
   readonly clock: Clock;

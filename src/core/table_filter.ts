@@ -214,7 +214,7 @@ export function hasFixedColumns(table: string, { fixedColumns = [] }: TablePatte
   return fixedColumns.some((pattern) => matches(table, pattern));
 }
 
-function matchesAny(table: string, patterns: readonly string[]): boolean {
+export function matchesAny(table: string, patterns: readonly string[]): boolean {
   return patterns.some((pattern) => matches(table, pattern));
 }
 

@@ -28,6 +28,8 @@ import { checkFreePages } from "./space_check.ts";
 import { checkTimestampConflicts } from "./timestamp_conflicts.ts";
 import { checkVerification } from "./verification_check.ts";
 import { readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
+import { readEffectiveFilter } from "../sqlite/metadata/backup_metadata.ts";
+import { describeUnmatchedPatterns } from "./pattern_check.ts";
 
 /** The settings to assume where the node has not recorded its own. */
 export interface DoctorSettings extends TableSettings {
@@ -81,9 +83,19 @@ export async function examine(
   const space = withDatabase(report.db, { readOnly: true }, checkFreePages);
   const tools = withDatabase(report.db, { readOnly: true }, checkMigrationTool);
   const excluded = withDatabase(report.db, { readOnly: true }, (db) => listExcludedTables(db, settings));
+  const patterns = withDatabase(report.db, { readOnly: true }, (db) => readEffectiveFilter(db, settings));
+  const unmatched = describeUnmatchedPatterns(report.db, patterns).map((detail) => ({ detail }));
   const connections = report.running ? await checkConnections(report.db, context.runtime, context.signal) : {};
   const findings = buildFindings(
-    { ...observe(report, settings, BUSY_TIMEOUT_MS), ...found, ...timestamps, ...space, ...tools, ...connections },
+    {
+      ...observe(report, settings, BUSY_TIMEOUT_MS),
+      ...found,
+      ...timestamps,
+      ...space,
+      ...tools,
+      ...connections,
+      unmatched_patterns: unmatched,
+    },
     dbPath,
   );
   return excluded.length === 0 ? findings : { ...findings, excluded };

@@ -144,6 +144,12 @@ const ADVICE = {
     consequence: "Each node has different rows in these tables, so the application behaves differently on each.",
     remedy: () => "Remove the cause, or start Marmot with --exclude TABLE if the table is meant to be local.",
   },
+  unmatched_patterns: {
+    severity: "warning",
+    title: (count) => `${formatCount(count, "table pattern")} without a match`,
+    consequence: "If a pattern is mistyped, Marmot replicates other tables than you intended.",
+    remedy: () => "Correct the pattern on every node, unless the application creates the table later.",
+  },
   uncompared_tables: {
     severity: "warning",
     title: (count) => `${tables(count)} formerly excluded or renamed, and not yet compared with all nodes`,

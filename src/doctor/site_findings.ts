@@ -15,6 +15,7 @@ const SITE_WIDE: readonly FindingKind[] = [
   "broker_offline",
   "unlisted_database",
   "unused_database",
+  "unmatched_patterns",
   "schema_cache",
   "proxy_settings",
   "writing_reads",

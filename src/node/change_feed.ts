@@ -15,6 +15,8 @@ import type {
 } from "../sqlite/writer/change_feed_table.ts";
 import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import { SqlText, type SqlValue } from "../wire/change.ts";
+import { pollUntil } from "../core/retry.ts";
+import { STARTUP_WAIT_MS } from "../state/startup.ts";
 
 /** A feed ID starts with this many digits of the node ID, because entry numbers are only meaningful on one node. */
 const NODE_PREFIX_LENGTH = 8;
@@ -22,6 +24,7 @@ const NODE_PREFIX_LENGTH = 8;
 const POLL_INTERVAL_MS = 1_000;
 /** The interval at which a reader with a backlog yields to the event loop, so that replication can continue. */
 const YIELD_INTERVAL_MS = 5;
+const SCHEMA_POLL_INTERVAL_MS = 20;
 const EXPIRED_REASON = "the change feed no longer contains all later changes";
 
 /** A column value. An INTEGER is a number if that is exact, and a bigint otherwise. A BLOB is a Uint8Array. */
@@ -86,7 +89,10 @@ async function resolveStart(source: ChangeFeedSource, { since, tables }: Changes
   const newest = await withFeedTable(source, (table) => {
     return table.isEnabled() ? table.enable() : source.replication().inCommitWindow(() => table.enable());
   });
-  const unknown = tables?.find((table) => !source.replication().engine.changeFeed.includesTable(table));
+  const findUnknown = () => tables?.find((table) => !source.replication().engine.changeFeed.includesTable(table));
+  const isDecided = () => findUnknown() === undefined || withFeedTable(source, (table) => table.isSchemaCurrent());
+  await pollUntil(isDecided, SCHEMA_POLL_INTERVAL_MS, source.runtime.clock, source.signal, STARTUP_WAIT_MS);
+  const unknown = findUnknown();
   if (unknown !== undefined) {
     throw new MarmotError(
       `Cannot stream changes for ${JSON.stringify(unknown)}: the table does not exist or is not replicated. ` +

@@ -47,6 +47,8 @@ export type { Node, NodeOptions } from "./options.ts";
 import { forgetCleanup, wasCleaned } from "../state/cleanup_record.ts";
 import { setResyncing } from "../state/resync_marker.ts";
 import { UnfamiliarFile } from "./unfamiliar_file.ts";
+import { markStarting } from "../state/startup.ts";
+import { giveToDirectoryOwner } from "../runtime/file_owner.ts";
 
 /** The delay before retrying an unreachable broker or an unusable database. */
 const RETRY_DELAY_MS = 1_000;
@@ -56,6 +58,8 @@ const LOCK_TIMEOUT_MS = 500;
 export interface StartupOptions extends NodeOptions {
   /** Replaces `connect` where the start cannot continue without a broker, and may therefore wait for one. */
   readonly connectFirst?: NodeOptions["connect"] | undefined;
+  /** Called under the node's lock, before commands see the node as started. */
+  readonly onStarted?: () => void;
 }
 
 /** What a node knows of the site that runs it and owns its broker connection. */
@@ -75,6 +79,7 @@ export interface NodeHost {
  */
 export async function startNode(nodeOptions: StartupOptions, host?: NodeHost): Promise<RunningNode> {
   const place = findDatabase(nodeOptions.dbPath, nodeOptions.create ?? DEFAULTS.create);
+  if (place.created) giveToDirectoryOwner(place.dbPath, nodeOptions.runtime.log);
   requireSqlite(place);
   createDataDirectory(place);
   const lock = tryLockNode(place, LOCK_TIMEOUT_MS);
@@ -86,7 +91,9 @@ export async function startNode(nodeOptions: StartupOptions, host?: NodeHost): P
   }
   const running = new RunningNode(nodeOptions, place, lock, host);
   try {
+    using _starting = markStarting(place.folder, nodeOptions.runtime.log);
     await running.start(nodeOptions.connectFirst);
+    nodeOptions.onStarted?.();
     return running;
   } catch (error) {
     await running.stop();

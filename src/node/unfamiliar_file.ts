@@ -115,7 +115,8 @@ export class UnfamiliarFile {
     const listed = differences.slice(0, MAX_LISTED_DIFFERENCES).join(", ");
     const reason = `differs from the cluster's current database (${listed}).`;
     if (isMember || mismatch === undefined) throw this.refuse(`it ${reason} ${this.describeChoices()}`);
-    throw new RowMismatchError(`${mismatch.message} It also ${reason} ${this.describeDownload()}`, EXIT.refused);
+    const { message } = this.refuse(`it ${reason} ${this.describeDownload()}`);
+    throw new RowMismatchError(`${message} Details: ${mismatch.message}`, EXIT.refused);
   }
 
   /** Adopts the file if every node has been cleaned and has the same rows. */

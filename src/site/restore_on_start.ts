@@ -35,10 +35,11 @@ import { isBlank } from "../sqlite/copy/file_comparison.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
 import { wasCleaned } from "../state/cleanup_record.ts";
+import { markStarting } from "../state/startup.ts";
 
 const FETCHED_SUFFIX = ".marmot-fetched";
 const LOCK_TIMEOUT_MS = 500;
-/** An unreachable store must not keep an existing database from replicating. */
+/** An unreachable store must not keep a database with rows from replicating. */
 const STORE_TIMEOUT_MS = 10_000;
 const RETRY_INTERVAL_MS = 1_000;
 
@@ -74,20 +75,25 @@ export async function restoreOnStart(
   }
   const fetched = place.dbPath + FETCHED_SUFFIX;
   try {
+    using _starting = markStarting(place.folder, runtime.log, "restoring the backup");
     removeDatabase(fetched);
     const context = { place, auxiliaries: options.auxiliaries ?? [], store: snapshots.store, connect, runtime, signal };
     if (!await fetchBackup(fetched, context)) return false;
     await install(fetched, place.dbPath, context);
     return true;
   } catch (error) {
-    if (error instanceof MarmotError && error.exitCode !== EXIT.broker && !signal.aborted) {
-      error.message += " To start with an empty database instead of restoring a backup, use --start-over.";
-    }
-    throw error;
+    throw addStartOverAdvice(error, signal);
   } finally {
     removeDatabase(fetched);
     lock.release();
   }
+}
+
+function addStartOverAdvice(error: unknown, signal: AbortSignal): unknown {
+  if (error instanceof MarmotError && error.exitCode !== EXIT.broker && !signal.aborted) {
+    error.message += " To start with an empty database instead of restoring a backup, use --start-over.";
+  }
+  return error;
 }
 
 function describeFile(dbPath: string): "known" | "blank" | "filled" {
@@ -105,16 +111,22 @@ async function wouldHideBackup({ dbPath, runtime }: NodeOptions, store: Store, s
   const file = await retryDatabase(() => describeFile(dbPath), dbPath, runtime, signal)
     .catch((error) => Promise.reject(toDatabaseError(dbPath, error) ?? error));
   if (file === "known") return false;
+  const isOwn = ({ database }: Manifest) => database === basename(place.dbPath);
+  if (file === "blank") {
+    // A store or a manifest that cannot be read may hold the backup.
+    const { manifests, unreadable } = await readManifests(store, signal)
+      .catch((error) => Promise.reject(addStartOverAdvice(error, signal)));
+    return unreadable.length > 0 || manifests.some(isOwn);
+  }
   let latest: Manifest | undefined;
   try {
     const { manifests } = await readManifests(store, AbortSignal.any([signal, AbortSignal.timeout(STORE_TIMEOUT_MS)]));
-    latest = manifests.findLast(({ database }) => database === basename(place.dbPath));
+    latest = manifests.findLast(isOwn);
   } catch (error) {
     signal.throwIfAborted();
     runtime.log.warn("cannot look for an earlier backup in the store", { reason: errorMessage(error) });
   }
   if (latest === undefined) return false;
-  if (file === "blank") return true;
   const backup = latest.cluster === null ? ["--snapshot", latest.id] : ["--cluster-id", latest.cluster];
   const command = [formatCommand("restore", dbPath), ...[...backup, "--to", dbPath, "--force"].map(quoteShellWord)];
   runtime.log.warn(

@@ -4,6 +4,7 @@ import { findSiteFailure } from "../core/proxy_report.ts";
 import type { Clock } from "../core/runtime_interface.ts";
 import { describeBacklog } from "./file_backlog.ts";
 import { listIncomplete, readStatus, type StatusReport } from "./status.ts";
+import { describeStartup } from "./startup.ts";
 
 /** Shorter faults are not reported, so that restarting Marmot, its broker or the machine does not raise an alert. */
 const GRACE_MS = 5_000;
@@ -62,6 +63,7 @@ function findFaults(report: StatusReport): Fault[] {
   // Reported alone: the status file is stale, and other faults are likely to be consequences.
   if (report.diskFull !== undefined) return [{ reason: `node: ${report.diskFull}`, ageMs: 0 }];
   if (!report.running) return [{ reason: `Marmot is not running on ${report.db}`, ageMs: 0 }];
+  if (report.starting !== undefined) return [{ reason: describeStartup(report.starting), ageMs: 0 }];
   const { problems = [], silentMs = 0 } = report;
   const silence = describeSilence(silentMs);
   if (silence !== undefined) return [{ reason: silence, ageMs: silentMs }];

@@ -22,6 +22,8 @@ import { backUpInternalTables } from "../sqlite/install/copy_internal_tables.ts"
 import type { LastAccepted } from "../wire/acceptance.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
+import { listGoChangeLogs } from "../sqlite/changelog/go_change_log.ts";
+import { formatCommand } from "../core/format.ts";
 
 /** Minimum interval between backups while cursors advance. A schema change causes an immediate backup. */
 const BACKUP_INTERVAL_MS = 10_000;
@@ -166,6 +168,13 @@ export function restoreDroppedTables(
   recentState?: RecentState,
 ): void {
   if (!hasLostTables(db)) return;
+  if (listGoChangeLogs(db).length > 0) {
+    throw new MarmotError(
+      `Cannot replicate ${place.dbPath}: it has the change logs of the Go Marmot. Stop that program, and run ` +
+        `\`${formatCommand("cleanup", place.dbPath)}\`, which keeps your rows. See docs/start/from-go.md.`,
+      EXIT.refused,
+    );
+  }
   const path = backupPath(place);
   const newId = (digits: number) => bytesToHex(random.bytes(digits / 2));
   const getRecentState = (id: string) => recentState ?? loadRecentState(db, place, id);

@@ -6,7 +6,7 @@ import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { formatPosition, matchPosition, type Position } from "../core/position.ts";
 
-import { isSchemaInstalled } from "../sqlite/install/installed_state.ts";
+import { isPartlyInstalled, isSchemaInstalled } from "../sqlite/install/installed_state.ts";
 import { listUnrepairedTables, readPendingMigration } from "../sqlite/metadata/pending_migration.ts";
 import { requestCommit } from "./commit_request.ts";
 import { findDatabase, isRunning, toCommandError } from "./data_directory.ts";
@@ -18,6 +18,7 @@ import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tabl
 import { readParkedTables } from "../sqlite/metadata/parked_changes.ts";
 
 import { findUncapturedRows, type UncapturedRows } from "../sqlite/mirror/install_mirrors.ts";
+import { describeStartup, readStartupStep, waitForStartup } from "./startup.ts";
 
 export { formatPosition, type Position };
 
@@ -133,6 +134,14 @@ export async function waitForPosition(dbPath: string, wanted: Position, options:
   });
 }
 
+/** Waits briefly for a starting node to create its internal tables. @throws MarmotError with what it is waiting for */
+export async function waitUntilInstalled(dbPath: string, clock: Clock): Promise<void> {
+  const check = (db: Database) => isPartlyInstalled(db) ? "the installation is incomplete" : {};
+  const isInstalled = () => typeof checkOnce(dbPath, check) !== "string";
+  const reason = await waitForStartup(findDatabase(dbPath, false), clock, isInstalled);
+  if (reason !== undefined) throw waitFailedError(reason);
+}
+
 /**
  * Polls the database until `check` succeeds.
  * @param check Returns the result, or a string that describes the unmet condition.
@@ -169,7 +178,9 @@ export async function pollDatabase<T extends object>(
 function checkOnce<T extends object>(path: string, check: (db: Database) => T | string): T | string {
   try {
     using db = openDatabase(path, { readOnly: true });
-    return hasInternalTables(db) ? check(db) : "the database has never been replicated";
+    if (hasInternalTables(db)) return check(db);
+    const step = readStartupStep(findDatabase(path, false));
+    return step === undefined ? "the database has never been replicated" : describeStartup(step);
   } catch (error) {
     if (sqliteProblem(error) === "busy") return "another process holds the database lock";
     throw toCommandError(path, error);

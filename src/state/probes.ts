@@ -10,6 +10,7 @@ import { describeBacklog, readBacklogReport } from "./file_backlog.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { describeSilence, formatProblem, POLL_INTERVAL_MS, STATUS_LAG_MS } from "./health_check.ts";
 import { type NodeStatus, readStatusAgeMs, readStatusFile } from "./status.ts";
+import { describeStartup, readStartupStep } from "./startup.ts";
 
 export type Probe = "startup" | "readiness" | "liveness";
 
@@ -29,7 +30,7 @@ export function runProbe(probe: Probe, dbPath: string): string | undefined {
   // A node cannot update its status on a full disk.
   const silence = status === undefined || diskFull !== undefined ? undefined : describeSilence(readStatusAgeMs(place));
   if (probe === "liveness") return silence;
-  if (status === undefined) return diskFull ?? "Marmot is not capturing changes yet";
+  if (status === undefined) return diskFull ?? describeStartup(readStartupStep(place) ?? "not capturing changes yet");
   if (!status.connected && !status.problems?.length) return "Marmot is connecting to its broker";
   if (probe === "startup") return undefined;
   const files = readBacklogReport(place.dbPath)?.files;

@@ -42,6 +42,7 @@ import { type LastVerified, readVerifyFile } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { isAlone } from "./alone_marker.ts";
 import { readBackupFile } from "./backup_file.ts";
+import { readStartupStep } from "./startup.ts";
 
 /** The replication progress of one shard. */
 export interface ShardStatus {
@@ -132,6 +133,8 @@ export interface TableTraffic {
 export interface StatusReport {
   readonly db: string;
   readonly running: boolean;
+  /** What a running node is doing or waiting for. Present only until it captures changes. */
+  readonly starting?: string;
   /** The node ID, or undefined if the database has never been replicated. */
   readonly node: string | undefined;
   /** True if the database rejects local writes because of --read-only, which it also does while Marmot is stopped. */
@@ -298,15 +301,17 @@ function buildReport<T>(
   const files = readBacklogReport(place.dbPath)?.files;
   const [stored, extra] = readStoredStatus(place, busyTimeoutMs, count, (db) => readExtra(db, last?.shards ?? []));
   const isCurrent = running && last !== undefined && last.ended !== true;
+  const starting = isCurrent ? undefined : readStartupStep(place);
   return [{
     db: place.dbPath,
     running,
+    ...starting !== undefined && { starting },
     node: stored.node,
     readOnly: stored.readOnly,
     ...isCurrent && isAlone(place.folder) && { alone: true },
     connected: isCurrent && last.connected,
     broker: last?.broker ?? null,
-    shards: last === undefined
+    shards: last === undefined || (starting !== undefined && stored.node === undefined)
       ? stored.cursors.map(unknownShard)
       : last.shards.map((shard, i) => withCursor(shard, stored.cursors[i])),
     pending: addUnstored(stored.pending, files?.unstored ?? 0),
@@ -465,10 +470,11 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
     ...formatIdentityLines(report),
     ...formatProcessLines(report).filter((line) => main === undefined || !formatProcessLines(main).includes(line)),
   ];
-  for (const { stream, cursor, end, publisher, stopped, behindSeconds = 0 } of report.shards) {
+  for (const { stream, cursor, end, publisher, stopped, behindSeconds = 0 } of report.starting ? [] : report.shards) {
     const behind = behindSeconds === 0 ? "" : ` (${behindSeconds} s behind)`;
+    const state = publisher === "starting" && !report.connected ? "disconnected" : publisher;
     lines.push(
-      `shard      ${stream} cursor ${cursor} of ${end}${behind}, publisher ${publisher}${
+      `shard      ${stream} cursor ${cursor} of ${end}${behind}, publisher ${state}${
         stopped === null ? "" : `; stopped${since("shard", stream, stopped)}: ${stopped}`
       }`,
     );
@@ -518,13 +524,14 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
 function formatIdentityLines(report: StatusReport): string[] {
   return [
     `database   ${report.db}`,
-    `node       ${report.node ?? "never replicated"}`,
+    `node       ${report.node ?? (report.starting ? "no ID yet" : "never replicated")}`,
     ...report.alone ? ["cluster    1 node: this node is alone, so no other node has its rows"] : [],
     ...report.readOnly ? ["mode       read-only replica"] : [],
   ];
 }
 
 function formatProcessLines(report: StatusReport): string[] {
+  if (report.starting !== undefined) return [`marmot     starting: ${report.starting}`];
   return [
     `marmot     ${report.running ? "running" : "not running"}`,
     `broker     ${report.broker ?? "unknown"}${report.running ? ` (${describeConnection(report)})` : ""}`,

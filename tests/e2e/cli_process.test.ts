@@ -52,7 +52,7 @@ test("an invalid command line exits with code 2 and a one-line error on stderr",
   ) {
     const { code, stdout, stderr } = await marmot(argv);
     assert.equal(code, EXIT.usage, argv.join(" "));
-    assert.equal(stdout, "");
+    assert.match(stdout, argv.length === 0 ? /^Usage: marmot / : /^$/);
     assert.match(stderr, /^(marmot: |\S+Z ERROR )Cannot [^\n]+\n$/);
   }
 });

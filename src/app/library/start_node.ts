@@ -75,12 +75,12 @@ function createStderrLog(): Log {
 }
 
 function start(options: StartOptions, runtime: Runtime): Promise<StartedNode> {
-  const { connect, dbPath, create = true, snapshots } = options;
+  const { connect, create = true, snapshots } = options;
   if (connect !== undefined) return startFromOptions({ ...options, connect, runtime });
   return startFromConfig({
     given: buildConfig(options),
     reconfigure: (memberFlags) => buildConfig(options, memberFlags),
-    overrides: { ...selectDurations(options), dbPath, create, snapshots },
+    overrides: { ...selectDurations(options), create, snapshots },
     runtime,
     signal: options.signal ?? new AbortController().signal,
   });

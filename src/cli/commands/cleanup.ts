@@ -7,7 +7,7 @@ import { selectStarted } from "../../state/site_file.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
 import { forWholeSite } from "./whole_site.ts";
-import { quoteShellWord } from "../../core/format.ts";
+import { formatCount, quoteShellWord } from "../../core/format.ts";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
 
 /** The main database stands for the whole site, whose other change logs would otherwise grow without a reader. */
@@ -23,7 +23,9 @@ export function cleanupSite(context: CommandContext, request: Omit<CleanUpOption
 async function cleanup({ dbPath, site }: CommandContext, request: Omit<CleanUpOptions, "dbPath">): Promise<Report> {
   const settings = describeReadableSettings(dbPath);
   const { removed } = await cleanUp({ dbPath, ...request });
-  const text = removed.length === 0 ? "Nothing to remove." : removed.map((name) => `Removed ${name}`).join("\n");
+  const text = removed.length === 0
+    ? "Nothing to remove."
+    : `Removed ${formatCount(removed.length, "internal object")} from ${dbPath}.`;
   const outcome = request.keepSettings
     ? "A new cluster on this database will keep these settings"
     : "These settings were removed too, so set them again if you start a new cluster on this database";

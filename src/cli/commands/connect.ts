@@ -20,6 +20,8 @@ import { buildMemberFlags } from "../../app/join_by_invitation.ts";
 import { readConfig } from "../../app/resolve_config.ts";
 import { readNodeSecret } from "../../app/saved_settings.ts";
 import type { CommandContext } from "./context.ts";
+import { waitForStartup } from "../../state/startup.ts";
+import { readStatusFile } from "../../state/status.ts";
 
 /** A logger that discards all messages. */
 export const SILENT_LOG: Log = { debug() {}, info() {}, warn() {}, error() {} };
@@ -139,10 +141,15 @@ export async function requireBroker(
       ? connect()
       : Promise.reject(error)
   );
-  if (broker === undefined) {
+  if (broker !== undefined) return broker;
+  const place = findDatabase(site.main, false);
+  if (!isRunning(place)) {
     throw new MarmotError(`Cannot query the cluster: Marmot has never run on ${dbPath}. Start it first.`, EXIT.usage);
   }
-  return broker;
+  const reason = await waitForStartup(place, clock, () => readJoinInfo(site.main) !== undefined) ??
+    readStatusFile(place)?.problems?.find(({ subject }) => subject === "broker")?.reason ?? "See its log.";
+  const message = `Cannot query the cluster: this node has not reached its broker yet. ${reason}`;
+  return await connect() ?? Promise.reject(new BrokerUnreachableError(message));
 }
 
 /**

@@ -1,4 +1,5 @@
 /** Loads what commands depend on: the configuration, the log, the stop signal and the store. */
+import { existsSync } from "node:fs";
 import process from "node:process";
 import { type ProcessEnvironment, readConfig, requireDatabase } from "../../app/resolve_config.ts";
 import { openAuxiliaryStore } from "../../backup/stores/auxiliary_store.ts";
@@ -66,6 +67,16 @@ export async function loadMainContext(flags: Flags): Promise<CommandContext> {
   const context = await loadContext(flags);
   const { dbPath } = context.effective.config;
   return dbPath === undefined ? context : withDatabasePath(context, context.site.main);
+}
+
+/** Like `loadContext`, for a command that needs the internal tables, which a starting node may not have created yet. */
+export async function loadInstalledContext(flags: Flags): Promise<CommandContext> {
+  const context = await loadContext(flags);
+  const { dbPath } = context.effective.config;
+  if (dbPath !== undefined && existsSync(dbPath)) {
+    await (await import("../../state/position.ts")).waitUntilInstalled(dbPath, context.runtime.clock);
+  }
+  return context;
 }
 
 export function withDatabasePath(context: CommandContext, dbPath: string): CommandContext {

@@ -17,6 +17,7 @@ import { summarizeFindings } from "./status.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
 import { invalidOptionError } from "./usage_errors.ts";
+import { waitForStartup } from "../../state/startup.ts";
 
 const DEFAULT_EXPIRES = "1h";
 /** How long to wait for the running node to open its gateway. */
@@ -57,6 +58,8 @@ export async function invite(
   if (request.address !== undefined && address === undefined) {
     throw invalidOptionError(`--address ${request.address}`, "expected HOST:PORT");
   }
+  // A node that keeps waiting may need the invited node in order to start.
+  const starting = await waitForStartup(place, clock);
   const savedJoinInfo = readJoinInfo(place.dbPath);
   const isClient = config.natsUrl.length > 0 ||
     savedJoinInfo?.flags.some((flag) => flag.startsWith("marmot://")) === true;
@@ -100,7 +103,7 @@ export async function invite(
     `--broker-addr ${quoteShellWord(actual)}, and then again with --broker-addr ${quoteShellWord(config.brokerAddr)}.`,
   ];
   const json = { invitation: line, id, uses, expires: new Date(expiresAt).toISOString(), addresses };
-  return { text: line, json, notes: [note, revocation, ...ignored, ...findings] };
+  return { text: line, json, notes: [note, revocation, ...ignored, ...starting ? [`${starting}.`] : findings] };
 }
 
 /**

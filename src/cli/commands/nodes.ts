@@ -74,13 +74,15 @@ function formatNodeTable(nodes: readonly NodeWithSnapshot[]): string {
       countNodesWithSchema(nodes, b) - countNodesWithSchema(nodes, a)
     )[0];
   const rows = nodes.map((
-    { id, name, version, state, time, behind: { messages, seconds }, pending, schema, snapshot },
+    { id, name, version, state, time, behind: { messages, seconds }, pending, schema, snapshot, stops },
   ) => [
     id.slice(0, SHORT_ID_LENGTH),
     name,
     version,
-    state === "runs" ? formatState(state) : `${state} since ${time}`,
-    messages === 0 ? "no" : `${messages} ${messages === 1 ? "message" : "messages"}, ${seconds} s`,
+    state !== "runs" ? `${state} since ${time}` : stops.length > 0 ? "stalled" : "running",
+    messages === 0
+      ? stops.length > 0 ? "unknown" : "no"
+      : `${messages} ${messages === 1 ? "message" : "messages"}, ${seconds} s`,
     String(pending),
     schema === commonSchema ? "same" : "differs",
     snapshot ?? "",

@@ -5,6 +5,7 @@ import { didYouMean, suggest } from "../../config/suggest.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { quoteShellWord } from "../../core/format.ts";
 import { isInvitation, redactValue } from "../../core/redaction.ts";
+import { describeGoOption } from "../../config/go_options.ts";
 
 export function usageError(message: string): MarmotError {
   return new MarmotError(message, EXIT.usage);
@@ -55,10 +56,11 @@ function unknownFlagError(word: string, options: readonly Option[]): MarmotError
   }
   const suggestion = suggest(name, names);
   const hint = suggestion === undefined ? "See marmot --help." : `Did you mean --${suggestion}?`;
-  return usageError(`Cannot use ${flag}: there is no such flag. ${hint}`);
+  return usageError(`Cannot use ${flag}: there is no such flag.${describeGoOption(name) ?? ` ${hint}`}`);
 }
 
 export function unexpectedArgumentError(given: string, commands: readonly string[]): MarmotError {
+  if (given === "start") return usageError("Cannot start: there is no such command. Run `marmot app.db` instead.");
   if (given === "join") {
     return usageError(
       "Cannot join: there is no such command. Start the new node with --join, as in `marmot app.db --join INVITATION`. " +

@@ -21,6 +21,7 @@ import { recordCleanup, wasCleaned } from "../../state/cleanup_record.ts";
 import { backupPath } from "../../state/metadata_backup.ts";
 import { prepareDataVersion } from "../../sqlite/driver/pragmas.ts";
 import { restoreDeclaredKeys } from "../../sqlite/catalog/autoincrement.ts";
+import { listGoChangeLogs } from "../../sqlite/changelog/go_change_log.ts";
 
 export interface CleanUpOptions {
   readonly dbPath: string;
@@ -117,15 +118,19 @@ export function describeSettings(dbPath: string): string[] {
 
 /** @throws MarmotError (refused) if changes are pending */
 export function requirePublished(db: Database, dbPath: string): void {
-  const pending = countPending(db);
+  const goLogs = listGoChangeLogs(db);
+  const pending = goLogs.length > 0 ? goLogs.filter(({ entries }) => entries > 0) : countPending(db);
   for (const { mirror, rowids } of findUncapturedRows(db)) {
     pending.push({ table: mirror.table.name, entries: rowids.length });
   }
   if (pending.length === 0) return;
   const tables = pending.map(({ table, entries }) => `${table} ${entries}`).join(", ");
+  const remedy = goLogs.length > 0
+    ? "Run the Go Marmot until it has published them"
+    : "Run Marmot until `marmot status` shows no pending changes";
   throw new MarmotError(
     `Cannot clean up ${dbPath}: changes that have not been replicated would be lost (${tables}). ` +
-      "Run Marmot until `marmot status` shows no pending changes, or use --force.",
+      `${remedy}, or use --force.`,
     EXIT.refused,
   );
 }

@@ -14,6 +14,7 @@ import { CHANGE_FEED_TABLE } from "../catalog/internal_tables.ts";
 import { fold } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { RowFinder } from "../catalog/table_reader.ts";
+import { schemaVersion } from "../catalog/introspect.ts";
 
 /**
  * Older entries are deleted, as are the oldest entries beyond MAX_FEED_BYTES. The feed is disabled and emptied if no
@@ -93,6 +94,11 @@ export class ChangeFeedTable {
   includesTable(name: string): boolean {
     const { names, captured } = this.installed!;
     return captured.has(fold(names.resolveTable(name)?.name ?? name));
+  }
+
+  /** Returns false until the node has installed the application's latest schema change. */
+  isSchemaCurrent(): boolean {
+    return this.installed!.version === schemaVersion(this.db);
   }
 
   /** Stops reads and wakes the listeners. Call this before closing the connection. */

@@ -66,8 +66,9 @@ test("both forms of the help list every command under its task, and the short on
   }
 });
 
-test("the first example of the help is a valid serve command, whose own help fits in 80 columns", () => {
-  const [, example = ""] = /^ {2}marmot (.*)$/m.exec(String(parse("--help").text).replace(/\\\n +/g, "")) ?? [];
+test("the help leads with the sidecar and has a valid serve command, whose own help fits in 80 columns", () => {
+  assert.equal(/^ {2}marmot (\S+)/m.exec(String(parse("--help").text))?.[1], "app.db");
+  const [, example = ""] = /^ {2}marmot (serve .*)$/m.exec(String(parse("--help").text).replace(/\\\n +/g, "")) ?? [];
   assert.equal(parse(...example.split(" ")).command, "serve");
   assert.deepEqual(String(parse("serve", "--help").text).split("\n").filter(({ length }) => length > 80), []);
 });

@@ -1,0 +1,28 @@
+/** Tests paths and option names that users bring from shells and from the Go Marmot. */
+import assert from "node:assert/strict";
+import { mkdirSync } from "node:fs";
+import { homedir } from "node:os";
+import { join } from "node:path";
+import { test } from "node:test";
+import { parseArguments } from "../../../src/cli/parse.ts";
+import { loadConfig } from "../../../src/config/load.ts";
+import { tempFolder } from "../../harness/tmp.ts";
+
+const load = (text: string, directory = "/srv") =>
+  loadConfig({ flags: {}, variables: {}, directory, file: { path: "marmot.toml", text } }).config;
+
+test("a leading tilde is the home directory, unless a directory has that name", async () => {
+  await using folder = await tempFolder();
+  assert.equal(load('store = "~/backup"', folder.path).store, join(homedir(), "backup"));
+  assert.equal(load('store = "~backup"', folder.path).store, folder.file("~backup"));
+  mkdirSync(folder.file("~"));
+  assert.equal(load('store = "~/backup"', folder.path).store, folder.file("~", "backup"));
+});
+
+test("an unknown flag, key or command names where its equivalent is", () => {
+  assert.throws(() => parseArguments(["-verbose"]), /-verbose: .*from-go\.md/);
+  assert.throws(() => parseArguments(["-node-id", "1"]), /-node-id: .*from-go\.md/);
+  assert.throws(() => parseArguments(["start", "a.db"]), /Run `marmot app\.db`/);
+  assert.throws(() => load("[replication_log]\nshards = 1"), /replication_log .*from-go\.md/);
+  assert.throws(() => load('join = "invitation"'), /--join or the variable MARMOT_JOIN/);
+});
