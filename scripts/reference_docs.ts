@@ -63,12 +63,15 @@ Variables and TOML keys are named after the flag: \`--db-path\` is \`MARMOT_DB_P
 ## Value formats
 
 - **Booleans:** \`--wal\` turns an option on and \`--no-wal\` turns it off. Variables accept \`true\`, \`false\`, \`1\` and \`0\`.
-- **Lists:** repeat the flag, separate values with commas in a variable, or use a TOML array.
+- **Lists:** repeat the flag, separate values with commas in a variable, or use a TOML array. A comma does not
+  separate table patterns in a flag or a TOML string. The log and \`marmot doctor\` name a pattern that matches no table.
 - **Durations:** a whole number followed by \`ms\`, \`s\`, \`m\`, \`h\` or \`d\`.
 - **Sizes:** a number of bytes, or a whole number with a unit such as \`512MB\` or \`4GiB\`.
-- **Paths:** relative to the TOML file if set there, and otherwise to the working directory. A
+- **Paths:** relative to the TOML file if set there, and otherwise to the working directory. A leading \`~/\` is the
+  home directory, unless a directory named \`~\` exists there. A
   configuration, invitation, secret or certificate file may have at most 1 MiB.
-- **Passwords and tokens** have no flags, because other processes can read a command line.`;
+- **Passwords and tokens** have no flags, because other processes can read a command line. In a secret's file,
+  final line breaks are ignored, but a trailing space or a lone carriage return is part of the secret.`;
 
 const EVENTS_INTRODUCTION =
   `An event is something that happens once on a node, such as a resync. A condition that lasts is a
