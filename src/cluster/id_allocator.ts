@@ -1,9 +1,4 @@
-/**
- * Assigns each node a partition of the row IDs. See docs/internals/ids.md.
- *
- * The registry lists every node's partition and keeps one unassigned. After a new node claims that partition, a running
- * node splits its own and releases one half. The partition of a lost node is never reclaimed.
- */
+/** Keeps the ID partition in a database in step with the registry. See docs/internals/ids.md. */
 import type { Registry } from "../core/broker_interface.ts";
 import { DEFAULT_ID_BLOCK } from "../core/defaults.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
@@ -17,45 +12,32 @@ import {
   isSamePartition,
   readCapturedTables,
 } from "../sqlite/metadata/id_partitions.ts";
-import { chooseConsecutiveLimit, isConsecutive } from "../sqlite/metadata/id_blocks.ts";
-import { MANAGED_ID_LIMIT } from "../sqlite/metadata/id_triggers.ts";
+import { chooseConsecutiveLimit } from "../sqlite/metadata/id_blocks.ts";
 import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import { jsonKey, supportsKeys, supportsWatch } from "../core/registry_client.ts";
+import {
+  addHolder,
+  addMargin,
+  mergeFloors,
+  type PartitionEntry,
+  type PartitionMap,
+  releaseFormer,
+  type Removal,
+  removeHolder,
+  resizeHolder,
+} from "./partition_map.ts";
 
 const PARTITIONS_KEY = jsonKey<PartitionMap | undefined>("lanes", undefined);
-/** Poll interval while no partition is unassigned, or if the registry cannot be watched. */
+/** Poll interval after a failure, or if the registry cannot be watched. */
 const POLL_INTERVAL_MS = 1_000;
 /** Poll interval otherwise. A custom registry may lose notifications. */
 const IDLE_POLL_INTERVAL_MS = 10_000;
-/** The node with the largest partition splits it immediately. Each further node waits this much longer. */
-const SPLIT_STAGGER_MS = 3_000;
-/** How long a new node waits for an unassigned partition before it continues without one. */
+/** How long a new node waits if an older version has left no free blocks. It then continues without a partition. */
 const CLAIM_TIMEOUT_MS = 15_000;
 /** A clone's partition is registered under a name with this prefix until the clone first starts. */
 const CLONE_PREFIX = "clone-";
 /** Larger blocks begin this far above the known IDs. Nodes that are offline still use the old blocks below. */
 const RESIZE_GAP = 1n << 20n;
-
-/** A partition as stored in the registry. Of every `of` consecutive ID blocks, it contains the one at index `place`. */
-interface PartitionEntry {
-  readonly place: number;
-  readonly of: number;
-  /** The highest IDs that may have been used in this partition before it was assigned. */
-  readonly floor: HighestIds;
-}
-
-/** The registry entry that lists all partitions. */
-interface PartitionMap {
-  /** The number of IDs in a block. */
-  readonly block: number;
-  /** The earlier sizes, which the nodes' options may still name. */
-  readonly formerBlocks?: readonly number[];
-  /** See `IdBlocks`. It never changes. */
-  readonly consecutiveBelow?: number | undefined;
-  readonly nodes: Readonly<Record<string, PartitionEntry>>;
-  /** The unassigned partition, or null if it has been claimed and not yet replaced. */
-  readonly offer: PartitionEntry | null;
-}
 
 /** The operations that the allocator needs from the local node. */
 export interface PartitionHolder {
@@ -79,14 +61,13 @@ export interface PartitionAssignment {
   readonly floor: HighestIds;
 }
 
-/** Acquires the local node's partition and helps to keep one partition unassigned for the next new node. */
+/** Acquires the local node's partition, and resizes it as the members change. */
 export class IdAllocator {
   private holder: PartitionHolder | undefined;
   private registry: Registry | undefined;
   private unsubscribe: (() => void) | undefined;
   private readonly changed = new Alarm();
   private running: Promise<void> | undefined;
-  private missingSince: number | undefined;
 
   /** @param retryDatabase runs a database operation, retrying while the database is locked */
   constructor(
@@ -97,8 +78,8 @@ export class IdAllocator {
   ) {}
 
   /**
-   * Acquires this node's partition and starts maintaining an unassigned one in the background. The registry takes
-   * precedence over the database, which may be an older copy from before its partition was split.
+   * Acquires this node's partition and starts maintaining it in the background. The registry takes
+   * precedence over the database, which may be an older copy with a former partition.
    * @param formerBlock the block size of the database's earlier cluster, which applies if the registry has none
    * @param usesLease true if a new cluster should assign consecutive IDs under the write lease
    */
@@ -147,8 +128,9 @@ export class IdAllocator {
     this.unsubscribe = PARTITIONS_KEY.watch(registry, () => this.changed.ring());
   }
 
-  private async adopt(holder: PartitionHolder, { lane: partition, floor }: PartitionAssignment): Promise<void> {
-    if (holder.ids.partition !== undefined && isSamePartition(holder.ids.partition, partition)) return;
+  private async adopt(holder: PartitionHolder, assignment: PartitionAssignment): Promise<void> {
+    if (hasAdopted(holder, assignment)) return;
+    const { lane: partition, floor } = assignment;
     await this.retryDatabase(() => {
       this.signal.throwIfAborted();
       holder.useIdPartition(partition, floor);
@@ -170,7 +152,7 @@ export class IdAllocator {
         intervalMs = POLL_INTERVAL_MS;
         const registry = this.registry!;
         await this.checkPartitions(registry, this.holder!);
-        if (supportsWatch(registry) && this.missingSince === undefined) intervalMs = IDLE_POLL_INTERVAL_MS;
+        if (supportsWatch(registry)) intervalMs = IDLE_POLL_INTERVAL_MS;
       } catch (error) {
         if (!this.signal.aborted) log.debug("ID partition check failed; will retry", { error: String(error) });
       }
@@ -178,42 +160,51 @@ export class IdAllocator {
     this.unsubscribe?.();
   }
 
-  /** Adopts the partition that the registry lists for this node, and splits it if this node is due to release half. */
+  /** Adopts the partition that this node should have. Its former blocks are freed once they are no longer in use. */
   private async checkPartitions(registry: Registry, holder: PartitionHolder): Promise<void> {
-    const partitions = await PARTITIONS_KEY.getWatched(registry);
-    const own = partitions?.nodes[holder.nodeId];
-    if (partitions === undefined || own === undefined) return await this.acquirePartition(registry, holder);
-    await this.adopt(holder, getAssignment(partitions, holder.nodeId));
-    if (partitions.offer !== null) {
-      this.missingSince = undefined;
-      return;
-    }
-    const now = this.runtime.clock.now();
-    this.missingSince ??= now;
-    if (now - this.missingSince >= SPLIT_STAGGER_MS * computeSplitRank(partitions, holder.nodeId)) {
-      await this.splitPartition(registry, holder, own);
-    }
-  }
-
-  /** Splits this node's partition. The database is updated first, so the released half is no longer in use. */
-  private async splitPartition(registry: Registry, holder: PartitionHolder, own: PartitionEntry): Promise<void> {
-    const { nodeId, ids } = holder;
-    const of = 2 * own.of;
-    await this.adopt(holder, { lane: { ...ids.partition!, place: own.place, of }, floor: {} });
-    const floor = ids.floor();
-    const stored = await PARTITIONS_KEY.update(registry, (current) => {
-      const partitions = current!;
-      const isUnchanged = partitions.nodes[nodeId]?.place === own.place && partitions.nodes[nodeId]?.of === own.of;
-      if (partitions.offer !== null || !isUnchanged || partitions.block !== ids.partition!.block) return undefined;
-      const nodes = { ...partitions.nodes, [nodeId]: { ...own, of } };
-      return { ...partitions, nodes, offer: { place: own.place + own.of, of, floor } };
-    });
-    // If another node released a partition first, this restores the unsplit partition.
-    await this.adopt(holder, getAssignment(stored!, nodeId));
+    const { nodeId } = holder;
+    const known = await PARTITIONS_KEY.getWatched(registry);
+    if (known !== undefined && isSettled(known, holder)) return;
+    const partitions = await PARTITIONS_KEY.update(registry, (map) => map && resizeHolder(map, nodeId));
+    this.signal.throwIfAborted();
+    if (partitions?.nodes[nodeId] === undefined) return await this.acquirePartition(registry, holder);
+    await this.adopt(holder, getAssignment(partitions, nodeId));
+    if (partitions.nodes[nodeId].former === undefined) return;
+    await PARTITIONS_KEY.update(registry, (map) => map && releaseFormer(map, nodeId, holder.ids.floor()));
   }
 }
 
-/** Lets a node keep its partition under a new ID. Nobody would split the partitions that belong to former IDs. */
+function isSettled(partitions: PartitionMap, holder: PartitionHolder): boolean {
+  const own = partitions.nodes[holder.nodeId];
+  if (own === undefined || own.former !== undefined) return false;
+  return hasAdopted(holder, getAssignment(partitions, holder.nodeId)) && !resizeHolder(partitions, holder.nodeId);
+}
+
+/** The floor counts too, because a returning node can get its blocks back after another node has used them. */
+function hasAdopted({ ids }: PartitionHolder, { lane, floor }: PartitionAssignment): boolean {
+  if (ids.partition === undefined || !isSamePartition(ids.partition, lane)) return false;
+  const highest = new Map(Object.entries(ids.floor()));
+  const isAboveFloor = Object.entries(floor).every(([table, id]) => BigInt(highest.get(table) ?? id) >= BigInt(id));
+  return isAboveFloor && ids.partition.reserveSlot === lane.reserveSlot;
+}
+
+/** Returns the IDs of the nodes that have a partition. */
+export async function listPartitionHolders(registry: Registry): Promise<string[]> {
+  const partitions = await PARTITIONS_KEY.getWatched(registry);
+  return Object.keys(partitions?.nodes ?? {}).filter((name) => !name.startsWith(CLONE_PREFIX));
+}
+
+/** @param highest the highest IDs that the node can have seen */
+export async function releasePartition(
+  registry: Registry,
+  nodeId: string,
+  highest: HighestIds,
+  removal: Removal,
+): Promise<void> {
+  await PARTITIONS_KEY.update(registry, (map) => map && removeHolder(map, nodeId, highest, removal));
+}
+
+/** Lets a node keep its partition under a new ID. */
 export async function transferPartition(registry: Registry, from: string, to: string): Promise<void> {
   await PARTITIONS_KEY.update(registry, (partitions) => {
     const { [from]: partition, ...others } = partitions?.nodes ?? {};
@@ -255,7 +246,8 @@ function applyClaim(partitions: PartitionMap | undefined, request: ClaimRequest)
       block: request.block ?? request.formerBlock ?? DEFAULT_ID_BLOCK,
       consecutiveBelow: request.consecutiveBelow,
       nodes: { [name]: { place: 0, of: 2, floor } },
-      offer: { place: 1, of: 2, floor },
+      offer: { place: 1, of: 4, floor },
+      floor,
     };
   }
   if (!acceptsBlock(partitions, request.block) || partitions.nodes[name] !== undefined) return undefined;
@@ -263,8 +255,7 @@ function applyClaim(partitions: PartitionMap | undefined, request: ClaimRequest)
     const { [previousName]: grant, ...others } = partitions.nodes;
     return { ...partitions, nodes: { ...others, [name]: grant! } };
   }
-  if (partitions.offer === null) return undefined;
-  return { ...partitions, nodes: { ...partitions.nodes, [name]: partitions.offer }, offer: null };
+  return addHolder(partitions, name);
 }
 
 function acceptsBlock({ block, formerBlocks = [] }: PartitionMap, requested: number | undefined): boolean {
@@ -280,22 +271,15 @@ export async function enlargeBlocks(registry: Registry, block: number, highestId
   const stored = await PARTITIONS_KEY.update(registry, (partitions) => {
     if (partitions === undefined || partitions.block >= block) return undefined;
     const { nodes, offer, formerBlocks = [] } = partitions;
-    const raise = (entry: PartitionEntry): PartitionEntry => {
-      const floor = new Map(Object.entries(entry.floor));
-      for (const [table, known] of Object.entries(highestIds)) {
-        const highest = [known, floor.get(table) ?? 0].map(BigInt).reduce((a, b) => a > b ? a : b);
-        if (!isConsecutive(highest, partitions) && highest < MANAGED_ID_LIMIT) {
-          floor.set(table, String(highest + RESIZE_GAP));
-        }
-      }
-      return { ...entry, floor: Object.fromEntries(floor) };
-    };
+    const raiseFloor = (floor?: HighestIds) => addMargin(partitions, mergeFloors(floor, highestIds), RESIZE_GAP);
+    const raise = (entry: PartitionEntry): PartitionEntry => ({ ...entry, floor: raiseFloor(entry.floor) });
     return {
       ...partitions,
       block,
       formerBlocks: [...formerBlocks, partitions.block],
       nodes: Object.fromEntries(Object.entries(nodes).map(([name, entry]) => [name, raise(entry)])),
       offer: offer && raise(offer),
+      floor: raiseFloor(partitions.floor),
     };
   });
   if (stored?.block === block) return;
@@ -349,17 +333,10 @@ export async function installClonePartition(
 }
 
 function getAssignment({ nodes, block, consecutiveBelow }: PartitionMap, name: string): PartitionAssignment {
-  const { place, of, floor } = nodes[name]!;
+  const { place, of, floor, reserveSlot } = nodes[name]!;
   const consecutive = consecutiveBelow !== undefined &&
-    { consecutiveBelow, isAlone: Object.keys(nodes).length === 1 || undefined };
+    { consecutiveBelow, reserveSlot, isAlone: Object.keys(nodes).length === 1 || undefined };
   return { lane: { place, of, block, holder: name, ...consecutive }, floor };
-}
-
-/** Returns the number of nodes that should split before this one: larger partitions first, then lower node IDs. */
-function computeSplitRank({ nodes }: PartitionMap, name: string): number {
-  const stride = (id: string) => nodes[id]!.of;
-  const others = Object.keys(nodes).filter((id) => !id.startsWith(CLONE_PREFIX));
-  return others.filter((id) => stride(id) < stride(name) || (stride(id) === stride(name) && id < name)).length;
 }
 
 function blockSizeMismatchError(wanted: number, agreed: number): MarmotError {

@@ -26,6 +26,7 @@ import type { SiteLayout } from "../state/site_file.ts";
 import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import { BackupTasks } from "./backup_tasks.ts";
 import { monitorDamage } from "./damage_monitor.ts";
+import { removeAbsentNodes } from "../cluster/absent_nodes.ts";
 
 /** Apart from the wait for the backup, a shutdown must complete within two seconds. */
 const STOP_REPORT_TIMEOUT_MS = 200;
@@ -112,6 +113,7 @@ export class BackgroundTasks {
     this.backup = snapshots && new BackupTasks(snapshots, broker, { ...node, settled });
     await Promise.all([
       monitorDamage(context),
+      removeAbsentNodes(broker, { ...context, engine: () => context.replication().engine }),
       monitorRetention(broker, context),
       monitorAbandonedTables(broker, context),
       serveStagedSnapshots(broker, node),

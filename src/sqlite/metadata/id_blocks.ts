@@ -7,6 +7,9 @@ const MAX_CONSECUTIVE_LIMIT = 2 ** 27;
 const CONSECUTIVE_GROWTH = 8;
 /** A node's first block above the limit is expected among this many. */
 const MAX_RESERVE_BLOCKS = 1_024;
+/** The slots divide the range in which `isReserve` recognizes a reserve. */
+export const RESERVE_SLOTS = 8;
+const RESERVE_SLOT_IDS = MIN_CONSECUTIVE_LIMIT / 2 / RESERVE_SLOTS;
 
 /** The blocks of an ID partition: those whose number modulo `of`, a power of two, equals `place`. */
 export interface IdBlocks {
@@ -16,6 +19,8 @@ export interface IdBlocks {
   readonly block: number;
   /** The IDs below this limit belong to no partition. Only the holder of the write lease assigns them. */
   readonly consecutiveBelow?: number | undefined;
+  /** Starts the partition further above that limit, away from the reserve of a forgotten node that had its blocks. */
+  readonly reserveSlot?: number | undefined;
 }
 
 /** Returns the number of blocks from the block of `n` to the partition's next block, or 0 if the partition owns `n`. */
@@ -52,7 +57,11 @@ export function isReserve(counter: bigint, { consecutiveBelow = Infinity, block 
 
 /** Returns the counter for a table with this highest ID. SQLite assigns the ID that follows it. */
 export function chooseCounter(highest: bigint, partition: IdBlocks, hasLease: boolean): bigint {
-  if (!isConsecutive(highest, partition)) return nextIdInPartition(highest + 1n, partition) - 1n;
+  const { consecutiveBelow = 0, reserveSlot = 0, block } = partition;
+  const start = BigInt(consecutiveBelow + reserveSlot * RESERVE_SLOT_IDS);
+  if (!isConsecutive(highest, partition)) {
+    return nextIdInPartition(highest < start ? start : highest + 1n, partition) - 1n;
+  }
   // The first block is left to the leased statement that crosses the limit.
-  return hasLease ? highest : nextIdInPartition(BigInt(partition.consecutiveBelow! + partition.block), partition) - 1n;
+  return hasLease ? highest : nextIdInPartition(start + BigInt(block), partition) - 1n;
 }

@@ -156,12 +156,12 @@ test("keeps releasing partitions after a node has joined again on a new connecti
   await settle();
   firstConnection.change = () => Promise.reject(new Error("the connection is closed"));
   await first.allocator.acquirePartition(connect(), first);
-  // This node takes the unassigned partition and stops, so only the first node can release another.
+  // This node stops, so only the first node can free a quarter for the third.
   const second = new SimulatedNode("second", runtime, connect());
   await settle();
   second.end();
   const third = new SimulatedNode("third", runtime, connect());
-  for (let step = 0; step < STEPS && third.ids.partition === undefined; step++) {
+  for (let step = 0; step < STEPS && third.ids.partition?.of !== 4; step++) {
     await settle();
     clock.step();
   }
