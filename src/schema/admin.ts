@@ -21,6 +21,7 @@ import {
   type SchemaMode,
 } from "./cluster_schema.ts";
 import { buildProposal, listSchemaDifferences, type LocalSchema } from "./reconcile.ts";
+import { followUncapturedRenames } from "../sqlite/ddl/uncaptured_renames.ts";
 
 const ID_BYTES = 6;
 
@@ -38,8 +39,10 @@ export function readLocalSchema(
 ): LocalSchema {
   const objects = readSchemaObjects(db);
   const tables = objects.filter(({ type }) => type === "table").map(({ name }) => name);
-  const names = assignStableIds(objects, readStableIds(db), () => bytesToHex(randomBytes(ID_BYTES)));
   const captured = new Set(readCapturedTables(db).tables.map(({ name }) => fold(name)));
+  const step = { before: readAppliedSchema(db).objects, after: objects };
+  const known = followUncapturedRenames(db, readStableIds(db), step, captured);
+  const names = assignStableIds(objects, known, () => bytesToHex(randomBytes(ID_BYTES)));
   const ledgers = readMigrationHistories(db, tables, (table) => captured.has(fold(table)));
   return { objects, names, ledgers, userVersion: readUserVersion(db) };
 }

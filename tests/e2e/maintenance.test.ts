@@ -131,6 +131,38 @@ test("requests and workers wait for an upgrade, and a failed one changes nothing
   }
 });
 
+test("every node gets search indexes, counters and pragmas, and keeps its rows of an excluded table", async () => {
+  await using stack = new AsyncDisposableStack();
+  const [a, b] = await startSite(stack, "--exclude", "visit*");
+  const maintain = async (sql: string) => {
+    const command = stack.use(await a.upgrade(sql));
+    await finish(command, 0);
+    await b.write();
+    return command.output;
+  };
+  await maintain(`CREATE TABLE page(slug TEXT PRIMARY KEY, body); CREATE TABLE visit(id INTEGER PRIMARY KEY, path);
+    CREATE TABLE invoice(id INTEGER PRIMARY KEY AUTOINCREMENT); INSERT INTO invoice VALUES (1);
+    CREATE VIRTUAL TABLE outside USING fts5(body, content=page); CREATE VIRTUAL TABLE own USING fts5(body);
+    CREATE VIRTUAL TABLE bare USING fts5(body, content=''); INSERT INTO bare(rowid, body) VALUES (7, 'word')`);
+  await b.expect("SELECT rowid FROM bare('word')", "7");
+  query(b.path, "INSERT INTO visit VALUES (1, 'b')");
+  await maintain(`INSERT INTO page(rowid, slug, body) VALUES (9, 'home', 'word'); INSERT INTO own VALUES ('word');
+    INSERT INTO outside(outside) VALUES ('rebuild'); INSERT INTO own(own, rank) VALUES ('rank', 'bm25(0)');
+    UPDATE sqlite_sequence SET seq = 5000000; PRAGMA user_version = 3; PRAGMA application_id = 4;
+    ALTER TABLE visit RENAME path TO url`);
+  await b.expect("SELECT * FROM pragma_user_version, pragma_application_id, outside('word'), visit", "3,4,word,1,b");
+  assert.equal(query(b.path, "SELECT rank = 0 FROM own('word')"), "1");
+  const insert =
+    "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript('INSERT INTO invoice DEFAULT VALUES')";
+  assert.equal((await marmot("lock", b.path, "--", "python3", "-c", insert, b.path)).code, 0);
+  await a.expect("SELECT id > 5000000 FROM invoice", "0;1");
+  await maintain("ALTER TABLE visit RENAME TO visits");
+  await b.expect("SELECT * FROM visits", "1,b");
+  await maintain("ALTER TABLE visits DROP url");
+  await b.program.waitFor("the file has the former tables");
+  for (const { path } of [a, b]) assert.equal(query(path, "PRAGMA integrity_check"), "ok");
+});
+
 test("a standby imports another schema while an exclusive application runs", async () => {
   await using stack = new AsyncDisposableStack();
   const [a, b] = await startSite(stack, "--exclusive");
@@ -211,6 +243,7 @@ test("with plain replication, an import is checked, previewed, published and und
   {
     using db = openDatabase(file);
     db.exec(`${prepare}; DELETE FROM post WHERE id = 1; ${UPDATE} WHERE id < 4; INSERT INTO issue VALUES (1, 'new')`);
+    db.exec("PRAGMA user_version = 2");
   }
   for (
     const content of ["", "text", readFileSync(file).subarray(0, 20_000), readFileSync(file).fill(7, 20_000, 30_000)]
@@ -219,6 +252,7 @@ test("with plain replication, an import is checked, previewed, published and und
     assert.equal((await marmot("import", a.path, bad)).code, EXIT.database);
   }
   assert.match((await marmot("import", a.path, file, "--dry-run")).stdout, /issue: 1 row\n {2}post: 3 rows/);
+  assert.match((await marmot("import", a.path, file, "--dry-run")).stderr, /Only this node .* user_version/);
   const state = "SELECT count(*), sum(version), (SELECT count(*) FROM issue) FROM post";
   assert.equal(query(a.path, state), "12000,0,0");
   const { undo } = JSON.parse((await marmot("import", a.path, file, "--json")).stdout);

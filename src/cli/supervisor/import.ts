@@ -17,6 +17,7 @@ import { readStatusFile } from "../../state/status.ts";
 import type { CommandContext } from "../commands/context.ts";
 import type { Report } from "../commands/output.ts";
 import { hasReplicatedSchema, inTransactions, refuse, requireWritable, whilePaused } from "./maintenance.ts";
+import { listImportNotes } from "./import_notes.ts";
 
 const STALL_TIMEOUT_MS = 60_000;
 
@@ -82,11 +83,9 @@ async function applyWithUndo(db: Database, plan: FileImport, log: Log): Promise<
 }
 
 /** @param undo absent in a dry run */
-function describe(db: Database, { changed, schemaChanges }: FileImport, undo?: string): Report {
+function describe(db: Database, plan: FileImport, undo?: string): Report {
   const dryRun = undo === undefined;
-  const excluded = (readStatusFile(findDatabase(db.path, false))?.excluded ?? []).filter(({ name }) =>
-    changed.has(name)
-  );
+  const { changed, schemaChanges } = plan;
   const lines = [
     `${dryRun ? "Would import" : "Imported"} the file. Rows differ in ${formatCount(changed.size, "table")}.`,
     ...[...changed].map(([table, rows]) => `  ${table}: ${formatCount(rows, "row")}`),
@@ -96,6 +95,6 @@ function describe(db: Database, { changed, schemaChanges }: FileImport, undo?: s
   return {
     text: joinLines(lines),
     json: { dryRun, changed: Object.fromEntries(changed), schemaChanges, undo },
-    notes: excluded.map(({ name, reason }) => `Changes to ${name} are not published as rows: ${reason}.`),
+    notes: listImportNotes(db, findDatabase(db.path, false), plan, hasReplicatedSchema(db)),
   };
 }

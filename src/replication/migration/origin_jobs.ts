@@ -52,6 +52,7 @@ import { LateWrites } from "./late_writes.ts";
 import { locateImage, packImage } from "./packed_image.ts";
 import { findUniqueInputs } from "../../sqlite/catalog/merge_rules.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
+import { exportUnlogged } from "../../sqlite/image/unlogged_state.ts";
 
 /** Returns the reason if a receiver could not create the changed tables, for example for lack of a collation. */
 export function findUncopyable(db: Database, replaced: readonly string[]): string | undefined {
@@ -111,7 +112,10 @@ export function exportMigration(context: JobContext, id: number): { header: Imag
       const ends = [...readPendingMarks(db).ends].map(([table, seq]) => [fold(table), Number(seq)] as const);
       const contents = exportContents(db, pending, new Map(ends));
       exported = { id, statements: pending.statements, ends, schema: encodeSchema(contents.after) };
-      return contents;
+      return {
+        ...contents,
+        unlogged: pending.unlogged && exportUnlogged(db, pending.unlogged, context.request.patterns),
+      };
     });
     return { header: packImage(paths.unpacked, paths.outgoing, id), exported };
   } finally {

@@ -19,11 +19,11 @@ import { exportTable } from "../../sqlite/image/export_rows.ts";
 import { attachImage, createImage, readImageContents } from "../../sqlite/image/image_file.ts";
 import { patchTable, replaceTables, writeAffinities } from "../../sqlite/image/import_rows.ts";
 import { LocalRows } from "../../sqlite/image/local_rows.ts";
-import { identifyByName, listChangedTables } from "../../sqlite/image/schema_step.ts";
+import { identifyByName, listChangedTables, type SchemaStep, type TablePlan } from "../../sqlite/image/schema_step.ts";
 import { exportTables, listDifferingTables, planImage } from "../../sqlite/image/whole_tables.ts";
 import { readInstalledState } from "../../sqlite/install/installed_state.ts";
 import { invalidateUndo } from "../../sqlite/install/undo_install.ts";
-import { deleteTableGaps, readGaps } from "../../sqlite/metadata/capture_gaps.ts";
+import { deleteTableGaps, hasRows, readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { IdSequences, readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { deleteParkedChanges, readParkedOrigins, readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import {
@@ -38,6 +38,8 @@ import { installInJob, type JobContext, type MigrationContents, writeInJob } fro
 import { LateWrites } from "./late_writes.ts";
 import { findUncopyable } from "./origin_jobs.ts";
 import { locateImage, unpackImage } from "./packed_image.ts";
+import { writeUnlogged } from "../../sqlite/image/unlogged_state.ts";
+import { isExcludedByUser } from "../../core/table_filter.ts";
 
 /** Keeps the tables of the last local migration that the cluster did not accept. */
 const DISCARDED_FILE = "discarded-migration.db";
@@ -97,6 +99,7 @@ function writeImage(context: JobContext, contents: MigrationContents, discardsEn
   const former = readInstalledState(db);
   const unreplicated = [...plan.origins].filter(([, { table }]) => !former.captured.has(table));
   const local = new LocalRows(db, unreplicated.map(([name]) => name));
+  const reduced = listReducedTables(db, step, plan).filter((table) => isExcludedByUser(table, patterns));
   const earlier = new LateWrites(context, former);
   // A table that a discarded migration has created and dropped again is in neither schema, but its log remains.
   const orphaned = discardsEntries
@@ -132,6 +135,7 @@ function writeImage(context: JobContext, contents: MigrationContents, discardsEn
   }
   for (const entries of taken) late.rewriteEntries(entries, discardsEntries);
   late.finish();
+  if (contents.unlogged !== undefined) writeUnlogged(db, contents.unlogged, patterns);
   new IdSequences(db).install(installed.captured.values(), installed.names);
   if (installed.hasUndo) invalidateUndo(db, installed.captured.values());
   const written = [...copied, ...patched].flatMap(({ name }) => installed.captured.get(fold(name)) ?? []);
@@ -143,7 +147,16 @@ function writeImage(context: JobContext, contents: MigrationContents, discardsEn
   writeStableIds(db, { ...Object.fromEntries(unaffected), ...contents.after.names, ...own });
   writeAppliedSchema(db, contents.after);
   const trimmed = [...local.trimmed].map((name) => plan.origins.get(name)!.table);
-  if (trimmed.length > 0) saveLocalTables(context, trimmed, contents.after);
+  const saved = [...new Set([...trimmed, ...reduced.filter((table) => !(table in contents.after.ledgers))])];
+  if (saved.length > 0) saveLocalTables(context, saved, contents.after);
+}
+
+/** Lists the tables with rows that are about to be dropped or to lose a column. That may be an unrecognized rename. */
+function listReducedTables(db: Database, { before }: SchemaStep, { scope, origins }: TablePlan): string[] {
+  const keptColumns = new Map(origins.values().map(({ table, columns }) => [table, columns.size]));
+  const isReduced = (table: string) =>
+    (keptColumns.get(table) ?? 0) < Object.keys(before.names[table]?.columns ?? {}).length;
+  return [...scope].filter((table) => isReduced(table) && hasRows(db, table));
 }
 
 /** Saves the former rows of tables, which another connection still sees until the job commits. */

@@ -95,10 +95,15 @@ function listTriggers({ triggers }: Schema, table: string): TableToEmpty["trigge
 export function listFullTextIndexes(db: Database): { readonly name: string; readonly content: string }[] {
   const virtual = db.prepare("SELECT name, sql FROM main.sqlite_schema WHERE sql LIKE 'create virtual table%'").all();
   return virtual.flatMap(([name, sql]) => {
-    const [, single, double, plain] = FTS_CONTENT_PATTERN.exec(String(sql)) ?? [];
-    const content = single ?? double ?? plain;
+    const content = parseContentTable(String(sql));
     return content === undefined ? [] : [{ name: String(name), content }];
   });
+}
+
+/** Returns the external content of a full-text index with this definition. */
+export function parseContentTable(sql: string): string | undefined {
+  const [, single, double, plain] = FTS_CONTENT_PATTERN.exec(sql) ?? [];
+  return single ?? double ?? plain;
 }
 
 /**

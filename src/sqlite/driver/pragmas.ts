@@ -5,6 +5,11 @@ export function journalMode(db: Database): string {
   return String(db.prepare("PRAGMA main.journal_mode").get()![0]);
 }
 
+/** Reads a pragma whose value is a number. */
+export function readPragma(db: Database, name: string): number {
+  return Number(db.prepare(`PRAGMA ${name}`).get()![0]);
+}
+
 /** Switches the file to WAL mode, which persists for all connections. Throws if another connection holds a lock. */
 export function switchToWal(db: Database): void {
   db.prepare("PRAGMA main.journal_mode = WAL").get();

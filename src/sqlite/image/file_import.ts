@@ -8,16 +8,22 @@ import { omitAddedKeyword } from "../catalog/autoincrement.ts";
 import { PREFIX } from "../catalog/introspect.ts";
 import { isVirtualTable, normalizeSql } from "../ddl/normalize.ts";
 import { OBJECT_TYPES, objectKey, type SchemaObject } from "../ddl/schema_objects.ts";
-import { disableCheckConstraints } from "../driver/pragmas.ts";
+import { disableCheckConstraints, readPragma } from "../driver/pragmas.ts";
 import { fold, id } from "../driver/quote.ts";
 import { dropObjects, readTriggers } from "./local_effects.ts";
 import { isStoredTable } from "./schema_step.ts";
-import { markReplaced } from "../metadata/pending_migration.ts";
+import { markReplaced, mayCopyMigrations, updatePendingMigration } from "../metadata/pending_migration.ts";
 import { countRows, RowDifference } from "./row_difference.ts";
+import { listIndexedTables, readShadowTables } from "./unlogged_state.ts";
+import { hasInternalTables } from "../catalog/internal_tables.ts";
+import { findRowidAlias } from "../ddl/migration_planner.ts";
+import { readHighestIds, readNextIds } from "../metadata/id_partitions.ts";
+import { readMirroredTables } from "../mirror/virtual_tables.ts";
 
 /** From this many changes, and a quarter of a table's rows, sending all rows is faster than logging the changes. */
 const BULK_ROWS = 10_000;
 const UNCHANGED_PER_BULK_ROW = 3;
+const PRAGMAS = ["user_version", "application_id"];
 
 export interface SchemaChange {
   readonly table: string;
@@ -28,16 +34,22 @@ export class FileImport {
   /** The number of rows to write or delete, by table. */
   readonly changed = new Map<string, number>();
   readonly schemaChanges: readonly SchemaChange[];
-  private readonly wanted: readonly SchemaObject[];
+  /** The folded names of the virtual tables to write. */
+  readonly changedIndexes: readonly string[];
+  /** The pragmas that have another value in the file. */
+  readonly changedPragmas: readonly string[];
+  /** The tables whose AUTOINCREMENT counters are above their rows' IDs and were raised, or are lower in the file. Set by `apply`. */
+  counters: Record<"raised" | "lowered", readonly string[]> = { raised: [], lowered: [] };
+  readonly wanted: readonly SchemaObject[];
+  readonly shadows: ReadonlyMap<string, string>;
   private readonly obsolete: readonly SchemaObject[];
   private readonly differences = new Map<string, RowDifference>();
-  private readonly hasVirtualTables: boolean;
 
   /**
    * Compares the files. Call it in a transaction, and close the connection after that.
    * @param mayMigrate whether the node will publish the transaction as an image
    */
-  constructor(private readonly db: Database, path: string, private readonly mayMigrate: boolean) {
+  constructor(private readonly db: Database, path: string, readonly mayMigrate: boolean) {
     db.prepare("ATTACH ? AS source").run(path);
     const [present, wanted] = [readObjects(db, "main"), this.wanted = readObjects(db, "source")];
     const define = ({ type, sql }: SchemaObject) => mayMigrate ? sql : normalizeSql(type, sql);
@@ -47,14 +59,16 @@ export class FileImport {
     const [before, after] = [listTables(present), listTables(wanted)];
     this.schemaChanges = [...listTables([...this.obsolete, ...added])].sort()
       .map((table) => ({ table, action: !before.has(table) ? "create" : after.has(table) ? "redefine" : "drop" }));
-    this.hasVirtualTables = wanted.some(({ sql }) => isVirtualTable(sql));
+    const shadows = this.shadows = readShadowTables(db, "source");
+    const indexed = [...new Set(shadows.values())].flatMap((index) => listIndexedTables(wanted, index));
     for (const table of wanted.filter(isStoredTable)) {
       const { name } = table;
-      // A full-text index can refer to the rowids of its content table.
-      if (!added.includes(table)) this.differences.set(name, new RowDifference(db, name, this.hasVirtualTables));
+      if (!added.includes(table)) this.differences.set(name, new RowDifference(db, name, indexed.includes(fold(name))));
       const rows = this.differences.get(name)?.changed ?? countRows(db, `source.${id(name)}`);
       if (rows > 0) this.changed.set(name, rows);
     }
+    this.changedIndexes = [...new Set([...this.changed.keys()].flatMap((name) => shadows.get(name) ?? []))];
+    this.changedPragmas = PRAGMAS.filter((name) => readPragma(db, `main.${name}`) !== readPragma(db, `source.${name}`));
   }
 
   /** The transaction must have had the write lock since before the comparison. */
@@ -82,11 +96,25 @@ export class FileImport {
       ...OBJECT_TYPES.flatMap((type) => wanted.filter((one) => one.type === type)),
       ...triggers.filter(isOwn),
     ]);
-    // After a schema change, the node compares all rows of the virtual tables.
-    if (this.hasVirtualTables && changed.size > 0) {
-      db.exec(`CREATE VIEW ${PREFIX}import AS SELECT 1; DROP VIEW ${PREFIX}import`);
-    }
+    for (const name of this.changedPragmas) db.exec(`PRAGMA main.${name} = ${readPragma(db, `source.${name}`)}`);
     this.copyCounters();
+    this.announceUnlogged();
+  }
+
+  /** Makes the node publish the changes that no trigger has seen. */
+  private announceUnlogged(): void {
+    const { db, changedIndexes: indexes, counters: { raised: counters } } = this;
+    if (indexes.length + counters.length + this.changedPragmas.length === 0) return;
+    // After a schema change, the node reads the counters and compares all rows of the mirrored tables.
+    db.exec(`CREATE VIEW ${PREFIX}import AS SELECT 1; DROP VIEW ${PREFIX}import`);
+    if (!this.mayMigrate || !mayCopyMigrations(db)) return;
+    updatePendingMigration(db, () => ({ route: "image", unlogged: { indexes, counters } }));
+    const mirrored = readMirroredTables(db).map(({ name }) => fold(name));
+    const copied = indexes.filter((index) => !mirrored.includes(index));
+    for (const table of copied.flatMap((index) => listIndexedTables(this.wanted, index))) {
+      // Hidden rowids differ between nodes, and only a copy of the whole table carries them.
+      if (findRowidAlias({ db }, table) !== undefined) markReplaced(db, table);
+    }
   }
 
   private writeRows(difference: RowDifference): void {
@@ -103,18 +131,21 @@ export class FileImport {
     for (const object of objects) if (!existing.has(objectKey(object))) this.db.prepare(object.sql).run();
   }
 
-  /** Copies the version numbers, and raises the AUTOINCREMENT counters. */
+  /** Raises the AUTOINCREMENT counters. None is lowered, because a node never assigns an ID twice. */
   private copyCounters(): void {
     const { db } = this;
-    for (const name of ["user_version", "application_id"]) {
-      db.exec(`PRAGMA main.${name} = ${db.prepare(`PRAGMA source.${name}`).get()![0]}`);
-    }
     if (countRows(db, "pragma_table_list('sqlite_sequence')") < 2) return;
     db.exec(`INSERT INTO main.sqlite_sequence SELECT DISTINCT name, 0 FROM source.sqlite_sequence
         WHERE name IN (SELECT name FROM main.sqlite_schema EXCEPT SELECT name FROM main.sqlite_sequence)
-        AND name NOT GLOB '${PREFIX}*';
-      UPDATE main.sqlite_sequence AS t SET seq = s.seq FROM source.sqlite_sequence AS s
-        WHERE s.name = t.name AND s.seq > t.seq AND s.name NOT GLOB '${PREFIX}*'`);
+        AND name NOT GLOB '${PREFIX}*'`);
+    const list = (sql: string) => db.prepare(sql).all().map(String).map(fold);
+    const raised = list(`UPDATE main.sqlite_sequence AS t SET seq = s.seq FROM source.sqlite_sequence AS s
+      WHERE s.name = t.name AND s.seq > t.seq AND s.name NOT GLOB '${PREFIX}*' RETURNING name`);
+    const [highest, next] = [hasInternalTables(db) ? readHighestIds(db) : {}, readNextIds(db, "source")];
+    const lowered = this.wanted.filter(({ type, name, sql }) =>
+      type === "table" && /\bAUTOINCREMENT\b/i.test(sql) && (next.get(name) ?? 1n) <= BigInt(highest[fold(name)] ?? 0)
+    );
+    this.counters = { raised, lowered: lowered.map(({ name }) => name) };
   }
 }
 

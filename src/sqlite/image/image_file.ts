@@ -27,6 +27,13 @@ export interface PatchedTable extends CopiedTable {
   readonly hasAllKeys: boolean;
 }
 
+/** See unlogged_state.ts. Version 0.8 ignores it. */
+export interface UnloggedState {
+  readonly shadows: readonly CopiedTable[];
+  readonly highestIds: readonly (readonly [table: string, decimal: string])[];
+  readonly applicationId: number;
+}
+
 export interface ImageContents {
   /** The schema that the image builds on. Without it, a receiver's tables are matched by name. */
   readonly before?: SchemaState | undefined;
@@ -34,6 +41,7 @@ export interface ImageContents {
   readonly userVersion?: number | undefined;
   readonly copied: readonly CopiedTable[];
   readonly patched: readonly PatchedTable[];
+  readonly unlogged?: UnloggedState | undefined;
   /** Each column's affinity history, by which nodes decide whether they can apply each other's changes. */
   readonly affinities: readonly (readonly [affinities: string, table: string, column: string])[];
 }

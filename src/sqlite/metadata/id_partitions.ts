@@ -64,11 +64,11 @@ export function readCapturedTables(db: Database): { readonly names: SchemaHistor
 }
 
 /** Returns the next ID of each AUTOINCREMENT table that has had a row, keyed by its name in `sqlite_sequence`. */
-export function readNextIds(db: Database): Map<string, bigint> {
+export function readNextIds(db: Database, schema = "main"): Map<string, bigint> {
   const hasSequenceTable =
-    db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
+    db.prepare(`SELECT 1 FROM ${schema}.sqlite_schema WHERE name = 'sqlite_sequence'`).get() !== undefined;
   if (!hasSequenceTable) return new Map();
-  const rows = db.prepare("SELECT name, seq FROM main.sqlite_sequence ORDER BY rowid DESC").all();
+  const rows = db.prepare(`SELECT name, seq FROM ${schema}.sqlite_sequence ORDER BY rowid DESC`).all();
   // SQLite uses a table's first row. In descending order that row comes last and overwrites the others.
   return new Map(rows.map(([name, seq]) => [String(name), typeof seq === "bigint" ? seq + 1n : 1n]));
 }
@@ -80,7 +80,7 @@ export function readHighestIds(db: Database): HighestIds {
   return Object.fromEntries(names.map((name) => [name, String(stored.get(name)?.[0] ?? 0)]));
 }
 
-function raiseHighestId(db: Database, table: string, highest: bigint): void {
+export function raiseHighestId(db: Database, table: string, highest: bigint): void {
   db.prepare(
     `INSERT INTO ${IDS_TABLE} VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET highest = excluded.highest WHERE excluded.highest > highest`,
   ).run(table, highest);

@@ -33,6 +33,7 @@ export interface PendingMigration {
    * "image only": the change logs were not migrated, so their entries cannot be published.
    */
   readonly route: "undecided" | "image" | "image only";
+  readonly unlogged?: UnloggedChanges | undefined;
   /** Set by `marmot schema --decide`: the image has every table, and assumes nothing about its receivers. */
   readonly isComplete?: boolean | undefined;
   /** Set if the command that is still running waits for the migration. */
@@ -41,6 +42,12 @@ export interface PendingMigration {
   readonly isDiscarded?: boolean | undefined;
   /** The latest image, with `statements` and the end of each change log when it was exported. */
   readonly exported?: ExportedState | undefined;
+}
+
+/** The folded names of the virtual tables that an import has written, and of the tables whose counters it has raised. */
+export interface UnloggedChanges {
+  readonly indexes: readonly string[];
+  readonly counters: readonly string[];
 }
 
 export interface ExportedState {

@@ -60,3 +60,18 @@ test("equal rows are not written, and Marmot's keyword is no difference", async 
   transaction(db, "IMMEDIATE", () => new FileImport(db, source.path, true).apply());
   assert.deepEqual(db.prepare("SELECT total_changes(), sum(a) FROM t").get(), [3n, 4n]);
 });
+
+test("hidden rowids count only in the tables that a virtual table indexes", async () => {
+  await using folder = await tempFolder();
+  using db = openDatabase(folder.file("a.db"));
+  using source = openDatabase(folder.file("b.db"));
+  for (const [file, rows] of [[db, "('a'), ('b')"], [source, "('b'), ('a')"]] as const) {
+    for (const table of ["plain", "viewed", "triggered"]) {
+      file.exec(`CREATE TABLE ${table}(k PRIMARY KEY); INSERT INTO ${table} VALUES ${rows}`);
+    }
+    file.exec(`CREATE VIEW v AS SELECT rowid, k FROM viewed; CREATE VIRTUAL TABLE f USING fts5(k, content=v);
+      CREATE VIRTUAL TABLE g USING fts5(k, content='');
+      CREATE TRIGGER i AFTER INSERT ON triggered BEGIN INSERT INTO g(rowid, k) VALUES (NEW.rowid, NEW.k); END`);
+  }
+  assert.deepEqual([...new FileImport(db, source.path, false).changed.keys()], ["viewed", "triggered"]);
+});

@@ -1,0 +1,75 @@
+/** Carries what an import has changed and no change log records: shadow tables, counters and the application ID. */
+import type { Database } from "../../core/database_interface.ts";
+import { isExcludedByUser, type TablePatterns } from "../../core/table_filter.ts";
+import { tokenize } from "../catalog/sql_scanner.ts";
+import { countPending } from "../changelog/change_log.ts";
+import { parseContentTable } from "../copy/compact.ts";
+import { readSchemaObjects, type SchemaObject } from "../ddl/schema_objects.ts";
+import { fold, id } from "../driver/quote.ts";
+import { raiseHighestId, readHighestIds } from "../metadata/id_partitions.ts";
+import type { UnloggedChanges } from "../metadata/pending_migration.ts";
+import { readMirroredTables } from "../mirror/virtual_tables.ts";
+import { exportTable } from "./export_rows.ts";
+import { imageTable, type UnloggedState } from "./image_file.ts";
+import { rebuildIndexes } from "./local_effects.ts";
+import { isStoredTable } from "./schema_step.ts";
+
+/** Maps each shadow table to the folded name of its virtual table. */
+export function readShadowTables(db: Database, schema = "main"): Map<string, string> {
+  const names = db.prepare("SELECT name FROM pragma_table_list WHERE schema = ? AND type = 'shadow'").all(schema);
+  return new Map(names.map(String).map((name) => [name, fold(name.slice(0, name.lastIndexOf("_")))]));
+}
+
+/** Lists the tables whose rowids a virtual table can contain: its content, and those whose triggers name it. */
+export function listIndexedTables(objects: readonly SchemaObject[], index: string): string[] {
+  const names = new Set(objects.flatMap(({ type, name, table, sql }) => {
+    if (type === "trigger") return tokenize(sql).includes(index) ? fold(table) : [];
+    return fold(name) === index ? fold(parseContentTable(sql) ?? name) : [];
+  }));
+  for (const name of names) {
+    const view = objects.find((object) => object.type === "view" && fold(object.name) === name);
+    for (const token of tokenize(view?.sql ?? "")) names.add(token);
+  }
+  return objects.filter(isStoredTable).map(({ name }) => fold(name)).filter((name) => names.has(name));
+}
+
+/** The index of a table that is local to each node is local too. */
+export function isLocalIndex(objects: readonly SchemaObject[], index: string, patterns: TablePatterns): boolean {
+  return [index, ...listIndexedTables(objects, index)].some((name) => isExcludedByUser(name, patterns));
+}
+
+export function exportUnlogged(db: Database, changes: UnloggedChanges, patterns: TablePatterns): UnloggedState {
+  const objects = readSchemaObjects(db);
+  const mirrored = readMirroredTables(db).map(({ name }) => fold(name));
+  const indexes = changes.indexes.filter((index) => !isLocalIndex(objects, index, patterns));
+  // A mirror carries the rows of its table, but not FTS5's settings.
+  const shadows = [...readShadowTables(db)]
+    .filter(([name, index]) => indexes.includes(index) && (!mirrored.includes(index) || name.endsWith("_config")));
+  return {
+    shadows: shadows.map(([name]) => exportTable(db, name)),
+    highestIds: Object.entries(readHighestIds(db)).filter(([table]) => changes.counters.includes(table)),
+    applicationId: Number(db.prepare("PRAGMA main.application_id").get()![0]),
+  };
+}
+
+/** Call it after all rows have been written, and before the counters are installed. */
+export function writeUnlogged(db: Database, state: UnloggedState, patterns: TablePatterns): void {
+  const [objects, indexes] = [readSchemaObjects(db), readShadowTables(db)];
+  const written = new Set<string>();
+  // A savepoint makes the indexes write the terms that they still have in memory.
+  db.exec("SAVEPOINT flush; RELEASE flush");
+  db.setDefensive?.(false);
+  for (const { name, columns } of state.shadows) {
+    const index = indexes.get(name);
+    if (index === undefined || isLocalIndex(objects, index, patterns)) continue;
+    db.exec(`DELETE FROM main.${id(name)};
+      INSERT INTO main.${id(name)}(${columns.map(id).join()}) SELECT * FROM ${imageTable("rows", name)}`);
+    written.add(index);
+  }
+  db.setDefensive?.(true);
+  const unpublished = countPending(db).filter(({ entries }) => entries > 0).map(({ table }) => fold(table));
+  const lacksRows = (index: string) => listIndexedTables(objects, index).some((table) => unpublished.includes(table));
+  rebuildIndexes(db, ({ name }) => written.has(fold(name)) && lacksRows(fold(name)));
+  for (const [table, highest] of state.highestIds) raiseHighestId(db, table, BigInt(highest));
+  db.exec(`PRAGMA main.application_id = ${Number(state.applicationId)}`);
+}
