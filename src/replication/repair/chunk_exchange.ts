@@ -235,7 +235,8 @@ export class ChunkExchange {
       const current = buildChunkResponse(shard, { ...command, kind: "rows", before: 0, buckets: [] }, this.node);
       if (current === undefined) return;
       const unchanged = command.rows.filter((_, index) => current.states[index] === command.states[index]);
-      if (unchanged.length > 0) this.node.publishRows(resolved.table, unchanged.map(({ key }) => key), inCommitWindow);
+      // Even without rows, because an earlier attempt may have logged them and then failed to scan the log.
+      this.node.publishRows(resolved.table, unchanged.map(({ key }) => key), inCommitWindow);
     }
     this.commands = this.commands.filter((queued) => queued !== next);
   }

@@ -268,6 +268,11 @@ export class RepairContext {
     return this.components.applier.repairs.requests.hasRowChanged(request, row);
   }
 
+  /** Like `hasRowChanged`, but for patches, which do not supersede the range of a gap. */
+  isRowPatched(request: OpenRepairRequest, row: string): boolean {
+    return this.components.applier.repairs.requests.readPatchedValues(request, row).size > 0;
+  }
+
   /**
    * Returns the publisher's epoch, or undefined if it is not ready. Once the epoch changes, a message that has not been
    * read back is lost.

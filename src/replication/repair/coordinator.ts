@@ -12,6 +12,7 @@ export class RepairCoordinator {
   tablesToResync: readonly string[] = [];
   private readonly exchange: ChunkExchange;
   private repairs: readonly GapRepair[] = [];
+  private hasCurrentGaps = true;
   private readonly responder: GapResponder;
 
   /**
@@ -25,18 +26,23 @@ export class RepairCoordinator {
 
   /** Restarts the gap repairs and the response in progress. Call this after a schema change or a new capture gap. */
   restart(): void {
-    const gaps = this.node.listGaps();
-    if (this.node.isReadOnly) this.tablesToResync = [...new Set(gaps.map(({ table }) => table))];
-    else this.repairs = gaps.map((gap) => new GapRepair(gap, this.node));
+    this.repairs = [];
+    this.hasCurrentGaps = false;
     this.responder.restart();
+  }
+
+  /** Starts a repair for each gap that is new or has changed, and drops those of closed gaps. */
+  private loadGaps(): void {
+    const gaps = this.node.listGaps();
+    const running = new Map(this.repairs.map((repair) => [JSON.stringify(repair.gap), repair]));
+    if (this.node.isReadOnly) this.tablesToResync = [...new Set(gaps.map(({ table }) => table))];
+    else this.repairs = gaps.map((gap) => running.get(JSON.stringify(gap)) ?? new GapRepair(gap, this.node));
+    this.hasCurrentGaps = true;
   }
 
   /** Handles the completion of a table's repair, by this node or another node. */
   private onRepairFinished(table: string): void {
-    const openGaps = this.node.listGaps();
-    this.repairs = this.repairs.filter(({ gap }) =>
-      openGaps.some(({ id, shard }) => id === gap.id && shard === gap.shard)
-    );
+    this.hasCurrentGaps = false;
     for (const repair of this.repairs) if (repair.gap.table === table) repair.retryIfUnresolved();
   }
 
@@ -47,6 +53,7 @@ export class RepairCoordinator {
     ];
   }
 
+  /** An event is delivered only once, so reads that could throw on a lock are left to `step`. */
   handleEvent(event: ControlEvent): void {
     switch (event.kind) {
       case "repair request":
@@ -68,6 +75,7 @@ export class RepairCoordinator {
 
   /** Performs one unit of work. Returns the time until the next call is due, in milliseconds. */
   step(now: number, inCommitWindow: CommitWindowRunner): number {
+    if (!this.hasCurrentGaps) this.loadGaps();
     const delays = [this.exchange.step(now, inCommitWindow), this.responder.step(now)];
     // Repair one table at a time. If all tables were replaced at once, a step for each would take too long.
     for (const repair of this.repairs) {

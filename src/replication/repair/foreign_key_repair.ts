@@ -173,15 +173,15 @@ export class ForeignKeyRepair {
   /** Reads new displacements from the conflict log and schedules checks for them. */
   private readConflicts(now: number): void {
     const { applier, installed: { nodeId } } = this.node;
-    this.lastDisplacedCount = applier.conflictRecorder.displacementVersion;
     const { conflicts, end } = readDisplacements(this.db, this.readTo);
-    this.readTo = end;
     const { ours = [], others = [] } = Object.groupBy(
       conflicts,
       ({ winnerNode }) => winnerNode === nodeId ? "ours" : "others",
     );
     const ownDelays = this.duplicates.trackConflicts(ours) ? CHECK_DELAYS_MS : [];
     const fallbackDelays = this.duplicates.trackConflicts(others) ? FALLBACK_CHECK_DELAYS_MS : [];
+    // The reads above can fail on a lock, and must then be repeated.
+    [this.lastDisplacedCount, this.readTo] = [applier.conflictRecorder.displacementVersion, end];
     // Round the times up, so that conflicts that are close together share a check.
     const newCheckTimes = [...ownDelays, ...fallbackDelays].map((after) => {
       const step = 1 + after / 10;
@@ -222,9 +222,9 @@ export class ForeignKeyRepair {
     if (!context.hasSent(shard, table, 0)) return POLL_INTERVAL_MS;
     const { collations } = captured.get(table) ?? { collations: [] };
     const found = repairs.isGapUnderRepair(shard, table) ? [] : duplicates.planRepairs().get(table) ?? [];
-    const mends = found.filter(({ key }) => {
-      return context.getShard(table, key) === shard && !context.hasRowChanged(request, serializeKey(key, collations));
-    });
+    const isCurrent = ({ key }: RowRepair) =>
+      context.getShard(table, key) === shard && !context.hasRowChanged(request, serializeKey(key, collations));
+    const mends = context.withCurrentSchema(() => found.filter(isCurrent));
     if (mends.length === 0) this.notBefore = context.now() + BUSY_RETRY_MS;
     else {
       this.recordMerges(mends, inCommitWindow);

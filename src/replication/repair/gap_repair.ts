@@ -2,7 +2,10 @@
  * Repairs a local capture gap by comparing the table with another node and publishing the rows that differ.
  *
  * The request's stream position is the point of comparison. Differing rows are sent as ranges, after the entries that
- * were captured before the gap ended. On every node, changes made after the request take precedence over a range.
+ * were captured before the gap ended. On every node, changes made after the request take precedence over a range. The
+ * comparison is then repeated, and the gap closes once it finds no difference.
+ *
+ * Any read can fail on a lock, and its step is then repeated. A step therefore changes its state only after its reads.
  */
 import type { CaptureGap } from "../../sqlite/metadata/capture_gaps.ts";
 import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts";
@@ -35,6 +38,8 @@ const SCAN_TIME_FACTOR = 4;
 const MAX_TIMEOUT_MS = 600_000;
 /** The maximum delay before a new request, such as while another node must first publish its own rows. */
 const MAX_RETRY_DELAY_MS = 60_000;
+/** The initial delay between comparisons if rows still differ after they were sent. It doubles each time. */
+const RECHECK_DELAY_MS = 1_000;
 /** Nodes with a gap of their own may respond after this many attempts, or after this delay if every node has a gap. */
 const AUTHORITATIVE_ATTEMPTS = 3;
 const AUTHORITATIVE_WAIT_MS = 1_000;
@@ -53,6 +58,7 @@ type State =
   | { readonly kind: "requested"; readonly id: string; readonly timeoutMs: number }
   /** The request has been read back from the stream, so peers can respond. */
   | { readonly kind: "awaiting response"; readonly id: string; readonly since: number; readonly until: number }
+  | { readonly kind: "answered"; readonly response: RepairResponse; readonly frame: Uint8Array }
   | { readonly kind: "comparing"; readonly comparison: ResponseComparison }
   /**
    * Only the responding node has these rows. The comparison is repeated when all of them have changed, or at `until`.
@@ -71,6 +77,8 @@ class ResponseComparison {
   /** The rows in the response that the local scan has not found, by serialized key. */
   private readonly remoteOnly = new Map<string, { readonly key: readonly SqlValue[]; readonly digest: bigint }>();
   private readonly differing: (readonly SqlValue[])[] = [];
+  /** The serialized keys of the rows that the responding node has parked. No range can make them equal. */
+  readonly parkedRows = new Set<string>();
   private readonly wanted: ReadonlySet<number>;
   private isScanned = false;
   private rangeRows = FIRST_RANGE_ROWS;
@@ -86,13 +94,15 @@ class ResponseComparison {
   ) {
     this.wanted = new Set(response.buckets);
     for (const { values, stamp } of tables.flatMap(({ changes }) => changes)) {
-      this.remoteOnly.set(serializeKey(values, projection.collations), { key: values, digest: stamp });
+      const name = serializeKey(values, projection.collations);
+      this.remoteOnly.set(name, { key: values, digest: stamp });
+      if (stamp === PARKED_ROW_DIGEST) this.parkedRows.add(name);
     }
   }
 
   /**
    * Scans more rows and returns undefined until the scan is complete. After that, each call returns the keys for the
-   * next range, or an empty array if none remain.
+   * next range, or an empty array if none remain. It returns the same keys until `finishRange` is called.
    */
   step(): readonly (readonly SqlValue[])[] | undefined {
     if (!this.isScanned) {
@@ -106,7 +116,11 @@ class ResponseComparison {
         this.remoteOnly.delete(name);
       }
     }
-    return this.differing.splice(0, this.rangeRows);
+    return this.differing.slice(0, this.rangeRows);
+  }
+
+  finishRange(): void {
+    this.differing.splice(0, this.rangeRows);
   }
 
   /** Adapts the size of the next range to the row count and uncompressed size of the last one. */
@@ -163,17 +177,24 @@ export class GapRepair {
   private firstBucket = 0;
   /** True if any bucket compared in this attempt had unresolved rows. */
   private hasUnresolvedRows = false;
+  /** True if this attempt has found a difference, so that another one must confirm its repair. */
+  private hasDifferences = false;
+  private rechecks = 0;
   /** True if the table was recreated empty while another node still has rows in it. */
   needsOperatorDecision = false;
 
   constructor(readonly gap: CaptureGap, private readonly node: RepairContext) {}
 
-  /** Starts comparing rows if the response belongs to the outstanding request. */
+  /** Keeps the response for the next step if it belongs to the outstanding request. */
   handleResponse(response: RepairResponse, frame: Uint8Array): void {
     if (this.expiredIds.has(response.id)) this.maxTimeoutMs = Infinity;
     if ((this.state.kind !== "requested" && this.state.kind !== "awaiting response") || this.state.id !== response.id) {
       return;
     }
+    this.state = { kind: "answered", response, frame };
+  }
+
+  private startComparison({ response, frame }: Extract<State, { kind: "answered" }>): void {
     const { shard, table } = this.gap;
     const request = this.node.findRequest(shard, response.id);
     const shape = this.node.getShape(table);
@@ -233,6 +254,10 @@ export class GapRepair {
       this.state = { kind: "idle", after: 0 };
       return 0;
     }
+    if (state.kind === "answered") {
+      this.startComparison(state);
+      return 0;
+    }
     const shape = node.getShape(gap.table);
     // Send nothing while the table is parked or entries from before the end of the gap are unsent.
     if (shape === undefined || !node.hasSent(gap.shard, gap.table, gap.logged)) return POLL_INTERVAL_MS;
@@ -272,7 +297,14 @@ export class GapRepair {
     this.state = unresolved && unresolved.rows.length > 0
       ? { kind: "unresolved", ...unresolved, until: after }
       : { kind: "idle", after };
-    [this.firstBucket, this.hasUnresolvedRows] = [0, false];
+    [this.firstBucket, this.hasUnresolvedRows, this.hasDifferences] = [0, false, false];
+  }
+
+  /** Compares the table again. The new request follows the ranges in the stream, so its response includes them. */
+  private scheduleRecheck(): void {
+    const delayMs = Math.min(MAX_TIMEOUT_MS, RECHECK_DELAY_MS * (2 ** this.rechecks++ - 1));
+    this.state = { kind: "idle", after: this.node.now() + delayMs };
+    [this.firstBucket, this.hasDifferences] = [0, false];
   }
 
   private get timeoutMs(): number {
@@ -317,12 +349,14 @@ export class GapRepair {
     const keys = comparison.step();
     if (keys === undefined) return;
     const { request, response } = comparison;
+    const changes = this.buildChanges(shape, request, keys);
+    this.hasDifferences ||= this.hasLastingDifference(shape, comparison, keys);
+    comparison.finishRange();
     const isTableDone = comparison.isDone && response.until >= this.buckets;
     this.hasUnresolvedRows ||= comparison.isDone && comparison.hasUnresolvedRows;
-    const isLast = isTableDone && !this.hasUnresolvedRows;
+    const isLast = isTableDone && !this.hasUnresolvedRows && !this.hasDifferences;
     if (comparison.isDone) this.needsOperatorDecision = this.gap.isEmptied && comparison.hasUnresolvedRows;
     const header: RepairRangeHeader = { id: response.id, gap: this.gap.id, isLast };
-    const changes = this.buildChanges(shape, request, keys);
     if (changes.length > 0 || isLast) {
       const frame = encodeFrame([{ ...shape, changes }]);
       comparison.recordRangeSize(changes.length, unpackedSize(frame));
@@ -332,11 +366,26 @@ export class GapRepair {
     if (isLast) this.state = { kind: "sent" };
     else if (comparison.isDone && this.needsOperatorDecision) {
       this.state = { kind: "unresolved", request, rows: comparison.unresolvedRows, until: Infinity };
-    } else if (isTableDone) this.scheduleRetry(undefined, { request, rows: comparison.unresolvedRows });
+    } else if (isTableDone && !this.hasUnresolvedRows) this.scheduleRecheck();
+    else if (isTableDone) this.scheduleRetry(undefined, { request, rows: comparison.unresolvedRows });
     else if (comparison.isDone) {
       this.firstBucket = response.until;
       this.state = { kind: "idle", after: 0 };
     }
+  }
+
+  /** Returns true if one of the rows differs although none of its changes is parked or was on its way. */
+  private hasLastingDifference(
+    shape: TableShape,
+    { request, parkedRows }: ResponseComparison,
+    keys: readonly (readonly SqlValue[])[],
+  ): boolean {
+    const { collations } = this.node.resolveTable(shape)!.table;
+    const rows = this.node.readRows(this.gap.table, keys);
+    const names = keys.filter((_, index) => rows[index] !== "pending").map((key) => serializeKey(key, collations));
+    const isLasting = (row: string) =>
+      !parkedRows.has(row) && !this.node.hasRowChanged(request, row) && !this.node.isRowPatched(request, row);
+    return this.node.withCurrentSchema(() => names.some(isLasting));
   }
 
   /**
@@ -350,11 +399,13 @@ export class GapRepair {
   ): Change[] {
     const { collations } = this.node.resolveTable(shape)!.table;
     const rows = this.node.readRows(this.gap.table, keys, true);
-    return keys.flatMap((key, index): Change[] => {
+    const toChanges = (key: readonly SqlValue[], index: number): Change[] => {
       const row = rows[index];
       if (row === "pending" || this.node.hasRowChanged(request, serializeKey(key, collations))) return [];
       if (row === undefined) return [{ op: OP_DELETE, seq: 0, stamp: 0n, values: key }];
       return [{ op: OP_UPDATE, seq: 0, stamp: 0n, values: row }];
-    });
+    };
+    // Beside a busy writer, hundreds of separate reads would never all get the lock.
+    return this.node.withCurrentSchema(() => keys.flatMap(toChanges));
   }
 }

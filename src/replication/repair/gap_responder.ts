@@ -84,15 +84,17 @@ class ResponseBuilder {
     const { request, header } = this.received;
     if (this.buckets === undefined) {
       if (!this.digests.step()) return "more";
+      // This can fail on a lock, so it precedes the changes of state.
+      this.reader = this.node.openReader(this.reader.table);
       for (const key of this.parkedUpsertKeys) this.digests.add(key, PARKED_ROW_DIGEST);
       this.digests.foldTo(header.buckets);
       this.selectBuckets();
-      this.reader = this.node.openReader(this.reader.table);
       return "more";
     }
     if (this.endSeq === undefined) {
       if (this.buckets.length > 0 && !this.collectRows(new Set(this.buckets))) return "more";
       this.endSeq = this.node.newestSeq(request.table);
+      this.collectParkedRows(new Set(this.buckets));
     }
     // Writes made during the scans must precede the response in the stream.
     if (!this.node.hasSent(request.shard, request.table, this.endSeq)) return "waiting";
@@ -135,19 +137,22 @@ class ResponseBuilder {
       if (!wanted.has(computeBucket(key, collations, this.received.header.buckets)) || !includesKey(key)) continue;
       this.rows.push({ op: OP_DELETE, seq: 0, stamp: computeRowDigest(extractValues(row)), values: key });
     }
-    if (rows.length > 0) return false;
+    return rows.length === 0;
+  }
+
+  private collectParkedRows(wanted: ReadonlySet<number>): void {
+    const { collations } = this.projection;
     for (const key of this.parkedUpsertKeys) {
       if (!wanted.has(computeBucket(key, collations, this.received.header.buckets))) continue;
       this.rows.push({ op: OP_DELETE, seq: 0, stamp: PARKED_ROW_DIGEST, values: key });
     }
-    return true;
   }
 }
 
 /** Tracks other nodes' repair requests and responds to one at a time. */
 export class GapResponder {
   private readonly received = new Map<string, ReceivedRequest & { readonly after: number }>();
-  /** Counts each peer's requests for a gap that this node shares, keyed by shard and original gap ID. */
+  /** Counts each peer's requests for a gap, which this node may share, keyed by shard and original gap ID. */
   private readonly sharedGapRequests = new Map<string, Map<string, number>>();
   /** The earliest time to search for a request that can be served. */
   private nextCheckAt = 0;
@@ -167,9 +172,7 @@ export class GapResponder {
     this.received.set(received.header.id, { ...received, after });
     this.nextCheckAt = Math.min(this.nextCheckAt, after);
     const { request: { shard, origin }, header } = received;
-    const gap = getRootGapId(header.gap);
-    if (!this.node.listGaps().some((localGap) => getRootGapId(localGap.id) === gap)) return;
-    const gapKey = `${shard} ${gap}`;
+    const gapKey = `${shard} ${getRootGapId(header.gap)}`;
     const requestCounts = this.sharedGapRequests.get(gapKey) ?? new Map<string, number>();
     this.sharedGapRequests.set(gapKey, requestCounts.set(origin, (requestCounts.get(origin) ?? 0) + 1));
   }

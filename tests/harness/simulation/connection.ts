@@ -9,6 +9,8 @@ export class Killed extends Error {}
 export interface ConnectionHooks {
   /** Called before each statement is prepared or executed. Throws to inject a fault. */
   before(sql: string, executes: boolean): void;
+  /** Called before a read that must first get the shared lock. Throws to inject a fault. */
+  beforeFirstRead?(): void;
   /** Called after each COMMIT. */
   committed(sql: string): void;
   /** Identifies the holder of the write lock, or returns undefined if the lock is free. */
@@ -18,6 +20,7 @@ export interface ConnectionHooks {
 }
 
 const BEGIN = "BEGIN IMMEDIATE";
+const READ = /^\s*(SELECT|WITH|PRAGMA (main\.)?\w+_version$)/;
 
 /**
  * Returns a function that begins a write transaction. While the same holder has the lock, it rethrows the previous
@@ -39,10 +42,17 @@ function createBegin(db: Database, hooks: ConnectionHooks): () => void {
 
 export function wrapConnection(db: Database, hooks: ConnectionHooks): Database {
   let current = "";
+  let transaction: "none" | "deferred" | "locked" = "none";
   const run = <T>(sql: string, action: () => T, executes = true): T => {
     hooks.before(sql, executes);
+    if (executes && transaction !== "locked" && READ.test(sql)) {
+      hooks.beforeFirstRead?.();
+      if (transaction === "deferred") transaction = "locked";
+    }
     current = sql;
     const result = action();
+    if (sql.startsWith("BEGIN")) transaction = sql === BEGIN ? "locked" : "deferred";
+    if (sql === "COMMIT" || sql === "ROLLBACK") transaction = "none";
     if (sql === "COMMIT") hooks.committed(sql);
     return result;
   };

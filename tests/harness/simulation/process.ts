@@ -26,6 +26,8 @@ const LATE_TIMER_MS = 1;
 /** A simulated reader starts a read transaction at this interval, and holds it for `READ_MS`. */
 const READ_INTERVAL_MS = 23;
 const READ_MS = 4;
+/** The share of reads that find the database locked. Each process has one of these. */
+const BUSY_READ_SHARES = [0, 0.01, 0.05];
 
 /** A turn of the event loop with more statements than this is treated as an infinite loop. */
 const MAX_TURN_STATEMENTS = 200_000;
@@ -99,11 +101,13 @@ export class SimulatedProcess {
   private latestMs = -Infinity;
   /** Seeds the delays of this process's timers. */
   private readonly salt: number;
+  private readonly readFaults: Random;
   private readonly watchers = new Set<SimulatedWatcher>();
 
   constructor(readonly options: ProcessOptions) {
     const { node } = options;
     this.salt = node.world.random.below(2 ** 31);
+    this.readFaults = new Random(this.salt);
     const runtime: Runtime = {
       clock: { now: () => this.now(), sleep: (ms, signal) => this.sleep(ms, signal) },
       random: { bytes: (length) => Uint8Array.from({ length }, () => node.world.random.below(256)) },
@@ -222,12 +226,26 @@ export class SimulatedProcess {
         node.beforeStatement(sql, executes);
         if (executes) job?.beforeStatement(sql);
       },
+      // A job's connection waits for locks.
+      beforeFirstRead: () => job === undefined && this.failSomeReads(),
       committed: () => node.marmotCommitted(),
       holder: () => node.application.heldLock,
       random: (sql) => node.marmotStamp(sql, job !== undefined),
     });
     this.connections.push(wrapped);
     return wrapped;
+  }
+
+  /**
+   * With a rollback journal, a read fails whenever the application is committing. That is no fault, so it continues
+   * while the cluster settles, which is when most repairs run.
+   */
+  private failSomeReads(): void {
+    const { world } = this.options.node;
+    if (world.scenario.wal || !world.hasStarted) return;
+    if (this.readFaults.next() >= BUSY_READ_SHARES[this.salt % BUSY_READ_SHARES.length]!) return;
+    world.counters.add("busy reads");
+    throw new Error("database is locked");
   }
 
   private spend(ms: number): void {

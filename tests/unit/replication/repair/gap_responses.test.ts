@@ -6,10 +6,13 @@ import { readGaps } from "../../../../src/sqlite/metadata/capture_gaps.ts";
 import { decodeMessage } from "../../../../src/wire/message_codec.ts";
 import { settle } from "../../../harness/core_node.ts";
 import { corePair } from "../../../harness/core_pair.ts";
+import { Random } from "../../../harness/random.ts";
+import { wrapConnection } from "../../../harness/simulation/connection.ts";
 
 const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 const REBUILD = "BEGIN; CREATE TABLE new_t(id INTEGER PRIMARY KEY, v); INSERT INTO new_t SELECT * FROM t; " +
   "DROP TABLE t; ALTER TABLE new_t RENAME TO t; COMMIT; ";
+const NUMBERS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000)";
 
 /**
  * Runs a capture gap repair for at most `seconds` of virtual time.
@@ -99,6 +102,89 @@ test("sends rows again if their range is lost while later ranges remain to be se
   while (stream.inFlight.length > 0) stream.lose();
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT count(*) FROM t"), [[101]]);
+});
+
+test("repairs every row although a fifth of the reads find the database locked", async () => {
+  const [random, locked] = [new Random(1), new Error("database is locked")];
+  let [time, share, failures] = [0, 0, 0];
+  const wrap = (db: Database) =>
+    wrapConnection(db, {
+      before() {},
+      beforeFirstRead() {
+        if (random.next() < share) throw locked;
+      },
+      committed() {},
+      holder: () => undefined,
+      random: () => BigInt(random.below(2 ** 31)),
+    });
+  await using pair = await corePair(SCHEMA, { wrap, now: () => time += 1 });
+  const { a, b, stream } = pair;
+  a.run(`${NUMBERS} INSERT INTO t SELECT i, 'old' FROM n`);
+  await pair.converged("t");
+  a.run(`${REBUILD} UPDATE t SET v = 'new'; DELETE FROM t WHERE id % 3 = 0`);
+  a.node.install();
+  for (let round = 0; round < 2_000 && readGaps(a.node.db).length > 0; round++) {
+    for (const { node } of [a, b]) {
+      node.publish(0);
+      share = 0.2;
+      try {
+        node.engine.advanceRepairs();
+      } catch (error) {
+        assert.equal(error, locked);
+        failures++;
+      }
+      share = 0;
+      stream.flush();
+      await settle();
+      node.receive(0, Infinity);
+      while (node.apply(0) !== undefined);
+    }
+  }
+  assert.ok(failures > 0);
+  assert.deepEqual([readGaps(a.node.db), b.rows("SELECT v, count(*) FROM t GROUP BY v")], [[], [["new", 2_000]]]);
+  const requests = stream.messages.filter(({ data }) => decodeMessage(data).kind === "question");
+  assert.equal(requests.length, 2, "the second comparison finds nothing left to repair");
+});
+
+test("keeps a gap open while the other node stores its rows differently", async () => {
+  await using pair = await corePair(SCHEMA);
+  const { a, b } = pair;
+  const toText = REBUILD.replace(", v)", ", v TEXT)");
+  a.run("INSERT INTO t VALUES (1, 'one')");
+  await pair.converged("t");
+  b.run(toText);
+  await pair.converged();
+  a.run(`${REBUILD} UPDATE t SET v = 1`);
+  await pair.converged();
+  assert.deepEqual([b.rows("SELECT v FROM t"), readGaps(a.node.db).length], [[["1"]], 1]);
+  a.run(toText);
+  await pair.converged("t");
+  assert.deepEqual(readGaps(a.node.db), []);
+});
+
+test("closes a gap while both nodes keep updating a row", async () => {
+  let time = 0;
+  const options = { now: () => time += 1, mergePolicy: { mode: "column", tables: [] } } as const;
+  await using pair = await corePair(SCHEMA, options);
+  const { a, b, stream } = pair;
+  a.run("INSERT INTO t VALUES (0, 0), (1, 0)");
+  await pair.converged("t");
+  a.run(`${REBUILD} INSERT INTO t VALUES (2, 'unseen')`);
+  a.node.install();
+  for (let round = 0; readGaps(a.node.db).length > 0; round++) {
+    assert.ok(round < 200, "the gap stays open");
+    for (const [id, { node, app }] of [a, b].entries()) {
+      app.exec(`UPDATE t SET v = v + 1 WHERE id = ${id}`);
+      node.publish(0);
+      node.engine.advanceRepairs();
+      stream.flush();
+      await settle();
+      node.receive(0, Infinity);
+      while (node.apply(0) !== undefined);
+    }
+  }
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT v FROM t WHERE id = 2"), [["unseen"]]);
 });
 
 test("backs off digest requests while no node responds", async () => {
