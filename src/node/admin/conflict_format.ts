@@ -8,7 +8,7 @@ import {
   SHORT_ID_LENGTH,
 } from "../../core/format.ts";
 import { findTimestampConflicts } from "../../doctor/timestamp_conflicts.ts";
-import { type ConflictKind, losesRecord } from "../../sqlite/metadata/conflicts.ts";
+import { type ConflictKind, losesRecord, UNCAPTURED_SUFFIX } from "../../sqlite/metadata/conflicts.ts";
 import { COUNT_COLUMN } from "../../wire/counted_rows.ts";
 import type { ConflictReport, ConflictSide } from "./conflicts.ts";
 
@@ -26,6 +26,7 @@ const KIND_DESCRIPTIONS: Readonly<Record<ConflictKind, string>> = {
   "skipped": "the change did not fit a migrated table and was skipped; it may be lost",
   "rewound": "the write was not confirmed when its node lost the write lease, and was undone",
 };
+const UNCAPTURED_NOTE = "The loser's node had rebuilt the table. If it did not write this row then, nothing was lost.";
 
 export interface ConflictFormatOptions {
   /** List every conflict. By default, only the first unresolved ones are listed. */
@@ -90,6 +91,7 @@ function formatEntry(
   return [
     `${id}  ${time}${state}`,
     `  ${table}${keyText === "" ? "" : ` (${keyText})`}: ${KIND_DESCRIPTIONS[kind]}`,
+    ...id.endsWith(UNCAPTURED_SUFFIX) && kind !== "insert/insert" ? [`  ${UNCAPTURED_NOTE}`] : [],
     ...alignColumns([
       ["", title("winner", winner), title("loser", loser)],
       ...listDifferences(winner, loser, key, unique),

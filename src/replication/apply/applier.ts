@@ -31,6 +31,7 @@ import { selectDroppedValues, type TableMapping } from "./table_mapping.ts";
 import { ApplyTransaction, RowCounters, ShardProgress } from "./transaction.ts";
 import { type NotAppliedListener, ParkedTables } from "./parked_tables.ts";
 import { PendingUpdates } from "./pending_updates.ts";
+import { UncapturedWrites } from "./uncaptured_writes.ts";
 
 export interface ApplierOptions {
   readonly db: Database;
@@ -88,6 +89,7 @@ export class Applier {
   readonly repairs: RepairMessageHandler;
   readonly conflictRecorder: ConflictRecorder;
   readonly parkedTables: ParkedTables;
+  uncaptured: UncapturedWrites;
   /** Rows received and published since this applier was created. */
   readonly rowCounters = new RowCounters();
   /** True while the tables have a migration that the cluster lacks. */
@@ -101,6 +103,7 @@ export class Applier {
 
   constructor(private readonly options: ApplierOptions, private mapping: TableMapping) {
     this.cursors = new CursorStore(options.db);
+    this.uncaptured = new UncapturedWrites(options.db, mapping, options.onLogged !== undefined);
     this.parkedTables = new ParkedTables(
       options.db,
       mapping,
@@ -118,6 +121,7 @@ export class Applier {
   }
 
   useSchema(mapping: TableMapping): void {
+    this.uncaptured = new UncapturedWrites(this.options.db, mapping, this.options.onLogged !== undefined);
     this.mapping = mapping;
     this.preparer.useSchema(mapping);
     this.parkedTables.useSchema(mapping);
@@ -400,7 +404,7 @@ export class Applier {
   ): ApplyTransaction | AbortReason {
     const { db, changeFeed } = this.options;
     const updates = new PendingUpdates(db, this.mapping.installed, this.options.onLogged !== undefined);
-    const tx = new ApplyTransaction(this.shards.length, this.conflictRecorder, updates);
+    const tx = new ApplyTransaction(this.shards.length, this.conflictRecorder, updates, this.uncaptured);
     const write = changeFeed.withRecording(() => {
       if (schemaVersion(db) !== this.mapping.installed.version) return "schema changed";
       if (!this.isSameFile()) return "replaced";

@@ -11,6 +11,7 @@ import {
   type ConflictKind,
   ConflictStore,
   containsDisplacement,
+  UNCAPTURED_SUFFIX,
 } from "../../sqlite/metadata/conflicts.ts";
 import {
   type Change,
@@ -28,7 +29,7 @@ import { KEEP } from "../../wire/patch.ts";
 import { computeRowDigest } from "../../wire/row_digest.ts";
 import { hashKey } from "../../wire/row_key.ts";
 import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
-import type { ChangeSource } from "./precedence.ts";
+import { type ChangeSource, UNKNOWN_ORIGIN } from "./precedence.ts";
 
 /** The minimum interval between checks for a restore check row, which a command writes to the conflict log. */
 const POLL_INTERVAL_MS = 1_000;
@@ -87,6 +88,13 @@ export interface LostUpdates {
   readonly omitted?: readonly number[] | undefined;
 }
 
+/** A row that was inserted without triggers and has lost its ID. Undefined values stand for the columns' defaults. */
+export interface LostInsert {
+  readonly conflictId: string;
+  readonly local: LocalTable;
+  readonly row: readonly (SqlValue | undefined)[];
+}
+
 /**
  * The room left in the conflict log. It bounds the cost of a very large conflicting batch. Measuring it scans the log,
  * which takes longer than a typical transaction, so it is carried over until it runs out.
@@ -105,6 +113,8 @@ export class ConflictRecorder {
   readonly store: ConflictStore;
   /** Counts the remote changes to rows with pending entries, by table. Unlike conflicts, it includes equal values. */
   readonly contestedRows = new Map<string, number>();
+  /** The rows that the current transaction must restore. */
+  lostInserts: LostInsert[] = [];
   /** Conflicts by kind since the last call of `takeCounts`, including dropped conflicts. */
   private counts = new Map<ConflictKind, number>();
   /** The current transaction's conflicts by kind. A rollback discards them, because the retry finds them again. */
@@ -135,6 +145,7 @@ export class ConflictRecorder {
     budget.recorded.clear();
     budget.isMeasured = false;
     this.newCounts.clear();
+    this.lostInserts = [];
     this.dropped = { count: 0, time: 0 };
   }
 
@@ -242,6 +253,11 @@ export class ConflictRecorder {
       kind = "insert/insert";
     }
     addCount(this.newCounts, kind);
+    // Only a range or a snapshot has no entry numbers, and a range marks only uncaptured inserts as inserts.
+    if (kind === "insert/insert" && change.seq === 0 && source.node !== UNKNOWN_ORIGIN) {
+      const row = local.writer.mergeRow(undefined, mapping.carried, change.values);
+      this.lostInserts.push({ conflictId: id, local, row });
+    }
     if (!hasRoom) return this.countDropped(source);
     const mergedRow = change.op === OP_DELETE
       ? undefined
@@ -276,6 +292,24 @@ export class ConflictRecorder {
       omitted,
       isLocalLoser: true,
     }, local);
+  }
+
+  /** Records a local row that may have been written without triggers and is now replaced. Returns the conflict's ID. */
+  recordUncaptured(
+    kind: ConflictKind,
+    key: readonly SqlValue[],
+    { winner, loser }: Pick<LostUpdates, "winner" | "loser">,
+    source: ChangeSource,
+    local: LocalTable,
+  ): string {
+    // Each change can replace other values of the row, so it must not replace the earlier record.
+    const version = formatStamp(computeRowDigest(loser ?? key));
+    const id = this.makeConflictId(key, undefined, local) + version + UNCAPTURED_SUFFIX;
+    const rows = { id, source, winner: winner?.map((value) => value ?? null), loser, isLocalLoser: true };
+    addCount(this.newCounts, kind);
+    if (this.hasRoomFor(id)) this.writeWithinBudget(kind, rows, local);
+    else this.countDropped(source);
+    return id;
   }
 
   /** Records a patch that this node cannot apply without the values that it omits. See `PendingUpdates.resendRow`. */

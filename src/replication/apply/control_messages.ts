@@ -66,6 +66,8 @@ export type ControlEvent =
   | { readonly kind: "repair response"; readonly response: RepairResponse; readonly frame: Uint8Array }
   /** This node or another node has finished repairing the table. */
   | { readonly kind: "repair finished"; readonly table: string }
+  /** The application has inserted into a table that it had recreated empty. */
+  | { readonly kind: "table filled" }
   | { readonly kind: "verification"; readonly shard: number; readonly origin: string; readonly message: VerifyMessage };
 
 export function decodeItems(kind: MessageKind, payload: Uint8Array): FrameItem[] {

@@ -18,6 +18,7 @@ import {
   copyValue,
   isIdenticalValue,
   OP_DELETE,
+  OP_INSERT,
   OP_UPDATE,
   replacesRow,
   type SqlValue,
@@ -47,6 +48,7 @@ export class PendingUpdates {
   private readonly correctedLogs = new Set<ChangeLog>();
   private readonly republished = new Map<Table, Map<string, Key>>();
   private readonly newPatches = new Map<string, PatchedRow>();
+  private readonly inserted: { readonly table: Table; readonly key: Key }[] = [];
   private emptiedTables: ReadonlySet<string> | undefined;
 
   /** @param publishes false for a copy that only replays messages and must never have pending entries */
@@ -183,6 +185,10 @@ export class PendingUpdates {
     this.republished.set(table, keys.set(serializeKey(key, table.collations), key.map(copyValue)));
   }
 
+  publishInsert(table: Table, key: Key): void {
+    this.inserted.push({ table, key });
+  }
+
   isCorrected({ table, log }: LocalTable, key: Key): boolean {
     return this.correctedLogs.has(log) &&
       this.republished.get(table)?.has(serializeKey(key, table.collations)) === true;
@@ -199,7 +205,7 @@ export class PendingUpdates {
    * @param acknowledged the logs whose entries the transaction has acknowledged
    */
   finish(acknowledged: Iterable<ChangeLog>): void {
-    this.hasNewEntries = this.newPatches.size + this.republished.size > 0;
+    this.hasNewEntries = this.newPatches.size + this.republished.size + this.inserted.length > 0;
     if (!this.hasNewEntries) return;
     const corrected = new Set([
       ...acknowledged,
@@ -216,7 +222,8 @@ export class PendingUpdates {
 
   /** The tables for which `finish` writes entries. */
   get loggedTables(): Set<Table> {
-    return new Set([...this.newPatches.values().map(({ local }) => local.table), ...this.republished.keys()]);
+    const patched = this.newPatches.values().map(({ local }) => local.table);
+    return new Set([...patched, ...this.republished.keys(), ...this.inserted.map(({ table }) => table)]);
   }
 
   private writeEntries(): void {
@@ -228,6 +235,7 @@ export class PendingUpdates {
       entries.add({ op: OP_BEFORE_IMAGE, values: values.map((value, i) => before.has(i) ? before.get(i)! : value) });
       entries.add({ op: OP_MERGED_UPDATE, values });
     }
+    for (const { table, key } of this.inserted) recaptureRows(this.db, table, [key], encoding, OP_INSERT);
     for (const [table, keys] of this.republished) {
       const isMerged = this.installed.names.tables.get(fold(table.name))?.shape?.merge !== undefined;
       recaptureRows(this.db, table, [...keys.values()], encoding, isMerged ? OP_MERGED_UPDATE : OP_UPDATE);

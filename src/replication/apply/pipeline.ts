@@ -9,7 +9,7 @@
  * A change to a row that nothing newer concerns goes directly to step 3. See docs/internals/apply.md.
  */
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
-import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import type { LostUpdates } from "./conflict_recorder.ts";
 import { requireCaptured, YieldingEntries } from "./lease_priority.ts";
 import { keepLeasedUpdates } from "./leased_updates.ts";
@@ -27,6 +27,7 @@ import {
   type WriteTarget,
 } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
+import type { GapGuard } from "./uncaptured_writes.ts";
 import { guardUndo } from "./undo_guard.ts";
 
 type Key = readonly SqlValue[];
@@ -86,6 +87,8 @@ class Pipeline {
   private readonly writes: RowWrites;
   /** Set if pending entries yield to these changes. */
   private readonly yielding: YieldingEntries | undefined;
+  /** Set if the table has a capture gap. */
+  private readonly guard: GapGuard | undefined;
   /** The updates that inserts have withdrawn. */
   private readonly replaced: LostUpdates[] = [];
   /** The displaced rows that have parked local patches. */
@@ -99,11 +102,15 @@ class Pipeline {
     private readonly parked: ParkedContext | undefined,
   ) {
     const pending = this.pending = tx.getPendingRows(local);
+    this.guard = tx.uncaptured.createGuard(tx, local, origin);
     this.lookup = new RowLookup(local, mapping, tx.updates, pending, parked?.later);
     this.writes = new RowWrites(local, mapping, {
       newer: (key) => pending?.findUnsetColumns(key),
       byConstraint: mapping.displaces,
-      onDisplace: (key, winner) => this.recordDisplacedPatches(key, winner),
+      onDisplace: (key, winner) => {
+        this.guard?.checkDisplacement(key, winner);
+        this.recordDisplacedPatches(key, winner);
+      },
     }, parked?.later);
     const { priority } = origin;
     this.yielding = pending && priority &&
@@ -111,11 +118,18 @@ class Pipeline {
   }
 
   run(changes: readonly ParkedChange[]): void {
-    const { tx, local, mapping, lookup, writes } = this;
+    const { tx, local, mapping, lookup, writes, guard } = this;
     const mayDisplaceLeased = this.origin.isHolder && local.table.uniques.length > 0 && local.pending.mayHaveUpdates;
     for (const change of changes) {
       const key = extractKey(change, mapping);
-      if (mayDisplaceLeased || !lookup.isUncontested(change, key)) this.applyContested(change, key);
+      // This node's own range replaces nothing, and may cover a whole import.
+      const isOwnRange = change.seq === 0 && this.origin.kind === "own" && this.parked === undefined;
+      if (isOwnRange && change.op === OP_INSERT) guard?.rows.settle(key);
+      if (guard !== undefined && !isOwnRange) {
+        const before = local.writer.read(key);
+        this.applyContested(change, key);
+        guard.checkChange(change, key, before);
+      } else if (mayDisplaceLeased || !lookup.isUncontested(change, key)) this.applyContested(change, key);
       else writes.queue(change, key, change.patch === undefined ? undefined : lookup.mapPatch(change.patch).carried);
     }
     writes.flush();
@@ -135,7 +149,8 @@ class Pipeline {
       contestedRows.set(local.table.name, (contestedRows.get(local.table.name) ?? 0) + 1);
     }
     const mayBeConfirmed = source.priority !== undefined || source.isHolder;
-    const { action, conflict } = decide(examined.kind, source.kind, examined.state, mayBeConfirmed);
+    const state = this.guard?.isUncapturedInsert(key) ? { ...examined.state, mayBeOtherRecord: true } : examined.state;
+    const { action, conflict } = decide(examined.kind, source.kind, state, mayBeConfirmed);
     const holder = source.isHolder && pending && { tx, local, mapping, source, pending };
     if (holder && keepLeasedUpdates(holder, examined, action)) return;
     if (action !== "withdraw" && this.yielding?.yieldTo(change, examined)) return;

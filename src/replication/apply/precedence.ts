@@ -8,6 +8,9 @@
  */
 import { type Change, OP_DELETE, OP_INSERT } from "../../wire/change.ts";
 
+/** Stands for the node that wrote a snapshot's row, in the conflict log. */
+export const UNKNOWN_ORIGIN = "unknown";
+
 /** The node that made a change, and its time in milliseconds since the Unix epoch. */
 export interface ChangeSource {
   readonly node: string;

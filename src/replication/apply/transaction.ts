@@ -8,6 +8,7 @@ import type { ControlEvent } from "./control_messages.ts";
 import { PendingRows } from "./pending_rows.ts";
 import type { PendingUpdates } from "./pending_updates.ts";
 import type { LocalTable } from "./table_mapping.ts";
+import type { UncapturedWrites } from "./uncaptured_writes.ts";
 
 /**
  * The number of acknowledged entries that are collected and deleted together. Deleting one takes 0.4 µs, or about 20 µs
@@ -95,7 +96,12 @@ export class ApplyTransaction {
   /** Caches each table's pending entries. The value is undefined for a table without any. */
   private readonly pending = new Map<LocalTable, PendingRows | undefined>();
 
-  constructor(shardCount: number, readonly conflictRecorder: ConflictRecorder, readonly updates: PendingUpdates) {
+  constructor(
+    shardCount: number,
+    readonly conflictRecorder: ConflictRecorder,
+    readonly updates: PendingUpdates,
+    readonly uncaptured: UncapturedWrites,
+  ) {
     this.deleteBatchSize = shardCount > 1 ? SHARDED_DELETE_BATCH_ENTRIES : DELETE_BATCH_ENTRIES;
     conflictRecorder.begin();
   }
@@ -112,6 +118,7 @@ export class ApplyTransaction {
   acknowledge(log: ChangeLog, seqs: readonly number[], delivery: Delivery): void {
     const isComplete = delivery.verdict.accepted && delivery.message.last;
     assertInvariant(isComplete && (this.acknowledging ??= delivery) === delivery, ENTRY_INVARIANT);
+    this.uncaptured.acknowledge(log, seqs, this);
     this.discardEntries(log, seqs);
   }
 
@@ -129,6 +136,7 @@ export class ApplyTransaction {
   /** Completes deferred writes and reads each log's oldest remaining entry. Must be called just before the commit. */
   finish(): void {
     assertInvariant(this.acknowledging === undefined || this.acknowledging === this.split?.delivery, ENTRY_INVARIANT);
+    this.uncaptured.finish(this);
     this.conflictRecorder.finish();
     this.flushDeletions();
     this.updates.finish(this.acknowledged.keys());

@@ -10,7 +10,8 @@ import { readPositions } from "../../sqlite/metadata/cursors.ts";
 import { OP_INSERT, OP_UPDATE, type SqlValue, type TableChanges, toDisplayValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
-import { isEqual, UNKNOWN_ORIGIN } from "../repair/table_diff.ts";
+import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
+import { isEqual } from "../repair/table_diff.ts";
 import { appendDurably } from "../../runtime/atomic_file.ts";
 
 /** The file in the data directory for discarded rows that do not fit in the conflict log. */

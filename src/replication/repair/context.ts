@@ -268,6 +268,11 @@ export class RepairContext {
     return this.components.applier.repairs.requests.hasRowChanged(request, row);
   }
 
+  /** See `GapRows.createInsertTest`. */
+  createInsertTest(table: string, maxIds: number): ((key: readonly SqlValue[]) => boolean) | undefined {
+    return this.components.applier.uncaptured.getRows(table)?.createInsertTest(maxIds);
+  }
+
   /** Like `hasRowChanged`, but for patches, which do not supersede the range of a gap. */
   isRowPatched(request: OpenRepairRequest, row: string): boolean {
     return this.components.applier.repairs.requests.readPatchedValues(request, row).size > 0;

@@ -64,6 +64,9 @@ export class RepairCoordinator {
         return;
       case "repair finished":
         return this.onRepairFinished(event.table);
+      case "table filled":
+        this.hasCurrentGaps = false;
+        return;
       case "verification":
         return this.exchange.handleMessage(event.shard, event.origin, event.message);
     }

@@ -12,6 +12,7 @@ import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts
 import {
   type Change,
   OP_DELETE,
+  OP_INSERT,
   OP_UPDATE,
   type SqlValue,
   type TableChanges,
@@ -51,6 +52,8 @@ const SLOW_POLL_INTERVAL_MS = 1_000;
 const FIRST_RANGE_ROWS = 20;
 const MAX_RANGE_ROWS = 500;
 const TARGET_RANGE_BYTES = 512 * 1024;
+/** A receiver restores a row that is sent as an insert and loses its ID. Each costs a write here, so imports are capped. */
+const MAX_MARKED_INSERTS = 1_000;
 
 type State =
   | { readonly kind: "idle"; readonly after: number }
@@ -399,11 +402,12 @@ export class GapRepair {
   ): Change[] {
     const { collations } = this.node.resolveTable(shape)!.table;
     const rows = this.node.readRows(this.gap.table, keys, true);
+    const isInsert = this.node.createInsertTest(this.gap.table, MAX_MARKED_INSERTS);
     const toChanges = (key: readonly SqlValue[], index: number): Change[] => {
       const row = rows[index];
       if (row === "pending" || this.node.hasRowChanged(request, serializeKey(key, collations))) return [];
       if (row === undefined) return [{ op: OP_DELETE, seq: 0, stamp: 0n, values: key }];
-      return [{ op: OP_UPDATE, seq: 0, stamp: 0n, values: row }];
+      return [{ op: isInsert?.(key) ? OP_INSERT : OP_UPDATE, seq: 0, stamp: 0n, values: row }];
     };
     // Beside a busy writer, hundreds of separate reads would never all get the lock.
     return this.node.withCurrentSchema(() => keys.flatMap(toChanges));

@@ -12,6 +12,7 @@ import { RowFinder, TableReader } from "../../sqlite/catalog/table_reader.ts";
 import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import type { PendingRows } from "../apply/pending_rows.ts";
 import { applyChanges } from "../apply/pipeline.ts";
+import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
 import type { OldRow } from "../../sqlite/changelog/undo_log.ts";
 import { extractKey, type TableMapping, type WriteTarget } from "../apply/table_mapping.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
@@ -19,8 +20,6 @@ import { readPositions } from "../../sqlite/metadata/cursors.ts";
 
 /** The number of rows compared at a time. */
 const CHUNK_ROWS = 500;
-/** Stands for the node that wrote a snapshot's row, in the conflict log. */
-export const UNKNOWN_ORIGIN = "unknown";
 
 /** Applies the differences of one chunk in a transaction. It is undefined if the chunk has none. */
 export type ChunkUpdate = ((work: ApplyTransaction) => void) | undefined;

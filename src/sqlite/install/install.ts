@@ -23,6 +23,7 @@ import {
 } from "../metadata/autoincrement_policy.ts";
 import { advanceCaptureGeneration, readEffectiveFilter, writeTableFilter } from "../metadata/backup_metadata.ts";
 import { deleteTableGaps, hasRows, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
+import { GapRows } from "../metadata/gap_rows.ts";
 import type { IdSequences } from "../metadata/id_partitions.ts";
 import { endLegacyNames, usesLegacyNames } from "../catalog/name_rules.ts";
 import { objectKey, readSchemaObjects } from "../ddl/schema_objects.ts";
@@ -602,6 +603,8 @@ class Installation {
       this.openGap(table.name, "the columns that identify its rows have changed");
     }
     updateSample(this.db, table, this.schema.encoding);
+    const gapRows = new GapRows(this.db, table, this.nodeId);
+    if (this.hasSchemaChanged || gapRows.readLastId() === undefined) gapRows.saveLastId();
     if (backfilledThrough !== undefined) this.names.recordBackfill(table.name, added, backfilledThrough);
     if (!isFirstInstall) this.markInitialEntries(table.name, isNew && hadNoTriggers, added, since);
   }

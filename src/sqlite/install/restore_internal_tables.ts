@@ -7,6 +7,7 @@ import { OP_DELETE, type TableChanges } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { openDatabase, transaction } from "../driver/connection.ts";
 import { type Cursor, CursorStore } from "../metadata/cursors.ts";
+import { forgetLastIds } from "../metadata/gap_rows.ts";
 import { recordGap } from "../metadata/capture_gaps.ts";
 import { ChangeLogMigrator } from "../changelog/log_migration.ts";
 import { OP_WITHDRAWN_PATCH } from "../changelog/update_classifier.ts";
@@ -85,6 +86,7 @@ export function restoreInternalTables(
       for (const name of listInternalTables(db)) db.exec(`DROP TABLE main.${id(name)}`);
       createInternalTables(db, new Map());
       copyRows(copy, db);
+      forgetLastIds(db);
       if (shards !== undefined) writeShardPositions(db, shards);
       new ChangeLogRestorer(db, newId).restore(sent);
     });

@@ -8,6 +8,9 @@ import { GAPS_TABLE, LAST_WRITES_TABLE, REPAIR_REQUESTS_TABLE } from "../catalog
 import { type Rename, renameAll } from "../catalog/renames.ts";
 import { fold, id } from "../driver/quote.ts";
 
+/** Marks the rows of gap_rows.ts in the table of last writes. No repair request has this shard. */
+export const SETTLED_ROWS_SHARD = -1;
+
 export interface CaptureGap {
   /** The case-folded table name. */
   readonly table: string;
@@ -18,7 +21,7 @@ export interface CaptureGap {
   readonly logged: number;
   /**
    * True if the table was empty when the gap ended. It was then probably recreated, and the other nodes should not lose
-   * their rows.
+   * their rows until the application fills it.
    */
   readonly isEmptied: boolean;
 }
@@ -30,6 +33,9 @@ export function hasRows(db: Database, table: string): boolean {
 /** Records on every shard that a table's capture gap has ended. An unrepaired earlier gap is merged into it. */
 export function recordGap(db: Database, gap: Omit<CaptureGap, "shard" | "isEmptied">, shards: number): void {
   const isEmptied = !hasRows(db, gap.table);
+  deleteSettledRows(db);
+  db.prepare(`UPDATE ${LAST_WRITES_TABLE} SET uniques = '[]' WHERE shard = ${SETTLED_ROWS_SHARD} AND table_name = ?`)
+    .run(fold(gap.table));
   const find = db.prepare(`SELECT id FROM ${GAPS_TABLE} WHERE table_name = ? AND shard = ?`);
   const insert = db.prepare(`INSERT OR REPLACE INTO ${GAPS_TABLE} VALUES (?, ?, ?, ?, ?)`);
   for (let shard = 0; shard < shards; shard++) {
@@ -47,9 +53,16 @@ export function getRootGapId(gap: string): string {
   return gap.split(".", 1)[0]!;
 }
 
-/** Deletes a repaired gap. Returns false if it no longer exists, for example because a newer gap replaced it. */
-export function deleteGap(db: Database, shard: number, id: string): boolean {
-  return db.prepare(`DELETE FROM ${GAPS_TABLE} WHERE shard = ? AND id = ?`).run(BigInt(shard), id) > 0;
+/** Deletes a repaired gap. */
+export function deleteGap(db: Database, shard: number, id: string): void {
+  db.prepare(`DELETE FROM ${GAPS_TABLE} WHERE shard = ? AND id = ?`).run(BigInt(shard), id);
+  deleteSettledRows(db);
+}
+
+/** Forgets the settled rows of the tables that no longer have a gap. */
+function deleteSettledRows(db: Database): void {
+  const isClosed = `table_name NOT IN (SELECT table_name FROM ${GAPS_TABLE})`;
+  db.exec(`DELETE FROM ${LAST_WRITES_TABLE} WHERE shard = ${SETTLED_ROWS_SHARD} AND ${isClosed}`);
 }
 
 export function readGaps(db: Database): CaptureGap[] {

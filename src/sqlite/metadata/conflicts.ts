@@ -38,6 +38,9 @@ const IS_COUNTER = `(id >= '${COUNTER_PREFIX}-' AND id < '${COUNTER_PREFIX}.')`;
 /** The kind and ID prefix of a restore check row, which is not a conflict. See writeRestoreCheck. */
 const CHECK = "check";
 
+/** Ends the ID of a conflict whose loser was in a table with a capture gap, and may have been written during it. */
+export const UNCAPTURED_SUFFIX = "g";
+
 export type ConflictKind = "insert/insert" | "update/update" | "update/delete" | "displaced" | "skipped" | "rewound";
 
 /** Returns true if the loser of this kind of conflict was a separate record, which the table may no longer contain. */

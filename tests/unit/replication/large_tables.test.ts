@@ -2,11 +2,13 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Database } from "../../../src/core/database_interface.ts";
+import { SETTLED_ROWS_SHARD } from "../../../src/sqlite/metadata/capture_gaps.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { readSchema } from "../../../src/sqlite/catalog/introspect.ts";
 import { findKeyAtOffset, TableReader } from "../../../src/sqlite/catalog/table_reader.ts";
 import { decodeMessage } from "../../../src/wire/message_codec.ts";
 import { corePair } from "../../harness/core_pair.ts";
+import { wrapConnection } from "../../harness/simulation/connection.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 
 const REBUILD = "BEGIN; CREATE TABLE new_t(id INTEGER PRIMARY KEY, v); INSERT INTO new_t SELECT * FROM t; " +
@@ -113,12 +115,19 @@ test("reads and sends large rows a few at a time", async () => {
 test("does not record repaired rows as writes made after the digest request", async () => {
   const recordedWrites: string[] = [];
   const wrap = (db: Database) =>
-    observePrepare(db, (sql) => void (sql.includes('INTO "__marmot__words"') && recordedWrites.push(sql)));
+    wrapConnection(db, {
+      before: (sql, executes) => void (executes && sql.includes('INTO "__marmot__words"') && recordedWrites.push(sql)),
+      committed() {},
+      holder: () => undefined,
+      random: () => 0n,
+    });
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)", { wrap });
   const { a } = pair;
   a.run("INSERT INTO t VALUES (0, 'there')");
   await pair.converged("t");
   a.run(`${REBUILD} ${buildInsert(2_000, "i")}`);
   await pair.converged("t");
-  assert.deepEqual(recordedWrites, []);
+  const isSettledRow = (sql: string) => sql.includes(`VALUES (${SETTLED_ROWS_SHARD},`);
+  assert.deepEqual(recordedWrites.filter((sql) => !isSettledRow(sql)), []);
+  assert.equal(recordedWrites.length, 1_000, "only the first inserts are marked as sent");
 });

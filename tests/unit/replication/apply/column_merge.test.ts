@@ -341,8 +341,9 @@ test("logs a patch that a repair range overrides because its column was renamed"
   assert.deepEqual(pair.a.rows("SELECT b, m FROM t"), [["uncaptured", 0]]);
   // The conflict record follows in a later message.
   await pair.converged();
-  const [conflict, ...others] = readConflicts(pair.b.node.db, {});
-  assert.deepEqual([conflict?.kind, others], ["update/update", []]);
+  // The patch had first replaced a value that may have been written without triggers.
+  const [uncaptured, conflict, ...others] = readConflicts(pair.b.node.db, {});
+  assert.deepEqual([uncaptured?.kind, conflict?.kind, others], ["update/update", "update/update", []]);
   assert.match(inspect(conflict!.loser, { depth: null }), /\b77n/);
 });
 

@@ -67,7 +67,8 @@ for (
     pair.b.run(migration);
     await pair.converged("t");
     assert.deepEqual(pair.a.rows("SELECT id FROM t WHERE c = 'edited'"), [[1]]);
-    assert.deepEqual(listLosers(pair), []);
+    // Without triggers, the backfill cannot be told from a user's edit.
+    assert.deepEqual(listLosers(pair), name === "a rebuild" ? [{ id: 1, v: "x", c: "x" }] : []);
   });
 }
 

@@ -115,7 +115,7 @@ test("a table recreated empty does not delete rows on other nodes until an opera
     await pair.converged("t");
     a.run(`BEGIN; DROP TABLE t; ${SCHEMA}; COMMIT`);
     a.node.install();
-    a.run("INSERT INTO t VALUES (3, 'new')");
+    b.run("INSERT INTO t VALUES (3, 'new')");
     await assert.rejects(pair.converged("t"));
     assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "one"], [2, "two"], [3, "new"]]);
     assert.match(
@@ -128,6 +128,24 @@ test("a table recreated empty does not delete rows on other nodes until an opera
     assert.equal(a.rows("SELECT * FROM t WHERE id < 3").length, remaining);
   }
 });
+
+for (const columns of ["id INTEGER PRIMARY KEY, v", "id, v"]) {
+  test(`a table (${columns}) that is recreated and later filled replaces the old one, also after a restart`, async () => {
+    await using pair = await corePair(`CREATE TABLE t(${columns})`, { keylessTables: true });
+    const { a, b } = pair;
+    a.run("INSERT INTO t VALUES (1, 'old'), (2, 'old')");
+    await pair.converged("t");
+    a.run(`BEGIN; DROP TABLE t; CREATE TABLE t(${columns}); COMMIT`);
+    await pair.converged();
+    a.restart();
+    b.run("INSERT INTO t VALUES (9, 'of b')");
+    await pair.converged();
+    a.run("INSERT INTO t VALUES (2, 'new'), (3, 'new')");
+    await pair.converged("t");
+    assert.deepEqual(b.rows("SELECT * FROM t ORDER BY id"), [[2, "new"], [3, "new"], [9, "of b"]]);
+    assert.deepEqual([...a.node.problems.active, ...readGaps(a.node.db)], []);
+  });
+}
 
 test("sends a new digest request for a table recreated empty only after another node changes it", async () => {
   await using pair = await corePair(SCHEMA);

@@ -1,0 +1,147 @@
+/**
+ * Logs the writes without triggers that a change replaces, and restores the inserts that have lost their ID. Such writes
+ * have no pending entry, which is how apply finds all other conflicts. See docs/internals/repair.md.
+ */
+import type { Database } from "../../core/database_interface.ts";
+import { readForeignKeys } from "../../sqlite/catalog/foreign_keys.ts";
+import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
+import { isReadOnlyReplica } from "../../sqlite/changelog/read_only_triggers.ts";
+import { tryInSavepoint } from "../../sqlite/driver/connection.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { writeResolution } from "../../sqlite/metadata/conflicts.ts";
+import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
+import { readNextIds } from "../../sqlite/metadata/id_partitions.ts";
+import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
+import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
+import { type Change, isIdenticalValue, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
+import type { ConflictRecorder, LostInsert, LostUpdates } from "./conflict_recorder.ts";
+import type { ControlEvent } from "./control_messages.ts";
+import type { PendingUpdates } from "./pending_updates.ts";
+import type { ChangeOrigin } from "./precedence.ts";
+import type { LocalTable, TableMapping } from "./table_mapping.ts";
+
+type Row = readonly SqlValue[];
+
+/** The parts of an `ApplyTransaction` that are needed here. */
+interface Transaction {
+  readonly conflictRecorder: ConflictRecorder;
+  readonly updates: PendingUpdates;
+  readonly events: ControlEvent[];
+  readonly acknowledged: ReadonlyMap<ChangeLog, unknown>;
+  readonly writtenTables: ReadonlySet<string>;
+}
+
+export class UncapturedWrites {
+  private readonly tables = new Map<string, GapRows>();
+  private readonly isEnabled: boolean;
+
+  /** @param publishes false for a copy that only replays messages. Like those of a replica, its own rows never count. */
+  constructor(private readonly db: Database, private readonly mapping: TableMapping, publishes: boolean) {
+    this.isEnabled = publishes && !isReadOnlyReplica(db);
+  }
+
+  /** Returns undefined if the table's writes need no protection. */
+  getRows(name: string): GapRows | undefined {
+    const { captured, nodeId } = this.mapping.installed;
+    const table = captured.get(fold(name));
+    if (table === undefined || !this.isEnabled) return undefined;
+    if (!this.tables.has(table.name)) this.tables.set(table.name, new GapRows(this.db, table, nodeId));
+    return this.tables.get(table.name);
+  }
+
+  /** Returns a guard for changes to a table with a capture gap, and undefined for any other table. */
+  createGuard(tx: Transaction, local: LocalTable, origin: ChangeOrigin): GapGuard | undefined {
+    const rows = this.getRows(local.table.name);
+    return rows?.findGap() && new GapGuard(tx, local, origin, rows);
+  }
+
+  /** Settles the rows of entries that are being read back. An insert also shows that an emptied table is being filled. */
+  acknowledge(log: ChangeLog, seqs: readonly number[], tx: Transaction): void {
+    const rows = this.getRows(log.shape.table);
+    const gap = rows?.findGap();
+    if (rows === undefined || gap === undefined) return;
+    if (gap.isEmptied && seqs.some((seq) => seq > gap.logged && log.readStoredOp(seq) === OP_INSERT)) {
+      rows.markFilled();
+      tx.events.push({ kind: "table filled" });
+    }
+    for (const seq of rows.hasPeers() ? seqs : []) {
+      for (const { values, classification } of log.readEntries(seq - 1, seq)) {
+        if (classification?.kind !== "patch") rows.settle(log.shape.key.map((column) => values[column]!));
+      }
+    }
+  }
+
+  /** Call this at the end of a transaction, once the ID counters are above the IDs that it has received. */
+  finish(tx: Transaction): void {
+    for (const lost of tx.conflictRecorder.lostInserts) {
+      rejectRowErrors(lost.local.table.name, () => this.restoreInsert(lost, tx));
+    }
+    const acknowledged = tx.acknowledged.keys().map(({ shape }) => shape.table);
+    const repaired = tx.events.flatMap((event) => event.kind === "repair finished" ? [event.table] : []);
+    for (const name of new Set([...tx.writtenTables, ...acknowledged, ...repaired])) this.getRows(name)?.saveLastId();
+  }
+
+  /** If the table rejects the row, as for a UNIQUE value that the winner has too, its conflict stays unresolved. */
+  private restoreInsert({ conflictId, local: { table, writer }, row }: LostInsert, tx: Transaction): void {
+    const rows = this.getRows(table.name);
+    const isKeyReference = readForeignKeys(this.db).some(({ from, columns }) =>
+      from === fold(table.name) && columns.includes(fold(table.key[0]!))
+    );
+    if (rows === undefined || !table.assignedKey || isKeyReference) return;
+    const newId = readNextIds(this.db).get(table.name) ?? rows.readLargestId() + 1n;
+    if (newId >= MANAGED_ID_LIMIT || writer.read([newId]) !== undefined) return;
+    const columns = [...row.keys()].filter((column) => row[column] !== undefined);
+    const values = row.map((value) => value ?? null).with(table.keyIndexes[0]!, newId);
+    const rejection = tryInSavepoint(
+      this.db,
+      () => writer.insertOrUpdate({ columns, valueIndexes: columns }, values, [newId]),
+    );
+    if (rejection !== undefined || writer.read([newId]) === undefined) return;
+    this.mapping.installed.ids?.adjustCounters(new Set([table.name]));
+    tx.updates.publishInsert(table, [newId]);
+    writeResolution(this.db, conflictId, "restored");
+  }
+}
+
+/** Compares the rows of a table with a capture gap before and after each change. */
+export class GapGuard {
+  readonly isUncapturedInsert: (key: Row) => boolean;
+
+  constructor(
+    private readonly tx: Transaction,
+    private readonly local: LocalTable,
+    private readonly origin: ChangeOrigin,
+    readonly rows: GapRows,
+  ) {
+    this.isUncapturedInsert = rows.createInsertTest();
+  }
+
+  /** Logs the row if the change has replaced one of its unsettled values. */
+  checkChange({ op, seq }: Change, key: Row, before: Row | undefined): void {
+    const { tx: { conflictRecorder: recorder, updates }, local, local: { table }, origin, rows } = this;
+    const after = local.writer.read(key);
+    if (before === undefined && after === undefined) return;
+    const settled = rows.readSettled(key) ?? [];
+    const replaced = table.columns.filter((name, i) =>
+      !settled.includes(name) && !(before && after && isIdenticalValue(before[i]!, after[i]!))
+    );
+    const isCollision = op === OP_INSERT && before && after && this.isUncapturedInsert(key);
+    rows.settle(key, before && after && !isCollision ? [...settled, ...replaced] : undefined);
+    // Ranges and snapshots have no entry numbers. Their rows may come from the same migration as the local ones.
+    const isOrdinary = seq > 0 && (origin.kind === "remote" || origin.kind === "parked");
+    const undoesDelete = isOrdinary && op === OP_UPDATE && !updates.isEmptied(table);
+    if (replaced.length === 0 || (before === undefined && !undoesDelete)) return;
+    const mayBeCollision = op === OP_INSERT && after && table.assignedKey && rows.readLastId() === undefined;
+    const kind = isCollision || mayBeCollision ? "insert/insert" : before && after ? "update/update" : "update/delete";
+    const conflictId = recorder.recordUncaptured(kind, key, { winner: after, loser: before }, origin, local);
+    if (isCollision && isOrdinary) recorder.lostInserts.push({ conflictId, local, row: before });
+  }
+
+  /** Call this before a row is deleted because `winner` has one of its UNIQUE values. */
+  checkDisplacement(key: Row, winner: LostUpdates["winner"]): void {
+    const { tx, local, origin, rows } = this;
+    if (rows.readSettled(key)?.length === local.table.columns.length) return;
+    tx.conflictRecorder.recordUncaptured("displaced", key, { winner, loser: local.writer.read(key) }, origin, local);
+    rows.settle(key);
+  }
+}
