@@ -21,6 +21,7 @@ export const ALL_NAMES_FEATURE = "all-names";
 export const FILES_2_FEATURE = "files-2";
 export const SURVIVOR_FEATURE = "shrink-survivor";
 export const MAINTENANCE_FEATURE = "maintenance";
+export const IMAGES_FEATURE = "schema-images";
 /** These names are checked before a feature is used in the whole cluster. */
 const FEATURES = [
   "keyless",
@@ -34,6 +35,7 @@ const FEATURES = [
   SURVIVOR_FEATURE,
   VERSION_7_FEATURE,
   MAINTENANCE_FEATURE,
+  IMAGES_FEATURE,
 ];
 /** Limits the size of a report. Changes to further tables stay parked on nodes that never had them. */
 const MAX_DROPPED_TABLES = 100;
