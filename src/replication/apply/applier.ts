@@ -30,6 +30,7 @@ import { lostEntries } from "../../state/lost_entries.ts";
 import { selectDroppedValues, type TableMapping } from "./table_mapping.ts";
 import { ApplyTransaction, RowCounters, ShardProgress } from "./transaction.ts";
 import { type NotAppliedListener, ParkedTables } from "./parked_tables.ts";
+import { OvertakenWrites } from "./overtaken_writes.ts";
 import { PendingUpdates } from "./pending_updates.ts";
 import { UncapturedWrites } from "./uncaptured_writes.ts";
 
@@ -100,9 +101,11 @@ export class Applier {
   /** The shards that have a partially applied batch. */
   private readonly partialShards: Set<number>;
   private readonly preparer: MessagePreparer;
+  private readonly overtaken: OvertakenWrites;
 
   constructor(private readonly options: ApplierOptions, private mapping: TableMapping) {
     this.cursors = new CursorStore(options.db);
+    this.overtaken = new OvertakenWrites(options.db);
     this.uncaptured = new UncapturedWrites(options.db, mapping, options.onLogged !== undefined);
     this.parkedTables = new ParkedTables(
       options.db,
@@ -284,6 +287,12 @@ export class Applier {
     const { message, sequence } = delivery;
     const mustDecode = needsDecoding || this.preparer.mustDecodeAll(shard);
     const items = mustDecode ? decoded ?? decodeItems(message.kind, payload) : [];
+    const holder = delivery.verdict.isLeased ? undefined : this.findHolderAt(delivery, tx);
+    if (holder !== undefined && holder !== this.options.nodeId) {
+      for (const item of mustDecode ? items : decodeItems(message.kind, payload)) {
+        if (item.kind === "rows") this.overtaken.track(item.changes, mapping, delivery);
+      }
+    }
     if (localEntries !== undefined) this.checkAddedColumns(items, localEntries, tx);
     for (const [log, { seqs }] of localEntries?.logs ?? []) {
       tx.updates.checkAcknowledged(log, seqs, localEntries!.withdrawn.get(log) ?? []);
@@ -367,7 +376,8 @@ export class Applier {
         const isReplayed = localEntries !== undefined && !wasPending;
         const kind = this.classifyOrigin(origin, isReplayed, shard, sequence);
         const priority = origin === this.options.nodeId ? undefined : this.options.findPriority(delivery);
-        const isHolder = kind === "remote" && this.holdsLeaseAt(delivery, tx);
+        const isHolder = kind === "remote" && this.findHolderAt(delivery, tx) === this.options.nodeId;
+        if (priority !== undefined) this.overtaken.save(rows, target, delivery);
         applyChanges(tx, rows, target, { kind, node: origin, time, priority, isHolder });
         if (this.hasPendingMigration) {
           // The migration may have converted a dropped column, and has not seen these values.
@@ -378,10 +388,10 @@ export class Applier {
   }
 
   /** A migration's updates do not count, because they would bring back every row that is deleted during it. */
-  private holdsLeaseAt({ message }: Delivery, tx: ApplyTransaction): boolean {
-    if (message.kind !== "changes" || this.hasPendingMigration || !this.mapping.installed.hasUndo) return false;
+  private findHolderAt({ message }: Delivery, tx: ApplyTransaction): string | undefined {
+    if (message.kind !== "changes" || this.hasPendingMigration || !this.mapping.installed.hasUndo) return undefined;
     const origins = new Map([...this.getAcceptanceState(0), ...tx.shards.get(0)?.lastAccepted ?? []]);
-    return listOpenTickets(origins)[0]?.origin === this.options.nodeId;
+    return listOpenTickets(origins)[0]?.origin;
   }
 
   /** @param isReplayed true for this node's own change that has no pending entry */

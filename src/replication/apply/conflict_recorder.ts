@@ -450,7 +450,7 @@ export class ConflictRecorder {
 }
 
 /** Returns a row in the form in which the log stores it. Only a patch can mark values as omitted. */
-function toLoggedRow(values: readonly SqlValue[], omitted: readonly number[] | undefined): Change {
+export function toLoggedRow(values: readonly SqlValue[], omitted: readonly number[] | undefined): Change {
   const row = { op: OP_UPDATE, seq: 0, stamp: 0n, values } as const;
   return omitted === undefined ? row : { ...row, patch: KEEP.repeat(values.length), omitted };
 }
@@ -470,7 +470,7 @@ function formatStamp(stamp: bigint | undefined): string {
 }
 
 /** Returns the kind of a conflict, or undefined if both nodes deleted the row. */
-function classifyConflict(remoteOp: Op, localOp: Op | undefined): ConflictKind | undefined {
+export function classifyConflict(remoteOp: Op, localOp: Op | undefined): ConflictKind | undefined {
   if (localOp === undefined) return "displaced";
   const deletes = [remoteOp, localOp].filter((op) => op === OP_DELETE).length;
   if (deletes > 0) return deletes === 1 ? "update/delete" : undefined;
@@ -478,7 +478,7 @@ function classifyConflict(remoteOp: Op, localOp: Op | undefined): ConflictKind |
 }
 
 /** Returns true if the row already has every value that the change would write. */
-function matchesRow({ op, values }: Change, row: readonly SqlValue[], { carried }: ColumnMapping): boolean {
+export function matchesRow({ op, values }: Change, row: readonly SqlValue[], { carried }: ColumnMapping): boolean {
   return op !== OP_DELETE &&
     carried.columns.every((column, i) => isIdenticalValue(row[column]!, values[carried.valueIndexes[i]!]!));
 }

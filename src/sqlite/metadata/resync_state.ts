@@ -15,6 +15,7 @@ import {
   PARTS_TABLE,
   REPAIR_REQUESTS_TABLE,
 } from "../catalog/internal_tables.ts";
+import { logOvertakenRows } from "./overtaken_rows.ts";
 import { readParkedTables } from "./parked_changes.ts";
 import { RestoreBarrierStore } from "./restore_barriers.ts";
 
@@ -62,6 +63,7 @@ export function adoptSnapshotMetadata(db: Database, snapshot: Database): void {
   db.exec(`DELETE FROM ${NODE_TABLE} WHERE name GLOB 'half *' OR name GLOB 'ahead *'`);
   copyRows(db, snapshot, NODE_TABLE, "WHERE name GLOB 'ahead *'");
   copyRows(db, snapshot, CONFLICTS_TABLE, "");
+  logOvertakenRows(db, snapshot, before.get(0)?.sequence ?? 0);
   for (const [name, highest] of snapshot.prepare(`SELECT name, highest FROM ${IDS_TABLE}`).all()) {
     db.prepare(
       `INSERT INTO ${IDS_TABLE} VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET highest = max(highest, excluded.highest)`,

@@ -361,6 +361,32 @@ test("in a resync of the holder, its entries win and the losers are logged", asy
   ]);
 });
 
+for (const resyncs of [true, false]) {
+  test(`a holder that ${resyncs ? "resyncs past" : "applies"} the writes that it has replaced logs each once`, async () => {
+    await using pair = await startPair();
+    const { a, b, stream } = pair;
+    b.run(JOBS);
+    await converge([b.node], [stream]);
+    a.run(PAID);
+    a.node.publish(0);
+    await converge([b.node], [stream]);
+    if (resyncs) {
+      a.run("DELETE FROM __marmot__t_change_log WHERE op > 0");
+      a.restart();
+      for (const update of new TableDiff(a.node.db, b.node.db, a.node.mapping).differences()) {
+        if (update) a.node.applier.applyOutOfBand(update);
+      }
+      transaction(a.node.db, "IMMEDIATE", () => adoptSnapshotMetadata(a.node.db, b.node.db));
+      a.restart();
+    }
+    await pair.converged("t");
+    a.run(WRITE_OTHER);
+    await pair.converged();
+    assert.deepEqual(listLosers(b).sort(), ["displaced 9,b,9,9", "insert/insert 2,job,0,0"]);
+    assert.deepEqual(b.rows("SELECT * FROM __marmot__words"), []);
+  });
+}
+
 test("in a resync of a cluster without the lease, pending rows win", async () => {
   await using pair = await corePair(TABLE, { prepare });
   assert.deepEqual(await resync(pair, JOBS, PAID, () => {}), ["1,a,0,0 2,job,0,0 8,more,0,0 9,b,9,9"]);
