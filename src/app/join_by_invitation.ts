@@ -10,6 +10,7 @@ import { readOptionFile } from "../runtime/files.ts";
 import { type DatabasePaths, resolveDatabasePaths } from "../state/database_paths.ts";
 import { type MemberFile, readFormerInvitation, readMemberFile, retireMemberFile } from "../state/membership_file.ts";
 import {
+  findGateways,
   GatewayUnavailableError,
   type Membership,
   requestMembership,
@@ -80,18 +81,18 @@ export async function resolveMembership(
   requireNoBrokerOptions(effective);
   if (invitation === undefined || before?.invitation === invitationHash) return existing;
   requireNoBroker({ dbPath, folder });
-  const leavesCluster = runsOtherBroker(folder, invitation);
+  const leavesCluster = await runsOtherBroker(folder, invitation, signal);
   if (leavesCluster) requireAbandoned({ dbPath, folder });
   createDirectoryDurably(folder);
   try {
-    const { key, addresses, flags } = await redeemInvitation(
+    const { key, addresses, authorities, flags } = await redeemInvitation(
       invitation,
       { dbPath, folder },
       systemRuntime(log),
       signal,
     );
     if (leavesCluster) setDataDirectoryAside(folder, { keep: KEY_FILE, last: basename(plans.path) }, log);
-    const undo = saveMembership(folder, invitation, { key, invitation: invitationHash, addresses, flags });
+    const undo = saveMembership(folder, invitation, { key, invitation: invitationHash, addresses, flags }, authorities);
     log.info("joined the cluster", { broker: addresses[0] });
     return { flags: buildMemberFlags(folder, readMemberFile(folder)!), undo };
   } catch (error) {
@@ -187,9 +188,18 @@ function requireNoBroker({ dbPath, folder }: DatabasePaths): void {
 }
 
 /** Returns true if this node runs a broker of a cluster other than the invitation's. */
-function runsOtherBroker(folder: string, { authority }: Invitation): boolean {
+async function runsOtherBroker(folder: string, invitation: Invitation, signal: AbortSignal): Promise<boolean> {
   const plan = new ClusterPlanStore(folder).read();
-  return plan?.ready === true && !plan.members.some((member) => member.authority === authority);
+  if (plan?.ready !== true) return false;
+  const isMember = (authority: string) => plan.members.some((member) => member.authority === authority);
+  if (isMember(invitation.authority)) return false;
+  try {
+    // The issuer may have left this cluster.
+    return !(await findGateways(invitation, signal)).authorities.some(isMember);
+  } catch (error) {
+    if (!(error instanceof BrokerUnreachableError)) throw error;
+    return true;
+  }
 }
 
 /** The other cluster may depend on this node's broker, unless the operator has given up the node's database. */

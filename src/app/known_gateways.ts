@@ -52,17 +52,24 @@ export function saveMovedGateway(folder: string, announced: readonly string[]): 
 
 /**
  * Saves the gateway that admitted this node. Previously known gateways are kept if they belong to the same cluster.
+ * @param trusted the CA certificates for which that gateway has vouched, starting with its own
  * @returns a function that restores the previous state
  */
-export function saveMembership(folder: string, { authority }: Invitation, member: MemberFile): () => void {
+export function saveMembership(
+  folder: string,
+  invitation: Invitation,
+  member: MemberFile,
+  trusted: readonly string[] = [invitation.authority],
+): () => void {
   const file = join(folder, AUTHORITY_FILE);
   const [before, authorities] = [readMemberFile(folder), readIfExists(file) ?? ""];
-  const isSameCluster = before !== undefined && authorities.includes(authority);
+  const isSameCluster = before !== undefined && trusted.some((authority) => authorities.includes(authority));
   const { addresses } = member;
   const joined = isSameCluster ? [...new Set([...addresses, ...before.joined ?? before.addresses])] : addresses;
   const all = isSameCluster ? [...new Set([...joined, ...before.addresses])] : addresses;
-  if (!isSameCluster) writeFileAtomic(file, authority);
-  writeMemberFile(folder, { ...member, joined, authority, addresses: all });
+  const kept = isSameCluster ? authorities : "";
+  writeFileAtomic(file, kept + trusted.filter((authority) => !kept.includes(authority)).join(""));
+  writeMemberFile(folder, { ...member, joined, authority: trusted[0], addresses: all });
   return () => {
     if (authorities !== "") writeFileAtomic(file, authorities);
     writeMemberFile(folder, before);

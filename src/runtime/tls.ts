@@ -28,11 +28,18 @@ function createNodeTls(): TlsAdapter {
   const tls = process.getBuiltinModule("node:tls");
   const net = process.getBuiltinModule("node:net");
   return {
-    connect: ({ host, port, authority, servername, protocols }, signal) =>
+    connect: ({ host, port, authority, servername, protocols, isUnverified }, signal) =>
       new Promise((resolve, reject) => {
         signal?.throwIfAborted();
         const alpn = protocols.length > 0 ? { ALPNProtocols: [...protocols] } : {};
-        const socket = tls.connect({ host, port, ca: authority, servername, ...alpn });
+        const socket = tls.connect({
+          host,
+          port,
+          ca: authority,
+          servername,
+          rejectUnauthorized: !isUnverified,
+          ...alpn,
+        });
         const fail = (error: Error) => {
           signal?.removeEventListener("abort", abort);
           reject(error);

@@ -6,6 +6,8 @@ export interface TlsConnectOptions {
   readonly port: number;
   /** The certificates (PEM) of the only CAs to trust. */
   readonly authority: string;
+  /** Accepts any certificate, for a response that authenticates itself. The adapter for Deno 2.6 cannot do that. */
+  readonly isUnverified?: boolean;
   /** The name that the server's certificate must contain. */
   readonly servername: string;
   /** The ALPN protocols to offer. */

@@ -1,4 +1,4 @@
-/** The registry entry that distributes revocations to the gateways and collects their acknowledgements. */
+/** The registry entry that distributes invitations and revocations to the gateways and collects their acknowledgements. */
 import * as v from "valibot";
 import { type KeyValueRegistry, RegistryKey } from "../../core/registry_client.ts";
 
@@ -13,6 +13,18 @@ const invitationSchema = v.object({
   expires: v.number(),
   /** The public nkeys of the nodes that joined with this invitation. */
   used: v.array(v.string()),
+});
+
+const sharedInvitationSchema = v.looseObject({
+  ...invitationSchema.entries,
+  /** It becomes part of a file name. */
+  id: v.pipe(v.string(), v.hexadecimal()),
+  /** The name of the node that created it. */
+  issuer: v.string(),
+  /** See voucher.ts. */
+  voucherKey: v.string(),
+  /** The number of uses by nodes that have left, whose keys are no longer listed. */
+  spent: v.number(),
 });
 
 const reportSchema = v.looseObject({
@@ -31,9 +43,14 @@ const accessSchema = v.looseObject({
   revoked: v.optional(revocationsSchema, []),
   /** By the public nkey of the gateway's node. Gateways of older versions have no report. */
   gateways: v.optional(v.record(v.string(), reportSchema), {}),
+  /** The invitations that every gateway accepts. */
+  invitations: v.optional(v.array(sharedInvitationSchema)),
+  /** The public nkeys of the latest nodes to leave. Unlike a revocation, this keeps their invitations valid. */
+  left: v.optional(v.array(v.string())),
 });
 
 export type IssuedInvitation = v.InferOutput<typeof invitationSchema>;
+export type SharedInvitation = v.InferOutput<typeof sharedInvitationSchema>;
 export type GatewayReport = v.InferOutput<typeof reportSchema>;
 export type Access = v.InferOutput<typeof accessSchema>;
 
@@ -46,6 +63,17 @@ export const ACCESS_KEY: RegistryKey<Access> = new RegistryKey(
 
 export function readAccess(registry: KeyValueRegistry): Promise<Access> {
   return ACCESS_KEY.get(registry);
+}
+
+/** Returns the invitations that have uses left, including expired and revoked ones. */
+export function listOpenInvitations(
+  { gateways, invitations: shared = [] }: Access,
+): (IssuedInvitation & Pick<SharedInvitation, "issuer" | "spent">)[] {
+  const reported = Object.values(gateways).flatMap(({ name, invitations }) =>
+    invitations.map((invitation) => ({ ...invitation, issuer: name, spent: 0 }))
+  );
+  return [...shared, ...reported.filter(({ id }) => !shared.some((other) => other.id === id))]
+    .filter(({ uses, used, spent }) => used.length + spent < uses);
 }
 
 export async function publishRevocation(registry: KeyValueRegistry, id: string): Promise<void> {
@@ -71,7 +99,7 @@ export async function publishReport(
   if (known === undefined || applyUpdate(known, addReport) !== undefined) await updateAccess(registry, addReport);
 }
 
-function updateAccess(registry: KeyValueRegistry, update: (access: Access) => Access): Promise<Access> {
+export function updateAccess(registry: KeyValueRegistry, update: (access: Access) => Access): Promise<Access> {
   return ACCESS_KEY.update(registry, (current) => applyUpdate(current, update));
 }
 

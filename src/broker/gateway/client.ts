@@ -14,6 +14,8 @@ import type { Invitation } from "./invitation.ts";
 import { JOIN_PROTOCOL } from "./tls_proxy.ts";
 import { GATEWAY_ADVICE, GATEWAY_SERVER_NAME } from "../../nats/address.ts";
 import { revocationsSchema } from "./access_registry.ts";
+import { computeInvitationId } from "./store.ts";
+import { verifyVoucher, type Voucher } from "./voucher.ts";
 
 /** How long a gateway may take for the handshake, and then stay silent. A request has no total time limit. */
 const STALL_TIMEOUT_MS = 10_000;
@@ -31,15 +33,19 @@ export class GatewayUnavailableError extends BrokerUnreachableError {}
 /** Unlike a refused connection or a wrong certificate, silence does not show that the invitation is unusable. */
 class SilenceError extends Error {}
 
-export interface Membership {
-  /** The gateway's addresses, starting with the one that responded. */
+/** The addresses and CA certificates of a cluster's gateways, starting with the one that responded. */
+export interface FoundGateways {
   readonly addresses: readonly string[];
+  readonly authorities: readonly string[];
+}
+
+export interface Membership extends FoundGateways {
   /** The command-line flags that the new node must use, other than those for reaching the broker. */
   readonly flags: readonly string[];
 }
 
 /**
- * Joins a cluster by presenting an invitation to its gateway. Repeating the call with the same key is safe.
+ * Joins a cluster by presenting an invitation to one of its gateways. Repeating the call with the same key is safe.
  * @param key this node's public nkey
  * @throws MarmotError if the gateway rejects the request, or BrokerUnreachableError if no address responds
  */
@@ -49,26 +55,15 @@ export async function requestMembership(
   dbPath: string,
   signal: AbortSignal,
 ): Promise<Membership> {
-  const { addresses, authority, secret } = invitation;
+  const { authority, secret } = invitation;
   requireValidClock(authority, "join");
   const request: JoinRequest = { secret, key, name: `${hostname()}:${dbPath}` };
   // Probe first and send the secret to one address only. Each admission reloads the broker, and a second reload would
   // briefly reject other connections.
-  const probe = async (address: string) => {
-    await sendRequest(address, authority, PROBE_REQUEST, signal);
-    return address;
-  };
-  const describe = (reasons: string) =>
-    `Cannot reach the inviting node (${reasons}). Check that it is running and that no firewall blocks it.`;
-  const reachedAddress = await raceStaggered(addresses, probe, () => {}).catch((error: AggregateError) => {
+  const { addresses, authorities } = await findGateways(invitation, signal);
+  const response = await sendRequest(addresses[0]!, authorities.join(""), request, signal).catch((error: Error) => {
     signal.throwIfAborted();
-    const message = describe(error.errors.map(({ message }, index) => `${addresses[index]}: ${message}`).join("; "));
-    const mayBeSlow = error.errors.some((cause) => cause instanceof SilenceError);
-    throw mayBeSlow ? new GatewayUnavailableError(message) : new BrokerUnreachableError(message);
-  });
-  const response = await sendRequest(reachedAddress, authority, request, signal).catch((error: Error) => {
-    signal.throwIfAborted();
-    throw new GatewayUnavailableError(describe(`${reachedAddress}: ${error.message}`));
+    throw new GatewayUnavailableError(describeUnreachable(`${addresses[0]}: ${error.message}`));
   });
   if ("refusal" in response) {
     const message = `Cannot join the cluster: ${response.refusal}.`;
@@ -76,10 +71,53 @@ export async function requestMembership(
     if (response.code === "unavailable") throw new GatewayUnavailableError(message);
     throw new MarmotError(`${message} Request a new invitation.`, EXIT.refused);
   }
-  return {
-    addresses: [reachedAddress, ...addresses.filter((other) => other !== reachedAddress)],
-    flags: response.flags,
+  return { addresses, authorities, flags: response.flags };
+}
+
+/**
+ * Finds a gateway that can redeem an invitation. A node without a broker refers to those that have one.
+ * @throws BrokerUnreachableError if there is none
+ */
+export async function findGateways(invitation: Invitation, signal: AbortSignal): Promise<FoundGateways> {
+  const probe = async (address: string, isReferred = false): Promise<FoundGateways> => {
+    const { admits, addresses, authorities } = await fetchVoucher(address, invitation, signal);
+    if (admits) return { addresses: [...new Set([address, ...invitation.addresses, ...addresses])], authorities };
+    return await raceStaggered(isReferred ? [] : addresses, (other) => probe(other, true), () => {}).catch((cause) => {
+      throw new SilenceError("it runs no broker, and no other gateway responds", { cause });
+    });
   };
+  return await raceStaggered(invitation.addresses, probe, () => {}).catch(({ errors }: AggregateError) => {
+    signal.throwIfAborted();
+    const reasons = errors.map(({ message }, index) => `${invitation.addresses[index]}: ${message}`);
+    const message = describeUnreachable(reasons.join("; "));
+    const mayBeSlow = errors.some((cause) => cause instanceof SilenceError);
+    throw mayBeSlow ? new GatewayUnavailableError(message) : new BrokerUnreachableError(message);
+  });
+}
+
+function describeUnreachable(reasons: string): string {
+  return `Cannot reach the inviting node or its cluster (${reasons}). Check that it is running and that no firewall blocks it.`;
+}
+
+/** Rejects unless the gateway has the issuer's certificate or a valid voucher. The request contains no secret. */
+export async function fetchVoucher(
+  address: string,
+  { authority, secret }: Invitation,
+  signal: AbortSignal,
+): Promise<Voucher> {
+  const ask = async (isUnverified: boolean) => {
+    const request = { ...PROBE_REQUEST, invitation: computeInvitationId(secret) };
+    const response = await sendRequest(address, authority, request, signal, isUnverified);
+    if ("code" in response) throw new SilenceError("it cannot reach its cluster to validate the invitation");
+    return "voucher" in response ? verifyVoucher(response.voucher, secret) : undefined;
+  };
+  try {
+    return await ask(false) ?? { admits: true, authorities: [authority], addresses: [] };
+  } catch (error) {
+    const voucher = error instanceof SilenceError || signal.aborted ? undefined : await ask(true);
+    if (voucher === undefined) throw error;
+    return voucher;
+  }
 }
 
 /** Returns true if a gateway whose certificate was issued by this CA responds at the address. */
@@ -206,6 +244,7 @@ async function sendRequest(
   authority: string,
   request: JoinRequest,
   signal?: AbortSignal,
+  isUnverified = false,
 ): Promise<JoinResponse> {
   const server = parseHostPort(address);
   if (server === undefined) throw new Error("the address is not in the form HOST:PORT");
@@ -220,7 +259,7 @@ async function sendRequest(
   signal?.addEventListener("abort", cancel);
   try {
     const stream = await createTlsAdapter().connect(
-      { ...server, servername: GATEWAY_SERVER_NAME, authority, protocols: [JOIN_PROTOCOL] },
+      { ...server, servername: GATEWAY_SERVER_NAME, authority, isUnverified, protocols: [JOIN_PROTOCOL] },
       failure.signal,
     );
     failure.signal.addEventListener("abort", () => stream.destroy(failure.signal.reason));

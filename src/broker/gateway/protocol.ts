@@ -13,6 +13,8 @@ export interface JoinRequest {
   readonly name: string;
   /** A signature that proves ownership of `key`. See key_proof.ts. */
   readonly proof?: string | undefined;
+  /** Requests a voucher for the invitation with this ID. Older versions treat that as a probe. */
+  readonly invitation?: string;
   /** Requests the gateway's revocations instead of membership. */
   readonly revocations?: true;
   /** The requester's gateway addresses, with its own key and proof. See address_exchange.ts. */
@@ -23,6 +25,8 @@ export interface JoinRequest {
 export type JoinResponse =
   | { readonly flags: readonly string[] }
   | Rejection & {
+    /** Present if the gateway's cluster knows the invitation. See voucher.ts. */
+    readonly voucher?: unknown;
     /** This gateway's revoked public nkeys and invitation IDs, if requested. Neither is a secret. */
     readonly revoked?: readonly string[];
     /** The ID of the gateway node's broker cluster, if the requester is also a member. */

@@ -1,4 +1,4 @@
-/** Keeps a gateway's stored revocations in step with the rest of the cluster. */
+/** Keeps a gateway's stored revocations and invitations in step with the rest of the cluster. */
 import { untilAborted } from "../../core/async.ts";
 import { Notifier, runTask } from "../../core/task_runner.ts";
 import { BrokerUnreachableError } from "../../core/errors.ts";
@@ -7,9 +7,10 @@ import type { Log } from "../../core/runtime_interface.ts";
 import { type KeyValueRegistry } from "../../core/registry_client.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { type BrokerCandidate, type ClusterPlan, ClusterPlanStore } from "../server/cluster_topology.ts";
-import { ACCESS_KEY, publishReport, readAccess } from "./access_registry.ts";
+import { ACCESS_KEY, publishReport } from "./access_registry.ts";
 import { fetchRevocations } from "./client.ts";
 import { GatewayStore } from "./store.ts";
+import { shareInvitations } from "./shared_invitations.ts";
 
 /** How often the gateway's files are checked for records that commands such as `marmot invite` have written. */
 const POLL_INTERVAL_MS = 2_000;
@@ -17,7 +18,7 @@ const POLL_INTERVAL_MS = 2_000;
 const MAX_ROUND_AGE_MS = 8_000;
 const PEER_TIMEOUT_MS = 2_000;
 /** Shorter than the timeout of a join request. */
-const REFRESH_TIMEOUT_MS = 7_000;
+const SESSION_TIMEOUT_MS = 7_000;
 const WARNING_INTERVAL_MS = 600_000;
 
 /** A node's connection to the registry, and its identity there. */
@@ -34,8 +35,7 @@ export class RevocationSync {
   readonly #plans: ClusterPlanStore;
   readonly #wake = new Notifier();
   readonly #warnings = new LogThrottle(WARNING_INTERVAL_MS);
-  /** Callers of `refresh` that wait for the next successful round. */
-  readonly #waiters = new Set<() => void>();
+  readonly #connected = Promise.withResolvers<void>();
   #session: GatewaySession | undefined;
   #unsubscribe: (() => void) | undefined;
   #hasSynced = false;
@@ -62,21 +62,17 @@ export class RevocationSync {
   follow(session: GatewaySession): void {
     const isFirst = this.#session === undefined;
     this.#session = session;
+    this.#connected.resolve();
     this.#unsubscribe?.();
     this.#unsubscribe = ACCESS_KEY.watch(session.registry, () => this.#requestRound());
     if (isFirst) void this.#run();
     else this.#requestRound();
   }
 
-  /** Applies every revocation published before this call. Returns false if the registry cannot be read in time. */
-  async refresh(): Promise<boolean> {
-    const { promise, resolve } = Promise.withResolvers<void>();
-    this.#waiters.add(resolve);
-    this.#requestRound();
-    const deadline = AbortSignal.timeout(REFRESH_TIMEOUT_MS);
-    const isCurrent = await untilAborted(promise, deadline).then(() => true, () => false);
-    this.#waiters.delete(resolve);
-    return isCurrent;
+  /** Runs `action` once the node has a connection. Rejects if that takes longer than a joining node waits. */
+  withSession<T>(action: (session: GatewaySession) => Promise<T>): Promise<T> {
+    const result = this.#connected.promise.then(() => action(this.#session!));
+    return untilAborted(result, AbortSignal.timeout(SESSION_TIMEOUT_MS));
   }
 
   #requestRound(): void {
@@ -103,14 +99,12 @@ export class RevocationSync {
     const records = JSON.stringify([admitted, store.revocations(), store.activeInvitations(Date.now())]);
     if (records === this.#lastRound?.records && performance.now() < this.#lastRound.at + MAX_ROUND_AGE_MS) return;
     this.#lastRound = { at: performance.now(), records };
-    const waiters = [...this.#waiters];
-    const access = await readAccess(registry);
+    const access = await shareInvitations({ registry, store, name }, new Date());
     if (this.signal.aborted) return;
     store.revoke(access.revoked);
     const applied = store.revocations();
     await this.reloadBroker();
     this.#hasSynced = true;
-    for (const resolve of waiters) resolve();
     const invitations = store.activeInvitations(Date.now());
     await publishReport(registry, key, { name, isSeed, admitted, applied, invitations }, access);
   }

@@ -1,22 +1,29 @@
 /** Runs the gateway, which admits invited nodes and forwards the connections of existing members to the broker. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { runTask } from "../../core/task_runner.ts";
-import { errorMessage } from "../../core/errors.ts";
+import { errorMessage, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
-import { ClusterPlanStore } from "../server/cluster_topology.ts";
+import { BROKERS_KEY, ClusterPlanStore } from "../server/cluster_topology.ts";
 import { formatHostPort, type HostPort } from "../server/server_config.ts";
-import { GatewayStore } from "./store.ts";
+import { computeInvitationId, GatewayStore, type Rejection, REVOKED_KEY } from "./store.ts";
 import { verifyKeyProof } from "./key_proof.ts";
 import { type ProxyTarget, startTlsProxy, type TlsProxy } from "./tls_proxy.ts";
 import { RevocationSync } from "./revocation_sync.ts";
 import type { JoinRequest, JoinResponse } from "./protocol.ts";
+import { type InvitationContext, redeemInvitation, shareInvitations } from "./shared_invitations.ts";
+import { signVoucher } from "./voucher.ts";
 
 /** How often the gateway checks its files for changed settings, members and revocations. */
 const POLL_INTERVAL_MS = 1_000;
 
 /** The time limit for looking up a node's rejoin state. The requester waits only 2 seconds for the response. */
 const REJOIN_LOOKUP_TIMEOUT_MS = 1_000;
+
+const UNAVAILABLE: Rejection = {
+  refusal: "the gateway cannot reach its cluster to validate the invitation",
+  code: "unavailable",
+};
 
 /** The broker behind the gateway. */
 export interface GatewayBackend {
@@ -142,7 +149,8 @@ export class Gateway {
   }
 
   private async handleRequest(text: string): Promise<JoinResponse> {
-    const { secret, key, name, proof, revocations, announcement } = parseJoinRequest(text);
+    const { secret, key, name, proof, revocations, announcement, invitation } = parseJoinRequest(text);
+    if (invitation !== undefined) return await this.askCluster((context) => this.vouch(context, invitation));
     if (announcement !== undefined) {
       return { refusal: "there is no invitation", gateways: this.backend.exchangeAddresses?.(announcement) };
     }
@@ -158,11 +166,7 @@ export class Gateway {
     if (this.backend.receive?.(secret) === true) return { flags: [] };
     // The cluster secret arrived before the plan. The sender will retry.
     if (key === "") return { refusal: "there is no plan for a cluster" };
-    // The invitation may have been revoked on another node while this gateway was offline.
-    if (this.store.hasInvitation(secret) && !await this.revocations.refresh()) {
-      return { refusal: "the inviting node cannot reach its cluster to validate the invitation", code: "unavailable" };
-    }
-    const rejection = this.store.admit(secret, key, name, new Date());
+    const rejection = await this.askCluster((context) => this.admit(context, { secret, key, name }));
     if (rejection !== undefined) {
       this.log.warn("join request rejected", { name, reason: rejection.refusal });
       return rejection;
@@ -170,6 +174,45 @@ export class Gateway {
     await this.reloadBroker();
     this.log.info("node joined", { name });
     return { flags: this.flags };
+  }
+
+  /** Another node may have issued, used or revoked an invitation, so no answer is possible without the registry. */
+  private async askCluster<T>(action: (context: InvitationContext) => Promise<T>): Promise<T | Rejection> {
+    try {
+      return await this.revocations.withSession((session) => action({ ...session, store: this.store }));
+    } catch (error) {
+      if (!(error instanceof MarmotError || error instanceof DOMException)) throw error;
+      this.log.debug("cannot validate an invitation", { reason: errorMessage(error) });
+      return UNAVAILABLE;
+    }
+  }
+
+  private async hasBroker(): Promise<boolean> {
+    return (await this.backend.address()).clients !== undefined;
+  }
+
+  private async vouch(context: InvitationContext, id: string): Promise<JoinResponse> {
+    const [{ invitations }, topology, admits] = await Promise.all([
+      shareInvitations(context, new Date()),
+      BROKERS_KEY.get(context.registry),
+      this.hasBroker(),
+    ]);
+    const voucherKey = invitations?.find((invitation) => invitation.id === id)?.voucherKey;
+    const members = topology?.cluster?.ready ? topology.cluster.members : [];
+    const own = admits ? [this.store.settings()!.authority] : [];
+    const authorities = [...new Set([...own, ...members.map(({ authority }) => authority)])];
+    const voucher = { admits, authorities, addresses: members.flatMap(({ addresses }) => addresses) };
+    return { refusal: "there is no invitation", voucher: voucherKey && signVoucher(voucher, voucherKey) };
+  }
+
+  private async admit(context: InvitationContext, { secret, key, name }: JoinRequest): Promise<Rejection | undefined> {
+    const [id, now] = [computeInvitationId(secret), new Date()];
+    const { invitations = [], revoked, left = [] } = await shareInvitations(context, now);
+    if (invitations.some((invitation) => invitation.id === id)) {
+      return await this.hasBroker() ? await redeemInvitation(context, id, { key, name }, now) : UNAVAILABLE;
+    }
+    this.store.revoke(revoked);
+    return left.includes(key) ? REVOKED_KEY : this.store.admit(secret, key, name, now);
   }
 }
 
@@ -181,13 +224,14 @@ export function parseJoinRequest(text: string): JoinRequest {
   } catch {
     // A malformed request is rejected later, because it has no secret.
   }
-  const { secret = "", key, name, proof, revocations, announcement } = fields;
+  const { secret = "", key, name, proof, revocations, announcement, invitation } = fields;
   return {
     secret: String(secret),
     key: String(key),
     name: String(name).slice(0, 200),
     proof: proof === undefined ? undefined : String(proof),
     ...(revocations === true ? { revocations } : {}),
+    ...(typeof invitation === "string" ? { invitation } : {}),
     ...(announcement === undefined ? {} : { announcement }),
   };
 }

@@ -19,6 +19,7 @@ import {
   RECORD_SUFFIX,
 } from "../server/authorized_keys.ts";
 import type { IssuedInvitation } from "./access_registry.ts";
+import { deriveVoucherKey } from "./voucher.ts";
 
 const SECRET_BYTES = 16;
 const FAILURE_RECORD = "failure";
@@ -30,7 +31,12 @@ const settingsSchema = v.object({
   key: v.string(),
 });
 const failureSchema = v.object({ listen: v.string(), reason: v.string() });
-const invitationSchema = v.object({ uses: v.number(), expires: v.number(), used: v.array(v.string()) });
+const invitationSchema = v.object({
+  uses: v.number(),
+  expires: v.number(),
+  used: v.array(v.string()),
+  voucherKey: v.optional(v.string()),
+});
 const memberSchema = v.object({ name: v.string(), since: v.string() });
 
 /** The gateway's listen address and certificates. */
@@ -48,6 +54,29 @@ export interface Rejection {
   readonly refusal: string;
   /** Set if the invitation may still work: with a new key, or once the gateway reaches its cluster. */
   readonly code?: "key-revoked" | "unavailable";
+}
+
+export const REVOKED_KEY: Rejection = {
+  refusal: "this node's key was revoked; delete its member.nkey file",
+  code: "key-revoked",
+};
+const FORGOTTEN: Rejection = { refusal: "this node was forgotten since" };
+
+/** Returns why an invitation does not admit a key. A node may repeat its request, whose response may have been lost. */
+export function findRejection(
+  invitation: IssuedInvitation | undefined,
+  key: string,
+  revoked: readonly string[],
+  now: Date,
+): Rejection | undefined {
+  if (!PUBLIC_KEY_PATTERN.test(key)) return { refusal: "it gave no key" };
+  if (invitation === undefined) return { refusal: "there is no such invitation" };
+  const { id, uses, expires, used } = invitation;
+  if (used.includes(key)) return revoked.includes(key) ? FORGOTTEN : undefined;
+  if ([id, ...used].some((entry) => revoked.includes(entry))) return { refusal: "the invitation was revoked" };
+  if (now.getTime() > expires) return { refusal: "the invitation has expired" };
+  if (used.length >= uses) return { refusal: "the invitation was used already" };
+  return revoked.includes(key) ? REVOKED_KEY : undefined;
 }
 
 export class GatewayStore {
@@ -98,36 +127,28 @@ export class GatewayStore {
    */
   createInvitation(uses: number, expires: number): string {
     const secret = randomBytes(SECRET_BYTES).toString("base64url");
-    this.write(getInvitationRecordName(secret), { uses, expires, used: [] });
+    this.write(getInvitationRecordName(secret), { uses, expires, used: [], voucherKey: deriveVoucherKey(secret) });
     return secret;
   }
 
-  /**
-   * Admits a node with an invitation, or returns the reason for rejecting it. The same node may repeat its request,
-   * because the first response may have been lost.
-   */
+  /** Admits a node with an invitation that only this gateway accepts, or returns the reason for rejecting it. */
   admit(secret: string, key: string, name: string, now: Date): Rejection | undefined {
-    if (!PUBLIC_KEY_PATTERN.test(key)) return { refusal: "it gave no key" };
     const invitation = this.read(invitationSchema, getInvitationRecordName(secret));
-    if (invitation === undefined) return { refusal: "there is no such invitation" };
-    const { uses, expires, used } = invitation;
-    if (used.includes(key)) {
-      return this.members().some((member) => member.key === key)
-        ? undefined
-        : { refusal: "this node was forgotten since" };
-    }
-    const revoked = this.revocations();
-    if ([computeInvitationId(secret), ...used].some((id) => revoked.includes(id))) {
-      return { refusal: "the invitation was revoked" };
-    }
-    if (now.getTime() > expires) return { refusal: "the invitation has expired" };
-    if (used.length >= uses) return { refusal: "the invitation was used already" };
-    if (revoked.includes(key)) {
-      return { refusal: "this node's key was revoked; delete its member.nkey file", code: "key-revoked" };
-    }
+    const id = computeInvitationId(secret);
+    const rejection = findRejection(invitation && { id, ...invitation }, key, this.revocations(), now);
+    if (rejection !== undefined) return rejection;
+    const { uses, used } = invitation!;
+    if (used.includes(key)) return readMemberKeys(this.nodeFolder).includes(key) ? undefined : FORGOTTEN;
     this.write(`members/${key}`, { name, since: now.toISOString() });
-    this.write(getInvitationRecordName(secret), { ...invitation, used: [...used, key] });
+    this.recordUses(id, uses, [...used, key]);
     return undefined;
+  }
+
+  /** Updates an invitation if this gateway has issued it. Its number of uses never grows. */
+  recordUses(id: string, uses: number, used: readonly string[]): void {
+    const before = this.read(invitationSchema, `invitations/${id}`);
+    if (before === undefined || (before.uses <= uses && before.used.join() === used.join())) return;
+    this.write(`invitations/${id}`, { ...before, uses: Math.min(before.uses, uses), used });
   }
 
   members(): Member[] {
@@ -153,11 +174,7 @@ export class GatewayStore {
     return [...new Set([...readMemberKeys(this.nodeFolder), ...this.invitations().flatMap(({ used }) => used)])];
   }
 
-  hasInvitation(secret: string): boolean {
-    return this.read(invitationSchema, getInvitationRecordName(secret)) !== undefined;
-  }
-
-  invitations(): IssuedInvitation[] {
+  invitations(): (IssuedInvitation & { readonly voucherKey?: string | undefined })[] {
     return listRecords(this.nodeFolder, "invitations").flatMap((id) => {
       try {
         const invitation = this.read(invitationSchema, `invitations/${id}`);

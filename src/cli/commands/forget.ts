@@ -1,6 +1,6 @@
 /** `marmot forget`: revokes a node's access and removes the node from the node directory. */
 import { requireBothOperands } from "../../app/resolve_config.ts";
-import { publishRevocation, readAccess } from "../../broker/gateway/access_registry.ts";
+import { listOpenInvitations, publishRevocation, readAccess } from "../../broker/gateway/access_registry.ts";
 import { computeRevocationProgress } from "../../broker/gateway/revocation_progress.ts";
 import { GatewayStore } from "../../broker/gateway/store.ts";
 import { type BrokerTopology, readTopology, withdrawCandidate } from "../../broker/server/cluster_topology.ts";
@@ -117,7 +117,7 @@ async function revokeKey(
   const { folder } = findDatabase(context.dbPath, false);
   const store = new GatewayStore(folder);
   const isInviter = store.admittedKeys().includes(key);
-  const reported = Object.values((await readAccess(registry)).gateways).flatMap(({ invitations }) => invitations);
+  const reported = listOpenInvitations(await readAccess(registry)).filter(({ expires }) => expires >= Date.now());
   const voided = [...reported, ...store.activeInvitations(Date.now())].filter(({ used }) => used.includes(key));
   await publishRevocation(registry, key);
   // The local Marmot process may be an older version, which only watches its files.

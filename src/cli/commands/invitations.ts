@@ -3,13 +3,14 @@ import { alignColumns, SHORT_ID_LENGTH } from "../../core/format.ts";
 import {
   type Access,
   type IssuedInvitation,
+  listOpenInvitations,
   publishRevocation,
   readAccess,
 } from "../../broker/gateway/access_registry.ts";
 import { GatewayStore } from "../../broker/gateway/store.ts";
-import { readTopology } from "../../broker/server/cluster_topology.ts";
+import { ClusterPlanStore, readTopology } from "../../broker/server/cluster_topology.ts";
 import { formatNodeName } from "../../app/local_addresses.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
@@ -30,17 +31,18 @@ export async function listInvitations(context: CommandContext): Promise<Report> 
   );
   const store = new GatewayStore(folder);
   const now = Date.now();
-  // The local files are more recent than this gateway's report.
-  const localIds = new Set(store.invitations().map(({ id }) => id));
+  // The local files are more recent than this gateway's report, but the registry counts a shared invitation.
+  const localIds = new Set(store.invitations().map(({ id }) => id).filter((id) => !isShared(access, id)));
   const invitations = [
-    ...store.activeInvitations(now).map((invitation) => ({ ...invitation, issuer: formatNodeName(dbPath) })),
-    ...reportedInvitations(access).filter(({ id, expires }) => !localIds.has(id) && expires >= now),
+    ...store.activeInvitations(now).filter(({ id }) => localIds.has(id))
+      .map((invitation) => ({ ...invitation, spent: 0, issuer: formatNodeName(dbPath) })),
+    ...listOpenInvitations(access).filter(({ id, expires }) => !localIds.has(id) && expires >= now),
   ].filter(({ id, used }) => ![id, ...used].some((entry) => access.revoked.includes(entry)))
     .sort((a, b) => a.expires - b.expires)
-    .map(({ id, issuer, used, uses, expires }) => ({
+    .map(({ id, issuer, used, spent, uses, expires }) => ({
       id: id.slice(0, SHORT_ID_LENGTH),
       issuer,
-      used: used.length,
+      used: used.length + spent,
       uses,
       expires: new Date(expires).toISOString(),
     }));
@@ -68,25 +70,35 @@ export async function revokeInvitation(context: CommandContext, prefix: string):
   const text =
     `Revoked invitation ${prefix}. Nodes that already joined with it remain members; \`marmot forget\` removes them.`;
   const done = { text, json: { revoked: prefix, confirmed: true } };
-  const store = new GatewayStore(findDatabase(context.dbPath, false).folder);
+  const delayed = (note: string) => ({ text: `${text}\n${note}`, json: { ...done.json, confirmed: false } });
+  const { folder } = findDatabase(context.dbPath, false);
+  const store = new GatewayStore(folder);
   const local = findByPrefix(store.invitations(), prefix);
-  // Only the issuing gateway accepts an invitation, so this needs no broker.
   if (local !== undefined) {
     store.revoke([local.id]);
-    return done;
+    if (local.voucherKey === undefined) return done;
+    return await withBroker(context, ({ registry }) => publishRevocation(registry, local.id)).then(
+      () => done,
+      (error) => {
+        if (!(error instanceof BrokerUnreachableError)) throw error;
+        if (new ClusterPlanStore(folder).read()?.ready !== true) return done;
+        return delayed("The other nodes accept it until this one reaches them. Also run this command on one of them.");
+      },
+    );
   }
   return await withBroker(context, async ({ registry }) => {
     const access = await readAccess(registry);
-    const invitation = findByPrefix(reportedInvitations(access), prefix);
+    const invitation = findByPrefix(listOpenInvitations(access), prefix);
     if (invitation === undefined) {
       if (access.revoked.some((id) => id.startsWith(prefix))) return done;
       throw revokeError(`no active invitation has the ID ${prefix}`);
     }
     await publishRevocation(registry, invitation.id);
-    const isApplied = (access: Access) => !reportedInvitations(access).some(({ id }) => id === invitation.id);
+    if (isShared(access, invitation.id)) return done;
+    const isApplied = (access: Access) => !listOpenInvitations(access).some(({ id }) => id === invitation.id);
     if (isApplied(await awaitConfirmation(context, () => readAccess(registry), isApplied))) return done;
     const delay = `${invitation.issuer} did not respond, and will apply the revocation before it admits another node.`;
-    return { text: `${text}\n${delay}`, json: { ...done.json, confirmed: false } };
+    return delayed(delay);
   });
 }
 
@@ -102,10 +114,8 @@ export async function awaitConfirmation<T>(
   }
 }
 
-function reportedInvitations({ gateways }: Access): (IssuedInvitation & { readonly issuer: string })[] {
-  return Object.values(gateways).flatMap(({ name, invitations }) =>
-    invitations.map((invitation) => ({ ...invitation, issuer: name }))
-  );
+function isShared({ invitations = [] }: Access, id: string): boolean {
+  return invitations.some((invitation) => invitation.id === id);
 }
 
 function findByPrefix<T extends IssuedInvitation>(invitations: readonly T[], prefix: string): T | undefined {

@@ -1,11 +1,11 @@
 /** `marmot invite`: creates an invitation with which a node on another machine can join the cluster. */
 import { parseDuration, parseHostPort } from "../../config/value_parsers.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { createGatewayCertificates } from "../../broker/gateway/certificate_authority.ts";
 import { computeInvitationId, type GatewaySettings, GatewayStore } from "../../broker/gateway/store.ts";
-import { encodeInvitation } from "../../broker/gateway/invitation.ts";
-import { probeGateway } from "../../broker/gateway/client.ts";
+import { encodeInvitation, type Invitation } from "../../broker/gateway/invitation.ts";
+import { fetchVoucher, probeGateway } from "../../broker/gateway/client.ts";
 import { ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
 import { formatHostPort, type HostPort, toConnectableAddress } from "../../broker/server/server_config.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
@@ -36,7 +36,7 @@ interface InviteRequest {
   readonly uses: string | undefined;
   /** A duration such as 2h. */
   readonly expires: string | undefined;
-  /** The HOST:PORT at which the new node can reach this machine. */
+  /** The HOST:PORT at which the new node can reach the cluster. */
   readonly address: string | undefined;
 }
 
@@ -45,7 +45,7 @@ interface InviteRequest {
  * @throws MarmotError if an option is invalid, the node runs no broker, or the gateway cannot be opened
  */
 export async function invite(
-  { effective: { config }, dbPath, runtime: { clock } }: CommandContext,
+  { effective: { config }, dbPath, runtime: { clock }, signal }: CommandContext,
   request: InviteRequest,
 ): Promise<Report> {
   const place = findDatabase(dbPath, false);
@@ -63,7 +63,8 @@ export async function invite(
   const savedJoinInfo = readJoinInfo(place.dbPath);
   const isClient = config.natsUrl.length > 0 ||
     savedJoinInfo?.flags.some((flag) => flag.startsWith("marmot://")) === true;
-  if (isClient && new ClusterPlanStore(place.folder).read()?.ready !== true) {
+  const plan = new ClusterPlanStore(place.folder).read();
+  if (isClient && plan?.ready !== true) {
     throw new MarmotError(
       "Cannot create an invitation: this node does not run a broker. Run `marmot invite` on a node that does. With " +
         "an external NATS server, use `marmot join-command` instead.",
@@ -84,9 +85,12 @@ export async function invite(
   const expiresAt = Date.now() + expires;
   if (expiresAt > MAX_EXPIRY_TIME) throw invalidOptionError(`--expires ${request.expires}`, "the duration is too long");
   const advertised = request.address ?? config.advertiseAddr ?? savedJoinInfo?.advertise;
-  const addresses = listAdvertisedAddresses(settings.listen, advertised);
+  const others = plan?.ready && address === undefined ? plan.members.flatMap(({ addresses }) => addresses) : [];
+  const addresses = [...new Set([...listAdvertisedAddresses(settings.listen, advertised), ...others])];
   const secret = folder.createInvitation(uses, expiresAt);
-  const line = encodeInvitation({ addresses, authority: settings.authority, secret, expires: expiresAt });
+  const invitation = { addresses, authority: settings.authority, secret, expires: expiresAt };
+  const line = encodeInvitation(invitation);
+  const unshared = plan?.ready ? await shareAtOnce(settings, invitation, signal) : [];
   const forwarded = advertised !== undefined && parseHostPort(advertised)?.port !== settings.listen.port;
   const nodes = uses === 1 ? "one node" : `${uses} nodes`;
   const note =
@@ -103,7 +107,19 @@ export async function invite(
     `--broker-addr ${quoteShellWord(actual)}, and then again with --broker-addr ${quoteShellWord(config.brokerAddr)}.`,
   ];
   const json = { invitation: line, id, uses, expires: new Date(expiresAt).toISOString(), addresses };
-  return { text: line, json, notes: [note, revocation, ...ignored, ...starting ? [`${starting}.`] : findings] };
+  return {
+    text: line,
+    json,
+    notes: [note, revocation, ...unshared, ...ignored, ...starting ? [`${starting}.`] : findings],
+  };
+}
+
+/** The gateway publishes an invitation before it vouches for it. Returns a note if it cannot do so yet. */
+function shareAtOnce({ listen }: GatewaySettings, invitation: Invitation, signal: AbortSignal): Promise<string[]> {
+  return fetchVoucher(formatHostPort(toConnectableAddress(listen)), invitation, signal).then(
+    () => [],
+    (error) => [`Keep this node running. It has yet to pass the invitation to the others: ${errorMessage(error)}.`],
+  );
 }
 
 /**

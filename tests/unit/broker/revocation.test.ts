@@ -109,7 +109,7 @@ test("a gateway applies a revocation from the registry and reports an invitation
     invite();
     const sync = new RevocationSync(folder.path, () => Promise.resolve(), createRecordingLog(), stop.signal);
     sync.follow({ registry, key: KEPT, name: "a", isSeed: true });
-    assert.equal(await sync.refresh(), true);
+    await waitUntil("the gateway has synced", () => Promise.resolve(sync.hasSynced));
     await publishRevocation(registry, LOST);
     await waitUntil("the revocation is applied", async () => (await readReport())?.applied.includes(LOST) === true);
     invite();
