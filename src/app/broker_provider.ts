@@ -5,7 +5,7 @@
 import { readFileSync } from "node:fs";
 import { hostname } from "node:os";
 import { untilAborted } from "../core/async.ts";
-import type { Broker } from "../core/broker_interface.ts";
+import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { Config } from "../config/options.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { parseHostPort } from "../config/value_parsers.ts";
@@ -16,7 +16,7 @@ import { type BrokerOptions, connectBroker, type NatsBroker } from "../nats/jets
 import type { NatsAuth } from "../nats/credentials.ts";
 import { classifyConnectError, isCertificateUntrusted } from "../nats/errors.ts";
 import { findReachableGateways, requireValidClock } from "../broker/gateway/client.ts";
-import { BROKERS_KEY, ClusterPlanStore } from "../broker/server/cluster_topology.ts";
+import { BROKERS_KEY, ClusterPlanStore, withdrawCandidate } from "../broker/server/cluster_topology.ts";
 import { readFreeBytes } from "../broker/server/disk_space.ts";
 import { formatHostPort } from "../broker/server/server_config.ts";
 import type { EmbeddedServer } from "../broker/server/supervisor.ts";
@@ -29,10 +29,14 @@ import { createDirectoryError } from "../broker/server/error_messages.ts";
 import { createBrokerDirectories, getBrokerFiles, loadOrCreatePublicKey } from "../broker/server/files.ts";
 import { parseNatsAddress } from "../nats/address.ts";
 import type { GatewayAccess } from "../nats/options.ts";
-import { readMemberFile } from "../state/membership_file.ts";
+import { readMemberFile, writeMemberFile } from "../state/membership_file.ts";
 import { saveGateways } from "./known_gateways.ts";
 import { EmbeddedBroker, type EmbeddedBrokerOptions } from "./embedded_broker.ts";
 import { resolveNatsAuth } from "./resolve_config.ts";
+import { publishDeparture } from "../broker/gateway/departed_keys.ts";
+import { readNodeReports } from "../cluster/node_directory.ts";
+import { LEAVING_FEATURE, listNodesWithout } from "../cluster/node_report.ts";
+import type { BrokerRole } from "../site/departure.ts";
 
 const GATEWAY_URL_PREFIX = "marmot://";
 const TOPOLOGY_TIMEOUT_MS = 10_000;
@@ -46,6 +50,8 @@ export interface BrokerProvider {
   readonly close: () => Promise<void>;
   /** Resolves with an error of the embedded broker that ends the node. */
   readonly failed?: Promise<MarmotError>;
+  /** Returns undefined for a client of an external server. */
+  readonly role?: () => BrokerRole | undefined;
 }
 
 /** Returns the provider that the configuration selects. */
@@ -71,7 +77,7 @@ export function createBrokerProvider(effective: EffectiveConfig, log: Log): Brok
     }
     return await node.connect(signal);
   };
-  return { connect, close: async () => await node?.close(), failed: failure.promise };
+  return { connect, close: async () => await node?.close(), failed: failure.promise, role: () => node };
 }
 
 type Identity = Pick<EmbeddedBrokerOptions, "key" | "keyFile" | "flags" | "isSeed">;
@@ -142,7 +148,7 @@ export async function connectServer(
 }
 
 /** Connects the seed or an invited node to its own broker if that is usable, and otherwise to another node's gateway. */
-class BrokerNode {
+class BrokerNode implements BrokerRole {
   readonly #local: EmbeddedBroker;
   readonly #peer: BrokerPeer;
   readonly #plans: ClusterPlanStore;
@@ -162,6 +168,7 @@ class BrokerNode {
       ...identity,
       folder,
       name: formatNodeName(dbPath),
+      isEphemeral: config.ephemeral,
       server: buildServerOptions(config),
       gateway: getGatewayAddress(config),
       advertiseAddr: config.advertiseAddr,
@@ -204,8 +211,38 @@ class BrokerNode {
       description: local.isSeed ? `embedded ${broker.description}` : broker.description,
       server: () => local.server?.name,
       freeBytes: async () => storesStreams() ? await readFreeBytes(this.place.folder) : undefined,
+      withdrawCandidate: (key) => withdrawCandidate(broker.registry, key),
       onTrouble: (listener) => local.quorumStatus.subscribe(listener),
     };
+  }
+
+  async handOver(registry: Registry, signal: AbortSignal): Promise<void> {
+    // A leaf node stores no streams.
+    if (this.#local.isStandalone && this.effective.config.leafUrl.length > 0) return;
+    if (this.#local.isStandalone) throw new Error("its broker is not part of an automatic cluster of three or five");
+    const nodes = this.#local.server === undefined ? [] : await readNodeReports(registry);
+    const old = listNodesWithout(LEAVING_FEATURE, nodes.filter(({ server, call }) => server && call !== null));
+    if (old.length > 0) throw new Error(`${old.join(" and ")} must be upgraded before a broker can leave`);
+    await this.#peer.handOver(signal);
+  }
+
+  async endAccess(registry: Registry): Promise<void> {
+    if (this.#local.isStandalone) return;
+    const { identity: { key }, place: { folder } } = this;
+    await this.#peer.close();
+    const [member, plan] = [readMemberFile(folder), this.#plans.read()];
+    if (member !== undefined) {
+      // If the disk outlives the process after all, --join then redeems its invitation again.
+      writeMemberFile(folder, { ...member, invitation: "" });
+      this.#plans.retire();
+    }
+    await publishDeparture(registry, key);
+    if (member === undefined) {
+      this.#plans.write({
+        ...plan!,
+        members: plan!.members.filter((other) => other.key !== key),
+      });
+    }
   }
 
   async close(): Promise<void> {

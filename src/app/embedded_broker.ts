@@ -50,6 +50,7 @@ export interface EmbeddedBrokerOptions {
   readonly key: string;
   readonly keyFile: string;
   readonly isSeed: boolean;
+  readonly isEphemeral?: boolean;
   readonly server: Omit<ServerOptions, "folder" | "signal">;
   /** The configured listen address of the gateway. */
   readonly gateway: HostPort;
@@ -105,9 +106,9 @@ export class EmbeddedBroker implements LocalBroker {
   }
 
   describe(): BrokerCandidate {
-    const { key, name } = this.options;
+    const { key, name, isEphemeral } = this.options;
     const { listen, authority = "" } = this.#gatewayStore.settings() ?? {};
-    return { key, name, addresses: this.#listAddresses(listen), authority };
+    return { key, name, addresses: this.#listAddresses(listen), authority, ...isEphemeral && { isEphemeral } };
   }
 
   locate(member: BrokerCandidate): string[] {
@@ -217,8 +218,11 @@ export class EmbeddedBroker implements LocalBroker {
     const state = this.isSeed ? readBrokerState(files) : undefined;
     const previousPort = this.isSeed ? state?.port ?? DEFAULT_LISTEN.port : undefined;
     if (state !== undefined && state.mode !== "moved") writeBrokerState(files, { ...state, mode: "moved" });
-    // No gateway has admitted the seed. Its key cannot be revoked, so it is valid only while this cluster exists.
-    const users = () => [plan.members[0]!.key, ...this.#plans.read()?.users ?? [], ...readMemberKeys(folder)];
+    // No gateway has admitted the seed. Its key cannot be revoked, so it is valid only while it is in the plan.
+    const users = () => {
+      const { members, users } = this.#plans.read() ?? plan;
+      return [members[0]!.key, ...users, ...readMemberKeys(folder)];
+    };
     const options = { folder, key, plan, program, listen, previousPort, users, signal: this.#shutdown.signal };
     const broker = await ClusterBroker.start({ ...options, locate: (member) => this.locate(member) }, this.log);
     const { port } = parseServerAddress(broker.server);

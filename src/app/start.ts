@@ -23,7 +23,7 @@ import { recoverMissingDatabase } from "./recover_missing_database.ts";
 import { openConfiguredStore, requireDatabase } from "./resolve_config.ts";
 import { restoreOnStart } from "../site/restore_on_start.ts";
 import { saveSettings } from "./saved_settings.ts";
-import { Site } from "../site/site.ts";
+import { Site, type SiteSettings } from "../site/site.ts";
 import { type Auxiliary, hasFile } from "../site/auxiliary.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { readInheritedFlags } from "../state/membership_file.ts";
@@ -31,6 +31,7 @@ import { retireLoneBroker } from "./cleaned_node.ts";
 import { discardWorkingCopy } from "../site/working_copy.ts";
 import { recordStartupWait } from "../state/startup.ts";
 import { describeUnmatchedPatterns } from "../doctor/pattern_check.ts";
+import { Departure } from "../site/departure.ts";
 
 export interface StartRequest {
   /** The configuration as the caller specified it, without the flags of a saved membership. */
@@ -118,7 +119,8 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     };
     const hasProxy = config.proxy !== undefined;
     const mayBeWitness = request.runsAlone === true && !hasProxy && hasOwnBrokers && broker === "auto";
-    site = new Site(options, auxiliaries, { hasProxy, isMainNew, mayBeWitness, brokerFailed: provider.failed });
+    const stopSettings = buildStopSettings(config, provider, runtime);
+    site = new Site(options, auxiliaries, { hasProxy, isMainNew, mayBeWitness, ...stopSettings });
     // A site's machines may boot before their NATS server. For other new nodes, the address is more likely to be wrong.
     const waitsForBroker = hasOwnBrokers || (request.isSite && !request.isTransient && config.natsUrl.length > 0);
     const onStarted = () => saveSettings(dbPath, { ...effective, joinCommand: request.joinCommand }, runtime.log);
@@ -144,6 +146,16 @@ function logUnmatchedPatterns(dbPath: string, config: Config, { log }: Runtime):
   } catch (error) {
     log.info("cannot check the table patterns; run `marmot doctor`", { reason: errorMessage(error) });
   }
+}
+
+function buildStopSettings(
+  { ephemeral, replaceAfter }: Config,
+  { role, failed }: BrokerProvider,
+  runtime: Runtime,
+): Pick<SiteSettings, "brokerFailed" | "ephemeral"> {
+  if (!ephemeral) return { brokerFailed: failed };
+  const departure = new Departure(() => role?.(), runtime);
+  return { brokerFailed: failed, ephemeral: { departure, forgetAfterMs: replaceAfter } };
 }
 
 /** A member that now runs the only broker keeps its cluster's options, such as --exclude, unless it sets its own. */

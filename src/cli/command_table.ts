@@ -186,13 +186,13 @@ Examples:
     options: {
       uses: value("N", "number of nodes that may use the invitation (default: 1)"),
       expires: value("DURATION", "how long the invitation is valid (default: 1h)"),
-      address: value("HOST:PORT", "address at which the new node can reach this machine"),
+      address: value("HOST:PORT", "address at which the new node can reach the cluster (default: every broker)"),
       list: flag("list the active invitations of the cluster"),
       revoke: value("ID", "revoke an invitation"),
     },
     notes: `
-Create invitations on a node that runs the embedded broker. Traffic to and from invited nodes is encrypted.
-On a site, this also shows the new node's \`marmot serve\` command.
+Create invitations on a node that runs the embedded broker. Every such node accepts them. Traffic to and from invited
+nodes is encrypted. On a site, this also shows the new node's \`marmot serve\` command.
 
 Examples:
   marmot invite --db-path app.db > invitation    on this machine; then copy the file to the new one
@@ -260,7 +260,8 @@ Example:
     usage: "NODE --db-path FILE [options]",
     notes: `
 Run it on any other node. It revokes the node's key and the invitation that the node used, and waits for the running
-gateways to confirm. To forget a node that has run one of the cluster's brokers, run \`marmot cluster shrink\` first.
+gateways to confirm. To lock out a node that has run one of the cluster's brokers, run \`marmot cluster shrink\` first.
+If it is stopped and its disk is gone, use --force instead. A spare node then replaces its broker at once.
 
 Given the name of one of a site's databases or --files directories instead of a node, it removes that from the site.
 `,

@@ -1,4 +1,7 @@
-/** Takes back the ID partitions of the nodes that are no longer in the directory. Every running node does this. */
+/**
+ * Forgets the ephemeral nodes that have vanished, and takes back the ID partitions of the nodes that are no longer in
+ * the directory. Every running node does this.
+ */
 import type { Broker } from "../core/broker_interface.ts";
 import { supportsWatch } from "../core/registry_client.ts";
 import { runTask, type TaskContext } from "../core/task_runner.ts";
@@ -6,6 +9,8 @@ import type { IdSequences } from "../sqlite/metadata/id_partitions.ts";
 import { listPartitionHolders, releasePartition } from "./id_allocator.ts";
 import { readLastSequences } from "./membership.ts";
 import { NODES_KEY } from "./status_poll.ts";
+import { removeFromDirectory } from "./node_directory.ts";
+import type { NodeReport } from "./node_report.ts";
 
 /** A starting node has its partition before it has a lease and an entry in the directory. */
 const UNLISTED_GRACE_MS = 30_000;
@@ -25,9 +30,10 @@ interface Absence {
 
 /** Runs until the signal is aborted. */
 export async function removeAbsentNodes(
-  { registry, streams }: Pick<Broker, "registry" | "streams">,
+  broker: Broker,
   context: AbsenceContext,
 ): Promise<void> {
+  const { registry, streams } = broker;
   if (!supportsWatch(registry) || registry.isLeased === undefined) return;
   const { clock } = context.runtime;
   let absences = new Map<string, Absence>();
@@ -37,11 +43,15 @@ export async function removeAbsentNodes(
     absences = new Map();
     const nodes = await NODES_KEY.getWatched(registry);
     const unlisted = (await listPartitionHolders(registry)).filter((id) => !nodes.some((node) => node.id === id));
-    for (const id of unlisted) {
+    const ephemeral = nodes.filter(({ forgetAfterMs }) => forgetAfterMs !== undefined);
+    const watched = [...unlisted, ...ephemeral.map(({ id }) => id)];
+    for (const id of watched) {
       if (await registry.isLeased!(id)) continue;
       const absence = previous.get(id) ?? { since: clock.now(), sequences: await readLastSequences(streams) };
       current.set(id, absence);
-      if (clock.now() - absence.since < UNLISTED_GRACE_MS) continue;
+      const listed = ephemeral.find((node) => node.id === id);
+      if (clock.now() - absence.since < (listed?.forgetAfterMs ?? UNLISTED_GRACE_MS)) continue;
+      if (listed !== undefined) await forgetVanished(broker, listed, context);
       const { cursors, ids } = context.engine();
       // This node must know every ID that the absent one has seen.
       if (ids.partition !== undefined && absence.sequences.every((sequence, shard) => cursors[shard]! >= sequence)) {
@@ -49,8 +59,20 @@ export async function removeAbsentNodes(
       }
     }
     absences = current;
-    return unlisted.length > 0 ? CHECK_INTERVAL_MS : undefined;
+    const limits = ephemeral.map(({ forgetAfterMs }) => forgetAfterMs!);
+    return watched.length > 0 ? Math.min(CHECK_INTERVAL_MS, ...limits) : undefined;
   };
   const wakeOn = [NODES_KEY.writes(registry)];
   await runTask({ name: "remove absent nodes", wakeOn, intervalMs: IDLE_CHECK_INTERVAL_MS, run }, context);
+}
+
+/** The node keeps its key, so that it can publish its pending changes if it was only cut off. */
+async function forgetVanished(
+  broker: Broker,
+  { id, key, name }: NodeReport,
+  { runtime }: TaskContext,
+): Promise<void> {
+  if (key !== undefined) await broker.withdrawCandidate?.(key);
+  await removeFromDirectory(broker.registry, [id]);
+  runtime.log.info("forgot an ephemeral node that stayed offline", { node: name });
 }

@@ -185,3 +185,18 @@ export async function removeFromDirectory(registry: Registry, ids: readonly stri
   await NODES_KEY.update(registry, (nodes) => nodes.filter(({ id }) => !ids.includes(id)));
   await Promise.all(ids.map((id) => deleteReport(registry, id)));
 }
+
+/** Removes a node, unless all of its successors have left. Nodes that leave together would rely on each other. */
+export async function leaveDirectory(
+  registry: Registry,
+  ownId: string,
+  successors: readonly string[],
+): Promise<boolean> {
+  const remaining = await NODES_KEY.update(
+    registry,
+    (nodes) => nodes.some(({ id }) => successors.includes(id)) ? nodes.filter(({ id }) => id !== ownId) : undefined,
+  );
+  if (remaining.some(({ id }) => id === ownId)) return false;
+  await deleteReport(registry, ownId);
+  return true;
+}

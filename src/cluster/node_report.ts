@@ -21,6 +21,7 @@ export const ALL_NAMES_FEATURE = "all-names";
 export const FILES_2_FEATURE = "files-2";
 export const SURVIVOR_FEATURE = "shrink-survivor";
 export const MAINTENANCE_FEATURE = "maintenance";
+export const LEAVING_FEATURE = "leaving";
 export const IMAGES_FEATURE = "schema-images";
 /** These names are checked before a feature is used in the whole cluster. */
 const FEATURES = [
@@ -34,6 +35,7 @@ const FEATURES = [
   VERSION_6_FEATURE,
   SURVIVOR_FEATURE,
   VERSION_7_FEATURE,
+  LEAVING_FEATURE,
   MAINTENANCE_FEATURE,
   IMAGES_FEATURE,
 ];
@@ -53,6 +55,8 @@ export interface NodeReport {
   readonly mainNode?: string | undefined;
   /** The server name of the node's embedded broker. */
   readonly server?: string | undefined;
+  /** See `SiteLayout`. */
+  readonly forgetAfterMs?: number | undefined;
   readonly version: string;
   /** The cluster-wide features that the node's version supports. Older versions omit it. */
   readonly features?: readonly string[] | undefined;
@@ -95,8 +99,8 @@ export interface ReportSource {
 
 /** Returns true if two reports agree in everything that does not change while a node runs. */
 export function hasSameIdentity(one: NodeReport, other: NodeReport): boolean {
-  const identify = ({ id, key, name, server, version, features }: NodeReport) =>
-    JSON.stringify([id, key, name, server, version, features]);
+  const identify = ({ id, key, name, server, version, features, forgetAfterMs }: NodeReport) =>
+    JSON.stringify([id, key, name, server, version, features, forgetAfterMs]);
   return identify(one) === identify(other);
 }
 
@@ -134,6 +138,7 @@ export function buildReport(
     name: formatLeaseHolder(place),
     ...site?.named && { mainNode: readStatusFile({ ...place, folder: `${site.main}-marmot` })?.id },
     server: server?.(),
+    ...site?.forgetAfterMs !== undefined && { forgetAfterMs: site.forgetAfterMs },
     version: VERSION,
     features: FEATURES,
     time: new Date().toISOString(),

@@ -63,7 +63,9 @@ export function resizeHolder(map: PartitionMap, name: string): PartitionMap | un
   if (own === undefined || own.former !== undefined) return undefined;
   const { place, of } = own;
   const available = choosePartition(map, own);
-  if (available === undefined || (of < QUARTERS && Object.keys(map.nodes).length > 1)) {
+  const members = Object.keys(map.nodes).length;
+  const isTooLarge = members > 1 && of < Math.max(QUARTERS, members);
+  if (available === undefined || isTooLarge) {
     return setEntry(map, name, { ...own, of: 2 * of, former: { place: place + of, of: 2 * of } });
   }
   if (available.of < of) return setEntry(map, name, { ...available, former: { place, of } });

@@ -158,7 +158,11 @@ export async function reportStopped(registry: Registry, node: ReportSource): Pro
   await Promise.all([
     // A distant node exits before it can update the directory, but this write needs no response.
     registry.put?.(getReportKey(report.id).name, JSON.stringify(report)),
-    NODES_KEY.update(registry, (nodes) => [...nodes.filter(({ id }) => id !== report.id), report]),
+    NODES_KEY.update(registry, (nodes) => {
+      const others = nodes.filter(({ id }) => id !== report.id);
+      // The node does not wait for this update, and may have left meanwhile.
+      return report.forgetAfterMs !== undefined && others.length === nodes.length ? undefined : [...others, report];
+    }),
   ]);
 }
 

@@ -1,5 +1,5 @@
 /** Defines the embedded broker's options, which are part of the option table in options.ts. */
-import { choice, duration, hostPort, matching, option, string, urls } from "./option_types.ts";
+import { boolean, choice, duration, hostPort, matching, option, string, urls } from "./option_types.ts";
 
 const DEFAULT_CLUSTER_NAME = "marmot";
 export const EMBEDDED = "Embedded broker (used unless nats_url is set)";
@@ -42,7 +42,12 @@ export const embeddedBrokerOptions = {
   replaceAfter: option(duration("1s", "3650d", "10m"), {
     group: EMBEDDED,
     shared: true,
-    help: "how long a broker of an automatic cluster may be offline before another node replaces it",
+    help: "how long a broker of an automatic cluster may be offline before another node replaces it, " +
+      "and an ephemeral node before it is forgotten",
+  }),
+  ephemeral: option(boolean(), {
+    group: EMBEDDED,
+    help: "leave the cluster at a stop, for a machine whose disk ends with its process; also works with nats_url",
   }),
   brokerAddr: option(hostPort(), {
     group: EMBEDDED,

@@ -16,8 +16,13 @@ const RULES: readonly Rule[] = [
     reason: "--nats-url selects the broker. Remove that option to use the invitation",
   },
   {
-    keys: ["broker", "brokerAddr", "advertiseAddr", "replaceAfter", "natsServer"],
+    keys: ["broker", "brokerAddr", "advertiseAddr", "natsServer"],
     applies: ({ natsUrl }) => natsUrl.length > 0,
+    reason: "no embedded broker runs when --nats-url is set",
+  },
+  {
+    keys: ["replaceAfter"],
+    applies: ({ natsUrl, ephemeral }) => natsUrl.length > 0 && !ephemeral,
     reason: "no embedded broker runs when --nats-url is set",
   },
   {

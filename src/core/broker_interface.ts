@@ -118,6 +118,8 @@ export interface Broker {
   readonly blocks?: BlockBucket;
   /** Returns the free disk space of this node's embedded broker, or undefined if it stores no data. */
   freeBytes?(): Promise<number | undefined>;
+  /** Stops considering the node with this public key for one of the brokers of an automatic cluster. */
+  withdrawCandidate?(key: string): Promise<void>;
   /** Adjusts the default size limit of the streams to a disk. Absent if a limit was configured. */
   fitRetention?(disk: BrokerDisk): Promise<void>;
   /** Opens the streams and the registry of another database of the site on this connection. Custom brokers may omit it. */

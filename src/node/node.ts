@@ -39,6 +39,7 @@ import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
 import { type NodeStatus, StatusFile } from "../state/status.ts";
 import { retry, retryBroker, type RetryPolicy, waitForBroker } from "../core/retry.ts";
 import { Notifier } from "../core/task_runner.ts";
+import type { HighestIds } from "../sqlite/metadata/id_partitions.ts";
 import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 import type { SiteLayout } from "../state/site_file.ts";
 
@@ -192,6 +193,10 @@ export class RunningNode implements Node {
 
   get contestedRows(): Node["contestedRows"] {
     return this.replication.engine.applier.conflictRecorder.contestedRows;
+  }
+
+  get highestIds(): HighestIds {
+    return this.replication.engine.ids.floor();
   }
 
   private get replication(): Replication {

@@ -13,7 +13,7 @@ import { type LateAuxiliaries, SiteLease } from "./site_lease.ts";
 import type { Obstacle } from "../replication/lease/obstacle.ts";
 import { lasting, temporary } from "../replication/lease/obstacles.ts";
 import { withWriteLease } from "../replication/lease/write_lease.ts";
-import { saveAuxiliaries } from "../state/site_file.ts";
+import { saveAuxiliaries, type SiteLayout } from "../state/site_file.ts";
 import { recordLinkName } from "./main_name.ts";
 import { type AuxiliaryContext, AuxiliaryRunner, type RunningAuxiliary } from "./auxiliary_runner.ts";
 import { type Auxiliary, type AuxiliaryOptions, hasFile, wasAuxiliary } from "./auxiliary.ts";
@@ -21,6 +21,7 @@ import { IncompleteCommandError, SiteRequirements } from "./requirements.ts";
 import { SiteConnection } from "./connection.ts";
 import { markIfAlone } from "../cluster/node_directory.ts";
 import { SitePause } from "./site_pause.ts";
+import type { Departure } from "./departure.ts";
 
 const POLL_INTERVAL_MS = 100;
 /** How often to look for a database that the application has yet to create. */
@@ -30,16 +31,20 @@ const RETRY_INTERVAL_MS = 5_000;
 const BROKER_WAIT_MS = 10_000;
 const WITNESS_MESSAGE = "running as a witness; this node has only a part of the site and takes no write lease";
 
-interface SiteSettings extends Pick<AuxiliaryContext, "isMainNew"> {
+export interface SiteSettings extends Pick<AuxiliaryContext, "isMainNew"> {
   readonly hasProxy: boolean;
   /** The node offers a broker and runs no application, so it may lack parts of the site. It then takes no lease. */
   readonly mayBeWitness?: boolean;
   readonly brokerFailed?: Promise<MarmotError> | undefined;
+  /** Present if the node leaves its cluster at a stop. */
+  readonly ephemeral?: { readonly departure: Departure; readonly forgetAfterMs: number } | undefined;
 }
 
 export class Site implements LateAuxiliaries {
   /** The latest report of the proxy, if any. */
   proxyReport: ProxyReport | undefined;
+  /** True if another process is waiting to continue as this node, which then does not leave. */
+  hasSuccessor = false;
   readonly pause: SitePause;
   private main!: RunningNode;
   private lease: SiteLease | undefined;
@@ -50,7 +55,9 @@ export class Site implements LateAuxiliaries {
   private readonly shutdown = new AbortController();
   private readonly signal: AbortSignal;
   private hasStarted = false;
+  private hasFailed = false;
   private isWitness = false;
+  private leaving: Promise<void> | undefined;
   private auxiliariesStopped: Promise<unknown> | undefined;
 
   constructor(
@@ -88,6 +95,7 @@ export class Site implements LateAuxiliaries {
   /** Starts the main node with these options, and then the auxiliaries that exist. @throws MarmotError */
   async start(options: NodeOptions, stopBroker: () => Promise<void>): Promise<Node> {
     const main = this.main = await startNode(options, this.buildMainHost(stopBroker));
+    void this.failure.promise.then(() => this.hasFailed = true);
     void main.failed.then(this.failure.resolve);
     void this.settings.brokerFailed?.then(this.failure.resolve);
     main.writeLease.site.findOwnObstacle = () => this.findObstacle();
@@ -110,10 +118,15 @@ export class Site implements LateAuxiliaries {
     return node;
   }
 
+  private get layout(): SiteLayout {
+    const { options, auxiliaries, settings } = this;
+    return { main: options.dbPath, auxiliaries, forgetAfterMs: settings.ephemeral?.forgetAfterMs };
+  }
+
   private createRunner(auxiliary: Auxiliary): AuxiliaryRunner {
     return new AuxiliaryRunner(auxiliary, {
       main: this.main,
-      layout: { main: this.main.dbPath, auxiliaries: this.auxiliaries, named: auxiliary },
+      layout: { ...this.layout, main: this.main.dbPath, named: auxiliary },
       options: { ...this.options, signal: this.signal },
       requirements: this.requirements,
       isMainNew: this.settings.isMainNew,
@@ -244,8 +257,11 @@ export class Site implements LateAuxiliaries {
    */
   private buildMainHost(stopBroker: () => Promise<void>): NodeHost {
     return {
-      site: { main: this.options.dbPath, auxiliaries: this.auxiliaries },
-      beforeDisconnect: () => Promise.all(this.runners.map(({ hasSentAll }) => hasSentAll)),
+      site: this.layout,
+      beforeDisconnect: async () => {
+        await Promise.all(this.runners.map(({ hasSentAll }) => hasSentAll));
+        await this.settings.ephemeral?.departure.finish();
+      },
       beforeUnlock: async () => {
         try {
           await this.auxiliariesStopped;
@@ -262,6 +278,22 @@ export class Site implements LateAuxiliaries {
     await Promise.all([this.main.stop(), this.auxiliariesStopped]);
   }
 
+  /** A node that has failed stays a member, because its service manager starts it again. */
+  private async leaveAndStop(): Promise<void> {
+    const { departure } = this.settings.ephemeral ?? {};
+    if (departure !== undefined && !this.hasFailed && !this.hasSuccessor) {
+      const nodes = [...this.runningAuxiliaries.map(({ node }) => node), this.main];
+      await departure.prepare(nodes, (signal) => this.settled(signal));
+    }
+    await this.stop();
+  }
+
+  private async settled(signal?: AbortSignal): Promise<void> {
+    if (this.lease !== undefined) await untilAborted(this.lease.prepareConfirmation(), signal ?? this.signal);
+    const nodes = [this.main, ...this.runningAuxiliaries.map(({ node }) => node)];
+    await Promise.all(nodes.map((node) => node.settled(signal)));
+  }
+
   private buildNode(): Node {
     const { main } = this;
     const { dbPath, status, cursors, nodes, changes, problems } = main;
@@ -275,14 +307,9 @@ export class Site implements LateAuxiliaries {
       },
       ...{ dbPath, status, cursors, nodes, changes, problems, writeLease },
       failed: this.failure.promise,
-      stop: () => this.stop(),
+      stop: () => this.leaving ??= this.leaveAndStop(),
       withWriteLease: (action, options) => withWriteLease(writeLease, action, options?.signal),
-      settled: async (signal) => {
-        if (this.lease !== undefined) await untilAborted(this.lease.prepareConfirmation(), signal ?? this.signal);
-        await Promise.all(
-          [main, ...this.runningAuxiliaries.map(({ node }) => node)].map((node) => node.settled(signal)),
-        );
-      },
+      settled: (signal) => this.settled(signal),
     };
   }
 }

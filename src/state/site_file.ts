@@ -24,6 +24,8 @@ export interface SiteLayout {
   readonly auxiliaries: readonly SiteDatabase[];
   /** The auxiliary that was named, unless the main database was. */
   readonly named?: SiteDatabase;
+  /** For an ephemeral node, how long it may be offline before the others forget it. */
+  readonly forgetAfterMs?: number | undefined;
 }
 
 /** Paths are relative to the database's directory, because a volume can be mounted at several places. */

@@ -10,7 +10,7 @@ import { marmotCommand, PROJECT } from "./runtime.ts";
 export class ServedNode implements AsyncDisposable {
   program!: Program;
 
-  private constructor(readonly folder: string, private readonly ports: Record<"gateway" | "proxy" | "app", number>) {}
+  private constructor(readonly folder: string, readonly ports: Record<"gateway" | "proxy" | "app", number>) {}
 
   static async create(folder: string): Promise<ServedNode> {
     mkdirSync(folder);

@@ -42,6 +42,8 @@ export interface ClusterOptions {
   readonly broker?: "auto" | "never";
   /** How long a broker of an automatic cluster may be offline before another node replaces it. Defaults to "10m". */
   readonly replaceAfter?: string;
+  /** Leave the cluster in `stop`, and be forgotten after `replaceAfter` offline. For a disk that ends with the process. */
+  readonly ephemeral?: boolean;
   /** The HOST:PORT on which the TLS gateway accepts invited nodes and their brokers. Defaults to 0.0.0.0:4223. */
   readonly brokerAddr?: string;
   /** The HOST:PORT at which other nodes reach the gateway, such as a DNS name. Defaults to the machine's addresses. */

@@ -18,6 +18,7 @@ import {
   type BrokerTopology,
   type ClusterPlan,
   ClusterPlanStore,
+  endReplacement,
   parseTopology,
   publishMemberReport,
   readTopology,
@@ -29,10 +30,13 @@ import type { EmbeddedServer } from "../server/supervisor.ts";
 import { BrokerSelector } from "./broker_selector.ts";
 import { findReachableAddresses, findTakeoverNode } from "./candidates.ts";
 import type { LocalBroker } from "./local_broker.ts";
-import { BrokerReplacer } from "./replace_server.ts";
+import { BrokerReplacer, LEAVING_CHECK_INTERVAL_MS } from "./replace_server.ts";
 import { ClusterSeed, finishMigration } from "./seed.ts";
 import { listOtherGateways, predatesCluster, staleDirectoryError } from "./seed_rejoin.ts";
 import { isShrinkingTo, shrinkCluster } from "./shrink.ts";
+import { ACCESS_KEY } from "../gateway/access_registry.ts";
+import { omitDeparted } from "../gateway/departed_keys.ts";
+import { handOverBroker } from "./hand_over.ts";
 
 /** Polling covers lost change notifications. */
 const POLL_INTERVAL_MS = 5_000;
@@ -88,6 +92,8 @@ export class BrokerPeer {
   #nextRemovalCheck = 0;
   /** The most recently stored gateways, serialized for comparison. */
   #savedGateways = "";
+  /** A leaving node is no candidate, and one that is "relieved" has stopped its broker for good. */
+  #state: "staying" | "leaving" | "relieved" = "staying";
 
   constructor(
     private readonly local: LocalBroker,
@@ -107,6 +113,9 @@ export class BrokerPeer {
     if (local.server !== undefined) return;
     if (local.isStandalone) return await local.start();
     const plan = this.#plans.read();
+    if (local.isSeed && plan !== undefined && !this.#isMember(plan)) {
+      throw staleDirectoryError(folder, "a node with a broker", "this node left the cluster");
+    }
     if (plan?.ready === true && await this.#leaveIfTakenOver(plan)) return;
     const runsBroker = plan !== undefined && this.#shouldRunBroker(plan);
     if (runsBroker) await this.#startBroker(plan);
@@ -120,7 +129,7 @@ export class BrokerPeer {
   follow(connection: NatsBroker): void {
     [this.#connection, this.#savedGateways] = [connection, ""];
     this.#updateServers();
-    BROKERS_KEY.watch(connection.registry, () => this.#changes.notify());
+    for (const key of [BROKERS_KEY, ACCESS_KEY]) key.watch(connection.registry, () => this.#changes.notify());
     // A new connection may lead to a different broker, so check the topology immediately.
     connection.onConnection(() => this.#changes.notify());
     this.#running ??= runTask({
@@ -151,6 +160,22 @@ export class BrokerPeer {
     // If the broker hangs, each address of its gateway would delay the failover by a timeout.
     const own = this.ownAddress === undefined ? [] : local.describe().addresses;
     return [...new Set(known)].filter((address) => !own.includes(address));
+  }
+
+  /** Withdraws this node as a candidate, and has a spare node take over its broker. Rejects with the reason if none can. */
+  async handOver(signal: AbortSignal): Promise<void> {
+    const [{ local, options: { key } }, { registry }] = [this, this.#connection!];
+    this.#state = "leaving";
+    const stopBroker = async () => {
+      this.#state = "relieved";
+      if (local.server !== undefined) {
+        this.log.info("leaving the cluster", { step: "handing its streams to the other brokers" });
+      }
+      await this.#stopMaintenance();
+      await local.stop();
+      this.#changes.notify();
+    };
+    await handOverBroker({ registry, key, signal, server: () => local.server, stopBroker });
   }
 
   async close(): Promise<void> {
@@ -193,7 +218,7 @@ export class BrokerPeer {
   }
 
   /** Brings this node's candidacy, gateway list and broker into line with the topology in the registry. */
-  async #reconcile({ registry, address }: NatsBroker): Promise<void> {
+  async #reconcile({ registry, address }: NatsBroker): Promise<number | void> {
     const { local } = this;
     if (local.isStandalone) {
       this.#seed ??= new ClusterSeed(local, { ...this.options, signal: this.#shutdown.signal }, this.log);
@@ -212,7 +237,15 @@ export class BrokerPeer {
       this.log.warn(message, { address: address() });
       return await this.#switchTo(listOtherGateways(localPlan, address()));
     }
-    if (!local.isSeed) await this.#updateCandidacy(topology, registry);
+    if (this.#state === "relieved") {
+      if (topology.cluster?.ready) this.#saveGateways({ running: topology.cluster.members });
+      // The gateway may have admitted a node just before the broker stopped.
+      return void await this.#publishReport(registry);
+    }
+    if (this.#state === "staying") {
+      if (topology.leaving?.includes(this.options.key)) await endReplacement(registry, this.options.key);
+      if (!local.isSeed) await this.#updateCandidacy(topology, registry);
+    }
     if (localPlan?.ready === true && this.#isRemoved(localPlan, topology)) {
       return await this.#retire(localPlan, topology);
     }
@@ -226,7 +259,11 @@ export class BrokerPeer {
     await this.#applyPlan(cluster);
     if (cluster?.ready !== true) return;
     await this.#acknowledgePlan(topology, registry);
-    if (local.server !== undefined) await this.#maintainCluster(local.server, registry);
+    if (local.server === undefined) return;
+    await this.#maintainCluster(local.server, registry);
+    const hasSpare = cluster.members.length > topology.size ||
+      topology.leaving?.some((key) => !this.#isMember(cluster, key));
+    if (topology.leaving?.length && hasSpare) return LEAVING_CHECK_INTERVAL_MS;
   }
 
   /** Publishes the seed's ready plan after the migration, or after the registry was lost. */
@@ -241,9 +278,14 @@ export class BrokerPeer {
     );
   }
 
-  #publishReport(registry: Registry, prepare?: (topology: BrokerTopology) => BrokerTopology): Promise<BrokerTopology> {
-    const admitted = readMemberKeys(this.options.folder);
-    return publishMemberReport(
+  async #publishReport(
+    registry: Registry,
+    prepare?: (topology: BrokerTopology) => BrokerTopology,
+  ): Promise<BrokerTopology> {
+    // The gateway may not have removed these members yet.
+    const { left = [] } = await ACCESS_KEY.getWatched(registry);
+    const admitted = readMemberKeys(this.options.folder).filter((key) => !left.includes(key));
+    return await publishMemberReport(
       registry,
       { ...this.local.describe(), admitted, server: this.local.server?.name },
       prepare,
@@ -278,8 +320,8 @@ export class BrokerPeer {
     return successor !== undefined;
   }
 
-  #isMember(plan: ClusterPlan): boolean {
-    return plan.members.some(({ key }) => key === this.options.key);
+  #isMember(plan: ClusterPlan, key = this.options.key): boolean {
+    return plan.members.some((member) => member.key === key);
   }
 
   /** Returns true if this node should run a broker. A member of a ready cluster holds replicas and cannot opt out. */
@@ -293,7 +335,8 @@ export class BrokerPeer {
     options.signal.throwIfAborted();
     this.#selector ??= this.#createSelector(server);
     const replacer = this.#replacer ??= new BrokerReplacer(options, this.log);
-    const topology = await this.#publishReport(registry);
+    const access = await ACCESS_KEY.getWatched(registry);
+    const topology = await this.#publishReport(registry, (before) => omitDeparted(before, access));
     if (!isShrinkingTo(options.key, topology)) {
       if (this.local.isSeed) await finishMigration(options.folder, topology, server, this.log);
       await replacer.reconcile(topology, registry);
@@ -316,6 +359,7 @@ export class BrokerPeer {
     if (JSON.stringify(offer) === JSON.stringify(self)) return;
     await this.local.waitForGateway();
     await updateTopology(registry, (topology) => {
+      if (this.#state !== "staying") return topology;
       return { ...topology, offers: [...topology.offers.filter((candidate) => candidate.key !== key), self] };
     });
     const listen = new GatewayStore(folder).settings()?.listen.port;
@@ -373,6 +417,7 @@ export class BrokerPeer {
   }
 
   async #startBroker(plan: ClusterPlan): Promise<void> {
+    if (this.#state === "relieved") return;
     // The secret has not been delivered yet.
     if (this.#plans.secret(plan) === undefined) return;
     await this.local.start().then(() => this.#lastFailure = "", (error) => this.#logFailure(error));

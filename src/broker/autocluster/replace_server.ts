@@ -5,7 +5,7 @@
 import type { Registry } from "../../core/broker_interface.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { getBrokerFiles } from "../server/files.ts";
-import { ClusterInspector, type ClusterView } from "../server/cluster_view.ts";
+import { ClusterInspector, type ClusterView, isFullyReplicated } from "../server/cluster_view.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
 import { enforceReplicaCounts, reassignReplicas, removeReplica, resumeAllStreams } from "./replica_count.ts";
 import { deliverClusterSecret, isCandidateReachable } from "./candidates.ts";
@@ -14,6 +14,8 @@ import {
   type BrokerTopology,
   type ClusterPlan,
   type ClusterPlanStore,
+  compareDurability,
+  endReplacement,
   findSurvivor,
   updateTopology,
 } from "../server/cluster_topology.ts";
@@ -22,6 +24,8 @@ import { CLUSTER_SIZE, computeReplicaCount } from "../../nats/replica_count.ts";
 import { isPaused } from "../../nats/stream_pause.ts";
 
 const CHECK_INTERVAL_MS = 3_000;
+/** A leaving node has only its stop timeout. */
+export const LEAVING_CHECK_INTERVAL_MS = 500;
 /** The time limit for delivering the cluster secret. A later check tries again. */
 const DELIVERY_TIMEOUT_MS = 30_000;
 /** How often the streams' replica counts are checked. */
@@ -60,7 +64,8 @@ export class BrokerReplacer {
   /** Performs at most one membership change. Does nothing unless this broker is the metadata leader. */
   async reconcile(topology: BrokerTopology, registry: Registry): Promise<void> {
     const now = performance.now();
-    if (now < this.#nextCheck) return;
+    const [leaver] = topology.leaving ?? [];
+    if (now < this.#nextCheck && leaver === undefined) return;
     this.#nextCheck = now + CHECK_INTERVAL_MS;
     const view = await this.#fetchViewAsLeader(topology);
     const isLeader = view !== undefined && view.leader === view.self;
@@ -74,6 +79,7 @@ export class BrokerReplacer {
     for (const name of offline) this.#offlineSince.set(name, this.#offlineSince.get(name) ?? now);
     const online = view.peers.filter((name) => view.running.includes(name));
     const replicas = getTargetReplicas(topology);
+    if (leaver !== undefined) await this.#endFinishedTurn(leaver, view, topology, registry);
     if (online.length >= replicas) await this.#checkReplicaCounts(now, replicas);
     // Finish an interrupted removal first. Dropping further brokers from the plan could stop a majority of them.
     const dropped = view.peers.find((name) => isDroppedFromPlan(name, topology));
@@ -82,11 +88,16 @@ export class BrokerReplacer {
       if (dropped !== view.self && await this.#canRemove(dropped, replicas)) await this.#removeBroker(dropped);
       return;
     }
-    const lost = offline.find((name) => now - this.#offlineSince.get(name)! >= this.options.replaceAfterMs);
+    const leaving = (topology.leaving ?? []).map((key) => topology.servers[key]);
+    const isOverdue = (name: string) => now - this.#offlineSince.get(name)! >= this.options.replaceAfterMs;
+    // A leaving node cannot wait for an offline broker, without which it must not stop its own.
+    const lost = offline.find((name) => leaving.includes(name)) ??
+      offline.find((name) => leaver !== undefined || isOverdue(name));
+    const replaced = lost ?? (online.length <= topology.size ? online.find((name) => name === leaving[0]) : undefined);
     if (lost !== undefined && online.length >= topology.size) await this.#removeOfflineBroker(lost, topology, registry);
-    else if (lost !== undefined || view.peers.length < topology.size) {
-      await this.#recruitBroker(lost, view, topology, registry);
-    } else if (offline.length === 0 && online.length > topology.size) {
+    else if (replaced !== undefined || view.peers.length < topology.size) {
+      await this.#recruitBroker(replaced, view, topology, registry);
+    } else if (offline.length === 0 && leaver === undefined && online.length > topology.size) {
       await this.#removeSurplusBroker(view, topology, registry);
     }
   }
@@ -101,6 +112,22 @@ export class BrokerReplacer {
     if (local.leader !== local.self) return undefined;
     const isComplete = local.peers.length === size && local.running.length === size;
     return isComplete ? local : await this.#inspector.fetchView(false);
+  }
+
+  /** Lets a leaving node go once its broker is removed and the others have all replicas. */
+  async #endFinishedTurn(
+    key: string,
+    { peers, running }: ClusterView,
+    topology: BrokerTopology,
+    registry: Registry,
+  ): Promise<void> {
+    const server = topology.servers[key] ?? "";
+    const isRemoved = !peers.includes(server) && peers.every((name) => running.includes(name));
+    if (!isRemoved || peers.length < getTargetReplicas(topology)) return;
+    this.#nextReplicaCheck = Math.min(this.#nextReplicaCheck, performance.now() + CHECK_INTERVAL_MS);
+    if (isFullyReplicated(await this.#inspector.fetchSettledView(), getTargetReplicas(topology))) {
+      await endReplacement(registry, key);
+    }
   }
 
   /** No broker is replaced during a shrink, so the request must not outlast the node that would carry it out. */
@@ -207,7 +234,7 @@ export class BrokerReplacer {
   ): Promise<void> {
     const getServerName = ({ key }: BrokerCandidate) => topology.servers[key] ?? "";
     const [, ...others] = topology.cluster!.members;
-    const surplus = others.findLast((member) =>
+    const surplus = others.toSorted(compareDurability).findLast((member) =>
       getServerName(member) !== self && running.includes(getServerName(member))
     );
     if (surplus === undefined || !await this.#canRemove(getServerName(surplus), topology.size)) return;
@@ -221,11 +248,11 @@ export class BrokerReplacer {
 
   /**
    * Adds a reachable candidate to the plan and sends it the cluster secret.
-   * @param lost the offline broker to replace, or undefined if the cluster is growing
+   * @param lost the offline or leaving broker to replace, or undefined if the cluster is growing
    */
   async #recruitBroker(
     lost: string | undefined,
-    { peers }: ClusterView,
+    { peers, running }: ClusterView,
     topology: BrokerTopology,
     registry: Registry,
   ): Promise<void> {
@@ -234,13 +261,20 @@ export class BrokerReplacer {
     const isMember = ({ key }: BrokerCandidate) => plan.members.some((member) => member.key === key);
     const available = topology.offers.filter(({ key }) => !peers.includes(topology.servers[key] ?? ""));
     // Prefer a candidate that this or a previous leader has already added to the plan.
-    for (const candidate of available.toSorted((a, b) => Number(isMember(b)) - Number(isMember(a)))) {
-      if (!await isCandidateReachable(candidate)) continue;
+    const preferred = available.toSorted((a, b) =>
+      Number(isMember(b)) - Number(isMember(a)) || compareDurability(a, b)
+    );
+    // Vanished machines are slow to fail, so all are probed at once.
+    const probes = preferred.map(isCandidateReachable);
+    for (const [index, candidate] of preferred.entries()) {
+      if (!await probes[index]) continue;
       if (!isMember(candidate)) {
-        const message = lost === undefined ? "adding a broker to the cluster" : "replacing an offline broker";
-        this.log.info(message, { node: candidate.name });
+        const isOffline = lost !== undefined && !running.includes(lost);
+        this.log.info(isOffline ? "replacing an offline broker" : "adding a broker to the cluster", {
+          node: candidate.name,
+        });
         const bytes = await measureDirectorySize(getBrokerFiles(plans.path).store);
-        await updatePlan(registry, (cluster) => ({ ...cluster, members: [...cluster.members, candidate], bytes }));
+        if (!await addToPlan(registry, candidate, bytes)) return;
         this.#nextReplicaCheck = 0;
       }
       await deliverClusterSecret(
@@ -264,6 +298,17 @@ export class BrokerReplacer {
     // With a short --replace-after, it may only be restarting. Every node warns of a broker that stays offline.
     this.log.info("waiting for the offline broker, or for an invited node to replace it", { away: offline });
   }
+}
+
+/** Returns false if the candidate has withdrawn meanwhile, because it is leaving. */
+async function addToPlan(registry: Registry, candidate: BrokerCandidate, bytes: number): Promise<boolean> {
+  const isCandidate = ({ key }: BrokerCandidate) => key === candidate.key;
+  const stored = await updateTopology(registry, (topology) => {
+    const { cluster, offers } = topology;
+    if (cluster === undefined || cluster.members.some(isCandidate) || !offers.some(isCandidate)) return topology;
+    return { ...topology, cluster: { ...cluster, members: [...cluster.members, candidate], bytes } };
+  });
+  return stored.cluster?.members.some(isCandidate) === true;
 }
 
 /** Removes a node from the plan, which tells the node to stop its broker. */

@@ -34,6 +34,7 @@ import {
   CLUSTER_QUORUM,
   type ClusterPlan,
   ClusterPlanStore,
+  compareDurability,
   hashSecret,
   parseTopology,
   updateTopology,
@@ -169,7 +170,8 @@ export class ClusterSeed {
     const required = CLUSTER_SIZE - 1;
     if (offers.length < required) return undefined;
     const [selected, unresponsive]: [BrokerCandidate[], BrokerCandidate[]] = [[], []];
-    for (const candidate of [...offers].sort((a, b) => this.#getFailureCount(a) - this.#getFailureCount(b))) {
+    const preferred = offers.toSorted(compareDurability);
+    for (const candidate of preferred.sort((a, b) => this.#getFailureCount(a) - this.#getFailureCount(b))) {
       if (selected.length < required) (await isCandidateReachable(candidate) ? selected : unresponsive).push(candidate);
     }
     this.#plans.wereCandidatesUnreachable = selected.length < required;

@@ -92,7 +92,9 @@ export async function publishReport(
 ): Promise<void> {
   const addReport = (access: Access): Access => {
     const revoked = union(access.revoked, report.applied);
-    const admitted = union(access.gateways[key]?.admitted ?? [], report.admitted);
+    const { left = [] } = access;
+    if (left.includes(key)) return { ...access, revoked };
+    const admitted = union(access.gateways[key]?.admitted ?? [], report.admitted).filter((key) => !left.includes(key));
     const reports = Object.entries({ ...access.gateways, [key]: { ...report, admitted } });
     return { ...access, revoked, gateways: Object.fromEntries(reports.filter(([key]) => !revoked.includes(key))) };
   };

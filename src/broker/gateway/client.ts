@@ -109,7 +109,7 @@ export async function fetchVoucher(
     const request = { ...PROBE_REQUEST, invitation: computeInvitationId(secret) };
     const response = await sendRequest(address, authority, request, signal, isUnverified);
     if ("code" in response) throw new SilenceError("it cannot reach its cluster to validate the invitation");
-    return "voucher" in response ? verifyVoucher(response.voucher, secret) : undefined;
+    return "voucher" in response ? verifyVoucher(response.voucher, { authority, secret }) : undefined;
   };
   try {
     return await ask(false) ?? { admits: true, authorities: [authority], addresses: [] };

@@ -102,6 +102,7 @@ export class RevocationSync {
     const access = await shareInvitations({ registry, store, name }, new Date());
     if (this.signal.aborted) return;
     store.revoke(access.revoked);
+    store.removeMembers(access.left ?? []);
     const applied = store.revocations();
     await this.reloadBroker();
     this.#hasSynced = true;

@@ -202,7 +202,8 @@ export class Gateway {
     const own = admits ? [this.store.settings()!.authority] : [];
     const authorities = [...new Set([...own, ...members.map(({ authority }) => authority)])];
     const voucher = { admits, authorities, addresses: members.flatMap(({ addresses }) => addresses) };
-    return { refusal: "there is no invitation", voucher: voucherKey && signVoucher(voucher, voucherKey) };
+    const over = this.plans.takenOverClusterIds;
+    return { refusal: "there is no invitation", over, voucher: voucherKey && signVoucher(voucher, voucherKey) };
   }
 
   private async admit(context: InvitationContext, { secret, key, name }: JoinRequest): Promise<Rejection | undefined> {

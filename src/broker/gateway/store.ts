@@ -127,7 +127,8 @@ export class GatewayStore {
    */
   createInvitation(uses: number, expires: number): string {
     const secret = randomBytes(SECRET_BYTES).toString("base64url");
-    this.write(getInvitationRecordName(secret), { uses, expires, used: [], voucherKey: deriveVoucherKey(secret) });
+    const voucherKey = deriveVoucherKey({ secret, authority: this.settings()?.authority ?? "" });
+    this.write(getInvitationRecordName(secret), { uses, expires, used: [], voucherKey });
     return secret;
   }
 
@@ -202,12 +203,16 @@ export class GatewayStore {
     if (revoked.size === 0) return;
     for (const id of revoked.difference(new Set(this.revocations()))) this.write(`revoked/${id}`, {});
     // Older versions ignore revoked/, so the member and invitation records must also deny access.
-    for (const key of listRecords(this.nodeFolder, "members")) {
-      if (revoked.has(key)) rmSync(join(this.folder, "members", key + RECORD_SUFFIX), { force: true });
-    }
+    this.removeMembers(ids);
     for (const { id, ...invitation } of this.invitations()) {
       const isVoid = [id, ...invitation.used].some((entry) => revoked.has(entry));
       if (isVoid && invitation.uses > 0) this.write(`invitations/${id}`, { ...invitation, uses: 0 });
+    }
+  }
+
+  removeMembers(keys: readonly string[]): void {
+    for (const key of listRecords(this.nodeFolder, "members")) {
+      if (keys.includes(key)) rmSync(join(this.folder, "members", key + RECORD_SUFFIX), { force: true });
     }
   }
 

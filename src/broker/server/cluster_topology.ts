@@ -31,6 +31,8 @@ const candidateSchema = v.object({
   addresses: v.array(v.string()),
   /** The CA certificate of the node's gateway, in PEM format. */
   authority: v.string(),
+  /** Present if the node's disk ends with its process. Other candidates are preferred. */
+  isEphemeral: v.optional(v.literal(true)),
 });
 
 export const clusterPlanSchema = v.object({
@@ -65,6 +67,8 @@ const topologySchema = v.object({
   servers: v.optional(v.record(v.string(), v.string()), {}),
   /** The IDs of the clusters that were dissolved by a takeover or shrink, and the node that now runs the broker. */
   over: v.optional(v.object({ ids: v.array(v.string()), by: candidateSchema })),
+  /** The public nkeys of the members whose brokers are to be replaced without delay, one at a time and in this order. */
+  leaving: v.optional(v.array(v.string())),
 });
 const portsSchema = v.object({ clients: addressSchema, routes: addressSchema });
 
@@ -162,6 +166,32 @@ export async function withdrawCandidate(registry: Registry, key: string): Promis
     registry,
     (topology) => ({ ...topology, offers: topology.offers.filter((candidate) => candidate.key !== key) }),
   );
+}
+
+/** Withdraws a candidate and, if it is a member, queues its broker for replacement. */
+export function requestReplacement(registry: Registry, key: string): Promise<BrokerTopology> {
+  return updateTopology(registry, (topology) => {
+    const { cluster, offers, leaving = [] } = topology;
+    const mustQueue = cluster?.members.some((member) => member.key === key) && !leaving.includes(key);
+    return {
+      ...topology,
+      offers: offers.filter((offer) => offer.key !== key),
+      ...mustQueue && { leaving: [...leaving, key] },
+    };
+  });
+}
+
+/** Takes a broker out of that queue, because it has been replaced or its node has started again. */
+export async function endReplacement(registry: Registry, key: string): Promise<void> {
+  await updateTopology(
+    registry,
+    (topology) => ({ ...topology, leaving: topology.leaving?.filter((other) => other !== key) }),
+  );
+}
+
+/** Sorts the candidates whose disks last before the others. */
+export function compareDurability(a: BrokerCandidate, b: BrokerCandidate): number {
+  return Number(a.isEphemeral ?? false) - Number(b.isEphemeral ?? false);
 }
 
 /** Returns the directory to pass to `getBrokerFiles`, which differs once the node is part of an automatic cluster. */

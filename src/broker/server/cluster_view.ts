@@ -158,6 +158,14 @@ export function hasQuorum({ size, running, leader }: ClusterView): boolean {
   return leader !== undefined && running.length * 2 > size;
 }
 
+/** Returns true if every stream has a leader and this many replicas, all of them current. */
+export function isFullyReplicated({ streams }: ClusterView, count: number): boolean {
+  return streams.length > 0 && streams.every(({ leader, replicas }) => {
+    const states = Object.values(replicas);
+    return leader !== undefined && states.length >= count && states.every((state) => state === "current");
+  });
+}
+
 /** Returns the peer ID if `name` is nats-server's placeholder for a broker whose name it does not know. */
 export function parsePeerId(name: string): string | undefined {
   return UNKNOWN_PEER_PATTERN.exec(name)?.[1];

@@ -3,7 +3,13 @@ import { requireBothOperands } from "../../app/resolve_config.ts";
 import { listOpenInvitations, publishRevocation, readAccess } from "../../broker/gateway/access_registry.ts";
 import { computeRevocationProgress } from "../../broker/gateway/revocation_progress.ts";
 import { GatewayStore } from "../../broker/gateway/store.ts";
-import { type BrokerTopology, readTopology, withdrawCandidate } from "../../broker/server/cluster_topology.ts";
+import {
+  type BrokerCandidate,
+  type BrokerTopology,
+  readTopology,
+  requestReplacement,
+  withdrawCandidate,
+} from "../../broker/server/cluster_topology.ts";
 import { type ListedNode, listNodes, removeFromDirectory } from "../../cluster/node_directory.ts";
 import type { Registry } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
@@ -15,6 +21,8 @@ import { findNodeByName, withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
 import { findAuxiliaryEntries, forgetSitePart } from "./forget_site.ts";
 import type { Report } from "./output.ts";
+import { publishDeparture } from "../../broker/gateway/departed_keys.ts";
+import { isCandidateReachable } from "../../broker/autocluster/candidates.ts";
 
 const REPLACE_SECRET = "Run `marmot cluster shrink`, forget the node, then run `marmot cluster grow`";
 const SEE_MANUAL = 'See "Revoking access" in docs/operate/security.md';
@@ -38,18 +46,28 @@ export async function forget(context: CommandContext, name: string, force: boole
     const reject = (reason: string | undefined) => {
       if (reason !== undefined) throw new MarmotError(`Cannot forget ${name}: ${reason}.`, EXIT.refused);
     };
-    reject(brokerObstacle(node, await readTopology(registry), force));
+    const before = await readTopology(registry);
+    reject(brokerObstacle(node, before, force));
     reject(nodeObstacle(node, nodes, readMemberFile(folder)?.key, force));
-    const lines = node.key === undefined
+    const listed = findPlanMember(node, before);
+    // A node that has replaced its database runs the same broker under a new ID.
+    const host = listed === undefined || await isCandidateReachable(listed) ? undefined : listed;
+    if (listed !== host && node.key !== undefined) reject("its gateway still responds. Stop its broker's node first");
+    if (host !== undefined) await requestReplacement(registry, host.key);
+    // The first node has no invitation, and its key is valid while it is in the plan.
+    if (host !== undefined && node.key === undefined) await publishDeparture(registry, host.key);
+    const lines = node.key === undefined && host === undefined
       ? [
         `Forgot ${node.name} in the node list only. No access was revoked: the node did not join by invitation, and can ` +
         "reconnect until you replace the credentials that it uses.",
       ]
-      : [`Forgot ${node.name}.`, ...await revokeKey(context, registry, node.key, nodes)];
+      : [`Forgot ${node.name}.`, ...node.key === undefined ? [] : await revokeKey(context, registry, node.key, nodes)];
+    if (host !== undefined) lines.push("A spare node replaces its broker at once, or else the next node that joins.");
     // The cluster may have selected the node as a broker since the first check.
     const brokers = await readTopology(registry);
     reject(brokerObstacle(node, brokers, force));
-    if (knowsClusterSecret(node, brokers)) {
+    const knowsSecret = host !== undefined || knowsClusterSecret(node, brokers);
+    if (knowsSecret) {
       lines.push(
         `Warning: the machine is NOT locked out, because it still has the brokers' shared secret. ${SEE_MANUAL}.`,
       );
@@ -59,17 +77,18 @@ export async function forget(context: CommandContext, name: string, force: boole
     if (node.pending > 0) {
       lines.push(`${node.pending} changes that existed only on that node at ${node.time} are lost.`);
     }
-    const lockedOut = node.key !== undefined && !knowsClusterSecret(node, brokers);
+    const lockedOut = node.key !== undefined && !knowsSecret;
     const json = { id: node.id, name: node.name, lockedOut, lostChanges: node.pending, notes: lines };
     return { text: lines.join("\n"), json };
   });
 }
 
-type NodeIdentity = Pick<ListedNode, "key" | "name" | "server">;
+type NodeIdentity = Pick<ListedNode, "key" | "name" | "server"> & Partial<Pick<ListedNode, "state">>;
 
 /** Returns why a current or former broker node cannot be forgotten. Revoking its key would not block its routes. */
 export function brokerObstacle(node: NodeIdentity, brokers: BrokerTopology, force: boolean): string | undefined {
-  if (brokers.cluster?.members.some(({ key }) => key === node.key)) {
+  const isReplaceable = brokers.cluster?.ready && (node.state === "stopped" || node.state === "silent");
+  if (!isReplaceable && brokers.cluster?.members.some(({ key }) => key === node.key)) {
     return `it runs one of the cluster's brokers and has their shared secret. ${REPLACE_SECRET}`;
   }
   if (force || !knowsClusterSecret(node, brokers)) return undefined;
@@ -77,12 +96,20 @@ export function brokerObstacle(node: NodeIdentity, brokers: BrokerTopology, forc
     `${node.key === undefined ? SEE_MANUAL : REPLACE_SECRET}. If its disk was destroyed or erased, use --force instead`;
 }
 
-function knowsClusterSecret({ key, name, server }: NodeIdentity, { cluster, servers }: BrokerTopology): boolean {
-  if (cluster?.ready !== true) return false;
-  if (key !== undefined) return key in servers;
+function knowsClusterSecret(node: NodeIdentity, brokers: BrokerTopology): boolean {
+  if (brokers.cluster?.ready !== true) return false;
+  return (node.key !== undefined && node.key in brokers.servers) || findPlanMember(node, brokers) !== undefined;
+}
+
+function findPlanMember(
+  { key, name, server }: NodeIdentity,
+  { cluster, servers }: BrokerTopology,
+): BrokerCandidate | undefined {
+  if (cluster?.ready !== true) return undefined;
+  if (key !== undefined) return cluster.members.find((member) => member.key === key);
   // The seed node reports no key.
   const seed = cluster.members[0]!;
-  return seed.name === name || (server !== undefined && servers[seed.key] === server);
+  return seed.name === name || (server !== undefined && servers[seed.key] === server) ? seed : undefined;
 }
 
 /** Returns why forgetting the node would be ineffective or unsafe, or undefined if it can be forgotten. */

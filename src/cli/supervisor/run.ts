@@ -101,7 +101,7 @@ export async function runNode(options: RunOptions): Promise<number> {
       void logFrequentConnections([started.node, ...others].map(({ dbPath }) => dbPath), runtime, stop);
     }
     const drainMs = application === undefined ? BRIEF_DRAIN_MS : options.drainMs;
-    return { ...started, node: closeChannelOnStop(started.node, services.channel, drainMs) };
+    return { ...started, node: closeChannelOnStop(started, services.channel, drainMs) };
   };
   let started: LocalNode | Standby | undefined;
   try {
@@ -173,8 +173,13 @@ async function stopServing({ proxy, channel }: Services, isExclusive: boolean, d
 }
 
 /** During a rolling deploy, the next process has requests running under this node's lease. They finish first. */
-function closeChannelOnStop(node: Replicator, channel: ChannelServer | undefined, drainMs: number): Replicator {
+function closeChannelOnStop(
+  { node, site }: StartedNode,
+  channel: ChannelServer | undefined,
+  drainMs: number,
+): Replicator {
   const stop = async () => {
+    if (site !== undefined) site.hasSuccessor = channel?.hasSuccessor === true;
     await channel?.close(AbortSignal.timeout(drainMs));
     await node.stop();
   };

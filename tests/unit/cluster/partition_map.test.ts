@@ -81,6 +81,14 @@ test("1,000 joins and departures assign no ID twice, and leave three nodes a qua
   }
 });
 
+test("the gaps grow in proportion to the members while all of them run", () => {
+  let map = FIRST;
+  for (let members = 2; members <= 64; members++) {
+    map = settle(addHolder(map, `n${members}`)!);
+    assert.ok(Math.max(...listSizes(map)) <= 8 * members, `${listSizes(map)}`);
+  }
+});
+
 test("gives 200 devices a partition each while no other node runs", () => {
   let map = FIRST;
   for (let members = 2; members <= 200; members++) {

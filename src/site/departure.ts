@@ -1,0 +1,121 @@
+/**
+ * Takes an ephemeral node out of its cluster at a stop. No step deletes the node's databases, and after an interruption
+ * the next start makes it a full member again. See docs/internals/broker.md.
+ */
+import { releasePartition } from "../cluster/id_allocator.ts";
+import { readLastSequences } from "../cluster/membership.ts";
+import { leaveDirectory, listNodes } from "../cluster/node_directory.ts";
+import { untilAborted } from "../core/async.ts";
+import type { Broker, Registry } from "../core/broker_interface.ts";
+import { errorMessage } from "../core/errors.ts";
+import { retryBroker } from "../core/retry.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
+import type { RunningNode } from "../node/node.ts";
+import { readStatus } from "../state/status.ts";
+
+/** Together, these stay below the shortest stop timeout of the units in packaging/, which is 45 seconds. */
+const PREPARE_TIMEOUT_MS = 35_000;
+const FINISH_TIMEOUT_MS = 6_000;
+const POLL_INTERVAL_MS = 200;
+const FAILURE_MESSAGE = "cannot leave the cluster; this node stays a member, so keep its disk and start it again";
+
+/** The steps that concern the node's broker and key. */
+export interface BrokerRole {
+  handOver(registry: Registry, signal: AbortSignal): Promise<void>;
+  endAccess(registry: Registry): Promise<void>;
+}
+
+interface CopiedDatabase {
+  readonly node: RunningNode;
+  readonly registry: Registry;
+  /** The IDs of the other nodes that have all of this node's changes. */
+  readonly successors: readonly string[];
+}
+
+export class Departure {
+  private copied: readonly CopiedDatabase[] = [];
+  private step = "";
+
+  constructor(private readonly role: () => BrokerRole | undefined, private readonly runtime: Runtime) {}
+
+  /**
+   * Passes on everything that only this node has. Call it while the nodes still run.
+   * @param nodes one for each database, ending with the main one
+   */
+  prepare(nodes: readonly RunningNode[], publish: (signal: AbortSignal) => Promise<void>): Promise<void> {
+    return this.attempt(PREPARE_TIMEOUT_MS, async (signal) => {
+      this.begin("publishing its changes", signal);
+      await publish(signal);
+      this.begin("waiting for another node to apply them", signal);
+      const copied = await Promise.all(nodes.map(async (node) => {
+        const broker = await node.joined;
+        const successors = await this.retry(() => this.waitForSuccessors(node.id, broker, signal), signal);
+        return { node, registry: broker.registry, successors };
+      }));
+      this.begin("giving up its broker role", signal);
+      await this.retry(async () => await this.role()?.handOver(copied.at(-1)!.registry, signal), signal);
+      signal.throwIfAborted();
+      this.copied = copied;
+    });
+  }
+
+  /** Ends the membership if `prepare` has succeeded. Call it when the nodes have stopped but are still connected. */
+  async finish(): Promise<void> {
+    const main = this.copied.at(-1);
+    if (main === undefined) return;
+    await this.attempt(FINISH_TIMEOUT_MS, async (signal) => {
+      this.begin("returning its IDs", signal);
+      for (const { node: { dbPath } } of this.copied) {
+        const { pending } = await readStatus(dbPath);
+        if (pending.some(({ entries }) => entries > 0)) throw new Error(`a program is still writing to ${dbPath}`);
+      }
+      await Promise.all(this.copied.map((database) => this.retry(() => leaveDatabase(database), signal)));
+      this.begin("ending its access", signal);
+      await this.retry(async () => await this.role()?.endAccess(main.registry), signal);
+      this.runtime.log.info("left the cluster");
+    });
+  }
+
+  /** The streams are not enough, because they expire and do not contain large uploads. */
+  private async waitForSuccessors(ownId: string, broker: Broker, signal: AbortSignal): Promise<string[]> {
+    const sequences = await readLastSequences(broker.streams);
+    for (;; await this.runtime.clock.sleep(POLL_INTERVAL_MS, signal)) {
+      const nodes = await listNodes(broker, this.runtime, signal);
+      const others = nodes.filter(({ id, state }) => id !== ownId && state !== "stopped");
+      if (others.length === 0) throw new Error("no other node is running");
+      const current = others.filter(({ state, cursors, stops, incomplete, unwrittenFiles }) =>
+        state === "runs" && stops.length === 0 && !incomplete && !unwrittenFiles &&
+        sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0))
+      );
+      if (current.length > 0) return current.map(({ id }) => id);
+    }
+  }
+
+  private begin(step: string, signal: AbortSignal): void {
+    signal.throwIfAborted();
+    this.step = step;
+    this.runtime.log.info("leaving the cluster", { step });
+  }
+
+  private retry<T>(request: () => Promise<T>, signal: AbortSignal): Promise<T> {
+    return retryBroker(request, this.runtime.clock, signal);
+  }
+
+  private async attempt(timeoutMs: number, steps: (signal: AbortSignal) => Promise<void>): Promise<void> {
+    const ended = new AbortController();
+    const timer = setTimeout(() => ended.abort(new Error(`not finished after ${timeoutMs / 1_000} s`)), timeoutMs);
+    try {
+      await untilAborted(steps(ended.signal), ended.signal);
+    } catch (error) {
+      this.runtime.log.error(FAILURE_MESSAGE, { step: this.step, reason: errorMessage(error) });
+    } finally {
+      clearTimeout(timer);
+      ended.abort();
+    }
+  }
+}
+
+async function leaveDatabase({ node, registry, successors }: CopiedDatabase): Promise<void> {
+  if (!await leaveDirectory(registry, node.id, successors)) throw new Error("the other nodes have left first");
+  await releasePartition(registry, node.id, node.highestIds, "left");
+}
