@@ -61,5 +61,12 @@ export interface Database {
   setDefensive?(isDefensive: boolean): void;
   /** If set, called just before a write transaction commits. Throwing rolls the transaction back. */
   beforeCommit?: (() => void) | undefined;
+  /** If set, called to begin a write transaction. It returns false to leave that to BEGIN IMMEDIATE. */
+  beginWrite?: (() => boolean) | undefined;
+  /**
+   * With a rollback journal, begins a write transaction whose commit no reader can block. It waits for open transactions
+   * for `waitMs`, blocking the thread and new readers. Returns false in WAL mode. Absent on simulated connections.
+   */
+  beginExclusive?(waitMs: number): boolean;
   close(): void;
 }

@@ -71,6 +71,8 @@ export interface OpenTransactions {
    * transaction
    */
   reading(): number | undefined;
+  /** The number of calls of `reading` that found signs of two transactions at once. */
+  readonly overlaps?: number;
   /** Returns true if any connection holds the write lock. */
   writing(): boolean;
   /** Returns true if another process has a connection open. */

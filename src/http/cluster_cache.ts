@@ -126,8 +126,10 @@ export class ClusterCache {
     const { signal } = this.closed;
     while (!signal.aborted) {
       const start = performance.now();
+      // Changes are coming back from the stream, and `settled` would commit in the middle of the application's work.
+      const isPostponing = this.node.status().shards.some(({ postponed }) => postponed);
       // `settled` rejects if the node reopens its database during the wait.
-      const isPublished = await this.node.settled(signal).then(() => true, () => false);
+      const isPublished = isPostponing || await this.node.settled(signal).then(() => true, () => false);
       if (isPublished) this.publishedAt = start;
       await sleepUnlessAborted(systemClock, PROBE_INTERVAL_MS, signal);
     }

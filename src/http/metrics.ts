@@ -145,7 +145,7 @@ function addStreamMetrics(metrics: Metrics, { connected, shards }: StatusReport)
   byStream(
     "shard_behind_messages",
     "Stream messages that this node has not yet applied.",
-    ({ cursor, end }) => end - cursor,
+    ({ cursor, postponed = 0, end }) => Math.max(0, end - cursor - postponed),
   );
   byStream(
     "shard_stopped",

@@ -39,7 +39,7 @@ export async function checkReadiness(node: Node, isSync: boolean, signal: AbortS
     await node.settled(limit);
     // Wait on the local status first, to avoid polling other nodes. Limit this wait, because the known end of a stream
     // is stale after a truncation.
-    const isBehind = () => node.status().shards.some(({ cursor, end }) => cursor < end);
+    const isBehind = () => node.status().shards.some(({ cursor, postponed = 0, end }) => cursor + postponed < end);
     for (const start = performance.now(); isBehind() && performance.now() < start + SYNC_TIMEOUT_MS / 2;) {
       await sleep(SYNC_POLL_INTERVAL_MS, undefined, { signal: limit });
     }

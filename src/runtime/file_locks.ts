@@ -13,6 +13,7 @@ const F_UNLCK = 2;
 const FLOCK_BYTES = 32;
 const FLOCK_START = 8;
 const FLOCK_LENGTH = 16;
+const FLOCK_PID = 24;
 
 /** Returns the lock query implementation for this system, or undefined if there is none. */
 export function createFileLocks(): FileLocks | undefined {
@@ -41,6 +42,10 @@ class FcntlLocks implements FileLocks {
 
   read(descriptor: number, buffer: Uint8Array): boolean {
     return this.libc.pread(descriptor, buffer, BigInt(buffer.length), 0n) === buffer.length;
+  }
+
+  findHolder(descriptor: number, range: ByteRange): number | undefined {
+    return this.isLocked(descriptor, range, "others") ? this.lock.getInt32(FLOCK_PID, true) : undefined;
   }
 
   /** If fcntl fails, this returns true for the scope "anybody" and false for "others". */

@@ -15,4 +15,6 @@ export interface FileLocks {
   read(descriptor: number, buffer: Uint8Array): boolean;
   /** Returns true if any byte of the range is locked. The scope "anybody" includes this process's own locks. */
   isLocked(descriptor: number, range: ByteRange, scope: "others" | "anybody"): boolean;
+  /** Returns the ID of one other process that locks part of the range. It is 0 for all processes of other containers. */
+  findHolder?(descriptor: number, range: ByteRange): number | undefined;
 }

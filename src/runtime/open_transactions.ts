@@ -69,6 +69,9 @@ class ShmDescriptors {
 }
 
 class WalTransactionDetector implements OpenTransactions {
+  overlaps = 0;
+  /** The last reader that saw the latest commit. Its process is forgotten once no such reader is left. */
+  private lastReader: { readonly lock: ByteRange; readonly commit: number; pid: number | undefined } | undefined;
   private descriptor: number | undefined;
   private nextResolveAt = -Infinity;
   private readonly header = new DataView(new ArrayBuffer(HEADER_BYTES));
@@ -77,6 +80,34 @@ class WalTransactionDetector implements OpenTransactions {
   constructor(private readonly dbPath: string, private readonly files: ShmDescriptors) {}
 
   reading(): number | undefined {
+    const { lastReader: last, files: { locks } } = this;
+    const lock = this.findReadLock();
+    if (lock === undefined) {
+      if (last !== undefined) last.pid = undefined;
+      return undefined;
+    }
+    const [commit, pid] = [this.commitCount, locks.findHolder?.(this.descriptor!, lock)];
+    // The readers of one commit share a lock, so only their processes tell them apart.
+    const hasOtherProcess = last?.commit === commit && last.pid !== undefined && pid !== undefined && last.pid !== pid;
+    const hasOlderReader = last !== undefined && last.lock.start !== lock.start && this.isStillHeld(last.lock, commit);
+    if (hasOtherProcess || hasOlderReader) this.overlaps++;
+    this.lastReader = { lock, commit, pid };
+    return commit;
+  }
+
+  private get commitCount(): number {
+    return this.header.getUint32(COMMIT_COUNT_OFFSET, true);
+  }
+
+  /** After a further commit, the lock could belong to the next transaction of the same connection. */
+  private isStillHeld(lock: ByteRange, commit: number): boolean {
+    const { descriptor, files: { locks } } = this;
+    return locks.isLocked(descriptor!, lock, "others") && locks.read(descriptor!, this.headerBytes) &&
+      this.commitCount === commit;
+  }
+
+  /** Returns the lock of a reader that sees the latest commit. */
+  private findReadLock(): ByteRange | undefined {
     if (performance.now() >= this.nextResolveAt) this.resolveDescriptor();
     const { descriptor, files: { locks } } = this;
     if (descriptor === undefined || !locks.isLocked(descriptor, READ_LOCKS, "others")) return undefined;
@@ -84,7 +115,7 @@ class WalTransactionDetector implements OpenTransactions {
     for (let reader = 0; reader < READ_LOCKS.length; reader++) {
       const lock = { start: READ_LOCKS.start + reader, length: 1 };
       const isReading = this.seesLastCommit(reader) && locks.isLocked(descriptor, lock, "others");
-      if (isReading) return this.header.getUint32(COMMIT_COUNT_OFFSET, true);
+      if (isReading) return lock;
     }
     return undefined;
   }

@@ -1,4 +1,4 @@
-/** Lets a process that polls the database ask the node for the commits that it postpones beside leased work. */
+/** Lets a process that polls the database ask the node for the commits that it postpones. */
 import { existsSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { errorCode } from "../core/errors.ts";
@@ -7,7 +7,7 @@ const FILE_NAME = "commit-request";
 /** A caller that cannot write the data directory waits until the node commits by itself. */
 const EXPECTED_CODES = ["EEXIST", "EACCES", "EPERM", "EROFS", "ENOENT", "ENOSPC", "EDQUOT"];
 
-/** Call it at every poll. The node ignores a single request, which a finished wait may have left. */
+/** Call it at every poll. Beside leased work, the node ignores a single request, which a finished wait may have left. */
 export function requestCommit(folder: string): void {
   try {
     writeFileSync(join(folder, FILE_NAME), "", { flag: "wx", mode: 0o600 });

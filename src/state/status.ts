@@ -56,6 +56,8 @@ export interface ShardStatus {
   readonly stopped: string | null;
   /** The age of the oldest message that this node has received but not applied, or 0 if there is none. */
   readonly behindSeconds?: number;
+  /** The number of its own messages after the cursor that the node applies once the application pauses, if any. */
+  readonly postponed?: number;
   /** The size of the stream as of the last query. */
   readonly bytes?: number;
   /** The size limit of the stream, or -1 if it is unlimited. */

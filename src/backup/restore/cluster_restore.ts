@@ -35,6 +35,8 @@ import { readSchema, schemaVersion, type Table } from "../../sqlite/catalog/intr
 import { type Change, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { isReadOnlyReplica } from "../../sqlite/changelog/read_only_triggers.ts";
+import { requestCommit } from "../../state/commit_request.ts";
+import { findDatabase } from "../../state/data_directory.ts";
 import { toApplicationName } from "../../core/table_filter.ts";
 
 /** How often to check for a batch boundary, or for the restore barriers to be read back. */
@@ -191,6 +193,7 @@ export class ClusterRestore {
       Promise.all(streams.map(async (stream) => (await stream.state()).lastSequence))
     );
     const isCaughtUp = () => {
+      requestCommit(findDatabase(db.path, false).folder);
       const cursors = readPositions(db);
       return ends.every((end, shard) => (cursors.get(shard)?.sequence ?? 0) >= end);
     };

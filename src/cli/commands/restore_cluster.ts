@@ -443,8 +443,8 @@ function describeRestore({ time, snapshot }: RecoveryPoint, outcome: RestoreOutc
 async function waitForRunningNodes(broker: Broker, runtime: Runtime, signal: AbortSignal): Promise<void> {
   const { clock, log } = runtime;
   const lastSequences = await Promise.all(broker.streams.map(async (stream) => (await stream.state()).lastSequence));
-  const isBehind = ({ state, cursors }: ListedNode) =>
-    state === "runs" && lastSequences.some((end, shard) => (cursors[shard] ?? 0) < end);
+  const isBehind = ({ state, cursors, behind }: ListedNode) =>
+    state === "runs" && behind.messages > 0 && lastSequences.some((end, shard) => (cursors[shard] ?? 0) < end);
   let behind: readonly ListedNode[] = [];
   const haveAllApplied = async () => {
     behind = (await listNodes(broker, runtime, signal)).filter(isBehind);

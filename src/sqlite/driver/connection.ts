@@ -9,6 +9,7 @@ import type {
   Row,
   Statement,
 } from "../../core/database_interface.ts";
+import { journalMode } from "./pragmas.ts";
 import { ReaderWalGuard } from "./wal_guard.ts";
 import { locateOriginal } from "../../runtime/original_database.ts";
 
@@ -135,6 +136,18 @@ class NodeSqliteDatabase implements Database {
     this.db.setAuthorizer(authorizer);
   }
 
+  beginExclusive(waitMs: number): boolean {
+    if (journalMode(this) === "wal") return false;
+    const previousMs = this.prepare("PRAGMA busy_timeout").get()![0];
+    this.exec(`PRAGMA busy_timeout = ${Math.ceil(waitMs)}`);
+    try {
+      this.exec("BEGIN EXCLUSIVE");
+      return true;
+    } finally {
+      this.exec(`PRAGMA busy_timeout = ${previousMs}`);
+    }
+  }
+
   setDefensive(isDefensive: boolean): void {
     // Node.js 24.11 lacks this method, and its connections are never defensive.
     (this.db as { enableDefensive?(isActive: boolean): void }).enableDefensive?.(isDefensive);
@@ -259,7 +272,7 @@ export function describeWriteError(error: Error): string {
  */
 export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", body: () => T, attempts = 1): T {
   if (enclosedConnections.has(db) || (kind === "DEFERRED" && blockingConnections.has(db))) return body();
-  begin(db, kind, attempts);
+  if (kind === "DEFERRED" || !db.beginWrite?.()) begin(db, kind, attempts);
   let release: (() => void) | undefined;
   try {
     if (kind === "IMMEDIATE") release = db.walGuard?.protect();
