@@ -6,7 +6,13 @@
  * messages in the stream, so all nodes reach the same result.
  */
 import type { Message, MessageHeader } from "./change.ts";
-import { applyLeaseRecord, findLeasedBatch, type LeaseState, listOpenTickets } from "./lease_records.ts";
+import {
+  applyLeaseRecord,
+  findLeasedBatch,
+  type LeaseState,
+  listOpenTickets,
+  WITHOUT_WORK_BASE,
+} from "./lease_records.ts";
 
 /** Identifies the last message accepted from an origin. Stored as JSON. */
 export interface LastAccepted {
@@ -61,14 +67,17 @@ export class Acceptance {
     if (basis !== undefined && basis < findLeasedBatch(this.seen, origin)) {
       return { accepted: false, newEpoch: false, seen: last, isStale: true };
     }
-    const isLeased = last?.lease?.use != null && listOpenTickets(this.seen)[0]!.origin === origin;
+    const isHolder = last?.lease?.use != null && listOpenTickets(this.seen)[0]!.origin === origin;
+    // A batch with a basis is numbered as version 0.8 does it, which knows no tickets without work.
+    const isLeased = isHolder && (basis !== undefined || last.lease!.withoutWork === undefined);
     const batch = isLeased && basis !== undefined ? Math.max(basis, last.lease!.batch ?? 0) + 1 : undefined;
     const state = batch === undefined ? last?.lease : { ...last!.lease!, batch };
     const seen = state === undefined ? { nonce, epoch, number } : { nonce, epoch, number, lease: state };
     this.seen.set(origin, seen);
     const closed = batch === 1 && this.closeOtherEpochs(origin);
     const accepted: Verdict = { accepted: true, newEpoch, seen, ...isLeased && { isLeased }, ...closed && { closed } };
-    const effect = record && applyLeaseRecord(this.seen, origin, record);
+    const isWithoutWork = record?.kind === "request" && record.use === "command" && message.base === WITHOUT_WORK_BASE;
+    const effect = record && applyLeaseRecord(this.seen, origin, record, isWithoutWork);
     if (effect === undefined) return accepted;
     const [owner, lease] = effect;
     const changed = { ...this.seen.get(owner)!, lease };

@@ -30,7 +30,15 @@ export interface LeaseState {
   readonly fence?: { readonly ticket: number; readonly epoch: number };
   /** The number of the origin's latest leased batch. These batches are numbered from 1 across all origins. */
   readonly batch?: number;
+  /** Which of the origin's tickets have served only to publish a migration, so that no work has run under them. */
+  readonly withoutWork?: "latest" | "all";
 }
+
+/**
+ * The `base` of a request that serves only to publish a migration. Any other request has the sender's cursor, which is
+ * past its epoch marker. Version 0.8 reads both as requests for a command.
+ */
+export const WITHOUT_WORK_BASE = 0;
 
 export interface OpenTicket {
   readonly origin: string;
@@ -50,6 +58,21 @@ export function listOpenTickets(origins: Origins): OpenTicket[] {
     open.push({ origin, ticket, use, ...isMigrating && { isMigrating } });
   }
   return open.sort((a, b) => a.ticket - b.ticket);
+}
+
+/** Returns true if any node has requested the lease for work. Migrations alone do not count. */
+export function isLeaseInUse(origins: Origins): boolean {
+  return origins.values().some(({ lease }) => hasRequestedWork(lease));
+}
+
+function hasRequestedWork(lease: LeaseState | undefined): boolean {
+  return lease !== undefined && lease.ticket > 0 && lease.withoutWork !== "all";
+}
+
+/** Returns true if the rows that this origin publishes now are leased. */
+export function holdsLeaseForWork(origins: Origins, origin: string): boolean {
+  const lease = origins.get(origin)?.lease;
+  return lease?.use != null && lease.withoutWork === undefined && listOpenTickets(origins)[0]!.origin === origin;
 }
 
 /** Returns the holder if it has announced a migration that has not ended. */
@@ -74,13 +97,16 @@ export function applyLeaseRecord(
   origins: Origins,
   sender: string,
   record: LeaseRecord,
+  isWithoutWork = false,
 ): readonly [origin: string, state: LeaseState] | undefined {
   const own = origins.get(sender)?.lease;
   switch (record.kind) {
     case "request": {
-      if (own !== undefined && own.use !== null) return [sender, { ...own, use: record.use }];
+      const { withoutWork: _, ...state }: LeaseState = own ?? { ticket: 0, use: null };
+      if (state.use !== null) return [sender, { ...state, use: record.use }];
       const highest = origins.values().reduce((highest, { lease }) => Math.max(highest, lease?.ticket ?? 0), 0);
-      return [sender, { ...own, ticket: highest + 1, use: record.use }];
+      const withoutWork = hasRequestedWork(own) ? "latest" : "all";
+      return [sender, { ...state, ticket: highest + 1, use: record.use, ...isWithoutWork && { withoutWork } }];
     }
     case "release":
       return own && [sender, { ...endMigration(own), use: null }];

@@ -1,5 +1,5 @@
 /** Determines the basis of this node's batches: the last leased batch to which their entries have yielded. */
-import { findLeasedBatch, listOpenTickets } from "../../wire/lease_records.ts";
+import { findLeasedBatch, holdsLeaseForWork } from "../../wire/lease_records.ts";
 import type { PublishPart } from "../stream/publisher.ts";
 import type { LeaseEngine } from "./context.ts";
 
@@ -17,7 +17,7 @@ export class BatchBasis {
   describePart(isFirst: boolean): Pick<PublishPart, "basis" | "isContested"> {
     const { applier, nodeId } = this.engine;
     const origins = applier.getAcceptanceState(0);
-    const isHolder = listOpenTickets(origins)[0]?.origin === nodeId;
+    const isHolder = holdsLeaseForWork(origins, nodeId);
     if (isFirst) [this.withdrawals, this.isContested] = [applier.withdrawals, false];
     this.isContested ||= !isHolder && findLeasedBatch(origins, nodeId) > this.basis;
     const basis = this.basis = this.current;

@@ -46,7 +46,8 @@ export class Fence {
     // Work is admitted only after its grant has been committed, so that commit records that it may have run.
     const [holder] = listOpenTickets(engine.applier.getAcceptanceState(0));
     const wasHolder = holder?.origin === engine.nodeId && holder.ticket > this.settledTicket;
-    const mayHaveRun = wasHolder || this.isFenced;
+    const isWithoutWork = engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.withoutWork !== undefined;
+    const mayHaveRun = (wasHolder || this.isFenced) && !isWithoutWork;
     lease.mayHaveUnconfirmed ??= mayHaveRun;
     lease.mayHaveUnconfirmed ||= isOlderCopy && mayHaveRun;
   }

@@ -19,7 +19,13 @@ import { findFullDisk } from "../../state/full_disk.ts";
 import { readPosition } from "../../state/position.ts";
 import type { NodeStatus } from "../../state/status.ts";
 import type { LastAccepted } from "../../wire/acceptance.ts";
-import { type LeaseRecord, listOpenTickets, type OpenTicket } from "../../wire/lease_records.ts";
+import {
+  isLeaseInUse,
+  type LeaseRecord,
+  listOpenTickets,
+  type OpenTicket,
+  WITHOUT_WORK_BASE,
+} from "../../wire/lease_records.ts";
 import type { MessageNumber } from "../stream/publisher.ts";
 import { type ConfirmationOptions, Confirmations } from "./confirmations.ts";
 import { ConsecutiveIds, type ConsecutiveIdsOptions } from "./consecutive_ids.ts";
@@ -57,6 +63,8 @@ export type LeaseProtocolOptions =
 /** This node's ticket as it will be once its messages are accepted, and the last message that changes it. */
 interface Intent extends MessageNumber {
   readonly use: LeaseUse | null;
+  /** True if the ticket serves only to publish a migration. Work needs another request. */
+  readonly isWithoutWork?: boolean;
 }
 
 export class LeaseProtocol implements LeaseSession {
@@ -292,13 +300,12 @@ export class LeaseProtocol implements LeaseSession {
   step(now: number): number {
     const { lease, engine } = this.options;
     this.reads.step();
-    this.isInUse ||= this.received.values().some(({ lease }) => lease !== undefined);
+    this.isInUse ||= isLeaseInUse(this.received);
     this.countWritesOutside();
     this.offers.connect();
-    if (!this.isInUse && lease.waiters.size === 0 && this.confirmations.isEmpty && !this.obstacles.isBlocked) {
-      return this.consecutiveIds.step(now, undefined);
-    }
     this.stepped.ring();
+    const isIdle = !this.isInUse && lease.waiters.size === 0 && this.confirmations.isEmpty && !this.obstacles.isBlocked;
+    if (isIdle && !this.followsMigration) return this.consecutiveIds.step(now, undefined);
     this.queue = listOpenTickets(this.received);
     this.resolveConfirmations();
     this.followTurn(now);
@@ -318,6 +325,15 @@ export class LeaseProtocol implements LeaseSession {
     this.rejectOnStandby(now);
     if (this.fence.isFenced) return Math.min(delayMs, this.fence.step());
     return Math.min(delayMs, this.advance(now), this.recordIdleTicket(now), this.consecutiveIds.step(now, this.turn));
+  }
+
+  /** True if a migration needs the protocol, which otherwise rests in a cluster that runs no leased work. */
+  private get followsMigration(): boolean {
+    const { nodeId, publishers: [publisher] } = this.options.engine;
+    const isEpochClosed = (this.received.get(nodeId)?.lease?.fence?.epoch ?? 0) === publisher?.epoch;
+    return this.hasMigration || isEpochClosed || this.fence.isFenced || this.queue.length > 0 ||
+      this.intent?.use != null ||
+      listOpenTickets(this.received).length > 0;
   }
 
   private countWritesOutside(): void {
@@ -411,7 +427,8 @@ export class LeaseProtocol implements LeaseSession {
     if (epoch === undefined || !link.isConnected || !subscriber!.isReceiving) return Infinity;
     if (this.intent?.epoch !== epoch) {
       // The marker has been applied, so no earlier record of this node can take effect any more.
-      this.intent = { epoch, number: 1, use: engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.use ?? null };
+      const { use = null, withoutWork } = engine.applier.getLastAccepted(0, engine.nodeId)?.lease ?? {};
+      this.intent = { epoch, number: 1, use, isWithoutWork: withoutWork !== undefined };
     }
     this.admitWaiters(now, this.intent);
     this.confirmations.advance(epoch, now);
@@ -446,9 +463,9 @@ export class LeaseProtocol implements LeaseSession {
     this.migrations.advance(now, { ticket: turn.ticket, isWorkRunning: confirmations.hasUnfinishedWork, isAwaited });
   }
 
-  private send(lease?: LeaseRecord): MessageNumber {
+  private send(lease?: LeaseRecord, isWithoutWork = false): MessageNumber {
     const { publishers: [publisher], applier } = this.options.engine;
-    const base = applier.cursor(0).sequence;
+    const base = isWithoutWork ? WITHOUT_WORK_BASE : applier.cursor(0).sequence;
     publisher!.send({ kind: "changes", frame: new Uint8Array(0), base, last: true, lease });
     if (lease !== undefined) this.options.lease.site.recordSent(lease);
     return publisher!.lastSent!;
@@ -473,7 +490,7 @@ export class LeaseProtocol implements LeaseSession {
       return;
     }
     // Work that waits here can be rejected safely. An auxiliary's waiters have passed the main lease already.
-    if (!lease.site.isAuxiliary && this.hasMigration) return;
+    if (intent.isWithoutWork || (!lease.site.isAuxiliary && this.hasMigration)) return;
     // Behind a command's long transaction, a request would only run into the application's busy timeout.
     if (this.isLockedByCommand) return;
     if (this.options.gaps.isHolding) return;
@@ -509,14 +526,18 @@ export class LeaseProtocol implements LeaseSession {
   private release(): void {
     assertInvariant(this.options.lease.running.size === 0, "no release precedes the end of leased work");
     this.confirmations.assertLeasedRowsSent();
-    if (this.schemaHandover.takeAnnouncement()) this.send({ kind: "request", use: "command" });
+    if (this.schemaHandover.takeAnnouncement() && !this.intent?.isWithoutWork) {
+      this.send({ kind: "request", use: "command" });
+    }
     this.lastRelease = this.send({ kind: "release" });
     this.intent = { ...this.lastRelease, use: null };
   }
 
   private request(now: number, use: LeaseUse): void {
     if (this.intent?.use === null) this.offers.recordRequest(now);
-    this.intent = { ...this.send({ kind: "request", use }), use };
+    const { waiters, mayHaveUnconfirmed } = this.options.lease;
+    const isWithoutWork = this.intent?.use === null && waiters.size === 0 && !mayHaveUnconfirmed;
+    this.intent = { ...this.send({ kind: "request", use }, isWithoutWork), use, isWithoutWork };
   }
 
   /** Requests or releases the lease as the local work requires. Returns the time until the next call is due. */
@@ -541,7 +562,8 @@ export class LeaseProtocol implements LeaseSession {
   }
 
   private computePolicy(now: number): TicketPolicy {
-    const { site, ownWorkAt } = this.options.lease;
+    const { site, ownWorkAt, waiters } = this.options.lease;
+    if (this.intent?.isWithoutWork) return { lingerMs: 0, needsRequest: waiters.size > 0 };
     if (site.isAuxiliary) return computeAuxiliaryPolicy(site);
     return computeMainPolicy({
       isRepeated: this.turn?.isRepeated ?? false,

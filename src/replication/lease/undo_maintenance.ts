@@ -5,6 +5,7 @@ import { listUndoTables } from "../../sqlite/changelog/undo_log.ts";
 import { sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
 import type { InstallRequest } from "../../sqlite/install/install.ts";
 import { listOpenTickets } from "../../wire/lease_records.ts";
+import { isLeaseInUse } from "../../wire/lease_records.ts";
 import type { CommitWindowRunner } from "../repair/context.ts";
 import type { LeaseEngine, LeaseLink } from "./context.ts";
 import type { NodeWriteLease } from "./write_lease.ts";
@@ -40,7 +41,7 @@ export class UndoMaintenance {
     if (!engine.installed.hasUndoTriggers) {
       if (hasWork && !mustNotWrite) return { undo: true };
       if (engine.installed.hasUndo || engine.isReadOnly) return undefined;
-      return origins.values().some(({ lease }) => lease !== undefined) ? { usesLease: true } : undefined;
+      return isLeaseInUse(origins) ? { usesLease: true } : undefined;
     }
     if (now < this.nextPruneAt || mustNotWrite) return undefined;
     this.nextPruneAt = now + this.pruneUnchangedTables();
