@@ -78,6 +78,27 @@ export const EVENTS = {
     message:
       "this node's migration was not committed, so the node returns to the cluster's schema; run it again unless another node has run it",
   },
+  migrationRepeated: {
+    code: "migration_repeated",
+    name: "migration repeated",
+    level: "warn",
+    message:
+      "another node has run this migration first; its result counts, and this node keeps its other writes. If the migration inserts generated values, check for duplicate rows",
+  },
+  migrationRowsReceived: {
+    code: "migration_rows_received",
+    name: "rows of a missing migration",
+    level: "warn",
+    message:
+      "receiving rows of a migration that this node has not run; the application may skip it, or convert the rows twice. Bring all nodes to the same schema, and then replicate it",
+  },
+  rowsRenumbered: {
+    code: "rows_renumbered",
+    name: "rows renumbered",
+    level: "warn",
+    message:
+      "rows that were inserted during a migration have new IDs, because other nodes use theirs; only declared foreign keys have followed",
+  },
   rowsDoNotFit: {
     code: "rows_do_not_fit",
     name: "rows do not fit a migration",

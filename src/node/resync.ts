@@ -12,6 +12,7 @@ import { pollUntil } from "../core/retry.ts";
 import { LocalEntries } from "../replication/apply/acknowledgements.ts";
 import { Rewind } from "../replication/lease/rewind.ts";
 import type { NodeWriteLease } from "../replication/lease/write_lease.ts";
+import { awaitsOwnMigration, containsOwnMigration, UNSHARED_MIGRATION } from "../replication/migration/overlap.ts";
 import { TableDiff } from "../replication/repair/table_diff.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
 import type { Broker } from "../core/broker_interface.ts";
@@ -43,6 +44,7 @@ import {
 import { writeSettledTicket } from "../sqlite/metadata/rewind_state.ts";
 import { DiscardedRows } from "../replication/lease/discarded_rows.ts";
 import { undoPendingEntries } from "../replication/lease/local_undo.ts";
+import { isLeaseInUse } from "../wire/lease_records.ts";
 import { setResyncing } from "../state/resync_marker.ts";
 import { areMirrorsEnabled, MIRROR_SETTINGS } from "../sqlite/mirror/virtual_tables.ts";
 
@@ -252,6 +254,8 @@ export class Resync {
         await this.options.retryDatabase(() => adoptMirrors(db, copy, replication));
         const objection = findInconsistency(copy) ?? await findCopyObjection(copy, db, minSequences, broker);
         if (objection !== undefined) return objection;
+        const mustWait = () => awaitsOwnMigration(db, readAppliedSchema(copy), replication.engine.installed.hasUndo);
+        if (await this.options.retryDatabase(mustWait)) return UNSHARED_MIGRATION;
         await this.adoptSchema(db, replication, copy);
         const rows = new TableDiff(db, copy, replication.engine.mapping);
         if (rows.schemaMismatch === undefined) await this.applyCopy(db, replication, copy, rows);
@@ -275,7 +279,12 @@ export class Resync {
       this.acknowledge(engine, copy, work);
     });
     setResyncing(place.folder, true);
-    const job = { snapshotPath: copy.path, discardsEntries: this.mustRewind(replication) };
+    const isContained = () => {
+      const pending = readPendingMigration(db);
+      return pending?.route === "image" && !pending.isDiscarded && containsOwnMigration(db, readAppliedSchema(copy));
+    };
+    const isRepeated = !this.options.lease.mayHaveUnconfirmed && await retryDatabase(isContained);
+    const job = { snapshotPath: copy.path, discardsEntries: !isRepeated && this.mustRewind(replication), isRepeated };
     await jobs.run("adoptSchema", job, readDatabaseSize(copy).bytes);
     await retryDatabase(() => jobs.reloadIfNeeded());
   }
@@ -347,7 +356,7 @@ export class Resync {
       const { ticket = 0, use = null } = known.get(origin)?.lease ?? {};
       return lease !== undefined && (lease.ticket !== ticket || use !== null || !applier.parkedTables.isEmpty);
     });
-    return hasMissedTurn ? "snapshot" : undefined;
+    return hasMissedTurn && isLeaseInUse(latest) ? "snapshot" : undefined;
   }
 
   /** Deletes pending entries that the cluster has already accepted. Republishing them could overwrite newer changes. */

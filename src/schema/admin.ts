@@ -18,7 +18,9 @@ import {
   readAppliedSchema,
   SCHEMA_KEY,
   SCHEMA_MODE_KEY,
+  SCHEMA_SETTING_KEY,
   type SchemaMode,
+  type SchemaSetting,
 } from "./cluster_schema.ts";
 import { buildProposal, listSchemaDifferences, type LocalSchema } from "./reconcile.ts";
 import { followUncapturedRenames } from "../sqlite/ddl/uncaptured_renames.ts";
@@ -64,8 +66,8 @@ export async function readClusterSchema(registry: Registry): Promise<ClusterSche
   return { mode: await SCHEMA_MODE_KEY.get(registry), agreed: await SCHEMA_KEY.get(registry) };
 }
 
-export async function setSchemaMode(registry: Registry, mode: SchemaMode): Promise<void> {
-  await SCHEMA_MODE_KEY.set(registry, mode);
+export async function setSchemaMode(registry: Registry, setting: SchemaSetting): Promise<void> {
+  await SCHEMA_SETTING_KEY.set(registry, setting);
 }
 
 /**

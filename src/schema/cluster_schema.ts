@@ -5,20 +5,55 @@ import { Buffer } from "node:buffer";
 import { zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { Database } from "../core/database_interface.ts";
 import { RegistryKey } from "../core/registry_client.ts";
+import type { Log } from "../core/runtime_interface.ts";
 import { APPLIED_SCHEMA_KEY } from "../sqlite/metadata/pending_migration.ts";
+import { SCHEMA_MODE_METADATA_KEY, SCHEMA_SETTING_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
 import type { FormerSchema } from "../sqlite/metadata/schema_history_sync.ts";
 import { readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import type { MigrationHistories } from "../sqlite/ddl/migration_tables.ts";
 import type { SchemaState } from "../sqlite/ddl/three_way_merge.ts";
 
 export const SCHEMA_KEY: RegistryKey<AgreedSchema> = new RegistryKey("schema", decodeSchema, encodeSchema);
+export const SCHEMA_SETTING_KEY: RegistryKey<SchemaSetting> = new RegistryKey("schema-mode", decodeSetting, String);
+/** The same key, for callers to which it does not matter how migrations travel. */
 export const SCHEMA_MODE_KEY: RegistryKey<SchemaMode> = new RegistryKey<SchemaMode>(
-  "schema-mode",
-  (text) => text === "replicated" ? text : "local",
-  (mode) => mode,
+  SCHEMA_SETTING_KEY.name,
+  (text) => toSchemaMode(decodeSetting(text)),
+  String,
 );
 
 export type SchemaMode = "local" | "replicated";
+
+/**
+ * With "images", every migration travels as an image. With "replicated", that begins when the cluster uses the write
+ * lease. "auto" is local until the application records a migration, and then becomes "images".
+ */
+export type SchemaSetting = SchemaMode | "images" | "auto";
+
+function decodeSetting(text: string | undefined): SchemaSetting {
+  return text === "replicated" || text === "images" || text === "auto" ? text : "local";
+}
+
+export function toSchemaMode(setting: SchemaSetting): SchemaMode {
+  return setting === "replicated" || setting === "images" ? "replicated" : "local";
+}
+
+/** Returns the database's copy of the setting. It changes from "auto" to "images" before the registry does. */
+export function readSchemaSetting(db: Database): SchemaSetting {
+  return decodeSetting(readMetadata(db, SCHEMA_SETTING_METADATA_KEY) ?? readMetadata(db, SCHEMA_MODE_METADATA_KEY));
+}
+
+export function writeSchemaSetting(db: Database, setting: SchemaSetting): void {
+  const mode = toSchemaMode(setting);
+  writeMetadata(db, SCHEMA_MODE_METADATA_KEY, mode);
+  if (readSchemaSetting(db) !== setting) writeMetadata(db, SCHEMA_SETTING_METADATA_KEY, setting);
+}
+
+export function logAutomaticSchema(log: Log): void {
+  log.info("replicating the schema, because the application records its migrations", {
+    hint: "to run each migration on every node instead, use `marmot schema local`",
+  });
+}
 
 /** A table that one node has dropped. Other nodes may have newer rows, so they keep it until an operator confirms. */
 export interface DroppedTable {

@@ -58,6 +58,11 @@ export function listSchemaDifferences(local: LocalSchema, agreed: AgreedSchema):
   return haveSameMigrations(local.ledgers, agreed.ledgers) ? differing : [...differing, MIGRATION_HISTORY_LABEL];
 }
 
+/** Returns true if a migration tool would find the same migrations done in both. */
+export function hasSameHistory(local: Pick<AgreedSchema, "ledgers" | "userVersion">, agreed: AgreedSchema): boolean {
+  return (local.userVersion ?? 0) === (agreed.userVersion ?? 0) && haveSameMigrations(local.ledgers, agreed.ledgers);
+}
+
 /**
  * Plans the migration to the current cluster schema, preserving local changes made since `base`.
  * @param base the cluster schema that this node last applied

@@ -35,8 +35,9 @@ import {
   EMPTY_SCHEMA,
   readAppliedSchema,
   SCHEMA_KEY,
-  SCHEMA_MODE_KEY,
-  type SchemaMode,
+  SCHEMA_SETTING_KEY,
+  type SchemaSetting,
+  toSchemaMode,
   writeAppliedSchema,
 } from "./cluster_schema.ts";
 import { findCommonAncestor } from "./common_ancestor.ts";
@@ -118,8 +119,10 @@ export interface SchemaReplicatorOptions {
 
 /** Keeps the local schema and the cluster schema in sync. The replication loop drives it by calling `step`. */
 export class SchemaReplicator {
-  /** True if the cluster's schema mode is "replicated". False until the registry has been read. */
-  isReplicated = false;
+  /** The setting in the registry. Undefined until that has been read. */
+  setting: SchemaSetting | undefined;
+  /** True if the database's own setting is "images", which ends "auto" on this node. */
+  usesImages = false;
   /** The current cluster schema. Undefined until the registry has been read. */
   private agreed: AgreedSchema | undefined;
   /** The cluster schema that this node last applied. */
@@ -177,7 +180,7 @@ export class SchemaReplicator {
   connect(registry: Registry): void {
     if (!supportsWatch(registry) || this.registry === registry) return;
     this.registry = registry;
-    for (const key of [SCHEMA_KEY, SCHEMA_MODE_KEY]) {
+    for (const key of [SCHEMA_KEY, SCHEMA_SETTING_KEY]) {
       const unsubscribe = key.watch(registry, () => this.scheduleFetch());
       this.options.signal.addEventListener("abort", unsubscribe, { once: true });
     }
@@ -192,12 +195,17 @@ export class SchemaReplicator {
   /** Reads the cluster schema without waiting for a notification. Resolves with false if that failed. */
   refresh(): Promise<boolean> {
     const { registry, options: { runtime: { clock, log } } } = this;
-    return Promise.all([SCHEMA_MODE_KEY.get(registry!), SCHEMA_KEY.get(registry!)]).then(([mode, agreed]) =>
+    return Promise.all([SCHEMA_SETTING_KEY.get(registry!), SCHEMA_KEY.get(registry!)]).then(([mode, agreed]) =>
       this.receiveRegistryState(mode, agreed, clock.now())
     ).then(
       () => true,
       (error) => (log.debug("failed to read the cluster schema", { error: String(error) }), false),
     );
+  }
+
+  /** True if the cluster's schema mode is "replicated". False until the registry has been read. */
+  get isReplicated(): boolean {
+    return this.setting === "auto" ? this.usesImages : toSchemaMode(this.setting ?? "local") === "replicated";
   }
 
   /** Like `isReplicated`, but also true while the registry is being read for the first time. */
@@ -233,6 +241,10 @@ export class SchemaReplicator {
     [this.version, this.normalizedSchema, this.changedAt] = [-1, "", -Infinity];
     this.localChanges = [];
     this.refreshLocalSchema(now);
+  }
+
+  get clusterSchema(): AgreedSchema {
+    return this.agreed ?? EMPTY_SCHEMA;
   }
 
   /** The version of the cluster schema as far as this node knows, or 0 if there is none. */
@@ -295,6 +307,7 @@ export class SchemaReplicator {
     const idleMs = this.isWritten ? this.nextHistoryPollAt - now : REGISTRY_POLL_INTERVAL_MS;
     if (this.streamLag < 0) this.storeStreamedSchema(now);
     if (this.streamLag !== 0) return Math.min(idleMs, INITIAL_RETRY_MS);
+    if (this.setting === "auto" && this.agreed.version > 0) this.endAutomaticSetting(now);
     const proposeAt = Math.min(this.changedAt + PROPOSAL_DEBOUNCE_MS, this.localChangesSince + MAX_ROW_HOLD_MS);
     const due = Math.max(
       this.retryAfter,
@@ -311,7 +324,12 @@ export class SchemaReplicator {
   /** Returns the time at which the local migration counts as finished, if it makes no further changes. */
   private getMigrationEnd(now: number): number {
     if (now >= this.changedAt + MIGRATION_QUIET_MS || !this.hasMigrationHistory) return -Infinity;
-    return Math.min(this.changedAt + MIGRATION_QUIET_MS, this.migratingSince + MAX_MIGRATION_DELAY_MS);
+    // The next machine repeats a migration whose image is late. Only a long series is expected to have long pauses.
+    const seriesMs = this.usesImages ? PROPOSAL_DEBOUNCE_MS + this.changedAt - this.migratingSince : Infinity;
+    return Math.min(
+      this.changedAt + Math.min(seriesMs, MIGRATION_QUIET_MS),
+      this.migratingSince + MAX_MIGRATION_DELAY_MS,
+    );
   }
 
   private get hasMigrationHistory(): boolean {
@@ -349,14 +367,14 @@ export class SchemaReplicator {
   private fetchClusterSchema(now: number): void {
     this.nextFetchAt = now + REGISTRY_POLL_INTERVAL_MS;
     const { registry, options: { runtime: { clock, log }, wake } } = this;
-    Promise.all([SCHEMA_MODE_KEY.getWatched(registry!), SCHEMA_KEY.getWatched(registry!)]).then(([mode, agreed]) => {
+    Promise.all([SCHEMA_SETTING_KEY.getWatched(registry!), SCHEMA_KEY.getWatched(registry!)]).then(([mode, agreed]) => {
       this.receiveRegistryState(mode, agreed, clock.now());
       wake();
     }).catch((error) => log.debug("failed to read the cluster schema; will retry", { error: String(error) }));
   }
 
-  private receiveRegistryState(mode: SchemaMode, agreed: AgreedSchema, now: number): void {
-    this.isReplicated = mode === "replicated";
+  private receiveRegistryState(setting: SchemaSetting, agreed: AgreedSchema, now: number): void {
+    this.setting = setting;
     if (this.isReplicated) this.watchFileOpens(now);
     // With local schemas, other nodes may make the same changes and later revert them.
     else this.initialObjects = [];
@@ -533,6 +551,13 @@ export class SchemaReplicator {
     const { base, registry, options: { runtime: { clock } } } = this;
     const storing = SCHEMA_KEY.update(registry!, ({ streamed = 0 }) => streamed < base.streamed! ? base : undefined);
     this.awaitUpdate(storing.then((stored) => this.receiveClusterSchema(stored, clock.now())), now);
+  }
+
+  /** This follows the first cluster schema, because the other nodes would otherwise propose their own. */
+  private endAutomaticSetting(now: number): void {
+    if (this.isProposing || now < this.retryAfter) return;
+    const storing = SCHEMA_SETTING_KEY.update(this.registry!, (setting) => setting === "auto" ? "images" : undefined);
+    this.awaitUpdate(storing.then((stored) => void (this.setting = stored)), now);
   }
 
   private propose(now: number): void {

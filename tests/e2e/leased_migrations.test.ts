@@ -133,7 +133,7 @@ test("a migration that all nodes run at once takes effect once", async () => {
   await using cluster = await startMigratingCluster(SHOP);
   for (const db of [cluster.plain, ...cluster.nodes.map(({ app }) => app)]) db.exec(TO_CENTS);
   await cluster.assertEqual();
-  assert.equal(cluster.nodes.filter(({ events }) => events.includes("migration_discarded")).length, 2);
+  assert.equal(cluster.nodes.filter(({ events }) => events.includes("migration_repeated")).length, 2);
 });
 
 soakOnly(test)("migrations of different tables without the lease both take effect", async () => {

@@ -30,7 +30,7 @@ const LAYERS = [
 
 /** The same rule within a folder. "." stands for the files directly in the folder. */
 const SUBLAYERS: Record<string, string[][]> = {
-  sqlite: [["driver"], ["catalog"], ["changelog"], ["metadata", "ddl", "files"], ["mirror"], ["install", "copy"], [
+  sqlite: [["driver"], ["catalog"], ["changelog"], ["ddl"], ["metadata", "files"], ["mirror"], ["install", "copy"], [
     "writer",
     "image",
   ]],

@@ -2,6 +2,7 @@
  * Handles the writes that a migration has not seen: the changes that its origin had missed, and a receiver's pending
  * entries. Each is kept if it fits the migrated table, and otherwise goes to the conflict log.
  */
+import { randomBytes } from "node:crypto";
 import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
 import { type ClassifiedEntry, deleteEntriesThrough } from "../../sqlite/changelog/change_log.ts";
 import { findDisplacedKeys } from "../../sqlite/changelog/displaced_keys.ts";
@@ -29,7 +30,8 @@ import { COUNT_COLUMN } from "../../wire/counted_rows.ts";
 import { KEEP } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { describeSkippedChange } from "../apply/conflict_recorder.ts";
-import type { Conflict } from "../../sqlite/metadata/conflicts.ts";
+import type { Conflict, ConflictKind } from "../../sqlite/metadata/conflicts.ts";
+import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
 import { TableMapping } from "../apply/table_mapping.ts";
 import { DiscardedRows } from "../lease/discarded_rows.ts";
 import { createDelete, createUpsert } from "../repair/table_diff.ts";
@@ -43,8 +45,11 @@ export interface TakenEntries {
 
 export class LateWrites {
   readonly effects: LocalEffects;
-  private readonly mapping: TableMapping;
+  readonly mapping: TableMapping;
+  /** The conflicts between a repeated migration's rows and the cluster's. */
+  readonly losses: Conflict[] = [];
   private readonly discarded: DiscardedRows;
+  private readonly time: number;
   private readonly misfits = new Map<string, Conflict>();
 
   constructor(private readonly context: JobContext, private readonly installed: InstalledState) {
@@ -54,6 +59,7 @@ export class LateWrites {
     db.setAuthorizer(null);
     for (const { rows } of this.mapping.mirrors) rows.dropTriggers();
     this.discarded = new DiscardedRows(db, this.mapping, folder);
+    this.time = readPositions(db).get(0)?.time ?? 0;
     this.effects = new LocalEffects(db, installed);
   }
 
@@ -72,7 +78,10 @@ export class LateWrites {
     this.effects.write(shape.table, "captured", () => {
       for (const entry of entries) {
         const named = isDiscarded ? undefined : nameEntry(shape, entry);
-        if (named === undefined || !this.fit(shape.table, named)) this.rejectEntry(shape, entry);
+        const fits = named?.op === "insert"
+          ? this.insert(shape.table, named.values)
+          : named && this.fit(shape.table, named);
+        if (!fits) this.rejectEntry(shape, entry);
       }
     });
     refillVirtualTables(this.context.db, ({ mirror }) => mirror === shape.table);
@@ -84,20 +93,24 @@ export class LateWrites {
     const [table, log] = [installed.captured.get(name)!, this.mapping.logs.get(name)!];
     if (log.lowest() === undefined) return;
     const keyOf = ({ values }: ClassifiedEntry) => table.keyIndexes.map((index) => values[index]!);
-    const newest = new Map<string, ClassifiedEntry>();
-    for (const entry of log.readEntries(0, log.highest())) {
-      if (entry.op < OP_WITHDRAWN) newest.set(serializeKey(keyOf(entry), table.collations), entry);
-    }
+    const entries = log.readEntries(0, log.highest()).filter(({ op }) => op < OP_WITHDRAWN);
+    const rows = Map.groupBy(entries, (entry) => serializeKey(keyOf(entry), table.collations));
     const finder = new RowFinder(db, table, installed.schema.encoding);
-    for (const entry of newest.values()) {
-      const row = finder.read(keyOf(entry));
-      const hasValues = row && listWritten(entry).every((index) => isIdenticalValue(row[index]!, entry.values[index]!));
-      if (entry.op === OP_DELETE ? row !== undefined : !hasValues) this.rejectEntry(log.shape, entry);
+    const stale: SqlValue[][] = [];
+    for (const entries of rows.values()) {
+      const newest = entries.at(-1)!;
+      const row = finder.read(keyOf(newest));
+      const isOverwritten = (listColumns: typeof listWritten) => {
+        if (newest.op === OP_DELETE || row === undefined) return (newest.op === OP_DELETE) !== (row === undefined);
+        const written = new Map(entries.flatMap((entry) => listColumns(entry).map((i) => [i, entry.values[i]!])));
+        return written.entries().some(([index, value]) => !isIdenticalValue(row[index]!, value));
+      };
+      if (isOverwritten(listWritten)) this.rejectEntry(log.shape, newest);
+      if (isOverwritten(listPublished)) stale.push(keyOf(newest));
     }
-    const displaced = findDisplacedKeys(db, table, table.uniques, installed.schema.encoding).filter((key) =>
-      !newest.has(serializeKey(key, table.collations))
-    );
-    new ChangeLogMigrator(db).recaptureStaleRows(table, 0);
+    const displaced = findDisplacedKeys(db, table, table.uniques, installed.schema.encoding);
+    recaptureRows(db, table, stale, installed.schema.encoding);
+    new ChangeLogMigrator(db).recaptureDisplacedRows(table, table.uniques);
     recaptureRows(db, table, displaced, installed.schema.encoding);
   }
 
@@ -126,32 +139,57 @@ export class LateWrites {
     }
   }
 
-  private fit(name: string, change: NamedChange): boolean {
+  /** Returns false if the row was rejected, or inserted without the values of columns that the table has lost. */
+  insert(name: string, values: readonly NamedValue[]): boolean {
+    if (this.fit(name, { op: "insert", where: [], values })) return true;
+    const columns = this.installed.captured.get(fold(name))?.columns.map(fold);
+    const remaining = values.filter(([column]) => columns?.includes(fold(column)));
+    if (remaining.length > 0) this.fit(name, { op: "insert", where: [], values: remaining });
+    return false;
+  }
+
+  fit(name: string, change: NamedChange): boolean {
     const { captured, schema } = this.installed;
     const table = captured.get(fold(name));
     return table !== undefined && fitChange(this.context.db, table, schema.encoding, change);
   }
 
-  private rejectEntry(shape: TableShape, { op, values, stamp }: ClassifiedEntry): void {
-    const change = op === OP_DELETE ? createDelete(shape.key.map((index) => values[index]!)) : createUpsert(values);
-    this.reject(shape, { ...change, stamp }, this.installed.nodeId);
+  private rejectEntry(shape: TableShape, { op, values }: ClassifiedEntry): void {
+    this.rejectRow(shape, shape.key.map((index) => values[index]!), op === OP_DELETE ? undefined : values);
+  }
+
+  /** Logs a local write that does not fit. @param values undefined for a delete */
+  rejectRow(shape: TableShape, key: readonly SqlValue[], values: readonly SqlValue[] | undefined): void {
+    this.reject(shape, values === undefined ? createDelete(key) : createUpsert(values), this.installed.nodeId);
+  }
+
+  recordLoss(shape: TableShape, kind: ConflictKind, loser: readonly SqlValue[], winner?: readonly SqlValue[]): void {
+    const describe = (values: readonly SqlValue[]) => this.describe(shape, createUpsert(values), this.installed.nodeId);
+    this.losses.push({
+      ...describe(loser),
+      kind,
+      winnerNode: UNKNOWN_ORIGIN,
+      winner: winner && describe(winner).loser,
+    });
   }
 
   private reject(shape: TableShape, change: Change, node: string): void {
-    const time = readPositions(this.context.db).get(0)?.time ?? 0;
-    const conflict = describeSkippedChange(shape, change, { node, time }, this.installed.nodeId);
-    // Another node, or a later migration, may discard another row with the same key.
-    this.misfits.set(conflict.id, {
-      ...conflict,
-      id: `${conflict.id}-${BigInt.asUintN(32, change.stamp).toString(16)}`,
-    });
+    const conflict = this.describe(shape, change, node);
+    this.misfits.set(conflict.id, conflict);
+  }
+
+  private describe(shape: TableShape, change: Change, node: string): Conflict {
+    return describeSkippedChange(shape, change, { node, time: this.time }, this.installed.nodeId);
   }
 
   /** Stores the conflicts, and reports what needs an operator. */
   finish(): void {
     const { context: { events }, discarded, effects: { outdated } } = this;
     const misfits = [...this.misfits.values()];
-    discarded.store(misfits);
+    // Another node, or a later migration, may discard another row with the same key.
+    discarded.store(
+      [...misfits, ...this.losses].map((one) => ({ ...one, id: `${one.id}-${randomBytes(4).toString("hex")}` })),
+    );
     for (const [table, rows] of Map.groupBy(misfits, ({ table }) => table)) {
       events.push(["rowsDoNotFit", { table, rows: rows.length }]);
     }
@@ -160,13 +198,18 @@ export class LateWrites {
   }
 }
 
-function listWritten({ values, before }: ClassifiedEntry): number[] {
+function listPublished(entry: ClassifiedEntry): number[] {
+  const { classification, values } = entry;
+  return [...values.keys()].filter((index) => classification?.kind !== "patch" || classification.patch[index] !== KEEP);
+}
+
+export function listWritten({ values, before }: ClassifiedEntry): number[] {
   return [...values.keys()].filter((index) =>
     before === undefined || !isIdenticalValue(before[index]!, values[index]!)
   );
 }
 
-function pick({ columns }: TableShape, values: readonly SqlValue[], indexes: readonly number[]): NamedValue[] {
+export function pick({ columns }: TableShape, values: readonly SqlValue[], indexes: readonly number[]): NamedValue[] {
   return indexes.filter((index) => columns[index] !== COUNT_COLUMN).map((index) => [columns[index]!, values[index]!]);
 }
 

@@ -7,7 +7,7 @@ import { isMirror } from "../../core/table_filter.ts";
 import { readLocalSchema } from "../../schema/admin.ts";
 import { decodeSchema, encodeSchema, readAppliedSchema, writeAppliedSchema } from "../../schema/cluster_schema.ts";
 import { buildProposal } from "../../schema/reconcile.ts";
-import { writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { readMetadata, writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { deleteEntriesThrough, readPendingMarks } from "../../sqlite/changelog/change_log.ts";
 import { clearInitialEntries } from "../../sqlite/changelog/initial_entries.ts";
 import { ChangeLogMigrator } from "../../sqlite/changelog/log_migration.ts";
@@ -31,9 +31,10 @@ import {
   listChangedTables,
   planTables,
 } from "../../sqlite/image/schema_step.ts";
-import type { InstallNote } from "../../sqlite/install/installed_state.ts";
+import { type InstallNote, readInstalledState } from "../../sqlite/install/installed_state.ts";
 import { invalidateUndo } from "../../sqlite/install/undo_install.ts";
 import { deleteTableGaps, readGaps, recordGap } from "../../sqlite/metadata/capture_gaps.ts";
+import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
 import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import {
@@ -129,7 +130,8 @@ function exportContents(db: Database, pending: PendingMigration, ends: ReadonlyM
   const dropped = proposal.dropped.map((table) =>
     base.dropped.includes(table) ? table : { ...table, isConfirmed: true }
   );
-  const after = { ...proposal, dropped, streamed: proposal.version };
+  const decided = pending.isComplete ? proposal.version : base.decided;
+  const after = { ...proposal, dropped, decided, streamed: proposal.version };
   const before = { objects: base.objects, names: base.names };
   const origins = findTableOrigins(before.names, after.names, {});
   const captured = readCapturedTables(db).tables.filter(({ name }) => isMirror(name) || fold(name) in after.names);
@@ -154,12 +156,16 @@ function exportContents(db: Database, pending: PendingMigration, ends: ReadonlyM
     if (!canPatch(db, table)) replaced.add(name);
     return { name, table, added, suspects };
   });
+  const lastIds = new Map(captured.map((table) => {
+    const rows = new GapRows(db, table, readMetadata(db, "id")!);
+    return [fold(table.name), rows.findGap() && rows.readLastId()?.toString()];
+  }));
   const copied = chooseCopiedTables({ before, after }, shared, replaced);
   return {
     before: pending.isComplete ? undefined : before,
     after,
     userVersion: pending.isComplete || local.userVersion !== base.userVersion ? local.userVersion : undefined,
-    copied: [...copied].map((name) => exportTable(db, name)),
+    copied: [...copied].map((name) => ({ ...exportTable(db, name), lastId: lastIds.get(name) })),
     patched: patches.filter(({ name }) => !copied.has(name))
       .map(({ table, added, suspects }) => exportPatch(db, table, added, suspects)),
     affinities: readAffinities(db),
@@ -193,7 +199,9 @@ export function acknowledgeMigration(context: JobContext, id: number): boolean {
     for (const [table, end] of pending.exported.ends) deleteEntriesThrough(db, table, end);
     for (const { table } of readGaps(db)) deleteTableGaps(db, table);
     clearInitialEntries(db);
-    invalidateUndo(db, readCapturedTables(db).tables);
+    const { captured, hasUndo, nodeId } = readInstalledState(db);
+    for (const table of captured.values()) new GapRows(db, table, nodeId).saveLastId();
+    if (hasUndo) invalidateUndo(db, captured.values());
     deletePendingMigration(db);
     return true;
   });

@@ -4,6 +4,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { formatBytes } from "../../core/format.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
+import type { SchemaReplicator } from "../../schema/replicator.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { APPLIED_IMAGE_KEY, readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
@@ -11,10 +12,13 @@ import { commitsMigration, decodeChunk, type ImageChunk, type ImageHeader } from
 import type { LeaseEngine } from "../lease/context.ts";
 import type { JobSettings } from "./job_context.ts";
 import type { MigrationJobs } from "./jobs.ts";
+import { awaitsOwnMigration, UNSHARED_MIGRATION } from "./overlap.ts";
 import { locateImage, writeRange } from "./packed_image.ts";
 
 /** Applying needs room for the unpacked image, its rows in the WAL, and their place in the database. */
 const COPIES_ON_DISK = 3;
+/** Each check of a blocked node reads its whole schema. */
+const RESYNC_CHECK_MS = 1_000;
 
 export interface ReceiverOptions {
   readonly db: Database;
@@ -22,6 +26,7 @@ export interface ReceiverOptions {
   readonly runtime: Pick<Runtime, "clock" | "log">;
   readonly problems: Problems;
   readonly engine: LeaseEngine;
+  readonly schema: SchemaReplicator;
   readonly jobs: MigrationJobs;
   /** Requests a resync. Returns the reason if that is not possible yet. */
   readonly resync: (reason: string) => string | undefined;
@@ -31,6 +36,7 @@ export class MigrationReceiver {
   /** How much of an image the stream has accepted, until it is committed. It may be this node's own. */
   arrived: (ImageHeader & { readonly bytes: number; readonly at: number }) | undefined;
   private storedSequence = 0;
+  private nextRequestAt = -Infinity;
   /** The reason why the next migration cannot be applied to this database. */
   private objection: string | undefined;
   private readonly blocked: Condition;
@@ -85,13 +91,23 @@ export class MigrationReceiver {
     return hasRoom;
   }
 
+  private requestResync(reason: string): void {
+    const { db, engine, schema, resync, runtime: { clock } } = this.options;
+    if (clock.now() < this.nextRequestAt) return;
+    this.nextRequestAt = clock.now() + RESYNC_CHECK_MS;
+    this.blocked.raise(
+      awaitsOwnMigration(db, schema.clusterSchema, engine.installed.hasUndo)
+        ? UNSHARED_MIGRATION
+        : `${reason}. ${resync(reason) ?? "The node resyncs, unless it runs with --no-heal"}`,
+    );
+  }
+
   /** Returns true if the migration has taken effect. Otherwise it starts the job for that. */
   private commit({ id, packedBytes, unpackedBytes }: ImageHeader, isOwn: boolean): boolean {
-    const { db, jobs, resync, runtime: { log } } = this.options;
+    const { db, jobs, runtime: { log } } = this.options;
     if (readMetadata(db, APPLIED_IMAGE_KEY) === String(id)) return !jobs.isBusy;
     if (this.objection !== undefined) {
-      const reason = `a migration cannot be applied, because ${this.objection}`;
-      this.blocked.raise(`${reason}. ${resync(reason) ?? "The node resyncs, unless it runs with --no-heal"}`);
+      this.requestResync(`a migration cannot be applied, because ${this.objection}`);
     } else if (isOwn) {
       jobs.start("acknowledgeMigration", id, (isKnown) => {
         if (isKnown) log.info("published schema change to the cluster", { bytes: packedBytes });

@@ -4,9 +4,7 @@ import { join } from "node:path";
 import type { Database } from "../../core/database_interface.ts";
 import { UnsupportedSchemaError } from "../../core/errors.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
-import { readLocalSchema } from "../../schema/admin.ts";
 import { type AgreedSchema, readAppliedSchema, writeAppliedSchema } from "../../schema/cluster_schema.ts";
-import { findRetainedTables, omitTables } from "../../schema/reconcile.ts";
 import { writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { countDiscard, countPending } from "../../sqlite/changelog/change_log.ts";
@@ -17,17 +15,19 @@ import { BusyError, canTakeWriteLock, isStatementRejected, openDatabase } from "
 import { fold } from "../../sqlite/driver/quote.ts";
 import { exportTable } from "../../sqlite/image/export_rows.ts";
 import { attachImage, createImage, readImageContents } from "../../sqlite/image/image_file.ts";
-import { patchTable, replaceTables, writeAffinities } from "../../sqlite/image/import_rows.ts";
+import { replaceTables, writeAffinities } from "../../sqlite/image/import_rows.ts";
 import { LocalRows } from "../../sqlite/image/local_rows.ts";
-import { identifyByName, listChangedTables, type SchemaStep, type TablePlan } from "../../sqlite/image/schema_step.ts";
+import { listChangedTables, type SchemaStep, type TablePlan } from "../../sqlite/image/schema_step.ts";
 import { exportTables, listDifferingTables, planImage } from "../../sqlite/image/whole_tables.ts";
 import { readInstalledState } from "../../sqlite/install/installed_state.ts";
 import { invalidateUndo } from "../../sqlite/install/undo_install.ts";
 import { deleteTableGaps, hasRows, readGaps } from "../../sqlite/metadata/capture_gaps.ts";
+import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
 import { IdSequences, readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
-import { deleteParkedChanges, readParkedOrigins, readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
+import { deleteParkedChanges, readParkedOrigins } from "../../sqlite/metadata/parked_changes.ts";
 import {
   APPLIED_IMAGE_KEY,
+  markReplaced,
   readPendingMigration,
   updatePendingMigration,
 } from "../../sqlite/metadata/pending_migration.ts";
@@ -37,6 +37,8 @@ import { BULK_ENTRIES } from "../capture/capture.ts";
 import { installInJob, type JobContext, type MigrationContents, writeInJob } from "./job_context.ts";
 import { LateWrites } from "./late_writes.ts";
 import { findUncopyable } from "./origin_jobs.ts";
+import { findOverlap } from "./overlap.ts";
+import { type EntryKind, OwnWrites } from "./own_writes.ts";
 import { locateImage, unpackImage } from "./packed_image.ts";
 import { writeUnlogged } from "../../sqlite/image/unlogged_state.ts";
 import { isExcludedByUser } from "../../core/table_filter.ts";
@@ -54,9 +56,10 @@ export function applyMigration(context: JobContext, header: ImageHeader): string
     using _image = attachImage(db, paths.unpacked);
     const contents = readImageContents<MigrationContents>(db);
     return writeInJob(context, () => {
-      const objection = findObjection(db, contents);
-      if (objection !== undefined) return objection;
-      writeImage(context, contents, false);
+      const overlap = findOverlap(db, contents);
+      if (typeof overlap === "string") return overlap;
+      writeImage(context, contents, overlap.isRepeated ? "repeated" : "unmigrated", overlap.step);
+      for (const table of overlap.shared ?? []) markReplaced(db, table);
       writeMetadata(db, APPLIED_IMAGE_KEY, String(header.id));
     });
   } catch (error) {
@@ -67,47 +70,18 @@ export function applyMigration(context: JobContext, header: ImageHeader): string
   }
 }
 
-/** An image builds on the tables that it does not copy, and cannot be merged with another migration of its tables. */
-function findObjection(db: Database, contents: MigrationContents): string | undefined {
-  const { before, after } = contents;
-  const pending = readPendingMigration(db);
-  const rival = "this node has run a migration at the same time";
-  if (before === undefined) return pending && rival;
-  const copied = new Set(contents.copied.map(({ name }) => fold(name)));
-  const touched = listChangedTables({ before, after }).union(copied);
-  for (const { name } of contents.patched) touched.add(fold(name));
-  const [applied, local] = [readAppliedSchema(db), readLocalSchema(db)];
-  const own = omitTables(local, findRetainedTables(local, applied));
-  const differing = listChangedTables({ before: identifyByName(before.objects), after: identifyByName(own.objects) });
-  if (pending !== undefined) {
-    const hasHistory = contents.userVersion !== undefined ||
-      Object.keys(after.ledgers).some((name) => copied.has(name));
-    if (hasHistory || !touched.isDisjointFrom(differing.union(new Set(pending.replaced)))) return rival;
-  }
-  const incomplete = [...readParkedTables(db), ...readGaps(db)].map(({ table }) => fold(table));
-  const isBehind = applied.version < after.version - 1;
-  const table = [...differing].find((name) => isBehind || touched.has(name)) ??
-    incomplete.find((name) => touched.has(name) && !copied.has(name) && name in after.names);
-  return table && `table ${table} is not in the state that it builds on`;
-}
-
-function writeImage(context: JobContext, contents: MigrationContents, discardsEntries: boolean): void {
+/** @param ownStep replaces the image's step from one schema to the next */
+function writeImage(context: JobContext, contents: MigrationContents, kind: EntryKind, ownStep?: SchemaStep): void {
   const { db, request: { patterns } } = context;
-  const { step, plan, copied } = planImage(db, contents, patterns);
+  const { step, plan, copied } = planImage(db, { ...contents, ...ownStep }, patterns);
   const kept = new Set(plan.origins.values().map(({ table }) => table));
   const emptied = [...plan.scope.difference(kept)];
   const former = readInstalledState(db);
   const unreplicated = [...plan.origins].filter(([, { table }]) => !former.captured.has(table));
   const local = new LocalRows(db, unreplicated.map(([name]) => name));
   const reduced = listReducedTables(db, step, plan).filter((table) => isExcludedByUser(table, patterns));
-  const earlier = new LateWrites(context, former);
-  // A table that a discarded migration has created and dropped again is in neither schema, but its log remains.
-  const orphaned = discardsEntries
-    ? countPending(db).map(({ table }) => fold(table)).filter((name) => !former.captured.has(name))
-    : [];
-  const taken = [...emptied, ...orphaned].flatMap((table) =>
-    earlier.takeEntries(table, discardsEntries ? BULK_ENTRIES : Infinity)
-  );
+  const writes = new OwnWrites(context, contents, kind);
+  writes.take(former, step, emptied);
   const rebuilt = new Map([...plan.scope].map((name) => {
     const origin = plan.origins.get(name);
     const columns = [...origin?.columns ?? []].map(([column, oldColumn]) => [oldColumn, column] as const);
@@ -124,26 +98,29 @@ function writeImage(context: JobContext, contents: MigrationContents, discardsEn
   };
   const installed = installInJob(context, { change: { apply, rebuilt } });
   for (const table of plan.scope) deleteTableGaps(db, table);
-  writeAffinities(db, contents.affinities, plan.scope);
+  // Two runs of one migration may have been installed in different steps.
+  const { before = step.before, after } = contents;
+  writeAffinities(
+    db,
+    contents.affinities,
+    kind === "repeated" ? plan.scope.union(listChangedTables({ before, after })) : plan.scope,
+  );
 
   const late = new LateWrites(context, installed);
   const patched = contents.patched.filter(({ name }) => installed.captured.has(fold(name)));
   for (const { name } of copied) late.effects.recordCopy(name);
-  for (const table of patched) {
-    late.effects.write(table.name, "uncaptured", () => patchTable(db, table));
-    late.correctEntries(fold(table.name));
-  }
-  for (const entries of taken) late.rewriteEntries(entries, discardsEntries);
+  writes.restore(late, patched);
   late.finish();
   if (contents.unlogged !== undefined) writeUnlogged(db, contents.unlogged, patterns);
   new IdSequences(db).install(installed.captured.values(), installed.names);
   if (installed.hasUndo) invalidateUndo(db, installed.captured.values());
   const written = [...copied, ...patched].flatMap(({ name }) => installed.captured.get(fold(name)) ?? []);
+  for (const table of written) new GapRows(db, table, installed.nodeId).saveLastId();
   new ChangeFeedTable(db).recordTables(written);
 
   if (contents.userVersion !== undefined) writeUserVersion(db, contents.userVersion);
   const unaffected = Object.entries(readStableIds(db)).filter(([name]) => !plan.scope.has(name));
-  const own = readPendingMigration(db) === undefined || discardsEntries ? {} : Object.fromEntries(unaffected);
+  const own = readPendingMigration(db) === undefined || kind === "discarded" ? {} : Object.fromEntries(unaffected);
   writeStableIds(db, { ...Object.fromEntries(unaffected), ...contents.after.names, ...own });
   writeAppliedSchema(db, contents.after);
   const trimmed = [...local.trimmed].map((name) => plan.origins.get(name)!.table);
@@ -170,10 +147,10 @@ function saveLocalTables({ dbPath, folder, events }: JobContext, tables: readonl
   events.push(["localRowsSetAside", { tables: tables.join(", "), file }]);
 }
 
-/** Lists the tables that have no local writes for a resync to keep. */
-function listReplaceableTables(db: Database, discardsEntries: boolean): Set<string> {
-  const written = discardsEntries ? [] : countPending(db).filter(({ entries }) => entries > 0);
-  const kept = new Set([...written, ...readGaps(db)].map(({ table }) => fold(table)));
+/** Lists the tables whose local writes, if they have any, are not left to the rest of the resync. */
+function listReplaceableTables(db: Database, kind: EntryKind): Set<string> {
+  const written = kind === "unmigrated" ? countPending(db) : [];
+  const kept = new Set([...written, ...kind === "repeated" ? [] : readGaps(db)].map(({ table }) => fold(table)));
   const all = readCapturedTables(db).tables.map(({ name }) => fold(name));
   const tables = all.filter((name) => !kept.has(name));
   return new Set(findUncopyable(db, tables) === undefined ? tables : []);
@@ -183,30 +160,35 @@ function listReplaceableTables(db: Database, discardsEntries: boolean): Set<stri
  * Starts a resync by adopting a snapshot's schema. A migration may have changed the rows of any table, so they are replaced
  * in the same transaction. The resync then compares the tables that could not be replaced.
  */
-export function adoptSchema(context: JobContext, job: { snapshotPath: string; discardsEntries: boolean }): void {
+export function adoptSchema(
+  context: JobContext,
+  job: { snapshotPath: string; discardsEntries: boolean; isRepeated: boolean },
+): void {
   const { db, folder, events } = context;
   using snapshot = openDatabase(job.snapshotPath);
   const version = schemaVersion(db);
   const pending = readPendingMigration(db);
+  const kind = job.discardsEntries ? "discarded" : job.isRepeated ? "repeated" : "unmigrated";
+  const isDiscarded = pending !== undefined && kind !== "repeated";
   const bulky = countPending(db).filter(({ entries }) => 2 * entries >= BULK_ENTRIES).map(({ table }) => fold(table));
   const replaced = listDifferingTables(db, snapshot).union(new Set(pending && [...pending.replaced, ...bulky]));
   const { unpacked } = locateImage(folder);
   try {
     // A resync that starts over must not replace the saved tables with the cluster's.
-    if (pending !== undefined && !pending.isDiscarded) {
+    if (isDiscarded && !pending.isDiscarded) {
       const file = join(folder, DISCARDED_FILE);
       exportTables(db, unpacked, replaced);
       renameDurably(unpacked, file);
       events.push(["migrationDiscarded", { file }]);
     }
-    const contents = exportTables(snapshot, unpacked, replaced.union(listReplaceableTables(db, job.discardsEntries)));
+    const contents = exportTables(snapshot, unpacked, replaced.union(listReplaceableTables(db, kind)));
     const after = { ...readAppliedSchema(snapshot), objects: contents.after.objects };
     using _image = attachImage(db, unpacked);
     writeInJob(context, () => {
       if (schemaVersion(db) !== version) throw new BusyError("the schema is changing");
-      if (pending !== undefined) updatePendingMigration(db, () => ({ isDiscarded: true }));
+      if (isDiscarded) updatePendingMigration(db, () => ({ isDiscarded: true }));
       if (job.discardsEntries) countDiscard(db);
-      writeImage(context, { ...contents, after }, job.discardsEntries);
+      writeImage(context, { ...contents, after }, kind);
       writeAppliedSchema(db, readAppliedSchema(snapshot));
       writeStableIds(db, readStableIds(snapshot));
     });

@@ -4,10 +4,17 @@
  * twice or skip it.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { hasLegacyName, isKeylessMigrationHistoryTable, recordsMigrations } from "../../core/table_filter.ts";
+import {
+  hasLegacyName,
+  isKeylessMigrationHistoryTable,
+  isMigrationHistoryTable,
+  recordsMigrations,
+} from "../../core/table_filter.ts";
 import { readKeylessMode } from "../catalog/keyless_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 import { usesLegacyNames } from "../catalog/name_rules.ts";
+import { PREFIX } from "../catalog/introspect.ts";
+import { readUserVersion } from "./user_version.ts";
 
 /** Matches migration lock tables. A lock that a framework holds on one node is meaningless on other nodes. */
 const LOCK_TABLE_PATTERN = /lock$/i;
@@ -53,6 +60,27 @@ export function readMigrationHistories(
     const rows = db.prepare(`SELECT ${values} FROM main.${id(name)} ORDER BY 1 LIMIT ${MAX_HISTORY_ROWS}`).all();
     return [fold(name), { columns, rows: rows.map((row) => row.map(String)) }];
   }));
+}
+
+/** Returns the folded names of the application's tables. Reading a virtual table may need the application's module. */
+export function listStoredTables(db: Database): string[] {
+  return db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table' AND rootpage > 0").all()
+    .map(([name]) => fold(String(name))).filter((name) => !name.startsWith(PREFIX) && !name.startsWith("sqlite_"));
+}
+
+/**
+ * Returns true if the application records its migrations, and therefore skips those that another node has run. Unlike
+ * the rules that exclude a table, this accepts a prefix, as in `directus_migrations`.
+ */
+export function hasMigrationTool(db: Database): boolean {
+  const isPrefixedHistory = (table: string) => {
+    const words = table.split("_");
+    const names = words.map((_, index) => words.slice(index + 1).join("_")).filter(isMigrationHistoryTable);
+    const readColumns = () => db.prepare("SELECT name FROM pragma_table_info(?, 'main')").all(table).map(String);
+    return names.some((name) => recordsMigrations(name, { columns: readColumns() }));
+  };
+  return readUserVersion(db) !== 0 ||
+    listStoredTables(db).some((table) => holdsMigrationHistory(db, table) || isPrefixedHistory(table));
 }
 
 /** A cheap test for a migration since `known` was read. Frameworks either add a row or update the only one. */
@@ -120,9 +148,13 @@ export function listMigrations(histories: MigrationHistories): readonly (readonl
 }
 
 export function haveSameMigrations(left: MigrationHistories, right: MigrationHistories): boolean {
-  return [...new Set([...Object.keys(left), ...Object.keys(right)])].every((table) => {
-    const [a, b] = [rowsByMigration(left[table]), rowsByMigration(right[table])];
-    return a.size === b.size && a.keys().every((name) => b.has(name));
+  return hasAllMigrations(left, right) && hasAllMigrations(right, left);
+}
+
+export function hasAllMigrations(histories: MigrationHistories, wanted: MigrationHistories): boolean {
+  return Object.keys(wanted).every((table) => {
+    const present = rowsByMigration(histories[table]);
+    return rowsByMigration(wanted[table]).keys().every((name) => present.has(name));
   });
 }
 

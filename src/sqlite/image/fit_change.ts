@@ -3,6 +3,7 @@ import type { Database } from "../../core/database_interface.ts";
 import type { SqlValue } from "../../wire/change.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { listStoredColumns } from "../catalog/keyless_tables.ts";
+import { buildFillValues } from "../catalog/unique_probe.ts";
 import { isStatementRejected } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
 import { placeholder, type TextEncoding, toDriver } from "../driver/values.ts";
@@ -37,11 +38,14 @@ export function fitChange(db: Database, table: Table, encoding: TextEncoding, ch
   const update = () =>
     run(`UPDATE OR ABORT ${name} SET ${values.map(pair("="))} WHERE ${isRow}`, [...values, ...where]);
   const insert = () => {
-    const placeholders = values.map(([, value]) => placeholder(value, encoding));
-    return run(
-      `INSERT OR ABORT INTO ${name}(${values.map(([column]) => id(column))}) VALUES (${placeholders})`,
-      values,
+    const filled = buildFillValues(
+      table,
+      (index) =>
+        !columns.includes(table.columns[index]!) || values.some(([name]) => fold(name) === fold(table.columns[index]!)),
     );
+    const names = [...values.map(([column]) => column), ...filled.columns.map((index) => table.columns[index]!)];
+    const placeholders = [...values.map(([, value]) => placeholder(value, encoding)), ...filled.sql];
+    return run(`INSERT OR ABORT INTO ${name}(${names.map(id)}) VALUES (${placeholders})`, values);
   };
   try {
     if (op === "delete") return run(`DELETE FROM ${name} WHERE ${isRow}`, where);

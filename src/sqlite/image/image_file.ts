@@ -14,6 +14,8 @@ export interface CopiedTable {
   readonly columns: readonly string[];
   /** The AUTOINCREMENT counter, in decimal. */
   readonly counter?: string | undefined;
+  /** For a rebuilt table, its largest ID before that, in decimal. Version 0.8 omits it. */
+  readonly lastId?: string | undefined;
   /** The definition of a mirror, which is not among the schema's objects. */
   readonly mirrorSql?: string | undefined;
 }

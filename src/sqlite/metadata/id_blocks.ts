@@ -28,6 +28,10 @@ function blocksUntilOwned(n: bigint, { place, of, block }: IdBlocks): bigint {
   return (BigInt(place) - n / BigInt(block)) & BigInt(of - 1);
 }
 
+export function ownsId(n: bigint, partition: IdBlocks): boolean {
+  return n >= (partition.consecutiveBelow ?? 0) && blocksUntilOwned(n, partition) === 0n;
+}
+
 /** Returns the partition's first ID at or above `n` that leaves at least half of its block unused. */
 export function nextIdInPartition(n: bigint, partition: IdBlocks): bigint {
   const size = BigInt(partition.block);

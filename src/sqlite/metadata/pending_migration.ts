@@ -13,6 +13,7 @@ import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
 import { UNDO_TABLE } from "../changelog/undo_triggers.ts";
 import { fold } from "../driver/quote.ts";
 import { CursorStore, readOrigins } from "./cursors.ts";
+import { SCHEMA_SETTING_METADATA_KEY } from "./restored_settings.ts";
 
 const PENDING_KEY = "pending migration";
 /** Metadata key for the ID of the last image that has taken effect in this database. */
@@ -86,11 +87,12 @@ export function deletePendingMigration(db: Database): void {
   db.prepare(`DELETE FROM ${NODE_TABLE} WHERE name = ?`).run(PENDING_KEY);
 }
 
-/** Returns true if the node has used both the write lease and a replicated schema. */
+/** Returns true if every migration travels as an image, or the node has used both the lease and a replicated schema. */
 export function mayCopyMigrations(db: Database): boolean {
+  if (!hasInternalTables(db)) return false;
+  if (readMetadata(db, SCHEMA_SETTING_METADATA_KEY) === "images") return true;
   const hasTable = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?");
-  return hasTable.get(UNDO_TABLE) !== undefined && hasInternalTables(db) &&
-    readMetadata(db, APPLIED_SCHEMA_KEY) !== undefined;
+  return hasTable.get(UNDO_TABLE) !== undefined && readMetadata(db, APPLIED_SCHEMA_KEY) !== undefined;
 }
 
 /** Adds the schema changes since the last installation to the pending migration. Returns false if there are none. */

@@ -9,6 +9,7 @@ import { DEFAULT_ID_BLOCK } from "../../core/defaults.ts";
 import { dropInternalObjects, hasInternalTables, readMetadata } from "../catalog/internal_tables.ts";
 import { PREFIX, readSchema, type Schema } from "../catalog/introspect.ts";
 import { readKeylessMode } from "../catalog/keyless_tables.ts";
+import { hasMigrationTool } from "../ddl/migration_tables.ts";
 import { fold } from "../driver/quote.ts";
 import { readEffectivePolicy, requestAutoincrementPolicy } from "./autoincrement_policy.ts";
 import { type MergePolicy, readMergePolicy, resolveTablePolicy } from "./merge_policy.ts";
@@ -18,6 +19,7 @@ import { StagedValue } from "./staged_value.ts";
 const RESTORED = new StagedValue<ClusterSettings>("restored settings", `${PREFIX}restored_settings`, "settings");
 /** The metadata keys of the settings that nothing else needs in the database. Version 0.3 does not write them. */
 export const SCHEMA_MODE_METADATA_KEY = "schema mode";
+export const SCHEMA_SETTING_METADATA_KEY = "schema setting";
 export const ID_BLOCK_METADATA_KEY = "id block";
 /** The metadata key that exists once the database's cluster replicates virtual tables. */
 export const MIRRORS_METADATA_KEY = "virtual tables";
@@ -27,8 +29,8 @@ export interface ClusterSettings {
   readonly merge: MergePolicy;
   /** True if tables without a primary key are replicated. */
   readonly keyless: boolean;
-  /** Absent if schemas are local. */
-  readonly schema?: "replicated" | undefined;
+  /** Absent if schemas are local, and would be in a new cluster too. */
+  readonly schema?: "replicated" | "local" | undefined;
   /** Absent if it is the default. */
   readonly idBlock?: number | undefined;
   /** Absent if virtual tables are not replicated. */
@@ -43,10 +45,11 @@ function readClusterSettings(db: Database): ClusterSettings {
   const initial = readInitialSettings(db);
   const schema = readMetadata(db, SCHEMA_MODE_METADATA_KEY) ?? initial.schema;
   const idBlock = Number(readMetadata(db, ID_BLOCK_METADATA_KEY) ?? initial.idBlock ?? DEFAULT_ID_BLOCK);
+  const staysLocal = () => readMetadata(db, SCHEMA_SETTING_METADATA_KEY) !== "auto" && hasMigrationTool(db);
   return {
     merge: useCurrentNames(db, readMergePolicy(db)),
     keyless: readKeylessMode(db) !== undefined,
-    schema: schema === "replicated" ? schema : undefined,
+    schema: schema === "replicated" ? schema : staysLocal() ? "local" : undefined,
     idBlock: idBlock === DEFAULT_ID_BLOCK ? undefined : idBlock,
     ...(readMetadata(db, MIRRORS_METADATA_KEY) ?? initial.virtualTables) && { virtualTables: true },
   };

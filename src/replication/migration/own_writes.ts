@@ -1,0 +1,107 @@
+/** Carries a receiver's unpublished writes across an image: it takes them out first, and writes them again afterwards. */
+import { countPending } from "../../sqlite/changelog/change_log.ts";
+import { findTableOrigins } from "../../sqlite/ddl/stable_ids.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { IdAlignment } from "../../sqlite/image/align_ids.ts";
+import type { CopiedTable, PatchedTable } from "../../sqlite/image/image_file.ts";
+import { patchTable } from "../../sqlite/image/import_rows.ts";
+import type { SchemaStep } from "../../sqlite/image/schema_step.ts";
+import type { InstalledState } from "../../sqlite/install/installed_state.ts";
+import { readAppliedSchema } from "../../schema/cluster_schema.ts";
+import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
+import { deleteParkedChanges, readParkedOrigins, readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
+import { deletePendingMigration } from "../../sqlite/metadata/pending_migration.ts";
+import { BULK_ENTRIES } from "../capture/capture.ts";
+import type { JobContext, MigrationContents } from "./job_context.ts";
+import { LateWrites, type TakenEntries } from "./late_writes.ts";
+import { mergeOwnRows, type OwnRows, takeCopiedRows, takePatchedRows } from "./repeated_writes.ts";
+
+/** Whether the pending entries precede the image's migration, include another run of it, or are being rewound. */
+export type EntryKind = "unmigrated" | "repeated" | "discarded";
+
+export class OwnWrites {
+  private readonly entries: TakenEntries[] = [];
+  private readonly rows: OwnRows[] = [];
+  private equalInserts = 0;
+
+  constructor(
+    private readonly context: JobContext,
+    private readonly contents: MigrationContents,
+    private readonly kind: EntryKind,
+  ) {}
+
+  /** @param emptied the tables that are about to be dropped or copied, by their present names */
+  take(former: InstalledState, step: SchemaStep, emptied: readonly string[]): void {
+    const { context, context: { db }, contents, kind } = this;
+    const late = new LateWrites(context, former);
+    const gaps = new Set(readGaps(db).map(({ table }) => table));
+    const pending = new Set(countPending(db).map(({ table }) => fold(table)));
+    const isWritten = ({ name }: CopiedTable) => gaps.has(fold(name)) || pending.has(fold(name));
+    const { names } = readAppliedSchema(db);
+    const isNew = ({ name }: CopiedTable) => kind === "repeated" && !(fold(name) in names) && !gaps.has(fold(name));
+    const copied = contents.copied.filter(isWritten);
+    if (kind !== "discarded") this.alignIds(former, copied, contents.patched.filter(isWritten), isNew);
+    for (const image of kind === "discarded" || context.request.readOnly ? [] : copied) {
+      if (kind !== "repeated" && !gaps.has(fold(image.name))) continue;
+      const state = { isNewTable: isNew(image), isCaughtUp: contents.before !== undefined };
+      this.rows.push(...takeCopiedRows(db, late, image, state));
+    }
+    // A table that the node's own migration has dropped is in neither schema, but its log remains.
+    const orphaned = [...pending].filter((name) => !former.captured.has(name));
+    if (kind === "repeated") {
+      const isDropped = (name: string) => !former.schema.tables.has(name);
+      for (const table of orphaned.filter(isDropped)) late.takeEntries(table, 0);
+      for (const { table } of readParkedTables(db).filter(({ table }) => isDropped(fold(table)))) {
+        deleteParkedChanges(db, table, readParkedOrigins(db, table).newestId);
+      }
+    }
+    const taken = kind === "discarded"
+      ? [...emptied, ...orphaned].flatMap((table) => late.takeEntries(table, BULK_ENTRIES))
+      : emptied.flatMap((table) => late.takeEntries(table, Infinity)).map((one) => followRenames(one, step));
+    this.entries.push(...taken);
+  }
+
+  private alignIds(
+    former: InstalledState,
+    copied: readonly CopiedTable[],
+    patched: readonly PatchedTable[],
+    isNew: (table: CopiedTable) => boolean,
+  ): void {
+    const ids = new IdAlignment(this.context.db, former);
+    // Moving a row changes its children, so each step repeats. Children of different rows must not look equal.
+    while (copied.filter((image) => ids.separateRows(image, isNew(image))).length > 0);
+    const repeated = this.kind === "repeated" ? [...copied, ...patched] : [];
+    while (repeated.filter((image) => ids.joinEqualRows(image, isNew(image))).length > 0);
+    this.equalInserts = ids.joined.size;
+    for (const [table, rows] of Map.groupBy(ids.separated.values(), String)) {
+      this.context.events.push(["rowsRenumbered", { table, rows: rows.length }]);
+    }
+  }
+
+  /** Applies the patches, and writes what was taken. Call it once the copied tables are filled and captured. */
+  restore(late: LateWrites, patched: readonly PatchedTable[]): void {
+    const { context: { db, events }, kind, equalInserts } = this;
+    for (const table of patched) {
+      late.effects.write(table.name, "uncaptured", () => patchTable(db, table));
+      if (kind === "repeated") mergeOwnRows(db, late, takePatchedRows(db, late, table));
+      late.correctEntries(fold(table.name));
+    }
+    for (const rows of this.rows) mergeOwnRows(db, late, rows);
+    for (const entries of this.entries) late.rewriteEntries(entries, kind === "discarded");
+    if (kind !== "repeated") return;
+    // Whatever else this node has changed is found again, and becomes a migration of its own.
+    deletePendingMigration(db);
+    events.push(["migrationRepeated", { equalInserts, conflicts: late.losses.length }]);
+  }
+}
+
+function followRenames({ shape, entries }: TakenEntries, { before, after }: SchemaStep): TakenEntries {
+  const found = findTableOrigins(before.names, after.names, {}).entries().find(([, { table }]) =>
+    table === fold(shape.table)
+  );
+  if (found === undefined) return { shape, entries };
+  const [table, origin] = found;
+  const renamed = new Map([...origin.columns].filter(([now, old]) => now !== old).map(([now, old]) => [old, now]));
+  const columns = shape.columns.map((column) => renamed.get(fold(column)) ?? column);
+  return { shape: { ...shape, table: table === origin.table ? shape.table : table, columns }, entries };
+}

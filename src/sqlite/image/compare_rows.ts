@@ -1,0 +1,69 @@
+/** Compares a receiver's rows and pending entries with the attached image. */
+import type { Database } from "../../core/database_interface.ts";
+import { OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
+import type { Table } from "../catalog/introspect.ts";
+import { matchesRowSql } from "../changelog/log_migration.ts";
+import { IS_ENTRY, logName, valueColumn } from "../changelog/triggers.ts";
+import { OP_BEFORE_IMAGE } from "../changelog/update_classifier.ts";
+import { fold, id } from "../driver/quote.ts";
+import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
+import { type CopiedTable, differsSql, hasKeyInSql, imageTable, type PatchedTable } from "./image_file.ts";
+
+/**
+ * Returns the rows of one side that the other lacks or has with other values, in the columns of the local table. A column
+ * that the image lacks counts as NULL there.
+ * @param where an SQL condition for the rows to compare on that side
+ */
+export function readUnmatchedRows(
+  db: Database,
+  side: "local" | "image",
+  { table, image, encoding }: { table: Table; image: CopiedTable; encoding: TextEncoding },
+  where = "1",
+): SqlValue[][] {
+  const select = (source: string, present: readonly string[], condition: string) => {
+    const values = table.columns.map((column, i) => {
+      if (column === COUNT_COLUMN) return `count(*) AS c${i}`;
+      return `${present.map(fold).includes(fold(column)) ? `+${id(column)}` : "NULL"} COLLATE BINARY AS c${i}`;
+    });
+    const grouping = isCounted(table) ? `GROUP BY ${table.keyIndexes.map((index) => index + 1).join()}` : "";
+    return `SELECT ${values.join()} FROM ${source} WHERE ${condition} ${grouping}`;
+  };
+  const local = select(`main.${id(table.name)}`, table.columns, side === "local" ? where : "1");
+  const other = select(imageTable("rows", image.name), image.columns, side === "image" ? where : "1");
+  const rows = side === "local" ? `${local} EXCEPT ${other}` : `${other} EXCEPT ${local}`;
+  return db.prepare(`SELECT ${exactColumns(table.columns.map((_, i) => `c${i}`))} FROM (${rows})`).all()
+    .map((row) => readExact(row, 0, table.columns.length, encoding));
+}
+
+/** Returns the entries of the rows that a patch replaces or deletes ("deletes"), or updates. */
+export function listPatchedEntries(db: Database, patch: PatchedTable, part: "deletes" | "updates"): Set<number> {
+  return new Set(db.prepare(`SELECT seq ${fromPatchedEntries(patch, part)}`).all().map(Number));
+}
+
+/**
+ * After a patch, returns the entries that are the only one of their row and have done exactly what the patch has. A
+ * migration can leave millions of them, which then need not be read.
+ */
+export function listRepeatedEntries(db: Database, table: Table, patch: PatchedTable): number[] {
+  const log = `main.${id(logName(table.name))}`;
+  const key = patch.key.map((column, i) => id(valueColumn(column)) + patch.keyCollates[i]).join();
+  const isOnly = (part: "deletes" | "updates") =>
+    `e.seq IN (SELECT seq ${fromPatchedEntries(patch, part)} GROUP BY ${key} HAVING count(*) = 1)`;
+  const others = (row: string) =>
+    table.columns.filter((column) => !patch.updated.includes(column)).map((column) =>
+      `${row}.${id(valueColumn(column))}`
+    );
+  const keepsOthers = `EXISTS (SELECT 1 FROM ${log} AS b WHERE b.seq = e.seq - 1 AND b.op = ${OP_BEFORE_IMAGE} ` +
+    `AND NOT ${differsSql(others("e"), others("b"))})`;
+  return db.prepare(
+    `SELECT seq FROM ${log} AS e WHERE (${isOnly("deletes")} OR (${isOnly("updates")} AND ${keepsOthers})) ` +
+      `AND e.op <> ${OP_DELETE} AND ${matchesRowSql(table)}`,
+  ).all().map(Number);
+}
+
+function fromPatchedEntries({ name, key, keyCollates }: PatchedTable, part: "deletes" | "updates"): string {
+  const keys = `SELECT ${key.map(id).join()} FROM ${imageTable(part, name)}`;
+  const isPatched = hasKeyInSql({ key: key.map(valueColumn), keyCollates }, keys);
+  return `FROM main.${id(logName(name))} AS t WHERE ${IS_ENTRY} AND ${isPatched}`;
+}
