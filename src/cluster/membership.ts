@@ -13,7 +13,9 @@ import { IdAllocator, type PartitionHolder } from "./id_allocator.ts";
 import { type IdOptions, InitialIds } from "./initial_ids.ts";
 import type { SharedAutoincrementPolicy } from "../sqlite/metadata/autoincrement_policy.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import { SCHEMA_MODE_KEY, type SchemaMode } from "../schema/cluster_schema.ts";
+import { SCHEMA_SETTING_KEY, type SchemaMode, type SchemaSetting, toSchemaMode } from "../schema/cluster_schema.ts";
+import { hasMigrationTool } from "../sqlite/ddl/migration_tables.ts";
+import { chooseSchemaSetting } from "./initial_schema.ts";
 import { ContentDigestReader, type TableDigests } from "../sqlite/copy/content_digest.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
 import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
@@ -77,8 +79,8 @@ interface ClusterEntry {
   readonly rows: TableDigests | null;
   /** True if the streams also contain the initial rows, so that an empty database will receive them. */
   readonly inStreams: boolean;
-  /** The schema mode that the first node was started with. */
-  readonly schema?: SchemaMode | undefined;
+  /** The schema setting that the cluster was created with. */
+  readonly schema?: SchemaSetting | undefined;
   /** True if tables without a primary key are replicated. Clusters created by older versions lack it. */
   readonly keyless?: true | undefined;
   /** True if virtual tables are replicated. It is never unset. */
@@ -121,7 +123,8 @@ export interface MembershipOptions extends IdOptions {
   readonly usesLease?: boolean | undefined;
   readonly idBlock?: number | undefined;
   readonly schema?: SchemaMode | undefined;
-  readonly defaultSchema?: SchemaMode | undefined;
+  readonly defaultSchema?: SchemaSetting | undefined;
+  readonly shards?: number;
   readonly merge?: MergeMode | undefined;
 }
 
@@ -159,6 +162,7 @@ export class Membership {
   mergePolicy: MergePolicy | undefined;
   /** The settings with which this node would create the cluster, unless its options override them. */
   private initialSettings = DEFAULT_SETTINGS;
+  private hasMigrationTool = false;
   private reader: ContentDigestReader | undefined;
   /** True if this node created the cluster. The initial digests that it stored may need correcting. */
   private isSeed = false;
@@ -191,8 +195,8 @@ export class Membership {
   async checkAdmission(db: Database, broker: Broker): Promise<void> {
     // A file that replaces the one with which this node created the cluster must be compared like any other.
     this.proposedEntry = undefined;
-    const { keyless } = this.initialSettings = await this.retryDatabase(() => readInitialSettings(db));
-    await this.retryDatabase(() => this.initialIds.propose(db));
+    await this.proposeSettings(db);
+    const { keyless } = this.initialSettings;
     // The setting determines which tables are compared.
     const isKeyless = async () => {
       const cluster = await CLUSTER_KEY.get(broker.registry);
@@ -204,6 +208,13 @@ export class Membership {
     const reader = this.reader = await this.newReader(db);
     const admit = () => this.admit(broker, () => this.readWithTimeout(reader), () => this.readUntilStable(reader));
     await waitForBroker(waiting, admit, this.runtime, this.signal);
+  }
+
+  /** Reads what determines the settings if this node creates the cluster. */
+  private async proposeSettings(db: Database): Promise<void> {
+    const read = () => [readInitialSettings(db), hasMigrationTool(db)] as const;
+    [this.initialSettings, this.hasMigrationTool] = await this.retryDatabase(read);
+    await this.retryDatabase(() => this.initialIds.propose(db));
   }
 
   /**
@@ -371,8 +382,7 @@ export class Membership {
    * @throws AdmissionError if the database may not join. The changes that it has captured are then of no use.
    */
   private async runDeferredAdmission(db: Database, rows: TableDigests | null, broker: Broker): Promise<void> {
-    this.initialSettings = await this.retryDatabase(() => readInitialSettings(db));
-    await this.retryDatabase(() => this.initialIds.propose(db));
+    await this.proposeSettings(db);
     const readDigests = () => Promise.resolve(rows);
     const readOwnDigests = async ({ keyless }: ClusterEntry) =>
       keyless || rows === null || this.options.rowidTables
@@ -399,8 +409,7 @@ export class Membership {
 
   private async buildClusterEntry(readSeedDigests: () => Promise<TableDigests | null>): Promise<ClusterEntry> {
     const { mode, tables } = this.initialSettings.merge;
-    const { backfill, defaultSchema, schema = this.initialSettings.schema ?? defaultSchema, merge = mode } =
-      this.options;
+    const { backfill, defaultSchema, shards = 1, schema = this.initialSettings.schema, merge = mode } = this.options;
     const rows = await readSeedDigests();
     return {
       id: this.newId(),
@@ -408,7 +417,10 @@ export class Membership {
       inStreams: backfill || isEmpty(rows),
       virtualTables: this.options.virtualTables || this.initialSettings.virtualTables,
       triggeredTables: this.options.virtualTables && this.options.triggeredTables || undefined,
-      schema,
+      schema: chooseSchemaSetting(
+        { schema, defaultSchema, shards, hasMigrationTool: this.hasMigrationTool },
+        this.runtime.log,
+      ),
       merge,
       autoincrement: this.initialIds.proposed,
       allNames: true,
@@ -422,10 +434,11 @@ export class Membership {
    * Stores the first node's schema mode if none is set, and warns if --schema differs. `marmot schema` changes the
    * mode.
    */
-  private async agreeSchemaMode(registry: Registry, seedMode: SchemaMode | undefined): Promise<void> {
-    const agreed = seedMode === undefined
-      ? await SCHEMA_MODE_KEY.get(registry)
-      : await SCHEMA_MODE_KEY.setIfAbsent(registry, seedMode);
+  private async agreeSchemaMode(registry: Registry, seedMode: SchemaSetting | undefined): Promise<void> {
+    const setting = seedMode === undefined
+      ? await SCHEMA_SETTING_KEY.get(registry)
+      : await SCHEMA_SETTING_KEY.setIfAbsent(registry, seedMode);
+    const agreed = toSchemaMode(setting);
     const { schema } = this.options;
     if (schema === undefined || schema === agreed) return;
     this.runtime.log.warn(`ignoring --schema ${schema}; the cluster uses a different schema mode`, {

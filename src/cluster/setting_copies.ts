@@ -7,9 +7,9 @@ import type { Database } from "../core/database_interface.ts";
 import { DEFAULT_ID_BLOCK } from "../core/defaults.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { runTask } from "../core/task_runner.ts";
-import { SCHEMA_MODE_KEY } from "../schema/cluster_schema.ts";
-import { readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
-import { ID_BLOCK_METADATA_KEY, readSettings, SCHEMA_MODE_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
+import { readSchemaSetting, SCHEMA_SETTING_KEY, toSchemaMode, writeSchemaSetting } from "../schema/cluster_schema.ts";
+import { writeMetadata } from "../sqlite/catalog/internal_tables.ts";
+import { ID_BLOCK_METADATA_KEY, readSettings } from "../sqlite/metadata/restored_settings.ts";
 import type { PartitionHolder } from "./id_allocator.ts";
 
 interface CopyContext {
@@ -26,19 +26,23 @@ export function followSettings(registry: Registry, context: CopyContext): Promis
   const store = (key: string, value: string) => node.inCommitWindow(() => writeMetadata(db, key, value));
   const copy = async () => {
     // A registry that was recreated gets the mode back from the first node that connects.
-    const wasReplicated = await retryDatabase(() => readMetadata(db, SCHEMA_MODE_METADATA_KEY)) === "replicated";
-    const mode =
-      await (wasReplicated ? SCHEMA_MODE_KEY.setIfAbsent(registry, "replicated") : SCHEMA_MODE_KEY.get(registry));
+    const stored = await retryDatabase(() => readSchemaSetting(db));
+    const setting =
+      await (stored === "local" ? SCHEMA_SETTING_KEY.get(registry) : SCHEMA_SETTING_KEY.setIfAbsent(registry, stored));
     await retryDatabase(() => {
       signal.throwIfAborted();
       const { schema = "local", idBlock = DEFAULT_ID_BLOCK } = readSettings(db);
-      if (mode !== schema || (mode === "replicated" && !wasReplicated)) store(SCHEMA_MODE_METADATA_KEY, mode);
+      const own = readSchemaSetting(db);
+      const isAhead = setting === "auto" && own === "images";
+      if (!isAhead && (setting !== own || toSchemaMode(setting) !== schema)) {
+        node.inCommitWindow(() => writeSchemaSetting(db, setting));
+      }
       const block = node.ids.partition?.block ?? idBlock;
       if (block !== idBlock) store(ID_BLOCK_METADATA_KEY, String(block));
     });
   };
   return runTask(
-    { name: "copy the cluster's settings", wakeOn: [SCHEMA_MODE_KEY.writes(registry)], run: copy },
+    { name: "copy the cluster's settings", wakeOn: [SCHEMA_SETTING_KEY.writes(registry)], run: copy },
     context,
   );
 }

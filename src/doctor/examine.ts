@@ -27,6 +27,10 @@ import { checkSchema, listExcludedTables, type TableSettings } from "./schema_ch
 import { checkFreePages } from "./space_check.ts";
 import { checkTimestampConflicts } from "./timestamp_conflicts.ts";
 import { checkVerification } from "./verification_check.ts";
+import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
+import { readSchemaSetting } from "../schema/cluster_schema.ts";
+import { mayCopyMigrations } from "../sqlite/metadata/pending_migration.ts";
+import { hasMigrationTool } from "../sqlite/ddl/migration_tables.ts";
 import { readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
 import { readEffectiveFilter } from "../sqlite/metadata/backup_metadata.ts";
 import { describeUnmatchedPatterns } from "./pattern_check.ts";
@@ -128,8 +132,14 @@ export function readSchemaKey(db: Database): string {
 }
 
 function checkMigrationTool(db: Database): Observations {
-  const usesPrisma = readSchemaObjects(db).some(({ name }) => name === "_prisma_migrations");
-  return usesPrisma && !process.env.PRISMA_SCHEMA_DISABLE_ADVISORY_LOCK ? { exclusive_migrations: [{}] } : {};
+  const names = readSchemaObjects(db).map(({ name }) => name);
+  const isExclusive = names.includes("_prisma_migrations") && !process.env.PRISMA_SCHEMA_DISABLE_ADVISORY_LOCK;
+  const canSwitch = hasInternalTables(db) && readMetadata(db, "shards") === "1" && readSchemaSetting(db) !== "auto" &&
+    (hasLocalSchema(db) || !mayCopyMigrations(db)) && !names.includes(CHANGED_PATHS_TABLE);
+  return {
+    ...isExclusive && { exclusive_migrations: [{}] },
+    ...canSwitch && hasMigrationTool(db) && { separate_migrations: [{}] },
+  };
 }
 
 function hasLocalSchema(db: Database): boolean {

@@ -264,6 +264,15 @@ const ADVICE = {
       "Keep connections open: set CONN_MAX_AGE to None in Django, or PDO::ATTR_PERSISTENT to true in PHP and in " +
       "Laravel's connection options. Elsewhere, use a connection pool.",
   },
+  separate_migrations: {
+    severity: "warning",
+    title: () => "Migrations replicate apart from their rows",
+    consequence: "A migration that writes rows can take effect once on each node, or fail on the second.",
+    remedy: (command) =>
+      `Bring all nodes to the same migration. Then run this, after which dropped tables replicate too: ${
+        command("schema")
+      } replicated`,
+  },
   exclusive_migrations: {
     severity: "warning",
     title: () => "Prisma's migrations need the database to themselves",

@@ -20,6 +20,7 @@ import { runBrokerCacheScheduler } from "../backup/snapshot/broker_cache_schedul
 import { readStatusFile } from "../state/status.ts";
 import { monitorAbandonedTables } from "./abandoned_tables.ts";
 import { observeBackup } from "./backup_observer.ts";
+import { monitorLocalMigrations } from "./local_migrations.ts";
 import { monitorRetention } from "./retention_monitor.ts";
 import { runVerifyScheduler } from "./verify_scheduler.ts";
 import type { SiteLayout } from "../state/site_file.ts";
@@ -116,6 +117,7 @@ export class BackgroundTasks {
       removeAbsentNodes(broker, { ...context, engine: () => context.replication().engine }),
       monitorRetention(broker, context),
       monitorAbandonedTables(broker, context),
+      monitorLocalMigrations(broker.registry, context),
       serveStagedSnapshots(broker, node),
       expireTransfers(broker, context.runtime, context.signal),
       serveSnapshotRequests(broker, {

@@ -8,7 +8,7 @@ import type { WriteLease } from "../core/write_lease_interface.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import type { SchemaMode } from "../schema/cluster_schema.ts";
+import type { SchemaMode, SchemaSetting } from "../schema/cluster_schema.ts";
 import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import type { NodeStatus } from "../state/status.ts";
 import type { ReplicationSettings } from "../replication/settings.ts";
@@ -93,7 +93,7 @@ export interface NodeOptions extends Partial<ReplicationSettings> {
   /** Whether schema changes are replicated. The first node sets it for the cluster. Defaults to "local". */
   readonly schema?: SchemaMode | undefined;
   /** Like `schema`, but an existing cluster with another mode causes no warning. */
-  readonly defaultSchema?: SchemaMode | undefined;
+  readonly defaultSchema?: SchemaSetting | undefined;
   /** Whether an update replicates its changed columns or its whole row. The first node sets it for the cluster. */
   readonly merge?: MergeMode | undefined;
   /** Maximum number of entries in the conflict log. */

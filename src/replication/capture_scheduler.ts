@@ -51,6 +51,8 @@ export interface CaptureSchedulerOptions
   readonly onInstalled: () => void;
   /** Returns true if a job will install the changed schema. */
   readonly installInThread: () => boolean;
+  /** Returns false if the scanned entries may belong to a migration, which the next step then finds. */
+  readonly mayStartBatch: () => boolean;
 }
 
 export class CaptureScheduler {
@@ -240,6 +242,8 @@ export class CaptureScheduler {
       const gateDelayMs = this.gate.getDelayMs(subscribers[0]!, runtime.clock.now());
       if (gateDelayMs > 0) return gateDelayMs;
       const startsBatch = engine.capture.isBetweenBatches(shard) && engine.capture.hasUnread(shard);
+      const isSending = startsBatch && engine.publishers[shard]!.canSend;
+      if (isSending && !this.options.mayStartBatch()) return POSTPONED_POLL_MS;
       if (startsBatch && !this.filesGate.isOpen()) return PUBLISHER_POLL_MS;
       if (engine.publish(shard, isUrgent)) pause = 0;
       if (engine.publishers[shard]!.kind !== "ready") pause = Math.min(pause, PUBLISHER_POLL_MS);

@@ -94,7 +94,7 @@ export class Replication {
   readonly migrations: Migrations;
   /** Runs a write transaction between the application's transactions. Throws BusyError if there is no gap. */
   readonly inCommitWindow: CommitWindows["run"];
-  private readonly captureScheduler: CaptureScheduler;
+  readonly captureScheduler: CaptureScheduler;
   private readonly applyScheduler: ApplyScheduler;
   private readonly gaps: WorkGaps;
   private readonly autoincrement: AutoincrementSync;
@@ -228,6 +228,7 @@ export class Replication {
       wake: () => this.alarm.ring(),
       isUrgent: () => this.lease.isPublishUrgent,
       installInThread: () => this.migrations.installInThread((notes) => engine.reportNotes(notes)),
+      mayStartBatch: () => this.migrations.history.confirmUnchanged(),
       onInstalled: () => {
         this.parkedRetry.requestRetry();
         this.autoincrement.requestCheck();

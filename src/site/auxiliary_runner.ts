@@ -16,7 +16,7 @@ import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
 import type { ServedNode } from "../http/served_site.ts";
 import { type NodeHost, type NodeOptions, type RunningNode, startNode } from "../node/node.ts";
 import type { AuxiliaryHooks } from "./site_lease.ts";
-import { SCHEMA_MODE_KEY } from "../schema/cluster_schema.ts";
+import { SCHEMA_SETTING_KEY } from "../schema/cluster_schema.ts";
 import { type DatabaseKind, saveMain, type SiteLayout } from "../state/site_file.ts";
 import { isFromOtherCluster, setDatabaseAside } from "./previous_cluster.ts";
 import {
@@ -207,7 +207,7 @@ export class AuxiliaryRunner {
     const { registry } = broker;
     const [known, defaultSchema, defaultIds] = await Promise.all([
       DATABASES_KEY.get(registry),
-      SCHEMA_MODE_KEY.get(registry),
+      SCHEMA_SETTING_KEY.get(registry),
       readIdMode(registry),
     ]);
     if (isOld || known.includes(name)) return await startKnownAuxiliary(build(), host);

@@ -15,6 +15,9 @@ import { countTablesStillPending, type PendingMarks, readPendingMarks } from "..
 import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readPartiallyAppliedShards, readPositions } from "../sqlite/metadata/cursors.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
+import { isReadOnlyReplica } from "../sqlite/changelog/read_only_triggers.ts";
+import { hasMigrationTool } from "../sqlite/ddl/migration_tables.ts";
+import { SCHEMA_SETTING_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
 import { readParkedTables } from "../sqlite/metadata/parked_changes.ts";
 
 import { findUncapturedRows, type UncapturedRows } from "../sqlite/mirror/install_mirrors.ts";
@@ -113,7 +116,9 @@ export async function waitUntilPublished(dbPath: string, options: WaitOptions): 
 
 /** Describes the local changes that the change logs lack, and the other nodes' changes that the tables lack. */
 function describeIncomplete(db: Database): string | undefined {
-  if (readPendingMigration(db) !== undefined) return "a migration is not published yet";
+  const isFirst = readMetadata(db, SCHEMA_SETTING_METADATA_KEY) === "auto" && hasMigrationTool(db) &&
+    !isReadOnlyReplica(db);
+  if (isFirst || readPendingMigration(db) !== undefined) return "a migration is not published yet";
   const [parked] = readParkedTables(db);
   if (parked !== undefined) return `changes to table ${parked.table} are parked: ${parked.reason}`;
   const [table] = listUnrepairedTables(db);

@@ -88,7 +88,11 @@ export class MigratingNode {
 }
 
 /** @param options for each of the three nodes, which may also get another `dbPath` */
-export async function startMigratingCluster(schema: string, options: readonly Partial<NodeOptions>[] = []) {
+export async function startMigratingCluster(
+  schema: string,
+  options: readonly Partial<NodeOptions>[] = [],
+  { usesLease = true, journal = "WAL" } = {},
+) {
   await using stack = new AsyncDisposableStack();
   const folder = stack.use(await tempFolder());
   const server = stack.use(await startNatsServer());
@@ -99,7 +103,7 @@ export async function startMigratingCluster(schema: string, options: readonly Pa
     const path = options[i]?.dbPath ?? folder.file(`${i}.db`);
     const node = new MigratingNode(path, stack.use(await SlowLink.to(server.port)), options[i] ?? {});
     stack.defer(() => node.app.close());
-    node.app.exec(`PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF; ${schema}`);
+    node.app.exec(`PRAGMA journal_mode = ${journal}; PRAGMA synchronous = OFF; ${schema}`);
     await node.start();
     stack.defer(() => node.stop());
     nodes.push(node);
@@ -109,10 +113,12 @@ export async function startMigratingCluster(schema: string, options: readonly Pa
     waitUntil(description, () => Promise.resolve(check()), { timeoutMs: 60_000 })
       .catch((error) => assert.fail(`${error.message}\n${describe()}`));
   await waitUntilListed(server, nodes.length);
-  await nodes[0]!.lock("");
-  const isReady = `SELECT 1 FROM __marmot__node n, sqlite_schema s WHERE n.name = 'schema_agreed' 
-    AND (s.name = '__marmot__undo' OR s.sql GLOB '*read-only*')`;
-  await until("all nodes use the lease and the schema", () => nodes.every((node) => node.column(isReady).length > 0));
+  if (usesLease) await nodes[0]!.lock("");
+  const isReady = usesLease
+    ? `SELECT 1 FROM __marmot__node n, sqlite_schema s WHERE n.name = 'schema_agreed'
+      AND (s.name = '__marmot__undo' OR s.sql GLOB '*read-only*')`
+    : "SELECT 1 FROM __marmot__node WHERE name = 'schema_agreed' OR (name = 'schema setting' AND value = 'auto')";
+  await until("all nodes use the cluster's settings", () => nodes.every((node) => node.column(isReady).length > 0));
   return Object.assign(stack.move(), {
     server,
     plain,
@@ -136,7 +142,7 @@ export async function startMigratingCluster(schema: string, options: readonly Pa
           "the node equals the plain database",
           () => isSettled() && isDeepStrictEqual(describeDatabase(app), expected),
         );
-        await node.withWriteLease(() => assert.deepEqual(describeDatabase(app), expected));
+        if (usesLease) await node.withWriteLease(() => assert.deepEqual(describeDatabase(app), expected));
       }
     },
   });

@@ -4,8 +4,9 @@ import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { textKey } from "../../core/registry_client.ts";
 import { findDatabase, withDatabase } from "../../state/data_directory.ts";
-import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
-import { readAppliedSchema, type SchemaMode } from "../../schema/cluster_schema.ts";
+import { type ListedNode, listNodes, readNodeReports } from "../../cluster/node_directory.ts";
+import { IMAGES_FEATURE, listNodesWithout } from "../../cluster/node_report.ts";
+import { readAppliedSchema, type SchemaMode, type SchemaSetting } from "../../schema/cluster_schema.ts";
 import { type ClusterSchema, confirmDrop, decideSchema, readClusterSchema, setSchemaMode } from "../../schema/admin.ts";
 import { BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
 import { readOrigins } from "../../sqlite/metadata/cursors.ts";
@@ -36,7 +37,7 @@ export async function schema(
   return await withBroker(context, async (broker) => {
     const { registry } = broker;
     if (mode === "replicated") await requireReplicationSupport(context, broker);
-    if (mode !== undefined) await setSchemaMode(registry, mode);
+    if (mode !== undefined) await setSchemaMode(registry, await chooseSetting(context, broker, mode));
     if (drop !== undefined || decide) await requireReplicated(broker);
     if (drop !== undefined) {
       await confirmDrop(registry, drop, withDatabase(context.dbPath, { readOnly: true }, readAppliedSchema));
@@ -55,6 +56,17 @@ export async function schema(
     const nodes = await listNodes(broker, context.runtime, context.signal);
     return { text: formatTable(state, nodes), json: buildReport(state, nodes) };
   });
+}
+
+/** Version 0.8 would take the setting "images" for local schemas. */
+async function chooseSetting({ runtime }: CommandContext, broker: Broker, mode: SchemaMode): Promise<SchemaSetting> {
+  if (mode === "local" || broker.streams.length > 1) return mode;
+  const nodes = listNodesWithout(IMAGES_FEATURE, await readNodeReports(broker.registry)).join(", ");
+  if (nodes === "") return "images";
+  runtime.log.warn("to send migrations together with their rows, upgrade these nodes and repeat the command", {
+    nodes,
+  });
+  return mode;
 }
 
 async function requireReplicated({ registry }: Broker): Promise<void> {

@@ -75,7 +75,7 @@ export async function run(
   const options = {
     given,
     reconfigure,
-    overrides: { ...command === "serve" && { defaultSchema: "replicated" as const }, usesLease: hasProxy || exclusive },
+    overrides: { ...command === "serve" && { defaultSchema: "images" as const }, usesLease: hasProxy || exclusive },
     dbPath,
     auxiliaries,
     isSite,

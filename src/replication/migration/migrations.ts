@@ -6,11 +6,10 @@ import type { Database } from "../../core/database_interface.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { hasUnmergedObjects, readLocalSchema } from "../../schema/admin.ts";
 import { readAppliedSchema } from "../../schema/cluster_schema.ts";
-import { findRetainedTables, omitTables } from "../../schema/reconcile.ts";
+import { findRetainedTables, hasSameHistory, omitTables } from "../../schema/reconcile.ts";
 import type { SchemaReplicator } from "../../schema/replicator.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
-import { haveSameMigrations } from "../../sqlite/ddl/migration_tables.ts";
 import type { SchemaState } from "../../sqlite/ddl/three_way_merge.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { listChangedTables } from "../../sqlite/image/schema_step.ts";
@@ -24,7 +23,7 @@ import {
 import type { NodeStatus } from "../../state/status.ts";
 import { commitsMigration } from "../../wire/image_codec.ts";
 import { findMigratingNode } from "../../wire/lease_records.ts";
-import type { LeaseCapture, LeaseEngine, LeaseLink, LeaseMigrations, MigrationTurn } from "../lease/context.ts";
+import type { LeaseCapture, LeaseLink, LeaseMigrations, MigrationTurn } from "../lease/context.ts";
 import type { NodeWriteLease } from "../lease/write_lease.ts";
 import {
   type Activity,
@@ -34,6 +33,7 @@ import {
   type StreamPhase,
 } from "../lease/migration_state.ts";
 import type { CommitWindowRunner } from "../repair/context.ts";
+import { HistoryCheck, type HistoryCheckOptions } from "./history_check.ts";
 import { needsThread } from "./job_thread.ts";
 import { MigrationJobs, type MigrationJobsOptions } from "./jobs.ts";
 import { abandonImage, findUncopyable } from "./origin_jobs.ts";
@@ -54,7 +54,7 @@ const MAX_WRITING_MS = 600_000;
 export interface MigrationsOptions extends Omit<MigrationJobsOptions, "runtime">, Pick<ReceiverOptions, "resync"> {
   readonly db: Database;
   readonly runtime: Runtime;
-  readonly engine: LeaseEngine & { readonly tracksMigrations: boolean };
+  readonly engine: HistoryCheckOptions["engine"] & { readonly tracksMigrations: boolean };
   readonly schema: SchemaReplicator;
   readonly link: LeaseLink;
   readonly capture: LeaseCapture & {
@@ -72,6 +72,7 @@ export interface MigrationsOptions extends Omit<MigrationJobsOptions, "runtime">
 export class Migrations implements LeaseMigrations {
   readonly jobs: MigrationJobs;
   readonly receiver: MigrationReceiver;
+  readonly history: HistoryCheck;
   private readonly sender: MigrationSender;
   private pending: PendingMigration | undefined;
   /** The number of scans and the schema version at which `pending` was read. */
@@ -90,8 +91,10 @@ export class Migrations implements LeaseMigrations {
   constructor(private readonly options: MigrationsOptions) {
     const reload = () => {
       options.reload();
+      this.history.reset();
       this.load();
     };
+    this.history = new HistoryCheck(options, (change) => this.write(change));
     const jobs = this.jobs = new MigrationJobs({ ...options, reload });
     const receiver = this.receiver = new MigrationReceiver({ ...options, jobs });
     this.sender = new MigrationSender({ ...options, jobs, receiver });
@@ -134,7 +137,9 @@ export class Migrations implements LeaseMigrations {
 
   /** True if the schema replicator may propose this node's changes. */
   get usesRegistry(): boolean {
-    return !this.options.engine.tracksMigrations || (this.isDeclined && this.isLoaded && this.pending === undefined);
+    const { engine, schema } = this.options;
+    return !engine.tracksMigrations ||
+      ((this.isDeclined || !schema.isApplied) && this.isLoaded && this.pending === undefined);
   }
 
   get needsLease(): boolean {
@@ -193,8 +198,11 @@ export class Migrations implements LeaseMigrations {
    */
   step(now: number): number {
     const { engine, capture, settings } = this.options;
-    if (engine.tracksMigrations && !this.isLoaded) this.load();
-    if (engine.tracksMigrations && !capture.isHoldingForMigration) {
+    if (!capture.isHoldingForMigration) this.history.step();
+    // A migration can still be pending when the operator switches to local schemas.
+    const isTracking = engine.tracksMigrations || this.pending !== undefined;
+    if ((isTracking || this.readAt === "") && !this.isLoaded) this.load();
+    if (isTracking && !capture.isHoldingForMigration) {
       if (this.pending === undefined) this.detectChanges();
       if (this.pending !== undefined) this.chooseRoute(this.pending, now);
     }
@@ -247,7 +255,7 @@ export class Migrations implements LeaseMigrations {
     const { db, engine: { capture }, schema, lease } = this.options;
     if (!schema.hasLocalChanges) this.isDeclined = false;
     const isBulk = capture.hasBulkChanges && schema.isReplicated && lease.mayHaveUnconfirmed;
-    if (isBulk || (schema.hasLocalChanges && !this.isDeclined)) {
+    if (isBulk || (schema.hasLocalChanges && schema.isApplied && !this.isDeclined)) {
       this.write(() => updatePendingMigration(db, () => ({})));
     }
     capture.hasBulkChanges = false;
@@ -295,8 +303,7 @@ export class Migrations implements LeaseMigrations {
       return { names, objects: objects.map((one) => ({ ...one, sql: one.sql.replace(/\sAUTOINCREMENT\b/i, "") })) };
     };
     const step = { before: strip(base), after: strip(omitTables(local, findRetainedTables(local, base))) };
-    return listChangedTables(step).size > 0 || local.userVersion !== (base.userVersion ?? 0) ||
-      !haveSameMigrations(local.ledgers, base.ledgers);
+    return listChangedTables(step).size > 0 || !hasSameHistory(local, base);
   }
 
   advance(now: number, { ticket, isWorkRunning, isAwaited }: MigrationTurn): void {

@@ -1,9 +1,9 @@
 /** Reads the progress of an application's migration, relative to the schema that was installed last. */
 import type { Database } from "../../core/database_interface.ts";
 import { hasStagingName, LEGACY_NAME_REASON } from "../../core/table_filter.ts";
-import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
+import { schemaVersion } from "../catalog/introspect.ts";
 import { parseTriggerName } from "../changelog/triggers.ts";
-import { readMigrationHistories } from "../ddl/migration_tables.ts";
+import { listStoredTables, readMigrationHistories } from "../ddl/migration_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 import { hasRenamedColumn, type InstalledState, needsReinstall } from "./installed_state.ts";
 
@@ -26,9 +26,7 @@ export interface MigrationState {
 
 /** Must be called inside a transaction, so that all fields describe the same snapshot. */
 export function readMigrationState(db: Database, installed: InstalledState): MigrationState {
-  // Virtual tables have no root page. Reading one may need a module that only the application has.
-  const tables = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table' AND rootpage > 0").all()
-    .map(([name]) => fold(String(name))).filter((name) => !name.startsWith(PREFIX) && !name.startsWith("sqlite_"));
+  const tables = listStoredTables(db);
   const copies = findCopies(db, installed, new Set(tables));
   // A write to an application's table is no migration step, even if version 0.7 takes the table for history.
   const waiting = installed.excluded.filter(({ reason }) => reason === LEGACY_NAME_REASON).map(({ name }) =>

@@ -1,0 +1,102 @@
+/** Starts a pending migration when the application records one, before the rows that it has written are published. */
+import type { Database } from "../../core/database_interface.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { readLocalSchema } from "../../schema/admin.ts";
+import {
+  logAutomaticSchema,
+  readAppliedSchema,
+  readSchemaSetting,
+  type SchemaSetting,
+  writeSchemaSetting,
+} from "../../schema/cluster_schema.ts";
+import { hasSameHistory } from "../../schema/reconcile.ts";
+import type { SchemaReplicator } from "../../schema/replicator.ts";
+import { HistoryWatch } from "../../sqlite/ddl/history_watch.ts";
+import { hasMigrationTool } from "../../sqlite/ddl/migration_tables.ts";
+import { transaction } from "../../sqlite/driver/connection.ts";
+import { readPendingMigration, updatePendingMigration } from "../../sqlite/metadata/pending_migration.ts";
+import type { LeaseEngine } from "../lease/context.ts";
+
+export interface HistoryCheckOptions {
+  readonly db: Database;
+  readonly runtime: Pick<Runtime, "log">;
+  readonly engine: LeaseEngine & { readonly isReadOnly: boolean; checkTracking(): void };
+  readonly schema: SchemaReplicator;
+  readonly capture: { readonly scans: number };
+}
+
+export class HistoryCheck {
+  private readonly watch: HistoryWatch;
+  /** The database's copy, which also counts while the broker is unreachable. */
+  private setting: SchemaSetting | undefined;
+  private checkedMark: string | undefined;
+  private checkedScans = -1;
+
+  /** @param write runs a write transaction that may start a pending migration */
+  constructor(private readonly options: HistoryCheckOptions, private readonly write: (change: () => void) => void) {
+    this.watch = new HistoryWatch(options.db);
+  }
+
+  /** Returns a value that changes with each installed or recorded migration. */
+  readMark(): string | undefined {
+    return this.watch.read(this.options.engine.installed);
+  }
+
+  /** Returns false if the scanned entries may belong to a migration that `step` has not seen. */
+  confirmUnchanged(): boolean {
+    if (!this.isActive || (this.checkedMark !== undefined && this.readMark() === this.checkedMark)) return true;
+    this.checkedScans = -1;
+    return false;
+  }
+
+  /** Call it after an image, which may lack the newest migrations. */
+  reset(): void {
+    [this.checkedMark, this.checkedScans] = [undefined, -1];
+  }
+
+  /** Throws if the database is locked. */
+  step(): void {
+    const { db, capture: { scans }, schema, runtime: { log } } = this.options;
+    const expected = schema.setting ?? this.setting;
+    if (this.setting === undefined || (expected !== this.setting && !(expected === "auto" && schema.usesImages))) {
+      this.loadSetting();
+    }
+    if (!this.isActive || scans === this.checkedScans) return;
+    const mark = this.readMark();
+    if (mark === undefined) return;
+    if (mark !== this.checkedMark) {
+      const endsAuto = this.setting === "auto" && hasMigrationTool(db);
+      const hasMigrated = (endsAuto || schema.usesImages) && this.hasUntrackedMigration(endsAuto);
+      if (endsAuto || hasMigrated) {
+        this.write(() => {
+          if (endsAuto) writeSchemaSetting(db, "images");
+          if (hasMigrated) updatePendingMigration(db, () => ({}));
+        });
+        if (endsAuto) logAutomaticSchema(log);
+        this.loadSetting();
+      }
+      schema.requestCheck();
+    }
+    [this.checkedMark, this.checkedScans] = [mark, scans];
+  }
+
+  private get isActive(): boolean {
+    return (this.setting === "auto" || this.setting === "images") && !this.options.engine.isReadOnly;
+  }
+
+  private loadSetting(): void {
+    const { db, engine, schema } = this.options;
+    const setting = readSchemaSetting(db);
+    if (setting === "images" || schema.usesImages) engine.checkTracking();
+    [this.setting, schema.usesImages] = [setting, setting === "images"];
+  }
+
+  /** The history with which a cluster was created is no migration. The nodes agree on it through the registry. */
+  private hasUntrackedMigration(endsAuto: boolean): boolean {
+    const { db } = this.options;
+    return readPendingMigration(db) === undefined && transaction(db, "DEFERRED", () => {
+      const applied = readAppliedSchema(db);
+      return applied.version === 0 ? endsAuto : !hasSameHistory(readLocalSchema(db), applied);
+    });
+  }
+}

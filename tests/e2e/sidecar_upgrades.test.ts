@@ -1,0 +1,137 @@
+/** Upgrades an application beside sidecars with default options. The oracle is the same application on one file. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { listConflicts } from "../../src/node/admin/conflicts.ts";
+import { purgeStream } from "../harness/nats.ts";
+import { HISTORY, migrateOnce, startSidecars } from "../harness/upgrading_cluster.ts";
+
+const TABLES = `CREATE TABLE account(id INTEGER PRIMARY KEY, name TEXT NOT NULL);
+  CREATE TABLE price(id INTEGER PRIMARY KEY, account INT REFERENCES account, amount INT, note TEXT);
+  INSERT INTO account VALUES (1, 'ann');
+  WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 9) INSERT INTO price SELECT i, 1, i, 'note' || i FROM n`;
+const SHOP = `${HISTORY}; ${TABLES}`;
+const RESULTS = [
+  "SELECT name FROM account",
+  "SELECT name, amount, note FROM price JOIN account ON account = account.id",
+];
+const TO_CENTS = "UPDATE price SET amount = 100 * amount";
+const REBUILD = `CREATE TABLE new__account(id INTEGER PRIMARY KEY, name TEXT NOT NULL, plan TEXT NOT NULL);
+  INSERT INTO new__account SELECT *, 'free' FROM account; DROP TABLE account; ALTER TABLE new__account RENAME TO account`;
+const signUp = (values: string) =>
+  `INSERT INTO account VALUES (NULL, ${values}); INSERT INTO price VALUES (NULL, last_insert_rowid(), 0, 'welcome')`;
+
+for (const source of ["the image", "a snapshot"]) {
+  test(`a node that repeats a data migration keeps its other writes when it receives ${source}`, async () => {
+    await using cluster = await startSidecars(SHOP, "DELETE");
+    const { nodes: [a, b], plain } = cluster;
+    await b.stop();
+    for (const db of [plain, a.app]) db.exec("UPDATE price SET amount = 50 WHERE id = 5");
+    for (const db of [plain, b.app]) {
+      db.exec(`UPDATE price SET amount = 70 WHERE id = 1; UPDATE price SET note = 'early' WHERE id = 2;
+        DELETE FROM price WHERE id = 3; ${signUp("'bob'")}`);
+    }
+    await cluster.settle();
+    for (const db of [plain, a.app, b.app]) migrateOnce(db, "cents", `${TO_CENTS}; ${signUp("'guest'")}`);
+    await cluster.settle();
+    for (const db of [plain, a.app]) db.exec("UPDATE price SET amount = 1 WHERE id = 6");
+    for (const db of [plain, b.app]) {
+      db.exec(`UPDATE price SET amount = 2 WHERE id = 4; UPDATE account SET name = 'visitor' WHERE name = 'guest'`);
+    }
+    await cluster.settle();
+    if (source === "a snapshot") await purgeStream(cluster.server);
+    await b.start();
+    await cluster.settle();
+    cluster.assertResults(...RESULTS);
+    assert.ok(b.events.includes("migration_repeated"));
+    assert.equal(b.events.includes("resync_started"), source === "a snapshot");
+    for (const node of cluster.nodes) {
+      assert.equal(node.node.status().lease, undefined);
+      assert.deepEqual(node.column("SELECT name FROM sqlite_schema WHERE name GLOB '__marmot__*undo*'"), []);
+    }
+  });
+}
+
+test("inserts around a rebuild are all kept with their children, and a replaced update is logged", async () => {
+  await using cluster = await startSidecars(SHOP);
+  const { nodes: [a, b, c], plain } = cluster;
+  await Promise.all([a.stop(), b.stop()]);
+  for (const db of [plain, a.app]) db.exec(signUp("'old release'"));
+  for (const db of [plain, b.app, c.app]) migrateOnce(db, "plans", REBUILD);
+  for (const db of [plain, b.app]) db.exec(`${signUp("'repeater', 'paid'")}; ${signUp("'second', 'paid'")}`);
+  for (const db of [plain, c.app]) db.exec(signUp("'origin', 'paid'"));
+  b.app.exec("UPDATE account SET name = 'uncaptured' WHERE id = 1");
+  await cluster.until("the image is published", () => c.log.entries.some(({ fields }) => "bytes" in fields));
+  await a.start();
+  await cluster.settle();
+  for (const db of [plain, a.app]) db.exec(signUp("'later', 'paid'"));
+  await cluster.settle();
+  await b.start();
+  await cluster.settle();
+  cluster.assertResults(...RESULTS);
+  assert.deepEqual((await listConflicts(b.path, {})).map(({ table, kind }) => [table, kind]), [[
+    "account",
+    "update/update",
+  ]]);
+});
+
+test("a node that is ahead of the cluster's migration waits with its writes until another node follows", async () => {
+  await using cluster = await startSidecars(SHOP);
+  const { nodes: [a, b], plain } = cluster;
+  await b.stop();
+  for (const db of [plain, a.app, b.app]) migrateOnce(db, "cents", TO_CENTS);
+  for (const db of [plain, b.app]) {
+    migrateOnce(db, "plans", REBUILD);
+    db.exec(signUp("'bob', 'paid'"));
+  }
+  await cluster.settle();
+  await b.start();
+  await cluster.until("the node says why it waits", () => /another node has the same migrations/.test(b.describe()));
+  migrateOnce(a.app, "plans", REBUILD);
+  await cluster.settle();
+  cluster.assertResults(...RESULTS, "SELECT * FROM schema_migrations");
+});
+
+test("columns that two nodes add to one table at the same time both take effect", async () => {
+  await using cluster = await startSidecars(SHOP);
+  const { nodes: [a, b], plain } = cluster;
+  for (const db of [plain, a.app]) db.exec("ALTER TABLE price ADD COLUMN tax; UPDATE price SET tax = id");
+  for (const db of [plain, b.app]) db.exec("ALTER TABLE price ADD COLUMN fee; UPDATE price SET fee = -id");
+  await cluster.settle();
+  cluster.assertResults("SELECT id, tax, fee FROM price");
+});
+
+test("a node that loses the lease while it sends an image keeps its migration and its writes", async () => {
+  await using cluster = await startSidecars(SHOP);
+  const { nodes: [a, b], plain } = cluster;
+  a.link.roundTripMs = 400;
+  for (const db of [plain, a.app]) {
+    migrateOnce(db, "cents", TO_CENTS);
+    db.exec(signUp("'bob'"));
+  }
+  await cluster.until("the migration is announced", () => b.node.status().migration !== undefined);
+  a.setOffline(true);
+  await a.stop();
+  for (const db of [plain, b.app]) db.exec(signUp("'eve'"));
+  await cluster.settle();
+  a.link.roundTripMs = 0;
+  a.setOffline(false);
+  await a.start();
+  await cluster.settle();
+  cluster.assertResults(...RESULTS);
+});
+
+test("schemas are local until the application records a migration, which then replicates too", async () => {
+  await using cluster = await startSidecars(`${TABLES}; CREATE TABLE obsolete(id INT PRIMARY KEY)`);
+  const { nodes: [a, b, c], plain } = cluster;
+  const script = "ALTER TABLE account ADD COLUMN city; UPDATE price SET note = 'version 2' WHERE id = 1";
+  a.app.exec(`BEGIN; ${script}; COMMIT`);
+  await cluster.until("another node warns", () => b.events.includes("migration_rows_received"));
+  for (const db of [plain, b.app, c.app]) db.exec(script);
+  await cluster.settle();
+  assert.ok(!a.events.includes("migration_rows_received"));
+  for (const db of [plain, b.app, c.app]) migrateOnce(db, "cents", `${TO_CENTS}; DROP TABLE obsolete`);
+  await cluster.assertEqual();
+  for (const db of [plain, a.app]) db.exec("ALTER TABLE account RENAME COLUMN city TO town");
+  await cluster.assertEqual();
+  assert.ok(b.log.entries.some(({ message }) => message.startsWith("replicating the schema")));
+});
