@@ -129,9 +129,12 @@ async function redeemInvitation(
     const key = await loadOrCreatePublicKey(keyFile);
     return { key, ...await requestMembership(invitation, key, dbPath, signal) };
   };
-  // A member continues with the gateways that it knows.
+  // A member continues with the gateways that it knows. One that has left may have started before them.
+  const member = readMemberFile(folder);
   const isTransient = (error: unknown) =>
-    error instanceof GatewayUnavailableError && readMemberFile(folder) === undefined;
+    member === undefined
+      ? error instanceof GatewayUnavailableError
+      : member.invitation === "" && error instanceof BrokerUnreachableError;
   const redeem = () => waitForBroker("cannot join yet; retrying", request, runtime, signal, isTransient);
   try {
     return await redeem();

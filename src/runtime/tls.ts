@@ -15,7 +15,11 @@ function canUseNodeTls(): boolean {
 }
 
 export function createTlsAdapter(): TlsAdapter {
-  return canUseNodeTls() ? createNodeTls() : createDenoTls();
+  const node = createNodeTls();
+  if (canUseNodeTls()) return node;
+  const native = createDenoTls();
+  // Deno's own API always verifies the certificate.
+  return { ...native, connect: (options, signal) => (options.isUnverified ? node : native).connect(options, signal) };
 }
 
 /** Returns an expression that creates the adapter in a worker thread that is started from source text. */

@@ -6,7 +6,7 @@ export interface TlsConnectOptions {
   readonly port: number;
   /** The certificates (PEM) of the only CAs to trust. */
   readonly authority: string;
-  /** Accepts any certificate, for a response that authenticates itself. The adapter for Deno 2.6 cannot do that. */
+  /** Accepts any certificate, for a response that authenticates itself. It requires `createTlsAdapter`. */
   readonly isUnverified?: boolean;
   /** The name that the server's certificate must contain. */
   readonly servername: string;

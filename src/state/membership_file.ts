@@ -7,7 +7,7 @@ import { readIfExists } from "../runtime/files.ts";
 export interface MemberFile {
   /** The public key that identifies this node to the gateway. */
   readonly key: string;
-  /** The SHA-256 hash of the invitation's secret. */
+  /** The SHA-256 hash of the invitation's secret. It is empty once the node has left its cluster. */
   readonly invitation: string;
   /** The gateway addresses, as HOST:PORT. */
   readonly addresses: readonly string[];

@@ -87,3 +87,11 @@ test("the default server disconnects a client that never starts the handshake", 
   await once(socket, "close");
   assert.equal(socket.bytesRead, 0);
 });
+
+test("the default client accepts an unknown certificate only on request", async () => {
+  const [adapter, port] = [createTlsAdapter(), await freePort()];
+  using _ = await startEchoServer(adapter, port);
+  const options = { ...CLIENT, port, authority: otherAuthority, protocols: ["two"] };
+  assert.equal(String(await read(await adapter.connect({ ...options, isUnverified: true }), 3)), "two");
+  await assert.rejects(adapter.connect(options), /certificate/i);
+});
