@@ -137,15 +137,18 @@ export class ApplicationMonitor {
 
   /** Runs `action`, and repeats it if its `connect` fails while the application starts or restarts. */
   async whenAccepting<T>(action: () => Promise<T>): Promise<T> {
-    const deadline = this.current === "starting" ? this.clock.now() + START_MS : -Infinity;
+    const limit = this.clock.now() + START_MS;
+    const deadline = this.current === "starting" ? limit : -Infinity;
+    // A further start, as at the end of a maintenance, does not extend the wait.
+    const mayWait = () => this.clock.now() < limit && this.mayWait(deadline);
     for (;;) {
-      while ((this.refusal !== undefined || this.process !== "serving") && this.mayWait(deadline)) {
+      while ((this.refusal !== undefined || this.process !== "serving") && mayWait()) {
         await (this.reconnecting ??= this.reconnect().finally(() => this.reconnecting = undefined));
       }
       try {
         return await action();
       } catch (error) {
-        if (!(error instanceof RefusedError) || !this.mayWait(deadline)) throw error;
+        if (!(error instanceof RefusedError) || !mayWait()) throw error;
       }
     }
   }

@@ -23,6 +23,7 @@ const MIN_TIMEOUT_MS = 35_000;
 const HANDOVER_MS = 5_000;
 /** The same for a read that `--proxy-write auto` has routed, which then goes on without them. */
 export const OPTIONAL_WAIT_MS = 4_000;
+const MAX_LEARNED_HOLD_MS = 5_000;
 /** Covers the planned outages: a broker's restart in a takeover, and the brokers' forming a cluster. */
 const MAX_OUTAGE_MS = 30_000;
 /** A confirmation also gets the time to replicate the request's body at this rate. */
@@ -61,6 +62,7 @@ export async function runWrite(
 ): Promise<void> {
   context.runningWrites++;
   try {
+    if (hold !== undefined && exchange.learnedRoute !== undefined) hold = limitHold(context, hold);
     if (hold !== undefined) return await new LeasedWrite(context, exchange, hold).run(fail);
     await context.upstream.relay(exchange, await context.upstream.fetch(exchange), "");
     exchange.outcome = "unleased";
@@ -68,6 +70,27 @@ export async function runWrite(
     context.runningWrites--;
     context.finishedWrites++;
   }
+}
+
+/**
+ * A learned route can include slow pages that never write, and the commits of concurrent requests hide which those are.
+ * Its request therefore releases the lease before that could be revoked, and continues like a read.
+ */
+function limitHold({ node, settings }: ProxyContext, hold: RemoteHold): RemoteHold {
+  let released: Promise<Progress> | undefined;
+  const timer = setTimeout(() => {
+    released = hold.release(AbortSignal.timeout(MIN_TIMEOUT_MS));
+    released.catch(() => {/* The request's confirmation reports it. */});
+  }, Math.min(MAX_LEARNED_HOLD_MS, settings.maxHoldMs / 2));
+  const confirmRest = (signal: AbortSignal) => released?.then(() => node.call("confirmUnleased", null, signal));
+  return {
+    ...hold,
+    confirm: (signal) => confirmRest(signal) ?? hold.confirm(signal),
+    release(signal) {
+      clearTimeout(timer);
+      return confirmRest(signal) ?? hold.release(signal);
+    },
+  };
 }
 
 function getTimeoutMs({ settings }: ProxyContext): number {

@@ -68,6 +68,16 @@ test("a learned route is served without the lease during an outage, and gets it 
   await waitUntil("the page has the lease", () => site.view("/page", true));
 });
 
+test("a slow page of a learned route releases the lease, and is still served", async () => {
+  await using site = await startAutoSite({ maxHoldMs: 200 });
+  await site.adopt("GET /**");
+  const { client, server } = await site.forward("GET /report HTTP/1.1\r\nHost: a\r\n\r\n");
+  await waitUntil("the lease is free", () => Promise.resolve(site.lease.holdCount === 0));
+  await server.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+  assert.match(await client.receiveHead(), /^HTTP\/1.1 200 /);
+  await waitUntil("it counts for the route", () => Promise.resolve(site.node.report!.autoRoutes![0]!.requests === 1));
+});
+
 test("a learned route is served if its changes cannot be confirmed", async () => {
   await using site = await startAutoSite();
   await site.adopt("GET /page");
