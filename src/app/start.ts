@@ -28,7 +28,7 @@ import { type Auxiliary, hasFile } from "../site/auxiliary.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { readInheritedFlags } from "../state/membership_file.ts";
 import { retireLoneBroker } from "./cleaned_node.ts";
-import { discardWorkingCopy } from "../site/working_copy.ts";
+import { recoverFromMaintenance } from "../site/saved_database.ts";
 import { recordStartupWait } from "../state/startup.ts";
 import { describeUnmatchedPatterns } from "../doctor/pattern_check.ts";
 import { Departure } from "../site/departure.ts";
@@ -81,7 +81,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
   if (given.config.files.length > 0) auxiliaries.push(prepareDirectories(request));
   const dbPath = requireDatabase(given);
   for (const database of [{ dbPath }, ...request.auxiliaries ?? []]) {
-    await discardWorkingCopy(database.dbPath, runtime.log);
+    await recoverFromMaintenance(database.dbPath, runtime);
   }
   const isMainNew = !hasFile(dbPath);
   const checksName = request.isSite === true && isNewNode(dbPath);

@@ -40,10 +40,12 @@ export function isLasting({ use }: Claim): boolean {
   return LASTING_USES.includes(use);
 }
 
-/** The steps of a maintenance. If the connection ends before the last one, the node abandons it. */
+/** The steps of a maintenance. If the connection closes before "end", the node abandons it. */
 export type MaintenanceStep =
-  | { readonly step: "pause" | "reinstate" | "end" }
-  | { readonly step: "install"; readonly databases: readonly string[] };
+  | { readonly step: "pause" | "check links" | "end" | "check release" }
+  | { readonly step: "save"; readonly databases: readonly string[] }
+  /** `outcomes` is keyed by path. The other databases' results are discarded. */
+  | { readonly step: "reinstate"; readonly outcomes: Readonly<Record<string, "imported" | "compacted">> };
 
 /** The node's state when it replied. */
 export interface Progress {
@@ -70,7 +72,7 @@ export interface Calls {
   progress(argument: null): Progress;
   confirmUnleased(argument: null): Progress;
   hasNewFiles(argument: NewFilesQuestion): boolean;
-  health(argument: null): { readonly problem?: string | undefined };
+  health(argument: null): { readonly problem?: string | undefined; readonly isPauseOverdue?: boolean | undefined };
   offer(argument: null): Offer | null;
   /** Later calls only change `isAccepting`. Returns the size limit of a packet, if the node knows it. */
   openMailbox(argument: { readonly address: string; readonly isAccepting: boolean } & Abilities): number | null;

@@ -49,6 +49,7 @@ export interface ChannelServices {
   acquireNamedLock(name: string, signal: AbortSignal): Promise<Hold>;
   /** Returns the reason why a load balancer should avoid this node, if there is one. */
   findHealthProblem(): string | undefined;
+  isPauseOverdue?(): boolean;
   hasNewFiles?(question: NewFilesQuestion): Promise<boolean> | undefined;
   onProxyReport(report: ProxyReport): void;
   changeRoutes?(changes: RouteChanges): Promise<void>;
@@ -277,7 +278,7 @@ class Client {
       case "holdWrites":
         return await this.holds.gate.close(this);
       case "health":
-        return { problem: this.services.findHealthProblem() };
+        return { problem: this.services.findHealthProblem(), isPauseOverdue: this.services.isPauseOverdue?.() };
       case "offer":
         return lease.forwarding.offer ?? null;
       case "openMailbox":

@@ -68,5 +68,11 @@ export interface Database {
    * for `waitMs`, blocking the thread and new readers. Returns false in WAL mode. Absent on simulated connections.
    */
   beginExclusive?(waitMs: number): boolean;
+  /**
+   * Closes the file until the returned function opens it again. Meanwhile, every call fails as on a locked database.
+   * Statements and settings last, but TEMP objects do not. Absent on simulated connections.
+   */
+  suspend?(): () => void;
+  readonly isSuspended?: boolean;
   close(): void;
 }

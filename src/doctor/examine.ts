@@ -7,7 +7,7 @@ import type { ProblemCode } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
-import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
+import { BUSY_TIMEOUT_MS, locateReplicated, openFile, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { journalMode } from "../sqlite/driver/pragmas.ts";
 import { type Inclusion, readInclusions } from "../sqlite/metadata/included_tables.ts";
 import { SCHEMA_MODE_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
@@ -188,7 +188,7 @@ function listProblems({ problems = [] }: StatusReport, wanted: ProblemCode): Fin
 
 function observeDatabase(report: StatusReport, settings: DoctorSettings, busyTimeoutMs: number): SchemaResult {
   try {
-    using db = openDatabase(report.db, { busyTimeoutMs });
+    using db = openFile(locateReplicated(report.db), { busyTimeoutMs });
     const isWal = journalMode(db) === "wal" || (settings.wal === true && !report.running);
     const observations = { ...checkSchema(db, settings, report.excluded), rollback_journal: isWal ? [] : [{}] };
     return {

@@ -389,6 +389,7 @@ export class RunningNode implements Node {
   }
 
   status = (): NodeStatus => this.replication.status();
+  suspend: Replication["suspend"] = () => this.replication.suspend();
   cursors = (): readonly number[] => this.replication.engine.cursors;
 
   nodes: Node["nodes"] = (options) => this.backgroundTasks.nodes(options);

@@ -89,7 +89,7 @@ export class AutoRoutes {
     this.observed.forget(({ key, familyKey }) => this.routes.has(key) || this.routes.has(familyKey));
   }
 
-  findByKey(key: string): LearnedRoute | undefined {
+  private findByKey(key: string): LearnedRoute | undefined {
     return this.routes.get(key) ?? this.routes.get(toFamilyKey(key));
   }
 }

@@ -2,7 +2,7 @@
  * Requests the application's front page as a new visitor would. No path or credential of a real visitor is ever used,
  * because even a GET can send mail or redeem a token.
  */
-import { closeProbe, HEALTH_PATH } from "./application.ts";
+import { closeProbe } from "./application.ts";
 import type { ProxyContext } from "./context.ts";
 import { getField, readResponseHead, type ResponseHead, toBytes } from "./http.ts";
 import { isStatic } from "./read_commits.ts";
@@ -21,12 +21,10 @@ export interface PageResult {
 export async function fetchFrontPage(
   context: ProxyContext,
   origin: string | undefined,
-  isWriting: (target: string) => boolean,
 ): Promise<PageResult> {
   let url = URL.parse("/", origin) ?? new URL("http://localhost");
   for (let redirects = 0;; redirects++) {
-    const target = url.pathname + url.search;
-    const head = await fetchHead(context, url, isWriting(target) ? HEALTH_PATH : target);
+    const head = await fetchHead(context, url, url.pathname + url.search);
     if (head === undefined) return { status: 502, isRendered: false };
     const location = getField(head, "location");
     const next = location === undefined ? null : URL.parse(location, url.href);

@@ -102,7 +102,7 @@ export class ProxyServer {
     this.context = new ProxyContext(settings, new ChannelClient(settings.folder, clock), clock, log);
     this.context.application.onChange = (previous) => this.reportApplication(previous);
     this.reads = new Reads(this.context);
-    const fetchPage = (origin?: string) => fetchFrontPage(this.context, origin, (target) => this.isWriting(target));
+    const fetchPage = (origin?: string) => fetchFrontPage(this.context, origin);
     this.pages = new PageHealth(this.context, fetchPage, (origin) => this.endpoint?.askPeers(origin));
     this.context.upstream.onResponse = (exchange, head) => this.pages.recordResponse(exchange, head);
     this.context.application.beforeServing = () => this.pages.checkNewProcess();
@@ -435,12 +435,6 @@ export class ProxyServer {
     return sender === undefined ? serveLocally(false) : sender.serve(exchange, serveLocally);
   }
 
-  /** True if a GET request is declared to write, or has been seen to. */
-  private isWriting(target: string): boolean {
-    const { key, needsLease } = this.reads.routes.find({ method: "GET", target });
-    return needsLease || this.rules.isWrite("GET", target) || this.autoRoutes?.findByKey(key) !== undefined;
-  }
-
   /** Tells the node whether this proxy can run other nodes' requests. */
   private updateOffer(): void {
     if (this.server !== undefined) {
@@ -472,7 +466,13 @@ export class ProxyServer {
     const { context, clock } = this;
     if (this.isStandby) return APPLICATION_PROBLEMS.standby;
     if (this.isLeaving) return "the application is about to stop";
-    if (this.isInMaintenance) return undefined;
+    if (this.isInMaintenance) {
+      const ask = (signal: AbortSignal) => untilAborted(context.node.call("health", null), signal);
+      // A node that is too busy to answer is asked again at the next check.
+      const [node] = await Promise.allSettled([context.limit(HEALTH_TIMEOUT_MS / 2, ask)]);
+      const isOverdue = node.status === "fulfilled" && node.value.isPauseOverdue;
+      return isOverdue ? "this node cannot end its pause for maintenance; see its log" : undefined;
+    }
     if (this.reads.stamps.read().resync === undefined) return RESYNC_PROBLEM;
     const { application } = context;
     const [listening, , node] = await context.limit(HEALTH_TIMEOUT_MS, (signal) =>

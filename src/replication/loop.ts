@@ -383,6 +383,19 @@ export class Replication {
     while (this.migrations.state.local !== "none") await this.options.runtime.clock.sleep(MIGRATION_POLL_MS, stop);
   }
 
+  /**
+   * Leaves the file to a maintenance command, while the lease continues. Before the returned function is called, the
+   * file must have its internal tables again.
+   */
+  suspend(): () => void {
+    const resume = this.options.db.suspend!();
+    return () => {
+      resume();
+      // The installation creates the connection's TEMP objects again.
+      this.captureScheduler.reinstallWith({});
+    };
+  }
+
   status(): NodeStatus {
     return this.reporter.status();
   }
@@ -438,7 +451,7 @@ export class Replication {
         throw new ReplacedError(TABLES_DROPPED_REASON);
       }
       const pollDelayMs = this.poll(now);
-      if (!this.migrations.allows("write") || this.lease.fence.isFenced) {
+      if (!this.migrations.allows("write") || this.lease.fence.isFenced || this.options.db.isSuspended) {
         this.stepErrors.recordSuccess();
         this.reporter.write(now);
         return Math.min(pollDelayMs, this.commits.isServingRequests(now) ? SERVING_INTERVAL_MS : Infinity);
@@ -466,6 +479,7 @@ export class Replication {
   /** Looks for the application's commits and schema changes. Returns the time until the next call is due. */
   private poll(now: number): number {
     const { captureScheduler: capture, migrations, schema, engine, options: { lease } } = this;
+    if (this.options.db.isSuspended) return MIGRATION_POLL_MS;
     migrations.jobs.reloadIfNeeded();
     if (!migrations.allows("scan")) return MIGRATION_POLL_MS;
     const [scans, hadSchema] = [capture.scans, schema.isApplied];

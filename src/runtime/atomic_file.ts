@@ -11,6 +11,7 @@ import {
   renameSync,
   rmSync,
   statSync,
+  symlinkSync,
   writeFileSync,
 } from "node:fs";
 import { open, rename } from "node:fs/promises";
@@ -95,10 +96,12 @@ export function linkDurably(from: string, to: string): boolean {
   return true;
 }
 
-/** Adds a name without opening the file, which would release this process's SQLite locks on it. */
-export function linkEntry(from: string, to: string): void {
-  linkSync(from, to);
-  syncDirectory(dirname(to));
+/** Puts a symbolic link in the place of whatever is at the path. */
+export function writeSymbolicLink(path: string, target: string): void {
+  const temporary = `${path}.marmot-link`;
+  rmSync(temporary, { force: true });
+  symlinkSync(target, temporary);
+  moveEntry(temporary, path);
 }
 
 /** Creates a directory and its missing parents, which by default only their owner can use. */

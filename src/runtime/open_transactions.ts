@@ -6,7 +6,6 @@ import { statSync } from "node:fs";
 import type { OpenTransactions } from "../core/runtime_interface.ts";
 import { createFileLocks } from "./file_locks.ts";
 import type { ByteRange, FileLocks } from "./file_locks_interface.ts";
-import { locateOriginal } from "./original_database.ts";
 
 /**
  * Byte offsets in the -shm file of the commit counter, the last committed frame, the number of checkpointed frames and
@@ -152,6 +151,6 @@ class WalTransactionDetector implements OpenTransactions {
 
   private resolveDescriptor(): void {
     this.nextResolveAt = performance.now() + RESOLVE_INTERVAL_MS;
-    this.descriptor = this.files.getDescriptor(`${locateOriginal(this.dbPath)}-shm`);
+    this.descriptor = this.files.getDescriptor(`${this.dbPath}-shm`);
   }
 }

@@ -1,13 +1,7 @@
-/** Locates a node's database while a maintenance command has its path. See docs/internals/maintenance.md. */
-import { existsSync } from "node:fs";
+/** Names the copy that stands in for a database during a maintenance command. See docs/internals/maintenance.md. */
 import { join } from "node:path";
 
+/** Its directory comes and goes with it, so that opening it too late cannot create an empty one. */
 export function originalPath(dbPath: string): string {
   return join(`${dbPath}-marmot`, "original", "database");
-}
-
-/** Returns the path at which the replicated file can be opened now. */
-export function locateOriginal(dbPath: string): string {
-  const original = originalPath(dbPath);
-  return existsSync(original) ? original : dbPath;
 }

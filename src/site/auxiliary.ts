@@ -26,6 +26,8 @@ const MAX_DATABASES = 16;
 const MAX_NAME_BYTES = 80;
 
 export interface Auxiliary extends SiteDatabase {
+  /** The path as the user has given it, which may be a symbolic link. */
+  readonly givenPath?: string | undefined;
   readonly overrides?: Partial<NodeOptions>;
   /** The names of the directories whose files it holds. */
   readonly directories?: readonly string[];
@@ -66,7 +68,7 @@ export function listAuxiliaries(main: string, paths: readonly string[]): Auxilia
       throw reject(JSON.stringify(name), `a file name must have ${rule}. Rename it`);
     }
     if (existsSync(dbPath)) requireUnclaimedDatabase(dbPath);
-    return { ...auxiliary, kind: "application" };
+    return { ...auxiliary, kind: "application", givenPath: paths[index] };
   });
 }
 

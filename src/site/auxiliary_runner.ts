@@ -201,7 +201,7 @@ export class AuxiliaryRunner {
     const isOld = hasFile(dbPath) && wasAuxiliary(dbPath) && isReplicated(dbPath);
     if (isOld) {
       if (!await untilAborted(this.isSuperseded(broker), signal)) return await startNode(build(), host);
-      setDatabaseAside(dbPath, build().runtime.log);
+      await setDatabaseAside(dbPath, build().runtime.log);
     }
     this.wasFetched ||= !hasFile(dbPath);
     const { registry } = broker;

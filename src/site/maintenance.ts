@@ -6,59 +6,105 @@ import { listNodesWithout, MAINTENANCE_FEATURE } from "../cluster/node_report.ts
 import type { Broker } from "../core/broker_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { withHeartbeat } from "../core/heartbeat.ts";
-import { pollUntil, retryBroker } from "../core/retry.ts";
+import { pollUntil, retry, retryBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import { removeDatabase } from "../state/data_directory.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { MAINTENANCE_KEY, type MaintenanceRecord, type SitePause } from "./site_pause.ts";
-import { COMMAND_EXIT_MS, installWorkingCopy, reinstateOriginal, workingCopyPath } from "./working_copy.ts";
+import { COMMAND_EXIT_MS, type Outcome, reinstateDatabase, saveDatabase } from "./saved_database.ts";
+import type { Site } from "./site.ts";
 
 const HEARTBEAT_INTERVAL_MS = 2_000;
 const POLL_INTERVAL_MS = 100;
 const BROKER_TIMEOUT_MS = 15_000;
 /** Covers the time that running requests, applications and workers have to finish. */
 const PAUSE_TIMEOUT_MS = 45_000;
+const REINSTATE_RETRY_MS = 5_000;
 const NEVER = new AbortController().signal;
 
 export class SiteMaintenance implements Maintenance {
   private readonly id: string;
   private readonly closed = Promise.withResolvers<void>();
-  private replaced: readonly string[] = [];
+  private readonly pause: SitePause;
+  /** The functions that resume the suspended databases, by path. */
+  private readonly suspended = new Map<string, () => void>();
+  private restoreLinks: (() => void) | undefined;
+  /** The latest step that copies files. It cannot be interrupted. */
+  private copying: Promise<void> | undefined;
 
-  constructor(private readonly broker: Broker, private readonly pause: SitePause, private readonly runtime: Runtime) {
+  constructor(private readonly broker: Broker, private readonly site: Site, private readonly runtime: Runtime) {
     this.id = bytesToHex(runtime.random.bytes(8));
+    this.pause = site.pause;
   }
 
   async advance(request: MaintenanceStep, signal: AbortSignal): Promise<void> {
     switch (request.step) {
       case "pause":
         return await this.pauseNodes(signal);
-      case "install":
-        // The command has the lease by now, so no node can resume without revoking it.
-        await this.requireRunning(signal);
-        this.pause.hasWorkingCopies = true;
-        this.replaced = request.databases;
-        return this.replaced.forEach(installWorkingCopy);
+      case "save":
+        return await (this.copying = this.save(request.databases, signal));
+      case "check links":
+        return this.requireLinks();
       case "reinstate":
-        return this.reinstate();
+        return await (this.copying = this.reinstate(request.outcomes));
       case "end":
         return void await this.retry(() => this.update("ended"), signal);
+      case "check release":
+        return await this.requireWorkingRelease(signal);
+      default:
+        throw pauseError("this command and the running node are different releases of Marmot. Use the node's");
     }
   }
 
   async close(): Promise<void> {
+    const { clock, log } = this.runtime;
     this.closed.resolve();
-    if (this.replaced.length > 0) {
-      if (this.pause.hasWorkingCopies) await this.runtime.clock.sleep(COMMAND_EXIT_MS, NEVER);
-      this.reinstate();
-      this.replaced.map(workingCopyPath).forEach(removeDatabase);
+    await Promise.allSettled([this.copying]);
+    if (this.suspended.size > 0) {
+      await clock.sleep(COMMAND_EXIT_MS, NEVER);
+      // After a failure, the other nodes continue without this one.
+      await new Promise((resolve) => {
+        const policy = (error: unknown) => {
+          log.error("cannot return to the saved database; will retry", { reason: errorMessage(error) });
+          resolve(error);
+          return REINSTATE_RETRY_MS;
+        };
+        retry(() => this.reinstate({}), policy, clock, this.pause.signal).then(resolve, resolve);
+      });
     }
     await this.update("abandoned");
   }
 
-  private reinstate(): void {
-    this.replaced.forEach(reinstateOriginal);
-    this.pause.hasWorkingCopies = false;
+  private async save(databases: readonly string[], signal: AbortSignal): Promise<void> {
+    // The command has the lease by now, so no node can resume without revoking it.
+    await this.requireRunning(signal);
+    this.restoreLinks = this.site.links.save();
+    for (const dbPath of databases) {
+      this.suspended.set(dbPath, this.site.suspend(dbPath));
+      this.pause.hasSavedDatabases = true;
+      await saveDatabase(dbPath);
+    }
+  }
+
+  private requireLinks(): void {
+    const problem = this.site.links.findProblem();
+    if (problem !== undefined) throw new Error(`${problem}. Let the command replace that file instead of the link`);
+  }
+
+  private async reinstate(outcomes: Readonly<Record<string, Outcome>>): Promise<void> {
+    this.restoreLinks?.();
+    for (const [dbPath, resume] of this.suspended) {
+      await reinstateDatabase(dbPath, outcomes[dbPath] ?? "discarded", this.runtime);
+      resume();
+      this.suspended.delete(dbPath);
+    }
+    this.pause.hasSavedDatabases = false;
+  }
+
+  private async requireWorkingRelease(signal: AbortSignal): Promise<void> {
+    const { pause } = this;
+    await pollUntil(() => !pause.isPaused || pause.isOverdue, POLL_INTERVAL_MS, this.runtime.clock, signal);
+    const failure = pause.isPaused ? "has not been started" : await pause.resumed;
+    if (failure !== undefined) throw new Error(`it ${failure}`);
   }
 
   private async pauseNodes(signal: AbortSignal): Promise<void> {
@@ -71,7 +117,7 @@ export class SiteMaintenance implements Maintenance {
       .filter(({ state }) => state === "runs");
     const record = { id, state: "running", beat: 0, paused: [] } as const;
     const claim = () => MAINTENANCE_KEY.update(registry, ({ state }) => state === "running" ? undefined : record);
-    if (this.pause.hasWorkingCopies || (await this.retry(claim, signal)).id !== id) {
+    if (this.pause.hasSavedDatabases || (await this.retry(claim, signal)).id !== id) {
       throw pauseError("another maintenance is running. Try again when it has ended");
     }
     void withHeartbeat({

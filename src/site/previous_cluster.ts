@@ -1,5 +1,5 @@
 /** Sets aside what a node still has of its previous cluster, so that it can join a site that was restored from a backup. */
-import { existsSync, readdirSync } from "node:fs";
+import { existsSync, readdirSync, statSync, truncateSync } from "node:fs";
 import { basename, join } from "node:path";
 import { readRegistryClusterId } from "../cluster/membership.ts";
 import type { Registry } from "../core/broker_interface.ts";
@@ -10,6 +10,7 @@ import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { journalMode } from "../sqlite/driver/pragmas.ts";
 import { findDatabase, isRunning, type NodePlace, withDatabase } from "../state/data_directory.ts";
 import { backupPath } from "../state/metadata_backup.ts";
+import { copyDurably } from "./saved_database.ts";
 
 const FOLDER_PREFIX = "previous-cluster-";
 
@@ -20,19 +21,24 @@ export async function isFromOtherCluster(dbPath: string, registry: Registry): Pr
   return current !== undefined && own !== undefined && own !== current;
 }
 
-/** Moves a member into its data directory. @throws MarmotError if a process would go on writing to the moved file */
-export function setDatabaseAside(dbPath: string, log: Log): void {
+/** Moves a member's contents into its data directory. @throws MarmotError if it is in use */
+export async function setDatabaseAside(dbPath: string, log: Log): Promise<void> {
   const place = findDatabase(dbPath, false);
-  // The last connection to close moves the WAL's rows into the file, and removes the WAL.
-  withDatabase(dbPath, {}, journalMode);
-  if (isRunning(place) || existsSync(`${dbPath}-wal`)) {
+  const requireUnused = (wasWritten: boolean) => {
+    // The last connection to close moves the WAL's rows into the file, and removes the WAL.
+    withDatabase(dbPath, {}, journalMode);
+    if (!wasWritten && !isRunning(place) && !existsSync(`${dbPath}-wal`)) return;
     throw new MarmotError(
       `Cannot replace ${dbPath}, which belongs to a different cluster: it is in use. Stop the application first.`,
       EXIT.conflict,
     );
-  }
-  const kept = join(createFolder(place.folder), basename(dbPath));
-  renameDurably(dbPath, kept);
+  };
+  requireUnused(false);
+  const [kept, { mtimeMs }] = [join(createFolder(place.folder), basename(dbPath)), statSync(dbPath)];
+  await copyDurably(dbPath, kept);
+  requireUnused(statSync(dbPath).mtimeMs !== mtimeMs);
+  // A connection that holds no lock cannot be detected, so the file stays in place for the download.
+  truncateSync(dbPath);
   log.warn("set aside a database of a previous cluster; delete it once you need none of its rows", { kept });
 }
 

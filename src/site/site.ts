@@ -22,6 +22,7 @@ import { SiteConnection } from "./connection.ts";
 import { markIfAlone } from "../cluster/node_directory.ts";
 import { SitePause } from "./site_pause.ts";
 import type { Departure } from "./departure.ts";
+import { DatabaseLinks } from "./database_links.ts";
 
 const POLL_INTERVAL_MS = 100;
 /** How often to look for a database that the application has yet to create. */
@@ -46,6 +47,8 @@ export class Site implements LateAuxiliaries {
   /** True if another process is waiting to continue as this node, which then does not leave. */
   hasSuccessor = false;
   readonly pause: SitePause;
+  readonly links: DatabaseLinks;
+  private diversion: string | undefined;
   private main!: RunningNode;
   private lease: SiteLease | undefined;
   private readonly connection = new SiteConnection();
@@ -67,6 +70,7 @@ export class Site implements LateAuxiliaries {
   ) {
     this.signal = AbortSignal.any([options.signal, this.shutdown.signal]);
     this.pause = new SitePause(options.runtime, this.signal);
+    this.links = new DatabaseLinks([options.dbPath, ...auxiliaries.flatMap(({ givenPath }) => givenPath ?? [])]);
     this.requirements = new SiteRequirements(options.dbPath, auxiliaries);
   }
 
@@ -92,6 +96,21 @@ export class Site implements LateAuxiliaries {
     return this.runners.flatMap(({ running }) => running ?? []);
   }
 
+  /** See `Replication.suspend`. */
+  suspend(dbPath: string): () => void {
+    const node = [this.main, ...this.runningAuxiliaries.map(({ node }) => node)].find((node) => node.dbPath === dbPath);
+    if (node === undefined) throw new Error(`Cannot pause the site: ${dbPath} is not replicated yet. Try again.`);
+    return node.suspend();
+  }
+
+  /** Returns the reason if a configured path leads to another file than the replicated one, and reports it. */
+  findDiversion(): string | undefined {
+    const previous = this.diversion;
+    this.diversion = this.pause.hasSavedDatabases ? undefined : this.links.findProblem();
+    if (this.diversion !== previous) this.report();
+    return this.diversion;
+  }
+
   /** Starts the main node with these options, and then the auxiliaries that exist. @throws MarmotError */
   async start(options: NodeOptions, stopBroker: () => Promise<void>): Promise<Node> {
     const main = this.main = await startNode(options, this.buildMainHost(stopBroker));
@@ -99,6 +118,7 @@ export class Site implements LateAuxiliaries {
     void main.failed.then(this.failure.resolve);
     void this.settings.brokerFailed?.then(this.failure.resolve);
     main.writeLease.site.findOwnObstacle = () => this.findObstacle();
+    main.writeLease.findDiversion = () => this.findDiversion();
     if (this.auxiliaries.length > 0) this.lease = new SiteLease(main.writeLease, this);
     this.runners = this.auxiliaries.map((auxiliary) => this.createRunner(auxiliary));
     void main.joined.then((broker) => this.followCluster(broker));
@@ -161,7 +181,7 @@ export class Site implements LateAuxiliaries {
     const { signal, settings: { hasProxy }, options: { runtime: { clock } } } = this;
     while (!runner.isRegistered && !signal.aborted) {
       // A database that a maintenance command creates must stay an ordinary file until that has ended.
-      if (!this.pause.hasWorkingCopies) {
+      if (!this.pause.hasSavedDatabases) {
         await this.tryToAdvance(runner, () => !hasProxy || this.proxyReport?.application === "up");
       }
       this.report();
@@ -213,6 +233,7 @@ export class Site implements LateAuxiliaries {
 
   /** Returns what an operator must correct before this node has the whole site. */
   private findProblem(): string | undefined {
+    if (this.findDiversion() !== undefined) return `${this.diversion}. Stop the application, and restore the link.`;
     const unlisted = this.isWitness ? undefined : this.requirements.describeUnlisted();
     return unlisted ?? this.runners.find(({ failure }) => failure !== undefined)?.failure;
   }

@@ -9,6 +9,8 @@ import type { Node } from "../node/node.ts";
 
 /** A maintenance is abandoned if its record stays unchanged for this long. */
 const SILENCE_MS = 15_000;
+/** A node is unhealthy if it is still paused this long after it last saw the maintenance running. */
+const MAX_RESUME_MS = 20_000;
 const RETRY_MS = 1_000;
 
 export interface MaintenanceRecord {
@@ -30,19 +32,29 @@ export const MAINTENANCE_KEY: RegistryKey<MaintenanceRecord> = jsonKey<Maintenan
 /** What runs beside the node. */
 export interface Pausable {
   pause(): Promise<void>;
-  resume(): void;
+  /** Resolves once the application has started, with what is wrong with it, if anything. */
+  resume(): Promise<string | undefined>;
 }
 
 export class SitePause {
   isPaused = false;
   /** True once it is known whether a maintenance is running. */
   isKnown = false;
-  /** True while working copies are at the paths of the databases. */
-  hasWorkingCopies = false;
+  /** True while a command has the files, and saved copies stand in for them. */
+  hasSavedDatabases = false;
+  /** The result of the last resumption. */
+  resumed: Promise<string | undefined> | undefined;
+  /** The ID of the last maintenance that has stopped the application, or had ended before it started. */
+  private followedId: string | undefined;
+  private seenRunningAt = Infinity;
   private services: Pausable | undefined;
   private heard = { beat: "", at: 0 };
 
-  constructor(private readonly runtime: Runtime, private readonly signal: AbortSignal) {}
+  constructor(private readonly runtime: Runtime, readonly signal: AbortSignal) {}
+
+  get isOverdue(): boolean {
+    return this.isPaused && this.runtime.clock.now() - this.seenRunningAt > MAX_RESUME_MS;
+  }
 
   async attach(services: Pausable): Promise<void> {
     this.services = services;
@@ -75,19 +87,24 @@ export class SitePause {
   }
 
   private async step(node: Node, registry: Registry): Promise<void> {
-    const { state } = await MAINTENANCE_KEY.update(registry, (record) => this.answer(record, node.id));
+    const { id, state } = await MAINTENANCE_KEY.update(registry, (record) => this.answer(record, node.id));
     this.isKnown = true;
-    if (state === "running" && !this.isPaused) {
+    const wasMissed = id !== (this.followedId ?? id);
+    this.followedId = id;
+    if (state === "running") this.seenRunningAt = this.runtime.clock.now();
+    if ((state === "running" || wasMissed) && !this.isPaused) {
       this.runtime.log.info("pausing for maintenance");
       this.isPaused = true;
+      this.seenRunningAt = Infinity;
       await this.services?.pause();
+      this.seenRunningAt = this.runtime.clock.now();
       await this.step(node, registry);
-    } else if (state !== "running" && this.isPaused && !this.hasWorkingCopies) {
+    } else if (state !== "running" && this.isPaused && !this.hasSavedDatabases) {
       if (state === "abandoned") await this.settleOutcome(node);
       if (!await node.writeLease.catchUp({ isFresh: true, signal: this.signal })) return;
       this.runtime.log.info("resuming after maintenance", { state });
       this.isPaused = false;
-      this.services?.resume();
+      this.resumed = this.services?.resume();
     }
   }
 

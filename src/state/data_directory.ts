@@ -109,7 +109,7 @@ function suggestDatabase(path: string): string {
  */
 export function findDatabase(path: string, create: boolean): NodePlace {
   const created = !existsSync(path);
-  // A maintenance command may delete its working copy before it writes a new one.
+  // A maintenance command may delete the file before it writes a new one.
   if (created && existsSync(originalPath(path))) return { ...resolveDatabasePaths(path), created: false };
   if (created) {
     if (!create) {
@@ -241,7 +241,7 @@ export function toDatabaseError(path: string, error: unknown): MarmotError | und
 
 /** Like `toDatabaseError`, but also converts lock conflicts, because commands wait only briefly for a lock. */
 export function toCommandError(path: string, error: unknown): unknown {
-  if (sqliteProblem(error) !== "busy") return toDatabaseError(path, error) ?? error;
+  if (error instanceof MarmotError || sqliteProblem(error) !== "busy") return toDatabaseError(path, error) ?? error;
   const reason = "another process holds the database lock. Try again after the lock is released, or stop that process.";
   return new MarmotError(`Cannot use ${path}: ${reason}`, EXIT.database, { cause: error });
 }

@@ -1,6 +1,6 @@
 /** Tests `marmot lock --maintenance` and `marmot import` on running nodes. */
 import assert from "node:assert/strict";
-import { existsSync, readFileSync, writeFileSync } from "node:fs";
+import { existsSync, readFileSync, renameSync, rmSync, statSync, symlinkSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { requireWritable } from "../../src/cli/supervisor/maintenance.ts";
 import { EXIT } from "../../src/core/errors.ts";
@@ -13,17 +13,18 @@ import { request } from "../harness/raw_http.ts";
 import { marmotCommand, scriptCommand } from "../harness/runtime.ts";
 import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
+import { readProductionFlags } from "../harness/production_options.ts";
+import { JOB_TABLE, startOutsideProcess } from "../harness/outside_process.ts";
 
-const prepare = `PRAGMA journal_mode = WAL; CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT);
+const prepare = `PRAGMA journal_mode = WAL; CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT); ${JOB_TABLE};
   CREATE TABLE post(id INTEGER PRIMARY KEY, version INTEGER, tag TEXT);
   WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 12000) INSERT INTO post SELECT i, 0, 'a' FROM n`;
 const UPDATE = "UPDATE post SET version = version + 1";
 const VERSIONS = "SELECT DISTINCT version FROM post";
 
-/** Runs SQL with the file to itself, and exits with the code that it then reads from its input. */
+/** Runs SQL on an ordinary file, and exits with the code that it then reads from its input. */
 const UPGRADE = `import sqlite3, sys
-db = sqlite3.connect(sys.argv[1], timeout=0, isolation_level=None)
-db.execute("PRAGMA locking_mode = EXCLUSIVE")
+db = sqlite3.connect(sys.argv[1], timeout=30, isolation_level=None)
 assert not db.execute("SELECT 1 FROM sqlite_master WHERE sql GLOB '*marmot*' OR sql GLOB '*AutoINC*'").fetchall()
 db.executescript(sys.argv[2])
 print("upgraded", flush=True)
@@ -50,8 +51,22 @@ class Machine {
     const target = await freePort();
     this.port = await freePort();
     const proxy = ["--proxy", `127.0.0.1:${this.port}`, "--proxy-target", `http://127.0.0.1:${target}`];
-    const application = [...scriptCommand("tests/harness/issue_tracker.ts"), this.path, `${target}`];
-    const words = ["serve", this.path, ...this.node.args, ...proxy, ...this.flags, "--", ...application];
+    const application = [
+      ...scriptCommand("tests/harness/issue_tracker.ts"),
+      this.path,
+      `${target}`,
+      `${this.path}.broken`,
+    ];
+    const words = [
+      "serve",
+      this.path,
+      ...this.node.args,
+      ...proxy,
+      ...readProductionFlags(),
+      ...this.flags,
+      "--",
+      ...application,
+    ];
     this.program = await startProgram([...marmotCommand(), ...words]);
     await this.program.waitFor(/tracker \d+ is listening|standing by/);
   }
@@ -85,6 +100,7 @@ class Machine {
 async function startSite(stack: AsyncDisposableStack, ...flags: string[]): Promise<[Machine, Machine]> {
   const cluster = stack.use(await startCluster({ nodes: 2, prepare, args: ["--schema", "replicated"] }));
   await Promise.all(cluster.nodes.map((node) => node.stop()));
+  await Promise.all(cluster.nodes.map((node) => node.app[Symbol.asyncDispose]()));
   const machines: [Machine, Machine] = [new Machine(cluster.a, flags), new Machine(cluster.b, [...flags, "--restart"])];
   for (const machine of machines) {
     stack.defer(async () => void await machine.program.kill());
@@ -108,7 +124,7 @@ test("requests and workers wait for an upgrade, and a failed one changes nothing
   );
   await worker.waitFor("worker began");
   const command = stack.use(
-    await a.upgrade(`${UPDATE}; BEGIN; ALTER TABLE issue RENAME title TO old;
+    await a.upgrade(`PRAGMA locking_mode = EXCLUSIVE; ${UPDATE}; BEGIN; ALTER TABLE issue RENAME title TO old;
     ALTER TABLE issue ADD title TEXT; UPDATE issue SET title = upper(old); ALTER TABLE issue DROP old; COMMIT`),
   );
   await command.waitFor("upgraded");
@@ -156,11 +172,58 @@ test("every node gets search indexes, counters and pragmas, and keeps its rows o
     "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript('INSERT INTO invoice DEFAULT VALUES')";
   assert.equal((await marmot("lock", b.path, "--", "python3", "-c", insert, b.path)).code, 0);
   await a.expect("SELECT id > 5000000 FROM invoice", "0;1");
-  await maintain("ALTER TABLE visit RENAME TO visits");
+  const notes = await maintain(
+    "ALTER TABLE visit RENAME TO visits; INSERT INTO visits VALUES (1, 'a'); DELETE FROM sqlite_sequence",
+  );
+  assert.match(notes, /Only this node .* rows of visits.*counter of invoice is not lowered/s);
   await b.expect("SELECT * FROM visits", "1,b");
   await maintain("ALTER TABLE visits DROP url");
   await b.program.waitFor("the file has the former tables");
   for (const { path } of [a, b]) assert.equal(query(path, "PRAGMA integrity_check"), "ok");
+});
+
+test("the file stays in place through a VACUUM, and no write of another process is lost", async () => {
+  await using stack = new AsyncDisposableStack();
+  const [a, b] = await startSite(stack);
+  query(a.path, "INSERT INTO post VALUES (0, 0, zeroblob(3000000))");
+  const { ino } = statSync(a.path);
+  const outside = stack.use(await startOutsideProcess(a.path, 0.01));
+  await finish(stack.use(await a.upgrade(`DELETE FROM post WHERE id = 0; ${UPDATE}; VACUUM`)), 0);
+  const names = (await outside.finish()).sort().join(";");
+  for (const machine of [a, b]) await machine.expect("SELECT name FROM job ORDER BY 1", names);
+  assert.equal(query(b.path, VERSIONS), "1");
+  assert.equal(statSync(a.path).ino, ino);
+  assert.ok(Number(query(a.path, "PRAGMA page_count")) < Number(query(b.path, "PRAGMA page_count")));
+});
+
+test("a replaced link confirms no write, and a broken release fails the command", async () => {
+  await using stack = new AsyncDisposableStack();
+  const [a, b] = await startSite(stack);
+  const real = `${b.path}.real`;
+  await b.program.kill();
+  for (const suffix of ["", "-wal", "-marmot"]) {
+    if (existsSync(b.path + suffix)) renameSync(b.path + suffix, real + suffix);
+  }
+  symlinkSync(real, b.path);
+  await b.start();
+  await b.write();
+  const maintain = (script: string) => marmot("lock", b.path, "--maintenance", "--", "sh", "-ec", script, b.path);
+  assert.match((await maintain('cp "$0" "$0.new"; mv "$0.new" "$0"')).stderr, /instead of the link/);
+  assert.equal((await maintain('cp "$0" "$0.new"; mv "$0.new" "$0.real"')).code, 0);
+  await b.write();
+  await a.expect("SELECT count(*) >= 4 FROM issue", "1");
+
+  const diverted = await marmot("lock", b.path, "--", "sh", "-ec", 'rm "$0"; touch "$0"', b.path);
+  assert.match(diverted.stderr, /no longer leads to the replicated file/);
+  assert.equal(diverted.code, 1);
+  assert.equal((await request(b.port, "GET /.marmot/health")).status, 503);
+  rmSync(b.path);
+  symlinkSync(real, b.path);
+  await b.write();
+
+  const broken = await maintain('touch "$0.broken"');
+  assert.match(broken.stderr, /answers GET \/ with status 500/);
+  assert.equal(broken.code, 1);
 });
 
 test("a standby imports another schema while an exclusive application runs", async () => {
@@ -171,7 +234,7 @@ test("a standby imports another schema while an exclusive application runs", asy
   query(file, "INSERT INTO issue VALUES (1, 'imported')");
   const { code, stdout, stderr } = await marmot("import", b.path, file);
   assert.equal(code, 0, stderr);
-  assert.match(stdout, /redefine issue\n.*drop post/);
+  assert.match(stdout, /redefine issue\n.*drop job\n.*drop post/);
   await a.expect("SELECT title FROM issue", "imported");
   await waitUntil("one node serves the rows", async () => {
     const answers = await Promise.all([a, b].map(({ port }) => request(port, "GET /issue/1")));
@@ -191,6 +254,7 @@ const STEPS = {
 async function killAt(victim: "node" | "command", steps: readonly (keyof typeof STEPS)[]): Promise<void> {
   await using stack = new AsyncDisposableStack();
   const [a, b] = await startSite(stack);
+  const outside = stack.use(await startOutsideProcess(a.path));
   for (const step of steps) {
     const { by, line, mayCommit } = STEPS[step];
     const [before, from] = [Number(query(b.path, VERSIONS)), b.program.output.length];
@@ -215,6 +279,10 @@ async function killAt(victim: "node" | "command", steps: readonly (keyof typeof 
     await waitUntil("both nodes have the same issues", () => Promise.resolve(readIssues(a) === readIssues(b)));
     assert.equal(existsSync(`${a.path}-marmot/original`), false);
   }
+  await outside.finish();
+  const readJobs = ({ path }: Machine) => query(path, "SELECT name FROM job ORDER BY 1");
+  await waitUntil("both nodes have the same jobs", () => Promise.resolve(readJobs(a) === readJobs(b)));
+  for (const { path } of [a, b]) assert.equal(query(path, "PRAGMA integrity_check"), "ok");
 }
 
 test("the site continues with its old database if the node is killed during the command", () =>

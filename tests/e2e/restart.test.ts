@@ -15,6 +15,7 @@ import { request } from "../harness/raw_http.ts";
 import { marmotCommand, PROJECT, scriptCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { soakOnly } from "../harness/soak.ts";
+import { readProductionFlags } from "../harness/production_options.ts";
 
 const prepare = "PRAGMA journal_mode = WAL; CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT)";
 const WORKING = `exec ${scriptCommand("tests/harness/issue_tracker.ts").map(quoteShellWord).join(" ")} "$@"`;
@@ -32,7 +33,19 @@ async function serve(node: TestNode, flags: readonly string[], release = WORKING
   const [port, target, script] = [await freePort(), await freePort(), `${node.path}.sh`];
   writeFileSync(script, release);
   const proxy = ["--proxy", `127.0.0.1:${port}`, "--proxy-target", `http://127.0.0.1:${target}`];
-  const words = ["serve", node.path, ...node.args, ...proxy, ...flags, "--", "sh", script, node.path, `${target}`];
+  const words = [
+    "serve",
+    node.path,
+    ...node.args,
+    ...proxy,
+    ...readProductionFlags(),
+    ...flags,
+    "--",
+    "sh",
+    script,
+    node.path,
+    `${target}`,
+  ];
   const marmot = await startProgram([...marmotCommand(), ...words], { env });
   await marmot.waitFor("proxy is listening");
   return {
@@ -75,7 +88,7 @@ test("requests and locks outlast a broken release, its rollback and a crash", as
 
 test("a release whose pages fail stops the deploy, and its node withdraws unless it is the last", async () => {
   await using cluster = await startStopped(2);
-  await using first = await serve(cluster.a, ["--restart"]);
+  await using first = await serve(cluster.a, ["--restart", "--proxy-write", "GET /"]);
   await using second = await serve(cluster.b, ["--restart"]);
   await Promise.all([first.waitUntilHealthy(), second.waitUntilHealthy()]);
   const marker = `${cluster.a.path}.broken`;

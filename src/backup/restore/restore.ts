@@ -1,9 +1,9 @@
 /** Restores a backup to a database file. No running cluster is needed. */
-import { chmodSync, chownSync, existsSync, realpathSync, rmSync, type Stats, statSync, writeFileSync } from "node:fs";
+import { existsSync, realpathSync, rmSync, truncateSync, writeFileSync } from "node:fs";
 import { dirname, resolve } from "node:path";
 import { BrokerUnreachableError, errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
-import { DATABASE_FILE_SUFFIXES, isRunning, toCommandError } from "../../state/data_directory.ts";
+import { DATABASE_FILE_SUFFIXES, isRunning, removeDatabase, toCommandError } from "../../state/data_directory.ts";
 import { withProgress } from "../../core/progress.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { isStatementRejected, openDatabase, sqliteProblem } from "../../sqlite/driver/connection.ts";
@@ -18,6 +18,7 @@ import { downloadChunks, type TransferContext } from "../snapshot/chunks.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
 import { withIntactSnapshot } from "./intact_snapshot.ts";
 import { giveToDirectoryOwner } from "../../runtime/file_owner.ts";
+import { overwriteDatabase } from "../../sqlite/copy/online_copy.ts";
 
 const TEMP_SUFFIX = ".marmot-restore";
 const REPLACE_BUSY_TIMEOUT_MS = 1_000;
@@ -57,7 +58,7 @@ export interface RestoreResult extends RecoveryPoint {
  */
 export async function restoreToFile(options: RestoreOptions): Promise<RestoreResult> {
   const restored = await stageRestore(options);
-  installRestored(options.to, restored.snapshot.id, options.runtime.log);
+  await installRestored(options.to, restored.snapshot.id, options.runtime.log);
   return restored;
 }
 
@@ -92,14 +93,28 @@ export async function stageRestore(options: RestoreOptions): Promise<RestoreResu
  * Replaces the database with the staged one, and sets its data directory aside.
  * @param stagedFolder becomes the new data directory
  */
-export function installRestored(destination: string, snapshotId: string, log: Log, stagedFolder?: string): void {
+export async function installRestored(
+  destination: string,
+  snapshotId: string,
+  log: Log,
+  stagedFolder?: string,
+): Promise<void> {
   const to = resolveDestination(destination);
-  const old = statSync(to, { throwIfNoEntry: false });
-  if (old !== undefined) copyPermissions(old, restoreTempPath(to), log);
-  else giveToDirectoryOwner(restoreTempPath(to), log);
+  const staged = restoreTempPath(to);
   prepareReplacement(to, snapshotId, log);
   if (stagedFolder !== undefined) renameDurably(stagedFolder, `${to}-marmot`);
-  renameDurably(restoreTempPath(to), to);
+  if (!existsSync(to)) {
+    giveToDirectoryOwner(staged, log);
+    return renameDurably(staged, to);
+  }
+  // A connection that holds no lock cannot be detected, so the file stays in place.
+  const overwrite = () => overwriteDatabase(staged, to, [], new AbortController().signal);
+  await overwrite().catch((error) => {
+    if (!["corrupt", "not a database"].includes(sqliteProblem(error))) throw error;
+    truncateSync(to);
+    return overwrite();
+  }).catch((error) => Promise.reject(toCommandError(to, error)));
+  removeDatabase(staged);
 }
 
 /** Resolves a symbolic link, so that its target is replaced and the link is preserved. */
@@ -142,7 +157,7 @@ async function stageSnapshot(
   const tempPath = restoreTempPath(to);
   try {
     // SQLite would apply a journal left by a killed attempt to the new pages.
-    for (const suffix of JOURNAL_SUFFIXES) rmSync(tempPath + suffix, { force: true });
+    for (const suffix of existsSync(to) ? [] : JOURNAL_SUFFIXES) rmSync(tempPath + suffix, { force: true });
     writeFileSync(tempPath, "", { mode: PRIVATE_FILE_MODE, flag: "a" });
     await downloadChunks(tempPath, manifest, await readChunkList(context.store, manifest, context.signal), context);
     await finish(tempPath);
@@ -166,17 +181,6 @@ function isDiskFull(error: unknown): boolean {
 function diskFullError(to: string, cause: unknown): MarmotError {
   const advice = "Free some space and run the command again to resume.";
   return new MarmotError(`Cannot restore to ${to}: the disk is full. ${advice}`, EXIT.failure, { cause });
-}
-
-/** Gives the restored database the owner and permissions of the database that it replaces. */
-function copyPermissions({ uid, gid, mode }: Stats, path: string, log: Log): void {
-  try {
-    chmodSync(path, mode);
-    const { uid: ownUid, gid: ownGid } = statSync(path);
-    if (uid !== ownUid || gid !== ownGid) chownSync(path, uid, gid);
-  } catch (error) {
-    log.warn("cannot preserve the previous database's owner and permissions", { reason: String(error) });
-  }
 }
 
 export function checkDestination(to: string, force: boolean): void {
@@ -218,8 +222,7 @@ async function requireIntegrity(
 }
 
 /**
- * Fails if the database is in use: the application would keep writing to an unlinked file, and its WAL would be mistaken
- * for the new database's WAL.
+ * Fails if the database is in use: the application would go on with what it knows of the former contents.
  * @param keepsJournal False leaves the database as a single file, ready to be replaced.
  */
 export function requireUnused(to: string, keepsJournal = true): void {
@@ -240,7 +243,7 @@ export function requireUnused(to: string, keepsJournal = true): void {
   }
 }
 
-/** Prepares to replace the database by removing its journal files and renaming its data directory. */
+/** Prepares to replace the database by removing orphaned journal files and renaming its data directory. */
 function prepareReplacement(to: string, id: string, log: Log): void {
   const folder = `${to}-marmot`;
   requireUnused(to, false);

@@ -67,7 +67,7 @@ async function restoreDatabases(
       createDataDirectory({ dbPath: to, folder: stagedFolder, created: false });
       const path = filesDatabasePath(stagedFolder);
       const report = await stageDatabase(context, auxiliary, { ...own, force: true }, path);
-      installRestored(path, point.snapshot.id, log);
+      await installRestored(path, point.snapshot.id, log);
       const reserved = [...paths, ...paths.map(restoreTempPath)];
       reports.push({ name, ...await writeFiles(report, { ...auxiliary, to: path }, reserved, context) });
     } catch (error) {
@@ -77,8 +77,8 @@ async function restoreDatabases(
     }
   }
   if (dryRun) return reports;
-  for (const { to, point } of staged) installRestored(to, point.snapshot.id, log);
-  installRestored(to, main.point.snapshot.id, log, stagedFolder);
+  for (const { to, point } of staged) await installRestored(to, point.snapshot.id, log);
+  await installRestored(to, main.point.snapshot.id, log, stagedFolder);
   return reports;
 }
 

@@ -47,6 +47,7 @@ export async function openChannel(
       lease: node.writeLease,
       acquireNamedLock: (name, signal) => acquireNamedLock(started, name, runtime, signal),
       findHealthProblem: createSiteHealthCheck(started, clock),
+      isPauseOverdue: () => started.site?.pause.isOverdue === true,
       hasNewFiles: (question) =>
         started.site?.runningAuxiliaries.find(({ hooks }) => hooks)?.hooks?.hasNewFiles?.(question),
       onProxyReport: (report) => {
@@ -63,7 +64,7 @@ export async function openChannel(
       reload,
       createMaintenance: () => {
         if (!started.site?.hasJoined) throw pauseError("this node has not reached its broker. See `marmot status`");
-        return new SiteMaintenance(started.broker()!, started.site.pause, runtime);
+        return new SiteMaintenance(started.broker()!, started.site, runtime);
       },
       onClose: () => closed.abort(),
     };
@@ -83,7 +84,7 @@ function createSiteHealthCheck({ node: main, site }: StartedNode, clock: Clock):
     return checks.get(node)!();
   };
   return () =>
-    site?.lacksDatabase
+    site?.lacksDatabase || site?.findDiversion() !== undefined
       ? "this node lacks a part of the site; `marmot status` shows why"
       : [{ node: main }, ...site?.runningAuxiliaries ?? []].map(check).find(Boolean);
 }

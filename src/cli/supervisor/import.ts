@@ -16,7 +16,14 @@ import { readProxyReport } from "../../state/proxy_report_file.ts";
 import { readStatusFile } from "../../state/status.ts";
 import type { CommandContext } from "../commands/context.ts";
 import type { Report } from "../commands/output.ts";
-import { hasReplicatedSchema, inTransactions, refuse, requireWritable, whilePaused } from "./maintenance.ts";
+import {
+  commitUnlessLost,
+  hasReplicatedSchema,
+  inTransactions,
+  refuse,
+  requireWritable,
+  whilePaused,
+} from "./maintenance.ts";
 import { listImportNotes } from "./import_notes.ts";
 
 const STALL_TIMEOUT_MS = 60_000;
@@ -47,7 +54,10 @@ export async function importFile(context: CommandContext, { file, dryRun }: Impo
   const write = () => applyWithUndo(db, compare(db, file, mayMigrate), log);
   if (usesLease) {
     const node = new ChannelClient(place.folder, clock);
-    return await whilePaused({ node, place, runtime, stop: signal }, [db], write).finally(() => node.close());
+    const maintenance = { node, place, runtime, stop: signal };
+    return await whilePaused(maintenance, [db], (lost) => commitUnlessLost(maintenance, [db], lost, write)).finally(
+      () => node.close(),
+    );
   }
   const report = await inTransactions([db], write);
   log.info("imported the file on this node, which publishes it even if this command is interrupted");

@@ -1,5 +1,5 @@
 /** `marmot lock --maintenance`: runs a command on ordinary files while the site is paused, and publishes the result. */
-import { chmodSync, chownSync, existsSync, statSync } from "node:fs";
+import { chmodSync, chownSync, existsSync, type Stats, statSync } from "node:fs";
 import process from "node:process";
 import type { ChannelClient } from "../../channel/client.ts";
 import type { Database } from "../../core/database_interface.ts";
@@ -10,28 +10,39 @@ import { pollUntil } from "../../core/retry.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { readFreeBytes } from "../../runtime/free_space.ts";
 import { SCHEMA_MODE_METADATA_KEY } from "../../sqlite/metadata/restored_settings.ts";
-import { workingCopyPath } from "../../site/working_copy.ts";
+import { discardedPath } from "../../site/saved_database.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
-import { isReadOnlyReplica } from "../../sqlite/changelog/read_only_triggers.ts";
+import { isReadOnlyReplica, rejectWrites } from "../../sqlite/changelog/read_only_triggers.ts";
 import { FileImport } from "../../sqlite/image/file_import.ts";
-import { createOrdinaryCopy, findFileProblem } from "../../sqlite/copy/ordinary_file.ts";
+import { findFileProblem, makeOrdinary } from "../../sqlite/copy/ordinary_file.ts";
 import {
   asyncTransaction,
   COMMAND_BUSY_TIMEOUT_MS,
   isStatementRejected,
   openDatabase,
+  openFile,
 } from "../../sqlite/driver/connection.ts";
-import { journalMode, readDatabaseSize } from "../../sqlite/driver/pragmas.ts";
+import { journalMode, prepareCheckpoint, readDatabaseSize, switchToWal } from "../../sqlite/driver/pragmas.ts";
 import { mayCopyMigrations } from "../../sqlite/metadata/pending_migration.ts";
-import { findDatabase, type NodePlace, removeDatabase, toCommandError } from "../../state/data_directory.ts";
+import { findDatabase, type NodePlace, toCommandError } from "../../state/data_directory.ts";
 import { listStartedAuxiliaries } from "../../state/site_file.ts";
 import { wasStartedUnderLock } from "../commands/enclosing_lock.ts";
 import type { Application } from "./application.ts";
 import { releaseWithProgress } from "./lock_migration.ts";
+import type { MaintenanceStep } from "../../channel/protocol.ts";
+import { originalPath } from "../../runtime/original_database.ts";
+import { readSchema } from "../../sqlite/catalog/introspect.ts";
+import { type FileLayout, hasSameMark, readLayout, renewMark } from "../../sqlite/copy/saved_copy.ts";
+import { listImportNotes } from "./import_notes.ts";
+import { waitUntilPublished } from "../../state/position.ts";
 
 /** The copy, the WAL of the transaction and the image can each be as large as the database. */
 const COPIES_ON_DISK = 3;
 const POLL_INTERVAL_MS = 50;
+const PUBLISH_TIMEOUT_MS = 60_000;
+const LOST = "the node has stopped or lost the write lease. Try again when it runs";
+
+type Outcomes = Extract<MaintenanceStep, { step: "reinstate" }>["outcomes"];
 
 export interface MaintenanceContext {
   readonly node: ChannelClient;
@@ -49,7 +60,9 @@ export async function runMaintenance(context: MaintenanceContext, application: A
   const databases = [place, ...others].map(({ dbPath }) =>
     resources.use(openDatabase(findDatabase(dbPath, false).dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS }))
   );
-  if (process.platform === "win32") throw refuse(place.dbPath, "Windows cannot move an open file. Use `marmot import`");
+  if (process.platform === "win32") {
+    throw refuse(place.dbPath, "Windows cannot stop the command's processes reliably. Use `marmot import`");
+  }
   for (const db of databases) {
     if (journalMode(db) !== "wal") throw refuse(db.path, "it has a rollback journal. Start Marmot with --wal");
     if (!hasReplicatedSchema(db)) {
@@ -58,63 +71,140 @@ export async function runMaintenance(context: MaintenanceContext, application: A
   }
   requireWritable(databases);
   const code = await whilePaused(context, databases, async (lost) => {
-    using copies = new DisposableStack();
-    for (const db of databases) {
-      copies.defer(() => removeDatabase(workingCopyPath(db.path)));
-      await createWorkingCopy(db);
+    const files = await handOver(context, databases, lost);
+    resources.dispose();
+    // The last connection to close removes the WAL.
+    for (const { path } of files.filter(({ path }) => existsSync(`${path}-wal`))) {
+      log.warn("another process has the database open, so the command must not replace the file", { db: path });
     }
-    const code = await runOnCopies(context, databases, application, lost);
-    if (code !== EXIT.ok) return code;
-    log.info("comparing the result with the site's databases");
-    for (const db of databases) importResult(db);
-    return code;
+    return await runAndImport(context, files, application, lost);
   });
-  if (code !== EXIT.ok) log.error("the command failed, so the site continues with its old databases", { code });
+  if (code !== EXIT.ok) {
+    log.error("the command failed, so the site continues with its old databases", {
+      code,
+      discarded: discardedPath(place.dbPath),
+    });
+    return code;
+  }
+  await context.node.call("maintain", { step: "check release" }, context.stop).catch((cause) => {
+    throw new MarmotError(
+      `Cannot resume the application: ${errorMessage(cause)}. The site has the command's result, so do not repeat ` +
+        "it. See the application's log, install a working release and reload it on each node.",
+      EXIT.failure,
+    );
+  });
   return code;
 }
 
-async function createWorkingCopy(db: Database): Promise<void> {
-  const [copy, { mode, uid, gid }] = [workingCopyPath(db.path), statSync(db.path)];
-  removeDatabase(copy);
-  await createOrdinaryCopy(db, copy);
-  chmodSync(copy, mode);
-  if (process.geteuid?.() === 0) chownSync(copy, uid, gid);
+/** A database as the command gets it. */
+interface OrdinaryFile {
+  readonly path: string;
+  readonly stats: Stats;
+  readonly layout: FileLayout;
 }
 
-async function runOnCopies(
-  { node, stop }: MaintenanceContext,
+/** Lets the node save the databases and close them, and removes Marmot's objects before anybody else can write. */
+async function handOver(
+  context: MaintenanceContext,
   databases: readonly Database[],
+  lost: AbortSignal,
+): Promise<OrdinaryFile[]> {
+  // A snapshot that the command takes would wait for these changes.
+  const wait = {
+    clock: context.runtime.clock,
+    signal: AbortSignal.any([context.stop, lost]),
+    timeoutMs: PUBLISH_TIMEOUT_MS,
+  };
+  for (const { path } of databases) await waitUntilPublished(path, wait);
+  await inTransactions(databases, () => databases.forEach(renewMark));
+  await commitUnlessLost(context, databases, lost, async () => {
+    await context.node.call("maintain", { step: "save", databases: databases.map(({ path }) => path) }, context.stop);
+    for (const db of databases) {
+      if (!existsSync(originalPath(db.path))) throw refuse(db.path, "the running node is an older release. Restart it");
+      makeOrdinary(db);
+    }
+  });
+  // A command that copies or replaces the file may overlook its WAL.
+  for (const db of databases) prepareCheckpoint(db, "TRUNCATE").get();
+  return databases.map((db) => ({ path: db.path, stats: statSync(db.path), layout: readLayout(db) }));
+}
+
+async function runAndImport(
+  context: MaintenanceContext,
+  files: readonly OrdinaryFile[],
   application: Application,
   lost: AbortSignal,
 ): Promise<number> {
-  await node.call("maintain", { step: "install", databases: databases.map(({ path }) => path) }, stop);
-  stop.throwIfAborted();
-  const code = await application.run(lost);
-  if (lost.aborted) {
-    throw refuse(databases[0]!.path, "the node has stopped or lost the write lease. Try again when it runs");
-  }
-  await node.call("maintain", { step: "reinstate" });
-  // A command that is told to stop may exit with 0 before it has finished.
-  return application.isTerminating ? code || EXIT.failure : code;
-}
-
-function importResult(db: Database): void {
-  const copy = workingCopyPath(db.path);
-  const problem = findFileProblem(copy, db);
-  if (problem !== undefined) {
-    throw refuse(db.path, `the command's result is unusable, because ${problem}. Correct the command`);
-  }
-  // The check has removed the WAL, unless another connection remains.
-  if (existsSync(`${copy}-wal`)) {
-    throw refuse(
-      db.path,
-      "another process still has the command's copy open, where its writes are lost. Stop it, and try again",
+  const { node, place, stop } = context;
+  let outcomes: Outcomes = {};
+  try {
+    stop.throwIfAborted();
+    const code = await application.run(lost);
+    files.forEach(restoreOwner);
+    if (lost.aborted) throw refuse(place.dbPath, LOST);
+    // A command that is told to stop may exit with 0 before it has finished.
+    if (code !== EXIT.ok || application.isTerminating) return code || EXIT.failure;
+    await node.call("maintain", { step: "check links" }).catch((error) =>
+      Promise.reject(refuse(place.dbPath, errorMessage(error)))
     );
+    outcomes = await importResults(context, files, lost);
+    return code;
+  } finally {
+    if (!lost.aborted) {
+      await node.call("maintain", { step: "reinstate", outcomes }).catch((cause) => {
+        const remedy = "The node completes it when it can. Check the migration history before you repeat the command.";
+        throw new MarmotError(`Cannot end the maintenance: ${errorMessage(cause)}. ${remedy}`, EXIT.failure);
+      });
+    }
   }
-  new FileImport(db, copy, true).apply();
 }
 
-/** Pauses all nodes, runs `write` under the lease and in a transaction on each database, and waits for the confirmation. */
+/** The node and the application must be able to write a file that the command has put in the database's place. */
+function restoreOwner({ path, stats: { mode, uid, gid } }: OrdinaryFile): void {
+  const [found, user] = [statSync(path, { throwIfNoEntry: false }), process.geteuid!()];
+  if (found === undefined || (user !== 0 && user !== found.uid)) return;
+  if (found.mode !== mode) chmodSync(path, mode);
+  if (user === 0) chownSync(path, uid, gid);
+  else if (found.gid !== gid && process.getgroups?.().includes(gid)) chownSync(path, user, gid);
+}
+
+/** Writes the command's changes to the saved copies, where Marmot's triggers capture them. */
+async function importResults(
+  context: MaintenanceContext,
+  files: readonly OrdinaryFile[],
+  lost: AbortSignal,
+): Promise<Outcomes> {
+  const { log } = context.runtime;
+  log.info("comparing the result with the site's databases");
+  using resources = new DisposableStack();
+  const open = (path: string) => resources.use(openFile(path, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS }));
+  const pairs = files.map(({ path, layout: before }) => {
+    const saved = open(originalPath(path));
+    const problem = findFileProblem(path, saved);
+    if (problem !== undefined) {
+      throw refuse(path, `the command's result is unusable, because ${problem}. Correct the command`);
+    }
+    const live = open(path);
+    switchToWal(live);
+    const { pages, autoVacuum } = readLayout(live);
+    return { live, saved, isCompacted: pages < before.pages || autoVacuum !== before.autoVacuum };
+  });
+  const databases = [...pairs.map(({ live }) => live), ...pairs.map(({ saved }) => saved)];
+  const notes = await commitUnlessLost(context, databases, lost, () =>
+    pairs.flatMap(({ live, saved, isCompacted }) => {
+      if (hasSameMark(live, saved)) throw refuse(live.path, LOST);
+      rejectWrites(live, readSchema(live, true).tables.values(), "a maintenance of Marmot is ending; try again");
+      const plan = new FileImport(saved, live.path, true);
+      plan.apply();
+      renewMark(saved);
+      const notes = listImportNotes(saved, findDatabase(live.path, false), plan, true);
+      return isCompacted ? [...notes, `Only this node gets the effects of VACUUM on ${live.path}.`] : notes;
+    }));
+  for (const detail of notes) log.warn("a part of the result is not replicated", { detail });
+  return Object.fromEntries(pairs.map(({ live, isCompacted }) => [live.path, isCompacted ? "compacted" : "imported"]));
+}
+
+/** Pauses all nodes, runs `write` under the lease, and waits for the confirmation. */
 export async function whilePaused<T>(
   { node, place, runtime, stop }: MaintenanceContext,
   databases: readonly Database[],
@@ -142,12 +232,7 @@ export async function whilePaused<T>(
     clock,
     signal,
   );
-  const result = await inTransactions(databases, async () => {
-    const result = await write(hold.lost);
-    // Signals and the node's messages have had to wait for the SQL.
-    await clock.sleep(POLL_INTERVAL_MS, signal);
-    return result;
-  });
+  const result = await write(hold.lost);
   log.info("waiting for the cluster to confirm the outcome");
   await releaseWithProgress(hold, place, runtime, stop);
   await node.call("maintain", { step: "end" }, stop).catch((error) =>
@@ -156,8 +241,23 @@ export async function whilePaused<T>(
   return result;
 }
 
-/** Commits to no database before `write` has succeeded. */
-export async function inTransactions<T>([db, ...others]: readonly Database[], write: () => Promise<T>): Promise<T> {
+/** Like `inTransactions`, but rolls back if the lease was lost or this process was told to stop. */
+export function commitUnlessLost<T>(
+  { runtime, stop }: MaintenanceContext,
+  databases: readonly Database[],
+  lost: AbortSignal,
+  write: () => T | Promise<T>,
+): Promise<T> {
+  return inTransactions(databases, async () => {
+    const result = await write();
+    // Signals and the node's messages have had to wait for the SQL.
+    await runtime.clock.sleep(POLL_INTERVAL_MS, AbortSignal.any([stop, lost]));
+    return result;
+  });
+}
+
+/** Commits to no database before `write` has succeeded, and to the first one last. */
+export async function inTransactions<T>([db, ...others]: readonly Database[], write: () => T | Promise<T>): Promise<T> {
   if (db === undefined) return await write();
   return await asyncTransaction(db, () => inTransactions(others, write)).catch((error) => {
     if (!isStatementRejected(error)) throw toCommandError(db.path, error);

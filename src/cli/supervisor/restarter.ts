@@ -2,7 +2,7 @@
 import { setTimeout } from "node:timers";
 import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import type { Runtime } from "../../core/runtime_interface.ts";
+import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import type { Proxy } from "../../proxy/thread.ts";
 import type { Application } from "./application.ts";
 
@@ -123,24 +123,29 @@ export class Restarter {
   private async checkStart(signal: AbortSignal): Promise<string | undefined> {
     const { proxy, runtime: { clock } } = this;
     if (proxy === undefined) return void await sleepUnlessAborted(clock, SURVIVAL_MS, signal);
-    const deadline = clock.now() + START_TIMEOUT_MS;
-    let reason = "is not ready at --proxy-target";
-    while (await sleepUnlessAborted(clock, POLL_INTERVAL_MS, signal) && clock.now() < deadline) {
-      const { isUp, errorStatus } = await proxy.call("checkApplication") ?? {};
-      // Servers answer with 502 or 503 while they start.
-      if (errorStatus === 500) return "answers with status 500";
-      if (!isUp) continue;
-      const failure = await proxy.call("judgeRelease");
-      if (failure === undefined || failure.status === 500) return failure?.reason;
-      reason = failure.reason;
-      await sleepUnlessAborted(clock, PAGE_RETRY_MS, signal);
-    }
-    return `${reason} after ${START_TIMEOUT_MS / 1000} seconds`;
+    return await checkRelease(proxy, clock, signal);
   }
 
   private isStopping(cancel: AbortSignal): boolean {
     return cancel.aborted || this.application.isTerminating || this.application.stop.aborted;
   }
+}
+
+/** Waits for the application, and returns how it is worse than before the proxy's `beginReload`, if it is. */
+export async function checkRelease(proxy: Proxy, clock: Clock, signal: AbortSignal): Promise<string | undefined> {
+  const deadline = clock.now() + START_TIMEOUT_MS;
+  let reason = "is not ready at --proxy-target";
+  while (await sleepUnlessAborted(clock, POLL_INTERVAL_MS, signal) && clock.now() < deadline) {
+    const { isUp, errorStatus } = await proxy.call("checkApplication") ?? {};
+    // Servers answer with 502 or 503 while they start.
+    if (errorStatus === 500) return "answers with status 500";
+    if (!isUp) continue;
+    const failure = await proxy.call("judgeRelease");
+    if (failure === undefined || failure.status === 500) return failure?.reason;
+    reason = failure.reason;
+    await sleepUnlessAborted(clock, PAGE_RETRY_MS, signal);
+  }
+  return `${reason} after ${START_TIMEOUT_MS / 1000} seconds`;
 }
 
 export function reloadError(cause: string): MarmotError {

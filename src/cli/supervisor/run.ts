@@ -24,7 +24,7 @@ import type { Proxy } from "../../proxy/thread.ts";
 import { runWhileHeld } from "./lock.ts";
 import { openChannel } from "./channel.ts";
 import { startConfiguredProxy } from "./proxy.ts";
-import { reloadError, Restarter } from "./restarter.ts";
+import { checkRelease, reloadError, Restarter } from "./restarter.ts";
 import { isLocked, type LocalNode, type Replicator, Standby, startOrStandBy } from "./standby.ts";
 import { CommandLease, lacksMigration, waitUntilCaughtUp } from "./once.ts";
 
@@ -140,7 +140,7 @@ async function followMaintenance(
   { site }: StartedNode,
   services: Services,
   { application, exclusive, once, restart }: RunOptions,
-  { clock }: Runtime,
+  { clock, log }: Runtime,
 ): Promise<void> {
   // An exclusive application is stopped through the channel, because it must also release the lease.
   const supervised = exclusive || once ? undefined : application;
@@ -153,15 +153,27 @@ async function followMaintenance(
       MAINTENANCE_CHECK_MS,
     );
   }
+  /** Set if the release is to be checked. An application that was down may be one that its operator starts later. */
+  let check: AbortController | undefined;
   await site?.pause.attach({
     async pause() {
+      check?.abort();
+      const isExpected = supervised !== undefined || (!exclusive && site.proxyReport?.application === "up");
+      check = isExpected && services.proxy !== undefined ? new AbortController() : undefined;
+      if (check !== undefined) await services.proxy!.call("beginReload");
       await services.proxy?.call("holdForMaintenance");
       await Promise.all([supervised?.pause(), services.channel?.pause()]);
     },
-    resume() {
+    async resume() {
       void services.proxy?.call(restart ? "expectProcess" : "releaseRequests");
       services.channel?.resume();
       supervised?.resume();
+      if (check === undefined) return undefined;
+      const signal = AbortSignal.any([check.signal, site.pause.signal]);
+      const reason = await checkRelease(services.proxy!, clock, signal);
+      if (signal.aborted) return "was stopped again before it had been checked";
+      if (reason !== undefined) log.error("the application fails after the maintenance", { reason });
+      return reason;
     },
   });
 }

@@ -84,6 +84,8 @@ export class NodeWriteLease implements WriteLease {
   readonly behindListeners = new Set<() => void>();
   readonly site: SiteLink = new SiteLink(this);
   isStopping = false;
+  /** Returns the reason if the application may be writing to another file than the replicated one. */
+  findDiversion: (() => string | undefined) | undefined;
   /** The latest session, which may have been closed. It is set before the node has finished starting. */
   session!: LeaseSession;
   readonly forwarding: Mailboxes;
@@ -207,6 +209,8 @@ export class NodeWriteLease implements WriteLease {
   }
 
   private toConfirmation(sequence: number): Confirmation {
+    const diversion = this.findDiversion?.();
+    if (diversion !== undefined) throw new OutcomeUnknownError("aborted", diversion);
     return { position: formatPosition({ cluster: this.cluster, sequences: [sequence] }) };
   }
 

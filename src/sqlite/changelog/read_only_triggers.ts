@@ -4,6 +4,8 @@ import { PREFIX, type Table } from "../catalog/introspect.ts";
 import { fold, id, quoteString } from "../driver/quote.ts";
 
 const EVENTS = ["INSERT", "UPDATE", "DELETE"];
+const REPLICA_REASON =
+  "this node is a read-only Marmot replica; write on another node, or restart Marmot without --read-only";
 
 export function isReadOnlyTrigger(name: string): boolean {
   return name.startsWith(PREFIX) && /_no(insert|update|delete)$/.test(name);
@@ -29,10 +31,15 @@ export function installReadOnlyTriggers(db: Database, tables: Iterable<Table>, m
   return statements.length <= Math.max(0, maxStatements);
 }
 
-function buildTrigger(table: string, event: string): [name: string, sql: string] {
+/** Rejects writes to a file whose contents are about to be overwritten. */
+export function rejectWrites(db: Database, tables: Iterable<Table>, reason: string): void {
+  installReadOnlyTriggers(db, []);
+  for (const { name } of tables) for (const event of EVENTS) db.exec(buildTrigger(name, event, reason)[1]);
+}
+
+function buildTrigger(table: string, event: string, reason = REPLICA_REASON): [name: string, sql: string] {
   const name = `${PREFIX}${table}_no${fold(event)}`;
-  const message = `cannot write to table ${table}: this node is a read-only Marmot replica; write on another node, ` +
-    "or restart Marmot without --read-only";
+  const message = `cannot write to table ${table}: ${reason}`;
   const body = `SELECT RAISE(ABORT, ${quoteString(message)});`;
   return [name, `CREATE TRIGGER ${id(name)} BEFORE ${event} ON ${id(table)} BEGIN ${body} END`];
 }

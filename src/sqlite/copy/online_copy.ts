@@ -10,7 +10,6 @@ import { runInThread, WorkerThread } from "../driver/worker_thread.ts";
 import { retry, type RetryPolicy } from "../../core/retry.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
-import { locateOriginal } from "../../runtime/original_database.ts";
 
 const MEGABYTE = 1024 * 1024;
 /**
@@ -80,7 +79,7 @@ export async function copyDatabase(
   maxLockedCopyBytes: number = MAX_LOCKED_COPY_BYTES,
 ): Promise<void> {
   signal.throwIfAborted();
-  const from = locateOriginal(source.path);
+  const from = source.path;
   const size = statSync(from).size + (statSync(`${from}-wal`, { throwIfNoEntry: false })?.size ?? 0);
   const job = { from, to, held: true, busyTimeoutMs: BUSY_TIMEOUT_MS, syncedBytes: SYNC_INTERVAL_BYTES };
   if (size <= MAX_INLINE_COPY_BYTES) return await copyPages(job);

@@ -6,7 +6,7 @@ import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { restoreDeclaredKeys, runIntegrityCheck } from "../catalog/autoincrement.ts";
 import { dropInternalObjects } from "../catalog/internal_tables.ts";
 import { readSchemaObjects } from "../ddl/schema_objects.ts";
-import { BUSY_TIMEOUT_MS, openDatabase, transaction } from "../driver/connection.ts";
+import { BUSY_TIMEOUT_MS, openFile, transaction } from "../driver/connection.ts";
 import { isDamage } from "./finalize_restore.ts";
 import { HeldState } from "./held_state.ts";
 
@@ -15,18 +15,21 @@ export async function createOrdinaryCopy(db: Database, path: string): Promise<vo
   writeFileAtomic(path, "");
   using state = new HeldState(db.path);
   await state.copyTo(path);
-  using copy = openDatabase(path);
-  transaction(copy, "IMMEDIATE", () => {
-    dropInternalObjects(copy);
-    restoreDeclaredKeys(copy);
-  });
+  using copy = openFile(path);
+  transaction(copy, "IMMEDIATE", () => makeOrdinary(copy));
+}
+
+/** Call it in a write transaction. */
+export function makeOrdinary(db: Database): void {
+  dropInternalObjects(db);
+  restoreDeclaredKeys(db);
 }
 
 /** Returns the reason why the file must not replace the database, if there is one. */
 export function findFileProblem(path: string, replaced: Database): string | undefined {
   if (!statSync(path, { throwIfNoEntry: false })?.isFile()) return "there is no such file";
   try {
-    using db = openDatabase(path, { readOnly: true, busyTimeoutMs: BUSY_TIMEOUT_MS });
+    using db = openFile(path, { readOnly: true, busyTimeoutMs: BUSY_TIMEOUT_MS });
     // SQLite takes an empty file, as a failed download leaves it, for a database.
     if (readSchemaObjects(db).length === 0 && readSchemaObjects(replaced).length > 0) return "it has no tables";
     const problem = runIntegrityCheck(db);

@@ -1,8 +1,7 @@
 /** Copies several databases as they are at one moment, while other processes write to them. */
-import { BUSY_TIMEOUT_MS } from "../driver/connection.ts";
+import { BUSY_TIMEOUT_MS, locateReplicated } from "../driver/connection.ts";
 import { runInThread } from "../driver/worker_thread.ts";
 import { SYNC_INTERVAL_BYTES } from "./online_copy.ts";
-import { locateOriginal } from "../../runtime/original_database.ts";
 
 interface CopyJob {
   /** Each `to` is an empty file. None grows before the moment has passed. */
@@ -13,7 +12,7 @@ interface CopyJob {
 
 /** Returns the schema version of each source at that moment. */
 export function copySimultaneously(pairs: CopyJob["pairs"], signal: AbortSignal): Promise<number[]> {
-  const located = pairs.map(({ from, to }) => ({ from: locateOriginal(from), to }));
+  const located = pairs.map(({ from, to }) => ({ from: locateReplicated(from), to }));
   return runInThread(copyAll, { pairs: located, timeout: BUSY_TIMEOUT_MS, syncedBytes: SYNC_INTERVAL_BYTES }, signal);
 }
 

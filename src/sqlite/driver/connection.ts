@@ -1,5 +1,5 @@
 /** Implements `Database` with node:sqlite, and provides transaction helpers and SQLite error classification. */
-import { statSync } from "node:fs";
+import { existsSync, statSync } from "node:fs";
 import { DatabaseSync, type SQLInputValue, type StatementSync } from "node:sqlite";
 import type {
   Authorizer,
@@ -11,7 +11,8 @@ import type {
 } from "../../core/database_interface.ts";
 import { journalMode } from "./pragmas.ts";
 import { ReaderWalGuard } from "./wal_guard.ts";
-import { locateOriginal } from "../../runtime/original_database.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { originalPath } from "../../runtime/original_database.ts";
 
 /** The result codes from sqlite.org/rescode.html that callers distinguish. */
 const SQLITE_BUSY = 5;
@@ -32,6 +33,9 @@ export const BUSY_TIMEOUT_MS = 5_000;
 /** How long commands that may change the database wait for a lock. */
 export const COMMAND_BUSY_TIMEOUT_MS = 10_000;
 
+/** The settings of a connection that outlast a suspension. */
+const LASTING_PRAGMAS = ["ignore_check_constraints", "query_only", "synchronous", "wal_autocheckpoint", "busy_timeout"];
+
 export interface ConnectionOptions {
   /**
    * Prevents writes through this connection. The file is still opened for writing if permissions allow, because rolling
@@ -45,18 +49,37 @@ export interface ConnectionOptions {
 /**
  * Opens a database file. Foreign keys are not enforced, because the origin of a change has already enforced them.
  * Errors from node:sqlite are passed through; classify them with `sqliteProblem`.
+ * During a maintenance command, it reads the saved copy, and the database counts as locked for writing.
  */
 export function openDatabase(path: string, options: ConnectionOptions = {}): Database & Disposable {
+  const located = locateReplicated(path);
+  if (located === path || options.readOnly) return openFile(located, options);
+  const message =
+    `Cannot use ${path}: another maintenance has it. Try again when that has ended, or start Marmot if it has stopped.`;
+  const cause = new BusyError("database is locked");
+  throw Object.assign(new MarmotError(message, EXIT.database, { cause }), { errcode: cause.errcode });
+}
+
+/** Returns the path of the file that has Marmot's objects now. */
+export function locateReplicated(path: string): string {
+  return existsSync(originalPath(path)) ? originalPath(path) : path;
+}
+
+/** Like `openDatabase`, but opens the file at this path even during a maintenance command. */
+export function openFile(path: string, options: ConnectionOptions = {}): Database & Disposable {
   // Read the inode before opening. If the file is replaced in between, the stale inode reveals the replacement.
-  const inode = readInode(locateOriginal(path));
-  const db = new DatabaseSync(locateOriginal(path), {
+  return new NodeSqliteDatabase(path, readInode(path), connect(path, options));
+}
+
+function connect(path: string, options: ConnectionOptions): DatabaseSync {
+  const db = new DatabaseSync(path, {
     enableForeignKeyConstraints: false,
     // The application's triggers and CHECK constraints may rely on this default of standard SQLite builds.
     enableDoubleQuotedStringLiterals: true,
     timeout: options.busyTimeoutMs ?? 0,
   });
   if (options.readOnly) db.exec("PRAGMA query_only = ON");
-  return new NodeSqliteDatabase(path, inode, db);
+  return db;
 }
 
 /** A transient condition that callers should retry in the same way as a locked database. */
@@ -69,8 +92,7 @@ export class ReplacedError extends Error {}
 
 /** Returns true if the path no longer refers to the open file, or if its WAL was deleted. */
 export function isReplaced(db: Database): boolean {
-  const isMoved = readInode(db.path) !== db.inode && readInode(locateOriginal(db.path)) !== db.inode;
-  return isMoved || db.walGuard?.isWalDeleted() === true;
+  return readInode(db.path) !== db.inode || db.walGuard?.isWalDeleted() === true;
 }
 
 /** Returns the inode of a path, or 0 if it does not exist. */
@@ -100,11 +122,42 @@ function createDispatcher(
 class NodeSqliteDatabase implements Database {
   beforeCommit: (() => void) | undefined;
   private readonly functions = new Map<string, Implementation>();
+  private readonly functionOptions = new Map<string, FunctionOptions>();
+  private authorizer: Authorizer | null = null;
+  /** Undefined while it is suspended. */
+  private connection: DatabaseSync | undefined;
   private selectOneRow: StatementSync | undefined;
   readonly walGuard: ReaderWalGuard;
 
-  constructor(readonly path: string, readonly inode: bigint, private readonly db: DatabaseSync) {
+  constructor(readonly path: string, public inode: bigint, db: DatabaseSync) {
+    this.connection = db;
     this.walGuard = new ReaderWalGuard(db);
+  }
+
+  /** @throws BusyError while it is suspended */
+  get db(): DatabaseSync {
+    if (this.connection === undefined) throw new BusyError("database is locked");
+    return this.connection;
+  }
+
+  get isSuspended(): boolean {
+    return this.connection === undefined;
+  }
+
+  suspend(): () => void {
+    const settings = LASTING_PRAGMAS.map((name) => `PRAGMA ${name} = ${this.prepare(`PRAGMA ${name}`).get()![0]}`);
+    this.walGuard.closeConnections();
+    this.connection = this.selectOneRow = undefined;
+    return () => {
+      this.inode = readInode(this.path);
+      using failure = new DisposableStack();
+      const db = failure.adopt(connect(this.path, { busyTimeoutMs: BUSY_TIMEOUT_MS }), (db) => db.close());
+      db.exec(settings.join(";"));
+      failure.move();
+      this.connection = this.walGuard.db = db;
+      for (const [name, options] of this.functionOptions) this.register(name, options);
+      db.setAuthorizer(this.authorizer);
+    };
   }
 
   writtenAt(): bigint {
@@ -112,14 +165,11 @@ class NodeSqliteDatabase implements Database {
   }
 
   prepare(sql: string): Statement {
-    const statement = this.db.prepare(sql);
-    statement.setReadBigInts(true);
-    statement.setReturnArrays(true);
-    return new NodeStatement(statement, this.takeReadLock);
+    return new NodeStatement(this, sql);
   }
 
   /** Takes the read lock, and returns the function that releases it unless another statement has taken it too. */
-  private readonly takeReadLock = (): () => void => {
+  readonly takeReadLock = (): () => void => {
     this.selectOneRow ??= this.db.prepare("SELECT EXISTS (SELECT 1 FROM sqlite_schema)");
     const rows = this.selectOneRow.iterate();
     if (!rows.next().done) return () => void rows.return?.();
@@ -134,6 +184,7 @@ class NodeSqliteDatabase implements Database {
 
   setAuthorizer(authorizer: Authorizer | null): void {
     this.db.setAuthorizer(authorizer);
+    this.authorizer = authorizer;
   }
 
   beginExclusive(waitMs: number): boolean {
@@ -154,15 +205,17 @@ class NodeSqliteDatabase implements Database {
   }
 
   function(name: string, options: FunctionOptions, implementation: Implementation): void {
-    const isRegistered = this.functions.has(name);
+    if (!this.functions.has(name)) this.register(name, options);
     this.functions.set(name, implementation);
-    if (!isRegistered) {
-      this.db.function(name, { ...options, useBigIntArguments: true }, createDispatcher(this.functions, name));
-    }
+  }
+
+  private register(name: string, options: FunctionOptions): void {
+    this.db.function(name, { ...options, useBigIntArguments: true }, createDispatcher(this.functions, name));
+    this.functionOptions.set(name, options);
   }
 
   close(): void {
-    this.walGuard.closeConnections();
+    if (!this.isSuspended) this.walGuard.closeConnections();
     this.functions.clear();
   }
 
@@ -172,7 +225,24 @@ class NodeSqliteDatabase implements Database {
 }
 
 class NodeStatement implements Statement {
-  constructor(private readonly statement: StatementSync, private readonly takeReadLock: () => () => void) {}
+  private compiled: { readonly db: DatabaseSync; readonly statement: StatementSync };
+
+  constructor(private readonly owner: NodeSqliteDatabase, private readonly sql: string) {
+    this.compiled = this.compile();
+  }
+
+  private get statement(): StatementSync {
+    if (this.compiled.db !== this.owner.db) this.compiled = this.compile();
+    return this.compiled.statement;
+  }
+
+  private compile(): NodeStatement["compiled"] {
+    const { db } = this.owner;
+    const statement = db.prepare(this.sql);
+    statement.setReadBigInts(true);
+    statement.setReturnArrays(true);
+    return { db, statement };
+  }
 
   run(...params: DriverValue[]): number {
     return Number(this.statement.run(...params as SQLInputValue[]).changes);
@@ -188,7 +258,7 @@ class NodeStatement implements Statement {
 
   /** Deno ends an iteration silently on an error. Without the lock, a locked table would appear to be empty. */
   *iterate(...params: DriverValue[]): Iterable<Row> {
-    let release: (() => void) | undefined = this.takeReadLock();
+    let release: (() => void) | undefined = this.owner.takeReadLock();
     try {
       for (const row of this.statement.iterate(...params as SQLInputValue[])) {
         release?.();

@@ -12,7 +12,6 @@ import { closeSync, existsSync, fstatSync, fsyncSync, openSync, readSync } from 
 import process from "node:process";
 import { DatabaseSync, type StatementSync } from "node:sqlite";
 import type { WalGuard } from "../../core/database_interface.ts";
-import { locateOriginal } from "../../runtime/original_database.ts";
 
 /** The two salt values in the WAL header, which change on every reset. See sqlite.org/fileformat.html#walformat. */
 const SALT_OFFSET = 16;
@@ -47,7 +46,7 @@ export class ReaderWalGuard implements WalGuard {
   /** SQLite resolves symbolic links before it names the WAL. Null for an in-memory database. */
   private readonly path: string | null;
 
-  constructor(private readonly db: DatabaseSync, private readonly checkpointWaitMs: number = CHECKPOINT_WAIT_MS) {
+  constructor(public db: DatabaseSync, private readonly checkpointWaitMs: number = CHECKPOINT_WAIT_MS) {
     this.path = db.location();
   }
 
@@ -100,8 +99,8 @@ export class ReaderWalGuard implements WalGuard {
   /** Opens the second connection once the database has a WAL. */
   private attach(): Reader | undefined {
     if (this.reader !== undefined) return this.reader;
-    const path = this.path && locateOriginal(this.path);
-    if (path === null || !existsSync(`${path}-wal`)) return undefined;
+    const { path } = this;
+    if (path === null || !this.db.isOpen || !existsSync(`${path}-wal`)) return undefined;
     const db = new DatabaseSync(path, { readOnly: true });
     try {
       const read = db.prepare("PRAGMA main.data_version");

@@ -1,0 +1,83 @@
+/** Writes the copy that a maintenance has saved back into the live file, which other processes may have open. */
+import { randomUUID } from "node:crypto";
+import { rmSync } from "node:fs";
+import type { Database } from "../../core/database_interface.ts";
+import { errorMessage } from "../../core/errors.ts";
+import type { Log } from "../../core/runtime_interface.ts";
+import { hasInternalTables, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
+import { schemaVersion } from "../catalog/introspect.ts";
+import { transaction } from "../driver/connection.ts";
+import { readPragma } from "../driver/pragmas.ts";
+import { runInThread } from "../driver/worker_thread.ts";
+import { overwriteDatabase } from "./online_copy.ts";
+
+const MARK_KEY = "maintenance";
+
+/** Distinguishes the database's state from all earlier copies. */
+export function renewMark(db: Database): void {
+  writeMetadata(db, MARK_KEY, randomUUID());
+}
+
+/** Returns true if the live file still has the copy's state, or has it again. It may have later writes too. */
+export function hasSameMark(live: Database, saved: Database): boolean {
+  return hasInternalTables(live) &&
+    ["id", MARK_KEY].every((key) => readMetadata(live, key) === readMetadata(saved, key));
+}
+
+/**
+ * A backup gives its target the target's next schema version. No connection may have seen that version, and the node
+ * must not take the jump for a migration. Call it in a write transaction on the live file.
+ */
+export function alignSchemaVersions(live: Database, saved: Database): void {
+  const version = Math.max(schemaVersion(live), schemaVersion(saved)) + 1;
+  setSchemaVersion(live, version);
+  transaction(saved, "IMMEDIATE", () => {
+    const uninstalled = schemaVersion(saved) - Number(readMetadata(saved, "schema"));
+    writeMetadata(saved, "schema", String(version + 1 - uninstalled));
+    setSchemaVersion(saved, version + 1);
+  });
+}
+
+export function setSchemaVersion(db: Database, version: number): void {
+  db.setDefensive?.(false);
+  db.exec(`PRAGMA main.schema_version = ${version}`);
+}
+
+export interface FileLayout {
+  readonly pages: number;
+  readonly pageBytes: number;
+  readonly autoVacuum: number;
+}
+
+export function readLayout(db: Database): FileLayout {
+  const read = (name: string) => readPragma(db, `main.${name}`);
+  return { pages: read("page_count"), pageBytes: read("page_size"), autoVacuum: read("auto_vacuum") };
+}
+
+/** @param layout if given, the contents are compacted and get its settings */
+export async function copyBack(from: string, to: string, layout: FileLayout | undefined, log: Log): Promise<void> {
+  const { signal } = new AbortController();
+  const compacted = `${from}-compacted`;
+  rmSync(compacted, { force: true });
+  const source = layout === undefined ? from : await runInThread(vacuumInto, { from, to: compacted, ...layout }, signal)
+    .then(() => compacted, (error) => {
+      log.warn("cannot repeat the command's VACUUM; run it under a plain `marmot lock`", {
+        reason: errorMessage(error),
+      });
+      rmSync(compacted, { force: true });
+      return from;
+    });
+  await overwriteDatabase(source, to, [], signal);
+}
+
+/** Unlike a VACUUM in place, this keeps all rowids. Runs in a worker thread, so it must be self-contained. */
+function vacuumInto({ from, to, pageBytes, autoVacuum }: FileLayout & { from: string; to: string }): void {
+  const { DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
+  const db = new DatabaseSync(from, { enableDoubleQuotedStringLiterals: true });
+  try {
+    db.exec(`PRAGMA page_size = ${pageBytes}; PRAGMA auto_vacuum = ${autoVacuum}`);
+    db.prepare("VACUUM INTO ?").run(to);
+  } finally {
+    db.close();
+  }
+}
