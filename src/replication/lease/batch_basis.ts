@@ -21,7 +21,8 @@ export class BatchBasis {
     if (isFirst) [this.withdrawals, this.isContested] = [applier.withdrawals, false];
     this.isContested ||= !isHolder && findLeasedBatch(origins, nodeId) > this.basis;
     const basis = this.basis = this.current;
-    this.isInUse ||= basis > 0 || (isHolder && this.maySendVersion7());
+    // If a lock has interrupted the first read, the basis can still be 0. Without it, the batch could not be rejected.
+    this.isInUse ||= findLeasedBatch(origins) > 0 || (isHolder && this.maySendVersion7());
     return this.isInUse ? { basis, isContested: this.isContested } : {};
   }
 

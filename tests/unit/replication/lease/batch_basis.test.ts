@@ -15,3 +15,9 @@ test("a holder keeps sending a basis if a node starts before its first leased ba
   areAllNodesChecked = false;
   assert.equal(batches.describePart(true).basis, 0);
 });
+
+test("a batch has a basis even if a lock has interrupted the reading of its first part", () => {
+  const origins = new Map([["holder", { nonce: "a", epoch: 1, number: 3, lease: { ticket: 1, use: null, batch: 1 } }]]);
+  const engine = { nodeId: "other", applier: { withdrawals: 1, getAcceptanceState: () => origins } };
+  assert.equal(new BatchBasis(engine as unknown as LeaseEngine).describePart(false).basis, 0);
+});
