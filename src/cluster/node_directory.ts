@@ -62,10 +62,10 @@ async function pollNodes(
   ]);
   const lag = new LagCalculator(streams, states);
   const byName = nodes.toSorted((a, b) => a.name < b.name ? -1 : 1);
-  const listed = await Promise.all(byName.map(async ({ call: respondedTo, ...node }): Promise<ListedNode> => ({
+  const listed = await Promise.all(byName.map(async ({ call: respondedTo, reached, ...node }): Promise<ListedNode> => ({
     ...node,
     state: respondedTo === call ? "runs" : respondedTo === null ? "stopped" : "silent",
-    behind: await lag.computeLag(node.cursors),
+    behind: await lag.computeLag(reached ?? node.cursors),
   })));
   return { call, nodes: listed };
 }

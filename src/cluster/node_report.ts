@@ -66,6 +66,8 @@ export interface NodeReport {
   readonly call: string | null;
   /** The last applied sequence of each shard. */
   readonly cursors: readonly number[];
+  /** The cursors including the postponed acknowledgements, which change no row. Absent if there are none. */
+  readonly reached?: readonly number[] | undefined;
   /** The version vector of each stopped shard, keyed by shard number. Older versions omit it. */
   readonly accepted?: Readonly<Record<string, VersionVector>> | undefined;
   /** The number of local changes that have not been replicated. */
@@ -94,7 +96,7 @@ export interface ReportSource {
   readonly place: NodePlace;
   readonly site?: SiteLayout;
   readonly server?: (() => string | undefined) | undefined;
-  status(): Pick<NodeStatus, "id" | "rows" | "parked">;
+  status(): Pick<NodeStatus, "id" | "rows" | "parked"> & Partial<Pick<NodeStatus, "shards">>;
 }
 
 /** Returns true if two reports agree in everything that does not change while a node runs. */
@@ -144,6 +146,8 @@ export function buildReport(
     time: new Date().toISOString(),
     call: pollId,
     cursors: shards.map(({ cursor }) => cursor),
+    ...current.shards?.some(({ postponed }) => postponed) &&
+      { reached: current.shards.map(({ cursor, postponed = 0 }) => cursor + postponed) },
     pending: pending.reduce((sum, { entries }) => sum + entries, 0),
     ...files && { unwrittenFiles: files.unwritten },
     ...details,

@@ -105,10 +105,12 @@ export const configSchema = v.object({
     unset: "no limit; transactions are never split",
     example: "1s",
   }),
-  maxApplyDelay: option(duration("0ms", MAX_APPLY_DELAY, formatDuration(DEFAULT_MAX_APPLY_DELAY_MS)), {
+  maxApplyDelay: option(optionalDuration("0ms", MAX_APPLY_DELAY), {
     group: DATABASE,
     node: true,
     help: "how long replicated changes may wait for open transactions; use 0ms if all writes use BEGIN IMMEDIATE",
+    unset: `${formatDuration(DEFAULT_MAX_APPLY_DELAY_MS)}, but only briefly while transactions overlap`,
+    example: "5s",
   }),
   heal: option(boolean(true), {
     group: DATABASE,

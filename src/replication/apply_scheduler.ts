@@ -26,6 +26,8 @@ const MAX_BURST_MS = 150;
 const SERIES_MS = 100;
 /** Each request looks through the queue, so a longer one would slow it down. */
 const MAX_POSTPONED_MESSAGES = 2_000;
+/** Another node's change has to wait for the postponed acknowledgements, and deleting their entries takes the lock. */
+const MAX_POSTPONED_ACK_BYTES = 512 * 1024;
 
 export interface ApplySchedulerOptions {
   readonly runtime: Pick<Runtime, "clock" | "log">;
@@ -45,6 +47,8 @@ export interface ApplySchedulerOptions {
 }
 
 export class ApplyScheduler {
+  /** The number of acknowledgements of each shard that wait for the application to pause, if any do. */
+  private postponed: readonly number[] | undefined;
   private readonly ackBatcher = new AckBatcher();
   private readonly lag = new LagEstimator();
   private readonly delays: ApplyDelayMonitor;
@@ -60,6 +64,15 @@ export class ApplyScheduler {
     this.delays = new ApplyDelayMonitor(options.problems);
   }
 
+  /** True while acknowledgements wait for an application that has the database open. */
+  get isApplicationAtWork(): boolean {
+    return this.postponed !== undefined && this.options.windows.hasConnections;
+  }
+
+  countPostponed(shard: number): number {
+    return this.postponed?.[shard] ?? 0;
+  }
+
   /**
    * Runs one apply transaction, or several while credit remains: a continuous writer would take the lock back between
    * steps. Returns the time until the next call is due, in milliseconds.
@@ -69,6 +82,7 @@ export class ApplyScheduler {
     const { clock } = this.options.runtime;
     const start = clock.now();
     this.delays.clearIfExpired(start);
+    this.options.windows.observeReaders(start);
     const delay = this.applyNext(subscribers);
     while (delay === 0 && this.hasCredit && clock.now() < start + MAX_BURST_MS) {
       if (this.applyNext(subscribers) > 0) break;
@@ -80,6 +94,7 @@ export class ApplyScheduler {
   private applyNext(subscribers: readonly Subscriber[]): number {
     const { runtime: { clock, log }, engine, commits, windows, gaps, metadataBackup, capture, lease } = this.options;
     const start = clock.now();
+    this.postponed = undefined;
     if (lease.fence.isFenced) return Infinity;
     if (this.waitsForWork(subscribers[0]?.queue ?? [])) return POSTPONED_POLL_MS;
     const ready = this.failures.selectQueues(subscribers, start).map((queue) =>
@@ -88,6 +103,11 @@ export class ApplyScheduler {
     const queues = rotateQueues(ready, this.nextShard);
     const [first] = queues.keys();
     if (first === undefined) return Infinity;
+    const isBookkeeping = this.isBookkeeping(queues, start);
+    if (isBookkeeping && gaps.postponesBookkeeping(() => isTooLargeToPostpone(queues))) {
+      this.postponed = ready.map(({ length }) => length);
+      return POSTPONED_POLL_MS;
+    }
     const delay = this.delayMs(queues, start);
     if (delay > 0) return delay;
     this.nextShard = first + 1;
@@ -96,7 +116,7 @@ export class ApplyScheduler {
     const dequeue = (shard: number, count: number) => subscribers[shard]!.dequeue(count);
     const apply = (isUnthrottled: boolean) =>
       engine.applyNext(queues, isUnthrottled || gaps.isHolding ? OVERDUE_LIMITS : limits, dequeue);
-    const attempt = () => windows.tryRun(apply, () => lease.mayPostponeApply);
+    const attempt = () => windows.tryRun(apply, () => lease.mayPostponeApply, isBookkeeping);
     const result = this.failures.guard(subscribers, [...queues.keys()], start, attempt);
     if (result === undefined) {
       return Math.max(windows.retryDelayMs, this.isUnawaited(queues, start) ? SERVING_INTERVAL_MS : 0);
@@ -113,10 +133,16 @@ export class ApplyScheduler {
     const waitedMs = windows.recordCommit(subscribers.some(({ queue }) => queue.length > 0));
     const end = clock.now();
     if (changes > 0 && !windows.hasOnlyReaders) this.delays.recordWait(end, waitedMs, lagMs);
-    commits.recordOwnCommit(end, changes);
+    commits.recordOwnCommit(end, changes, isBookkeeping);
     if (changes > 0) this.rowsAppliedAt = end;
     if (!isSplit && ms > LONG_APPLY_MS) log.info("large batch applied", { changes, ms: Math.round(ms) });
-    this.applyAfter = computeNextStart(limits, start, end, isSplit, this.applyAfter);
+    this.applyAfter = computeNextStart(
+      windows.isPacedByReaders ? OVERDUE_LIMITS : limits,
+      start,
+      end,
+      isSplit,
+      this.applyAfter,
+    );
     this.hasCredit = this.applyAfter < end;
     // The application is already waiting for the lock, and lag causes conflicts only if other nodes write too.
     if (changes > 0 && end - start < LONG_APPLY_MS && !isSplit) capture.publishOverdueChanges();
@@ -131,6 +157,23 @@ export class ApplyScheduler {
       if (waiters.size === 0 && lease.confirmations.isEmpty) return false;
       return !lease.mayPostponeApply || (waiters.size > 0 && queue.length > MAX_POSTPONED_MESSAGES);
     });
+  }
+
+  /** Returns true if the messages only acknowledge entries, and nothing in this process waits for that. */
+  private isBookkeeping(queues: ShardQueues, now: number): boolean {
+    const { engine, commits, capture, lease, migrations, waiters } = this.options;
+    // Write requests announce their gaps.
+    if (commits.isServingRequests(now) || waiters.size > 0 || !lease.reads.isEmpty || migrations.needsLease) {
+      return false;
+    }
+    if (capture.hasAckWaiters) return false;
+    return queues.entries().every(([shard, queue]) =>
+      engine.publishers[shard]!.kind === "ready" &&
+      queue.every((delivery) =>
+        delivery.verdict.accepted && delivery.message.lease === undefined &&
+        engine.applier.isLikelyAckOnly(shard, delivery)
+      )
+    );
   }
 
   /** Returns how long the queues must wait: for a migration, for more acknowledgements to batch, or for the throttle. */
@@ -171,6 +214,15 @@ export class ApplyScheduler {
     return now < this.rowsAppliedAt + SERIES_MS && commits.isServingRequests(now) && waiters.size === 0 &&
       !commits.isWriting(now);
   }
+}
+
+function isTooLargeToPostpone(queues: ShardQueues): boolean {
+  let [messages, bytes] = [0, 0];
+  for (const queue of queues.values()) {
+    messages += queue.length;
+    for (const { message } of queue) bytes += message.frame.length;
+  }
+  return messages > MAX_POSTPONED_MESSAGES || bytes > MAX_POSTPONED_ACK_BYTES;
 }
 
 function isLeasedChange({ message, verdict }: Delivery): boolean {

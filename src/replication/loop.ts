@@ -172,8 +172,8 @@ export class Replication {
     const steps = { ...shared, capture, migrations };
     const lease = this.lease = new LeaseProtocol({ ...options, ...steps, stepErrors, isReadOnly: readOnly });
     const { waiters } = options.lease;
-    this.applyScheduler = new ApplyScheduler({ ...steps, windows, wal, metadataBackup, lease, waiters });
-    this.reporter = new StatusReporter({ ...steps, file, windows, lease, locks: this.stepErrors.locks });
+    const apply = this.applyScheduler = new ApplyScheduler({ ...steps, windows, wal, metadataBackup, lease, waiters });
+    this.reporter = new StatusReporter({ ...steps, file, windows, lease, apply, locks: stepErrors.locks });
   }
 
   private holdTables(tables: ReadonlySet<string>): void {
@@ -198,7 +198,8 @@ export class Replication {
       listWork,
       hasWaiters: () => lease.waiters.size > 0,
       isMigrating: () => this.migrations.awaitsWork,
-      isIdleSince: (time) => this.commits.lastAppCommitAt <= time && !windows.hasOpenTransaction,
+      isIdleSince: (time) =>
+        this.commits.lastAppCommitAt <= time && (windows.hasOverlap || !windows.hasOpenTransaction),
       takeRequest: () => takeCommitRequest(this.options.place.folder),
     });
   }
@@ -548,14 +549,14 @@ export class Replication {
     this.metadataBackup.update(this.engine.installed.version, this.commits.lastCommits.own);
     const delayMs = Math.min(idleMs, maintenanceDelayMs);
     // Emptying the WAL takes the write lock.
-    const keepsWal = isServing || this.gaps.hasWork;
+    const keepsWal = isServing || this.gaps.hasWork || this.applyScheduler.isApplicationAtWork;
     const walDelayMs = this.wal.step(this.commits.lastCommits, keepsWal || delayMs === 0);
     return Math.min(delayMs, keepsWal ? this.commits.getServingIntervalMs(now) : walDelayMs);
   }
 
   private advanceRepairs(now: number): number {
     if (this.link.subscribers.length === 0 || !this.placements.canPublish(this.engine.installed)) return Infinity;
-    if (now >= this.nextSampleAt && !this.commits.isWriting(now) && !this.gaps.hasWork) {
+    if (now >= this.nextSampleAt && this.gaps.isIdle) {
       this.inCommitWindow(() => this.engine.updateSamples());
       this.nextSampleAt = now + SAMPLE_INTERVAL_MS;
     }

@@ -16,6 +16,7 @@ export interface StatusReporterOptions {
   readonly lease: LeaseProtocol;
   readonly migrations: Migrations;
   readonly windows: CommitWindows;
+  readonly apply: { countPostponed(shard: number): number };
   readonly locks: StepErrorHandler["locks"];
 }
 
@@ -57,7 +58,7 @@ export class StatusReporter {
   }
 
   private shardStatus(shard: number): ShardStatus {
-    const { engine, link } = this.options;
+    const { engine, link, apply } = this.options;
     const [subscriber, publisher] = [link.subscribers[shard]!, engine.publishers[shard]!];
     const stream = link.broker!.streams[shard]!;
     const causes = [subscriber.stopped, subscriber.applyFailed, subscriber.failing, publisher.failing];
@@ -66,9 +67,11 @@ export class StatusReporter {
     const state = link.streamStates.get(stream);
     // A subscriber reads only a limited distance ahead, so the stream may be longer than it has seen.
     const end = Math.max(cursor, subscriber.received, state?.lastSequence ?? 0);
-    const [next] = subscriber.queue;
+    const postponed = apply.countPostponed(shard);
+    const next = subscriber.queue[postponed];
     const behindSeconds = next === undefined ? 0 : Math.max(0, Math.round(msSince(next.time) / 1_000));
     const size = state === undefined ? {} : { bytes: state.bytes, maxBytes: state.maxBytes };
-    return { stream: stream.name, cursor, end, publisher: publisher.kind, stopped, behindSeconds, ...size };
+    const status = { stream: stream.name, cursor, end, publisher: publisher.kind, stopped, behindSeconds, ...size };
+    return postponed > 0 ? { ...status, postponed } : status;
   }
 }

@@ -1,6 +1,7 @@
 /**
- * Keeps Marmot's commits out of the time in which leased work runs. A commit window is not enough, because it cannot
- * protect a deferred transaction that starts while Marmot holds the write lock. See docs/internals/pacing.md.
+ * Keeps Marmot's commits out of the time in which leased work runs, and its bookkeeping out of the application's other
+ * work. A commit window is not enough, because it cannot protect a deferred transaction that starts while Marmot holds
+ * the write lock. See docs/internals/pacing.md.
  */
 import type { Clock } from "../core/runtime_interface.ts";
 import { BusyError } from "../sqlite/driver/connection.ts";
@@ -13,6 +14,8 @@ const SHORT_WORK_MS = 2_000;
 const LIMITS = { idleMs: 2_000, maxMs: 30_000 };
 /** The same limits while the running work has changed the schema. Its rows are published only at its end anyway. */
 const MIGRATION_LIMITS = { idleMs: 20_000, maxMs: 600_000 };
+/** The same limits without leased work. Nothing announces the end of such work, so only a pause shows it. */
+const UNLEASED_LIMITS = { ...LIMITS, idleMs: 750 };
 /** New requests are held if the running ones have left no gap for this long. */
 const HOLD_AFTER_MS = 1_000;
 /** A hold is abandoned if no work ends for this long, and uses the gap for at most MAX_GAP_MS. */
@@ -43,6 +46,8 @@ export class WorkGaps {
   /** Set from the first postponed commit until none is left. */
   private postponedSince: number | undefined;
   private wasPostponedInStep = false;
+  /** True once postponed bookkeeping has become due, until none is left. */
+  private isBookkeepingDue = false;
   /** The requests since `postponedSince`. The first may stem from a wait that has ended. */
   private requests = 0;
   private hold: { readonly since: number; running: number; progressAt: number } | undefined;
@@ -86,6 +91,22 @@ export class WorkGaps {
     return this.wasPostponedInStep = true;
   }
 
+  /** True if no leased work runs, and the application has paused. */
+  get isIdle(): boolean {
+    return !this.hasWork && this.options.isIdleSince(this.options.clock.now() - UNLEASED_LIMITS.idleMs);
+  }
+
+  /** Like `postpones`, for a commit that carries no other node's change. It also waits for work without the lease. */
+  postponesBookkeeping(isAwaited: () => boolean): boolean {
+    const { clock, maxDelayMs, takeRequest } = this.options;
+    if (maxDelayMs === 0 || this.hasWork || this.isHolding) return false;
+    // A wait that has ended may have left a request.
+    if (this.postponedSince === undefined) takeRequest();
+    const waitedMs = clock.now() - (this.postponedSince ??= clock.now());
+    this.isBookkeepingDue ||= takeRequest() || waitedMs >= UNLEASED_LIMITS.maxMs || isAwaited() || this.isIdle;
+    return !this.isBookkeepingDue;
+  }
+
   /**
    * Call it after the commits of each step, and before admitting work.
    * @returns the time until the next call is due, in milliseconds
@@ -94,7 +115,7 @@ export class WorkGaps {
     const { hold, wasPostponedInStep, options: { clock, listWork } } = this;
     const isFinished = !wasPostponedInStep && !hasQueuedMessages;
     this.wasPostponedInStep = false;
-    if (isFinished) [this.postponedSince, this.requests] = [undefined, 0];
+    if (isFinished) [this.postponedSince, this.requests, this.isBookkeepingDue] = [undefined, 0, false];
     if (hold === undefined) return Infinity;
     const [now, running] = [clock.now(), listWork().length];
     if (running < hold.running) [hold.running, hold.progressAt] = [running, now];

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import process from "node:process";
 import { test } from "node:test";
+import { App } from "../harness/app.ts";
 import { startCluster } from "../harness/cluster.ts";
 import { haveProgram, skipTest } from "../harness/skip.ts";
 
@@ -35,6 +36,27 @@ const WRITES = `
 for i in range(${50 * SECONDS}):
     db.execute("INSERT INTO visit(at) VALUES ('now')")
     time.sleep(0.02)`;
+
+/** Reads until the remote row arrives. The other readers leave no moment in which none has a transaction open. */
+const READS_UNTIL_VISIT = `
+import random
+result, end = 0, time.time() + 20
+while not result and time.time() < end:
+    db.execute("BEGIN")
+    result = db.execute("SELECT count(*) FROM visit").fetchall()[0][0]
+    time.sleep(random.uniform(0.02, 0.04))
+    db.execute("COMMIT")`;
+
+test("overlapping readers of a database with a rollback journal do not keep remote changes out", async () => {
+  await using cluster = await startCluster({ prepare: "CREATE TABLE visit(id INTEGER PRIMARY KEY, at)" });
+  const { a, b, converged } = cluster;
+  await converged();
+  await using second = await App.start(b.path);
+  await using third = await App.start(b.path);
+  const seen = Promise.all([b.app, second, third].map((app) => app.python(READS_UNTIL_VISIT)));
+  await a.app.script("INSERT INTO visit(at) VALUES ('now')");
+  assert.deepEqual((await seen).map(Number), [1, 1, 1]);
+});
 
 test("deferred read-then-write transactions rarely fail while remote changes are applied", async (context) => {
   if (process.platform !== "linux") return skipTest(context, "open transactions can only be detected on Linux");

@@ -4,6 +4,7 @@ import { rmSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { requestCommit } from "../../src/state/commit_request.ts";
 import { App, type ReplicationState } from "./app.ts";
 import { freePort, type NatsServer, natsServerFlags, startNatsServer } from "./nats.ts";
 import { waitUntilListed } from "./node_directory.ts";
@@ -248,7 +249,11 @@ export class Cluster implements AsyncDisposable {
   /** Waits until all changes so far have been published, and applied on every node. */
   readonly settled = async (options: ConvergedOptions = {}): Promise<void> => {
     const { nodes = this.nodes, timeoutMs = WAIT_TIMEOUT_MS } = options;
-    const all = async () => isSettled(await Promise.all(nodes.map((node) => node.app.replicationState())));
+    const all = async () => {
+      // Like `marmot wait`, spare the nodes their wait for an idle application.
+      for (const { path } of nodes) requestCommit(`${path}-marmot`);
+      return isSettled(await Promise.all(nodes.map((node) => node.app.replicationState())));
+    };
     await waitUntil("all nodes have published and applied everything", all, { nodes, timeoutMs });
   };
 

@@ -6,16 +6,26 @@
 import type { Database } from "../../core/database_interface.ts";
 import { DEFAULT_MAX_APPLY_DELAY_MS } from "../../core/defaults.ts";
 import type { Clock, OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
-import { BusyError } from "../../sqlite/driver/connection.ts";
+import { BusyError, sqliteProblem } from "../../sqlite/driver/connection.ts";
+import { JournalLock } from "./journal_lock.ts";
 
 /**
  * The delay between checks for a window. It grows to POLL_BACKOFF_RATIO of the time already waited, because each
  * further check is less likely to succeed.
  */
 const MIN_POLL_INTERVAL_MS = 1;
+const OVERLAP_POLL_INTERVAL_MS = 5;
 const POLL_BACKOFF_RATIO = 0.02;
 /** A reader of only a few rows finishes within this many probes, each of which takes about 10 µs. */
 const SHORT_READ_PROBES = 15;
+/**
+ * The default limit while the application's transactions overlap. A longer wait would find no window either. This one
+ * lets changes share a commit, and each commit can fail a transaction.
+ */
+const OVERLAP_WAIT_MS = 60;
+/** Transactions count as overlapping after this many observations, until there has been none for OVERLAP_EXPIRY_MS. */
+const MIN_OVERLAPS = 2;
+const OVERLAP_EXPIRY_MS = 2_000;
 /** The maximum wait for a single transaction that stays open. */
 const MAX_READER_WAIT_MS = 1_000;
 /**
@@ -46,7 +56,7 @@ const MAX_CAUTION_MS = 1_000;
 const LONG_TRANSACTION_MS = 250;
 
 /**
- * A read-heavy application has overlapping transactions that leave no window and never write. After this much fruitless
+ * Readers can leave no window without being seen to overlap, or under an explicit limit. After this much fruitless
  * waiting since its last commit, it counts as having only readers, and Marmot stops waiting.
  */
 const ONLY_READERS_AFTER_MS = 2_000;
@@ -94,7 +104,7 @@ interface FruitlessWaits {
 }
 
 export interface CommitWindowOptions {
-  /** The maximum wait for a window. With 0, Marmot never waits for readers. */
+  /** The maximum wait for a window. With 0, Marmot never waits for readers. The default depends on the readers. */
   readonly maxDelayMs?: number | undefined;
   /** Returns the time at which a commit by another process was last observed. */
   readonly lastAppCommitAt: () => number;
@@ -107,10 +117,17 @@ export interface CommitWindowOptions {
 }
 
 export class CommitWindows {
+  /** True if the last attempt was allowed to stop the new readers of a rollback journal. */
+  private keepsReadersOut = false;
   /** Undefined if the platform cannot detect other processes' transactions. */
   private readonly appTransactions: OpenTransactions | undefined;
   private readonly clock: Clock;
   private readonly maxDelayMs: number;
+  private readonly journalLock: JournalLock;
+  /** True if the last call of `run` met a lock. */
+  private wasLocked = false;
+  /** The detector's count of overlaps, when it last grew, and how many of them have expired. */
+  private readonly overlaps = { count: 0, seenAt: -Infinity, expired: 0 };
   private fruitless: FruitlessWaits | undefined;
   /** The time that readers have cost since the node fell far behind. Undefined if it is not, or the application writes. */
   private catchUpLossMs: number | undefined;
@@ -140,6 +157,7 @@ export class CommitWindows {
   ) {
     this.maxDelayMs = options.maxDelayMs ?? DEFAULT_MAX_APPLY_DELAY_MS;
     this.clock = clock;
+    this.journalLock = new JournalLock(db, clock);
     this.appTransactions = openTransactions?.(db.path);
     if (options.hadOnlyReaders) this.addFruitlessWait(ONLY_READERS_AFTER_MS, clock.now());
   }
@@ -155,14 +173,50 @@ export class CommitWindows {
     return this.appTransactions?.reading() !== undefined || this.appTransactions?.writing() === true;
   }
 
+  /** False also if the platform cannot detect connections. */
+  get hasConnections(): boolean {
+    return this.appTransactions?.hasConnections?.() === true;
+  }
+
+  /** True if the last attempt followed a brief wait for readers. The next one will too, so it needs no other pause. */
+  get isPacedByReaders(): boolean {
+    return this.keepsReadersOut || (this.isOverdue && this.waitsBriefly && !this.hasBacklog);
+  }
+
+  get hasOverlap(): boolean {
+    return (this.appTransactions?.overlaps ?? 0) - this.overlaps.expired >= MIN_OVERLAPS;
+  }
+
+  /** Call it in every step, because the overlap of threads shows only just after a commit. */
+  observeReaders(now: number): void {
+    const { appTransactions, overlaps } = this;
+    if (appTransactions?.overlaps === undefined) return;
+    const isReading = appTransactions.reading() !== undefined;
+    if (appTransactions.overlaps > overlaps.count) [overlaps.count, overlaps.seenAt] = [appTransactions.overlaps, now];
+    const checkedAt = isReading ? this.options.lastAppCommitAt() : now;
+    if (checkedAt - overlaps.seenAt > OVERLAP_EXPIRY_MS) overlaps.expired = overlaps.count;
+  }
+
   /**
    * Runs `action`, which performs one transaction, if there is a window or the wait for one has reached its limit.
    * @param action receives true if it should apply as much as possible, because the next window may be far off
    * @param mayPostpone returns true if the transaction only deletes published entries, so that it can wait longer
+   * @param isUnawaited true if nobody needs the transaction, so that it is slow to keep readers out
    * @returns undefined, with nothing changed, if the application is in a transaction or started one before the commit,
    * or if messages are being left to accumulate
    */
-  tryRun<T>(action: (isUnthrottled: boolean) => T, mayPostpone?: () => boolean): T | undefined {
+  tryRun<T>(action: (isUnthrottled: boolean) => T, mayPostpone?: () => boolean, isUnawaited = false): T | undefined {
+    const { maxDelayMs, isUrgent } = this.options;
+    this.keepsReadersOut = this.journalLock.isOverdue(isUrgent?.() ? 0 : isUnawaited ? MAX_POSTPONE_MS : maxDelayMs);
+    this.db.beginWrite = () => this.journalLock.begin(this.keepsReadersOut);
+    try {
+      return this.attempt((isUnthrottled) => action(isUnthrottled || this.keepsReadersOut), mayPostpone);
+    } finally {
+      this.db.beginWrite = undefined;
+    }
+  }
+
+  private attempt<T>(action: (isUnthrottled: boolean) => T, mayPostpone?: () => boolean): T | undefined {
     this.mayPostpone = mayPostpone;
     this.isOverdue = false;
     if (this.options.isUrgent?.()) return action(true);
@@ -171,7 +225,7 @@ export class CommitWindows {
     if (this.clock.now() < this.notBefore || !this.mayBegin()) return undefined;
     const start = this.attemptedAt = this.clock.now();
     this.db.beforeCommit = () => {
-      const mayWait = !this.hasBacklog && this.clock.now() - start < LONG_TRANSACTION_MS;
+      const mayWait = !this.hasBacklog && !this.waitsBriefly && this.clock.now() - start < LONG_TRANSACTION_MS;
       if (mayWait && !this.mayCommit()) {
         throw new InterruptedError("the application started a transaction");
       }
@@ -198,17 +252,26 @@ export class CommitWindows {
    * @throws BusyError, with nothing changed, if there is no window
    */
   run<T>(action: () => T): T {
-    const result = this.tryRun(() => [action()] as const);
-    if (result === undefined) throw new BusyError("the application is inside a transaction");
-    this.endWait();
-    return result[0];
+    const wrapped = () => [action()] as const;
+    try {
+      // Such a transaction often writes nothing, and then need not wait for the readers of a rollback journal.
+      const result = this.wasLocked ? this.tryRun(wrapped) : this.attempt(wrapped);
+      if (result === undefined) throw new BusyError("the application is inside a transaction");
+      this.wasLocked = false;
+      this.endWait();
+      return result[0];
+    } catch (error) {
+      this.wasLocked = sqliteProblem(error) === "busy";
+      throw error;
+    }
   }
 
   /** The delay before the next attempt after `tryRun` has returned undefined. */
   get retryDelayMs(): number {
     const now = this.clock.now();
     const since = this.wait?.since ?? this.postponedSince ?? now;
-    return Math.max(MIN_POLL_INTERVAL_MS, this.notBefore - now, POLL_BACKOFF_RATIO * (now - since));
+    const minMs = this.waitsBriefly ? OVERLAP_POLL_INTERVAL_MS : MIN_POLL_INTERVAL_MS;
+    return Math.max(minMs, this.notBefore - now, POLL_BACKOFF_RATIO * (now - since));
   }
 
   /**
@@ -252,11 +315,16 @@ export class CommitWindows {
     if (now >= fruitless.nextFullWaitAt) fruitless.nextFullWaitAt = now + FULL_WAIT_INTERVAL_MS;
   }
 
+  private get waitsBriefly(): boolean {
+    return this.options.maxDelayMs === undefined && this.hasOverlap;
+  }
+
   private maxWaitMs(now: number): number {
-    if (!this.hasOnlyReaders || this.isPostponable(now)) return this.maxDelayMs;
+    const maxDelayMs = this.waitsBriefly ? OVERLAP_WAIT_MS : this.maxDelayMs;
+    if (!this.hasOnlyReaders || this.isPostponable(now)) return maxDelayMs;
     const { skipUntil, nextFullWaitAt } = this.fruitless!;
     if (now < skipUntil) return 0;
-    return now < nextFullWaitAt ? Math.min(this.maxDelayMs, BRIEF_WAIT_MS) : this.maxDelayMs;
+    return now < nextFullWaitAt ? Math.min(maxDelayMs, BRIEF_WAIT_MS) : maxDelayMs;
   }
 
   private isPostponable(now: number): boolean {

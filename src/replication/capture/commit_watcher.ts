@@ -106,6 +106,7 @@ export class CommitWatcher {
   /** The time of the first poll. What other connections did before it is unknown. */
   private watchingSince: number | undefined;
   private ownCommitAt = -Infinity;
+  private wasBookkeeping = false;
   /** How many times in succession the first commit after a pause has arrived without a file event. */
   private missedEvents = 0;
   private sameCommitUntil = -Infinity;
@@ -170,7 +171,8 @@ export class CommitWatcher {
   }
 
   get lastCommits(): LastCommits {
-    return { external: Math.max(this.externalCommitAt, this.watchingSince ?? -Infinity), own: this.ownCommitAt };
+    const external = Math.max(this.externalCommitAt, this.watchingSince ?? -Infinity);
+    return { external, own: this.ownCommitAt, wasBookkeeping: this.wasBookkeeping };
   }
 
   /**
@@ -268,7 +270,8 @@ export class CommitWatcher {
   }
 
   /** Records a commit of this connection. */
-  recordOwnCommit(now: number, changes: number): void {
+  recordOwnCommit(now: number, changes: number, isBookkeeping = false): void {
+    this.wasBookkeeping = isBookkeeping;
     this.ownLoad.add(now, changes);
     this.ownCommitAt = now;
     this.sameCommitUntil = now + SAME_COMMIT_MS;

@@ -20,7 +20,7 @@ const POLL_INTERVAL_MS = 5;
 const SIZE_POLL_INTERVAL_MS = 50;
 /**
  * The application is considered idle this long after its last commit, because an operator may replace the file right
- * after stopping it. Marmot's acknowledgement of that commit usually follows within `ACK_WAIT_MS`, and waiting for it
+ * after stopping it. Marmot's acknowledgement of that commit may follow within `ACK_WAIT_MS`, and waiting for it
  * lets one checkpoint cover both commits.
  */
 const IDLE_DELAY_MS = 3;
@@ -68,6 +68,8 @@ const DETECT_LITESTREAM_SQL = "SELECT 1 FROM main.sqlite_schema WHERE name = '_l
 export interface LastCommits {
   readonly external: number;
   readonly own: number;
+  /** True if Marmot's commit only acknowledged entries, however late. */
+  readonly wasBookkeeping?: boolean;
 }
 
 /** Checkpoints a large WAL and truncates the WAL when the database is idle. */
@@ -164,6 +166,7 @@ export class WalCheckpointer {
 
   private tryTruncate(start: number, commit: number, isCopied: boolean): number {
     this.requireSameFile();
+    const hadConnections = this.transactions?.hasConnections?.();
     if (!isCopied) {
       // Do the slow copying first, without a lock that blocks writers.
       this.copyPages();
@@ -171,7 +174,9 @@ export class WalCheckpointer {
       this.throttledUntil = Math.max(this.throttledUntil, start - TRUNCATE_BURST * TRUNCATE_INTERVAL_MS) +
         TRUNCATE_INTERVAL_MS + backoffMs;
     }
-    const isEmpty = this.transactions?.reading() === undefined && this.isCopied() &&
+    // A connection that was opened during the copy is about to start a transaction.
+    const isStarting = !hadConnections && this.transactions?.hasConnections?.();
+    const isEmpty = !isStarting && this.transactions?.reading() === undefined && this.isCopied() &&
       this.run(this.truncateCheckpoint)[0] === 0;
     const end = this.clock.now();
     if (isEmpty) return Infinity;
@@ -232,7 +237,8 @@ export class WalCheckpointer {
 }
 
 /** Returns the time from which the database counts as idle. */
-function computeIdleTime({ external, own }: LastCommits): number {
+function computeIdleTime({ external, own, wasBookkeeping }: LastCommits): number {
   if (own < external) return external + ACK_WAIT_MS;
-  return own < external + ACK_WINDOW_MS ? Math.max(own, external + IDLE_DELAY_MS) : own + APPLY_IDLE_DELAY_MS;
+  const isAcknowledgement = wasBookkeeping || own < external + ACK_WINDOW_MS;
+  return isAcknowledgement ? Math.max(own, external + IDLE_DELAY_MS) : own + APPLY_IDLE_DELAY_MS;
 }

@@ -12,7 +12,7 @@ const MIN_TRANSACTIONS_PER_FAILURE = 100;
 const TRANSACTION_MS = 20;
 
 /** Simulates an application whose transactions the test controls, and a node that tries to commit. */
-function createFixture() {
+function createFixture(maxDelayMs?: number) {
   const state = {
     now: 0,
     reading: undefined as number | undefined,
@@ -21,9 +21,10 @@ function createFixture() {
     mayPostpone: false,
   };
   const db = openDatabase(":memory:");
-  const appTransactions = { reading: () => state.reading, writing: () => false };
+  const appTransactions = { reading: () => state.reading, writing: () => false, overlaps: 0 };
   const clock = { now: () => state.now, sleep: () => Promise.resolve() };
   const windows = new CommitWindows(db, { clock, openTransactions: () => appTransactions } as unknown as Runtime, {
+    maxDelayMs,
     lastAppCommitAt: () => state.now,
   });
   const commit = (hasBacklog = false): boolean => {
@@ -36,8 +37,28 @@ function createFixture() {
     if (done) windows.recordCommit(hasBacklog);
     return done === true;
   };
-  return { state, commit, windows };
+  /** Returns how long a commit waits for a transaction that stays open. */
+  const measureWait = () => {
+    const start = state.now;
+    for (state.reading = 1; !commit(); state.now++) windows.observeReaders(state.now);
+    return state.now - start;
+  };
+  return { state, commit, windows, appTransactions, measureWait };
 }
+
+test("waits only briefly while transactions overlap, and protects a lone connection again afterwards", () => {
+  const { state, appTransactions, measureWait } = createFixture();
+  appTransactions.overlaps = 2;
+  assert.ok(measureWait() < 100);
+  state.now += 3_000;
+  assert.equal(measureWait(), MAX_READER_WAIT_MS);
+});
+
+test("an explicit delay applies to overlapping transactions too", () => {
+  const { appTransactions, measureWait } = createFixture(700);
+  appTransactions.overlaps = 2;
+  assert.equal(measureWait(), 700);
+});
 
 test("delays a commit only while the application is in a transaction", () => {
   const { state, commit } = createFixture();

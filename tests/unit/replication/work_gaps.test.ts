@@ -51,8 +51,31 @@ for (
   });
 }
 
+for (
+  const [situation, changes, expectedMs] of [
+    ["an application that never pauses", {}, 30_000],
+    ["an idle application", { isIdle: true }, 0],
+    ["the application, if it is awaited,", { isAwaited: true }, 0],
+    ["the application, if another process keeps asking for it,", { requests: Infinity }, 0],
+    ["the application, if a wait has ended,", { requests: 1 }, 30_000],
+  ] as const
+) {
+  test(`without the lease, bookkeeping waits for ${situation} for ${expectedMs} ms, and then finishes`, () => {
+    const { state, gaps } = createFixture();
+    Object.assign(state, { work: [] }, changes);
+    const postpones = () => gaps.postponesBookkeeping(() => state.isAwaited);
+    for (; postpones(); state.now += 50) gaps.finishStep(true);
+    assert.equal(state.now, expectedMs);
+    Object.assign(state, { isIdle: false, isAwaited: false, requests: 0 });
+    assert.equal(postpones(), false);
+    gaps.finishStep(false);
+    assert.equal(postpones(), true);
+  });
+}
+
 test("nothing is postponed without an apply delay", () => {
   assert.ok(createFixture(0).tryCommit());
+  assert.equal(createFixture(0).gaps.postponesBookkeeping(() => false), false);
 });
 
 for (const isAwaited of [false, true]) {

@@ -74,6 +74,29 @@ async function assertDetectsReaders(
   own.close();
 }
 
+test("counts transactions that overlap, but not the consecutive ones of one connection", async (context) => {
+  if (!requireLinux(context)) return;
+  await using folder = await tempFolder();
+  const path = folder.file("app.db");
+  const { own, others } = openWithDetector(path);
+  await using first = await App.start(path);
+  await using second = await App.start(path);
+  const run = async (app: App, ...statements: string[]) => {
+    for (const sql of statements) await app.run(sql);
+    others.reading();
+    return others.overlaps;
+  };
+  const begin = ["BEGIN", "SELECT * FROM t"];
+  await run(first, ...begin);
+  assert.equal(await run(first, "INSERT INTO t VALUES (2)", "COMMIT", ...begin), 0);
+  await run(second, ...begin);
+  assert.equal(await run(first, "COMMIT"), 1, "another process has taken over the same read lock");
+  own.exec("INSERT INTO t VALUES (3)");
+  assert.equal(await run(first, ...begin), 2, "a reader of the previous commit is still open");
+  assert.equal(await run(first, "INSERT INTO t VALUES (4)", "COMMIT", ...begin), 2, "an old reader counts once");
+  own.close();
+});
+
 test("reports a free write lock only if no process holds it, including this one", async (context) => {
   if (!requireLinux(context)) return;
   await using folder = await tempFolder();

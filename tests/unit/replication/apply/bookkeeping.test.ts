@@ -1,0 +1,48 @@
+/** Tests that a node deletes its published entries only when the application pauses, even if it sees no transactions. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { systemClock, systemRuntime } from "../../../../src/runtime/system_runtime.ts";
+import { waitUntil } from "../../../harness/cluster.ts";
+import { memoryCluster } from "../../../harness/memory_cluster.ts";
+import { createRecordingLog } from "../../../harness/recording_log.ts";
+
+for (const journal of ["WAL", "DELETE"]) {
+  test(`with journal mode ${journal}, entries wait for a pause, a remote change, a waiter or their size limit`, async () => {
+    await using cluster = await memoryCluster();
+    const schema = `PRAGMA journal_mode = ${journal}; CREATE TABLE t(id TEXT PRIMARY KEY, data)`;
+    const [a, b] = [cluster.add(schema), cluster.add(schema)];
+    // While the test holds the clock, no delay of this machine looks like a pause of the application.
+    let heldAt = Infinity;
+    const clock = { now: () => Math.min(heldAt, systemClock.now()), sleep: systemClock.sleep };
+    const node = await a.start({ runtime: { ...systemRuntime(createRecordingLog()), clock } });
+    await b.start();
+    using _release = { [Symbol.dispose]: () => void (heldAt = Infinity) };
+    const until = (description: string, check: () => boolean) => waitUntil(description, () => Promise.resolve(check()));
+    const insert = (bytes: number) => `INSERT INTO t VALUES (random(), randomblob(${bytes}))`;
+    const countEntries = () => a.app.prepare("SELECT 1 FROM __marmot__t_change_log WHERE op > 0").all().length;
+    b.app.exec(insert(1));
+    await until("the nodes replicate", () => a.app.prepare("SELECT 1 FROM t").all().length === 1);
+    await until("the node can publish", () => node.status().shards[0]!.publisher === "ready");
+    heldAt = systemClock.now();
+    const causes = [
+      () => b.app.exec(insert(1)),
+      () => a.app.exec(insert(600_000)),
+      () => node.settled(AbortSignal.timeout(30_000)),
+      () => heldAt = Infinity,
+    ];
+    for (const cause of causes) {
+      for (let count = 1; count <= 3; count++) {
+        heldAt += 100;
+        a.app.exec(insert(1));
+        await until("the entry is read back", () => node.status().shards[0]!.postponed === count);
+        assert.equal(countEntries(), count);
+      }
+      const [done, limit] = [cause(), heldAt + 500];
+      await until("the entries are deleted", () => {
+        heldAt = Math.min(limit, heldAt + 5);
+        return countEntries() === 0;
+      });
+      await done;
+    }
+  });
+}
