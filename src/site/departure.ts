@@ -7,15 +7,15 @@ import { readLastSequences } from "../cluster/membership.ts";
 import { leaveDirectory, listNodes } from "../cluster/node_directory.ts";
 import { untilAborted } from "../core/async.ts";
 import type { Broker, Registry } from "../core/broker_interface.ts";
+import { DEPARTURE_TIMEOUT_MS } from "../core/defaults.ts";
 import { errorMessage } from "../core/errors.ts";
 import { retryBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { RunningNode } from "../node/node.ts";
 import { readStatus } from "../state/status.ts";
 
-/** Together, these stay below the shortest stop timeout of the units in packaging/, which is 45 seconds. */
-const PREPARE_TIMEOUT_MS = 35_000;
 const FINISH_TIMEOUT_MS = 6_000;
+const PREPARE_TIMEOUT_MS = DEPARTURE_TIMEOUT_MS - FINISH_TIMEOUT_MS;
 const POLL_INTERVAL_MS = 200;
 const FAILURE_MESSAGE = "cannot leave the cluster; this node stays a member, so keep its disk and start it again";
 

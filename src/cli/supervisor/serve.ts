@@ -10,7 +10,7 @@ import { createStopSignal, ENVIRONMENT } from "../commands/context.ts";
 import { ignoreControlSignals } from "./control_signals.ts";
 import { createCommandLog, type Report } from "../commands/output.ts";
 import { Application } from "./application.ts";
-import { BACKUP_STOP_TIMEOUT_MS } from "../../core/defaults.ts";
+import { BACKUP_STOP_TIMEOUT_MS, DEPARTURE_TIMEOUT_MS } from "../../core/defaults.ts";
 
 interface RunRequest {
   /** The site's databases after the main one. */
@@ -61,7 +61,8 @@ export async function run(
   if (application === undefined) ignoreControlSignals();
   const drainMs = Math.max(MIN_DRAIN_MS, given.config.proxyMaxHold);
   const backupMs = given.config.store === undefined ? 0 : BACKUP_STOP_TIMEOUT_MS;
-  const stop = application?.stop ?? createStopSignal(log, backupMs + (hasProxy ? drainMs + LEAVE_MS : 0));
+  const departureMs = given.config.ephemeral ? DEPARTURE_TIMEOUT_MS : 0;
+  const stop = application?.stop ?? createStopSignal(log, backupMs + departureMs + (hasProxy ? drainMs + LEAVE_MS : 0));
   const isNew = !given.config.create && !existsSync(dbPath);
   const { runNode } = await import("./run.ts");
   const auxiliaries = (await import("../../site/auxiliary.ts")).listAuxiliaries(dbPath, databases);
