@@ -32,7 +32,8 @@ import {
 import type { Condition, Problems } from "../core/problems.ts";
 import type { Replication } from "../replication/loop.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import { openDatabase } from "../sqlite/driver/connection.ts";
+import { openDatabase, transaction } from "../sqlite/driver/connection.ts";
+import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { CursorStore } from "../sqlite/metadata/cursors.ts";
 import { readGaps } from "../sqlite/metadata/capture_gaps.ts";
 import {
@@ -232,19 +233,22 @@ export class Resync {
     broker: Broker,
     shouldReinitialize: boolean,
   ): Promise<string | undefined> {
-    const { copy: fetchPeerCopy, place, problems, runtime, signal } = this.options;
+    const { copy: fetchPeerCopy, place, problems, runtime, signal, retryDatabase } = this.options;
     const write = (action: () => void) => this.applyTransaction(replication, action);
     const reinitialized = shouldReinitialize ? await reinitializeStreams({ db, broker, runtime, signal, write }) : [];
     if (reinitialized.length > 0) {
       return void problems.recordEvent("streamReinitialized", { streams: reinitialized.join(", ") });
     }
-    if (await skipToReinitializedStart({ db, broker, write })) return void problems.recordEvent("streamResumed", {});
+    if (await retryDatabase(() => skipToReinitializedStart({ db, broker, write }))) {
+      return void problems.recordEvent("streamResumed", {});
+    }
     const { migrations } = replication;
     await pollUntil(() => ["none", "image"].includes(migrations.state.local), DECISION_POLL_MS, runtime.clock, signal);
-    if (readGaps(db).length > 0 && !isResyncInProgress(db) && !this.options.readOnly && !this.mustRewind(replication)) {
+    const hasGaps = await retryDatabase(() => readGaps(db).length > 0 && !isResyncInProgress(db));
+    if (hasGaps && !this.options.readOnly && !this.mustRewind(replication)) {
       return "this node has rows that were written without capture triggers and have not been replicated";
     }
-    const minSequences = await findRequiredSequences(db, broker);
+    const minSequences = await retryDatabase(() => findRequiredSequences(db, broker));
     const path = join(place.folder, "other-node.db");
     removeDatabase(path);
     try {
@@ -252,7 +256,8 @@ export class Resync {
       const copy = openDatabase(path);
       try {
         await this.options.retryDatabase(() => adoptMirrors(db, copy, replication));
-        const objection = findInconsistency(copy) ?? await findCopyObjection(copy, db, minSequences, broker);
+        const objection = findInconsistency(copy) ??
+          await retryDatabase(() => findCopyObjection(copy, db, minSequences, broker));
         if (objection !== undefined) return objection;
         const mustWait = () => awaitsOwnMigration(db, readAppliedSchema(copy), replication.engine.installed.hasUndo);
         if (await this.options.retryDatabase(mustWait)) return UNSHARED_MIGRATION;
@@ -303,6 +308,25 @@ export class Resync {
     );
   }
 
+  /** Computes each step under the read lock, so that the application's commits cannot fail a long comparison. */
+  private async *readSteps<T>(db: Database, steps: Iterator<T>): AsyncGenerator<T> {
+    let isInStep = false;
+    const advance = () => {
+      // A generator that has thrown would report that it is done.
+      if (isInStep) throw new Error("the comparison was interrupted, and the resync must start over");
+      // The first read takes the lock.
+      schemaVersion(db);
+      isInStep = true;
+      return steps.next();
+    };
+    for (;;) {
+      const step = await this.options.retryDatabase(() => transaction(db, "DEFERRED", advance));
+      isInStep = false;
+      if (step.done) return;
+      yield step.value;
+    }
+  }
+
   /** Makes the local rows match the copy, and then adopts the copy's cursors. */
   private async applyCopy(db: Database, replication: Replication, copy: Database, rows: TableDiff): Promise<void> {
     const { place, problems, runtime: { clock } } = this.options;
@@ -318,11 +342,15 @@ export class Resync {
     const winner = rewind === undefined ? this.findLeasedSide(replication, copy) : undefined;
     if (winner !== undefined) await apply(() => rows.setWinner(winner));
     setResyncing(place.folder, true);
-    for (const difference of rewind?.steps() ?? rows.differences()) {
+    // Resolving a table creates TEMP objects, which the rollback of a step would remove.
+    for (const { shape } of engine.mapping.logs.values()) {
+      await this.options.retryDatabase(() => engine.mapping.resolve(shape));
+    }
+    for await (const difference of this.readSteps(db, rewind?.steps() ?? rows.differences())) {
       if (difference !== undefined) await apply(difference);
       await clock.sleep(0, this.options.signal);
     }
-    const gapTables = readGaps(db).map(({ table }) => table);
+    const gapTables = await this.options.retryDatabase(() => readGaps(db).map(({ table }) => table));
     await apply((work) => {
       rewind?.finish(work);
       if (rewind !== undefined) writeSettledTicket(db, fence.revokedTicket);

@@ -484,7 +484,8 @@ export class Engine {
         this.foreignKeyRepair?.step(now, inCommitWindow) ?? Infinity,
       );
       const reason = "other nodes still have rows in this table. On one of them, run `DELETE FROM t` to delete the " +
-        "rows everywhere, or `UPDATE t SET id = id` (with any column) to send them back to this node";
+        "rows everywhere, or `UPDATE t SET id = id` (with any column) to send them back to this node. " +
+        "An insert on this node also deletes them everywhere";
       this.options.problems.setTableProblems(
         EMPTIED_TABLE_PROBLEM,
         this.repair.emptiedTables.map((table) => ({ table, reason })),

@@ -259,7 +259,7 @@ export class LeaseChecker {
     this.startRequest(other);
     const isBlocking = () =>
       !process.dead && process.started && !hold.lost.aborted && other.alive?.started &&
-      other.alive.running.writeLease.waiters.size > 0 &&
+      other.alive.running.writeLease.waiters.size > 0 && !other.alive.running.status().lease?.rewinding &&
       process.running.writeLease.running.values().every(({ holdLimitMs }) => holdLimitMs < Infinity);
     for (let calmMs = 0; isBlocking(); calmMs += world.isEnding ? HANG_POLL_MS : 0) {
       if (calmMs > MAX_HANG_MS) throw new Violation(`lease: a request on ${node.name} outlasts its hold limit`);

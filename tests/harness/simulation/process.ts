@@ -238,11 +238,12 @@ export class SimulatedProcess {
 
   /**
    * With a rollback journal, a read fails whenever the application is committing. That is no fault, so it continues
-   * while the cluster settles, which is when most repairs run.
+   * while the cluster settles, which is when most repairs run. The last verification is exempt, because it
+   * omits a node whose reads fail three times.
    */
   private failSomeReads(): void {
     const { world } = this.options.node;
-    if (world.scenario.wal || !world.hasStarted) return;
+    if (world.scenario.wal || !world.hasStarted || world.hasInjectedDifference) return;
     if (this.readFaults.next() >= BUSY_READ_SHARES[this.salt % BUSY_READ_SHARES.length]!) return;
     world.counters.add("busy reads");
     throw new Error("database is locked");
