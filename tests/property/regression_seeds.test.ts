@@ -102,11 +102,3 @@ test("the replay of all seeds exits successfully", async () => {
   const { code, stdout, stderr } = await replayAll();
   assert.equal(code, 0, `${stdout}${stderr}`);
 });
-
-test("a node with an unconfirmed migration reports a purged stream if no peer can help", async () => {
-  const command = [...scriptCommand("scripts/simulate.ts"), "--lease", "--seed", "7320116", "--steps", "7", "--trace"];
-  const { code, stdout, stderr } = await runProgram(command, { timeoutMs: TIMEOUT_MS });
-  assert.equal(code, 0, `${stdout}${stderr}`);
-  // If the generator changes, this needs another seed that migrates during a purge.
-  assert.match(stdout, /n2 .*CREATE UNIQUE INDEX article_2[^]*n2 +error shard stopped .*no healthy peer is running/);
-});

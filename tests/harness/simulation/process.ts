@@ -101,12 +101,14 @@ export class SimulatedProcess {
   private latestMs = -Infinity;
   /** Seeds the delays of this process's timers. */
   private readonly salt: number;
+  busyReadShare: number;
   private readonly readFaults: Random;
   private readonly watchers = new Set<SimulatedWatcher>();
 
   constructor(readonly options: ProcessOptions) {
     const { node } = options;
     this.salt = node.world.random.below(2 ** 31);
+    this.busyReadShare = BUSY_READ_SHARES[this.salt % BUSY_READ_SHARES.length]!;
     this.readFaults = new Random(this.salt);
     const runtime: Runtime = {
       clock: { now: () => this.now(), sleep: (ms, signal) => this.sleep(ms, signal) },
@@ -244,7 +246,7 @@ export class SimulatedProcess {
   private failSomeReads(): void {
     const { world } = this.options.node;
     if (world.scenario.wal || !world.hasStarted || world.hasInjectedDifference) return;
-    if (this.readFaults.next() >= BUSY_READ_SHARES[this.salt % BUSY_READ_SHARES.length]!) return;
+    if (this.readFaults.next() >= this.busyReadShare) return;
     world.counters.add("busy reads");
     throw new Error("database is locked");
   }
