@@ -153,7 +153,7 @@ export const configSchema = v.object({
     group: TABLES,
     node: true,
     help: "whether schema changes are sent to all nodes (replicated) or each node runs its own migrations (local)",
-    unset: "the first node's setting, or local",
+    unset: "the first node's setting, or local until the database has a migration history",
     example: "replicated",
   }),
   merge: option(optionalChoice("MODE", ["column", "row"]), {

@@ -381,7 +381,7 @@ export class Replication {
   async waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
     const stop = AbortSignal.any([signal, this.ended.signal]);
     await this.captureScheduler.waitUntilAcknowledged(stop);
-    while (this.migrations.state.local !== "none") await this.options.runtime.clock.sleep(MIGRATION_POLL_MS, stop);
+    while (this.migrations.isPublishing) await this.options.runtime.clock.sleep(MIGRATION_POLL_MS, stop);
   }
 
   /**

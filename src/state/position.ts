@@ -7,7 +7,7 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import { formatPosition, matchPosition, type Position } from "../core/position.ts";
 
 import { isPartlyInstalled, isSchemaInstalled } from "../sqlite/install/installed_state.ts";
-import { listUnrepairedTables, readPendingMigration } from "../sqlite/metadata/pending_migration.ts";
+import { isPublishingMigration, listUnrepairedTables } from "../sqlite/metadata/pending_migration.ts";
 import { requestCommit } from "./commit_request.ts";
 import { findDatabase, isRunning, toCommandError } from "./data_directory.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
@@ -118,7 +118,7 @@ export async function waitUntilPublished(dbPath: string, options: WaitOptions): 
 function describeIncomplete(db: Database): string | undefined {
   const isFirst = readMetadata(db, SCHEMA_SETTING_METADATA_KEY) === "auto" && hasMigrationTool(db) &&
     !isReadOnlyReplica(db);
-  if (isFirst || readPendingMigration(db) !== undefined) return "a migration is not published yet";
+  if (isFirst || isPublishingMigration(db)) return "a migration is not published yet";
   const [parked] = readParkedTables(db);
   if (parked !== undefined) return `changes to table ${parked.table} are parked: ${parked.reason}`;
   const [table] = listUnrepairedTables(db);

@@ -2,7 +2,7 @@
 import { statSync } from "node:fs";
 import { join } from "node:path";
 import { readIfExists } from "../runtime/files.ts";
-import { listUnrepairedTables, readPendingMigration } from "../sqlite/metadata/pending_migration.ts";
+import { isPublishingMigration, listUnrepairedTables } from "../sqlite/metadata/pending_migration.ts";
 import { findDatabase, isRunning, type NodePlace, toCommandError } from "./data_directory.ts";
 import {
   type Condition,
@@ -407,9 +407,7 @@ function readStoredStatus<T>(
       .filter(({ next }) => next >= LARGE_ID_THRESHOLD && Number.isSafeInteger(next));
     const { pending, parked, conflicts } = count(db);
     // Read the position after the pending counts, so that it covers every change that is no longer pending.
-    const position = pending.length === 0 && readPendingMigration(db) === undefined
-      ? formatPosition(readPosition(db))
-      : null;
+    const position = pending.length === 0 && !isPublishingMigration(db) ? formatPosition(readPosition(db)) : null;
     const [node, restored] = [readMetadata(db, "id"), readMetadata(db, LAST_RESTORE_TEST_KEY)];
     const stored = { node, cursors: readCursors(db), pending, position, parked, largeIds, conflicts, restored };
     return [{ ...stored, readOnly: isReadOnlyReplica(db), unrepaired: listUnrepairedTables(db) }, readExtra(db)];

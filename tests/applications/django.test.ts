@@ -22,7 +22,7 @@ async function migrateOneSite(site: Site, cluster: Cluster, version: number, mig
 test("replicates a Django project through migrations that add, alter, rename and remove columns", async (context) => {
   const django = await haveDjango(context);
   if (django === undefined) return;
-  await using cluster = await createEmptyCluster(2);
+  await using cluster = await createEmptyCluster(2, ["--schema", "local"]);
   const [a, b] = createSites(cluster, django) as [Site, Site];
   await onEachSite([a, b], async (site) => {
     await site.deploy(1);

@@ -36,7 +36,7 @@ const converged = (cluster: Cluster) => cluster.converged({ except: MIGRATION_TA
 test("replicates a Knex application through migrations that add, alter, rename and remove columns", async (context) => {
   const knex = await haveKnex(context);
   if (knex === undefined) return;
-  await using cluster = await createEmptyCluster(2, ["--create", "--wal"]);
+  await using cluster = await createEmptyCluster(2, ["--create", "--wal", "--schema", "local"]);
   const [a, b] = cluster.nodes.map((node) => new Shop(node, knex)) as [Shop, Shop];
   for (const shop of [a, b]) {
     await shop.node.start();

@@ -1,6 +1,9 @@
 /** Tests automatic replication of schema changes with `--schema replicated`. */
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
+import { connectBroker } from "../../src/nats/jetstream_broker.ts";
+import { setSchemaMode } from "../../src/schema/admin.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -35,7 +38,12 @@ test("replicates a new table and a new column without failing concurrent writes"
   assert.equal(await a.app.value("SELECT count(*) FROM notes WHERE tag = 'none'"), 601);
 });
 
-test("`marmot schema` reports differences, drops a table on all nodes and switches the schema mode", async ({ a, b, nodes }) => {
+test("`marmot schema` reports differences, drops a table on all nodes and switches the schema mode", async ({ a, b, nodes, server }) => {
+  // A cluster of version 0.8 has this setting until the command below is repeated.
+  const broker = await connectBroker({ urls: [server.url], shards: 1 }, createRecordingLog());
+  await setSchemaMode(broker.registry, "replicated").finally(() => broker.close());
+  const setting = "SELECT value FROM __marmot__node WHERE name = 'schema setting'";
+  await waitUntil("a has the setting", async () => await a.app.value(setting) === "replicated", { nodes });
   await a.app.script("CREATE TABLE old(id INTEGER PRIMARY KEY); CREATE TABLE other(id INTEGER PRIMARY KEY)");
   await waitUntil("the tables exist on b", hasTable(b, "other"), { nodes });
   await a.app.script("DROP TABLE old");
@@ -51,6 +59,8 @@ test("`marmot schema` reports differences, drops a table on all nodes and switch
   await b.marmot!.waitFor("to replicate future schema changes");
   await marmot(a, "schema", "replicated");
   await waitUntil("the table created in local mode exists on b", hasTable(b, "alone"), { nodes });
+  await a.app.script("DROP TABLE other");
+  await waitUntil("a drop now needs no confirmation", async () => !await hasTable(b, "other")(), { nodes });
 });
 
 const isEqual = ({ schema }: { readonly schema: string }) => schema === "equal";

@@ -129,8 +129,9 @@ class App:
         counts = {log[10:-11]: db.execute(f"SELECT count(*) FROM {quote(log)} WHERE op > 0").fetchone()[0] for log in logs}
         cursors = db.execute("SELECT shard, cursor FROM __marmot__cursors ORDER BY shard").fetchall()
         sql = "SELECT tbl_name FROM sqlite_schema WHERE type = 'trigger' AND name = '__marmot__' || tbl_name || '_delete'"
+        migrating = "SELECT 1 FROM __marmot__node WHERE name GLOB 'lease *' AND value GLOB '*isMigrating*'"
         return {
-            "ready": True,
+            "ready": "__marmot__node" in names and db.execute(migrating).fetchall() == [],
             "pending": {table: count for table, count in counts.items() if count > 0},
             "cursors": [list(row) for row in cursors],
             "parked": db.execute("SELECT count(*) FROM __marmot__parked").fetchone()[0],

@@ -31,7 +31,9 @@ export async function startSidecars(schema: string, journal = "WAL") {
     /** Waits until the running nodes have published everything and are equal. */
     settle: () =>
       waitUntil("the nodes are equal", isSettled, { timeoutMs: 60_000 }).catch((error) => {
-        const states = listRunning().map(({ app }) => JSON.stringify(describeDatabase(app)));
+        const all = listRunning().map(({ app }) => describeDatabase(app));
+        const differs = ([name, value]: [string, unknown]) => all.some((one) => !isDeepStrictEqual(one[name], value));
+        const states = all.map((one) => JSON.stringify(Object.entries(one).filter(differs)));
         assert.fail([error.message, ...states, cluster.describe()].join("\n"));
       }),
     /** Checks that each query has the same result on the running nodes as on the plain database. */

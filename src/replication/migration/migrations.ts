@@ -44,6 +44,8 @@ import { MigrationSender } from "./sender.ts";
 const POLL_INTERVAL_MS = 50;
 /** Without the lease, nothing shows where a migration ends. It counts as finished this long after its last step. */
 const QUIET_MS = 1_000;
+/** A schema that keeps changing must not hold back the rows for longer than this. */
+const MAX_QUIET_WAIT_MS = 60_000;
 /**
  * Work that never ends must not stop all writes. If others wait, its migration is published once it has not written for
  * the first of these times, or at the second time after its last schema change.
@@ -78,8 +80,8 @@ export class Migrations implements LeaseMigrations {
   /** The number of scans and the schema version at which `pending` was read. */
   private readAt = "";
   private appliedImage: string | undefined;
-  /** The `statements` for which the route was chosen, and the time of that. */
-  private decided: { readonly statements: number; readonly at: number } | undefined;
+  /** The `statements` for which the route was chosen, the time of that, and the time of the first choice. */
+  private decided: { readonly statements: number; readonly at: number; readonly since: number } | undefined;
   /** True while the current local changes are left to the registry. */
   private isDeclined = false;
   private withdrawnInEpoch: number | undefined;
@@ -107,6 +109,11 @@ export class Migrations implements LeaseMigrations {
 
   allows(activity: Activity): boolean {
     return allows(this.state, activity);
+  }
+
+  /** True until the cursor has passed this node's own migration. */
+  get isPublishing(): boolean {
+    return this.localPhase !== "none" || this.migratingNode === this.options.engine.nodeId;
   }
 
   private get localPhase(): LocalPhase {
@@ -146,7 +153,8 @@ export class Migrations implements LeaseMigrations {
     const { lease, schema, runtime: { clock } } = this.options;
     if (this.decided === undefined || this.streamPhase === "due") return false;
     if (lease.mayHaveUnconfirmed) return true;
-    const isQuiet = clock.now() >= this.decided.at + QUIET_MS && schema.getApplyDelayMs(clock.now()) === 0;
+    const quietAt = Math.min(this.decided.at + QUIET_MS, this.decided.since + MAX_QUIET_WAIT_MS);
+    const isQuiet = clock.now() >= quietAt && schema.getApplyDelayMs(clock.now()) === 0;
     return !this.jobs.isBackingOff && (isQuiet || this.migratingNode === this.options.engine.nodeId);
   }
 
@@ -281,7 +289,7 @@ export class Migrations implements LeaseMigrations {
     }
     if (isDecided) return;
     if (route === "undecided") this.write(() => updatePendingMigration(db, () => ({ route: "image" })));
-    this.decided = { statements, at: this.workedAt = now };
+    this.decided = { statements, at: this.workedAt = now, since: this.decided?.since ?? now };
   }
 
   /** True if an exclusive application on another node keeps the lease for good. */

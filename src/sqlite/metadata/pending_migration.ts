@@ -1,9 +1,10 @@
 /** Stores what a node knows about its own migration until the cluster has it. See docs/internals/migrations.md. */
 import type { Database } from "../../core/database_interface.ts";
-import { findMigratingNode } from "../../wire/lease_records.ts";
+import { findMigratingNode, type LeaseState } from "../../wire/lease_records.ts";
 import {
   GAPS_TABLE,
   hasInternalTables,
+  LEASE_KEY_PREFIX,
   NODE_TABLE,
   readMetadata,
   TABLES_TABLE,
@@ -105,6 +106,13 @@ export function recordStatements(db: Database): boolean {
 /** Returns true if a copy of the database would have an uncommitted migration, or lack the start of an image. */
 export function isInMigration(db: Database): boolean {
   return readPendingMigration(db) !== undefined || findMigratingNode(new CursorStore(db).readOrigins(0)) !== undefined;
+}
+
+/** Returns true until the node's position covers its own migration. The cursor passes the commit last. */
+export function isPublishingMigration(db: Database): boolean {
+  if (readPendingMigration(db) !== undefined) return true;
+  const lease: LeaseState = JSON.parse(readMetadata(db, LEASE_KEY_PREFIX + readMetadata(db, "id")) ?? "{}");
+  return lease.isMigrating === true;
 }
 
 /** Lists the tables whose uncaptured rows still need a comparison with another node, because no image will carry them. */
