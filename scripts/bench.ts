@@ -11,10 +11,11 @@ import { saveReport, writeDocument } from "./bench/report.ts";
 import type { Measurement, Report } from "./bench/results.ts";
 import type { Run, Scenario } from "./bench/run.ts";
 import { APPLICATION } from "./bench/scenarios/application.ts";
+import { BUSY_SITE } from "./bench/scenarios/busy_site.ts";
 import { BACKLOG, CATCH_UP } from "./bench/scenarios/catch_up.ts";
 import { DEFAULT_CLUSTER } from "./bench/scenarios/cluster.ts";
 import { CONNECT } from "./bench/scenarios/connect.ts";
-import { PAGES, SCALING } from "./bench/scenarios/pages.ts";
+import { PAGES, SCALING, SIDECAR_SCALING } from "./bench/scenarios/pages.ts";
 import { FAILOVER } from "./bench/scenarios/failover.ts";
 import { IDLE } from "./bench/scenarios/idle.ts";
 import { KEYLESS } from "./bench/scenarios/keyless.ts";
@@ -61,11 +62,13 @@ const SCENARIOS: readonly Scenario[] = [
   PROXY_WRITES,
   PAGES,
   SCALING,
+  SIDECAR_SCALING,
   SITE,
   SERVE,
   NODE_COST,
   UPLOADS,
   MIGRATIONS,
+  BUSY_SITE,
   OVERLAPPING_READERS,
   READERS_RESTART,
   COUNTING_READER,
@@ -188,11 +191,15 @@ async function selectSystems(options: SystemOptions): Promise<System[]> {
   return systems;
 }
 
-/** Selects scenarios by exact name, or by substring if a word is not a name. Without words, selects all of them. */
+/**
+ * Selects scenarios by exact name, or by substring if a word is not a name. Without words, selects all of them.
+ * `scaling` includes its part for the sidecar, which is saved separately.
+ */
 function selectScenarios(words: readonly string[]): readonly Scenario[] {
   if (words.length === 0) return SCENARIOS;
   const isScenarioName = (word: string) => SCENARIOS.some(({ name }) => name === word);
   const found = SCENARIOS.filter(({ name }) => {
+    if (name === SIDECAR_SCALING.name && words.includes(SCALING.name)) return true;
     return words.some((word) => isScenarioName(word) ? name === word : name.includes(word));
   });
   if (found.length > 0) return found;

@@ -20,17 +20,22 @@ const SIDECAR_ROWS: readonly (readonly [heading: string, variant: string, figure
 export function renderHeadline(reports: readonly Report[]): string | undefined {
   const [cluster, scaling] = ["cluster", "scaling"].map((name) => reports.find(({ scenario }) => scenario === name));
   if (cluster === undefined || scaling === undefined) return undefined;
+  const sidecar = reports.find(({ scenario }) => scenario === "scaling-sidecar");
   const table = markdownTable(["", ...SCALING_COLUMNS.map(({ heading }) => heading)], [
     [`**Sidecar** (${describeBuild(cluster)})`, "", "", ""],
     ...SIDECAR_ROWS.map(([heading, variant, name]) => {
       return [heading, "", roundedFigure(findResult(cluster, variant), name) ?? "", ""];
     }),
+    ...sidecar?.results.map(renderScalingRow) ?? [],
     [`**Site** (${describeBuild(scaling)})`, "", "", ""],
-    ...Object.values(SITE_VARIANTS).map((variant) => {
-      return [variant, ...SCALING_COLUMNS.map(({ renderCell }) => renderCell(findResult(scaling, variant)))];
-    }),
+    ...Object.values(SITE_VARIANTS).map((variant) => renderScalingRow(findResult(scaling, variant))),
   ]);
-  return `${table}\nAll nodes share one machine with ${cluster.machine.cores} cores.${warnOfSample(scaling)}\n`;
+  const warnings = (sidecar ? warnOfSample("sidecar's ratios", sidecar) : "") + warnOfSample("site's figures", scaling);
+  return `${table}\nAll nodes share one machine with ${cluster.machine.cores} cores.${warnings}\n`;
+}
+
+function renderScalingRow(result: Result): string[] {
+  return [result.variant, ...SCALING_COLUMNS.map(({ renderCell }) => renderCell(result))];
 }
 
 /** The executable can have an older runtime than the Deno that runs the benchmark. */
@@ -39,8 +44,8 @@ function describeBuild({ versions, results }: Report): string {
   return `Marmot ${versions.marmot}${runtime}`;
 }
 
-function warnOfSample({ quick, results }: Report): string {
-  const warning = " **The site's figures are rough**, because";
+function warnOfSample(subject: string, { quick, results }: Report): string {
+  const warning = ` **The ${subject} are rough**, because`;
   if (results.some(({ failures }) => failures.length > 0)) return `${warning} rounds failed.`;
   return quick ? `${warning} they come from a short run, some from only a few dozen requests.` : "";
 }

@@ -65,6 +65,23 @@ const TABLES: Readonly<Record<string, Table>> = {
     heading: "Site",
     columns: [spreadColumn("Application alone", "alonePageRate"), ...SCALING_COLUMNS],
   },
+  "scaling-sidecar": {
+    scenarios: ["scaling-sidecar"],
+    heading: "Beside the sidecar",
+    columns: [spreadColumn("Application alone", "alonePageRate"), ...SCALING_COLUMNS],
+  },
+  "busy-site": {
+    scenarios: ["busy-site"],
+    heading: "Requests",
+    columns: figures({
+      visibleP50: "Median latency",
+      visibleP99: "p99 latency",
+      busy: "Failed writes",
+      oneFileBusy: "On one file",
+      lostIncrements: "Lost increments",
+      pageShare: "Pages ÷ one file",
+    }),
+  },
   pages: {
     scenarios: ["pages"],
     heading: "CPU per page",

@@ -11,6 +11,7 @@ import {
   type RealSite,
   type Server,
   startAlone,
+  startBesideSidecar,
   startServed,
 } from "../site/real_sites.ts";
 import { MIN_SCALING_REQUESTS } from "../site/variants.ts";
@@ -37,6 +38,21 @@ export const SCALING: Scenario = {
   name: "scaling",
   about: "Requests per second with 99% reads on one, three and five nodes that each have the same share of a core.",
   measure: (run) => measureSites(run, "scaling", compareClusterSizes),
+};
+
+export const SIDECAR_SCALING: Scenario = {
+  name: "scaling-sidecar",
+  about: "The part of `scaling` in which Wagtail runs beside a sidecar, without the proxy and the write lease.",
+  async measure(run) {
+    const results: Measurement[] = [];
+    for (const site of await prepareWagtail(run)) {
+      const create = ({ name }: System) => new Measurement("scaling-sidecar", name, site.name, 0);
+      const measure = (result: Measurement, system: System) =>
+        compareClusterSizes(result, system, site, run, startBesideSidecar);
+      results.push(...await measureSystems(run, create, measure));
+    }
+    return results;
+  },
 };
 
 async function measureSites(run: Run, scenario: string, measure: Measure): Promise<Measurement[]> {
@@ -84,10 +100,16 @@ async function measurePageCost({ port, pid }: Server, { page }: RealSite, pages:
   return { totalMs: await readTotal() * MS_PER_SECOND / pages, parentMs: await readParent() * MS_PER_SECOND / pages };
 }
 
-async function compareClusterSizes(result: Measurement, system: System, site: RealSite, run: Run): Promise<string> {
+async function compareClusterSizes(
+  result: Measurement,
+  system: System,
+  site: RealSite,
+  run: Run,
+  start: typeof startServed = startServed,
+): Promise<string> {
   await using resources = new AsyncDisposableStack();
   const alone = await startAlone(resources, site);
-  const served = resources.use(await startServed(system, site, 1));
+  const served = resources.use(await start(system, site, 1));
   const [warmUpMs, durationMs] = run.quick ? [3_000, 8_000] : [6_000, 20_000];
   const requests = run.quick ? 0 : Math.ceil(MIN_SCALING_REQUESTS / run.rounds);
   const summary: string[] = [];

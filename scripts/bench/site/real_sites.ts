@@ -1,4 +1,4 @@
-/** Prepares Wagtail and WordPress sites, and starts them alone or under `marmot serve`. */
+/** Prepares Wagtail and WordPress sites, and starts them alone, beside a sidecar or under `marmot serve`. */
 import { copyFileSync, mkdirSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
@@ -99,6 +99,11 @@ export async function startAlone(resources: AsyncDisposableStack, site: RealSite
 export function startServed(system: System, site: RealSite, nodes: number): Promise<ServedSite> {
   const prepare = (folder: string) => copyData(site, folder);
   return startSite(system, { nodes, flags: ["--files", "uploads"], application: site.command, prepare });
+}
+
+export function startBesideSidecar(system: System, site: RealSite, nodes: number): Promise<ServedSite> {
+  const prepare = (folder: string) => copyData(site, folder);
+  return startSite(system, { nodes, isSidecar: true, flags: ["--wal"], application: site.command, prepare });
 }
 
 export function listServers({ nodes }: ServedSite): Server[] {

@@ -1,4 +1,4 @@
-/** Runs an application under `marmot serve`, on nodes that join by invitation and form the default cluster. */
+/** Runs an application under `marmot serve` or beside a sidecar, on nodes that join by invitation and form the default cluster. */
 import { join } from "node:path";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
@@ -37,6 +37,8 @@ export class ServedNode {
 
 interface SiteOptions {
   readonly nodes: number;
+  /** Uses `marmot run` without a proxy, so that visitors reach the application directly and write without the lease. */
+  readonly isSidecar?: boolean;
   readonly databases?: readonly string[];
   readonly flags?: readonly string[];
   /** Returns the command of an application that accepts POST /issue. The default is storage_application.ts. */
@@ -67,12 +69,13 @@ export class ServedSite implements Site, AsyncDisposable {
   }
 
   private async addNode(): Promise<void> {
-    const { databases = ["app.db"], flags = [], application = buildStorageCommand, prepare } = this.options;
+    const { databases = ["app.db"], flags = [], application = buildStorageCommand, prepare, isSidecar } = this.options;
     const folder = this.resources.use(await tempFolder()).path;
     const [port, target, broker] = [await freePort(), await freePort(), await freePort()];
-    const node = new ServedNode(folder, port, target, [
-      ...[...this.program, "serve", ...databases, ...flags, `--broker-addr=127.0.0.1:${broker}`],
-      ...[`--proxy=127.0.0.1:${port}`, `--proxy-target=http://127.0.0.1:${target}`, "--"],
+    const proxy = isSidecar ? [] : [`--proxy=127.0.0.1:${port}`, `--proxy-target=http://127.0.0.1:${target}`];
+    const node = new ServedNode(folder, isSidecar ? target : port, target, [
+      ...[...this.program, isSidecar ? "run" : "serve", ...databases, ...flags, `--broker-addr=127.0.0.1:${broker}`],
+      ...[...proxy, "--"],
       ...application(target, folder),
     ]);
     this.resources.defer(async () => void await node.process?.stop());
