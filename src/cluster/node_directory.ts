@@ -28,7 +28,7 @@ const RESULT_CHECK_INTERVAL_MS = 100;
 const MAX_RESULT_AGE_MS = 10_000;
 
 /** A node's report, with its state and replication lag. */
-export interface ListedNode extends Omit<NodeReport, "call"> {
+export interface ListedNode extends Omit<NodeReport, "call" | "reached"> {
   /** "silent" means that the node did not respond: it has crashed or cannot reach the broker. */
   readonly state: "runs" | "stopped" | "silent";
   /** The number of stream messages that the node has not applied, and the age of the oldest. */

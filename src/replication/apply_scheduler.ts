@@ -53,6 +53,8 @@ export class ApplyScheduler {
   private readonly lag = new LagEstimator();
   private readonly delays: ApplyDelayMonitor;
   private readonly failures = new ShardFailures();
+  /** The applier's count of withdrawals, and the cursors when it was seen to grow. */
+  private withdrawn: { readonly count: number; readonly cursors: readonly number[] } = { count: 0, cursors: [] };
   private applyAfter = 0;
   private rowsAppliedAt = -Infinity;
   /** True if time that was lost waiting for the lock has canceled the pause after the last transaction. */
@@ -130,6 +132,8 @@ export class ApplyScheduler {
     metadataBackup.savePositions(engine.nodeId, engine.resumablePositions);
     const { changes, ms, isSplit } = result;
     this.ackBatcher.reset();
+    const count = engine.applier.withdrawals;
+    if (count > this.withdrawn.count) this.withdrawn = { count, cursors: engine.cursors };
     const waitedMs = windows.recordCommit(subscribers.some(({ queue }) => queue.length > 0));
     const end = clock.now();
     if (changes > 0 && !windows.hasOnlyReaders) this.delays.recordWait(end, waitedMs, lagMs);
@@ -168,12 +172,15 @@ export class ApplyScheduler {
     }
     if (capture.hasAckWaiters) return false;
     return queues.entries().every(([shard, queue]) =>
-      engine.publishers[shard]!.kind === "ready" &&
-      queue.every((delivery) =>
-        delivery.verdict.accepted && delivery.message.lease === undefined &&
-        engine.applier.isLikelyAckOnly(shard, delivery)
-      )
+      engine.publishers[shard]!.kind === "ready" && queue.every((delivery) => this.onlyAcknowledges(shard, delivery))
     );
+  }
+
+  private onlyAcknowledges(shard: number, delivery: Delivery): boolean {
+    const { message: { base, lease }, verdict } = delivery;
+    // An entry that was withdrawn in flight needs a correction, for which the other nodes wait.
+    if (base < (this.withdrawn.cursors[shard] ?? 0)) return false;
+    return verdict.accepted && lease === undefined && this.options.engine.applier.isLikelyAckOnly(shard, delivery);
   }
 
   /** Returns how long the queues must wait: for a migration, for more acknowledgements to batch, or for the throttle. */
