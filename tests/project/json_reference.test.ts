@@ -29,12 +29,12 @@ const TYPES: readonly [path: string, type: string, sections: readonly string[]][
   ["src/http/dashboard_conflicts.ts", "ShownConflict", ["conflicts", "HTTP routes"]],
 ];
 
-/** A node's report has this field, but `ListedNode` omits it. */
-const OMITTED = "call";
+/** A node's report has these fields, but `ListedNode` omits them. */
+const OMITTED = ["call", "reached"];
 
 for (const [path, type, sections] of TYPES) {
   test(`docs/reference/json.md describes every field of ${type}`, () => {
-    const fields = listTypeFields(path, type).filter((field) => field !== OMITTED);
+    const fields = listTypeFields(path, type).filter((field) => !OMITTED.includes(field));
     assert.notEqual(fields.length, 0);
     assert.deepEqual(listUndocumented(fields, sections), []);
   });
