@@ -9,7 +9,7 @@ import type { Clock } from "../../core/runtime_interface.ts";
 const PATIENCE_MS = 250;
 /** For CROWDED_MS after readers have left no gap, the patience only lets changes share a commit. */
 const CROWDED_PATIENCE_MS = 20;
-const CROWDED_MS = 2_000;
+const CROWDED_MS = 3_000;
 /** New readers are kept out for at most this long. The time doubles after each failure, for slower pages. */
 const MIN_WAIT_MS = 100;
 const MAX_WAIT_MS = 800;
@@ -43,8 +43,9 @@ export class JournalLock {
     if (start < this.pausedUntil) return false;
     try {
       const hasBegun = this.db.beginExclusive?.(mayWait ? this.waitMs : 0) ?? false;
-      if (mayWait) this.crowdedUntil = this.clock.now() + CROWDED_MS;
-      else this.waitMs = MIN_WAIT_MS;
+      // Only the full patience shows that readers overlap. A lone connection outlasts the short one too.
+      if (mayWait && start >= this.crowdedUntil) this.crowdedUntil = start + CROWDED_MS;
+      if (!mayWait) this.waitMs = MIN_WAIT_MS;
       this.blocked = undefined;
       return hasBegun;
     } catch (error) {

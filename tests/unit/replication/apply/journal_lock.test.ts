@@ -39,6 +39,17 @@ test("stops looking for a gap once readers have left none", () => {
   assert.ok(measureDelay() < 50);
 });
 
+test("spares a lone connection again after the other readers have gone", () => {
+  const { state, measureDelay } = createFixture((now) => now < 1_000 ? 20 : Math.max(0, 100 - now % 200));
+  const applyUntil = (end: number) => {
+    for (; state.now < end; state.now += 110) measureDelay();
+  };
+  applyUntil(5_000);
+  state.blockedMs = 0;
+  applyUntil(10_000);
+  assert.equal(state.blockedMs, 0);
+});
+
 test("outlasts slow pages", () => {
   assert.ok(createFixture(() => 300).measureDelay() < 5_000);
 });
