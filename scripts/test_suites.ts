@@ -98,7 +98,7 @@ const RANDOMIZED: Names = [
 ];
 
 /** Tests with fixed seeds that run at their full size only in the soak suite. See `sized` in tests/harness/seeds.ts. */
-const LARGER_IN_SOAK: Names = ["e2e/crash", "e2e/tables", "e2e/transactions"];
+const LARGER_IN_SOAK: Names = ["cluster/machine_replacement", "e2e/crash", "e2e/tables", "e2e/transactions"];
 
 const BOTH_RUNTIMES: Names = ["unit/", "e2e/essentials"];
 
@@ -204,9 +204,11 @@ const EXECUTABLE_ONLY: Names = ["e2e/runtime_conformance", "e2e/smoke"];
 export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
   "dist/marmot": [
     "cluster/default_histories",
+    "cluster/departure",
     "cluster/executable",
     "cluster/fault_matrix",
     "cluster/fault_matrix_invited",
+    "cluster/machine_replacement",
     "cluster/site_recovery",
     "cluster/slow_machine",
     "cluster/tutorial",

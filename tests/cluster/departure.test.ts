@@ -1,0 +1,95 @@
+/** Tests nodes that are killed while they leave, that vanish, and whose brokers are forgotten. */
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { resolveBrokerDirectory } from "../../src/broker/server/cluster_topology.ts";
+import { getBrokerFiles } from "../../src/broker/server/files.ts";
+import { readMemberFile } from "../../src/state/membership_file.ts";
+import { joinNode, SEED_NODE_OPTIONS, waitUntilFormed } from "../harness/autocluster.ts";
+import { isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const STEPS = [
+  "publishing its changes",
+  "waiting for another node",
+  "giving up its broker",
+  "handing its streams",
+  "returning its IDs",
+  "ending its access",
+];
+const WAIT = { timeoutMs: 90_000 };
+
+const test = isolatedClusterTests({
+  ...SEED_NODE_OPTIONS,
+  prepare: "CREATE TABLE note(id INTEGER PRIMARY KEY AUTOINCREMENT, body)",
+});
+
+async function marmot({ path }: TestNode, ...args: string[]): Promise<string> {
+  const { code, stdout, stderr } = await runProgram([...marmotCommand(), ...args, "--db-path", path]);
+  assert.equal(code, 0, stdout + stderr);
+  return stdout.trim();
+}
+
+async function findId(on: TestNode, { path }: TestNode): Promise<string | undefined> {
+  const nodes: { id: string; name: string }[] = JSON.parse(await marmot(on, "nodes", "--json"));
+  return nodes.find(({ name }) => name.endsWith(path))?.id;
+}
+
+async function connect(node: TestNode, ...flags: string[]): Promise<void> {
+  await node.start(...flags);
+  await node.marmot!.waitFor(/ connected broker=/, WAIT);
+}
+
+const write = ({ app, name }: TestNode) => app.run("INSERT INTO note(body) VALUES (?)", name);
+
+test("a broker's node that is killed at each step of leaving loses no row, and forget replaces a broker", async (cluster) => {
+  const { a } = cluster;
+  const [b, c] = [await joinNode(cluster, "b"), await joinNode(cluster, "c")];
+  await waitUntilFormed(cluster);
+  const d = await joinNode(cluster, "d");
+  await waitForLog(d, /registered as a candidate/);
+  const flags = ["--ephemeral", "--join", await marmot(a, "invite", "--uses", "10")];
+  await b.stop();
+  for (const step of [...STEPS, "left the cluster"]) {
+    await connect(b, ...flags);
+    await write(b);
+    b.marmot!.signal("SIGTERM");
+    // An interrupted attempt may already have passed on the broker.
+    await b.marmot!.waitFor(new RegExp(`${step}|left the cluster`), WAIT);
+    await b.kill();
+    await Promise.all([a, b].map(write));
+  }
+  assert.equal(await findId(c, b), undefined);
+  const acceptsB = ({ folder }: TestNode) =>
+    readFileSync(getBrokerFiles(resolveBrokerDirectory(folder)).configuration, "utf8").includes(
+      readMemberFile(b.folder)!.key,
+    );
+  await waitUntil("no broker accepts b", () => Promise.resolve(![a, c, d].some(acceptsB)));
+  await cluster.converged({ nodes: [a, c, d] });
+
+  // The invitation outlives its issuer, whose broker then goes to the node that has joined again.
+  await a.stop();
+  await connect(b, ...flags.slice(1));
+  assert.match(await marmot(c, "forget", (await findId(c, a))!, "--force"), /replaces its broker/);
+  await waitUntilFormed(cluster);
+  await cluster.converged({ nodes: [b, c, d] });
+  assert.equal(await d.app.value("SELECT count(*) FROM note"), 3 * (STEPS.length + 1));
+});
+
+test("forgets a vanished node, which keeps its pending rows although another node has its IDs", async (cluster) => {
+  const { a } = cluster;
+  const b = await joinNode(cluster, "b");
+  await b.stop();
+  await connect(b, "--ephemeral", "--replace-after", "1s", "--broker", "never");
+  assert.ok(await findId(a, b));
+  await b.kill();
+  await a.marmot!.waitFor("forgot an ephemeral node", WAIT);
+  await marmot(a, "wait", "--nodes", "all");
+  const c = await joinNode(cluster, "c");
+  await waitForLog(c, / connected broker=/);
+  for (let row = 0; row < 50; row++) await Promise.all([b, c].map(write));
+  await connect(b, "--broker", "never");
+  await cluster.converged();
+  assert.equal(await a.app.value("SELECT count(*) FROM note"), 100);
+  assert.equal(await a.app.value("SELECT count(DISTINCT id / 64 % 4) FROM note"), 1);
+});
