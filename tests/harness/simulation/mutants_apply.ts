@@ -172,7 +172,7 @@ export const APPLY: readonly Mutant[] = [
     "replaced file not detected",
     "a different inode at the database path means that the file was replaced",
     "sqlite/driver/connection",
-    "return isMoved || db.walGuard?.isWalDeleted() === true;",
+    "return readInode(db.path) !== db.inode || db.walGuard?.isWalDeleted() === true;",
     "return false;",
   ),
 ];

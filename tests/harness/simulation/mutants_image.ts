@@ -26,7 +26,7 @@ export const IMAGE: readonly Mutant[] = [
   mutant(
     "image overwrites pending rows",
     "a receiver logs the pending rows again that a patch has changed",
-    "replication/migration/receiver_jobs",
+    "replication/migration/own_writes",
     "late.correctEntries(fold(table.name));",
     "",
   ),
@@ -34,7 +34,7 @@ export const IMAGE: readonly Mutant[] = [
     "image rewind logs no rows",
     "a discarded migration's entries go to the conflict log",
     "replication/migration/late_writes",
-    "discarded.store(misfits);",
-    "",
+    "[...misfits, ...this.losses]",
+    "[...this.losses]",
   ),
 ];

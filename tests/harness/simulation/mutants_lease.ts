@@ -90,7 +90,7 @@ export const LEASE: readonly Mutant[] = [
     "unconfirmed leased writes forgotten",
     "a restarted holder assumes that it has unconfirmed writes",
     "replication/lease/fence",
-    "const mayHaveRun = wasHolder || this.isFenced;",
+    "const mayHaveRun = (wasHolder || this.isFenced) && !isWithoutWork;",
     "const mayHaveRun = false;",
   ),
   mutant(
