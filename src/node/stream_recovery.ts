@@ -269,11 +269,14 @@ export async function findRequiredSequences(db: Database, broker: Broker): Promi
   const [lost] = await findTruncations(db, broker.streams);
   if (lost !== undefined) throw new Error(`${lost.stream.name} is missing changes that this node has applied`);
   const [local, records] = [readPositions(db), await REINITIALIZATIONS_KEY.get(broker.registry)];
+  const ahead = readAheadPositions(db);
   return await Promise.all(broker.streams.map(async (stream, shard) => {
     const cursor = local.get(shard);
-    if (cursor === undefined) return 0;
+    // A new clone has rows from beyond its cursor. An older copy would remove them until they arrive again.
+    const contained = ahead.get(shard)?.sequence ?? 0;
+    if (cursor === undefined) return contained;
     const record = findReinitializationAfter(records[shard], cursor, (await stream.state()).lastSequence);
-    if (record === undefined) return cursor.sequence;
+    if (record === undefined) return Math.max(cursor.sequence, contained);
     if (!dominates(record.seen, readVersionVector(db, shard))) throw new DivergedError(stream.name);
     return record.start - 1;
   }));

@@ -7,9 +7,14 @@ import type { Subscription } from "../../../../src/core/change_stream_interface.
 import { cloneDatabase } from "../../../../src/backup/snapshot/clone.ts";
 import { SubscriptionLostError } from "../../../../src/core/errors.ts";
 import { RunningNode, startNode } from "../../../../src/node/node.ts";
+import { findRequiredSequences } from "../../../../src/node/stream_recovery.ts";
+import { readPositions, writeAheadPositions } from "../../../../src/sqlite/metadata/cursors.ts";
 import { tryLockNode } from "../../../../src/state/data_directory.ts";
 import { systemRuntime } from "../../../../src/runtime/system_runtime.ts";
 import { untilAborted } from "../../../../src/core/async.ts";
+import { converge } from "../../../harness/core_node.ts";
+import { corePair } from "../../../harness/core_pair.ts";
+import { memoryRegistry } from "../../../harness/schema_pair.ts";
 import { createRecordingLog } from "../../../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../../../harness/memory_stream.ts";
 import { tempFolder } from "../../../harness/tmp.ts";
@@ -43,6 +48,20 @@ class FailoverStream extends MemoryStream {
     this.leaderFailure = Promise.withResolvers();
   }
 }
+
+test("a clone resyncs only from a copy that has the rows beyond the clone's cursor", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const { a, b, stream } = pair;
+  // In the first round, the clone has no cursor yet.
+  for (let round = 0; round < 2; round++) {
+    a.run("INSERT INTO t DEFAULT VALUES");
+    await converge([a.node], [stream]);
+    writeAheadPositions(b.node.db, readPositions(a.node.db));
+    const broker = { ...memoryBroker(stream), registry: memoryRegistry() };
+    assert.deepEqual(await findRequiredSequences(b.node.db, broker), [a.node.applier.cursor(0).sequence]);
+    await pair.converged("t");
+  }
+});
 
 test("republishes an entry whose message the stream acknowledged and then lost", async () => {
   await using folder = await tempFolder();
