@@ -185,15 +185,15 @@ test("every node gets search indexes, counters and pragmas, and keeps its rows o
 test("the file stays in place through a VACUUM, and no write of another process is lost", async () => {
   await using stack = new AsyncDisposableStack();
   const [a, b] = await startSite(stack);
-  query(a.path, "INSERT INTO post VALUES (0, 0, zeroblob(3000000))");
+  query(a.path, "INSERT INTO issue VALUES (0, zeroblob(3000000))");
   const { ino } = statSync(a.path);
   const outside = stack.use(await startOutsideProcess(a.path, 0.01));
-  await finish(stack.use(await a.upgrade(`DELETE FROM post WHERE id = 0; ${UPDATE}; VACUUM`)), 0);
+  await finish(stack.use(await a.upgrade(`DELETE FROM issue; ${UPDATE}; VACUUM`)), 0);
   const names = (await outside.finish()).sort().join(";");
   for (const machine of [a, b]) await machine.expect("SELECT name FROM job ORDER BY 1", names);
   assert.equal(query(b.path, VERSIONS), "1");
   assert.equal(statSync(a.path).ino, ino);
-  assert.ok(Number(query(a.path, "PRAGMA page_count")) < Number(query(b.path, "PRAGMA page_count")));
+  assert.ok(Number(query(a.path, "PRAGMA page_count")) < Number(query(b.path, "PRAGMA page_count")) / 2);
 });
 
 test("a replaced link confirms no write, and a broken release fails the command", async () => {

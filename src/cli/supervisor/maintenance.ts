@@ -195,7 +195,7 @@ async function importResults(
       if (hasSameMark(live, saved)) throw refuse(live.path, LOST);
       rejectWrites(live, readSchema(live, true).tables.values(), "a maintenance of Marmot is ending; try again");
       const plan = new FileImport(saved, live.path, true);
-      plan.apply();
+      plan.apply(isCompacted);
       renewMark(saved);
       const notes = listImportNotes(saved, findDatabase(live.path, false), plan, true);
       return isCompacted ? [...notes, `Only this node gets the effects of VACUUM on ${live.path}.`] : notes;

@@ -71,8 +71,11 @@ export class FileImport {
     this.changedPragmas = PRAGMAS.filter((name) => readPragma(db, `main.${name}`) !== readPragma(db, `source.${name}`));
   }
 
-  /** The transaction must have had the write lock since before the comparison. */
-  apply(): void {
+  /**
+   * The transaction must have had the write lock since before the comparison.
+   * @param savesSpace avoids capture in small tables too, because that keeps the former rows until they are confirmed
+   */
+  apply(savesSpace = false): void {
     const { db, wanted, changed } = this;
     disableCheckConstraints(db);
     // Virtual tables are copied through their shadow tables.
@@ -87,7 +90,7 @@ export class FileImport {
     this.createMissing(wanted.filter(isStoredTable));
     for (const { name } of wanted.filter(isStoredTable)) {
       if (!kept.has(fold(name))) new RowDifference(db, name, true).apply();
-      else if (changed.has(name)) this.writeRows(this.differences.get(name)!);
+      else if (changed.has(name)) this.writeRows(this.differences.get(name)!, savesSpace ? 1 : BULK_ROWS);
     }
     // Marmot's triggers must remain the newest.
     const triggered = listTables(wanted.filter(({ type }) => type === "trigger"));
@@ -117,9 +120,9 @@ export class FileImport {
     }
   }
 
-  private writeRows(difference: RowDifference): void {
+  private writeRows(difference: RowDifference, bulkRows: number): void {
     const { table, changed, unchanged, updated, updatedColumns } = difference;
-    if (this.mayMigrate && changed >= Math.max(BULK_ROWS, unchanged / UNCHANGED_PER_BULK_ROW)) {
+    if (this.mayMigrate && changed >= Math.max(bulkRows, unchanged / UNCHANGED_PER_BULK_ROW)) {
       dropObjects(this.db, readTriggers(this.db).filter((trigger) => fold(trigger.table) === fold(table)));
       markReplaced(this.db, table, updated === changed ? updatedColumns : undefined);
     }
