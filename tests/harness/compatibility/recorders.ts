@@ -58,6 +58,16 @@ export async function makeVerificationDue(seed: VersionedNode): Promise<void> {
   }
 }
 
+/** Replicates the schema through the registry, as `marmot schema replicated` did up to version 0.8. */
+export async function replicateThroughRegistry(seed: VersionedNode): Promise<void> {
+  const connection = await connectToBroker(seed);
+  try {
+    await (await new Kvm(connection).open(REGISTRY)).put("schema-mode", "replicated");
+  } finally {
+    await connection.close();
+  }
+}
+
 /** Records registry writes and stream messages until disposal, including values that are soon overwritten. */
 export async function recordBrokerTraffic(samples: Samples, seed: VersionedNode): Promise<AsyncDisposable> {
   const connection = await connectToBroker(seed);

@@ -93,6 +93,7 @@ async function backUp({ samples, a, b, http, store }: Pair): Promise<void> {
   samples.add("cli/snapshots", await b.json(["snapshots", "--store", store]));
   b.exec("INSERT INTO note VALUES ('mistake', 'undone by the restore')");
   await a.untilRow("SELECT 1 FROM note WHERE id = 'mistake'");
+  await b.run(["wait"]);
   samples.add("cli/status --check", await b.json(["status", "--check"]));
   await b.until("the HTTP server has loaded nodes and snapshots", async () => {
     await recorders.recordHttp(samples, http);
@@ -129,7 +130,10 @@ async function parkChange({ samples, a, b, http }: Pair): Promise<void> {
   });
   samples.add("cli/status", await b.json(["status"]));
   samples.add("cli/verify", await a.json(["verify"], 1));
-  await recorders.recordHttp(samples, http);
+  await b.until("the cached list of nodes shows the parked table", async () => {
+    await recorders.recordHttp(samples, http);
+    return samples.has("http/state $.nodes[].incomplete[]");
+  });
   b.exec(create);
   await b.untilRow("SELECT 1 FROM later");
 }
@@ -158,7 +162,7 @@ async function verifyTables({ samples, a, b, http }: Pair): Promise<void> {
 }
 
 async function replicateSchema({ samples, a, b }: Pair): Promise<void> {
-  await a.run(["schema", "replicated"]);
+  await recorders.replicateThroughRegistry(a);
   for (const node of [a, b]) await node.untilRow("SELECT 1 FROM __marmot__node WHERE name = 'schema_agreed'");
   a.exec("BEGIN IMMEDIATE; ALTER TABLE account RENAME COLUMN email TO address; DROP TABLE later; COMMIT");
   await b.untilRow("SELECT 1 FROM pragma_table_info('account') WHERE name = 'address'");
