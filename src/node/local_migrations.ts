@@ -16,6 +16,7 @@ import { type NodePlace, withDatabase } from "../state/data_directory.ts";
 const STATES_KEY = jsonKey<readonly MigratedState[]>("local-migrations", []);
 const MAX_STATES = 50;
 const THROTTLE_MS = 1_000;
+const RETRY_MS = 100;
 
 interface MigratedState {
   readonly digest: string;
@@ -44,9 +45,9 @@ export async function monitorLocalMigrations(registry: Registry, context: Contex
       wake();
     });
   const run = async () => {
-    const { schema, migrations, captureScheduler: { scansWithChanges } } = context.replication();
-    if (!schema.isKnown || !migrations.allows("write")) return THROTTLE_MS;
+    const { schema, migrations, captureScheduler: { isScanned, scansWithChanges } } = context.replication();
     if (schema.isReplicated) return;
+    if (!schema.isKnown || !migrations.allows("write") || !isScanned) return RETRY_MS;
     const mark = migrations.history.readMark() ?? "";
     const current = { notifications, scansWithChanges };
     if (mark !== own?.mark || notifications !== checked.notifications) {

@@ -1,6 +1,8 @@
 /** Upgrades an application beside sidecars with default options. The oracle is the same application on one file. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { textKey } from "../../src/core/registry_client.ts";
+import { waitUntil } from "../harness/cluster.ts";
 import { listConflicts } from "../../src/node/admin/conflicts.ts";
 import { purgeStream } from "../harness/nats.ts";
 import { HISTORY, migrateOnce, startSidecars } from "../harness/upgrading_cluster.ts";
@@ -74,6 +76,47 @@ test("inserts around a rebuild are all kept with their children, and a replaced 
   ]]);
 });
 
+test("a row that a repeating node has displaced is removed everywhere, although the image replaces its displacer", async () => {
+  await using cluster = await startSidecars(`${SHOP}; CREATE UNIQUE INDEX price_note ON price(note)`);
+  const { nodes: [a, b] } = cluster;
+  await b.stop();
+  b.app.exec("UPDATE OR REPLACE price SET note = 'note2' WHERE id = 1");
+  for (const { app } of [a, b]) migrateOnce(app, "first", "UPDATE price SET note = 'first' WHERE id = 1");
+  await cluster.settle();
+  await b.start();
+  await cluster.settle();
+  assert.deepEqual(a.column("SELECT note FROM price WHERE id <= 3 ORDER BY id"), ["first", "note3"]);
+});
+
+test("rows that a migration has missed follow a table whose name it has reused", async () => {
+  await using cluster = await startSidecars(SHOP);
+  const { nodes: [a, b], plain } = cluster;
+  await a.stop();
+  for (const db of [plain, b.app]) db.exec("UPDATE price SET amount = 0 WHERE id = 1; DELETE FROM price WHERE id = 2");
+  await cluster.settle();
+  const archive = `ALTER TABLE price RENAME TO old_price;
+    CREATE TABLE price(id INTEGER PRIMARY KEY, account INT, amount INT, note TEXT)`;
+  for (const db of [plain, a.app]) migrateOnce(db, "archive", archive);
+  await a.start();
+  await cluster.assertEqual();
+});
+
+test("a search index that a migration fills has its rows on every node, and those of pending writes", async () => {
+  await using cluster = await startSidecars(SHOP);
+  const { nodes: [a, b], plain } = cluster;
+  await b.stop();
+  for (const db of [plain, b.app]) db.exec(signUp("'bob'"));
+  const addSearch =
+    `CREATE VIRTUAL TABLE search USING fts5(name); INSERT INTO search(rowid, name) SELECT * FROM account;
+    CREATE TRIGGER indexing AFTER INSERT ON account BEGIN INSERT INTO search(rowid, name) VALUES (new.id, new.name); END`;
+  for (const db of [plain, a.app]) migrateOnce(db, "search", addSearch);
+  await cluster.settle();
+  await b.start();
+  await cluster.settle();
+  cluster.assertResults("SELECT name FROM search('ann OR bob')");
+  assert.ok(!b.events.includes("local_table_outdated"));
+});
+
 test("a node that is ahead of the cluster's migration waits with its writes until another node follows", async () => {
   await using cluster = await startSidecars(SHOP);
   const { nodes: [a, b], plain } = cluster;
@@ -123,6 +166,9 @@ test("a node that loses the lease while it sends an image keeps its migration an
 test("schemas are local until the application records a migration, which then replicates too", async () => {
   await using cluster = await startSidecars(`${TABLES}; CREATE TABLE obsolete(id INT PRIMARY KEY)`);
   const { nodes: [a, b, c], plain } = cluster;
+  const broker = cluster.adopt(await a.connect(), (one) => one.close());
+  const hasFirstState = async () => await textKey("local-migrations").get(broker.registry) !== undefined;
+  await waitUntil("a node has announced the first schema", hasFirstState);
   const script = "ALTER TABLE account ADD COLUMN city; UPDATE price SET note = 'version 2' WHERE id = 1";
   a.app.exec(`BEGIN; ${script}; COMMIT`);
   await cluster.until("another node warns", () => b.events.includes("migration_rows_received"));

@@ -10,27 +10,30 @@ import { migrateOnce, startSidecars } from "../harness/upgrading_cluster.ts";
 const SCHEMA = `${INITIAL_SCHEMA}; DROP TABLE search; CREATE TABLE visit(id INTEGER PRIMARY KEY, number INT)`;
 const VISIT_INTERVAL_MS = 70;
 
+/** Runs random steps on the generator's database, and returns them as the body of one transaction. */
+function generateMigration(generator: RandomMigrations, random: Random): string {
+  const steps = [generator.run("write"), generator.run("step")];
+  while (random.below(3) > 0) {
+    // SQLite cannot drop a column that the same transaction has renamed, because Marmot's triggers name it.
+    const mayAlter = !steps.join().includes("RENAME COLUMN");
+    steps.push(generator.run(mayAlter ? random.pick(["write", "step"] as const) : "write"));
+  }
+  return steps.map((sql) => sql.replace(/^BEGIN IMMEDIATE;|COMMIT$/g, "")).join("\n");
+}
+
 test("an upgrade in any order leaves every node with the schema and rows of one file", () =>
   forEachSeed(2, async (seed) => {
     await using cluster = await startSidecars(SCHEMA, seed % 2 === 0 ? "WAL" : "DELETE");
     const { nodes, plain } = cluster;
     const random = new Random(seed);
     const generator = new RandomMigrations(plain, random);
-    const generate = (kind: "write" | "step") => generator.run(kind).replace(/^BEGIN IMMEDIATE;|COMMIT$/g, "");
     let visits = 0;
     const visit = ({ app }: MigratingNode) => {
       visits++;
       for (const db of [plain, app]) db.exec(`INSERT INTO visit(number) VALUES (${visits})`);
     };
     for (const order of ["turns", "together", "offline"]) {
-      const steps = [generate("write"), generate("step")];
-      // SQLite cannot drop a column that the same transaction has renamed, because Marmot's triggers name it.
-      while (random.below(3) > 0) {
-        steps.push(
-          generate(steps.join().includes("RENAME COLUMN") ? "write" : random.pick(["write", "step"] as const)),
-        );
-      }
-      const sql = steps.join("\n");
+      const sql = generateMigration(generator, random);
       migrateOnce(plain, order, "");
       const start = (node: MigratingNode) => {
         visit(node);
@@ -58,5 +61,41 @@ test("an upgrade in any order leaves every node with the schema and rows of one 
       } finally {
         clearInterval(writers);
       }
+    }
+  }));
+
+test("nodes converge after conflicting writes to the tables of a repeated migration", () =>
+  forEachSeed(2, async (seed) => {
+    await using cluster = await startSidecars(SCHEMA, seed % 2 === 0 ? "DELETE" : "WAL");
+    const { nodes, plain } = cluster;
+    const random = new Random(seed);
+    const generator = new RandomMigrations(plain, random);
+    const writers = nodes.map(({ app }) => new RandomMigrations(app, random));
+    const history: string[] = [];
+    const write = () => {
+      for (let count = 12; count > 0; count--) history.push(`${count % 3}: ${writers[count % 3]!.run("write")}`);
+    };
+    for (const name of ["first", "second", "third"]) {
+      const sql = generateMigration(generator, random);
+      const [origin, late] = [nodes[0], nodes[1 + random.below(2)]!];
+      await late.stop();
+      write();
+      if (random.below(2) === 0) await cluster.settle();
+      history.push(`${name}, repeated by ${nodes.indexOf(late)}: ${sql}`);
+      for (const { app } of [origin, late]) {
+        try {
+          migrateOnce(app, name, sql);
+        } catch (error) {
+          // The migration was generated for other rows, or builds on one that has failed for that reason.
+          assert.match(String(error), /constraint|mismatch|no such|exists|already|duplicate|columns/);
+          app.exec("ROLLBACK");
+        }
+      }
+      write();
+      for (const db of [plain, late.app]) db.exec(`INSERT INTO visit(number) VALUES ('${name}')`);
+      if (random.below(3) > 0) await cluster.settle();
+      await late.start();
+      await cluster.settle().catch((error) => assert.fail(`${error.message}\n${history.join("\n")}`));
+      cluster.assertResults("SELECT number FROM visit");
     }
   }));

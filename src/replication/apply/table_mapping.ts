@@ -13,6 +13,9 @@ import {
 import type { Database } from "../../core/database_interface.ts";
 import type { ProblemCode } from "../../core/problems.ts";
 import { getExclusionReason, hasLegacyName, isMirror, type TablePatterns } from "../../core/table_filter.ts";
+import { readLocalSchema } from "../../schema/admin.ts";
+import { readAppliedSchema } from "../../schema/cluster_schema.ts";
+import { findReusedNames } from "../../sqlite/ddl/stable_ids.ts";
 import { hasReachedAffinity, typeForAffinity } from "../../sqlite/catalog/affinity.ts";
 import { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { isStatementRejected } from "../../sqlite/driver/connection.ts";
@@ -138,6 +141,7 @@ export class TableMapping {
   private readonly localTables = new Map<string, LocalTableResult>();
   private readonly logsByName = new Map<string, readonly ChangeLog[]>();
   private readonly policy: TriggerPolicy;
+  private reusedNames: ReadonlyMap<string, string> | undefined;
   /** The change logs by folded table name, including those of dropped or excluded tables that still hold entries. */
   readonly logs = new Map<string, ChangeLog>();
   /** The tables whose pending entries a rewind can undo locally, by folded name. */
@@ -253,14 +257,17 @@ export class TableMapping {
    * parked, so that the export applies or reports them. The caller must hold the write lock.
    */
   resolveMissed(shape: TableShape): ApplyTarget {
+    this.reusedNames ??= findReusedNames(readAppliedSchema(this.db).names, readLocalSchema(this.db).names);
+    const renamed = this.installed.captured.get(this.reusedNames.get(fold(shape.table)) ?? "");
+    if (renamed !== undefined) return park(renamed.name, "a local migration has reused the name of a table or column");
     const target = this.resolve(shape);
     const known = this.installed.names.resolveTable(shape.table);
     const unfit = park(known?.name ?? shape.table, "a local migration has dropped the table or changed its key");
     if (target.kind === "skip") return target.isConflict || known?.state === "dropped" ? unfit : target;
     if (target.kind === "park") return target;
     const { local: { table, log }, mapping: { upsertKey, translator } } = target;
-    // Entries can yield to these changes, and then no longer name all rows that the migration has written.
-    if (log.lowest() !== undefined) markReplaced(this.db, table.name);
+    // Entries can yield to leased changes, and then no longer name all rows that the migration has written.
+    if (this.installed.hasUndo && log.lowest() !== undefined) markReplaced(this.db, table.name);
     const hasSameType = (column: number, i: number) =>
       shape.affinities[upsertKey[i]!]!.endsWith(table.affinities[column]!);
     return translator !== undefined || table.keyIndexes.every(hasSameType) ? target : unfit;

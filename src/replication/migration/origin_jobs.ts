@@ -53,7 +53,7 @@ import { LateWrites } from "./late_writes.ts";
 import { locateImage, packImage } from "./packed_image.ts";
 import { findUniqueInputs } from "../../sqlite/catalog/merge_rules.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
-import { exportUnlogged } from "../../sqlite/image/unlogged_state.ts";
+import { exportUnlogged, listUnfilledIndexes } from "../../sqlite/image/unlogged_state.ts";
 
 /** Returns the reason if a receiver could not create the changed tables, for example for lack of a collation. */
 export function findUncopyable(db: Database, replaced: readonly string[]): string | undefined {
@@ -111,7 +111,7 @@ export function exportMigration(context: JobContext, id: number): { header: Imag
       requireInstalled(db);
       const pending = readPendingMigration(db)!;
       const ends = [...readPendingMarks(db).ends].map(([table, seq]) => [fold(table), Number(seq)] as const);
-      const contents = exportContents(db, pending, new Map(ends));
+      const contents = exportContents(context, pending, new Map(ends));
       exported = { id, statements: pending.statements, ends, schema: encodeSchema(contents.after) };
       return {
         ...contents,
@@ -124,7 +124,11 @@ export function exportMigration(context: JobContext, id: number): { header: Imag
   }
 }
 
-function exportContents(db: Database, pending: PendingMigration, ends: ReadonlyMap<string, number>): MigrationContents {
+function exportContents(
+  { db, request }: JobContext,
+  pending: PendingMigration,
+  ends: ReadonlyMap<string, number>,
+): MigrationContents {
   const [base, local] = [readAppliedSchema(db), readLocalSchema(db)];
   const proposal = buildProposal(local, base, { formerly: readFormerSchema(db) });
   const dropped = proposal.dropped.map((table) =>
@@ -160,7 +164,11 @@ function exportContents(db: Database, pending: PendingMigration, ends: ReadonlyM
     const rows = new GapRows(db, table, readMetadata(db, "id")!);
     return [fold(table.name), rows.findGap() && rows.readLastId()?.toString()];
   }));
-  const copied = chooseCopiedTables({ before, after }, shared, replaced);
+  const needed = chooseCopiedTables({ before, after }, shared, replaced);
+  const redefined = [...listChangedTables({ before, after })].filter((name) => !shared.has(name));
+  // An import names its indexes itself.
+  const indexes = pending.unlogged ? [] : listUnfilledIndexes(db, needed.union(new Set(redefined)), request.patterns);
+  const copied = needed.union(new Set(indexes.flatMap(({ sources }) => sources)).intersection(shared));
   return {
     before: pending.isComplete ? undefined : before,
     after,
@@ -168,6 +176,7 @@ function exportContents(db: Database, pending: PendingMigration, ends: ReadonlyM
     copied: [...copied].map((name) => ({ ...exportTable(db, name), lastId: lastIds.get(name) })),
     patched: patches.filter(({ name }) => !copied.has(name))
       .map(({ table, added, suspects }) => exportPatch(db, table, added, suspects)),
+    shadows: indexes.flatMap(({ shadows }) => shadows).map((name) => exportTable(db, name)),
     affinities: readAffinities(db),
   };
 }

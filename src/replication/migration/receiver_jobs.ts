@@ -40,7 +40,7 @@ import { findUncopyable } from "./origin_jobs.ts";
 import { findOverlap } from "./overlap.ts";
 import { type EntryKind, OwnWrites } from "./own_writes.ts";
 import { locateImage, unpackImage } from "./packed_image.ts";
-import { writeUnlogged } from "../../sqlite/image/unlogged_state.ts";
+import { writeShadowTables, writeUnlogged } from "../../sqlite/image/unlogged_state.ts";
 import { isExcludedByUser } from "../../core/table_filter.ts";
 
 /** Keeps the tables of the last local migration that the cluster did not accept. */
@@ -109,6 +109,11 @@ function writeImage(context: JobContext, contents: MigrationContents, kind: Entr
   const late = new LateWrites(context, installed);
   const patched = contents.patched.filter(({ name }) => installed.captured.has(fold(name)));
   for (const { name } of copied) late.effects.recordCopy(name);
+  // An index that the application fills itself has different rows on each node.
+  const isOwnIndex = (index: string, sources: readonly string[]) => sources.length === 0 && !plan.scope.has(index);
+  for (const index of writeShadowTables(db, contents.shadows ?? [], patterns, isOwnIndex)) {
+    late.effects.outdated.delete(index);
+  }
   writes.restore(late, patched);
   late.finish();
   if (contents.unlogged !== undefined) writeUnlogged(db, contents.unlogged, patterns);

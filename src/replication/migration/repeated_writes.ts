@@ -95,6 +95,10 @@ export function takePatchedRows(db: Database, late: LateWrites, patch: PatchedTa
     if (written.every((column) => columns.includes(column))) replaced.add(entry.seq);
     else if (columns.length > 0) log.removeFromPatch(entry.seq, columns);
   }
+  // The rows that an entry has displaced on this node are gone, so it must still displace them on the others.
+  for (const { seq, op, classification } of table.uniques.length > 0 ? logged.flat() : []) {
+    if (op !== OP_DELETE && classification?.kind !== "patch" && replaced.delete(seq)) log.withdraw(seq);
+  }
   log.delete([...replaced]);
   return { shape: log.shape, rows: logged.map((entries) => describeLoggedRow(table, entries)) };
 }

@@ -121,6 +121,15 @@ export function findTableOrigins(
   );
 }
 
+/** Maps the former to the current name of each table whose former name, or that of a column, now means another one. */
+export function findReusedNames(previous: StableIds, current: StableIds): Map<string, string> {
+  const reused = [...findTableOrigins(previous, current, {})].filter(([name, { table, columns }]) =>
+    (name !== table && table in current) ||
+    Object.keys(previous[table]!.columns).some((one) => one in current[name]!.columns && columns.get(one) !== one)
+  );
+  return new Map(reused.map(([name, { table }]) => [table, name]));
+}
+
 /** Matches a constant DEFAULT, which gives every row the same value. */
 const CONSTANT_DEFAULT_PATTERN = /^(-?[\d.]+|'(?:[^']|'')*')$/;
 

@@ -43,6 +43,8 @@ export interface ImageContents {
   readonly userVersion?: number | undefined;
   readonly copied: readonly CopiedTable[];
   readonly patched: readonly PatchedTable[];
+  /** The shadow tables of `listUnfilledIndexes`. Version 0.8 ignores them. */
+  readonly shadows?: readonly CopiedTable[] | undefined;
   readonly unlogged?: UnloggedState | undefined;
   /** Each column's affinity history, by which nodes decide whether they can apply each other's changes. */
   readonly affinities: readonly (readonly [affinities: string, table: string, column: string])[];

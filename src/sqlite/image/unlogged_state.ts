@@ -1,16 +1,16 @@
-/** Carries what an import has changed and no change log records: shadow tables, counters and the application ID. */
+/** Carries what an import or a migration has changed and no change log records: shadow tables, counters and the application ID. */
 import type { Database } from "../../core/database_interface.ts";
 import { isExcludedByUser, type TablePatterns } from "../../core/table_filter.ts";
 import { tokenize } from "../catalog/sql_scanner.ts";
 import { countPending } from "../changelog/change_log.ts";
-import { parseContentTable } from "../copy/compact.ts";
+import { listFullTextIndexes, parseContentTable } from "../copy/compact.ts";
 import { readSchemaObjects, type SchemaObject } from "../ddl/schema_objects.ts";
 import { fold, id } from "../driver/quote.ts";
 import { raiseHighestId, readHighestIds } from "../metadata/id_partitions.ts";
 import type { UnloggedChanges } from "../metadata/pending_migration.ts";
 import { readMirroredTables } from "../mirror/virtual_tables.ts";
 import { exportTable } from "./export_rows.ts";
-import { imageTable, type UnloggedState } from "./image_file.ts";
+import { type CopiedTable, imageTable, type UnloggedState } from "./image_file.ts";
 import { rebuildIndexes } from "./local_effects.ts";
 import { isStoredTable } from "./schema_step.ts";
 
@@ -52,21 +52,55 @@ export function exportUnlogged(db: Database, changes: UnloggedChanges, patterns:
   };
 }
 
-/** Call it after all rows have been written, and before the counters are installed. */
-export function writeUnlogged(db: Database, state: UnloggedState, patterns: TablePatterns): void {
+/**
+ * Lists the virtual tables that a receiver could not fill, because they have neither a mirror nor external content, and
+ * a copied table fires no triggers. The tables whose triggers fill them must then be copied too.
+ * @param replaced the tables that the image creates or copies
+ */
+export function listUnfilledIndexes(
+  db: Database,
+  replaced: ReadonlySet<string>,
+  patterns: TablePatterns,
+): { readonly sources: string[]; readonly shadows: string[] }[] {
+  const objects = readSchemaObjects(db);
+  const external = listFullTextIndexes(db).filter(({ content }) => content !== "");
+  const filled = [...readMirroredTables(db), ...external].map(({ name }) => fold(name));
+  return [...Map.groupBy(readShadowTables(db), ([, index]) => index)].flatMap(([index, shadows]) => {
+    const sources = listIndexedTables(objects, index);
+    const isShared = !filled.includes(index) && !isLocalIndex(objects, index, patterns);
+    const isReplaced = [index, ...sources].some((name) => replaced.has(name));
+    return isShared && isReplaced ? { sources, shadows: shadows.map(([name]) => name) } : [];
+  });
+}
+
+/** Returns the folded names of the virtual tables that it has written. */
+export function writeShadowTables(
+  db: Database,
+  shadows: readonly CopiedTable[],
+  patterns: TablePatterns,
+  isKept: (index: string, sources: readonly string[]) => boolean = () => false,
+): Set<string> {
+  if (shadows.length === 0) return new Set();
   const [objects, indexes] = [readSchemaObjects(db), readShadowTables(db)];
   const written = new Set<string>();
   // A savepoint makes the indexes write the terms that they still have in memory.
   db.exec("SAVEPOINT flush; RELEASE flush");
   db.setDefensive?.(false);
-  for (const { name, columns } of state.shadows) {
+  for (const { name, columns } of shadows) {
     const index = indexes.get(name);
     if (index === undefined || isLocalIndex(objects, index, patterns)) continue;
+    if (isKept(index, listIndexedTables(objects, index))) continue;
     db.exec(`DELETE FROM main.${id(name)};
       INSERT INTO main.${id(name)}(${columns.map(id).join()}) SELECT * FROM ${imageTable("rows", name)}`);
     written.add(index);
   }
   db.setDefensive?.(true);
+  return written;
+}
+
+/** Call it after all rows have been written, and before the counters are installed. */
+export function writeUnlogged(db: Database, state: UnloggedState, patterns: TablePatterns): void {
+  const [objects, written] = [readSchemaObjects(db), writeShadowTables(db, state.shadows, patterns)];
   const unpublished = countPending(db).filter(({ entries }) => entries > 0).map(({ table }) => fold(table));
   const lacksRows = (index: string) => listIndexedTables(objects, index).some((table) => unpublished.includes(table));
   rebuildIndexes(db, ({ name }) => written.has(fold(name)) && lacksRows(fold(name)));
