@@ -126,7 +126,10 @@ export class Obstacles {
       return isAdvancing ? { ...applying, fails: [] } : applying;
     }
     if (!engine.applier.parkedTables.isEmpty) {
-      const { table, reason } = engine.parkedTables[0]!;
+      const [parked] = engine.parkedTables;
+      // A table has rejected a row, and a lock has delayed the transaction that parks it.
+      if (parked === undefined) return temporary("this node is catching up. Try again.");
+      const { table, reason } = parked;
       const remedy = "If this node lacks a migration, run it without the lease.";
       return lasting("not ready", `changes to table ${table} are parked: ${reason}. ${remedy}`);
     }
