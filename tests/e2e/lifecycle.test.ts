@@ -13,6 +13,7 @@ const PREPARE =
 
 const sharedTest = clusterTests({ prepare: PREPARE });
 const test = isolatedClusterTests({ prepare: PREPARE });
+const localSchemaTest = isolatedClusterTests({ prepare: PREPARE, args: ["--schema", "local"] });
 
 const marmot = (node: TestNode, ...args: string[]) => runProgram([...marmotCommand(), ...args, "--db-path", node.path]);
 
@@ -195,7 +196,7 @@ test("--cleanup removes and lists Marmot's objects, and fails while Marmot runs 
   const pending = await marmot(a, "-cleanup");
   assert.equal(pending.code, REFUSED, pending.stderr);
   assert.match(pending.stderr, /--force/);
-  const cleaned = await marmot(a, "--cleanup", "--force");
+  const cleaned = await marmot(a, "cleanup", "--force", "--json");
   assert.equal(cleaned.code, 0, cleaned.stderr);
   assert.match(cleaned.stdout, /__marmot__t_change_log/);
   const remaining = await a.app.run("SELECT name FROM sqlite_schema WHERE name LIKE '\\_\\_%' ESCAPE '\\'");
@@ -204,41 +205,44 @@ test("--cleanup removes and lists Marmot's objects, and fails while Marmot runs 
   assert.equal(await a.app.value("PRAGMA integrity_check"), "ok");
 });
 
-test("status reports shards, pending and parked changes, excluded tables and whether Marmot is running", async (cluster) => {
-  const { a, b, server, converged, settled, schema } = cluster;
-  await schema("CREATE TABLE django_migrations(id INTEGER PRIMARY KEY)", { uncaptured: ["django_migrations"] });
-  await a.app.script("INSERT INTO t VALUES ('x', 1)");
-  await converged();
-  // The status file is written at most twice per second.
-  await waitUntil("status is up to date", async () => {
-    const { connected, excluded } = await readStatusReport(a);
-    return connected && excluded.length > 0;
-  }, { nodes: [a] });
-  const before = await readStatusReport(a);
-  assert.equal(before.running, true);
-  assert.deepEqual(before.pending, []);
-  assert.deepEqual(before.shards.map(({ stream, cursor, end }) => [stream, cursor === end, cursor > 0]), [[
-    "marmot-changes-1",
-    true,
-    true,
-  ]]);
-  assert.deepEqual(before.excluded.map(({ name }) => name), ["django_migrations"]);
-  await a.app.script("ALTER TABLE t ADD COLUMN extra; INSERT INTO t VALUES ('y', 2, 3)");
-  await waitUntil("b parks the change", async () => (await b.app.replicationState()).parked > 0, { nodes: [b] });
-  assert.deepEqual((await readStatusReport(b)).parked.map(({ table }) => table), ["t"]);
-  // Node b may have received the change before node a has read it back.
-  await settled({ nodes: [a] });
-  await server!.stop();
-  await a.app.script("INSERT INTO t VALUES ('z', 3, 4)");
-  await waitUntil("a reports that it is disconnected", async () => !(await readStatusReport(a)).connected, {
-    nodes: [a],
-  });
-  assert.deepEqual((await readStatusReport(a)).pending, [{ table: "t", entries: 1 }]);
-  const text = await marmot(a, "status");
-  assert.match(text.stdout, /marmot-changes-1/);
-  await a.stop();
-  assert.equal((await readStatusReport(a)).running, false);
-});
+localSchemaTest(
+  "status reports shards, pending and parked changes, excluded tables and whether Marmot is running",
+  async (cluster) => {
+    const { a, b, server, converged, settled, schema } = cluster;
+    await schema("CREATE TABLE django_migrations(id INTEGER PRIMARY KEY)", { uncaptured: ["django_migrations"] });
+    await a.app.script("INSERT INTO t VALUES ('x', 1)");
+    await converged();
+    // The status file is written at most twice per second.
+    await waitUntil("status is up to date", async () => {
+      const { connected, excluded } = await readStatusReport(a);
+      return connected && excluded.length > 0;
+    }, { nodes: [a] });
+    const before = await readStatusReport(a);
+    assert.equal(before.running, true);
+    assert.deepEqual(before.pending, []);
+    assert.deepEqual(before.shards.map(({ stream, cursor, end }) => [stream, cursor === end, cursor > 0]), [[
+      "marmot-changes-1",
+      true,
+      true,
+    ]]);
+    assert.deepEqual(before.excluded.map(({ name }) => name), ["django_migrations"]);
+    await a.app.script("ALTER TABLE t ADD COLUMN extra; INSERT INTO t VALUES ('y', 2, 3)");
+    await waitUntil("b parks the change", async () => (await b.app.replicationState()).parked > 0, { nodes: [b] });
+    assert.deepEqual((await readStatusReport(b)).parked.map(({ table }) => table), ["t"]);
+    // Node b may have received the change before node a has read it back.
+    await settled({ nodes: [a] });
+    await server!.stop();
+    await a.app.script("INSERT INTO t VALUES ('z', 3, 4)");
+    await waitUntil("a reports that it is disconnected", async () => !(await readStatusReport(a)).connected, {
+      nodes: [a],
+    });
+    assert.deepEqual((await readStatusReport(a)).pending, [{ table: "t", entries: 1 }]);
+    const text = await marmot(a, "status");
+    assert.match(text.stdout, /marmot-changes-1/);
+    await a.stop();
+    assert.equal((await readStatusReport(a)).running, false);
+  },
+);
 
 test("--backfill publishes the first node's existing rows only once", async ({ a, b, folder }) => {
   for (const node of [a, b]) await node.stop();
