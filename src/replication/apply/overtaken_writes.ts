@@ -3,6 +3,8 @@
  * conflicts when it applies the losing changes. If it resyncs past them instead, only the other nodes have seen the rows.
  */
 import type { Database } from "../../core/database_interface.ts";
+import type { Table } from "../../sqlite/catalog/introspect.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
 import { deleteOvertakenRows, saveOvertakenRow } from "../../sqlite/metadata/overtaken_rows.ts";
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
@@ -11,7 +13,7 @@ import { hashKey, serializeKey } from "../../wire/row_key.ts";
 import { classifyConflict, matchesRow, toLoggedRow } from "./conflict_recorder.ts";
 import type { ChangeSource } from "./precedence.ts";
 import { toRow } from "./row_writes.ts";
-import { extractKey, type LocalTable, type TableMapping, type WriteTarget } from "./table_mapping.ts";
+import { extractKey, type TableMapping, type WriteTarget } from "./table_mapping.ts";
 
 type Row = readonly SqlValue[];
 
@@ -26,10 +28,12 @@ export class OvertakenWrites {
 
   /** Call this for changes without the lease while another node holds it. */
   track(changes: TableChanges, mapping: TableMapping, { message, sequence, time }: Delivery): void {
-    const target = mapping.resolve(changes);
-    if (target.kind !== "write" || target.mapping.translator !== undefined) return;
+    // The table may not be resolved yet, and that would create TEMP objects which a rollback removes.
+    const table = mapping.installed.captured.get(fold(changes.table));
+    if (table?.key.length !== changes.key.length) return;
     for (const change of changes.changes.filter(({ isWithdrawn }) => !isWithdrawn)) {
-      const name = nameRow(target.local, extractKey(change, target.mapping));
+      const key = change.op === OP_DELETE ? change.values : changes.key.map((column) => change.values[column]!);
+      const name = nameRow(table, key);
       this.unseen.set(name, { node: message.origin, time, sequence, op: change.op });
       if (this.unseen.size > MAX_TRACKED_ROWS) this.unseen.delete(this.unseen.keys().next().value!);
     }
@@ -54,7 +58,7 @@ export class OvertakenWrites {
       : toRow(local, { key, carried: mapping.carried, values: change.values });
     const toChanges = (values: Row): TableChanges => ({ ...log.shape, changes: [toLoggedRow(values, undefined)] });
     for (const lostKey of [key, ...row && change.patch === undefined ? writer.findConflictingKeys(row) : []]) {
-      const write = this.unseen.get(nameRow(local, lostKey));
+      const write = this.unseen.get(nameRow(table, lostKey));
       const loser = write && writer.read(lostKey);
       if (write === undefined || loser === undefined || matchesRow(change, loser, mapping)) continue;
       saveOvertakenRow(this.db, {
@@ -71,6 +75,6 @@ export class OvertakenWrites {
   }
 }
 
-function nameRow({ table }: LocalTable, key: Row): string {
+function nameRow(table: Table, key: Row): string {
   return `${table.name}\n${serializeKey(key, table.collations)}`;
 }
