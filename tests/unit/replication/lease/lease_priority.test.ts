@@ -40,7 +40,8 @@ function useLease({ node }: CoreMember): void {
 
 function sendRecord({ node }: CoreMember, kind: "request" | "release"): void {
   const lease = { kind, use: "command" } as const;
-  node.engine.publishers[0]!.send({ kind: "changes", frame: new Uint8Array(0), base: 0, last: true, lease });
+  const base = node.applier.cursor(0).sequence;
+  node.engine.publishers[0]!.send({ kind: "changes", frame: new Uint8Array(0), base, last: true, lease });
 }
 
 /** Node a holds the lease, and has published a batch. */
