@@ -94,7 +94,8 @@ export class IdAlignment {
       (one === 1n || selectRow.get(one - 1n) !== undefined);
     const takeId = () => highest = (partition === undefined ? highest : chooseCounter(highest, partition, false)) + 1n;
     const ids = this.readInserted(table, image, isNewTable).map((row) => row[table.keyIndexes[0]!] as bigint);
-    const moves = ids.filter((one) => !this.separated.has(nameRow(table, one)) && (taken.has(one) || isForeign(one))).map((one): Move => [one, takeId()]);
+    const moves = ids.filter((one) => !this.separated.has(nameRow(table, one)) && (taken.has(one) || isForeign(one)))
+      .map((one): Move => [one, takeId()]);
     this.move(table, moves);
     for (const [, to] of moves) this.separated.set(nameRow(table, to), table.name);
     return moves.length > 0;
