@@ -40,7 +40,7 @@ test("replicates a new table and a new column without failing concurrent writes"
 
 test("`marmot schema` reports differences, drops a table on all nodes and switches the schema mode", async ({ a, b, nodes, server }) => {
   // A cluster of version 0.8 has this setting until the command below is repeated.
-  const broker = await connectBroker({ urls: [server.url], shards: 1 }, createRecordingLog());
+  const broker = await connectBroker({ urls: [server!.url], shards: 1 }, createRecordingLog());
   await setSchemaMode(broker.registry, "replicated").finally(() => broker.close());
   const setting = "SELECT value FROM __marmot__node WHERE name = 'schema setting'";
   await waitUntil("a has the setting", async () => await a.app.value(setting) === "replicated", { nodes });
