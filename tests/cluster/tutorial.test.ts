@@ -75,7 +75,7 @@ async function checkReports(machine: Machine): Promise<void> {
   });
 }
 
-test("the README's commands replicate two copies, show a conflict and start afresh", async (context) => {
+test("the README's commands replicate two copies, show a conflict, migrate and start afresh", async (context) => {
   if (!await canRun(context) || !await haveProgram(context, ["sqlite3", "--version"])) return;
   await using machines = await startMachines(1);
   const machine = machines.all[0]!;
@@ -93,6 +93,7 @@ test("the README's commands replicate two copies, show a conflict and start afre
   await b.stop();
   await machine.run(sql!, ...page.next());
   await using restarted = await start(second.at(-1)!);
+  await expectOutput(page.next());
   await expectOutput(page.next());
   await restarted.stop();
   await a.stop();
