@@ -7,7 +7,13 @@ import type { Log } from "../../core/runtime_interface.ts";
 import { getBrokerFiles } from "../server/files.ts";
 import { ClusterInspector, type ClusterView, isFullyReplicated } from "../server/cluster_view.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
-import { enforceReplicaCounts, reassignReplicas, removeReplica, resumeAllStreams } from "./replica_count.ts";
+import {
+  enforceReplicaCounts,
+  reassignReplicas,
+  removeReplica,
+  resetVoters,
+  resumeAllStreams,
+} from "./replica_count.ts";
 import { deliverClusterSecret, isCandidateReachable } from "./candidates.ts";
 import {
   type BrokerCandidate,
@@ -81,6 +87,7 @@ export class BrokerReplacer {
     const replicas = getTargetReplicas(topology);
     if (leaver !== undefined) await this.#endFinishedTurn(leaver, view, topology, registry);
     if (online.length >= replicas) await this.#checkReplicaCounts(now, replicas);
+    if (offline.length === 0 && online.length === replicas) await this.#removeExtraVoters(replicas);
     // Finish an interrupted removal first. Dropping further brokers from the plan could stop a majority of them.
     const dropped = view.peers.find((name) => isDroppedFromPlan(name, topology));
     if (dropped !== undefined && online.filter((name) => name !== dropped).length >= replicas) {
@@ -125,9 +132,18 @@ export class BrokerReplacer {
     const isRemoved = !peers.includes(server) && peers.every((name) => running.includes(name));
     if (!isRemoved || peers.length < getTargetReplicas(topology)) return;
     this.#nextReplicaCheck = Math.min(this.#nextReplicaCheck, performance.now() + CHECK_INTERVAL_MS);
-    if (isFullyReplicated(await this.#inspector.fetchSettledView(), getTargetReplicas(topology))) {
-      await endReplacement(registry, key);
-    }
+    const isReplicated = isFullyReplicated(await this.#inspector.fetchSettledView(), getTargetReplicas(topology));
+    if (isReplicated && !await this.#inspector.hasExtraVoters(peers.length)) await endReplacement(registry, key);
+  }
+
+  /**
+   * A removed broker that starts again rejoins its streams' Raft groups before its node learns of the removal. It then
+   * counts towards their quorum for good, so that they would not survive the loss of another broker.
+   */
+  async #removeExtraVoters(replicas: number): Promise<void> {
+    if (!await this.#inspector.hasExtraVoters(replicas)) return;
+    this.log.info("taking a removed broker out of the streams' quorum");
+    await resetVoters(this.options.server);
   }
 
   /** No broker is replaced during a shrink, so the request must not outlast the node that would carry it out. */

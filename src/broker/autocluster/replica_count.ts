@@ -67,6 +67,16 @@ export async function reassignReplicas(server: EmbeddedServer, stream: string, r
   }
 }
 
+/** Limits each stream's voters to its assigned replicas, which nats-server does at any update of the stream. */
+export async function resetVoters(server: EmbeddedServer): Promise<void> {
+  const { manager, connection } = await openJetStreamSession(server);
+  try {
+    for await (const name of manager.streams.names()) await manager.streams.update(name, {});
+  } finally {
+    await connection.close();
+  }
+}
+
 async function setReplicaCount(session: JetStreamSession, stream: string, count: number): Promise<void> {
   const { config } = await session.manager.streams.update(stream, { num_replicas: count });
   await persistReplicas(session, config);

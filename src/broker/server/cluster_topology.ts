@@ -168,11 +168,15 @@ export async function withdrawCandidate(registry: Registry, key: string): Promis
   );
 }
 
-/** Withdraws a candidate and, if it is a member, queues its broker for replacement. */
+/**
+ * Withdraws a candidate and queues its broker for replacement. A broker that has already been removed queues too,
+ * because the others may not have finished taking over from it.
+ */
 export function requestReplacement(registry: Registry, key: string): Promise<BrokerTopology> {
   return updateTopology(registry, (topology) => {
-    const { cluster, offers, leaving = [] } = topology;
-    const mustQueue = cluster?.members.some((member) => member.key === key) && !leaving.includes(key);
+    const { cluster, offers, servers, single, leaving = [] } = topology;
+    const hadBroker = cluster?.ready === true && !single && key in servers;
+    const mustQueue = (hadBroker || cluster?.members.some((member) => member.key === key)) && !leaving.includes(key);
     return {
       ...topology,
       offers: offers.filter((offer) => offer.key !== key),

@@ -26,6 +26,7 @@ const RECENT_PATTERN = /^([\d.]+[nµm]|[0-2](\.\d+)?)s$/;
 /** nats-server opens one route for the system account, which carries elections, and three for the other accounts. */
 const ROUTES_PER_PEER = 4;
 const META_GROUP = "_meta_";
+const STREAM_GROUP_PREFIX = "S-";
 const META_STEP_DOWN_SUBJECT = "$JS.API.META.LEADER.STEPDOWN";
 const REMOVE_SERVER_SUBJECT = "$JS.API.SERVER.REMOVE";
 const REMOVAL_TIMEOUT_MS = 5_000;
@@ -68,6 +69,9 @@ const jszResponseSchema = v.object({
 const healthSchema = v.object({ data: v.object({ status: v.string() }) });
 const raftGroupsSchema = v.object({
   data: v.record(v.string(), v.record(v.string(), v.object({ pindex: v.number(), applied: v.number() }))),
+});
+const groupSizesSchema = v.object({
+  data: v.optional(v.record(v.string(), v.record(v.string(), v.object({ size: v.number() }))), {}),
 });
 const metaGroupSchema = v.object({
   data: v.record(
@@ -284,6 +288,13 @@ export class ClusterInspector {
     const { data } = await this.#requestOne("RAFTZ", raftGroupsSchema, { account: ACCOUNT, group });
     const found = data[ACCOUNT]?.[group];
     return found && { lastIndex: found.pindex, appliedIndex: found.applied };
+  }
+
+  /** Returns true if a stream on the queried broker counts more than `count` voters. Views omit unassigned voters. */
+  async hasExtraVoters(count: number): Promise<boolean> {
+    const { data } = await this.#requestOne("RAFTZ", groupSizesSchema, { account: ACCOUNT });
+    return Object.entries(data[ACCOUNT] ?? {})
+      .some(([group, { size }]) => group.startsWith(STREAM_GROUP_PREFIX) && size > count);
   }
 
   /** Returns the leaderships and consumers of the queried broker. */
