@@ -17,6 +17,8 @@ const HOUR_MS = 60 * 60 * 1_000;
 const DAY_MS = 24 * HOUR_MS;
 /** The cache is emptied below this much free disk space, because all nodes stall if the streams cannot grow. */
 const MIN_FREE_BYTES = 1024 * 1024 * 1024;
+/** A busy node is always slightly behind, so a snapshot does not wait longer than this for the node to catch up. */
+const MAX_APPLY_WAIT_MS = 5_000;
 const TOO_LARGE_MESSAGE =
   "database is too large for the broker's snapshot cache; snapshots will be created on demand for joins and resyncs";
 
@@ -51,6 +53,8 @@ class BrokerCacheScheduler extends SnapshotScheduler {
   private notBefore = -Infinity;
   /** This node's cursors at the last check, and the time of that check. */
   private lastCheck: { readonly cursors: string; readonly at: number } | undefined;
+  /** The monotonic time since which a due snapshot has waited for this node to catch up. */
+  private waitingSince: number | undefined;
   private isTooLarge = false;
   /** While disk space is low, the time of the next cleanup. */
   private cleanupAfter = -Infinity;
@@ -99,8 +103,22 @@ class BrokerCacheScheduler extends SnapshotScheduler {
       return false;
     }
     return (await this.isLastSnapshotMissing() || await this.isWorthwhile(record)) && this.checkDatabaseSize() &&
-      await this.fitsOnDisk() &&
+      await this.fitsOnDisk() && !await this.waitsForApply() &&
       await super.claimIfDue();
+  }
+
+  /**
+   * The messages that make a snapshot worthwhile may not be applied yet, because a node postpones its acknowledgements.
+   * A snapshot taken then would not save a joining node from reading them.
+   */
+  private async waitsForApply(): Promise<boolean> {
+    const { runtime: { clock }, status } = this.context;
+    const states = await Promise.all(this.broker.streams.map((stream) => stream.state()));
+    const isBehind = status().shards.some(({ cursor }, shard) => cursor < (states[shard]?.lastSequence ?? 0));
+    const mustWait = isBehind && clock.now() - (this.waitingSince ??= clock.now()) < MAX_APPLY_WAIT_MS;
+    if (mustWait) this.lastCheck = undefined;
+    else this.waitingSince = undefined;
+    return mustWait;
   }
 
   protected override async takeSnapshot(): Promise<Manifest> {
