@@ -4,6 +4,9 @@ import { test } from "node:test";
 import { textKey } from "../../src/core/registry_client.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { listConflicts } from "../../src/node/admin/conflicts.ts";
+import { clearChangeLogs } from "../../src/sqlite/changelog/change_log.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { recordGap } from "../../src/sqlite/metadata/capture_gaps.ts";
 import { purgeStream } from "../harness/nats.ts";
 import { HISTORY, migrateOnce, startSidecars } from "../harness/upgrading_cluster.ts";
 
@@ -115,6 +118,23 @@ test("a search index that a migration fills has its rows on every node, and thos
   await cluster.settle();
   cluster.assertResults("SELECT name FROM search('ann OR bob')");
   assert.ok(!b.events.includes("local_table_outdated"));
+});
+
+test("a node with an unrepaired table that an image patches resyncs and keeps its uncaptured insert", async () => {
+  await using cluster = await startSidecars(SHOP);
+  const { nodes: [a, b], plain } = cluster;
+  await b.stop();
+  for (const db of [plain, b.app]) db.exec("INSERT INTO price VALUES (20, 1, 0, 'uncaptured')");
+  {
+    using db = openDatabase(b.path);
+    clearChangeLogs(db);
+    recordGap(db, { table: "price", id: "0123456789abcdef", logged: 0 }, 1);
+  }
+  for (const db of [plain, a.app]) migrateOnce(db, "cents", TO_CENTS);
+  await cluster.settle();
+  await b.start();
+  await cluster.settle();
+  cluster.assertResults(...RESULTS);
 });
 
 test("a node that is ahead of the cluster's migration waits with its writes until another node follows", async () => {

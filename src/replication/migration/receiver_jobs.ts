@@ -4,7 +4,12 @@ import { join } from "node:path";
 import type { Database } from "../../core/database_interface.ts";
 import { UnsupportedSchemaError } from "../../core/errors.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
-import { type AgreedSchema, readAppliedSchema, writeAppliedSchema } from "../../schema/cluster_schema.ts";
+import {
+  type AgreedSchema,
+  readAppliedSchema,
+  readSchemaSetting,
+  writeAppliedSchema,
+} from "../../schema/cluster_schema.ts";
 import { writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { countDiscard, countPending } from "../../sqlite/changelog/change_log.ts";
@@ -57,7 +62,12 @@ export function applyMigration(context: JobContext, header: ImageHeader): string
     const contents = readImageContents<MigrationContents>(db);
     return writeInJob(context, () => {
       const overlap = findOverlap(db, contents);
-      if (typeof overlap === "string") return overlap;
+      if (typeof overlap === "string") {
+        // No repair can end while the image blocks the stream. A resync keeps uncaptured writes as it does a migration's.
+        const keepsGaps = readGaps(db).length > 0 && readSchemaSetting(db) === "images" && !context.request.readOnly;
+        if (keepsGaps && readPendingMigration(db) === undefined) updatePendingMigration(db, () => ({ route: "image" }));
+        return overlap;
+      }
       writeImage(context, contents, overlap.isRepeated ? "repeated" : "unmigrated", overlap.step);
       for (const table of overlap.shared ?? []) markReplaced(db, table);
       writeMetadata(db, APPLIED_IMAGE_KEY, String(header.id));
