@@ -7,7 +7,7 @@ import type { Database } from "../core/database_interface.ts";
 import { DEFAULT_ID_BLOCK } from "../core/defaults.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { runTask } from "../core/task_runner.ts";
-import { readSchemaSetting, SCHEMA_SETTING_KEY, toSchemaMode, writeSchemaSetting } from "../schema/cluster_schema.ts";
+import { readSchemaSetting, SCHEMA_SETTING_KEY, writeSchemaSetting } from "../schema/cluster_schema.ts";
 import { writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { ID_BLOCK_METADATA_KEY, readSettings } from "../sqlite/metadata/restored_settings.ts";
 import type { PartitionHolder } from "./id_allocator.ts";
@@ -31,10 +31,10 @@ export function followSettings(registry: Registry, context: CopyContext): Promis
       await (stored === "local" ? SCHEMA_SETTING_KEY.get(registry) : SCHEMA_SETTING_KEY.setIfAbsent(registry, stored));
     await retryDatabase(() => {
       signal.throwIfAborted();
-      const { schema = "local", idBlock = DEFAULT_ID_BLOCK } = readSettings(db);
+      const { schema, idBlock = DEFAULT_ID_BLOCK } = readSettings(db);
       const own = readSchemaSetting(db);
       const isAhead = setting === "auto" && own === "images";
-      if (!isAhead && (setting !== own || toSchemaMode(setting) !== schema)) {
+      if (!isAhead && (setting !== own || (setting === "local" && schema === "replicated"))) {
         node.inCommitWindow(() => writeSchemaSetting(db, setting));
       }
       const block = node.ids.partition?.block ?? idBlock;

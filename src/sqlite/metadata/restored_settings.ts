@@ -29,7 +29,7 @@ export interface ClusterSettings {
   readonly merge: MergePolicy;
   /** True if tables without a primary key are replicated. */
   readonly keyless: boolean;
-  /** Absent if schemas are local, and would be in a new cluster too. */
+  /** Absent if a new cluster would choose the same for this database. */
   readonly schema?: "replicated" | "local" | undefined;
   /** Absent if it is the default. */
   readonly idBlock?: number | undefined;
@@ -45,11 +45,12 @@ function readClusterSettings(db: Database): ClusterSettings {
   const initial = readInitialSettings(db);
   const schema = readMetadata(db, SCHEMA_MODE_METADATA_KEY) ?? initial.schema;
   const idBlock = Number(readMetadata(db, ID_BLOCK_METADATA_KEY) ?? initial.idBlock ?? DEFAULT_ID_BLOCK);
-  const staysLocal = () => readMetadata(db, SCHEMA_SETTING_METADATA_KEY) !== "auto" && hasMigrationTool(db);
+  const [setting, hasTool] = [readMetadata(db, SCHEMA_SETTING_METADATA_KEY), hasMigrationTool(db)];
+  const isDefault = hasTool ? setting === "auto" || setting === "images" : schema !== "replicated";
   return {
     merge: useCurrentNames(db, readMergePolicy(db)),
     keyless: readKeylessMode(db) !== undefined,
-    schema: schema === "replicated" ? schema : staysLocal() ? "local" : undefined,
+    schema: isDefault ? undefined : schema === "replicated" ? schema : "local",
     idBlock: idBlock === DEFAULT_ID_BLOCK ? undefined : idBlock,
     ...(readMetadata(db, MIRRORS_METADATA_KEY) ?? initial.virtualTables) && { virtualTables: true },
   };
