@@ -6,6 +6,7 @@ import type { Registry } from "../core/broker_interface.ts";
 import { formatCommand } from "../core/format.ts";
 import type { Problems } from "../core/problems.ts";
 import { jsonKey, supportsWatch } from "../core/registry_client.ts";
+import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
 import { runTask, type TaskContext, type WakeSource } from "../core/task_runner.ts";
 import type { Replication } from "../replication/loop.ts";
 import { computeMigrationDigest } from "../sqlite/copy/content_digest.ts";
@@ -33,7 +34,9 @@ interface Context extends TaskContext {
 
 /** Announces this node's migrations and follows those of the others, until the signal is aborted. */
 export async function monitorLocalMigrations(registry: Registry, context: Context): Promise<void> {
-  if (!supportsWatch(registry)) return;
+  // The database of --files has a `user_version`, but no application.
+  const holdsUploads = context.replication().engine.installed.schema.tables.has(CHANGED_PATHS_TABLE);
+  if (holdsUploads || !supportsWatch(registry)) return;
   const { place: { dbPath }, problems, activity } = context;
   let own: { readonly mark: string; readonly digest: string } | undefined;
   let reported: string | undefined;
