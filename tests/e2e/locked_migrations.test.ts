@@ -76,22 +76,32 @@ test("a cluster restore undoes a mistaken drop and a whole release, and can itse
   assert.match((await marmot("doctor", b)).stdout, /mostly of free pages[^]*VACUUM/);
 });
 
-test("no check succeeds while the rows of a table that was rebuilt without the lease are unpublished", async (cluster) => {
-  const { a, b } = cluster;
-  await b.app.run("INSERT INTO coupon VALUES ('WELCOME')");
-  await cluster.settled();
-  await b.stop();
-  await a.app.script(RELEASE);
-  await waitUntil("the gap is known", async () => /repairing +price/.test((await marmot("status", a)).stdout));
-  const checks = [marmot("wait", a, "--timeout", "2s"), marmot("status", a, "--check"), marmot("doctor", a)];
-  for (const { code, stdout, stderr } of await Promise.all(checks)) {
-    assert.equal(code, 1);
-    assert.match(stdout + stderr, /price/);
-  }
-  await b.start();
-  await succeed(marmot("wait", a, "--nodes", "all", "--timeout", "90s"));
-  assert.equal(Number(await b.app.value("SELECT cents FROM price")), 700);
+// With one shard, an image would carry the rows, and no other node would be needed.
+const shardedTest = isolatedClusterTests({
+  nodes: 2,
+  prepare: SCHEMA,
+  args: ["--schema", "replicated", "--shards", "2"],
 });
+
+shardedTest(
+  "no check succeeds while the rows of a table that was rebuilt without the lease are unpublished",
+  async (cluster) => {
+    const { a, b } = cluster;
+    await b.app.run("INSERT INTO coupon VALUES ('WELCOME')");
+    await cluster.settled();
+    await b.stop();
+    await a.app.script(RELEASE);
+    await waitUntil("the gap is known", async () => /repairing +price/.test((await marmot("status", a)).stdout));
+    const checks = [marmot("wait", a, "--timeout", "2s"), marmot("status", a, "--check"), marmot("doctor", a)];
+    for (const { code, stdout, stderr } of await Promise.all(checks)) {
+      assert.equal(code, 1);
+      assert.match(stdout + stderr, /price/);
+    }
+    await b.start();
+    await succeed(marmot("wait", a, "--nodes", "all", "--timeout", "90s"));
+    assert.equal(Number(await b.app.value("SELECT cents FROM price")), 700);
+  },
+);
 
 soakOnly(test)("a snapshot of a site in a locked script uses the lease of that script", async ({ a, b, folder }) => {
   const [store, uploads] = [folder.file("store"), join(dirname(a.path), "uploads")];

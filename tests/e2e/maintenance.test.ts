@@ -229,6 +229,8 @@ test("a replaced link confirms no write, and a broken release fails the command"
 test("a standby imports another schema while an exclusive application runs", async () => {
   await using stack = new AsyncDisposableStack();
   const [a, b] = await startSite(stack, "--exclusive");
+  await waitUntil("the standby knows the holder", async () => /^lease /m.test((await marmot("status", b.path)).stdout));
+  await b.expect("SELECT value FROM __marmot__node WHERE name = 'schema mode'", "replicated");
   const file = `${b.path}.new`;
   query(file, "CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT NOT NULL)");
   query(file, "INSERT INTO issue VALUES (1, 'imported')");

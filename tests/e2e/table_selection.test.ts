@@ -31,7 +31,10 @@ const buildInsertSql = (tables: readonly string[]) =>
   tables.map((table) => `INSERT INTO "${table}"(v) VALUES ('of a');`).join("\n");
 const prepare = (tables: readonly string[]) => `PRAGMA journal_mode = WAL; ${buildCreateSql(tables)}`;
 
-isolatedClusterTests({ prepare: prepare([...MIGRATION_TABLES, ...LITESTREAM_TABLES, "users"]) + HISTORY_COLUMNS })(
+isolatedClusterTests({
+  args: ["--schema", "local"],
+  prepare: prepare([...MIGRATION_TABLES, ...LITESTREAM_TABLES, "users"]) + HISTORY_COLUMNS,
+})(
   "excludes migration history and Litestream tables by default and logs each one once",
   async ({ a, b, converged }) => {
     await a.app.script(buildInsertSql([...MIGRATION_TABLES, ...LITESTREAM_TABLES, "users"]));
