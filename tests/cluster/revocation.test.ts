@@ -9,7 +9,6 @@ import { joinNode, SEED_NODE_OPTIONS } from "../harness/autocluster.ts";
 import { isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
-import { soakOnly } from "../harness/soak.ts";
 
 const GROW_TIMEOUT_MS = 90_000;
 
@@ -46,7 +45,7 @@ test("lists and revokes an invitation that another node issued", async (cluster)
   assert.match(join.stderr, /invitation was revoked/);
 });
 
-soakOnly(test)("forgets a node while its inviter is offline, and a broker node after a shrink", async (cluster) => {
+test("forgets a node while its inviter is offline, and a broker node after a shrink", async (cluster) => {
   const { a } = cluster;
   const b = await joinNode(cluster, "b");
   const c = await joinNode(cluster, "c");

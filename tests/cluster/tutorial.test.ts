@@ -12,7 +12,6 @@ import type { Program } from "../harness/process.ts";
 import { PROJECT } from "../harness/runtime.ts";
 import { waitForConfirmations } from "../harness/sample_site.ts";
 import { haveProgram } from "../harness/skip.ts";
-import { soakOnly } from "../harness/soak.ts";
 
 const EXAMPLES = ["tracker.py", "visitors.py"];
 
@@ -104,7 +103,7 @@ test("the README's commands replicate two copies, show a conflict, migrate and s
   assert.deepEqual([page.commands, page.outputs], [[], []]);
 });
 
-soakOnly(test)(
+test(
   "the replication tutorial keeps both machines' rows, shows a conflict and cleans up",
   async (context) => {
     if (!await canRun(context) || !await haveProgram(context, ["sqlite3", "--version"])) return;

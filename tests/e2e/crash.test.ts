@@ -136,50 +136,36 @@ restoreTest("changes pending in a restored copy do not overwrite newer values", 
   assert.equal(await a.app.value("SELECT n FROM t WHERE id = 'pending'"), 3);
 });
 
-soakOnly(restoreTest)(
-  "reinitializes when the database file is replaced by an older copy while Marmot runs",
-  async (cluster) => {
-    const { a, b, folder, converged } = cluster;
-    await a.app.script("INSERT INTO t VALUES ('before', 1, NULL)");
-    await converged();
-    await backup(a, folder.file("old.db"));
-    await a.app.script("INSERT INTO t VALUES ('of a', 1, NULL)");
-    await b.app.script("INSERT INTO t VALUES ('of b', 1, NULL)");
-    await converged();
-    await restoreCopy(a, folder.file("old.db"));
-    await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL)");
-    await waitUntil(
-      "b has the new row",
-      async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1,
-      {
-        nodes: [a, b],
-      },
-    );
-    await converged();
-    assert.deepEqual(await countRows(cluster, "id IN ('before', 'of a', 'of b', 'anew')"), [4, 4]);
-  },
-);
-
-soakOnly(restoreTest)("detects an older copy restored with SQLite's backup API while Marmot runs", async (cluster) => {
-  const { a, b, folder, converged } = cluster;
+/** Puts back an older copy of a's database while Marmot runs, and expects every row on both nodes. */
+async function checkRunningRestore(
+  cluster: Cluster,
+  writers: readonly TestNode[],
+  restore: (copy: string) => Promise<unknown>,
+): Promise<void> {
+  const { a, b, nodes, folder, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1, NULL)");
   await converged();
   await backup(a, folder.file("old.db"));
-  await b.app.script("INSERT INTO t VALUES ('of b', 1, NULL)");
-  await a.app.script("INSERT INTO t VALUES ('of a', 1, NULL)");
+  for (const { app, name } of writers) await app.script(`INSERT INTO t VALUES ('of ${name}', 1, NULL)`);
   await converged();
-  await a.app.python(`import sqlite3
-source = sqlite3.connect("${folder.file("old.db")}")
-source.backup(db)
-source.close()`);
+  await restore(folder.file("old.db"));
   await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL)");
-  await waitUntil(
-    "b has the new row",
-    async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1,
-    {
-      nodes: [a, b],
-    },
-  );
+  const hasNewRow = async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1;
+  await waitUntil("b has the new row", hasNewRow, { nodes });
   await converged();
   assert.deepEqual(await countRows(cluster, "id IN ('before', 'of a', 'of b', 'anew')"), [4, 4]);
+}
+
+soakOnly(restoreTest)(
+  "reinitializes when the database file is replaced by an older copy while Marmot runs",
+  (cluster) => checkRunningRestore(cluster, [cluster.a, cluster.b], (copy) => restoreCopy(cluster.a, copy)),
+);
+
+soakOnly(restoreTest)("detects an older copy restored with SQLite's backup API while Marmot runs", async (cluster) => {
+  const { a, b } = cluster;
+  await checkRunningRestore(cluster, [b, a], (copy) =>
+    a.app.python(`import sqlite3
+source = sqlite3.connect("${copy}")
+source.backup(db)
+source.close()`));
 });

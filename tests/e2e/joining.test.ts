@@ -67,7 +67,7 @@ test("a database with the cluster's initial rows can join later and receives all
   assert.equal(await readClusterId(b), await readClusterId(a));
 });
 
-soakOnly(emptyTest)(
+emptyTest(
   "a cluster that started empty admits an empty database and rejects one with rows",
   async (cluster) => {
     await cluster.a.app.script(ROWS);

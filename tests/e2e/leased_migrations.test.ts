@@ -91,7 +91,7 @@ test("a holder that is cut off during the transfer returns to the cluster's stat
   await cluster.assertEqual();
 });
 
-soakOnly(test)(
+test(
   "a transfer continues after its origin reconnects, a receiver restarts and the schema changes again",
   async () => {
     await using cluster = await startMigratingCluster(SHOP);
@@ -235,7 +235,7 @@ test("search indexes, excluded tables and read-only replicas follow a migration"
   assert.throws(() => c.app.exec("DELETE FROM price"), /read-only/);
 });
 
-soakOnly(test)("a table that other nodes cannot create leaves them replicating", async () => {
+test("a table that other nodes cannot create leaves them replicating", async () => {
   await using cluster = await startMigratingCluster(SHOP);
   const { nodes: [a, b] } = cluster;
   a.app.function("own", { deterministic: true }, (value) => value);
@@ -320,7 +320,7 @@ soakOnly(test)("the wait for a confirmation does not time out during a command's
   await Promise.all([confirmed, hold.release()]);
 });
 
-soakOnly(test)(
+test(
   "rows of excluded tables that violate a new constraint are set aside, by an image and by a resync",
   async () => {
     const tables = ["visit", "hit", "score"];

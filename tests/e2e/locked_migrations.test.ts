@@ -6,7 +6,6 @@ import { isolatedClusterTests, type TestNode, waitUntil } from "../harness/clust
 import { describeDatabase, openApplication } from "../harness/migrating_cluster.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
-import { soakOnly } from "../harness/soak.ts";
 
 const SCHEMA = `PRAGMA journal_mode = WAL;
   CREATE TABLE price(id INTEGER PRIMARY KEY AUTOINCREMENT, euros INT, note); INSERT INTO price VALUES (1, 7, 'a');
@@ -103,7 +102,7 @@ shardedTest(
   },
 );
 
-soakOnly(test)("a snapshot of a site in a locked script uses the lease of that script", async ({ a, b, folder }) => {
+test("a snapshot of a site in a locked script uses the lease of that script", async ({ a, b, folder }) => {
   const [store, uploads] = [folder.file("store"), join(dirname(a.path), "uploads")];
   for (const path of [store, uploads]) mkdirSync(path);
   await Promise.all([a.stop(), b.stop()]);

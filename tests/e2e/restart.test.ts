@@ -115,7 +115,7 @@ test("a release whose pages fail stops the deploy, and its node withdraws unless
   await first.waitUntilHealthy();
 });
 
-soakOnly(test)(
+test(
   "an exclusive application keeps its lease through a reload, and gives it up with a broken release",
   async () => {
     await using cluster = await startStopped(2);
@@ -133,7 +133,7 @@ soakOnly(test)(
   },
 );
 
-soakOnly(test)("an exclusive application leaves a balancer that falls back to its standby", async () => {
+test("an exclusive application leaves a balancer that falls back to its standby", async () => {
   await using cluster = await startStopped(2);
   await using active = await serve(cluster.a, ["--exclusive"]);
   await active.waitUntilHealthy();
@@ -165,7 +165,7 @@ test("systemd's service is ready only once the application answers", async (cont
   await manager.waitFor("READY=1");
 });
 
-soakOnly(test)("a write waits through a broker outage that fails a command", async () => {
+test("a write waits through a broker outage that fails a command", async () => {
   await using cluster = await startStopped(1);
   await using site = await serve(cluster.a, []);
   assert.equal((await request(site.port, "POST /new", "before")).status, 303);

@@ -87,7 +87,7 @@ test("restores all nodes to a point in time and continues replicating", async (c
   await assertRejected(/the columns or constraints of table visit have changed since the recovery point/, "--at", time);
 });
 
-soakOnly(test)(
+test(
   "a rollback under the lease ends during writes, and its undo has those that it removed",
   async (cluster) => {
     const { a, b, folder } = cluster;

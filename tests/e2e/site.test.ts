@@ -156,7 +156,7 @@ soakOnly(test)("a new database is required only once a node that has it can serv
   await waitUntil("the other node notices", () => Promise.resolve(without.site!.lacksDatabase));
 });
 
-soakOnly(test)("new databases and uploads can be fetched without the only node that had them", async () => {
+test("new databases and uploads can be fetched without the only node that had them", async () => {
   await using world = await createWorld();
   const { count, locate } = world;
   const before = await world.start("b", []);

@@ -146,7 +146,7 @@ test("rejects a snapshot with a damaged or missing chunk and leaves no files beh
   await assertSucceeds(restore());
 });
 
-soakOnly(test)(
+test(
   "ignores an incomplete snapshot and still lists the others if a manifest is unreadable",
   async (cluster) => {
     const store = await createStoreWithSnapshot(cluster, "unfinished");

@@ -77,7 +77,7 @@ test("restores the latest backup on each empty disk unless startOver is set", as
   assert.throws(() => query(fresh.node.dbPath, SELECT_NOTES_SQL), /no such table/);
 });
 
-soakOnly(test)("rejoins its cluster from the last intact snapshot if the broker outlived the disk", async () => {
+test("rejoins its cluster from the last intact snapshot if the broker outlived the disk", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const { dbPath, store } = prepare(folder);

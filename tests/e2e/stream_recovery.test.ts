@@ -219,7 +219,7 @@ soakOnly(test)(
   },
 );
 
-soakOnly(test)(
+test(
   "a node with changes missing from twice-reinitialized streams stops, keeps its rows and can be recovered manually",
   async (cluster) => {
     const { a, b, converged } = cluster;

@@ -111,7 +111,7 @@ pairTest("a cleaned member catches up, and is refused once it has rows that the 
   assert.equal(await b.app.value("SELECT id FROM local_cache"), "mine");
 });
 
-soakOnly(pairTest)("cleaned nodes wait until they have the same rows", async (cluster) => {
+pairTest("cleaned nodes wait until they have the same rows", async (cluster) => {
   const { a, b, nodes } = cluster;
   await expectNotes(cluster, []);
   for (const node of nodes) await clean(node).then(() => write(node, node.name));

@@ -9,7 +9,6 @@ import { ChannelClient } from "../../src/channel/client.ts";
 import { systemClock } from "../../src/runtime/system_runtime.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { runLines, startLine } from "../harness/documents.ts";
-import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const site = (home: string) => `marmot ${home}/app.db --files ${home}/up --wal --create --store store`;
@@ -56,7 +55,7 @@ test("uploads return from the archive and from snapshots, and a damaged block is
   await assert.rejects(run("cd damaged", damage, "marmot restore --store store --to app.db >&2"), /INCOMPLETE/);
 });
 
-soakOnly(test)(
+test(
   "a restore reports a directory that was imported later, and a rollback deletes nothing in it",
   async () => {
     await using folder = await tempFolder();
@@ -85,7 +84,7 @@ soakOnly(test)(
   },
 );
 
-soakOnly(test)("the snapshots of a busy site have one time, which is listed and restores whole", async () => {
+test("the snapshots of a busy site have one time, which is listed and restores whole", async () => {
   await using folder = await tempFolder();
   const run = (...lines: string[]) => runLines(lines, folder.path);
   await run("mkdir live store new");

@@ -97,7 +97,7 @@ test("restores the rows of a point in time, to a file and to the running cluster
   await marmot("verify", a.path, "--table", "search");
 });
 
-soakOnly(test)(
+test(
   "a rewind undoes the writes of a killed lease holder, and the conflict log restores them",
   async (cluster) => {
     const { a, b } = cluster;
