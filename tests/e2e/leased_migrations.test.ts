@@ -136,7 +136,7 @@ test("a migration that all nodes run at once takes effect once", async () => {
   assert.equal(cluster.nodes.filter(({ events }) => events.includes("migration_repeated")).length, 2);
 });
 
-soakOnly(test)("migrations of different tables without the lease both take effect", async () => {
+test("migrations of different tables without the lease both take effect", async () => {
   await using cluster = await startMigratingCluster(SHOP);
   const { nodes: [a, b], plain } = cluster;
   for (const db of [plain, a.app]) db.exec(TO_CENTS);
