@@ -90,7 +90,7 @@ export interface NodeOptions extends Partial<ReplicationSettings> {
   readonly usesLease?: boolean | undefined;
   /** The number of row IDs in a block, which must be even. The first node sets it for the cluster. */
   readonly idBlock?: number | undefined;
-  /** Whether schema changes are replicated. The first node sets it for the cluster. Defaults to "local". */
+  /** Whether schema changes are replicated. The first node sets it for the cluster. See `chooseSchemaSetting`. */
   readonly schema?: SchemaMode | undefined;
   /** Like `schema`, but an existing cluster with another mode causes no warning. */
   readonly defaultSchema?: SchemaSetting | undefined;
