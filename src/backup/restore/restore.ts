@@ -157,7 +157,7 @@ async function stageSnapshot(
   const tempPath = restoreTempPath(to);
   try {
     // SQLite would apply a journal left by a killed attempt to the new pages.
-    for (const suffix of existsSync(to) ? [] : JOURNAL_SUFFIXES) rmSync(tempPath + suffix, { force: true });
+    for (const suffix of JOURNAL_SUFFIXES) rmSync(tempPath + suffix, { force: true });
     writeFileSync(tempPath, "", { mode: PRIVATE_FILE_MODE, flag: "a" });
     await downloadChunks(tempPath, manifest, await readChunkList(context.store, manifest, context.signal), context);
     await finish(tempPath);
@@ -247,7 +247,7 @@ export function requireUnused(to: string, keepsJournal = true): void {
 function prepareReplacement(to: string, id: string, log: Log): void {
   const folder = `${to}-marmot`;
   requireUnused(to, false);
-  for (const suffix of JOURNAL_SUFFIXES) rmSync(to + suffix, { force: true });
+  if (!existsSync(to)) removeDatabase(to);
   if (!existsSync(folder)) return;
   let renamed = `${folder}-before-${id}`;
   for (let count = 2; existsSync(renamed); count++) renamed = `${folder}-before-${id}-${count}`;
