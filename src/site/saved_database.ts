@@ -8,6 +8,7 @@ import { errorMessage } from "../core/errors.ts";
 import { retry } from "../core/retry.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { createDirectoryDurably, moveEntry, renameDurably } from "../runtime/atomic_file.ts";
+import { giveToDirectoryOwner } from "../runtime/file_owner.ts";
 import { originalPath } from "../runtime/original_database.ts";
 import { copyDatabase } from "../sqlite/copy/online_copy.ts";
 import {
@@ -59,6 +60,7 @@ export async function reinstateDatabase(
   if (!existsSync(dbPath)) {
     openFile(dbPath).close();
     chmodSync(dbPath, statSync(original).mode);
+    giveToDirectoryOwner(dbPath, log);
   }
   const prepare = () => prepareFiles(dbPath, outcome);
   const plan = await whenUnlocked(prepare).catch((error) => {
