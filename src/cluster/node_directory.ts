@@ -41,13 +41,18 @@ interface PollResult {
   readonly nodes: readonly ListedNode[];
 }
 
-/** Polls all nodes and returns them sorted by name. */
+/**
+ * Polls all nodes and returns them sorted by name.
+ * @param isWaiting asks the nodes for the commits that they postpone, because the caller waits for their cursors
+ */
 export async function listNodes(
   broker: Pick<Broker, "registry" | "streams">,
   runtime: Pick<Runtime, "clock" | "random">,
   signal: AbortSignal,
+  isWaiting = false,
 ): Promise<readonly ListedNode[]> {
-  return (await pollNodes(broker, newPollId(runtime), runtime, signal)).nodes;
+  const call = (isWaiting ? WAITING_POLL_PREFIX : "") + newPollId(runtime);
+  return (await pollNodes(broker, call, runtime, signal)).nodes;
 }
 
 async function pollNodes(

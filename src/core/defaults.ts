@@ -24,5 +24,5 @@ export const MAX_ID_BLOCK = 65_536;
 
 /** How long a stopping node waits for its backup. The stop timeouts in packaging/ allow for it. */
 export const BACKUP_STOP_TIMEOUT_MS = 30_000;
-/** How long an ephemeral node tries to leave its cluster. The shortest stop timeout in packaging/ is 45 seconds. */
+/** How long an ephemeral node tries to leave its cluster. The stop timeouts allow for it in addition to the backup. */
 export const DEPARTURE_TIMEOUT_MS = 41_000;

@@ -49,7 +49,7 @@ export class Departure {
       this.begin("waiting for another node to apply them", signal);
       const copied = await Promise.all(nodes.map(async (node) => {
         const broker = await node.joined;
-        const successors = await this.retry(() => this.waitForSuccessors(node.id, broker, signal), signal);
+        const successors = await this.retry(() => this.waitForSuccessors(node, broker, signal), signal);
         return { node, registry: broker.registry, successors };
       }));
       this.begin("giving up its broker role", signal);
@@ -66,8 +66,9 @@ export class Departure {
     await this.attempt(FINISH_TIMEOUT_MS, async (signal) => {
       this.begin("returning its IDs", signal);
       for (const { node: { dbPath } } of this.copied) {
-        const { pending } = await readStatus(dbPath);
-        if (pending.some(({ entries }) => entries > 0)) throw new Error(`a program is still writing to ${dbPath}`);
+        const { pending, unrepaired = [] } = await readStatus(dbPath);
+        const hasUnpublished = unrepaired.length > 0 || pending.some(({ entries }) => entries > 0);
+        if (hasUnpublished) throw new Error(`a program is still writing to ${dbPath}`);
       }
       await Promise.all(this.copied.map((database) => this.retry(() => leaveDatabase(database), signal)));
       this.begin("ending its access", signal);
@@ -77,15 +78,19 @@ export class Departure {
   }
 
   /** The streams are not enough, because they expire and do not contain large uploads. */
-  private async waitForSuccessors(ownId: string, broker: Broker, signal: AbortSignal): Promise<string[]> {
-    const sequences = await readLastSequences(broker.streams);
+  private async waitForSuccessors(own: RunningNode, broker: Broker, signal: AbortSignal): Promise<string[]> {
+    let sequences: readonly number[] | undefined;
     for (;; await this.runtime.clock.sleep(POLL_INTERVAL_MS, signal)) {
-      const nodes = await listNodes(broker, this.runtime, signal);
-      const others = nodes.filter(({ id, state }) => id !== ownId && state !== "stopped");
+      // Rows that were written without triggers, as in a table rebuild, reach the streams only through a repair.
+      if (sequences === undefined && !(await readStatus(own.dbPath)).unrepaired?.length) {
+        sequences = await readLastSequences(broker.streams);
+      }
+      const nodes = await listNodes(broker, this.runtime, signal, true);
+      const others = nodes.filter(({ id, state }) => id !== own.id && state !== "stopped");
       if (others.length === 0) throw new Error("no other node is running");
       const current = others.filter(({ state, cursors, stops, incomplete, unwrittenFiles }) =>
         state === "runs" && stops.length === 0 && !incomplete && !unwrittenFiles &&
-        sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0))
+        sequences?.every((sequence, shard) => sequence <= (cursors[shard] ?? 0))
       );
       if (current.length > 0) return current.map(({ id }) => id);
     }

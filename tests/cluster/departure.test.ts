@@ -81,7 +81,10 @@ test("forgets a vanished node, which keeps its pending rows although another nod
   const b = await joinNode(cluster, "b");
   await b.stop();
   await connect(b, "--ephemeral", "--replace-after", "1s", "--broker", "never");
-  assert.ok(await findId(a, b));
+  await waitUntil(
+    "b is listed as ephemeral",
+    async () => (await marmot(a, "nodes", "--json")).includes("forgetAfterMs"),
+  );
   await b.kill();
   await a.marmot!.waitFor("forgot an ephemeral node", WAIT);
   await marmot(a, "wait", "--nodes", "all");
