@@ -15,7 +15,7 @@ import type { TablePlacements } from "./capture/table_placement.ts";
 import { DDL_BATCH_STATEMENTS, type Engine, type InstallSettings } from "./engine.ts";
 import { MirrorCapture, type MirrorCaptureOptions } from "./capture/mirror_capture.ts";
 import { PublishGate } from "./lease/publish_gate.ts";
-import { UndoMaintenance, type UndoMaintenanceOptions } from "./lease/undo_maintenance.ts";
+import { UndoMaintenance } from "./lease/undo_maintenance.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { POSTPONED_POLL_MS, PostponedError, type WorkGaps } from "./work_gaps.ts";
 
@@ -29,10 +29,7 @@ const MAX_BLOCK_MS = 50;
 export const OLDER_COPY_REASON = "the database was replaced by an older copy";
 
 export interface CaptureSchedulerOptions
-  extends
-    Pick<MirrorCaptureOptions, "isUrgent">,
-    Pick<FilesGateOptions, "site">,
-    Pick<UndoMaintenanceOptions, "lease"> {
+  extends Pick<MirrorCaptureOptions, "isUrgent">, Pick<FilesGateOptions, "site"> {
   readonly db: Database;
   readonly runtime: Pick<Runtime, "clock" | "log">;
   readonly problems: Problems;
@@ -168,8 +165,7 @@ export class CaptureScheduler {
       engine.requestedMirrors = undefined;
     }
     if (this.mirrors.sweep(now)) this.isScanRequested = true;
-    const undoSettings = this.undo.step(now, this.isHoldingForMigration || gaps.hasWork);
-    if (undoSettings !== undefined) this.installUndo(undoSettings);
+    if (this.undo.step(now, this.isHoldingForMigration || gaps.hasWork)) this.installUndo(now);
     this.isScanRequested ||= engine.hasUnscannedEntries;
     if (!this.isScanRequested) return commits.getRecheckDelayMs(now);
     if (now < commits.nextScanAt) return commits.nextScanAt - now;
@@ -252,18 +248,15 @@ export class CaptureScheduler {
   }
 
   /** Does not wait for a quiet period, because the first leased request waits for this. */
-  private installUndo(settings: InstallSettings): void {
+  private installUndo(now: number): void {
     const { db, engine, inCommitWindow } = this.options;
-    engine.configure(settings);
+    engine.configure({ undo: true });
     this.isScanRequested = true;
-    try {
-      // The installation that follows a migration includes the settings.
-      if (this.hold !== undefined || schemaVersion(db) !== engine.installed.version) return;
-      if (!engine.capture.areLogsIntact()) throw new ReplacedError(OLDER_COPY_REASON);
-      inCommitWindow(() => this.install());
-    } finally {
-      // Leased work may have begun by the next installation.
-      if (settings.undo === false) engine.configure({ undo: undefined });
+    // The installation that follows a migration includes the undo triggers.
+    if (this.hold !== undefined || schemaVersion(db) !== engine.installed.version) return;
+    if (!engine.capture.areLogsIntact()) throw new ReplacedError(OLDER_COPY_REASON);
+    if (!inCommitWindow(() => this.install(undefined, DDL_BATCH_STATEMENTS))) {
+      this.hold = new MigrationHold(db, engine.installed, now);
     }
   }
 

@@ -99,7 +99,7 @@ export interface ResumePoint {
 /** What an installation adopts. Without a setting, it keeps what the database has. */
 export type InstallSettings = Pick<
   InstallRequest,
-  "allNames" | "keylessTables" | MirrorSetting | "mergePolicy" | "usesLease" | "undo"
+  "allNames" | "keylessTables" | MirrorSetting | "mergePolicy" | "undo"
 >;
 
 interface LoadedSchema {

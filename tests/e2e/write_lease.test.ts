@@ -127,6 +127,26 @@ soakOnly(test)("a node that has never seen the lease yields to a confirmed write
   assert.deepEqual(absent.column("SELECT kind FROM __marmot__conflicts"), ["insert/insert"]);
 });
 
+test("a node that has never held the lease keeps its uncontested deletes and replacements in a resync", async () => {
+  await using cluster = await startMembers(2);
+  const [absent, other] = cluster.members;
+  await other.node.withWriteLease(() => ["deleted", "replaced", "contested"].map((title) => other.createIssue(title)));
+  await waitForIssues(cluster.members, "1 deleted,2 replaced,3 contested");
+  const undoTable = "SELECT 1 FROM sqlite_schema WHERE name = '__marmot__undo'";
+  await until("the node knows of the lease", () => absent.column(undoTable).length > 0);
+  await absent.node.stop();
+  absent.app.exec("DELETE FROM issue WHERE number IN (1, 3); REPLACE INTO issue VALUES (2, 'replacement')");
+  await other.node.withWriteLease(() => other.app.exec("UPDATE issue SET title = 'confirmed' WHERE number = 3"));
+  await other.node.settled();
+  const broker = cluster.adopt(await other.connect(), (broker) => broker.close());
+  await broker.streams[0]!.beginAt!(other.node.cursors()[0]!);
+  await absent.start();
+  await until("the node has resynced", () => JSON.stringify(absent.node.status().events).includes("resync_completed"));
+  assert.equal(absent.issues, "2 replacement,3 confirmed");
+  await waitForIssues(cluster.members, absent.issues);
+  assert.deepEqual(absent.column("SELECT kind FROM __marmot__conflicts"), ["update/delete"]);
+});
+
 test("work on three nodes is serialized, and the lease is free afterwards", async () => {
   await using cluster = await startMembers(3);
   const { members } = cluster;

@@ -185,7 +185,7 @@ export class TableMapping {
           isCounted(table) ? new CopyCounter(db, table, encoding, () => installed.version) : undefined,
         ),
       );
-      if (installed.hasUndoTriggers && supportsUndo(table)) {
+      if (installed.hasUndo && supportsUndo(table)) {
         this.undoLogs.set(name, new UndoLog(db, table, this.logs.get(name)!, encoding));
       }
     }

@@ -101,14 +101,11 @@ import {
 import { areMirrorsEnabled, explainVirtualTables } from "../mirror/virtual_tables.ts";
 import {
   describeCapturedShapes,
-  disableUndoTriggers,
   dropUndoTriggers,
-  enableUndoTriggers,
   hasUndoObjects,
   installUndoTriggers,
   invalidateUndo,
   prepareUndo,
-  usesUndoTriggers,
 } from "./undo_install.ts";
 
 /** Lengths of node IDs and capture gap IDs, in hexadecimal digits. */
@@ -127,9 +124,7 @@ export interface InstallRequest extends MirrorRequest {
   readonly allNames?: boolean | undefined;
   /** A merge policy to adopt. The database remembers it for all later installations. */
   readonly mergePolicy?: MergePolicy | undefined;
-  /** Records that the cluster uses the write lease, by creating the undo table. */
-  readonly usesLease?: boolean | undefined;
-  /** Starts or stops saving the old rows that a rewind needs. The database remembers this for later installations. */
+  /** Starts saving the old rows that a rewind needs. The database remembers this for all later installations. */
   readonly undo?: boolean | undefined;
   /** Makes the application's writes to captured tables fail. */
   readonly readOnly?: boolean | undefined;
@@ -207,8 +202,7 @@ function chooseKeylessMode(db: Database, { keylessTables, rowidTables }: Install
 function canContinue(first: InstallRequest, next: InstallRequest): boolean {
   return next.change === undefined && next.undo === first.undo && next.mergePolicy === first.mergePolicy &&
     next.keylessTables === first.keylessTables && next.virtualTables === first.virtualTables &&
-    next.triggeredTables === first.triggeredTables && next.allNames === first.allNames &&
-    next.usesLease === first.usesLease;
+    next.triggeredTables === first.triggeredTables && next.allNames === first.allNames;
 }
 
 function readRequestedSchema(db: Database, request: InstallRequest): Schema {
@@ -226,8 +220,6 @@ class Installation {
   private previousPatterns!: TablePatterns;
   private readonly logs: ChangeLogMigrator;
   private readonly hasUndo: boolean;
-  /** True if the tables had undo triggers, and keep them. */
-  private keepsUndoTriggers = false;
   /** The captured tables as the undo records describe them. Undefined if there are no valid records. */
   private undoShapes: string | undefined;
   private fallbackColumns!: ReadonlySet<string>;
@@ -259,7 +251,7 @@ class Installation {
 
   constructor(private readonly db: Database, private readonly request: InstallRequest, private schema: Schema) {
     this.logs = new ChangeLogMigrator(db, request.migrations !== "copied");
-    this.hasUndo = request.usesLease === true || request.undo === true || hasUndoObjects(schema);
+    this.hasUndo = request.undo === true || hasUndoObjects(schema);
     this.triggers = groupTriggersByTable(this.schema);
   }
 
@@ -283,8 +275,6 @@ class Installation {
     this.hasSchemaChanged = readMetadata(this.db, "schema") !== String(schemaVersion(this.db));
     this.names = SchemaHistory.read(this.db);
     const hasUndoRecords = this.hasUndo && prepareUndo(this.db, this.schema);
-    this.keepsUndoTriggers = this.request.undo !== false && usesUndoTriggers(this.db, this.schema);
-    if (this.hasUndo && !this.keepsUndoTriggers) disableUndoTriggers(this.db);
     if (hasUndoRecords && !this.hasSchemaChanged) this.undoShapes = describeCapturedShapes(this.names);
     const included = this.schema.tables.values().filter((table) =>
       getExclusionReason(table.name, this.request.patterns, table) === undefined
@@ -334,10 +324,6 @@ class Installation {
     excluded.push(...rejected);
     const colliding = findCollidingTables(this.db, this.schema, this.request.patterns).map(({ name }) => name);
     if (colliding.length > 0) this.addNote("idsMayCollide", colliding.join(", "));
-    const hasUndoTriggers = this.request.undo ?? this.keepsUndoTriggers;
-    if (hasUndoTriggers && !this.keepsUndoTriggers) {
-      enableUndoTriggers(this.db, [...captured.values()], (table) => this.chooseTriggerOptions(table));
-    }
     this.request.ids?.install(captured.values(), this.names);
     if (this.request.change === undefined) recordRenames(this.db, this.renames, this.renamedColumns);
     const { schema, names, notes } = this;
@@ -345,17 +331,14 @@ class Installation {
     if (readMetadata(this.db, "schema") !== String(version)) {
       writeMetadata(this.db, "schema", String(version));
       // The records stay valid if only Marmot's triggers were replaced, as in an upgrade.
-      if (this.keepsUndoTriggers && this.undoShapes !== describeCapturedShapes(names)) {
-        invalidateUndo(this.db, captured.values());
-      }
+      if (this.hasUndo && this.undoShapes !== describeCapturedShapes(names)) invalidateUndo(this.db, captured.values());
     }
     const logs = new Set(
       this.listInternalTables().map((name) => parseLogName(fold(name))).filter((table) => table !== undefined),
     );
-    const { nodeId, moved, renames } = this;
-    const undo = { hasUndo: this.hasUndo, hasUndoTriggers };
+    const { nodeId, moved, renames, hasUndo } = this;
     const inclusions = readInclusions(this.db, names);
-    return { nodeId, schema, version, captured, excluded, inclusions, names, logs, moved, renames, notes, ...undo };
+    return { nodeId, schema, version, captured, excluded, inclusions, names, logs, moved, renames, notes, hasUndo };
   }
 
   /** False if this transaction has moved logs or changed tables itself, which a later batch could not detect. */
@@ -518,9 +501,7 @@ class Installation {
     const { statements } = this;
     const error = tryInSavepoint(this.db, () => {
       this.captureTable(table, isFirstInstall);
-      if (this.keepsUndoTriggers) {
-        this.statements += installUndoTriggers(this.db, table, this.chooseTriggerOptions(table));
-      }
+      if (this.hasUndo) this.statements += installUndoTriggers(this.db, table, this.chooseTriggerOptions(table));
     });
     if (error === undefined) return undefined;
     this.notes.length = noteCount;

@@ -10,7 +10,6 @@ import { readSchema, type Schema, schemaVersion, type Table } from "../catalog/i
 import { listLoggedTables } from "../changelog/change_log.ts";
 import { parseTriggerColumns, parseTriggerName } from "../changelog/triggers.ts";
 import { UNDO_TABLE } from "../changelog/undo_triggers.ts";
-import { usesUndoTriggers } from "./undo_install.ts";
 
 /** Conditions that every installation reports for as long as they hold. */
 export type InstallCondition = "notReplicated" | "captureRejected" | "idsMayCollide";
@@ -42,10 +41,8 @@ export interface InstalledState {
   /** Maps the case-folded old name to the new name for the logs in `moved` whose entries are unchanged. */
   readonly renames: ReadonlyMap<string, string>;
   readonly notes: readonly InstallNote[];
-  /** True if the undo table exists, which it does once the cluster has used the write lease. */
+  /** True if the undo table and its triggers exist. */
   readonly hasUndo: boolean;
-  /** True if triggers fill that table. */
-  readonly hasUndoTriggers: boolean;
   /** The ID allocator from the installation request. */
   readonly ids?: IdSequences;
 }
@@ -67,7 +64,6 @@ export function readInstalledState(db: Database): InstalledState {
     renames: new Map(),
     notes: [],
     hasUndo: schema.internalTables.has(UNDO_TABLE),
-    hasUndoTriggers: schema.internalTables.has(UNDO_TABLE) && usesUndoTriggers(db, schema),
   };
 }
 

@@ -1,8 +1,6 @@
-/** Installs and removes the undo table, which shows that the cluster uses the write lease, and the undo triggers. */
+/** Installs and removes the undo table and its triggers, which only a node that may hold the write lease needs. */
 import type { Database } from "../../core/database_interface.ts";
 import { PREFIX, type Schema, type Table } from "../catalog/introspect.ts";
-import { readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
-import { type NewTrigger, reconcileTriggers } from "../catalog/trigger_writer.ts";
 import { invalidateUndoSql } from "../changelog/undo_log.ts";
 import {
   buildUndoTriggers,
@@ -15,40 +13,9 @@ import { fold, id } from "../driver/quote.ts";
 import type { SchemaHistory } from "../metadata/schema_history.ts";
 import { isUndoTrigger } from "../changelog/triggers.ts";
 
-/** This metadata key is "off" while the undo table has no triggers. Up to version 0.8, it always had them. */
-const TRIGGERS_KEY = "undo triggers";
-
-type TableOptions = Omit<UndoTriggerOptions, "indexes">;
-
 /** Returns true even if a schema tool has dropped the table or the triggers. */
 export function hasUndoObjects({ internalTables, triggers }: Schema): boolean {
   return internalTables.has(UNDO_TABLE) || triggers.some(({ name }) => isUndoTrigger(name));
-}
-
-export function usesUndoTriggers(db: Database, schema: Schema): boolean {
-  return hasUndoObjects(schema) && readMetadata(db, TRIGGERS_KEY) !== "off";
-}
-
-/** Adds the triggers of all tables at once, because leased work waits for them. */
-export function enableUndoTriggers(
-  db: Database,
-  tables: readonly Table[],
-  choose: (table: Table) => TableOptions,
-): void {
-  const indexes = Map.groupBy(readObjects(db, "type = 'index'"), ({ table }) => fold(table));
-  const wanted = tables.flatMap((table) =>
-    listWantedTriggers(table, indexes.get(fold(table.name)) ?? [], choose(table))
-  );
-  reconcileTriggers(db, isUndoTrigger, wanted);
-  writeMetadata(db, TRIGGERS_KEY, "on");
-  invalidateUndo(db, tables);
-}
-
-export function disableUndoTriggers(db: Database): void {
-  reconcileTriggers(db, isUndoTrigger, []);
-  if (readMetadata(db, TRIGGERS_KEY) === "off") return;
-  writeMetadata(db, TRIGGERS_KEY, "off");
-  db.exec(`DELETE FROM ${UNDO_TABLE}`);
 }
 
 /** Drops the undo triggers among `objects`. */
@@ -83,33 +50,18 @@ export function prepareUndo(db: Database, { tables, triggers }: Schema): boolean
 }
 
 /** Creates or updates a table's undo triggers, and returns the number of DDL statements that this took. */
-export function installUndoTriggers(db: Database, table: Table, options: TableOptions): number {
-  const objects = readObjects(db, "tbl_name = ? COLLATE NOCASE", table.name);
-  const wanted = listWantedTriggers(table, objects, options);
+export function installUndoTriggers(db: Database, table: Table, options: Omit<UndoTriggerOptions, "indexes">): number {
+  const objects = db.prepare(
+    "SELECT name, sql, rowid FROM main.sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql NOTNULL",
+  )
+    .all(table.name).map(([name, sql, rowid]) => ({ name: String(name), sql: String(sql), rowid: Number(rowid) }));
+  const indexes = objects.filter(({ sql }) => fold(sql).startsWith("create unique index"));
+  const wanted = supportsUndo(table) ? buildUndoTriggers(table, { ...options, indexes }) : [];
   const existing = objects.filter(({ name }) => isUndoTrigger(name));
   if (existing.length === wanted.length && existing.every(({ sql }, i) => sql === wanted[i]!.sql)) return 0;
   dropUndoTriggers(db, existing);
   for (const { sql } of wanted) db.exec(sql);
   return existing.length + wanted.length;
-}
-
-type SchemaRow = NewTrigger & { readonly rowid: number };
-
-function readObjects(db: Database, condition: string, ...values: string[]): SchemaRow[] {
-  const select = `SELECT name, tbl_name, sql, rowid FROM main.sqlite_schema WHERE ${condition} AND sql NOTNULL`;
-  return db.prepare(select).all(...values)
-    .map(([name, table, sql, rowid]) => ({
-      name: String(name),
-      table: String(table),
-      sql: String(sql),
-      rowid: Number(rowid),
-    }));
-}
-
-function listWantedTriggers(table: Table, objects: readonly SchemaRow[], options: TableOptions): NewTrigger[] {
-  if (!supportsUndo(table)) return [];
-  const indexes = objects.filter(({ sql }) => fold(sql).startsWith("create unique index"));
-  return buildUndoTriggers(table, { ...options, indexes }).map((trigger) => ({ ...trigger, table: table.name }));
 }
 
 /** Returns a string that changes with the set of captured tables, and with their columns, keys and merge rules. */

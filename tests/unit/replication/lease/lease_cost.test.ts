@@ -66,25 +66,6 @@ test("consecutive requests cost one message each, and no commit or checkpoint un
   await site.until("the WAL is empty", () => statSync(`${site.path}-wal`).size === 0, 500);
 });
 
-test("a node has undo triggers from its leased work until long after it, whoever writes meanwhile", async () => {
-  await using a = await startSite();
-  await using b = await startSite(a);
-  const hasTriggers = () => a.app.prepare("SELECT 1 FROM sqlite_schema WHERE name GLOB '*_t_undo*'").all().length > 0;
-  const writeElsewhere = async (rows: number) => {
-    await b.write();
-    const count = () => a.app.prepare("SELECT * FROM t").all().length;
-    await a.until("the row has arrived", () => count() === rows && a.node.writeLease.holder === undefined, 500);
-  };
-  await writeElsewhere(3);
-  assert.ok(hasTriggers());
-  await a.until("the triggers are removed", () => !hasTriggers(), 60_000);
-  await writeElsewhere(4);
-  assert.ok(!hasTriggers());
-  const hold = await a.acquire();
-  assert.ok(hasTriggers());
-  await hold.release();
-});
-
 test("requests that end while a message is in flight share the next one", async () => {
   await using site = await startSite();
   const [slow, ...holds] = await Promise.all(Array.from({ length: 6 }, site.acquire));

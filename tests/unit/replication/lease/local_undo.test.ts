@@ -6,8 +6,6 @@ import { test } from "node:test";
 import { DiscardedRows } from "../../../../src/replication/lease/discarded_rows.ts";
 import { undoPendingEntries } from "../../../../src/replication/lease/local_undo.ts";
 import { UndoMaintenance } from "../../../../src/replication/lease/undo_maintenance.ts";
-import { NodeWriteLease } from "../../../../src/replication/lease/write_lease.ts";
-import { systemClock } from "../../../../src/runtime/system_runtime.ts";
 import { countPending } from "../../../../src/sqlite/changelog/change_log.ts";
 import { type CoreMember, type CorePair, corePair, type CorePairOptions } from "../../../harness/core_pair.ts";
 import { Random } from "../../../harness/random.ts";
@@ -141,9 +139,10 @@ test("the record of an ignored insert neither outlives a remote change nor stays
   a.run(insert);
   assert.deepEqual(a.rows("SELECT count(*) FROM __marmot__undo"), [[1]]);
   const link = { broker: undefined, isConnected: false, subscribers: [] };
-  const lease = new NodeWriteLease(systemClock);
-  const { db, engine } = a.node;
-  new UndoMaintenance({ db, engine, link, lease, inCommitWindow: (action) => action() }).step(0, false);
+  new UndoMaintenance({ db: a.node.db, engine: a.node.engine, link, inCommitWindow: (action) => action() }).step(
+    0,
+    false,
+  );
   assert.deepEqual(a.rows("SELECT count(*) FROM __marmot__undo"), [[0]]);
 });
 
@@ -210,25 +209,6 @@ test("key changes are undone, including those that replace a row or reuse a key"
       assert.deepEqual(dump(pair.a), expected, sql);
     }
   }
-});
-
-test("changes between the removal of the undo triggers and their return are not undone locally", async () => {
-  await using pair = await startPair(`${SIMPLE}; ${ROWS}`);
-  const { a } = pair;
-  const install = (undo: boolean) => {
-    a.node.engine.configure({ undo });
-    a.node.install();
-  };
-  install(false);
-  a.run("REPLACE INTO t VALUES (4, 'a', 0)");
-  assert.match(undo(a)!, /cannot be restored locally/);
-  assert.equal(a.node.engine.installed.hasUndoTriggers, false);
-  install(true);
-  assert.match(undo(a)!, /cannot be restored locally/);
-  await pair.converged("t");
-  a.run("REPLACE INTO t VALUES (5, 'b', 0)");
-  assert.equal(undo(a), undefined);
-  assert.deepEqual(dump(a), ["2,'b',0", "3,'c',0", "4,'a',0"]);
 });
 
 test("changes that precede the undo triggers are not undone locally", async () => {
