@@ -545,9 +545,9 @@ export class SchemaReplicator {
     this.hasImportedHistory = true;
   }
 
-  /** Makes the registry follow the stream. Every node tries, because the migration's origin may have failed. */
+  /** Makes the registry follow the stream. Every writer tries, because the migration's origin may have failed. */
   private storeStreamedSchema(now: number): void {
-    if (this.isProposing || now < this.retryAfter) return;
+    if (this.options.readOnly || this.isProposing || now < this.retryAfter) return;
     const { base, registry, options: { runtime: { clock } } } = this;
     const storing = SCHEMA_KEY.update(registry!, ({ streamed = 0 }) => streamed < base.streamed! ? base : undefined);
     this.awaitUpdate(storing.then((stored) => this.receiveClusterSchema(stored, clock.now())), now);

@@ -39,11 +39,16 @@ test("replicates a new table and a new column without failing concurrent writes"
 });
 
 test("`marmot schema` reports differences, drops a table on all nodes and switches the schema mode", async ({ a, b, nodes, server }) => {
+  const waitForSetting = (expected: string) => {
+    const setting = "SELECT value FROM __marmot__node WHERE name = 'schema setting'";
+    const isStored = async () => await a.app.value(setting) === expected && await b.app.value(setting) === expected;
+    return waitUntil(`both nodes have the setting ${expected}`, isStored, { nodes });
+  };
+  await waitForSetting("images");
   // A cluster of version 0.8 has this setting until the command below is repeated.
   const broker = await connectBroker({ urls: [server!.url], shards: 1 }, createRecordingLog());
   await setSchemaMode(broker.registry, "replicated").finally(() => broker.close());
-  const setting = "SELECT value FROM __marmot__node WHERE name = 'schema setting'";
-  await waitUntil("a has the setting", async () => await a.app.value(setting) === "replicated", { nodes });
+  await waitForSetting("replicated");
   await a.app.script("CREATE TABLE old(id INTEGER PRIMARY KEY); CREATE TABLE other(id INTEGER PRIMARY KEY)");
   await waitUntil("the tables exist on b", hasTable(b, "other"), { nodes });
   await a.app.script("DROP TABLE old");
@@ -55,10 +60,12 @@ test("`marmot schema` reports differences, drops a table on all nodes and switch
   const areEqual = async () => JSON.parse(await marmot(b, "schema", "--json")).nodes.every(isEqual);
   await waitUntil("both nodes report equal schemas", areEqual, { nodes });
   assert.match(await marmot(a, "schema", "local"), /each node runs its own migrations/);
+  await waitForSetting("local");
   await a.app.script("CREATE TABLE alone(id INTEGER PRIMARY KEY); INSERT INTO alone VALUES (1)");
   await b.marmot!.waitFor("to replicate future schema changes");
   await marmot(a, "schema", "replicated");
   await waitUntil("the table created in local mode exists on b", hasTable(b, "alone"), { nodes });
+  await waitForSetting("images");
   await a.app.script("DROP TABLE other");
   await waitUntil("a drop now needs no confirmation", async () => !await hasTable(b, "other")(), { nodes });
 });

@@ -1,6 +1,7 @@
 /** Tests read-only replicas. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import type { Registry } from "../../../src/core/broker_interface.ts";
 import type { Node } from "../../../src/node/node.ts";
 import { readGaps } from "../../../src/sqlite/metadata/capture_gaps.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
@@ -8,6 +9,7 @@ import { formatStatus, readStatus } from "../../../src/state/status.ts";
 import { waitUntil } from "../../harness/cluster.ts";
 import { corePair } from "../../harness/core_pair.ts";
 import { memoryCluster, type MemoryMember } from "../../harness/memory_cluster.ts";
+import { memoryBroker } from "../../harness/memory_stream.ts";
 import { createRecordingLog } from "../../harness/recording_log.ts";
 
 const SCHEMA = `CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v); CREATE TABLE counted(v); CREATE TABLE local(v);
@@ -67,16 +69,24 @@ test("follows a replicated schema, protects renamed tables, and reports its own 
   await using cluster = await memoryCluster();
   const [writer, replica] = [cluster.add(SCHEMA), cluster.add(SCHEMA)];
   await writer.start({ ...WRITER, schema: "replicated" });
-  const node = await replica.start(REPLICA);
+  const writtenKeys = new Set<string>();
+  const change: Registry["change"] = (key, update) =>
+    cluster.registry.change!(key, (stored) => {
+      const next = update(stored);
+      if (next !== undefined) writtenKeys.add(key);
+      return next;
+    });
+  const connect = () => Promise.resolve({ ...memoryBroker(cluster.stream), registry: { ...cluster.registry, change } });
+  const node = await replica.start({ ...REPLICA, connect });
   writer.app.exec("ALTER TABLE counted RENAME TO renamed; INSERT INTO renamed VALUES (1)");
   const hasTable = () => replica.value("SELECT count(*) FROM sqlite_schema WHERE name = 'renamed'") === 1;
   await waitUntil("the table is renamed", () => Promise.resolve(hasTable()));
   await waitForValues(replica, "renamed", "1");
   assert.throws(() => replica.app.exec("DELETE FROM renamed"), /cannot write to table renamed/);
-  const agreed = cluster.registry.entries.get("schema");
   replica.app.exec("CREATE INDEX own ON t(v)");
   await waitForProblem(node, /does not publish schema changes.*index own/);
-  assert.equal(cluster.registry.entries.get("schema"), agreed);
+  assert.ok(cluster.registry.entries.has("schema"));
+  assert.ok(!writtenKeys.has("schema"), "only the writer stores the cluster schema");
 });
 
 test("lets the writer's rows win when both nodes rebuild a table", async () => {
