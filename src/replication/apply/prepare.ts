@@ -46,6 +46,13 @@ export interface PreparedMessage {
   readonly needsDecoding: boolean;
 }
 
+/** The first frames of a multipart batch, up to a stored part. */
+interface PartialBatch {
+  readonly frames: PreparedFrame[];
+  readonly part: bigint;
+  readonly decodesAll: boolean;
+}
+
 export interface PreparerOptions {
   readonly nodeId: string;
   readonly maxLockMs?: number | undefined;
@@ -59,6 +66,11 @@ export class MessagePreparer {
   /** The decoded single-part messages of the current and the previous preparation, kept for the same reason. */
   private decoded = new Map<Delivery, readonly FrameItem[]>();
   private previouslyDecoded = this.decoded;
+  /**
+   * The preparations that a lock has interrupted. With a rollback journal, each commit of the application can fail a
+   * read, so a large batch would never be prepared if every attempt began with its first part.
+   */
+  private interrupted = new WeakMap<Delivery, PartialBatch>();
   private messageLimit = MAX_TRANSACTION_MESSAGES;
 
   constructor(
@@ -71,12 +83,13 @@ export class MessagePreparer {
 
   useSchema(mapping: TableMapping): void {
     this.mapping = mapping;
-    this.matchCache = new WeakMap();
+    this.discardMatches();
   }
 
   /** Discards the cached matches. Call this after entries have left a log without being read back. */
   discardMatches(): void {
     this.matchCache = new WeakMap();
+    this.interrupted = new WeakMap();
   }
 
   /**
@@ -96,7 +109,7 @@ export class MessagePreparer {
       // An entry that was published twice must be deleted before its second message is matched, so that message waits
       // for the next transaction.
       if (frames.some(({ localEntries }) => localEntries !== undefined && acknowledged.overlaps(localEntries))) {
-        this.matchCache = new WeakMap();
+        this.discardMatches();
         break;
       }
       for (const { localEntries } of frames) if (localEntries !== undefined) acknowledged.add(localEntries);
@@ -132,14 +145,19 @@ export class MessagePreparer {
 
   private prepareFrames(shard: number, delivery: Delivery): PreparedFrame[] {
     const { maxLockMs = Infinity } = this.options;
-    const frames: PreparedFrame[] = [];
-    let entries = 0;
-    for (const { payload } of this.cursors.readBatchFrames(shard, delivery.message)) {
+    const decodesAll = this.mustDecodeAll(shard);
+    const earlier = this.interrupted.get(delivery);
+    const resumed = earlier?.decodesAll === decodesAll ? earlier : undefined;
+    const frames = resumed?.frames ?? [];
+    let entries = frames.reduce((sum, frame) => sum + frame.entries, 0);
+    for (const { payload, part } of this.cursors.readBatchFrames(shard, delivery.message, resumed?.part)) {
       if (entries > maxLockMs * MAX_CHANGES_PER_MS) break;
       const frame = this.prepareFrame(shard, delivery, payload);
       frames.push(frame);
       entries += frame.entries;
+      if (part !== undefined) this.interrupted.set(delivery, { frames, part, decodesAll });
     }
+    this.interrupted.delete(delivery);
     return frames;
   }
 

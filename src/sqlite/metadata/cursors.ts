@@ -189,10 +189,11 @@ export class CursorStore {
   /**
    * Yields the frames of the batch that a final message completes. Frames are read one at a time, so a batch of any
    * size needs memory for only one.
+   * @param afterPart skips the frames up to the one with this `part`
    */
-  *readBatchFrames(shard: number, { origin, part, frame: last }: Message): Generator<BatchFrame> {
+  *readBatchFrames(shard: number, { origin, part, frame: last }: Message, afterPart = 0n): Generator<BatchFrame> {
     let fragments: Uint8Array[] = [];
-    for (let partId = 0n; part > 1;) {
+    for (let partId = afterPart; part > 1;) {
       const row = this.readPart.get(partId, BigInt(shard), origin);
       if (row === undefined) break;
       partId = row[0] as bigint;

@@ -2,8 +2,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { cloneDatabase } from "../../../src/backup/snapshot/clone.ts";
+import type { Database } from "../../../src/core/database_interface.ts";
 import { settle } from "../../harness/core_node.ts";
 import { type CorePair, corePair, type CorePairOptions } from "../../harness/core_pair.ts";
+import { wrapConnection } from "../../harness/simulation/connection.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 
 const ROWS = 2_000;
@@ -103,4 +105,43 @@ test("refuses to clone a node that stopped in the middle of a batch", async () =
   const { signal } = new AbortController();
   const cloning = cloneDatabase({ from: pair.b.node.db.path, to: folder.file("clone.db"), log, clock, signal });
   await assert.rejects(cloning, /a large remote transaction is only partially applied, and Marmot is not running/);
+});
+
+test("applies and acknowledges a batch of many parts although every 20th read finds the database locked", async () => {
+  const locked = new Error("database is locked");
+  let reads: number | undefined;
+  const wrap = (db: Database) =>
+    wrapConnection(db, {
+      before() {},
+      beforeFirstRead() {
+        if (reads !== undefined && ++reads % 20 === 0) throw locked;
+      },
+      committed() {},
+      holder: () => undefined,
+      random: () => 0n,
+    });
+  await using pair = await corePair(SCHEMA, { wrap, frameBytes: FRAME_BYTES, now: () => 0 });
+  const { a, b, stream } = pair;
+  await pair.converged();
+  a.run("UPDATE t SET v = zeroblob(20)");
+  for (let round = 0; round < 30; round++) {
+    a.node.publish(0);
+    stream.flush();
+    await settle();
+  }
+  assert.ok(stream.messages.length > 30);
+  reads = 0;
+  for (const { node } of [a, b]) {
+    node.receive(0, Infinity);
+    for (let attempt = 0; node.applier.cursor(0).sequence < stream.messages.length; attempt++) {
+      assert.ok(attempt < 100, "the batch is never applied");
+      try {
+        node.apply(0);
+      } catch (error) {
+        assert.equal(error, locked);
+      }
+    }
+  }
+  assert.deepEqual(b.rows("SELECT count(*), min(length(v)) FROM t"), [[ROWS, 20]]);
+  assert.deepEqual(a.rows("SELECT seq FROM __marmot__t_change_log WHERE op > 0"), []);
 });
