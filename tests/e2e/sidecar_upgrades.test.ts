@@ -79,6 +79,26 @@ test("inserts around a rebuild are all kept with their children, and a replaced 
   ]]);
 });
 
+test("references follow a renumbered row through a table that shares its ID", async () => {
+  await using cluster = await startSidecars(
+    `${SHOP}; CREATE TABLE seller(account INTEGER PRIMARY KEY REFERENCES account);
+    CREATE TABLE offer(title TEXT PRIMARY KEY, seller INT REFERENCES seller)`,
+  );
+  const { nodes: [a, b], plain } = cluster;
+  await b.stop();
+  for (const db of [plain, a.app, b.app]) migrateOnce(db, "plans", REBUILD);
+  for (const [name, { app }] of Object.entries({ a, b })) {
+    for (const db of [plain, app]) {
+      db.exec(`INSERT INTO account VALUES (NULL, '${name}', 'paid'); INSERT INTO seller VALUES (last_insert_rowid());
+        INSERT INTO offer VALUES ('of ${name}', last_insert_rowid())`);
+    }
+  }
+  await cluster.settle();
+  await b.start();
+  await cluster.settle();
+  cluster.assertResults("SELECT name, title FROM offer JOIN seller ON seller = account JOIN account ON account = id");
+});
+
 test("a row that a repeating node has displaced is removed everywhere, although the image replaces its displacer", async () => {
   await using cluster = await startSidecars(`${SHOP}; CREATE UNIQUE INDEX price_note ON price(note)`);
   const { nodes: [a, b] } = cluster;

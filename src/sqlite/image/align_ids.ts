@@ -132,10 +132,23 @@ export class IdAlignment {
       .filter((row) => !this.joined.has(nameRow(table, row[index] as bigint)));
   }
 
+  /** Lists the table's key and the columns that refer to it, also through a child that shares its parent's ID. */
+  private listIdColumns({ name, key }: Table): (readonly [table: string, column: string])[] {
+    const found = [[fold(name), fold(key[0]!)] as const];
+    for (const [parent, parentColumn] of found) {
+      const primaryKey = this.installed.schema.tables.get(parent)?.key.map(fold) ?? [];
+      for (const { from, columns, parents } of this.foreignKeys.filter(({ to }) => to === parent)) {
+        const column = columns[(parents.length > 0 ? parents : primaryKey).indexOf(parentColumn)];
+        const isListed = found.some(([table, listed]) => table === from && listed === column);
+        if (column !== undefined && !isListed) found.push([from, column]);
+      }
+    }
+    return found;
+  }
+
   private move(table: Table, moves: readonly Move[]): void {
     if (moves.length === 0) return;
     const { db, installed } = this;
-    const [name, key] = [fold(table.name), fold(table.key[0]!)];
     db.exec(`CREATE TABLE ${MOVES}(marmot_from INTEGER PRIMARY KEY, marmot_to)`);
     const insert = db.prepare(`INSERT INTO ${MOVES} VALUES (?, ?)`);
     for (const move of moves) insert.run(...move);
@@ -145,10 +158,7 @@ export class IdAlignment {
           id(column)
         } = marmot_from`,
       );
-    const references = this.foreignKeys
-      .filter(({ to, columns, parents: [parent = key] }) => to === name && columns.length === 1 && parent === key)
-      .map(({ from, columns }) => [from, columns[0]!] as const);
-    for (const [target, column] of [[name, key] as const, ...references]) {
+    for (const [target, column] of this.listIdColumns(table)) {
       new LocalEffects(db, installed).write(target, "uncaptured", () => update(target, column));
       if (installed.captured.has(target)) update(logName(target), valueColumn(column));
       rebuildIndexes(db, ({ content }) => fold(content) === target);
