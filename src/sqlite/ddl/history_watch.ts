@@ -1,5 +1,6 @@
 /** Notices migrations that have no DDL. History tables have no triggers, so they are read before each batch. */
 import type { Database, Statement } from "../../core/database_interface.ts";
+import { schemaVersion } from "../catalog/introspect.ts";
 import { isStatementRejected } from "../driver/connection.ts";
 import { id } from "../driver/quote.ts";
 import { listStoredTables, readMigrationHistories } from "./migration_tables.ts";
@@ -23,7 +24,7 @@ export class HistoryWatch {
       if (this.prepared?.version !== version) this.prepared = { version, statements: this.prepare(installed) };
       return [version, readUserVersion(this.db), ...this.prepared.statements.map((one) => one.get())].join();
     } catch (error) {
-      if (!isStatementRejected(error)) throw error;
+      if (!isStatementRejected(error) || schemaVersion(this.db) === version) throw error;
       return this.prepared = undefined;
     }
   }
