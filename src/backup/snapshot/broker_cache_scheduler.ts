@@ -4,6 +4,7 @@
  */
 import { statSync } from "node:fs";
 import { type Broker, MAX_CACHED_DATABASE_BYTES } from "../../core/broker_interface.ts";
+import type { StreamState } from "../../core/change_stream_interface.ts";
 import { BrokerUnreachableError, errorMessage } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { jsonKey, supportsKeys } from "../../core/registry_client.ts";
@@ -102,18 +103,17 @@ class BrokerCacheScheduler extends SnapshotScheduler {
       this.lastCheck = undefined;
       return false;
     }
-    return (await this.isLastSnapshotMissing() || await this.isWorthwhile(record)) && this.checkDatabaseSize() &&
-      await this.fitsOnDisk() && !await this.waitsForApply() &&
-      await super.claimIfDue();
+    const states = await Promise.all(this.broker.streams.map((stream) => stream.state()));
+    return (await this.isLastSnapshotMissing() || this.isWorthwhile(record, states)) && this.checkDatabaseSize() &&
+      await this.fitsOnDisk() && !this.waitsForApply(states) && await super.claimIfDue();
   }
 
   /**
    * The messages that make a snapshot worthwhile may not be applied yet, because a node postpones its acknowledgements.
    * A snapshot taken then would not save a joining node from reading them.
    */
-  private async waitsForApply(): Promise<boolean> {
+  private waitsForApply(states: readonly StreamState[]): boolean {
     const { runtime: { clock }, status } = this.context;
-    const states = await Promise.all(this.broker.streams.map((stream) => stream.state()));
     const isBehind = status().shards.some(({ cursor }, shard) => cursor < (states[shard]?.lastSequence ?? 0));
     const mustWait = isBehind && clock.now() - (this.waitingSince ??= clock.now()) < MAX_APPLY_WAIT_MS;
     if (mustWait) this.lastCheck = undefined;
@@ -139,9 +139,9 @@ class BrokerCacheScheduler extends SnapshotScheduler {
    * Returns whether a new snapshot is worthwhile: it should cost no more than the changes since the last snapshot,
    * which it saves a joining node from reading.
    */
-  private async isWorthwhile({ id, time, positions, stored = 0, streamed = 0 }: SnapshotRecord): Promise<boolean> {
+  private isWorthwhile(record: SnapshotRecord, states: readonly StreamState[]): boolean {
+    const { id, time, positions, stored = 0, streamed = 0 } = record;
     if (id === undefined || Date.now() - time >= DAY_MS) return true;
-    const states = await Promise.all(this.broker.streams.map((stream) => stream.state()));
     const totalBytes = states.reduce((sum, { bytes }) => sum + bytes, 0);
     // A full stream discards old messages instead of growing, so also estimate the new bytes from the sequences.
     const newBytesByShard = states.map(({ firstSequence, lastSequence, bytes }, shard) =>

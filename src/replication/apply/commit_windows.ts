@@ -201,7 +201,7 @@ export class CommitWindows {
    * Runs `action`, which performs one transaction, if there is a window or the wait for one has reached its limit.
    * @param action receives true if it should apply as much as possible, because the next window may be far off
    * @param mayPostpone returns true if the transaction only deletes published entries, so that it can wait longer
-   * @param isUnawaited true if nobody needs the transaction, so that it is slow to keep readers out
+   * @param isUnawaited true if nobody needs the transaction. It then looks longer for a gap before it blocks readers.
    * @returns undefined, with nothing changed, if the application is in a transaction or started one before the commit,
    * or if messages are being left to accumulate
    */

@@ -35,7 +35,7 @@ export interface Overlap {
 
 const RIVAL = "this node has run a migration at the same time";
 
-/** Returns the reason if only a resync can bring the image's result to this database. */
+/** Returns how to apply the image, or the reason why only a resync can bring its result to this database. */
 export function findOverlap(db: Database, contents: MigrationContents): Overlap | string {
   const { before, after } = contents;
   const pending = readPendingMigration(db);

@@ -68,7 +68,8 @@ export class OwnWrites {
     isNew: (table: CopiedTable) => boolean,
   ): void {
     const ids = new IdAlignment(this.context.db, former);
-    // Moving a row changes its children, so each step repeats. Children of different rows must not look equal.
+    // Moving a row changes its children, so each step repeats until nothing moves. Separating comes first, because the
+    // children of different rows with the same ID would look equal.
     while (copied.filter((image) => ids.separateRows(image, isNew(image))).length > 0);
     const repeated = this.kind === "repeated" ? [...copied, ...patched] : [];
     while (repeated.filter((image) => ids.joinEqualRows(image, isNew(image))).length > 0);

@@ -5,6 +5,7 @@ import { tokenize } from "../catalog/sql_scanner.ts";
 import { countPending } from "../changelog/change_log.ts";
 import { listFullTextIndexes, parseContentTable } from "../copy/compact.ts";
 import { readSchemaObjects, type SchemaObject } from "../ddl/schema_objects.ts";
+import { readPragma } from "../driver/pragmas.ts";
 import { fold, id } from "../driver/quote.ts";
 import { raiseHighestId, readHighestIds } from "../metadata/id_partitions.ts";
 import type { UnloggedChanges } from "../metadata/pending_migration.ts";
@@ -48,7 +49,7 @@ export function exportUnlogged(db: Database, changes: UnloggedChanges, patterns:
   return {
     shadows: shadows.map(([name]) => exportTable(db, name)),
     highestIds: Object.entries(readHighestIds(db)).filter(([table]) => changes.counters.includes(table)),
-    applicationId: Number(db.prepare("PRAGMA main.application_id").get()![0]),
+    applicationId: readPragma(db, "main.application_id"),
   };
 }
 

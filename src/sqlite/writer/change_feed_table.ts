@@ -12,9 +12,8 @@ import type { InstalledState } from "../install/installed_state.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { CHANGE_FEED_TABLE } from "../catalog/internal_tables.ts";
 import { fold } from "../driver/quote.ts";
-import type { Table } from "../catalog/introspect.ts";
+import { schemaVersion, type Table } from "../catalog/introspect.ts";
 import { RowFinder } from "../catalog/table_reader.ts";
-import { schemaVersion } from "../catalog/introspect.ts";
 
 /**
  * Older entries are deleted, as are the oldest entries beyond MAX_FEED_BYTES. The feed is disabled and emptied if no
