@@ -32,7 +32,7 @@ for (const journal of ["WAL", "DELETE"]) {
     ];
     for (const cause of causes) {
       for (let count = 1; count <= 3; count++) {
-        heldAt += 100;
+        heldAt = clock.now() + 100;
         a.app.exec(insert(1));
         await until("the entry is read back", () => node.status().shards[0]!.postponed === count);
         assert.equal(countEntries(), count);
