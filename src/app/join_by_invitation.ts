@@ -5,7 +5,7 @@ import { basename, dirname, join } from "node:path";
 import type { Broker } from "../core/broker_interface.ts";
 import { findEmbeddedOnlyOptions } from "../config/validate.ts";
 import { type EffectiveConfig, nameAsGiven } from "../config/effective.ts";
-import { BrokerUnreachableError, errorMessage, EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
+import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { readOptionFile } from "../runtime/files.ts";
 import { type DatabasePaths, resolveDatabasePaths } from "../state/database_paths.ts";
 import { type MemberFile, readFormerInvitation, readMemberFile, retireMemberFile } from "../state/membership_file.ts";
@@ -24,11 +24,11 @@ import {
 } from "../broker/gateway/invitation.ts";
 import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { loadOrCreatePublicKey } from "../broker/server/files.ts";
-import { isRunning, removeDatabase } from "../state/data_directory.ts";
+import { removeDatabase } from "../state/data_directory.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
-import { cloneFromCluster, isEmptyFile } from "../backup/transfer/clone_from_cluster.ts";
-import { openDatabase } from "../sqlite/driver/connection.ts";
-import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
+import { cloneFromCluster } from "../backup/transfer/clone_from_cluster.ts";
+import { collectAndDecide, observeDisk } from "../state/start_facts.ts";
+import { refusalError } from "../state/start_messages.ts";
 import { connectServer } from "./broker_provider.ts";
 import { AUTHORITY_FILE, saveMembership } from "./known_gateways.ts";
 import { setDataDirectoryAside } from "../site/previous_cluster.ts";
@@ -42,6 +42,7 @@ const STANDARD_INPUT = 0;
 /** The broker rejects a new member until it has loaded its key. Counting responses gives a slow broker more time. */
 const MAX_REJECTIONS = 8;
 const RETRY_INTERVAL_MS = 250;
+const UNREDEEMED_WARNING = "cannot redeem the new invitation; continuing with the existing membership";
 
 /** The connection settings of a cluster member. */
 export interface MemberConnection {
@@ -80,9 +81,21 @@ export async function resolveMembership(
   }
   requireNoBrokerOptions(effective);
   if (invitation === undefined || before?.invitation === invitationHash) return existing;
-  requireNoBroker({ dbPath, folder });
-  const leavesCluster = await runsOtherBroker(folder, invitation, signal);
-  if (leavesCluster) requireAbandoned({ dbPath, folder });
+  const decision = await collectAndDecide({
+    ...observeDisk(dbPath, systemRuntime(log), signal),
+    hasNewInvitation: true,
+    runsOtherBroker: () => runsOtherBroker(folder, invitation, signal),
+  });
+  switch (decision) {
+    case "ignore invitation":
+      log.warn(UNREDEEMED_WARNING, { reason: "its cluster is unreachable" });
+      return existing;
+    case "refuse: in use":
+    case "refuse: runs own broker":
+    case "refuse: runs other broker":
+      throw refusalError(decision, { dbPath, folder });
+  }
+  const leavesCluster = decision === "change cluster";
   createDirectoryDurably(folder);
   try {
     const { key, addresses, authorities, flags } = await redeemInvitation(
@@ -97,9 +110,7 @@ export async function resolveMembership(
     return { flags: buildMemberFlags(folder, readMemberFile(folder)!), undo };
   } catch (error) {
     if (existing === undefined || leavesCluster || !(error instanceof BrokerUnreachableError)) throw error;
-    log.warn("cannot redeem the new invitation; continuing with the existing membership", {
-      reason: error.message,
-    });
+    log.warn(UNREDEEMED_WARNING, { reason: error.message });
     return existing;
   }
 }
@@ -167,31 +178,12 @@ function requireNoBrokerOptions(effective: EffectiveConfig): void {
   throw new MarmotError(`Cannot use ${names}${why} its cluster's broker. Remove ${names}.`, EXIT.usage);
 }
 
-/**
- * Rejects a node that is running or hosts its own cluster's broker. Joining would cut off that cluster's other nodes.
- */
-function requireNoBroker({ dbPath, folder }: DatabasePaths): void {
-  const joinError = (reason: string, exitCode: ExitCode) =>
-    new MarmotError(`Cannot join with ${dbPath}: ${reason}`, exitCode);
-  if (!existsSync(dbPath)) return;
-  if (isRunning({ dbPath, folder, created: false })) {
-    throw joinError(
-      "Marmot is already running on it. Use the invitation for a new node on another machine.",
-      EXIT.conflict,
-    );
-  }
-  if (!existsSync(join(folder, "nats")) || isEmptyFile(dbPath)) return;
-  using db = openDatabase(dbPath, { readOnly: true });
-  if (!hasInternalTables(db)) return;
-  throw joinError(
-    "this node already runs its own cluster's broker. Start it without --join, or first remove it from that cluster " +
-      "with `marmot --cleanup`.",
-    EXIT.refused,
-  );
-}
-
 /** Returns true if this node runs a broker of a cluster other than the invitation's. */
-async function runsOtherBroker(folder: string, invitation: Invitation, signal: AbortSignal): Promise<boolean> {
+async function runsOtherBroker(
+  folder: string,
+  invitation: Invitation,
+  signal: AbortSignal,
+): Promise<boolean | "unknown"> {
   const plan = new ClusterPlanStore(folder).read();
   if (plan?.ready !== true) return false;
   const isMember = (authority: string) => plan.members.some((member) => member.authority === authority);
@@ -201,18 +193,8 @@ async function runsOtherBroker(folder: string, invitation: Invitation, signal: A
     return !(await findGateways(invitation, signal)).authorities.some(isMember);
   } catch (error) {
     if (!(error instanceof BrokerUnreachableError)) throw error;
-    return true;
+    return "unknown";
   }
-}
-
-/** The other cluster may depend on this node's broker, unless the operator has given up the node's database. */
-function requireAbandoned({ dbPath, folder }: DatabasePaths): void {
-  if (!existsSync(dbPath) && !isRunning({ dbPath, folder, created: false })) return;
-  throw new MarmotError(
-    `Cannot join with ${dbPath}: this node runs one of another cluster's brokers. Join with a different file, or ` +
-      "stop this node and move the database elsewhere, which leaves that cluster with one broker fewer.",
-    EXIT.refused,
-  );
 }
 
 /**
@@ -245,7 +227,7 @@ function readInvitationFile(path: string): Uint8Array {
 }
 
 /**
- * Downloads the database from the cluster if a member's file is missing or empty, as on its first start.
+ * Downloads the database of a member whose file is missing or empty, as on its first start.
  * @param admit can reject the node before the download, and before it offers to run a broker
  */
 export async function downloadMemberDatabase(
@@ -255,7 +237,6 @@ export async function downloadMemberDatabase(
   admit?: (broker: Broker) => Promise<void>,
 ): Promise<void> {
   const { dbPath } = resolveDatabasePaths(effective.config.dbPath!);
-  if (existsSync(dbPath) && !isEmptyFile(dbPath)) return;
   // Remove any leftover WAL or journal, as SQLite does when the database is missing.
   if (!existsSync(dbPath)) removeDatabase(dbPath);
   await waitForBroker(

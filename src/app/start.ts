@@ -17,9 +17,9 @@ import { type Node, type NodeOptions, startNode, type StartupOptions } from "../
 import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
 import { createFilesDatabase } from "../site/files_database.ts";
 import { withGatewayOptions } from "./gateway_options.ts";
-import { downloadMemberDatabase, passOnKey, resolveMembership } from "./join_by_invitation.ts";
+import { passOnKey, resolveMembership } from "./join_by_invitation.ts";
 import { isNewNode, requireMainName, withMainNameCheck, WrongMainNameError } from "../site/main_name.ts";
-import { recoverMissingDatabase } from "./recover_missing_database.ts";
+import { prepareDatabase } from "./prepare_database.ts";
 import { openConfiguredStore, requireDatabase } from "./resolve_config.ts";
 import { restoreOnStart } from "../site/restore_on_start.ts";
 import { saveSettings } from "./saved_settings.ts";
@@ -27,7 +27,6 @@ import { Site, type SiteSettings } from "../site/site.ts";
 import { type Auxiliary, hasFile } from "../site/auxiliary.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { readInheritedFlags } from "../state/membership_file.ts";
-import { retireLoneBroker } from "./cleaned_node.ts";
 import { recoverFromMaintenance } from "../site/saved_database.ts";
 import { recordStartupWait } from "../state/startup.ts";
 import { describeUnmatchedPatterns } from "../doctor/pattern_check.ts";
@@ -97,8 +96,6 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     const { config } = effective;
     for (const warning of describeOverriddenOptions(given, effective)) runtime.log.warn(warning);
     const admit = checksName ? ({ registry }: Broker) => requireMainName(registry, dbPath) : undefined;
-    if (joined !== undefined) await downloadMemberDatabase(effective, runtime, signal, admit);
-    await retireLoneBroker(effective, runtime, signal);
     const broker = request.isTransient ? "never" : config.broker;
     provider = withGatewayOptions(
       createBrokerProvider({ ...effective, config: { ...config, broker } }, runtime.log),
@@ -106,11 +103,13 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       runtime.log,
     );
     if (checksName) provider = { ...provider, connect: withMainNameCheck(provider.connect, dbPath) };
-    if (request.recoverMissingDatabase) await recoverMissingDatabase(config, provider, runtime, signal);
+    const [isInvited, mayRecover] = [joined !== undefined, request.recoverMissingDatabase === true];
+    await prepareDatabase({ effective, provider, isInvited, mayRecover, admit, runtime, signal });
     const options = {
       ...buildNodeSettings(config),
       dbPath,
       auxiliaries,
+      isInvited,
       ...overrides,
       snapshots: await buildSnapshotPlan(effective) ?? overrides?.snapshots,
       connect: provider.connect,

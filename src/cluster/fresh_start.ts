@@ -39,3 +39,17 @@ export async function proposeFreshStart(
   }
   return skipped;
 }
+
+/** Returns true if another node's announcement of the same rows is still valid. */
+export async function isProposedByPeer(
+  { registry, streams }: Broker,
+  nodeId: string,
+  digest: string,
+): Promise<boolean> {
+  const [{ sequences, digests, outcome }, current] = await Promise.all([
+    FRESH_START_KEY.get(registry),
+    readLastSequences(streams),
+  ]);
+  const isValid = outcome === "equal" ? nodeId in digests : String(sequences) === String(current);
+  return isValid && Object.entries(digests).some(([id, announced]) => id !== nodeId && announced === digest);
+}

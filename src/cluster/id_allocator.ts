@@ -1,5 +1,6 @@
 /** Keeps the ID partition in a database in step with the registry. See docs/internals/ids.md. */
 import type { Registry } from "../core/broker_interface.ts";
+import type { Database } from "../core/database_interface.ts";
 import { DEFAULT_ID_BLOCK } from "../core/defaults.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
@@ -318,18 +319,21 @@ export async function installClonePartition(
   log: Log,
 ): Promise<void> {
   using db = openDatabase(path);
-  const { names, tables } = readCapturedTables(db);
-  if (!tables.some(isAutoincrement)) return;
+  if (!readCapturedTables(db).tables.some(isAutoincrement)) return;
   const assignment = await reserve();
   if (assignment === undefined) {
     log.warn("no ID partition reserved for the clone; do not write to it until Marmot has started on it", {});
     return;
   }
+  transaction(db, "IMMEDIATE", () => installPartition(db, assignment));
+}
+
+/** Call it in a transaction. */
+export function installPartition(db: Database, { lane, floor }: PartitionAssignment): void {
+  const { names, tables } = readCapturedTables(db);
   const ids = new IdSequences(db);
-  transaction(db, "IMMEDIATE", () => {
-    ids.adopt(assignment.lane, assignment.floor);
-    ids.install(tables, names);
-  });
+  ids.adopt(lane, floor);
+  ids.install(tables, names);
 }
 
 function getAssignment({ nodes, block, consecutiveBelow }: PartitionMap, name: string): PartitionAssignment {

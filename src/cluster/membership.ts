@@ -3,12 +3,19 @@
  *
  * The cluster ID is stored in the registry and in every database, so that unrelated databases on one broker cannot mix
  * their rows. A node must also have all of the cluster's rows. A database can therefore replay the streams only if it
- * has the cluster's initial rows, or is empty while the streams contain every row. See also node/unfamiliar_file.ts.
+ * has the cluster's initial rows, or is empty while the streams contain every row. See also state/start_decision.ts.
  */
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
-import { BrokerUnreachableError, ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import {
+  BrokerUnreachableError,
+  ClusterNotFormedError,
+  errorMessage,
+  EXIT,
+  MarmotError,
+  MessageFormatError,
+} from "../core/errors.ts";
 import { IdAllocator, type PartitionHolder } from "./id_allocator.ts";
 import { type IdOptions, InitialIds } from "./initial_ids.ts";
 import type { SharedAutoincrementPolicy } from "../sqlite/metadata/autoincrement_policy.ts";
@@ -585,7 +592,7 @@ function rowMismatchError(reasons: readonly string[], canJoinEmpty: boolean): Ma
   );
 }
 
-function wrongClusterError(): MarmotError {
+export function wrongClusterError(): MarmotError {
   return new MarmotError(
     "Cannot join the cluster on this broker: this database belongs to a different cluster. " +
       `Use the broker address and prefixes of its own cluster, or ${SEPARATE_CLUSTER_ADVICE}. If its cluster is permanently lost, ` +
@@ -595,16 +602,25 @@ function wrongClusterError(): MarmotError {
   );
 }
 
-/** Returns true if a stream contains any message other than the marker that each publisher sends first. */
-async function hasChanges(streams: readonly ChangeStream[], signal: AbortSignal): Promise<boolean> {
-  for (const stream of streams) {
+/**
+ * Returns true if a stream contains, or has lost, any message other than the marker that each publisher sends first.
+ * @param cursors the sequences after which to look
+ */
+export async function hasChanges(
+  streams: readonly ChangeStream[],
+  signal: AbortSignal,
+  cursors: readonly number[] = [],
+): Promise<boolean> {
+  for (const [shard, stream] of streams.entries()) {
     const { firstSequence, lastSequence } = await queryStream(() => stream.state());
-    if (lastSequence < firstSequence) continue;
-    const subscription = await queryStream(() => stream.subscribe(firstSequence));
+    const next = (cursors[shard] ?? 0) + 1;
+    if (lastSequence < next) continue;
+    if (firstSequence > next) return true;
+    const subscription = await queryStream(() => stream.subscribe(next));
     try {
       for (let sequence = 0; sequence < lastSequence;) {
         const messages = await queryStream(() => subscription.take(READ_BATCH_BYTES, signal));
-        if (messages.some(({ data }) => decodeMessage(data).number > 1)) return true;
+        if (messages.some(({ data }) => !isMarker(data))) return true;
         sequence = messages.at(-1)!.sequence;
       }
     } finally {
@@ -612,6 +628,16 @@ async function hasChanges(streams: readonly ChangeStream[], signal: AbortSignal)
     }
   }
   return false;
+}
+
+function isMarker(message: Uint8Array): boolean {
+  try {
+    return decodeMessage(message).number <= 1;
+  } catch (error) {
+    // The subscriber reports a message that this version cannot read.
+    if (error instanceof MessageFormatError) return false;
+    throw error;
+  }
 }
 
 export function readLastSequences(streams: readonly ChangeStream[]): Promise<number[]> {

@@ -173,15 +173,18 @@ export async function listPeerNames(registry: Registry, ownName: string): Promis
   return nodes.map(({ name }) => name).filter((name) => name !== ownName);
 }
 
-/** Records in the data directory whether the node is the only one, until the signal is aborted. */
+/** Records in the data directory and in the database whether the node is the only one, until the signal is aborted. */
 export async function markIfAlone(
   registry: Registry,
-  node: { id: string; dbPath: string },
+  node: { id: string; dbPath: string; recordPeers(exist: boolean): Promise<void> },
   context: TaskContext,
 ): Promise<void> {
   if (!supportsWatch(registry)) return;
-  const run = async () =>
-    setAlone(`${node.dbPath}-marmot`, (await NODES_KEY.get(registry)).every(({ id }) => id === node.id));
+  const run = async () => {
+    const isAlone = (await NODES_KEY.get(registry)).every(({ id }) => id === node.id);
+    setAlone(`${node.dbPath}-marmot`, isAlone);
+    await node.recordPeers(!isAlone);
+  };
   await runTask({ name: "count the nodes", wakeOn: [NODES_KEY.writes(registry)], run }, context);
 }
 

@@ -52,7 +52,7 @@ const RULES: readonly Rule[] = [
   },
   {
     keys: ["startOver"],
-    applies: ({ create, store }) => !create && store === undefined,
+    applies: ({ create, store, natsUrl }) => !create && store === undefined && natsUrl.length > 0,
     reason: "it requires --create or --store",
   },
 ];

@@ -90,7 +90,7 @@ export const configSchema = v.object({
   startOver: option(boolean(), {
     group: DATABASE,
     node: true,
-    help: "start with a new or empty database even if the store has a backup; existing files and backups are kept",
+    help: "start with an empty database despite a backup, or without a lost data directory; files and backups are kept",
   }),
   wal: option(boolean(), {
     group: DATABASE,

@@ -48,6 +48,8 @@ export type { Node, NodeOptions } from "./options.ts";
 import { forgetCleanup, wasCleaned } from "../state/cleanup_record.ts";
 import { setResyncing } from "../state/resync_marker.ts";
 import { UnfamiliarFile } from "./unfamiliar_file.ts";
+import { describeReset } from "../state/start_messages.ts";
+import { hasPeers, recordPeers } from "../sqlite/metadata/peers.ts";
 import { markStarting } from "../state/startup.ts";
 import { giveToDirectoryOwner } from "../runtime/file_owner.ts";
 
@@ -59,6 +61,8 @@ const LOCK_TIMEOUT_MS = 500;
 export interface StartupOptions extends NodeOptions {
   /** Replaces `connect` where the start cannot continue without a broker, and may therefore wait for one. */
   readonly connectFirst?: NodeOptions["connect"] | undefined;
+  /** True for a member by invitation, on which a copy of another node's database becomes a new node. */
+  readonly isInvited?: boolean;
   /** Called under the node's lock, before commands see the node as started. */
   readonly onStarted?: () => void;
 }
@@ -93,7 +97,7 @@ export async function startNode(nodeOptions: StartupOptions, host?: NodeHost): P
   const running = new RunningNode(nodeOptions, place, lock, host);
   try {
     using _starting = markStarting(place.folder, nodeOptions.runtime.log);
-    await running.start(nodeOptions.connectFirst);
+    await running.start(nodeOptions);
     nodeOptions.onStarted?.();
     return running;
   } catch (error) {
@@ -203,7 +207,7 @@ export class RunningNode implements Node {
     return this.active!.replication;
   }
 
-  async start(connectFirst?: NodeOptions["connect"]): Promise<void> {
+  async start({ connectFirst, isInvited = false }: Partial<StartupOptions> = {}): Promise<void> {
     new StatusFile(this.place, this.problems).markEnded();
     const session = await this.withDatabaseRetry(() => this.openSession());
     const { db } = session;
@@ -213,7 +217,11 @@ export class RunningNode implements Node {
     if (this.options.backfill && !isFirstStart && !await this.withDatabaseRetry(() => isPartlyInstalled(db))) {
       this.log.warn("ignoring --backfill; it publishes existing rows only at the first start");
     }
-    const connection = isFirstStart ? await this.admitAtStart(db, connectFirst) : undefined;
+    const file = this.examine(db, isInvited);
+    let connection: BrokerSession | undefined;
+    if (isFirstStart) connection = await this.connectForAdmission(db, file, connectFirst);
+    else if (isInvited && !await file.admitAtStart(undefined)) connection = await this.waitForConnection(connectFirst);
+    if (connection !== undefined) await file.admitAtStart(connection.broker);
     forgetCleanup(this.place.folder);
     try {
       await this.activate(session);
@@ -225,32 +233,36 @@ export class RunningNode implements Node {
     await this.connectAtStartup(connection);
   }
 
-  private examine(db: Database): UnfamiliarFile {
+  private examine(db: Database, isInvited = false): UnfamiliarFile {
     const { place, options: settings, membership, problems, shutdown: { signal } } = this;
-    return new UnfamiliarFile(db, { place, settings, membership, problems, signal });
+    return new UnfamiliarFile(db, { place, settings, membership, problems, signal, isInvited });
   }
 
-  /** Admits a database without internal tables. Returns no connection if capture can begin before there is one. */
-  private async admitAtStart(db: Database, connectFirst?: NodeOptions["connect"]): Promise<BrokerSession | undefined> {
+  /** Connects for a database without internal tables. Returns undefined if capture can begin without a connection. */
+  private async connectForAdmission(
+    db: Database,
+    file: UnfamiliarFile,
+    connectFirst: NodeOptions["connect"] | undefined,
+  ): Promise<BrokerSession | undefined> {
     const { place, options: { runtime }, shutdown: { signal } } = this;
-    const file = this.examine(db);
-    const resumeOrWait = async (error: unknown) => {
+    if (!wasCleaned(place.folder)) {
+      return await this.connect(connectFirst).catch((error) => this.membership.deferAdmission(db, error));
+    }
+    const mayAppear = (error: unknown) => error instanceof BrokerUnreachableError && !file.hasWaited;
+    try {
+      return await waitForBroker("waiting for the broker", () => this.connect(), runtime, signal, mayAppear);
+    } catch (error) {
       if (!(error instanceof BrokerUnreachableError)) throw error;
-      if (await file.resumeIfUnchanged()) return undefined;
-      const isForming = (error: unknown) => error instanceof ClusterNotFormedError;
-      return await waitForBroker(
-        "waiting for the broker",
-        () => this.connect(connectFirst),
-        runtime,
-        signal,
-        isForming,
-      );
-    };
-    const connection = wasCleaned(place.folder)
-      ? await this.connect().catch(resumeOrWait)
-      : await this.connect(connectFirst).catch((error) => this.membership.deferAdmission(db, error));
-    if (connection !== undefined) await file.admitAtStart(connection.broker);
-    return connection;
+    }
+    if (await file.admitAtStart(undefined)) return undefined;
+    this.log.warn(`the database has changed since its cleanup, and needs its cluster. ${describeReset(place.folder)}`);
+    return await this.waitForConnection(connectFirst);
+  }
+
+  private waitForConnection(connectFirst: NodeOptions["connect"] | undefined): Promise<BrokerSession> {
+    const { options: { runtime }, shutdown: { signal } } = this;
+    const isForming = (error: unknown) => error instanceof ClusterNotFormedError;
+    return waitForBroker("waiting for the broker", () => this.connect(connectFirst), runtime, signal, isForming);
   }
 
   /** Admits a file without internal tables that has replaced the database. The proxy does not serve it until then. */
@@ -386,6 +398,13 @@ export class RunningNode implements Node {
     this.fail(
       databaseError ?? new MarmotError(`Cannot continue replicating: ${String(error)}`, EXIT.failure, { cause: error }),
     );
+  }
+
+  recordPeers(exist: boolean): Promise<void> {
+    return this.withDatabaseRetry(() => {
+      const { db, replication } = this.active!;
+      if (hasPeers(db) !== exist) replication.inCommitWindow(() => recordPeers(db, exist));
+    });
   }
 
   status = (): NodeStatus => this.replication.status();

@@ -1,4 +1,5 @@
-/** Overwrites a database that the application may have open with a snapshot, and keeps a copy of what it contained. */
+/** Keeps a copy of a database before Marmot changes its rows, or overwrites it while the application may have it open. */
+import type { Log } from "../core/runtime_interface.ts";
 import { mkdtempSync } from "node:fs";
 import { basename, join } from "node:path";
 import type { Database } from "../core/database_interface.ts";
@@ -11,24 +12,50 @@ import type { RunRead } from "../sqlite/copy/table_states.ts";
 import { ReplacedError, transaction } from "../sqlite/driver/connection.ts";
 import { type NodePlace, removeDatabase, withDatabase } from "../state/data_directory.ts";
 
-/** Rejects the application's writes meanwhile, because neither file would have them. Returns the path of the copy. */
+const PARTIAL_FILE = "replaced.partial";
+
+/** Returns the path of the copy. */
+export async function keepCopy(db: Database, place: NodePlace, log: Log, signal: AbortSignal): Promise<string> {
+  const partial = join(place.folder, PARTIAL_FILE);
+  try {
+    removeDatabase(partial);
+    await copyDatabase(db, partial, signal, () => log.warn("copying the database; each write restarts the copy"));
+    const kept = createCopyPath(place);
+    renameDurably(partial, kept);
+    return kept;
+  } finally {
+    removeDatabase(partial);
+  }
+}
+
+function createCopyPath({ dbPath, folder }: NodePlace): string {
+  return join(mkdtempSync(join(folder, "replaced-")), basename(dbPath));
+}
+
+/**
+ * Rejects the application's writes meanwhile, because neither file would have them.
+ * @param isReplicated whether the file had internal tables when it was examined
+ * @returns the path of the copy
+ */
 export async function replaceKeepingCopy(
   db: Database,
   snapshotPath: string,
-  { dbPath, folder }: NodePlace,
+  place: NodePlace,
   run: RunRead,
   signal: AbortSignal,
+  isReplicated = false,
 ): Promise<string> {
-  const partial = join(folder, "replaced.partial");
+  const { dbPath, folder } = place;
+  const partial = join(folder, PARTIAL_FILE);
   let kept: string | undefined;
   try {
     for (;;) {
-      await run(() => transaction(db, "IMMEDIATE", () => rejectWrites(db)));
+      await run(() => transaction(db, "IMMEDIATE", () => rejectWrites(db, isReplicated)));
       const seen = readModificationTimes(dbPath);
       removeDatabase(partial);
       await copyDatabase(db, partial, signal, () => {/* No write can restart the copy. */});
       allowWrites(partial);
-      kept ??= join(mkdtempSync(join(folder, "replaced-")), basename(dbPath));
+      kept ??= createCopyPath(place);
       renameDurably(partial, kept);
       if (await overwriteDatabase(snapshotPath, dbPath, seen, signal)) return kept;
     }
@@ -38,8 +65,8 @@ export async function replaceKeepingCopy(
   }
 }
 
-function rejectWrites(db: Database): void {
-  if (hasInternalTables(db)) throw new ReplacedError("the database file was replaced again");
+function rejectWrites(db: Database, isReplicated: boolean): void {
+  if (hasInternalTables(db) !== isReplicated) throw new ReplacedError("the database file was replaced again");
   installReadOnlyTriggers(db, readSchema(db, true).tables.values());
 }
 

@@ -15,14 +15,7 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import type { NodeOptions } from "../node/options.ts";
-import {
-  createDataDirectory,
-  findDatabase,
-  type NodePlace,
-  removeDatabase,
-  toDatabaseError,
-  tryLockNode,
-} from "../state/data_directory.ts";
+import { createDataDirectory, type NodePlace, removeDatabase, tryLockNode } from "../state/data_directory.ts";
 import type { SiteDatabase } from "../state/site_file.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { downloadBlocks } from "../backup/restore/block_restore.ts";
@@ -30,11 +23,8 @@ import { StoredBlocks } from "../backup/snapshot/stored_blocks.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
 import { describeRunningImports } from "../backup/restore/unimported_files.ts";
 import { formatCommand, quoteShellWord } from "../core/format.ts";
-import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
-import { isBlank } from "../sqlite/copy/file_comparison.ts";
-import { openDatabase } from "../sqlite/driver/connection.ts";
-import { retryDatabase } from "../sqlite/driver/retry.ts";
-import { wasCleaned } from "../state/cleanup_record.ts";
+import type { StartDecision } from "../state/start_decision.ts";
+import { collectAndDecide, observeDisk } from "../state/start_facts.ts";
 import { markStarting } from "../state/startup.ts";
 
 const FETCHED_SUFFIX = ".marmot-fetched";
@@ -63,7 +53,9 @@ export async function restoreOnStart(
 ): Promise<boolean> {
   const { dbPath, create, snapshots, connect, runtime, signal = new AbortController().signal } = options;
   if (snapshots === undefined) return false;
-  if (isMissing(dbPath) ? !create : !await wouldHideBackup(options, snapshots.store, signal)) return false;
+  const decision = await decideRestore(dbPath, create === true, runtime, signal);
+  if (decision === "warn about backup") await warnAboutBackup(options, snapshots.store, signal);
+  if (decision !== "restore backup") return false;
   const place = { ...resolveDatabasePaths(dbPath), created: false };
   createDataDirectory(place);
   const lock = tryLockNode(place, LOCK_TIMEOUT_MS);
@@ -96,44 +88,34 @@ function addStartOverAdvice(error: unknown, signal: AbortSignal): unknown {
   return error;
 }
 
-function describeFile(dbPath: string): "known" | "blank" | "filled" {
-  if (wasCleaned(resolveDatabasePaths(dbPath).folder)) return "known";
-  using db = openDatabase(dbPath);
-  return hasInternalTables(db) ? "known" : isBlank(db) ? "blank" : "filled";
+function decideRestore(
+  dbPath: string,
+  create: boolean,
+  runtime: Runtime,
+  signal: AbortSignal,
+): Promise<StartDecision | undefined> {
+  // The earlier phases of the start have dealt with the invitation and the embedded broker.
+  const prepared = { hasNewInvitation: false, isInvited: false, isSeed: false, startOver: false };
+  return collectAndDecide({ ...observeDisk(dbPath, runtime, signal), ...prepared, create, hasUnreadStore: true });
 }
 
-/**
- * Returns true if a blank database could become the successor of a backup. One with rows only gets a warning, because
- * it may be the result of `marmot restore` or come from a surviving node.
- */
-async function wouldHideBackup({ dbPath, runtime }: NodeOptions, store: Store, signal: AbortSignal): Promise<boolean> {
-  const place = findDatabase(dbPath, false);
-  const file = await retryDatabase(() => describeFile(dbPath), dbPath, runtime, signal)
-    .catch((error) => Promise.reject(toDatabaseError(dbPath, error) ?? error));
-  if (file === "known") return false;
-  const isOwn = ({ database }: Manifest) => database === basename(place.dbPath);
-  if (file === "blank") {
-    // A store or a manifest that cannot be read may hold the backup.
-    const { manifests, unreadable } = await readManifests(store, signal)
-      .catch((error) => Promise.reject(addStartOverAdvice(error, signal)));
-    return unreadable.length > 0 || manifests.some(isOwn);
-  }
+async function warnAboutBackup({ dbPath, runtime }: NodeOptions, store: Store, signal: AbortSignal): Promise<void> {
+  const name = basename(resolveDatabasePaths(dbPath).dbPath);
   let latest: Manifest | undefined;
   try {
     const { manifests } = await readManifests(store, AbortSignal.any([signal, AbortSignal.timeout(STORE_TIMEOUT_MS)]));
-    latest = manifests.findLast(isOwn);
+    latest = manifests.findLast(({ database }) => database === name);
   } catch (error) {
     signal.throwIfAborted();
     runtime.log.warn("cannot look for an earlier backup in the store", { reason: errorMessage(error) });
   }
-  if (latest === undefined) return false;
+  if (latest === undefined) return;
   const backup = latest.cluster === null ? ["--snapshot", latest.id] : ["--cluster-id", latest.cluster];
   const command = [formatCommand("restore", dbPath), ...[...backup, "--to", dbPath, "--force"].map(quoteShellWord)];
   runtime.log.warn(
     "starting from the local file, although the store has a backup of this database. If you meant to restore that, " +
       `stop Marmot and the application, and run \`${command.join(" ")}\``,
   );
-  return false;
 }
 
 /** Writes the node's backup to the path `to`. Returns false if the store has no backup for this node. */
@@ -148,13 +130,15 @@ async function fetchBackup(to: string, context: RestoreContext): Promise<boolean
       EXIT.refused,
     );
   }
-  if (manifests.length === 0) return false;
+  const { dbPath } = context.place;
+  // Without a file, the backup of another name is more likely to be a typing error, which the restore reports.
+  if (!manifests.some(({ database }) => isMissing(dbPath) || database === basename(dbPath))) return false;
   const cluster = await findExistingCluster(context);
   if (cluster === undefined) {
     await restoreLatest(to, manifests, context);
     return true;
   }
-  if (!isMissing(context.place.dbPath)) return false;
+  if (!isMissing(dbPath)) return false;
   // The broker outlived the disk. An unmodified snapshot rejoins that cluster and catches up from its streams.
   const snapshot = await downloadIntact(to, manifests.filter((manifest) => manifest.cluster === cluster), context);
   if (snapshot === undefined) return false;
@@ -189,7 +173,10 @@ async function restoreLatest(to: string, manifests: readonly Manifest[], context
   const { place, store, runtime, signal } = context;
   const wanted = await latestBackup(store, manifests, basename(place.dbPath), signal, context);
   const { databases: [main, ...stored], missing, alignment } = await findSiteRecovery(store, wanted, signal);
-  const lost = context.auxiliaries.filter(({ dbPath }) => isMissing(dbPath) || describeFile(dbPath) === "blank");
+  const lost: SiteDatabase[] = [];
+  for (const auxiliary of context.auxiliaries) {
+    if (await decideRestore(auxiliary.dbPath, true, runtime, signal) === "restore backup") lost.push(auxiliary);
+  }
   const unsaved = lost.find(({ name }) => missing.includes(name));
   if (unsaved !== undefined) throw incompleteError(place.dbPath, `the store has no snapshot of ${unsaved.name}`);
   if (alignment.kind === "mixed") throw incompleteError(place.dbPath, alignment.message);

@@ -1,9 +1,12 @@
 /**
- * Runs three sidecars without any option on random schemas, through writes, crashes and cleanups. Each is on its own
- * machine, so even the ports are the defaults. The oracle is one SQLite file that receives the same statements.
+ * Runs three sidecars without any option on random schemas, through writes, crashes, cleanups, and copied, renamed and
+ * deleted files. Each is on its own machine, so even the ports are the defaults.
+ *
+ * The oracle is one SQLite file that receives the same statements.
  */
+import { removeDatabase } from "../../src/state/data_directory.ts";
 import assert from "node:assert/strict";
-import { copyFileSync } from "node:fs";
+import { copyFileSync, renameSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -35,7 +38,11 @@ class Sidecar {
   /** The rows that only this node changes, so that its writes do not conflict. */
   readonly rows: { table: string; token: string }[] = [];
 
-  constructor(readonly machine: Machine, private readonly command: string) {}
+  constructor(readonly machine: Machine, private readonly command: string, private readonly name = "db.db") {}
+
+  get path(): string {
+    return join(this.machine.folder, this.name);
+  }
 
   async start(): Promise<void> {
     this.program = await this.machine.spawn(this.command);
@@ -43,7 +50,7 @@ class Sidecar {
   }
 
   use<T>(action: (db: DatabaseSync) => T): T {
-    const db = new DatabaseSync(join(this.machine.folder, "db.db"), { timeout: 30_000 });
+    const db = new DatabaseSync(this.path, { timeout: 30_000 });
     try {
       return action(db);
     } finally {
@@ -62,7 +69,16 @@ class History {
   async run(): Promise<void> {
     const { random, nodes } = this;
     await this.formCluster();
-    const events = [this.crash, this.addTable, this.conflict, this.cleanOne, this.cleanAll];
+    const events = [
+      this.crash,
+      this.addTable,
+      this.conflict,
+      this.cleanOne,
+      this.cleanAll,
+      this.deleteFile,
+      this.renameFile,
+      this.joinFromCopy,
+    ];
     while (events.length > 0) {
       for (const node of nodes) this.write(node);
       await events.splice(random.below(events.length), 1)[0]!.call(this, random.pick(nodes));
@@ -144,6 +160,43 @@ class History {
     assert.match(await late.machine.run("marmot conflicts db.db"), /^1 unresolved conflict.*the losing value/s);
   }
 
+  private async deleteFile(node: Sidecar): Promise<void> {
+    await this.expectAllWrites();
+    await node.program!.stop();
+    removeDatabase(node.path);
+    await node.start();
+    await this.expectAllWrites();
+  }
+
+  private async renameFile(node: Sidecar): Promise<void> {
+    await node.program!.stop();
+    this.write(node);
+    const renamed = join(node.machine.folder, "renamed.db");
+    renameSync(node.path, renamed);
+    await assert.rejects(node.machine.run("marmot --db-path renamed.db"), /renamed\.db-marmot is missing/);
+    renameSync(renamed, node.path);
+    await node.start();
+  }
+
+  /** A fourth node starts from a copy, which may have pending changes, and later loses its data directory. */
+  private async joinFromCopy(original: Sidecar): Promise<void> {
+    const copy = new Sidecar(original.machine, "marmot --db-path copy.db --join invitation-2", "copy.db");
+    original.use((db) => db.prepare("VACUUM INTO ?").run(copy.path));
+    this.write(original);
+    await original.machine.run("marmot invite db.db --uses 2 > invitation-2");
+    try {
+      await copy.start();
+      for (const writer of [copy, original]) this.write(writer);
+      await copy.program!.stop();
+      this.write(copy);
+      rmSync(`${copy.path}-marmot`, { recursive: true });
+      await copy.start();
+      await this.expectAllWrites([...this.nodes, copy]);
+    } finally {
+      await copy.program?.stop();
+    }
+  }
+
   private cleanOne(node: Sidecar): Promise<void> {
     return this.clean([node]);
   }
@@ -165,14 +218,14 @@ class History {
   }
 
   /** IDs differ from the oracle's, so this compares whether each child points to its own parent. */
-  private async expectAllWrites(): Promise<void> {
+  private async expectAllWrites(nodes = this.nodes): Promise<void> {
     const read = (db: DatabaseSync) =>
       this.tables.map((table) =>
         db.prepare(`SELECT token, v, parent = t.id FROM ${id(table)} t LEFT JOIN child USING (token) ORDER BY 1`).all()
       );
     const expected = read(this.oracle);
     const isComplete = (node: Sidecar) => isDeepStrictEqual(node.use(read), expected);
-    await waitUntil("every node has every write", () => Promise.resolve(this.nodes.every(isComplete)));
+    await waitUntil("every node has every write", () => Promise.resolve(nodes.every(isComplete)));
   }
 }
 

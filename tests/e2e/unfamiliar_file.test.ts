@@ -100,7 +100,7 @@ pairTest("a cleaned member catches up, and is refused once it has rows that the 
   assert.equal(await a.app.value("SELECT count(*) FROM tag"), 2);
   await clean(b);
   await write(b, "unseen");
-  assert.match(await expectRefusal(b), /current database \(note\).*`mv -i .*`marmot cleanup /);
+  assert.match(await expectRefusal(b), /current database \(note\).*`mv -i .*`marmot import /);
   assert.deepEqual(await readNotes(b.app), ["after", "before", "meanwhile", "unseen"]);
   // Without its data directory, only the comparison with a peer can admit the file.
   await b.app.run("DELETE FROM note WHERE body = 'unseen'");
@@ -182,4 +182,48 @@ loneTest("a new server restores the backup over empty tables, and warns if its t
   await startNewServer(`${SCHEMA}; INSERT INTO note(body) VALUES ('seed')`);
   await waitForLog(a, /the store has a backup.*marmot restore .*--cluster-id/, 1);
   await expectNotes(cluster, ["seed"]);
+});
+
+loneTest("a cleaned file that missed a delete reaches all nodes, and the backup", async (cluster) => {
+  const { a, folder } = cluster;
+  const store = ["--store", folder.file("store")];
+  mkdirSync(folder.file("store"));
+  await a.stop().then(() => a.start(...store));
+  const b = await joinNode(cluster, "b");
+  await write(a, "wanted");
+  await expectNotes(cluster, ["wanted"]);
+  await clean(b);
+  await a.app.run("DELETE FROM note");
+  for (const command of ["wait", "snapshot"]) await marmot(command, a);
+  await clean(a);
+  await restore(a, b.path);
+  const starting = a.start(...store);
+  await waitForLog(a, /no other node is running/);
+  await Promise.all([starting, b.start()]);
+  await expectNotes(cluster, ["wanted"]);
+  await waitUntil("the backup has the row", async () => {
+    const path = folder.file("restored.db");
+    if ((await runProgram([...marmotCommand(), "restore", ...store, "--to", path, "--force"])).code !== 0) return false;
+    await using restored = await App.start(path);
+    return (await readNotes(restored)).includes("wanted");
+  });
+});
+
+loneTest("a first node refuses a lost or leftover data directory, and each way out works", async (cluster) => {
+  const { a } = cluster;
+  const b = await joinNode(cluster, "b");
+  await write(b, "old");
+  await expectNotes(cluster, ["old"]);
+  await clean(b);
+  await a.stop();
+  renameSync(a.folder, `${a.folder}.moved`);
+  assert.match(await expectRefusal(a), /a\.db-marmot is missing.*--start-over/);
+  renameSync(`${a.folder}.moved`, a.folder);
+  await marmot("cleanup", a);
+  await a.restartApp(() => Promise.resolve(removeDatabase(a.path)));
+  await a.app.script(SCHEMA);
+  assert.match(await expectRefusal(a), /belongs to an earlier cluster.*delete \S*a\.db-marmot/);
+  rmSync(a.folder, { recursive: true });
+  await a.start();
+  assert.deepEqual(await readNotes(a.app), []);
 });

@@ -23,12 +23,7 @@ import { ProgressReporter } from "../../core/progress.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
 import { copyDatabase } from "../../sqlite/copy/online_copy.ts";
-import {
-  clearChangeLogs,
-  countTablesStillPending,
-  type PendingMarks,
-  readPendingMarks,
-} from "../../sqlite/changelog/change_log.ts";
+import { countTablesStillPending, type PendingMarks, readPendingMarks } from "../../sqlite/changelog/change_log.ts";
 import { rebuildDatabase } from "../../sqlite/copy/compact.ts";
 import {
   type Cursor,
@@ -37,7 +32,6 @@ import {
   writeAheadPositions,
 } from "../../sqlite/metadata/cursors.ts";
 import {
-  clearNodeIdentity,
   hasInternalTables,
   readMetadata,
   readSchemaText,
@@ -46,10 +40,9 @@ import {
 import { isPartlyInstalled, isSchemaInstalled } from "../../sqlite/install/installed_state.ts";
 import { configureTemporaryCopy, journalMode, readDatabaseSize } from "../../sqlite/driver/pragmas.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
-import { installReadOnlyTriggers } from "../../sqlite/changelog/read_only_triggers.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
 import { findUncapturedRows } from "../../sqlite/mirror/install_mirrors.ts";
-import { dropUndoObjects } from "../../sqlite/install/undo_install.ts";
+import { removeIdentity } from "../../sqlite/install/node_identity.ts";
 
 const POLL_INTERVAL_MS = 100;
 const WAIT_LOG_INTERVAL_MS = 5_000;
@@ -261,10 +254,7 @@ function prepareCopy(
         if (!isSourceRunning) throw notRunningError(from, `changes to ${mirror.table.name} have not been published`);
         mirror.revert(rowids);
       }
-      clearChangeLogs(copy);
-      clearNodeIdentity(copy);
-      installReadOnlyTriggers(copy, []);
-      dropUndoObjects(copy);
+      removeIdentity(copy);
       return marks;
     });
   } finally {

@@ -94,6 +94,8 @@ export interface SnapshotRecord {
   readonly skipped?: SkippedSnapshots;
   /** Requests an early snapshot, for example because the archive has no snapshot to start from. */
   readonly isWanted?: true;
+  /** The wanted snapshot need not keep a distance from the last one. */
+  readonly isUrgent?: true | undefined;
   /** The lease held by the node that is currently taking a snapshot. */
   readonly claim?: Claim;
 }
@@ -143,10 +145,11 @@ export async function readLastSnapshot(registry: Registry): Promise<SnapshotSumm
 }
 
 /** Requests an early snapshot. Returns false, without making a request, if no snapshot has been taken yet. */
-export async function requestSnapshot(registry: Registry): Promise<boolean> {
+export async function requestSnapshot(registry: Registry, { isUrgent }: { isUrgent?: true } = {}): Promise<boolean> {
   const { id } = await SNAPSHOT_KEY.update(
     registry,
-    (record) => record.id === undefined || record.isWanted ? undefined : { ...record, isWanted: true },
+    (record) =>
+      record.id === undefined || (record.isWanted && !isUrgent) ? undefined : { ...record, isWanted: true, isUrgent },
   );
   return id !== undefined;
 }
@@ -261,7 +264,8 @@ export class SnapshotScheduler {
       // A new store gets a snapshot immediately. If nodes have different stores by mistake, each store keeps its own
       // schedule.
       const isDue = now - last >= intervalMs + this.scheduleOffsetMs(record.node === node);
-      const isWanted = record.isWanted === true && Math.abs(now - record.time) >= everyMs / CHECKS_PER_INTERVAL;
+      const isRecent = Math.abs(now - record.time) < everyMs / CHECKS_PER_INTERVAL;
+      const isWanted = record.isWanted === true && (record.isUrgent === true || !isRecent);
       const wasClockSetBack = record.node === node && record.time > now;
       const isOld = Math.round(Math.abs(now - record.time) / everyMs) >= MAX_INTERVALS;
       const isForced = wasClockSetBack || (isDue && (isWanted || isMissing || (isOld && skipped !== undefined)));

@@ -26,7 +26,8 @@ test("warns about options that the other options make ineffective", () => {
   assert.deepEqual(ignored({ ...embedded, natsUrl: ["a:1"] }), ["--join", "--broker", "--broker-addr"]);
   assert.deepEqual(ignored({ broker: "auto", natsUrl: ["a:1"] }), []);
   const dependent = { clusterName: "c", httpTokenFile: "t", snapshotKeep: "3", startOver: true };
-  assert.deepEqual(ignored(dependent), ["--cluster-name", "--http-token-file", "--snapshot-keep", "--start-over"]);
+  assert.deepEqual(ignored(dependent), ["--cluster-name", "--http-token-file", "--snapshot-keep"]);
+  assert.deepEqual(ignored({ natsUrl: ["nats://127.0.0.1"], startOver: true }), ["--start-over"]);
   assert.deepEqual(ignored({ ...dependent, clusterAddr: "a:1", http: "a:2", store: "s", create: true }), []);
 });
 
