@@ -37,7 +37,7 @@ function describeRefusal(refusal: ExplainedRefusal, { dbPath, folder }: Database
       return `Cannot join with ${dbPath}: it has unpublished changes of node ${detail}. If the file is a copy, let ` +
         "that node publish them: start it first, or delete this file to download the database. If you moved the " +
         `node, move its data directory to ${folder} too, or run \`marmot forget ${detail}\` on another node. Then ` +
-        "start again.";
+        "start again, with a new invitation if `forget` has revoked this one.";
     case "refuse: only copy":
       return `Cannot replicate ${dbPath}: it is not the file that this node replicated, and no other node has a copy. ` +
         `Stop Marmot. Then put that file back, or run \`${
