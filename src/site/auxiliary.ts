@@ -10,6 +10,7 @@ import type { Log } from "../core/runtime_interface.ts";
 import { type NodeHost, type NodeOptions, type RunningNode, startNode } from "../node/node.ts";
 import type { AuxiliaryHooks } from "./site_lease.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
+import { IdSequences } from "../sqlite/metadata/id_partitions.ts";
 import {
   findDatabase,
   formatLeaseHolder,
@@ -99,6 +100,11 @@ export function wasAuxiliary(dbPath: string): boolean {
 
 export function isReplicated(dbPath: string): boolean {
   return withDatabase(dbPath, { readOnly: true }, hasInternalTables);
+}
+
+export function hasIdPartition(dbPath: string): boolean {
+  return hasFile(dbPath) && wasAuxiliary(dbPath) && isReplicated(dbPath) &&
+    withDatabase(dbPath, { readOnly: true }, (db) => new IdSequences(db).readPartition() !== undefined);
 }
 
 /** Derives an auxiliary's options from those of the main database. */

@@ -24,6 +24,7 @@ import {
   type AuxiliaryOptions,
   buildAuxiliaryOptions,
   hasFile,
+  hasIdPartition,
   isReplicated,
   startKnownAuxiliary,
   startNewAuxiliary,
@@ -194,8 +195,10 @@ export class AuxiliaryRunner {
   private async obtain(signal: AbortSignal): Promise<RunningNode> {
     const { auxiliary, site, connect, host } = this;
     const { name, dbPath } = auxiliary;
+    // Members inherit --id-block, but a node without that option may have added this database.
+    const idBlock = hasIdPartition(dbPath) ? undefined : site.options.idBlock;
     const build = (more: Partial<NodeOptions> = {}) =>
-      buildAuxiliaryOptions({ ...site.options, ...more, connect, signal }, auxiliary);
+      buildAuxiliaryOptions({ ...site.options, idBlock, ...more, connect, signal }, auxiliary);
     const { broker } = site.connection;
     if (broker === undefined) return await startNode(build(), host);
     const isOld = hasFile(dbPath) && wasAuxiliary(dbPath) && isReplicated(dbPath);
@@ -210,7 +213,7 @@ export class AuxiliaryRunner {
       SCHEMA_SETTING_KEY.get(registry),
       readIdMode(registry),
     ]);
-    if (isOld || known.includes(name)) return await startKnownAuxiliary(build(), host);
+    if (isOld || known.includes(name)) return await startKnownAuxiliary(build({ idBlock: undefined }), host);
     // A request may have created the database, and its confirmation promises that the broker has the rows.
     const options = build({ defaultSchema, defaultIds, ...site.hasStarted() && { backfill: true } });
     return await startNewAuxiliary(auxiliary, options, host).catch((error) => this.explainRefusal(error, broker));

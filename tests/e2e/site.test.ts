@@ -202,6 +202,19 @@ test("a node with a mistyped name confirms nothing and does not stop the others"
   assert.equal(readFileSync(locate("a/uploads/x"), "utf8"), "1");
 });
 
+test("a node with the cluster's --id-block starts a database that was added without that option", async () => {
+  await using world = await createWorld();
+  await (await world.start("a", [], { idBlock: "128" })).node.stop();
+  world.count("a/added.db", CREATE);
+  const { node: a } = await world.start("a", ["added.db"]);
+  await a.withWriteLease(() => world.count("a/added.db", INSERT));
+  for (const rows of [2, 3]) {
+    const { node: b } = await world.start("b", ["added.db"], { idBlock: "128" });
+    assert.equal(await b.withWriteLease(() => world.count("b/added.db", INSERT)), rows);
+    await b.stop();
+  }
+});
+
 soakOnly(test)("a further directory on a read-only node does not stop the writable ones", async () => {
   await using world = await createWorld();
   const a = await world.start("a", [], { files: ["a/up"] });
