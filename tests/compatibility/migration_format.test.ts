@@ -1,7 +1,8 @@
-/** Restores a backup whose archive has a migration in message version 6. Never regenerate the fixture. */
+/** Restores backups whose archives have migrations in message version 6. Never regenerate the fixtures. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
+import { queryDatabase } from "../harness/compatibility/node.ts";
 import { runLines } from "../harness/documents.ts";
 import { describeDatabase, openApplication } from "../harness/migrating_cluster.ts";
 import { tempFolder } from "../harness/tmp.ts";
@@ -17,4 +18,17 @@ test("replay repeats a migration that has copied, patched and dropped tables, an
     note: ["createtablenote(idintprimarykey,bodytext,sizeint)", "1,'one',3", "3,'three',5"],
   });
   db.close();
+});
+
+test("replay repeats a sidecar's migration and a maintenance of 0.9, with their search indexes and counters", async () => {
+  await using folder = await tempFolder();
+  const fixture = fileURLToPath(new URL("formats/migration_backup_0.9.tar.gz", import.meta.url));
+  await runLines([`tar -xzf '${fixture}'`, "marmot restore --store store --to app.db"], folder.path);
+  const query = (sql: string) => queryDatabase(folder.file("app.db"), sql).map((row) => Object.values(row));
+  assert.deepEqual(query("SELECT id, cents FROM price"), [[1, 700]]);
+  assert.deepEqual(query("SELECT rowid FROM migrated('word') UNION ALL SELECT rowid FROM maintained('word')"), [[7], [
+    8,
+  ]]);
+  assert.deepEqual(query("SELECT * FROM pragma_user_version, pragma_application_id"), [[2, 4]]);
+  assert.deepEqual(query("SELECT seq >= 5000000 FROM sqlite_sequence WHERE name = 'price'"), [[1]]);
 });

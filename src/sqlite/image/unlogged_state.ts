@@ -7,7 +7,7 @@ import { listFullTextIndexes, parseContentTable } from "../copy/compact.ts";
 import { readSchemaObjects, type SchemaObject } from "../ddl/schema_objects.ts";
 import { readPragma } from "../driver/pragmas.ts";
 import { fold, id } from "../driver/quote.ts";
-import { raiseHighestId, readHighestIds } from "../metadata/id_partitions.ts";
+import { IdSequences, raiseHighestId, readHighestIds } from "../metadata/id_partitions.ts";
 import type { UnloggedChanges } from "../metadata/pending_migration.ts";
 import { readMirroredTables } from "../mirror/virtual_tables.ts";
 import { exportTable } from "./export_rows.ts";
@@ -105,6 +105,19 @@ export function writeUnlogged(db: Database, state: UnloggedState, patterns: Tabl
   const unpublished = countPending(db).filter(({ entries }) => entries > 0).map(({ table }) => fold(table));
   const lacksRows = (index: string) => listIndexedTables(objects, index).some((table) => unpublished.includes(table));
   rebuildIndexes(db, ({ name }) => written.has(fold(name)) && lacksRows(fold(name)));
-  for (const [table, highest] of state.highestIds) raiseHighestId(db, table, BigInt(highest));
+  // Only a partition makes the counters follow the highest IDs, and a snapshot that is being restored has none.
+  const hasPartition = new IdSequences(db).readPartition() !== undefined;
+  for (const [table, highest] of state.highestIds) {
+    raiseHighestId(db, table, BigInt(highest));
+    if (!hasPartition) raiseSequence(db, table, BigInt(highest));
+  }
   db.exec(`PRAGMA main.application_id = ${Number(state.applicationId)}`);
+}
+
+/** A table that has never had a row lacks a counter. */
+function raiseSequence(db: Database, table: string, highest: bigint): void {
+  const update = "UPDATE main.sqlite_sequence SET seq = max(seq, ?) WHERE name = ? COLLATE NOCASE";
+  const insert = `INSERT INTO main.sqlite_sequence
+    SELECT name, ? FROM main.sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE`;
+  if (db.prepare(update).run(highest, table) === 0) db.prepare(insert).run(highest, table);
 }
