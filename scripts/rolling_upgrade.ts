@@ -3,10 +3,11 @@
  * current source while all nodes accept writes. It checks that every node has exactly the committed rows and every
  * confirmed request, that the release's snapshot and the continued archive restore, and that the cluster can then switch
  * to `serve` and gain a database and an upload directory.
- * It repeats this with a plain cluster, which gets the proxy with that switch. Every cluster must keep its settings.
+ * It repeats this with two plain clusters, whose schemas are local and replicated, and which get the proxy with that
+ * switch. Every cluster must keep its settings.
  * If the release has `--files`, a whole site is upgraded and migrated first, which needs the sqlite3 shell.
  *
- *     deno task test:upgrade RELEASE
+ *     deno task test:upgrade RELEASE [site|proxy|local|replicated]...
  *
  * RELEASE is a checkout or an executable. Set MARMOT_PROGRAM to upgrade to an executable instead of the source.
  */
@@ -28,9 +29,20 @@ import { marmotCommand } from "../tests/harness/runtime.ts";
 import { type TempFolder, tempFolder } from "../tests/harness/tmp.ts";
 
 const WRITE_INTERVAL_MS = 100;
-/** Generated keys make the check cover ID partitions too: if two nodes assign the same ID, a row is lost. */
+/** The flags of each cluster's first start, which it must remember. */
+const FIRST_FLAGS = {
+  proxy: [],
+  local: ["--merge", "row"],
+  replicated: ["--schema", "replicated", "--id-block", "128"],
+} as const;
+const KINDS = ["site", "proxy", "local", "replicated"] as const;
+/**
+ * Generated keys make the check cover ID partitions too: if two nodes assign the same ID, a row is lost. The
+ * `user_version` would make a new cluster replicate its schema.
+ */
 const SCHEMA = `PRAGMA journal_mode = WAL; CREATE TABLE note(id INTEGER PRIMARY KEY AUTOINCREMENT, body TEXT);
-  CREATE TABLE issue(id TEXT PRIMARY KEY, number INTEGER UNIQUE); CREATE TABLE tag(id INTEGER PRIMARY KEY)`;
+  CREATE TABLE issue(id TEXT PRIMARY KEY, number INTEGER UNIQUE); CREATE TABLE tag(id INTEGER PRIMARY KEY);
+  CREATE TABLE setting(name TEXT NOT NULL PRIMARY KEY); PRAGMA user_version = 1`;
 const ALL_NOTES = "SELECT * FROM note ORDER BY id";
 
 class Workload {
@@ -41,8 +53,8 @@ class Workload {
   writeToEachNode(): void {
     for (const node of this.nodes) {
       const body = `${basename(node.path)} ${this.committed.length}`;
-      node.exec(`INSERT INTO note(body) VALUES ('${body}')`);
-      this.committed.push(body);
+      const [row] = node.query(`INSERT INTO note(body) VALUES ('${body}') RETURNING id`);
+      this.committed.push(`${row!.id} ${body}`);
     }
   }
 
@@ -50,13 +62,33 @@ class Workload {
   async untilReplicated(): Promise<void> {
     const expected = new Set(this.committed);
     for (const node of this.nodes) {
-      await node.until(`all ${expected.size} committed rows exist`, () => expected.isSubsetOf(new Set(bodies(node))));
+      await node.until(
+        `all ${expected.size} committed rows exist`,
+        () => expected.isSubsetOf(new Set(listNotes(node))),
+      );
     }
   }
 }
 
-function bodies(node: VersionedNode): string[] {
-  return node.query("SELECT body FROM note").map(({ body }) => String(body));
+function listNotes(node: VersionedNode): string[] {
+  return node.query(ALL_NOTES).map(({ id, body }) => `${id} ${body}`);
+}
+
+/** Adds a column on one node. The others must get it if the schema is replicated, and add it themselves otherwise. */
+async function migrate(nodes: readonly VersionedNode[], origin: VersionedNode, workload: Workload): Promise<void> {
+  const { schema } = await origin.json<{ schema: string }>(["schema"]);
+  const version = Number(origin.query("PRAGMA user_version")[0]!.user_version) + 1;
+  const sql = `BEGIN IMMEDIATE; ALTER TABLE setting ADD v${version}; PRAGMA user_version = ${version}; COMMIT`;
+  const isMigrated = `SELECT 1 FROM pragma_table_info('setting'), pragma_user_version
+    WHERE name = 'v${version}' AND user_version = ${version}`;
+  origin.exec(sql);
+  workload.writeToEachNode();
+  await workload.untilReplicated();
+  for (const node of nodes) {
+    // This fails if the column has arrived.
+    if (schema === "local" && node !== origin) node.exec(sql);
+    await node.untilRow(isMigrated);
+  }
 }
 
 async function upgradeUnderWrites(
@@ -76,6 +108,8 @@ async function upgradeUnderWrites(
       await sites?.untilConfirmed(nodes);
       workload.writeToEachNode();
       await workload.untilReplicated();
+      // The second node migrates before its own upgrade, after it, and after that of all nodes.
+      if (sites === undefined) await migrate(nodes, nodes[1]!, workload);
       // Verification exchanges its own messages, which must also work between versions.
       await node.run(["verify"]);
       console.log(`Upgraded ${basename(node.path)}; ${workload.committed.length} rows committed so far.`);
@@ -144,7 +178,7 @@ async function switchToSite(nodes: readonly VersionedNode[], sites: IssueSites):
   console.log("Every node serves the site with its second database and its uploads.");
 }
 
-async function upgradeCluster(release: readonly string[], hasProxy: boolean): Promise<void> {
+async function upgradeCluster(release: readonly string[], kind: keyof typeof FIRST_FLAGS): Promise<void> {
   await using folder = await tempFolder();
   const store = folder.file("store");
   for (const name of ["store", "a", "b", "c"]) mkdirSync(folder.file(name));
@@ -154,9 +188,8 @@ async function upgradeCluster(release: readonly string[], hasProxy: boolean): Pr
   const nodes = [a, b, c];
   a.exec(SCHEMA);
   await using sites = await IssueSites.start(nodes);
-  const released = hasProxy ? sites : undefined;
-  // Only the first start has this option, so the cluster must remember it.
-  await a.start(...released?.flagsOf(a) ?? ["--merge", "row"]);
+  const released = kind === "proxy" ? sites : undefined;
+  await a.start(...released?.flagsOf(a) ?? [], ...FIRST_FLAGS[kind]);
   for (const node of [b, c]) await node.start("--join", await a.invite(), ...released?.flagsOf(node) ?? []);
   for (const node of nodes) await node.untilRow("SELECT 1 FROM __marmot__node WHERE name = 'lane'");
 
@@ -166,28 +199,29 @@ async function upgradeCluster(release: readonly string[], hasProxy: boolean): Pr
   await untilBrokersCurrent(nodes);
   await a.run(["snapshot"]);
   const { snapshots } = await a.json<{ snapshots: { id: string }[] }>(["snapshots"]);
-  const settings = await readKeptSettings(a, "tag");
+  const settings = await readKeptSettings(nodes, "tag");
   await upgradeUnderWrites(nodes, workload, released);
-  for (const node of nodes) assert.deepEqual(await readKeptSettings(node, "tag"), settings);
+  assert.deepEqual(await readKeptSettings(nodes, "tag"), settings);
   await workload.untilReplicated();
-  assert.deepEqual(bodies(a).sort(), workload.committed.toSorted());
+  assert.deepEqual(listNotes(a).sort(), workload.committed.toSorted());
   for (const node of [b, c]) assert.deepEqual(node.query(ALL_NOTES), a.query(ALL_NOTES));
-  console.log(`All ${workload.committed.length} committed rows are on every node.`);
+  console.log(`All ${workload.committed.length} committed rows are on every node of the ${kind} cluster.`);
   await checkBackups(a, store, snapshots.map(({ id }) => id).sort().at(-1)!, folder);
   await switchToSite(nodes, sites);
   console.log(`All ${await sites.finish()} requests that the proxies confirmed are on every node.`);
 }
 
-async function main([checkout, ...extra]: readonly string[]): Promise<number> {
-  if (checkout === undefined || extra.length > 0) {
-    console.error("Usage: deno task test:upgrade RELEASE");
+async function main([checkout, ...names]: readonly string[]): Promise<number> {
+  const kinds = KINDS.filter((kind) => names.length === 0 || names.includes(kind));
+  if (checkout === undefined || kinds.length < names.length) {
+    console.error(`Usage: deno task test:upgrade RELEASE [${KINDS.join("|")}]...`);
     return 2;
   }
   const release = checkoutCommand(checkout);
   const { stdout: help } = await runProgram([...release, "--help", "--all"]);
-  if (help.includes("--files")) await upgradeSite(release);
-  if (help.includes("--proxy")) await upgradeCluster(release, true);
-  await upgradeCluster(release, false);
+  if (kinds.includes("site") && help.includes("--files")) await upgradeSite(release);
+  if (kinds.includes("proxy") && help.includes("--proxy")) await upgradeCluster(release, "proxy");
+  for (const kind of ["local", "replicated"] as const) if (kinds.includes(kind)) await upgradeCluster(release, kind);
   return 0;
 }
 

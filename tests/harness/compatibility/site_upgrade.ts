@@ -103,7 +103,7 @@ export async function upgradeSite(release: readonly string[]): Promise<void> {
   await a.run(["snapshot"]);
   const past = { ...listConfirmed(), time: new Date().toISOString() };
   hasFormed = true;
-  const settings = await readKeptSettings(a, "tag");
+  const settings = await readKeptSettings(nodes, "tag");
   const switchVersion = async (node: VersionedNode, command: readonly string[]) => {
     // Each version must also resume from what the other has left in a crash.
     await (node === b ? node.kill() : node.stop());
@@ -131,7 +131,7 @@ export async function upgradeSite(release: readonly string[]): Promise<void> {
   await sites.finish();
   await untilEverywhere(nodes, listConfirmed());
   await a.run(["verify"]);
-  for (const node of nodes) assert.deepEqual(await readKeptSettings(node, "tag"), settings);
+  assert.deepEqual(await readKeptSettings(nodes, "tag"), settings);
   console.log(`Every node has the confirmed requests; ${countChunks(a, "part = -1")} uploads are in blocks.`);
   await checkBackups(nodes, store, past, listConfirmed());
 }
