@@ -147,7 +147,7 @@ async function removeColumn(cluster: Cluster, a: Site, b: Site): Promise<void> {
 test("replicates after Django's first migration runs on both nodes at once, in databases that Marmot created", async (context) => {
   const django = await haveDjango(context);
   if (django === undefined) return;
-  await using cluster = await createEmptyCluster(2, ["--create"]);
+  await using cluster = await createEmptyCluster(2, ["--create", "--schema", "local"]);
   const both = createSites(cluster, django) as [Site, Site];
   for (const { node } of both) await node.start();
   await onEachSite(both, async (site) => {
