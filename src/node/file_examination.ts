@@ -55,7 +55,8 @@ export class FileExamination {
   private scan: Scan | undefined;
 
   constructor(private readonly db: Database, private readonly context: ExaminationContext) {
-    this.run = cooperativeReads(db.path, context.settings.runtime, context.signal);
+    const { settings: { runtime }, signal } = context;
+    this.run = cooperativeReads(db.path, runtime, signal, () => runtime.clock.sleep(0, signal));
     this.peerPath = join(context.place.folder, "other-node.db");
   }
 
