@@ -89,8 +89,8 @@ export const SCHEMA: readonly Mutant[] = [
   mutant(
     "clone keeps the source's identity",
     "a clone has its own node identity",
-    "backup/snapshot/clone",
-    "      clearNodeIdentity(copy);\n",
+    "sqlite/install/node_identity",
+    "  clearNodeIdentity(db);\n",
     "",
   ),
   mutant(
