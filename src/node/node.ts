@@ -32,6 +32,7 @@ import { Problems } from "../core/problems.ts";
 import { NodeWriteLease, withWriteLease } from "../replication/lease/write_lease.ts";
 import type { Replication } from "../replication/loop.ts";
 import type { Log } from "../core/runtime_interface.ts";
+import { cooperativeReads } from "../backup/snapshot/table_watcher.ts";
 import { cloneFromCluster } from "../backup/transfer/clone_from_cluster.ts";
 import { ReplacedError } from "../sqlite/driver/connection.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
@@ -401,7 +402,9 @@ export class RunningNode implements Node {
   }
 
   recordPeers(exist: boolean): Promise<void> {
-    return this.withDatabaseRetry(() => {
+    // Nothing waits for the record, so an open transaction of the application deserves no warning.
+    const retryQuietly = cooperativeReads(this.dbPath, this.options.runtime, this.shutdown.signal);
+    return retryQuietly(() => {
       const { db, replication } = this.active!;
       if (hasPeers(db) !== exist) replication.inCommitWindow(() => recordPeers(db, exist));
     });
