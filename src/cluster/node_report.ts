@@ -7,7 +7,13 @@ import { readDroppedTables } from "../sqlite/metadata/schema_history.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
 import { readMemberFile } from "../state/membership_file.ts";
-import { listIncomplete, type NodeStatus, readStatusFile, readStatusInProcess } from "../state/status.ts";
+import {
+  getReachedSequence,
+  listIncomplete,
+  type NodeStatus,
+  readStatusFile,
+  readStatusInProcess,
+} from "../state/status.ts";
 import type { SiteLayout } from "../state/site_file.ts";
 import { readVersionVector, type VersionVector } from "./version_vector.ts";
 
@@ -147,7 +153,7 @@ export function buildReport(
     call: pollId,
     cursors: shards.map(({ cursor }) => cursor),
     ...current.shards?.some(({ postponed }) => postponed) &&
-      { reached: current.shards.map(({ cursor, postponed = 0 }) => cursor + postponed) },
+      { reached: current.shards.map(getReachedSequence) },
     pending: pending.reduce((sum, { entries }) => sum + entries, 0),
     ...files && { unwrittenFiles: files.unwritten },
     ...details,

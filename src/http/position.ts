@@ -10,7 +10,7 @@ import {
   readPositionFromFile,
   waitFailedError,
 } from "../state/position.ts";
-import type { NodeStatus } from "../state/status.ts";
+import { getReachedSequence, type NodeStatus } from "../state/status.ts";
 import { listNotReadyReasons, readReport } from "./dashboard_state.ts";
 import { PositionWaiters } from "./position_waiters.ts";
 
@@ -39,7 +39,7 @@ export async function checkReadiness(node: Node, isSync: boolean, signal: AbortS
     await node.settled(limit);
     // Wait on the local status first, to avoid polling other nodes. Limit this wait, because the known end of a stream
     // is stale after a truncation.
-    const isBehind = () => node.status().shards.some(({ cursor, postponed = 0, end }) => cursor + postponed < end);
+    const isBehind = () => node.status().shards.some((shard) => getReachedSequence(shard) < shard.end);
     for (const start = performance.now(); isBehind() && performance.now() < start + SYNC_TIMEOUT_MS / 2;) {
       await sleep(SYNC_POLL_INTERVAL_MS, undefined, { signal: limit });
     }
@@ -114,7 +114,7 @@ export async function waitUntilReached(node: Node, text: string, signal: AbortSi
 function getCurrentPosition(node: Node, { shards }: NodeStatus): Position {
   const cluster = clusterIds.get(node.id);
   // The status lists no shards before the first broker connection.
-  if (shards.length > 0 && cluster !== undefined) return { cluster, sequences: shards.map(({ cursor }) => cursor) };
+  if (shards.length > 0 && cluster !== undefined) return { cluster, sequences: shards.map(getReachedSequence) };
   const position = readPositionFromFile(node.dbPath);
   // Once the node has connected, its cluster ID is final and can be cached.
   if (shards.length > 0) clusterIds.set(node.id, position.cluster);

@@ -437,7 +437,15 @@ export class Replication {
 
   private reportActivity(): void {
     const { commits: { lastCommits }, engine, link, lastActivity } = this;
-    this.lastActivity = [lastCommits.external, lastCommits.own, engine.installed, link.isConnected, ...engine.cursors];
+    const reached = engine.cursors.map((cursor, shard) => cursor + this.applyScheduler.countPostponed(shard));
+    this.lastActivity = [
+      lastCommits.external,
+      lastCommits.own,
+      engine.installed,
+      link.isConnected,
+      ...engine.cursors,
+      ...reached,
+    ];
     if (this.lastActivity.some((value, index) => value !== lastActivity[index])) this.options.onActivity();
   }
 

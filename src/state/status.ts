@@ -359,6 +359,11 @@ export function isDatabaseRolledBack(last: NodeStatus | undefined, db: Database)
   return last.shards.some(({ cursor }, shard) => cursor > (cursors[shard] ?? 0));
 }
 
+/** Returns the sequence up to which the tables have all changes. The cursor can lag behind the node's own messages. */
+export function getReachedSequence({ cursor, postponed = 0 }: ShardStatus): number {
+  return cursor + postponed;
+}
+
 /**
  * Reads status.json. Returns undefined if it is missing or was left incomplete by a power failure, which is harmless
  * because the database is authoritative.

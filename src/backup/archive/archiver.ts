@@ -7,7 +7,7 @@ import type { Broker } from "../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
-import type { NodeStatus } from "../../state/status.ts";
+import { getReachedSequence, type NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { supportsKeys } from "../../core/registry_client.ts";
 import { type Claim, TaskLease } from "../../core/task_lease.ts";
@@ -250,7 +250,7 @@ class Archiver {
     }
     noSnapshotProblem(this.context.problems).clear();
     const { positions } = this.end;
-    const targets = this.context.status().shards.map(({ cursor }) => cursor);
+    const targets = this.context.status().shards.map(getReachedSequence);
     const shardsWithMessages = positions.map(({ sequence }, shard) => sequence < targets[shard]!);
     const hasMessages = shardsWithMessages.includes(true);
     if (hasMessages && wasIdle) return GATHER_MS;

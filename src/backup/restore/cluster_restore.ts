@@ -233,7 +233,10 @@ export class ClusterRestore {
       new RestoreBarrierStore(db).localRestores.find((restore) => restore.id === id)?.places.includes(null) === false;
     // The node holds a migration back until its command has ended or asks for a confirmation.
     if (this.restoresSchema) await this.options.confirm!();
-    while (!hasAllBarriers()) await clock.sleep(POLL_INTERVAL_MS, signal);
+    while (!hasAllBarriers()) {
+      requestCommit(findDatabase(db.path, false).folder);
+      await clock.sleep(POLL_INTERVAL_MS, signal);
+    }
     await this.outlastOutage(waitForNodes);
     return countConflicts(db) - this.conflictsBefore;
   }

@@ -447,7 +447,7 @@ async function waitForRunningNodes(broker: Broker, runtime: Runtime, signal: Abo
     state === "runs" && behind.messages > 0 && lastSequences.some((end, shard) => (cursors[shard] ?? 0) < end);
   let behind: readonly ListedNode[] = [];
   const haveAllApplied = async () => {
-    behind = (await listNodes(broker, runtime, signal)).filter(isBehind);
+    behind = (await listNodes(broker, runtime, signal, true)).filter(isBehind);
     return behind.length === 0;
   };
   if (await pollUntil(haveAllApplied, POLL_INTERVAL_MS, clock, signal, APPLY_TIMEOUT_MS)) return;

@@ -11,6 +11,7 @@ import { scanTableStates } from "../../sqlite/copy/table_states.ts";
 import { replayArchive } from "../../backup/restore/replay.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { type RestoreResult, restoreTempPath, restoreToFile } from "../../backup/restore/restore.ts";
+import { requestCommit } from "../../state/commit_request.ts";
 import { waitForArchive } from "../../backup/restore/wait_for_archive.ts";
 import { readRestoreCheck, writeRestoreCheck } from "../../sqlite/metadata/conflicts.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
@@ -66,7 +67,10 @@ async function testRestore({ dbPath, site, runtime, signal }: CommandContext, st
   try {
     const [now, started] = [new Date(), clock.now()];
     writeRestoreCheck(db, id, now.getTime());
-    const isReadBack = () => readRestoreCheck(db, id) === true;
+    const isReadBack = () => {
+      requestCommit(place.folder);
+      return readRestoreCheck(db, id) === true;
+    };
     if (!await pollUntil(isReadBack, POLL_INTERVAL_MS, clock, signal, started + READ_BACK_TIMEOUT_MS - clock.now())) {
       throw verifyError("the test row was not replicated. Run `marmot status` to check for problems");
     }

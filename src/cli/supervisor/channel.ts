@@ -15,6 +15,7 @@ import { findDatabase } from "../../state/data_directory.ts";
 import { proxyReportPath } from "../../state/proxy_report_file.ts";
 import { CommandLease, LEASE_TIMEOUT_MS, waitUntilCaughtUp } from "./once.ts";
 import { pauseError, SiteMaintenance } from "../../site/maintenance.ts";
+import { getReachedSequence } from "../../state/status.ts";
 
 /** A node is unhealthy if it has not applied what the stream held this long ago. */
 const MAX_LAG_MS = 10_000;
@@ -107,7 +108,7 @@ function createHealthCheck(node: Node, hooks: AuxiliaryHooks | undefined, clock:
     const sequence = Math.min(goal.sequence, shard.end);
     // The cursor can stay behind lease records, which change no rows.
     const position = formatPosition({ cluster: node.writeLease.cluster, sequences: [sequence] });
-    if (shard.cursor >= sequence || node.writeLease.isCaughtUp(position)) {
+    if (getReachedSequence(shard) >= sequence || node.writeLease.isCaughtUp(position)) {
       goal = { sequence: shard.end, deadline: clock.now() + MAX_LAG_MS };
       if (files === "unchecked") {
         files = hooks?.isCaughtUp() === false ? "writing" : "written";

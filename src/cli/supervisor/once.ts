@@ -18,7 +18,7 @@ import { openAuxiliaryBroker } from "../../cluster/site_databases.ts";
 import { mayCopyMigrations } from "../../sqlite/metadata/pending_migration.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { listStartedAuxiliaries } from "../../state/site_file.ts";
-import { readStatusFile } from "../../state/status.ts";
+import { getReachedSequence, readStatusFile } from "../../state/status.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import type { Replicator } from "./standby.ts";
 
@@ -175,9 +175,8 @@ async function waitForDatabase(
   const [{ mode, agreed }, ...streamStates] = await retryBroker(queryCluster, clock, signal, BROKER_TIMEOUT_MS);
   using db = openDatabase(node.dbPath, { readOnly: true, busyTimeoutMs: POLL_INTERVAL_MS });
   const isBehind = () => {
-    if (streamStates.some(({ lastSequence }, shard) => (node.status().shards[shard]?.cursor ?? 0) < lastSequence)) {
-      return true;
-    }
+    const reached = node.status().shards.map(getReachedSequence);
+    if (streamStates.some(({ lastSequence }, shard) => (reached[shard] ?? 0) < lastSequence)) return true;
     const { version, differs } = reportSchema(db);
     return mode === "replicated" && (version < agreed.version || differs.length > 0);
   };

@@ -1,6 +1,10 @@
 /** Tests that a node deletes its published entries only when the application pauses, even if it sees no transactions. */
 import assert from "node:assert/strict";
+import { mkdirSync } from "node:fs";
 import { test } from "node:test";
+import { openStore } from "../../../../src/backup/stores/open_store.ts";
+import { WATERMARK_KEY } from "../../../../src/cluster/archive_progress.ts";
+import { getPositionAfterWrites, waitUntilReached } from "../../../../src/http/position.ts";
 import { systemClock, systemRuntime } from "../../../../src/runtime/system_runtime.ts";
 import { waitUntil } from "../../../harness/cluster.ts";
 import { memoryCluster } from "../../../harness/memory_cluster.ts";
@@ -46,3 +50,30 @@ for (const journal of ["WAL", "DELETE"]) {
     }
   });
 }
+
+test("neither the backup nor a reader's position waits for the postponed entries", async () => {
+  await using cluster = await memoryCluster();
+  const { app, path, start } = cluster.add("CREATE TABLE t(id TEXT PRIMARY KEY)");
+  mkdirSync(`${path}.store`);
+  const snapshots = { store: openStore(`${path}.store`, { variables: {} }), everyMs: 3_600_000, keep: 2 };
+  let heldAt: number | undefined;
+  let skippedMs = 0;
+  const clock = { now: () => heldAt ?? systemClock.now() + skippedMs, sleep: systemClock.sleep };
+  const node = await start({ runtime: { ...systemRuntime(createRecordingLog()), clock }, snapshots });
+  using _release = { [Symbol.dispose]: () => void (heldAt = undefined) };
+  const readArchived = async () => (await WATERMARK_KEY.get(cluster.registry))?.positions[0] ?? 0;
+  const write = () => app.exec("INSERT INTO t VALUES (random())");
+  write();
+  const [prefix, cursor] = (await getPositionAfterWrites(node, AbortSignal.timeout(60_000))).split("-");
+  await waitUntil("the archive has begun", async () => await readArchived() >= Number(cursor));
+  // The application writes for 20 seconds without a pause, which is the time of four segments.
+  for (let count = 1; count <= 40; count++) {
+    heldAt = clock.now() + 500;
+    skippedMs += 500;
+    write();
+    await waitUntil("the entry is read back", () => Promise.resolve(node.status().shards[0]!.postponed === count));
+  }
+  await waitUntil("the archive is past the cursor", async () => await readArchived() > Number(cursor));
+  await waitUntilReached(node, `${prefix}-${Number(cursor) + 40}`, AbortSignal.timeout(30_000));
+  assert.equal(node.status().shards[0]!.cursor, Number(cursor));
+});
