@@ -108,6 +108,8 @@ test("logs the command that invites a node, and join-command works after the nod
   const flags = await embeddedBrokerFlags();
   await using marmot = await start("--db-path", dbPath, "--create", "--exclude", "cache *", ...flags);
   await marmot.waitFor(`to add another node, run:\nmarmot invite ${quoteShellWord(dbPath)}\n`);
+  // A start that is interrupted removes the empty file that it has created.
+  await marmot.waitFor(" connected ");
   await marmot.stop();
   assert.doesNotMatch(marmot.output, /marmot clone/);
   const again = await run("join-command", "--db-path", dbPath);
