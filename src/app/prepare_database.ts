@@ -11,6 +11,8 @@ import type { Broker } from "../core/broker_interface.ts";
 import { waitForBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { setBrokerAside } from "../site/previous_cluster.ts";
+import { hasPeers } from "../sqlite/metadata/peers.ts";
+import { isAlone } from "../state/alone_marker.ts";
 import {
   formatLeaseHolder,
   isRunning,
@@ -18,9 +20,10 @@ import {
   type NodePlace,
   removeDatabase,
   tryLockNode,
+  withDatabase,
 } from "../state/data_directory.ts";
 import { hasJoinInfo, resolveDatabasePaths } from "../state/database_paths.ts";
-import { readFormerNode } from "../state/metadata_backup.ts";
+import { backupPath, readFormerNode } from "../state/metadata_backup.ts";
 import { collectAndDecide, observeDisk } from "../state/start_facts.ts";
 import { refusalError } from "../state/start_messages.ts";
 import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
@@ -104,11 +107,13 @@ async function hasOtherCopy(broker: Broker, place: NodePlace, signal: AbortSigna
   return await findCachedSnapshot(broker, { from: [], cluster }, signal) !== undefined;
 }
 
-/** Starts the broker with its former shard count, because only it knows for certain whether another node has joined. */
+/** Starts the broker with its former shard count, because only it knows for certain that no other node has joined. */
 async function hasLoneBroker(place: NodePlace, { effective, runtime, signal }: PreparationContext): Promise<boolean> {
   const former = readFormerNode(place);
   const isStandalone = readBrokerState(getBrokerFiles(place.folder))?.mode === "single";
   if (former === undefined || !isStandalone || new ClusterPlanStore(place.folder).read()) return false;
+  // A peer that connects to the short-lived broker would lose several seconds to unanswered requests.
+  if (!isAlone(place.folder) && withDatabase(backupPath(place), { readOnly: true }, hasPeers)) return false;
   const before = { ...effective, config: { ...effective.config, shards: former.shards, broker: "never" as const } };
   const provider = createBrokerProvider(before, { ...runtime.log, info: runtime.log.debug });
   const readNodes = () => useBroker(provider, place, signal, ({ registry }) => readNodeReports(registry));

@@ -44,22 +44,24 @@ class UndecidedError extends Error {}
 
 export class UnfamiliarFile {
   private readonly examination: FileExamination;
-  private readonly foundAt: number;
+  private waitingSince: number;
   private hasCopy = false;
   private partition: PartitionAssignment | undefined;
 
   constructor(private readonly db: Database, private readonly context: FileContext) {
     this.examination = new FileExamination(db, context);
-    this.foundAt = context.settings.runtime.clock.now();
+    this.waitingSince = context.settings.runtime.clock.now();
   }
 
   get hasWaited(): boolean {
-    return this.context.settings.runtime.clock.now() - this.foundAt >= PEER_WAIT_MS;
+    return this.context.settings.runtime.clock.now() - this.waitingSince >= PEER_WAIT_MS;
   }
 
   /** Repeats `admit` until it can decide. @throws MarmotError (refused) */
   admitAtStart(broker: Broker | undefined): Promise<boolean> {
     const { settings: { runtime }, signal } = this.context;
+    // The other nodes may have waited for the same broker, so their time begins now.
+    this.waitingSince = runtime.clock.now();
     const isTransient = (error: unknown) => error instanceof UndecidedError || error instanceof BrokerUnreachableError;
     const message = "waiting to compare the database with the cluster";
     return waitForBroker(message, () => this.admit(broker), runtime, signal, isTransient);
