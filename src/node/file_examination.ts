@@ -13,6 +13,7 @@ import {
 import { listNodes, readNodeReports } from "../cluster/node_directory.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
+import { retryBroker } from "../core/retry.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { readKeylessMode } from "../sqlite/catalog/keyless_tables.ts";
@@ -29,6 +30,9 @@ import { backupPath, readFormerNode } from "../state/metadata_backup.ts";
 import type { ClusterFacts } from "../state/start_decision.ts";
 import { describeTables, type FactSources, observeDisk } from "../state/start_facts.ts";
 import type { Settings } from "./options.ts";
+
+/** After this time, the start reports that it is waiting, and repeats the whole examination. */
+const BROKER_TIMEOUT_MS = 60_000;
 
 export interface ExaminationContext {
   readonly place: NodePlace;
@@ -102,7 +106,7 @@ export class FileExamination {
       isAlone,
       canTransfer: broker.handover !== undefined,
       hasRunningPeer: async () => (await listNodes(broker, runtime, signal)).some(({ state }) => state === "runs"),
-      isBehind: async () => hasChanges(broker.streams, signal, await readPosition()),
+      isBehind: async () => this.isBehind(broker, await readPosition()),
       isChosen: async () => isProposedByPeer(broker, former!.id, await this.readDigest()),
       cleanedNodes: async () => this.compareWithCleanedNodes(broker, former!.id, await isAlone()),
       canReplay: () => this.canReplay(broker),
@@ -115,6 +119,17 @@ export class FileExamination {
     const { settings, signal } = this.context;
     removeDatabase(this.peerPath);
     await cloneFromCluster(broker, this.peerPath, settings.runtime, signal, await readLastSequences(broker.streams));
+  }
+
+  /** Retries each shard separately, because on a lossy link, the requests for all shards rarely succeed together. */
+  private async isBehind({ streams }: Broker, cursors: readonly number[]): Promise<boolean> {
+    const { settings: { runtime: { clock } }, signal } = this.context;
+    const results = await Promise.all(
+      streams.map((stream, shard) =>
+        retryBroker(() => hasChanges([stream], signal, [cursors[shard] ?? 0]), clock, signal, BROKER_TIMEOUT_MS)
+      ),
+    );
+    return results.includes(true);
   }
 
   private async findOriginal(broker: Broker): Promise<ClusterFacts["original"]> {

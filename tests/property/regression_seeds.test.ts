@@ -79,6 +79,7 @@ const REGRESSIONS: readonly [seed: number, defect: string, coveredBy: string][] 
     "unit/replication/repair/capture_gaps_three_nodes",
   ],
   [869943328, "simulation bug: verification while a node reopened its file", "property/simulation"],
+  [1293295668, "a first start on a lossy link needed all shards to answer in a row", "property/simulation"],
 ];
 
 /** Histories are identical on both runtimes, so the slower Deno runs only every fifth seed. */
