@@ -29,7 +29,7 @@ import type { ParkedTable } from "../sqlite/metadata/parked_changes.ts";
 import type { Cursor } from "../sqlite/metadata/cursors.ts";
 import { ChangeFeedTable } from "../sqlite/writer/change_feed_table.ts";
 import { type HighestIds, type IdPartition, IdSequences } from "../sqlite/metadata/id_partitions.ts";
-import { BusyError, transaction } from "../sqlite/driver/connection.ts";
+import { BusyError, ReplacedError, transaction } from "../sqlite/driver/connection.ts";
 import { install, type InstallRequest, type PartialInstall, type SchemaChange } from "../sqlite/install/install.ts";
 import type { InstalledState, InstallNote } from "../sqlite/install/installed_state.ts";
 import type { RecentState } from "../sqlite/install/restore_internal_tables.ts";
@@ -293,6 +293,10 @@ export class Engine {
     if ("isPartial" in result) {
       this.reportNotes(result.notes);
       return false;
+    }
+    // The cursors do not reveal an older copy if they have not moved since, as just after a clone's first start.
+    if (this.loaded !== undefined && result.nodeId !== this.nodeId) {
+      throw new ReplacedError("the database now has another node ID");
     }
     this.capture.applyLogMoves(result);
     const moved = new Set([...this.unloaded?.moved ?? [], ...result.moved]);

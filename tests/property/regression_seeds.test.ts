@@ -80,6 +80,7 @@ const REGRESSIONS: readonly [seed: number, defect: string, coveredBy: string][] 
   ],
   [869943328, "simulation bug: verification while a node reopened its file", "property/simulation"],
   [1293295668, "a first start on a lossy link needed all shards to answer in a row", "property/simulation"],
+  [1293989181, "a running node missed the return to a clone without its ID", "property/simulation"],
 ];
 
 /** Histories are identical on both runtimes, so the slower Deno runs only every fifth seed. */
