@@ -28,7 +28,7 @@ import { removeDatabase } from "../state/data_directory.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { cloneFromCluster } from "../backup/transfer/clone_from_cluster.ts";
 import { collectAndDecide, observeDisk } from "../state/start_facts.ts";
-import { refusalError } from "../state/start_messages.ts";
+import { rejectionError } from "../state/start_messages.ts";
 import { connectServer } from "./broker_provider.ts";
 import { AUTHORITY_FILE, saveMembership } from "./known_gateways.ts";
 import { setDataDirectoryAside } from "../site/previous_cluster.ts";
@@ -90,10 +90,10 @@ export async function resolveMembership(
     case "ignore invitation":
       log.warn(UNREDEEMED_WARNING, { reason: "its cluster is unreachable" });
       return existing;
-    case "refuse: in use":
-    case "refuse: runs own broker":
-    case "refuse: runs other broker":
-      throw refusalError(decision, { dbPath, folder });
+    case "reject: in use":
+    case "reject: runs own broker":
+    case "reject: runs other broker":
+      throw rejectionError(decision, { dbPath, folder });
   }
   const leavesCluster = decision === "change cluster";
   createDirectoryDurably(folder);

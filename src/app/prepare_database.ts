@@ -25,7 +25,7 @@ import {
 import { hasJoinInfo, resolveDatabasePaths } from "../state/database_paths.ts";
 import { backupPath, readFormerNode } from "../state/metadata_backup.ts";
 import { collectAndDecide, observeDisk } from "../state/start_facts.ts";
-import { refusalError } from "../state/start_messages.ts";
+import { rejectionError } from "../state/start_messages.ts";
 import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
 import { downloadMemberDatabase } from "./join_by_invitation.ts";
 
@@ -81,8 +81,8 @@ export async function prepareDatabase(context: PreparationContext): Promise<void
         });
       case "retire broker":
         return setBrokerAside(place, getBrokerFiles(place.folder).folder, runtime.log);
-      case "refuse: missing directory":
-        throw refusalError(decision, place);
+      case "reject: missing directory":
+        throw rejectionError(decision, place);
     }
   } finally {
     lock?.release();

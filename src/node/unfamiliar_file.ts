@@ -22,7 +22,7 @@ import { removeDatabaseGradually } from "../state/data_directory.ts";
 import { backupPath, readFormerNode } from "../state/metadata_backup.ts";
 import type { StartDecision } from "../state/start_decision.ts";
 import { collectAndDecide } from "../state/start_facts.ts";
-import { describeReset, describeWait, refusalError } from "../state/start_messages.ts";
+import { describeReset, describeWait, rejectionError } from "../state/start_messages.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { type ExaminationContext, FileExamination } from "./file_examination.ts";
 import { keepCopy, replaceKeepingCopy } from "./replace_file.ts";
@@ -127,16 +127,16 @@ export class UnfamiliarFile {
       case "wait for equal rows":
       case "wait for peer":
         throw new UndecidedError(describeWait(decision, place));
-      case "refuse: only copy":
-      case "refuse: leftover directory":
-        throw refusalError(decision, place);
-      case "refuse: copied or moved":
-        throw refusalError(decision, place, await examination.run(() => readMetadata(db, "id")));
-      case "refuse: different rows":
+      case "reject: only copy":
+      case "reject: leftover directory":
+        throw rejectionError(decision, place);
+      case "reject: copied or moved":
+        throw rejectionError(decision, place, await examination.run(() => readMetadata(db, "id")));
+      case "reject: different rows":
         throw this.differentRowsError();
-      case "refuse: not initial rows":
+      case "reject: not initial rows":
         throw examination.mismatch;
-      case "refuse: other cluster":
+      case "reject: other cluster":
         throw wrongClusterError();
       default:
         throw new Error(`"${decision}" belongs to an earlier phase of the start`);
@@ -212,8 +212,8 @@ export class UnfamiliarFile {
 
   private differentRowsError(): MarmotError {
     const { examination: { differences, mismatch }, context: { place, isInvited } } = this;
-    const error = refusalError(
-      "refuse: different rows",
+    const error = rejectionError(
+      "reject: different rows",
       place,
       differences.slice(0, MAX_LISTED_DIFFERENCES).join(", "),
     );

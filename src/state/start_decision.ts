@@ -102,20 +102,20 @@ type Admission =
 
 export type Wait = "wait for broker" | "wait for cleaned nodes" | "wait for equal rows" | "wait for peer";
 
-export type Refusal =
-  | "refuse: in use"
-  | "refuse: runs own broker"
-  | "refuse: runs other broker"
-  | "refuse: missing file"
-  | "refuse: missing directory"
-  | "refuse: leftover directory"
-  | "refuse: other cluster"
-  | "refuse: copied or moved"
-  | "refuse: only copy"
-  | "refuse: not initial rows"
-  | "refuse: different rows";
+export type Rejection =
+  | "reject: in use"
+  | "reject: runs own broker"
+  | "reject: runs other broker"
+  | "reject: missing file"
+  | "reject: missing directory"
+  | "reject: leftover directory"
+  | "reject: other cluster"
+  | "reject: copied or moved"
+  | "reject: only copy"
+  | "reject: not initial rows"
+  | "reject: different rows";
 
-export type StartDecision = Preparation | Admission | Wait | Refusal;
+export type StartDecision = Preparation | Admission | Wait | Rejection;
 
 /** Reads only the facts on which the result depends, because some take a broker or a download to find out. */
 export function decideStart(facts: StartFacts): StartDecision {
@@ -129,23 +129,23 @@ export function decideStart(facts: StartFacts): StartDecision {
 
 /** A node must not take a broker away from the other nodes of its cluster, unless its database has been given up. */
 function decideInvitation(facts: StartFacts): StartDecision {
-  if (facts.file !== "missing" && facts.isInUse) return "refuse: in use";
-  if (facts.file === "present" && facts.hasBrokerDirectory && facts.tables !== "none") return "refuse: runs own broker";
+  if (facts.file !== "missing" && facts.isInUse) return "reject: in use";
+  if (facts.file === "present" && facts.hasBrokerDirectory && facts.tables !== "none") return "reject: runs own broker";
   if (facts.runsOtherBroker === false) return "redeem invitation";
   // After a full stop, the invitation's brokers may be waiting for this one.
   if (facts.runsOtherBroker === "unknown" && facts.tables === "own") return "ignore invitation";
-  return facts.file === "missing" && !facts.isInUse ? "change cluster" : "refuse: runs other broker";
+  return facts.file === "missing" && !facts.isInUse ? "change cluster" : "reject: runs other broker";
 }
 
 /** Returns undefined once the node has the file and the broker with which it will run. */
 function decidePreparation(facts: StartFacts): StartDecision | undefined {
   if (facts.file !== "present" && facts.isInvited) return "download";
-  if (facts.file === "missing" && !facts.create) return facts.canRecover ? "recover" : "refuse: missing file";
+  if (facts.file === "missing" && !facts.create) return facts.canRecover ? "recover" : "reject: missing file";
   if (facts.isSeed && facts.isCleaned && facts.tables === "none" && facts.hasLoneBroker) return "retire broker";
   if (facts.startOver) return undefined;
   // A new broker would not know the other nodes, so it could not even report that they are cut off.
   const needsNewBroker = facts.isSeed && !facts.hasBrokerDirectory;
-  if (needsNewBroker && facts.tables === "foreign" && facts.hadPeers) return "refuse: missing directory";
+  if (needsNewBroker && facts.tables === "foreign" && facts.hadPeers) return "reject: missing directory";
   if (!facts.hasUnreadStore) return undefined;
   if (facts.file !== "present") return facts.create ? "restore backup" : undefined;
   if (facts.isCleaned || facts.tables !== "none") return undefined;
@@ -155,11 +155,11 @@ function decidePreparation(facts: StartFacts): StartDecision | undefined {
 
 /** Pending changes can be published exactly once only under the ID of the node that captured them. */
 function decideCopy(facts: StartFacts): StartDecision {
-  if (facts.original === "in another cluster") return "refuse: other cluster";
+  if (facts.original === "in another cluster") return "reject: other cluster";
   if (facts.original === "here") return "continue";
   if (!facts.hasPendingWork) return needsCopy(facts) ? "keep copy" : "become new node";
   if (facts.original === "forgotten") return "continue";
-  return facts.original === "running" && facts.heal ? "replace copy" : "refuse: copied or moved";
+  return facts.original === "running" && facts.heal ? "replace copy" : "reject: copied or moved";
 }
 
 function decidePlainFile(facts: StartFacts): StartDecision {
@@ -175,17 +175,17 @@ function decidePlainFile(facts: StartFacts): StartDecision {
     const replay = facts.isMember && facts.isBehind ? "replay own history" : "replay";
     const action = needsCopy(facts) ? "keep copy" : replay;
     if (facts.canReplay) return action;
-    if (!facts.canTransfer) return "refuse: not initial rows";
+    if (!facts.canTransfer) return "reject: not initial rows";
   }
-  if (isAlone) return "refuse: only copy";
+  if (isAlone) return "reject: only copy";
   if (!facts.hasRunningPeer) {
-    if (!facts.isMember) return "refuse: not initial rows";
+    if (!facts.isMember) return "reject: not initial rows";
     const isSecondAttempt = isCleanedMember && facts.hasBrokerDirectory && facts.isRecreated && facts.isBlank;
-    return isSecondAttempt && facts.hasWaited ? "refuse: leftover directory" : "wait for peer";
+    return isSecondAttempt && facts.hasWaited ? "reject: leftover directory" : "wait for peer";
   }
   if (facts.equalsPeer) return "adopt";
   const mayReplace = facts.heal && facts.isMember && (facts.isReplacement || facts.isBlank);
-  return mayReplace ? "replace" : "refuse: different rows";
+  return mayReplace ? "replace" : "reject: different rows";
 }
 
 /** Returns undefined if only a running node can decide. */

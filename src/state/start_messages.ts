@@ -1,49 +1,52 @@
-/** Explains each wait and refusal of `decideStart`, with the way out. */
+/** Explains each wait and rejection of `decideStart`, with the way out. */
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { formatCommand, quoteShellWord } from "../core/format.ts";
 import type { DatabasePaths } from "./database_paths.ts";
 import { readSite } from "./site_file.ts";
-import type { Refusal, Wait } from "./start_decision.ts";
+import type { Rejection, Wait } from "./start_decision.ts";
 
-/** The errors of the other refusals also occur outside a start, and are defined there. */
-type ExplainedRefusal = Exclude<Refusal, "refuse: missing file" | "refuse: other cluster" | "refuse: not initial rows">;
+/** The errors of the other rejections also occur outside a start, and are defined there. */
+type ExplainedRejection = Exclude<
+  Rejection,
+  "reject: missing file" | "reject: other cluster" | "reject: not initial rows"
+>;
 
 /** @param detail the differing tables, or the ID of the node that a copy names */
-export function refusalError(refusal: ExplainedRefusal, paths: DatabasePaths, detail = ""): MarmotError {
-  const exitCode = refusal === "refuse: in use" ? EXIT.conflict : EXIT.refused;
-  return new MarmotError(describeRefusal(refusal, paths, detail), exitCode);
+export function rejectionError(rejection: ExplainedRejection, paths: DatabasePaths, detail = ""): MarmotError {
+  const exitCode = rejection === "reject: in use" ? EXIT.conflict : EXIT.refused;
+  return new MarmotError(describeRejection(rejection, paths, detail), exitCode);
 }
 
-function describeRefusal(refusal: ExplainedRefusal, { dbPath, folder }: DatabasePaths, detail: string): string {
-  switch (refusal) {
-    case "refuse: in use":
+function describeRejection(rejection: ExplainedRejection, { dbPath, folder }: DatabasePaths, detail: string): string {
+  switch (rejection) {
+    case "reject: in use":
       return `Cannot join with ${dbPath}: Marmot is already running on it. Use the invitation for a new node on ` +
         "another machine.";
-    case "refuse: runs own broker":
+    case "reject: runs own broker":
       return `Cannot join with ${dbPath}: this node already runs its own cluster's broker. Start it without --join, ` +
         "or first remove it from that cluster with `marmot --cleanup`.";
-    case "refuse: runs other broker":
+    case "reject: runs other broker":
       return `Cannot join with ${dbPath}: this node runs one of another cluster's brokers. Join with a different ` +
         "file, or stop this node and move the database elsewhere, which leaves that cluster with one broker fewer.";
-    case "refuse: missing directory":
+    case "reject: missing directory":
       return `Cannot start on ${dbPath}: its data directory ${folder} is missing or belongs to another node, so the ` +
         "other nodes of its cluster would be cut off. If you moved or renamed the database, do the same with its " +
         "directory. If the cluster still has a broker, use --join with a new invitation, or your --nats-url. " +
         "Otherwise start once with --start-over, which keeps the rows, and invite the other nodes again.";
-    case "refuse: leftover directory":
+    case "reject: leftover directory":
       return `Cannot start on ${dbPath}: the file is new, but ${folder} belongs to an earlier cluster whose other ` +
         `nodes are not running. ${describeReset(folder)} To get the earlier rows, start its other nodes first.`;
-    case "refuse: copied or moved":
+    case "reject: copied or moved":
       return `Cannot join with ${dbPath}: it has unpublished changes of node ${detail}. If the file is a copy, let ` +
         "that node publish them: start it first, or delete this file to download the database. If you moved the " +
         `node, move its data directory to ${folder} too, or run \`marmot forget ${detail}\` on another node. Then ` +
         "start again, with a new invitation if `forget` has revoked this one.";
-    case "refuse: only copy":
+    case "reject: only copy":
       return `Cannot replicate ${dbPath}: it is not the file that this node replicated, and no other node has a copy. ` +
         `Stop Marmot. Then put that file back, or run \`${
           formatCommand("cleanup", dbPath)
         }\` to start afresh with this one.`;
-    case "refuse: different rows":
+    case "reject: different rows":
       return `Cannot replicate ${dbPath}: it differs from the cluster's current database (${detail}). ` +
         describeChoices(dbPath);
   }
