@@ -149,7 +149,9 @@ testPair("a full bucket drops blocks for an absent node, which reports them and 
   await until(() =>
     b.node.problems.active.some(({ reason }) => /video cannot be written: no running node/.test(reason))
   );
-  assert.deepEqual(fs.readdirSync(b.at()), []);
+  // Each further attempt has a temporary file for as long as it holds the path's lock.
+  const listing = b.sync["context"].locks.run("uploads/video", () => fs.promises.readdir(b.at()));
+  assert.deepEqual(await b.hurry(listing), []);
   await a.start();
   await b.sync["retry"]();
   await b.expect("video", video);
