@@ -79,10 +79,12 @@ test("inserts around a rebuild are all kept with their children, and a replaced 
   ]]);
 });
 
-test("references follow a renumbered row through a table that shares its ID", async () => {
+test("references follow a renumbered row through a shared ID and through composite keys", async () => {
   await using cluster = await startSidecars(
     `${SHOP}; CREATE TABLE seller(account INTEGER PRIMARY KEY REFERENCES account);
-    CREATE TABLE offer(title TEXT PRIMARY KEY, seller INT REFERENCES seller)`,
+    CREATE TABLE offer(title TEXT PRIMARY KEY, seller INT REFERENCES seller);
+    CREATE TABLE shelf(number INT, owner INT REFERENCES account, PRIMARY KEY (number, owner));
+    CREATE TABLE book(title TEXT PRIMARY KEY, shelf INT, owner INT, FOREIGN KEY (shelf, owner) REFERENCES shelf)`,
   );
   const { nodes: [a, b], plain } = cluster;
   await b.stop();
@@ -90,13 +92,18 @@ test("references follow a renumbered row through a table that shares its ID", as
   for (const [name, { app }] of Object.entries({ a, b })) {
     for (const db of [plain, app]) {
       db.exec(`INSERT INTO account VALUES (NULL, '${name}', 'paid'); INSERT INTO seller VALUES (last_insert_rowid());
-        INSERT INTO offer VALUES ('of ${name}', last_insert_rowid())`);
+        INSERT INTO offer VALUES ('of ${name}', last_insert_rowid());
+        INSERT INTO shelf SELECT 2, id FROM account WHERE name = '${name}';
+        INSERT INTO book SELECT 'by ${name}', 2, id FROM account WHERE name = '${name}'`);
     }
   }
   await cluster.settle();
   await b.start();
   await cluster.settle();
-  cluster.assertResults("SELECT name, title FROM offer JOIN seller ON seller = account JOIN account ON account = id");
+  cluster.assertResults(
+    "SELECT name, title FROM offer JOIN seller ON seller = account JOIN account ON account = id",
+    "SELECT name, title, shelf, number FROM book JOIN shelf USING (owner) JOIN account ON owner = id",
+  );
 });
 
 test("a row that a repeating node has displaced is removed everywhere, although the image replaces its displacer", async () => {
