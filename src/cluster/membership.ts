@@ -267,7 +267,7 @@ export class Membership {
     this.isSeed = cluster.id === this.proposedEntry?.id;
     if (this.isSeed) return this.runtime.log.info("started a new cluster", { cluster: cluster.id });
     const hasFullHistory = streamStates.every(({ firstSequence }) => firstSequence <= 1);
-    const isUnused = options.backfill && isEmpty(cluster.rows) && !await hasChanges(streams, this.signal);
+    const isUnused = options.backfill && isEmpty(cluster.rows) && await areUnused(streams, this.signal);
     const rows = await readOwnDigests(cluster);
     const isIncluded = cluster.inStreams && isEmpty(rows);
     const reasons = isIncluded || isUnused ? [] : describeDifferences(rows, cluster.rows, options);
@@ -604,30 +604,30 @@ export function wrongClusterError(): MarmotError {
 
 /**
  * Returns true if a stream contains, or has lost, any message other than the marker that each publisher sends first.
- * @param cursors the sequences after which to look
+ * @param cursor the sequence after which to look
  */
-export async function hasChanges(
-  streams: readonly ChangeStream[],
-  signal: AbortSignal,
-  cursors: readonly number[] = [],
-): Promise<boolean> {
-  for (const [shard, stream] of streams.entries()) {
-    const { firstSequence, lastSequence } = await queryStream(() => stream.state());
-    const next = (cursors[shard] ?? 0) + 1;
-    if (lastSequence < next) continue;
-    if (firstSequence > next) return true;
-    const subscription = await queryStream(() => stream.subscribe(next));
-    try {
-      for (let sequence = 0; sequence < lastSequence;) {
-        const messages = await queryStream(() => subscription.take(READ_BATCH_BYTES, signal));
-        if (messages.some(({ data }) => !isMarker(data))) return true;
-        sequence = messages.at(-1)!.sequence;
-      }
-    } finally {
-      await subscription.close();
+export async function hasChanges(stream: ChangeStream, signal: AbortSignal, cursor = 0): Promise<boolean> {
+  const { firstSequence, lastSequence } = await queryStream(() => stream.state());
+  if (lastSequence <= cursor) return false;
+  if (firstSequence > cursor + 1) return true;
+  const subscription = await queryStream(() => stream.subscribe(cursor + 1));
+  try {
+    for (let sequence = 0; sequence < lastSequence;) {
+      const messages = await queryStream(() => subscription.take(READ_BATCH_BYTES, signal));
+      if (messages.some(({ data }) => !isMarker(data))) return true;
+      sequence = messages.at(-1)!.sequence;
     }
+    return false;
+  } finally {
+    await subscription.close();
   }
-  return false;
+}
+
+async function areUnused(streams: readonly ChangeStream[], signal: AbortSignal): Promise<boolean> {
+  for (const stream of streams) {
+    if (await hasChanges(stream, signal)) return false;
+  }
+  return true;
 }
 
 function isMarker(message: Uint8Array): boolean {

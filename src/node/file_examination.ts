@@ -126,7 +126,7 @@ export class FileExamination {
     const { settings: { runtime: { clock } }, signal } = this.context;
     const results = await Promise.all(
       streams.map((stream, shard) =>
-        retryBroker(() => hasChanges([stream], signal, [cursors[shard] ?? 0]), clock, signal, BROKER_TIMEOUT_MS)
+        retryBroker(() => hasChanges(stream, signal, cursors[shard]), clock, signal, BROKER_TIMEOUT_MS)
       ),
     );
     return results.includes(true);
