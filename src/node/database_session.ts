@@ -2,6 +2,7 @@
  * Owns one database connection and the replication loop that runs on it. A node starts a new session whenever the file
  * is replaced or resynced.
  */
+import { statSync } from "node:fs";
 import process from "node:process";
 import { type Membership, requireShards } from "../cluster/membership.ts";
 import { deadline } from "../core/async.ts";
@@ -58,6 +59,7 @@ export class DatabaseSession {
   replication!: Replication;
   /** Distinguishes this session from other sessions with the same node ID. Set by `install`. */
   nonce = "";
+  private wasReplaced = false;
   private readonly closed = new AbortController();
   /** Aborted when the connection is closed. */
   readonly signal: AbortSignal = this.closed.signal;
@@ -73,10 +75,24 @@ export class DatabaseSession {
     const { settings, membership, nodeSignal, initialMergePolicy, ...shared } = this.context;
     const { place, problems } = shared;
     const { runtime, shards } = settings;
+    const inheritsWal = previous?.wasReplaced === true &&
+      Boolean(statSync(`${db.path}-wal`, { throwIfNoEntry: false })?.size);
     await this.retry(() => requireShards(db, shards));
     await this.retry(() => configureJournal(db, settings.wal || place.created, runtime.log));
     const nonce = this.nonce = bytesToHex(runtime.random.bytes(8));
-    const options: ReplicationOptions = { ...shared, db, nonce, runtime, nodeSettings: settings, shards };
+    const options: ReplicationOptions = {
+      ...shared,
+      db,
+      nonce,
+      runtime,
+      nodeSettings: settings,
+      shards,
+      inheritsWal,
+      replaced: (reason) => {
+        this.wasReplaced = true;
+        shared.replaced(reason);
+      },
+    };
     // The constructor prepares statements, which reads the schema and can therefore hit a lock.
     const replication = this.replication = await this.retry(() => new Replication(options));
     replication.engine.configure({ keylessTables: membership.keylessTables });

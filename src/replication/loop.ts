@@ -64,6 +64,8 @@ export interface ReplicationOptions extends Pick<LeaseProtocolOptions, "lease" |
   readonly problems: Problems;
   readonly nodeSettings: ReplicationSettings;
   readonly shards: number;
+  /** True if the file has replaced another one, and its WAL was not empty when the node reopened it. */
+  readonly inheritsWal?: boolean;
   /** See `EngineOptions.frameBytes`. */
   readonly frameBytes: number | undefined;
   /** Returns true if every node is known to read message version 5. It is cheap, and checks again if necessary. */
@@ -132,6 +134,7 @@ export class Replication {
     const inCommitWindow = this.inCommitWindow = <T>(action: () => T) => windows.run(action);
     const gaps = this.gaps = this.createWorkGaps(windows);
     const wal = this.wal = new WalCheckpointer(db, runtime);
+    wal.isInherited = options.inheritsWal === true;
     const file = new StatusFile(place, problems);
     this.conflictLogger = new ConflictLogger(log);
     this.replicaResync = new ReplicaResync(problems, (reason) => leftBehind(reason, false, "replicaResyncStarted"));
@@ -557,8 +560,9 @@ export class Replication {
     this.metadataBackup.update(this.engine.installed.version, this.commits.lastCommits.own);
     const delayMs = Math.min(idleMs, maintenanceDelayMs);
     // Emptying the WAL takes the write lock.
-    const keepsWal = isServing || this.gaps.hasWork || this.applyScheduler.isApplicationAtWork;
-    const walDelayMs = this.wal.step(this.commits.lastCommits, keepsWal || delayMs === 0);
+    const keepsWal = isServing || this.gaps.hasWork;
+    const mayLock = !this.applyScheduler.isApplicationAtWork;
+    const walDelayMs = this.wal.step(this.commits.lastCommits, keepsWal || delayMs === 0, mayLock);
     return Math.min(delayMs, keepsWal ? this.commits.getServingIntervalMs(now) : walDelayMs);
   }
 

@@ -2,7 +2,8 @@
  * Schedules Marmot's WAL checkpoints.
  *
  * The WAL is kept empty while the application is idle. A backup that replaces the database file would inherit the -wal
- * file, and readers would see a mixture of the two databases.
+ * file, and readers would see a mixture of the two databases. Truncation takes the write lock, so during a short pause
+ * the pages are only checkpointed. Readers then ignore them for as long as any connection keeps the WAL index open.
  *
  * SQLite's automatic checkpoints are disabled on this connection because they do not check whether the file was
  * replaced. They would write the new file's commits into the old file.
@@ -74,6 +75,11 @@ export interface LastCommits {
 
 /** Checkpoints a large WAL and truncates the WAL when the database is idle. */
 export class WalCheckpointer {
+  /**
+   * True from a replacement of the file until the WAL is empty. A backup often has a rollback journal, and opens in WAL
+   * mode only because the WAL has pages. After a truncation, the open connections would lock out all later ones.
+   */
+  isInherited = false;
   private readonly noopCheckpoint: Statement;
   private readonly passiveCheckpoint: Statement;
   private readonly truncateCheckpoint: Statement;
@@ -108,10 +114,11 @@ export class WalCheckpointer {
   /**
    * Runs a checkpoint or truncates the WAL if either is due.
    * @param busy True if the caller has other work, which defers truncation.
+   * @param mayLock False if the application may soon need the write lock. The WAL is then only checkpointed.
    * @returns The delay in milliseconds until the next call.
    * @throws ReplacedError if the database file was replaced.
    */
-  step(last: LastCommits, busy: boolean): number {
+  step(last: LastCommits, busy: boolean, mayLock = true): number {
     const now = this.clock.now();
     const commit = Math.max(last.external, last.own);
     const allowedAt = Math.max(this.throttleDeadline(commit), computeIdleTime(last));
@@ -124,6 +131,7 @@ export class WalCheckpointer {
     this.nextPollAt = now + POLL_INTERVAL_MS;
     this.nextSizePollAt = now + SIZE_POLL_INTERVAL_MS;
     const [pages, copied] = this.countPages();
+    this.isInherited &&= pages > 0;
     if (pages <= 0) return Infinity;
     if (pages - copied >= CHECKPOINT_THRESHOLD_PAGES && now >= this.nextCheckpointAt) {
       return this.checkpointLargeWal(now);
@@ -135,7 +143,7 @@ export class WalCheckpointer {
     if (busy || now < truncateAt) return Math.max(POLL_INTERVAL_MS, truncateAt - now);
     const litestreamIdleAt = commit + LITESTREAM_IDLE_MS;
     if (now < litestreamIdleAt && this.detectLitestream.get() !== undefined) return litestreamIdleAt - now;
-    return this.tryTruncate(now, commit, pages === copied);
+    return this.tryTruncate(now, commit, pages === copied, mayLock && !(this.isInherited && this.hasConnections));
   }
 
   /** Returns true if the rate limit allows truncating the WAL as soon as the database is idle. */
@@ -150,10 +158,16 @@ export class WalCheckpointer {
   discardOldWal(): void {
     if (this.db.walGuard?.isWalDeleted()) return;
     try {
+      // Checkpointed pages do no harm to a connection that has already opened the new file. See `isInherited`.
+      if (this.hasConnections && this.isCopied()) return;
       if (this.run(this.noopCheckpoint)[0] > 0) this.run(this.truncateCheckpoint);
     } catch {
       // Errors on the old file do not affect the new one.
     }
+  }
+
+  private get hasConnections(): boolean {
+    return this.transactions?.hasConnections?.() === true;
   }
 
   private checkpointLargeWal(start: number): number {
@@ -164,9 +178,9 @@ export class WalCheckpointer {
     return POLL_INTERVAL_MS;
   }
 
-  private tryTruncate(start: number, commit: number, isCopied: boolean): number {
+  private tryTruncate(start: number, commit: number, isCopied: boolean, mayTruncate: boolean): number {
     this.requireSameFile();
-    const hadConnections = this.transactions?.hasConnections?.();
+    const hadConnections = this.hasConnections;
     if (!isCopied) {
       // Do the slow copying first, without a lock that blocks writers.
       this.copyPages();
@@ -174,11 +188,13 @@ export class WalCheckpointer {
       this.throttledUntil = Math.max(this.throttledUntil, start - TRUNCATE_BURST * TRUNCATE_INTERVAL_MS) +
         TRUNCATE_INTERVAL_MS + backoffMs;
     }
+    if (!mayTruncate && this.isCopied()) return Infinity;
     // A connection that was opened during the copy is about to start a transaction.
-    const isStarting = !hadConnections && this.transactions?.hasConnections?.();
-    const isEmpty = !isStarting && this.transactions?.reading() === undefined && this.isCopied() &&
+    const isStarting = !hadConnections && this.hasConnections;
+    const isEmpty = mayTruncate && !isStarting && this.transactions?.reading() === undefined && this.isCopied() &&
       this.run(this.truncateCheckpoint)[0] === 0;
     const end = this.clock.now();
+    this.isInherited &&= !isEmpty;
     if (isEmpty) return Infinity;
     this.blockedSince ??= start;
     this.retryAt = end + Math.min(MAX_RETRY_DELAY_MS, RETRY_FRACTION * (end - this.blockedSince));

@@ -1,12 +1,13 @@
 /** Tests when the WAL checkpointer truncates the WAL, using a virtual clock. */
 import assert from "node:assert/strict";
-import { statSync } from "node:fs";
+import { renameSync, statSync } from "node:fs";
 import process from "node:process";
 import { test } from "node:test";
 import type { Runtime } from "../../../src/core/runtime_interface.ts";
 import { openTransactions } from "../../../src/runtime/open_transactions.ts";
 import { WalCheckpointer } from "../../../src/sqlite/driver/checkpoint.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
+import { App } from "../../harness/app.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 
 const LONG_AGO = { external: 0, own: 0 };
@@ -23,6 +24,36 @@ test("truncates the WAL once the application is idle, unless it commits during t
   fixture.now += fixture.wal.step(LONG_AGO, false);
   fixture.wal.step(LONG_AGO, false);
   assert.equal(fixture.walBytes(), 0);
+});
+
+test("a short pause leaves the WAL in place, but a backup that replaces the file is whole", async () => {
+  await using fixture = await createFixture();
+  const { app, wal } = fixture;
+  const backup = `${app.path}.backup`;
+  app.prepare("VACUUM INTO ?").run(backup);
+  app.exec("UPDATE t SET v = 2");
+  wal.step(LONG_AGO, false, false);
+  assert.ok(fixture.walBytes() > 0);
+  renameSync(backup, app.path);
+  await using restarted = await App.start(app.path);
+  assert.equal(await restarted.value("SELECT v FROM t"), 1);
+  assert.equal(await restarted.value("PRAGMA integrity_check"), "ok");
+});
+
+test("the WAL of a replaced file is truncated only after the application has disconnected", async () => {
+  await using fixture = await createFixture();
+  const { app, wal } = fixture;
+  const isTruncated = (hasConnections: boolean) => {
+    [fixture.hasConnections, fixture.now] = [hasConnections, fixture.now + IDLE_MS];
+    wal.step(LONG_AGO, false);
+    return fixture.walBytes() === 0;
+  };
+  wal.isInherited = true;
+  assert.equal(isTruncated(true), false);
+  wal.discardOldWal();
+  assert.deepEqual([true, false].map(isTruncated), [false, true]);
+  app.exec("INSERT INTO t VALUES (2)");
+  assert.ok(isTruncated(true), "later pages belong to the new file");
 });
 
 for (
@@ -94,13 +125,15 @@ async function createFixture() {
     app,
     now: 100_000,
     clockStepMs: 0,
+    hasConnections: false,
     /** Called between the checkpoint and the truncation. */
     afterCheckpoint: () => {},
     walBytes: () => statSync(`${path}-wal`).size,
   };
   const now = () => (state.now += state.clockStepMs) - state.clockStepMs;
   const reading = () => void state.afterCheckpoint();
-  const runtime = { clock: { now }, openTransactions: () => ({ reading, writing: () => false }) };
+  const hasConnections = () => state.hasConnections;
+  const runtime = { clock: { now }, openTransactions: () => ({ reading, writing: () => false, hasConnections }) };
   return Object.assign(state, {
     wal: new WalCheckpointer(db, runtime as unknown as Runtime),
     async [Symbol.asyncDispose]() {
