@@ -14,7 +14,7 @@ import { type Certificates, makeCertificates } from "../harness/certificates.ts"
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { freePort, natsServerProgram, startNatsServer } from "../harness/nats.ts";
 import { makeJwtAccounts } from "../harness/nats_accounts.ts";
-import { withTimeout } from "../harness/process.ts";
+import { WAIT_TIMEOUT_MS, withTimeout } from "../harness/process.ts";
 import { haveProgram, type SkippableTest } from "../harness/skip.ts";
 import { SlowLink } from "../harness/slow_link.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
@@ -393,11 +393,18 @@ test("prefers the address that worked over many unresponsive ones when reconnect
   let tried = 0;
   const silent = Array.from({ length: 20 }, () => createServer(() => void tried++).listen(0, "127.0.0.1"));
   await Promise.all(silent.map((other) => once(other, "listening")));
+  let options: NatsConnectionImpl["options"] | undefined = undefined;
   const connection = await connectTransport({
     servers: server.url,
-    timeout: 500,
-    reconnectToServer: preferKnownServers,
-  });
+    reconnectToServer(servers, info) {
+      const choice = preferKnownServers(servers, info);
+      const picked = choice !== null && "server" in choice ? choice.server : choice;
+      // A short timeout would also fail the working address on a busy machine.
+      if (options !== undefined) options.timeout = picked?.port === server.port ? WAIT_TIMEOUT_MS : 500;
+      return choice;
+    },
+  }) as NatsConnectionImpl;
+  options = connection.options;
   try {
     const silentAddresses = silent.map((other) => `127.0.0.1:${(other.address() as AddressInfo).port}`);
     connection.setServers([...silentAddresses, `127.0.0.1:${server.port}`]);

@@ -56,8 +56,8 @@ test("a leaf node reaches its hub over WebSocket, with or without TLS and with a
     await using embedded = await startEmbedded(await buildLeafOptions(hubFolder, `${url}:${port}/path/`, leaf));
     await assertUsesHub(embedded.server);
   }
-  await using hub = await startHub(folder, `websocket { listen: "127.0.0.1:${await freePort()}", ${tls} }`);
-  const port = /Listening for websocket clients on wss:\/\/127\.0\.0\.1:(\d+)/.exec(hub.log)?.[1];
+  const port = await freePort();
+  await using _ = await startHub(folder, `websocket { listen: "127.0.0.1:${port}", ${tls} }`);
   const untrusted = await buildLeafOptions(folder, `wss://localhost:${port}`, {
     tls: { caFile: certificates.otherCa },
   });

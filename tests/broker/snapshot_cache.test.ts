@@ -35,10 +35,19 @@ const signal = new AbortController().signal;
 const findLogEntries = ({ log }: StartedNode, wanted: string) =>
   log.entries.filter(({ message }) => message === wanted);
 
-async function start(folder: TempFolder, { url }: NatsServer, name: string, urls = [url]): Promise<StartedNode> {
+async function start(
+  folder: TempFolder,
+  { url }: NatsServer,
+  name: string,
+  urls = [url],
+  overrides: Partial<Broker> = {},
+): Promise<StartedNode> {
   const log = createRecordingLog();
   const dbPath = folder.file(name);
-  const connect = () => connectBroker({ urls, retentionBytes: RETENTION_BYTES }, log);
+  const connect = async () => ({
+    ...await connectBroker({ urls, retentionBytes: RETENTION_BYTES }, log),
+    ...overrides,
+  });
   const runtime = systemRuntime(log);
   const node = await startNode({ dbPath, create: true, connect, runtime, snapshotEveryMs: SNAPSHOT_INTERVAL_MS });
   return { node, log, app: new DatabaseSync(dbPath, { timeout: 5_000 }) };
@@ -122,7 +131,10 @@ test("caches two snapshots, creates none while idle, and clones a new node from 
 test("clones from the cache with no node running, and resyncs from it after a stream purge", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
-  const a = await start(folder, server, "a.db");
+  // A snapshot that began before a write was read back would not outlast the purge, so none fits until then.
+  let hasRoom = false;
+  const disk = { freeBytes: () => Promise.resolve(hasRoom ? Infinity : 2 ** 30) };
+  const a = await start(folder, server, "a.db", [server.url], disk);
   const runtime = systemRuntime(createRecordingLog());
   const clock = {
     now: () => runtime.clock.now() * CLOCK_SPEEDUP,
@@ -131,18 +143,22 @@ test("clones from the cache with no node running, and resyncs from it after a st
   let b: StartedNode | undefined;
   try {
     a.app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, body); INSERT INTO t VALUES (1, 'first')");
+    await a.node.settled();
+    hasRoom = true;
     await waitUntil("a snapshot is cached", () => Promise.resolve(findLogEntries(a, SNAPSHOT_STORED).length > 0));
     await stopAll(a);
     await withBroker(server, (broker) => cloneFromCluster(broker, folder.file("b.db"), { ...runtime, clock }, signal));
-    b = await start(folder, server, "b.db");
+    hasRoom = false;
+    b = await start(folder, server, "b.db", [server.url], disk);
     assert.equal(b.app.prepare("SELECT body FROM t").get()!.body, "first");
     const count = findLogEntries(b, SNAPSHOT_STORED).length;
     b.app.exec("INSERT INTO t VALUES (2, randomblob(100000)); DELETE FROM t WHERE id = 1");
+    await b.node.settled();
+    hasRoom = true;
     await waitUntil(
       "another snapshot is cached",
       () => Promise.resolve(findLogEntries(b!, SNAPSHOT_STORED).length > count),
     );
-    await b.node.settled();
     await purgeStream(server);
     const resyncing = await start(folder, server, "a.db");
     try {
