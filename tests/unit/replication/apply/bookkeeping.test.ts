@@ -44,7 +44,8 @@ for (const journal of ["WAL", "DELETE"]) {
       const [done, limit] = [cause(), heldAt + 500];
       await until("the entries are deleted", () => {
         heldAt = Math.min(limit, heldAt + 5);
-        return countEntries() === 0;
+        // The remote change may follow in another transaction, and would take the next entry with it.
+        return countEntries() === 0 && node.status().shards[0]!.cursor === cluster.stream.messages.length;
       });
       await done;
     }
