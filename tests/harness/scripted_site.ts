@@ -48,7 +48,8 @@ export async function startSite(overrides: Partial<ProxySettings> = {}, { hasNod
   const channels = hasNode ? [await openChannel()] : [];
   const settings: ProxySettings = {
     listen: { host: "127.0.0.1", port: await freePort() },
-    target: { host: "127.0.0.1", port: await application.listen() },
+    // Another process could take an ephemeral port while a test has stopped the application.
+    target: { host: "127.0.0.1", port: await application.listen(await freePort()) },
     ...{ writeRules: [], readRules: [], trusted: [], areReadsFresh: false, acceptsOffline: false },
     ...{ maxHoldMs: 30_000, maxBodyBytes: 2 ** 26, dbPath: temporary.file("app.db"), folder },
     ...overrides,
