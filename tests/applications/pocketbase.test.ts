@@ -26,7 +26,7 @@ test("a user who signs up on one PocketBase server can log in on the other, and 
       name,
       path,
       await App.start(path),
-      ["--nats-url", nats.url, "--exclude", "_collections"],
+      ["--nats-url", nats.url, "--schema", "local", "--exclude", "_collections"],
       false,
     );
     cluster.nodes.push(node);
