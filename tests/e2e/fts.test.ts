@@ -132,6 +132,7 @@ test("maintains an index that is added to an already replicated table", async ({
     await app.script(`CREATE VIRTUAL TABLE late_index USING fts5(title, body, content='late', content_rowid='id');
       INSERT INTO late_index(late_index) VALUES ('rebuild'); ${createTriggersSql("late")}`);
   }
+  for (const node of nodes) await waitForCaptureTriggers(node, "late");
   await b.app.script(
     "INSERT INTO late VALUES (2, 'second', 'more words'); UPDATE late SET title = 'changed' WHERE id = 1",
   );

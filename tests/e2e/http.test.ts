@@ -45,6 +45,8 @@ test("/readyz fails during a broker outage while /healthz succeeds", async (clus
   const port = await restartWithHttp(cluster);
   assert.deepEqual(await get(port, "/healthz"), { status: 200, text: "ok\n" });
   await b.app.run("INSERT INTO page VALUES (1, 'x')");
+  // `sync` waits only for changes that are in the stream.
+  await cluster.settled({ nodes: [b] });
   assert.deepEqual(await get(port, "/readyz?sync"), { status: 200, text: "ok\n" });
   assert.equal(await a.app.value("SELECT count(*) FROM page"), 1);
   await server!.stop();

@@ -254,6 +254,8 @@ test("--backfill publishes the first node's existing rows only once", async ({ a
   const args = [...a.args, "--stream-prefix", "other", "--subject-prefix", "other"];
   const backfill = [...marmotCommand(), "--db-path", first, "--backfill", ...args];
   await using firstRun = await startProgram(backfill);
+  // If the empty database created the cluster, the one with rows would be rejected.
+  await firstRun.waitFor(/ connected broker=/);
   await using joined = await startProgram([...marmotCommand(), "--db-path", second, ...args]);
   const bothHaveRows = (rows: number) => async () =>
     await firstApp.value("SELECT count(*) FROM t") === rows && await secondApp.value("SELECT count(*) FROM t") === rows;

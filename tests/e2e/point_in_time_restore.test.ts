@@ -44,11 +44,10 @@ test("restores to any time after a snapshot, including a time when the store was
   await waitUntil("the first snapshot is stored", hasSnapshot, { nodes: [a] });
   const nodeSnapshots = async () => JSON.parse((await marmot("snapshots", a.path, "--json")).stdout).snapshots;
   assert.equal((await nodeSnapshots())[0].database, "a.db");
-  const { stdout: clusterSnapshots } = await marmot("snapshots", ...a.args);
-  assert.match(
-    clusterSnapshots,
-    /The nodes store snapshots in \S+store, most recently at 20\S+\. Use --store to list them\.\n$/,
-  );
+  // The node records a snapshot in the registry after it has stored it.
+  const hint = /The nodes store snapshots in \S+store, most recently at 20\S+\. Use --store to list them\.\n$/;
+  const hasHint = async () => hint.test((await marmot("snapshots", ...a.args)).stdout);
+  await waitUntil("the cluster names its store", hasHint, { nodes: [a] });
   const times: string[] = [];
   const write = async (sql: string) => {
     await a.app.script(sql);
