@@ -157,6 +157,8 @@ class History {
     await early.machine.run("marmot wait db.db");
     await late.start();
     await this.expectAllWrites();
+    // This node had the winning value all along, so its rows do not show that it has read the stream.
+    await late.machine.run("marmot wait db.db");
     assert.match(await late.machine.run("marmot conflicts db.db"), /^1 unresolved conflict.*the losing value/s);
   }
 

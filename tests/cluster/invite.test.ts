@@ -271,6 +271,9 @@ test("lists the cluster's nodes and locks out a forgotten node", async (cluster)
   await using other = await startRemoteNode(path, "--join", invitation);
   const nodes = async () => JSON.parse(await expectSuccess(marmot("nodes", "--json")));
   const findNode = async (name: string) => (await nodes()).find((node: { name: string }) => node.name.endsWith(name));
+  // A node enters the directory only after it has connected.
+  const isListed = async () => await findNode("other/my.db") !== undefined;
+  await waitUntil("the node is listed", isListed);
   assert.deepEqual([(await findNode("a.db")).state, (await findNode("other/my.db")).state], ["runs", "runs"]);
   assert.match(
     await expectSuccess(marmot("nodes")),
@@ -278,6 +281,7 @@ test("lists the cluster's nodes and locks out a forgotten node", async (cluster)
   );
   await other.marmot.kill();
   await a.app.run("INSERT INTO page VALUES (-1, 'it does not get this')");
+  await cluster.settled();
   const { state, behind, id } = await findNode("other/my.db");
   assert.deepEqual([state, behind.messages > 0], ["silent", true]);
   await using restarted = await startProgram([...marmotCommand(), "--db-path", path]);
@@ -293,6 +297,7 @@ test("lists the cluster's nodes and locks out a forgotten node", async (cluster)
   {
     await using invitedAgain = await startRemoteNode(path, "--join", await createInvitation(cluster));
     await waitUntil("the node has rejoined", hasPage(invitedAgain.app, -1));
+    await waitUntil("the node is listed again", isListed);
   }
   assert.match(await expectSuccess(marmot("forget", id)), /Forgot/);
   assert.equal(await findNode("other/my.db"), undefined);

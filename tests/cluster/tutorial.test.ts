@@ -89,8 +89,10 @@ test("the README's commands replicate two copies, show a conflict, migrate and s
   await using a = await start(...first);
   await using b = await start(...second);
   await expectOutput(writes);
+  // A reader is slow enough for the writes to a.db to arrive before the next step.
+  await machine.run("marmot wait a.db --nodes all");
   await b.stop();
-  await machine.run(sql!, ...page.next());
+  await machine.run(sql!, ...page.next(), "marmot wait a.db");
   await using restarted = await start(second.at(-1)!);
   await expectOutput(page.next());
   await expectOutput(page.next());

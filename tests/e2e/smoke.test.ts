@@ -173,6 +173,9 @@ for (const locale of ["C", "en_US.ISO-8859-1"]) {
       await using marmot = await start(["--db-path", dbPath], { env });
       await marmot.waitFor("connected");
       db.exec(`INSERT INTO "Bücher" VALUES ('Größe')`);
+      // A stopping node waits less than a second for its pending changes.
+      const waited = await run(["wait", "--db-path", dbPath], { env });
+      assert.equal(waited.code, EXIT.ok, waited.stderr);
       await marmot.stop();
       assert.ok(marmot.output.includes("Bücher 🦫.db"), marmot.output);
       assert.deepEqual(

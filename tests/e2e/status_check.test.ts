@@ -32,6 +32,11 @@ async function waitForStatus(
   });
 }
 
+/** The check gives a fault that has outlasted its grace period only a second to disappear. */
+function waitForRecovery(node: TestNode): Promise<void> {
+  return waitForStatus(node, "no problem", ({ connected, problems = [] }) => connected && problems.length === 0);
+}
+
 test("status --check fails only while a table is parked, the broker is unreachable or Marmot is stopped", async (cluster) => {
   const { a, b, server, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES (1, 'x')");
@@ -44,6 +49,7 @@ test("status --check fails only while a table is parked, the broker is unreachab
   await assertHealthCheck(a, 0, HEALTHY_OUTPUT);
   await b.app.script("ALTER TABLE t ADD COLUMN extra");
   await converged();
+  await waitForRecovery(b);
   await assertHealthCheck(b, 0, HEALTHY_OUTPUT);
   await a.app.script("ALTER TABLE t ADD COLUMN more; INSERT INTO t VALUES (3, 'z', 4, 5)");
   await waitForStatus(b, "that t is parked again", ({ problems }) => problems?.[0]?.times === 2);
@@ -55,6 +61,7 @@ test("status --check fails only while a table is parked, the broker is unreachab
   await waitForStatus(a, "that the broker is unreachable", ({ connected }) => !connected);
   await assertHealthCheck(a, 1, /^broker: the connection was lost\n$/);
   await server!.restart();
+  await waitForRecovery(a);
   await assertHealthCheck(a, 0, HEALTHY_OUTPUT);
   await a.stop();
   const [code, json] = await runHealthCheck(a, "--json");

@@ -2,6 +2,8 @@
 import assert from "node:assert/strict";
 import { mkdirSync, readdirSync, renameSync, rmSync } from "node:fs";
 import { join } from "node:path";
+import { BUSY_TIMEOUT_MS, openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { hasPeers } from "../../src/sqlite/metadata/peers.ts";
 import { removeDatabase } from "../../src/state/data_directory.ts";
 import { App } from "../harness/app.ts";
 import { joinNode } from "../harness/autocluster.ts";
@@ -41,6 +43,14 @@ async function expectNotes({ nodes, converged }: Cluster, expected: string[]): P
   for (const node of nodes) await node.marmot!.waitFor(" connected ");
   await converged();
   for (const { app } of nodes) assert.deepEqual(await readNotes(app), expected);
+}
+
+/** A node commits this record in the background, independently of replication. */
+function waitForPeerRecord(node: TestNode): Promise<void> {
+  return waitUntil(`${node.name} has recorded that it has peers`, () => {
+    using db = openDatabase(node.path, { readOnly: true, busyTimeoutMs: BUSY_TIMEOUT_MS });
+    return Promise.resolve(hasPeers(db));
+  }, { nodes: [node] });
 }
 
 async function createImport({ folder }: Cluster): Promise<string> {
@@ -133,6 +143,7 @@ for (const method of ["the backup API", "a rename"]) {
       const path = await createImport(cluster);
       if (method === "the backup API") await restore(b, path);
       else {
+        await waitForPeerRecord(b);
         const isTruncated = async () => await b.app.value("PRAGMA wal_checkpoint(TRUNCATE)") === 0;
         await waitUntil("the WAL is empty", isTruncated);
         await b.restartApp(() => Promise.resolve(renameSync(path, b.path)));
@@ -214,6 +225,7 @@ loneTest("a first node refuses a lost or leftover data directory, and each way o
   const b = await joinNode(cluster, "b");
   await write(b, "old");
   await expectNotes(cluster, ["old"]);
+  await waitForPeerRecord(a);
   await clean(b);
   await a.stop();
   renameSync(a.folder, `${a.folder}.moved`);

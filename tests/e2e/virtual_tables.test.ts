@@ -31,16 +31,19 @@ async function marmot(...args: string[]): Promise<string> {
 }
 
 /** Restarts node a with the option and a store, unless an earlier test has. */
-async function enable({ a, folder }: Cluster): Promise<void> {
+async function enable({ a, nodes, folder }: Cluster): Promise<void> {
   if (mkdirSync(folder.file("store"), { recursive: true }) === undefined) return;
   await a.stop();
   await a.start("--virtual-tables", "--store", folder.file("store"));
-  await waitForLog(a, /search_mirror/);
+  for (const node of nodes) if (node.marmot !== undefined) await waitForLog(node, /search_mirror/);
 }
 
 async function reset(cluster: Cluster): Promise<void> {
   await enable(cluster);
   await cluster.a.app.script("DELETE FROM search; INSERT INTO search VALUES ('one'), ('two')");
+  // The titles may have been the same before, so they do not show that these writes and the initial rows have arrived.
+  await marmot("wait", cluster.a.path);
+  await cluster.settled();
   await waitForTitles(cluster.nodes, "1 one, 2 two");
 }
 
