@@ -4,7 +4,7 @@ import { chmodSync, chownSync, statSync } from "node:fs";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -13,7 +13,7 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const ROWS = 400;
 const PREPARE = "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
-const clusterTest = clusterTests({ prepare: PREPARE, args: ["--exclude", "_litestream_*"] });
+const clusterTest = isolatedClusterTests({ prepare: PREPARE, args: ["--exclude", "_litestream_*"] });
 
 /** Waits until Marmot truncates the idle WAL. Until then, SQLite would apply the old WAL to a replacement file. */
 function waitForEmptyWal(node: TestNode): Promise<void> {
@@ -67,6 +67,7 @@ clusterTest(
       "CREATE TABLE _litestream_seq(id INTEGER PRIMARY KEY, seq INTEGER); INSERT INTO t VALUES (-1000, 'x')",
     );
     await converged({ except: ["_litestream_seq"] });
+    assert.equal(await a.app.value("PRAGMA journal_mode"), "wal");
     const writeRounds = await a.app.python(`result = []
 for i in range(30):
     if db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()[1] > 1:
