@@ -313,7 +313,7 @@ test("with plain replication, an import is checked, previewed, published and und
   {
     using db = openDatabase(file);
     db.exec(`${prepare}; DELETE FROM post WHERE id = 1; ${UPDATE} WHERE id < 4; INSERT INTO issue VALUES (1, 'new')`);
-    db.exec("PRAGMA user_version = 2");
+    db.exec("PRAGMA user_version = 2; PRAGMA application_id = 7");
   }
   for (
     const content of ["", "text", readFileSync(file).subarray(0, 20_000), readFileSync(file).fill(7, 20_000, 30_000)]
@@ -321,13 +321,17 @@ test("with plain replication, an import is checked, previewed, published and und
     writeFileSync(bad, content);
     assert.equal((await marmot("import", a.path, bad)).code, EXIT.database);
   }
-  assert.match((await marmot("import", a.path, file, "--dry-run")).stdout, /issue: 1 row\n {2}post: 3 rows/);
-  assert.match((await marmot("import", a.path, file, "--dry-run")).stderr, /Only this node .* user_version/);
+  const preview = await marmot("import", a.path, file, "--dry-run");
+  assert.match(preview.stdout, /issue: 1 row\n {2}post: 3 rows/);
+  assert.match(preview.stderr, /Only this node .* application_id/);
+  assert.doesNotMatch(preview.stderr, /Only this node .* user_version/);
+  assert.match(preview.stderr, /user_version, so importing it makes the cluster replicate its schema/);
   const state = "SELECT count(*), sum(version), (SELECT count(*) FROM issue) FROM post";
   assert.equal(query(a.path, state), "12000,0,0");
   const { undo } = JSON.parse((await marmot("import", a.path, file, "--json")).stdout);
   await cluster.converged();
   assert.equal(query(b.path, state), "11999,2,1");
+  await waitUntil("b has the version", async () => await b.app.value("PRAGMA user_version") === 2, { nodes: [a, b] });
   assert.equal((await marmot(...undo.split(" ").slice(1))).code, 0);
   await cluster.converged();
   assert.equal(query(b.path, state), "12000,0,0");
