@@ -56,9 +56,8 @@ test("a stopping broker transfers its leadership and notifies its subscribers", 
   const subscriptions = await Promise.all(Array.from({ length: SUBSCRIPTIONS }, other.subscribeAnywhere));
   for (const subscription of subscriptions) assert.equal(await readOutcome(subscription), "before");
   const { name } = leader.server;
-  const leaderConsumers = (await other.manager.consumers.list(STREAM).next()).filter(({ cluster }) =>
-    cluster?.leader === name
-  );
+  // The broker's own list may still include the surplus consumer of a repeated request.
+  const leaderConsumers = subscriptions.filter(({ server }) => server === name);
 
   await leader.stop();
   const after = await eventually(() => other.manager.streams.info(STREAM));
