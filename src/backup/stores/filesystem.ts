@@ -1,5 +1,5 @@
 /** Implements a store in a directory, typically on another disk or a network file system. */
-import { constants } from "node:fs";
+import { accessSync, constants } from "node:fs";
 import { access, readdir, readFile, rm, rmdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
@@ -19,7 +19,11 @@ export class FilesystemStore implements Store {
     const path = join(this.folder, name);
     await this.attempt("write to", signal, async () => {
       await this.requireRoot();
-      if (!await this.has(dirname(name), signal)) createDirectoryDurably(dirname(path));
+      if (!await this.has(dirname(name), signal)) {
+        // The root may have vanished meanwhile, and it must not be created.
+        accessSync(this.folder);
+        createDirectoryDurably(dirname(path));
+      }
       const temporary = chooseTempName(path);
       await writeFileAtomicAsync(path, data, temporary).catch(async (error) => {
         await rm(temporary, { force: true });

@@ -1,5 +1,6 @@
 /** Tests the fencing that decides which copy of a cluster may write to its store. */
 import assert from "node:assert/strict";
+import { existsSync, mkdirSync, rmdirSync } from "node:fs";
 import { test } from "node:test";
 import { latestBackup } from "../../../src/backup/restore/latest_backup.ts";
 import { readManifests, writeManifest } from "../../../src/backup/snapshot/manifest.ts";
@@ -191,4 +192,15 @@ test("an automatic restore passes over an unfinished backup of a site, unless it
   await writeManifest(openAuxiliaryStore(store, "--files"), { ...first!, site: "whole" }, [], SIGNAL);
   assert.deepEqual([await selectAfter(1_000, "later"), await selectAfter(3_600_000, "later")], ["whole", "later"]);
   assert.deepEqual(log.entries.map(({ fields }) => fields.cluster), ["later", "whole"]);
+});
+
+test("a write does not recreate a store whose directory has just vanished", async () => {
+  await using folder = await tempFolder();
+  const root = folder.file("store");
+  mkdirSync(root);
+  const store = new FilesystemStore(root);
+  const has = store.has.bind(store);
+  store.has = (name, signal) => (rmdirSync(root), has(name, signal));
+  await assert.rejects(store.put("pieces/1", new Uint8Array(1), SIGNAL), /mount its disk/);
+  assert.equal(existsSync(root), false);
 });
