@@ -121,7 +121,7 @@ export class WalCheckpointer {
   step(last: LastCommits, busy: boolean, mayLock = true): number {
     const now = this.clock.now();
     const commit = Math.max(last.external, last.own);
-    const allowedAt = Math.max(this.throttleDeadline(commit), computeIdleTime(last));
+    const allowedAt = Math.max(this.throttleDeadline(commit), computeIdleTime(last, mayLock));
     const due = Math.min(this.nextSizePollAt, allowedAt);
     // Skip the poll interval for the first check after a commit, because the file may be replaced at any time.
     const soonest = commit === this.polledCommitAt ? Math.max(this.nextPollAt, due) : due;
@@ -253,8 +253,8 @@ export class WalCheckpointer {
 }
 
 /** Returns the time from which the database counts as idle. */
-function computeIdleTime({ external, own, wasBookkeeping }: LastCommits): number {
-  if (own < external) return external + ACK_WAIT_MS;
+function computeIdleTime({ external, own, wasBookkeeping }: LastCommits, mayAcknowledge: boolean): number {
+  if (own < external) return external + (mayAcknowledge ? ACK_WAIT_MS : IDLE_DELAY_MS);
   const isAcknowledgement = wasBookkeeping || own < external + ACK_WINDOW_MS;
   return isAcknowledgement ? Math.max(own, external + IDLE_DELAY_MS) : own + APPLY_IDLE_DELAY_MS;
 }
