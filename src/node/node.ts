@@ -294,7 +294,7 @@ export class RunningNode implements Node {
       nodeSignal: this.shutdown.signal,
       frameBytes: this.frameBytes,
       maySendVersion5: () => this.messageVersion.isSupported(),
-      maySendVersion7: () => this.basisVersion.isSupported(),
+      maySendVersion7: () => this.basisVersion.decide(),
       maySendImages: () => this.imageVersion.decide(),
       lease: this.writeLease,
       // A cluster's first leased write needs both results.

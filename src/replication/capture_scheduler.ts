@@ -239,7 +239,7 @@ export class CaptureScheduler {
       if (gateDelayMs > 0) return gateDelayMs;
       const startsBatch = engine.capture.isBetweenBatches(shard) && engine.capture.hasUnread(shard);
       const isSending = startsBatch && engine.publishers[shard]!.canSend;
-      if (isSending && !this.options.mayStartBatch()) return POSTPONED_POLL_MS;
+      if (isSending && (!this.options.mayStartBatch() || engine.basis.awaitsVersionCheck)) return POSTPONED_POLL_MS;
       if (startsBatch && !this.filesGate.isOpen()) return PUBLISHER_POLL_MS;
       if (engine.publish(shard, isUrgent)) pause = 0;
       if (engine.publishers[shard]!.kind !== "ready") pause = Math.min(pause, PUBLISHER_POLL_MS);

@@ -63,8 +63,8 @@ export interface EngineOptions {
   readonly frameBytes?: number | undefined;
   /** Returns true if every node is known to read message version 5. Without this option, none is sent. */
   readonly maySendVersion5?: (() => boolean) | undefined;
-  /** The same for version 7. */
-  readonly maySendVersion7?: (() => boolean) | undefined;
+  /** The same for version 7, but returns undefined until a check has ended. */
+  readonly maySendVersion7?: (() => boolean | undefined) | undefined;
   /** Returns the table placements agreed so far, by folded table name. The map may gain entries later. */
   readonly getPlacements: (installed: InstalledState) => ReadonlyMap<string, TablePlacement>;
   /** Called when changes to a table are skipped or parked. */
@@ -133,7 +133,7 @@ export class Engine {
   private readonly repair: RepairCoordinator;
   private readonly installLogger: InstallLogger;
   private readonly ackWaiters = new AckWaiters();
-  private readonly basis: BatchBasis;
+  readonly basis: BatchBasis;
   private readonly restoreBarrier: RestoreBarrier;
   /** True while a batch is being applied in several transactions. */
   private isSplittingBatch = false;

@@ -70,7 +70,7 @@ export interface ReplicationOptions extends Pick<LeaseProtocolOptions, "lease" |
   readonly frameBytes: number | undefined;
   /** Returns true if every node is known to read message version 5. It is cheap, and checks again if necessary. */
   readonly maySendVersion5: () => boolean;
-  readonly maySendVersion7: () => boolean;
+  readonly maySendVersion7: () => boolean | undefined;
   /** See `MigrationsOptions`. */
   readonly maySendImages: () => boolean | undefined;
   /** Called after a step that saw a commit by any process, or a change of the schema, a cursor or the connection. */
