@@ -6,9 +6,10 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
-import { type Node, startNode } from "../../src/node/node.ts";
+import { type RunningNode, startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { readManifests } from "../../src/backup/snapshot/manifest.ts";
+import { SNAPSHOT_KEY } from "../../src/backup/snapshot/scheduler.ts";
 import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { createRecordingLog, type RecordingLog } from "../harness/recording_log.ts";
@@ -27,19 +28,19 @@ test("creates each snapshot on one node, creates none while idle, and removes ol
   const start = (log: RecordingLog, name: string) =>
     startNode({
       dbPath: folder.file(name),
-      create: true,
       connect: () => connectBroker({ urls: [server.url] }, log),
       runtime: systemRuntime(log),
       snapshots: { store: new FilesystemStore(store), everyMs: SNAPSHOT_INTERVAL_MS, keep: SNAPSHOTS_TO_KEEP },
     });
-  const nodes: Node[] = [];
-  for (const [index, log] of logs.entries()) nodes.push(await start(log, `${index}.db`));
+  const apps = logs.map((_, index) => new DatabaseSync(folder.file(`${index}.db`), { timeout: 5_000 }));
+  // A later schema change would ask for a snapshot of its own, whenever a node noticed it.
+  for (const db of apps) db.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY)");
+  const nodes: RunningNode[] = [];
+  for (const [index, log] of logs.entries()) nodes.push(await start(log, `${index}.db`) as RunningNode);
   const listStoredEvents = () =>
     logs.flatMap(({ entries }) => entries.filter(({ message }) => message === "snapshot stored"));
-  const apps = logs.map((_, index) => new DatabaseSync(folder.file(`${index}.db`), { timeout: 5_000 }));
   const [app] = apps as [DatabaseSync];
   try {
-    for (const db of apps) db.exec("CREATE TABLE t(id INTEGER PRIMARY KEY)");
     for (let count = listStoredEvents().length, id = 1; id <= 4; id++, count = listStoredEvents().length) {
       app.exec(`INSERT INTO t VALUES (${id})`);
       await waitUntil("a snapshot follows a change", () => Promise.resolve(listStoredEvents().length > count));
@@ -52,7 +53,9 @@ test("creates each snapshot on one node, creates none while idle, and removes ol
       const latest = (await readManifests(new FilesystemStore(store), new AbortController().signal)).manifests.at(-1);
       const isCurrent = nodes.every((node) => node.status().shards[0]!.cursor === latest?.positions[0]);
       const isLogged = listStoredEvents().some(({ fields }) => fields.id === latest?.id);
-      return isCurrent && isLogged && readdirSync(join(store, "pieces")).length === SNAPSHOTS_TO_KEEP;
+      const { id, claim } = await SNAPSHOT_KEY.get((await nodes[0]!.joined).registry);
+      const isLast = id === latest?.id && claim === undefined;
+      return isCurrent && isLogged && isLast && readdirSync(join(store, "pieces")).length === SNAPSHOTS_TO_KEEP;
     });
     const before = listStoredEvents().length;
     await sleep(5 * SNAPSHOT_INTERVAL_MS);

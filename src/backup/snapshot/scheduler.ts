@@ -258,7 +258,11 @@ export class SnapshotScheduler {
       const { everyMs, maySkip = false } = this.plan;
       const skipped = maySkip ? record.skipped : undefined;
       const { positions } = skipped ?? record;
-      const isUnchanged = !hasUnarchived && shards.every(({ cursor }, shard) => cursor === positions[shard]);
+      // Another node's snapshot can be ahead of this node, which postpones its acknowledgements.
+      const isUnchanged = !hasUnarchived &&
+        this.context.status().shards.every(({ cursor, postponed = 0 }, shard) =>
+          cursor <= positions[shard]! && positions[shard]! <= cursor + postponed
+        );
       const lastDueAt = skipped?.time ?? record.scheduledAt ?? record.time;
       const last = this.lastSnapshotTime.clamp(isMissing ? this.newestStoredAt : lastDueAt);
       // A new store gets a snapshot immediately. If nodes have different stores by mistake, each store keeps its own

@@ -19,6 +19,7 @@ const HOUR_MS = 3_600_000;
 class SchedulerWorld {
   readonly log = createRecordingLog();
   streams: readonly ChangeStream[] = [];
+  progress = { cursor: 1, postponed: 0 };
   private text: string | undefined;
   private readonly registry = {
     change: (_: string, change: (text: string | undefined) => string | undefined) => {
@@ -36,6 +37,10 @@ class SchedulerWorld {
       db.close();
     }
     this.text = JSON.stringify({ id: "elsewhere", time: Date.now(), positions: [1] } satisfies SnapshotRecord);
+  }
+
+  updateRecord(fields: Partial<SnapshotRecord>): void {
+    this.text = JSON.stringify({ ...JSON.parse(this.text!), ...fields });
   }
 
   requestSnapshot(): Promise<boolean> {
@@ -66,7 +71,7 @@ class SchedulerWorld {
       status: () => ({
         id: name,
         connected: true,
-        shards: [{ cursor: 1, stopped: null, stream: "", end: 1, publisher: "" }],
+        shards: [{ ...this.progress, stopped: null, stream: "", end: 1, publisher: "" }],
         parked: [],
       }),
     });
@@ -113,4 +118,17 @@ test("a node whose clock is ahead gives its snapshot the broker's time, and keep
   assert.equal(manifests.length, 1);
   const time = Date.parse(manifests[0]!.time);
   assert.ok(time >= before && time < before + HOUR_MS, manifests[0]!.time);
+});
+
+test("a node does not repeat a snapshot that includes its postponed acknowledgements", async () => {
+  await using folder = await tempFolder();
+  const world = new SchedulerWorld(folder);
+  await world.run("a", 2);
+  world.updateRecord({ time: Date.now() - 2 * HOUR_MS, positions: [3] });
+  world.progress = { cursor: 1, postponed: 2 };
+  await world.run("a", 2);
+  assert.equal(world.countSnapshots("a"), 1);
+  world.progress = { cursor: 4, postponed: 0 };
+  await world.run("a", 2);
+  assert.equal(world.countSnapshots("a"), 2);
 });
