@@ -96,6 +96,7 @@ export class ApplyScheduler {
   private applyNext(subscribers: readonly Subscriber[]): number {
     const { runtime: { clock, log }, engine, commits, windows, gaps, metadataBackup, capture, lease } = this.options;
     const start = clock.now();
+    const wasPostponed = this.postponed;
     this.postponed = undefined;
     if (lease.fence.isFenced) return Infinity;
     if (this.waitsForWork(subscribers[0]?.queue ?? [])) return POSTPONED_POLL_MS;
@@ -105,7 +106,7 @@ export class ApplyScheduler {
     const queues = rotateQueues(ready, this.nextShard);
     const [first] = queues.keys();
     if (first === undefined) return Infinity;
-    const isBookkeeping = this.isBookkeeping(queues, start);
+    const isBookkeeping = this.isBookkeeping(queues, start, wasPostponed);
     if (isBookkeeping && gaps.postponesBookkeeping(() => isTooLargeToPostpone(queues))) {
       this.postponed = ready.map(({ length }) => length);
       return POSTPONED_POLL_MS;
@@ -163,8 +164,11 @@ export class ApplyScheduler {
     });
   }
 
-  /** Returns true if the messages only acknowledge entries, and nothing in this process waits for that. */
-  private isBookkeeping(queues: ShardQueues, now: number): boolean {
+  /**
+   * Returns true if the messages only acknowledge entries, and nothing in this process waits for that.
+   * @param checked the number of each shard's messages that passed the previous call. The last one stands for all.
+   */
+  private isBookkeeping(queues: ShardQueues, now: number, checked: readonly number[] = []): boolean {
     const { engine, commits, capture, lease, migrations, waiters } = this.options;
     // Write requests announce their gaps.
     if (commits.isServingRequests(now) || waiters.size > 0 || !lease.reads.isEmpty || migrations.needsLease) {
@@ -172,7 +176,8 @@ export class ApplyScheduler {
     }
     if (capture.hasAckWaiters) return false;
     return queues.entries().every(([shard, queue]) =>
-      engine.publishers[shard]!.kind === "ready" && queue.every((delivery) => this.onlyAcknowledges(shard, delivery))
+      engine.publishers[shard]!.kind === "ready" &&
+      queue.slice(Math.max(0, (checked[shard] ?? 0) - 1)).every((delivery) => this.onlyAcknowledges(shard, delivery))
     );
   }
 

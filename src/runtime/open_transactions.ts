@@ -124,7 +124,7 @@ class WalTransactionDetector implements OpenTransactions {
   }
 
   hasConnections(): boolean {
-    this.resolveDescriptor();
+    if (this.descriptor === undefined || performance.now() >= this.nextResolveAt) this.resolveDescriptor();
     return this.descriptor !== undefined && this.files.locks.isLocked(this.descriptor, CONNECTION_LOCK, "others");
   }
 

@@ -2,7 +2,7 @@
  * Finds the statements that have inserted past the end of the node's ID block. SQLite reads a table's counter once per
  * statement, so no trigger can prevent that. The change log shows it before another node has seen the rows.
  */
-import type { Database } from "../../core/database_interface.ts";
+import type { Database, Statement } from "../../core/database_interface.ts";
 import { MAX_ID_BLOCK } from "../../core/defaults.ts";
 import { OP_INSERT } from "../../wire/change.ts";
 import type { Table } from "../catalog/introspect.ts";
@@ -22,6 +22,8 @@ export interface IdOverrun {
 export class OverrunFinder {
   private checkedSeq = 0n;
   private reportedBlock = 0;
+  /** It runs before each scan's inserts are published, so it is compiled only once. */
+  private selectOverrun: Statement | undefined;
 
   constructor(private readonly db: Database, private readonly table: Table) {}
 
@@ -31,11 +33,13 @@ export class OverrunFinder {
     const [log, key] = [id(logName(this.table.name)), id(valueColumn(this.table.key[0]!))];
     const inserts = `${log} WHERE op = ${OP_INSERT}`;
     const previousId = `SELECT ${key} FROM ${inserts} AND seq < entry.seq ORDER BY seq DESC LIMIT 1`;
-    const isAfterBlock = `${key} % ${of * block} = ${(place + 1) % of * block}`;
-    const [seq, lastSeq] = this.db.prepare(
+    const isAfterBlock = `${key} % ? = ?`;
+    this.selectOverrun ??= this.db.prepare(
       `SELECT (SELECT seq FROM (SELECT * FROM ${inserts}) AS entry WHERE seq > ? AND ${key} > ? AND ${isAfterBlock}
         AND ${key} - 1 = (${previousId}) ORDER BY seq), (SELECT ifnull(max(seq), 0) FROM ${log})`,
-    ).get(this.checkedSeq, knownId) as [bigint | null, bigint];
+    );
+    const [cycle, blockEnd] = [BigInt(of * block), BigInt((place + 1) % of * block)];
+    const [seq, lastSeq] = this.selectOverrun.get(this.checkedSeq, knownId, cycle, blockEnd) as [bigint | null, bigint];
     this.checkedSeq = lastSeq;
     if (seq === null) return undefined;
     const nearby = `SELECT ${key} AS id, seq FROM ${inserts} AND seq >= ? ORDER BY seq LIMIT ${MAX_ID_BLOCK + block}`;
