@@ -106,6 +106,7 @@ class Pipeline {
     this.lookup = new RowLookup(local, mapping, tx.updates, pending, parked?.later);
     this.writes = new RowWrites(local, mapping, {
       newer: (key) => pending?.findUnsetColumns(key),
+      isUnclaimed: (row) => !pending?.hasUniqueValueOf(row),
       byConstraint: mapping.displaces,
       onDisplace: (key, winner) => {
         this.guard?.checkDisplacement(key, winner);

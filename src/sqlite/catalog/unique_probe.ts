@@ -32,6 +32,13 @@ export function buildFillValues(
   return { columns, sql };
 }
 
+interface UniqueConflict {
+  readonly key: SqlValue[];
+  readonly constraints: number[];
+  /** The conflicting rows if their key contains NULL, because other rows can then have the same key. */
+  readonly rowids: bigint[];
+}
+
 /**
  * Inserts a candidate row into a TEMP copy of the table's definition, so that SQLite evaluates expression indexes,
  * generated columns and partial indexes for it.
@@ -56,6 +63,7 @@ export class UniqueProbe {
     db.exec(`DROP TABLE IF EXISTS ${this.name}`);
     policy.withStubs(() => db.exec(`CREATE TABLE ${this.name}${definition}`));
     const key = exactColumns(table.key.map(id));
+    const rowid = table.nullableKey && table.rowid ? id(table.rowid) : "NULL";
     // The condition of a partial index may qualify its columns with the table name.
     const probe = `${this.name} AS ${id(table.name)}`;
     this.conflictQueries = table.uniques.map(({ terms, where }) => {
@@ -63,7 +71,7 @@ export class UniqueProbe {
         `${sql} COLLATE ${id(collation)} = (SELECT ${sql} FROM ${this.name})`
       );
       if (where !== null) equal.push(`(${where})`, `(SELECT (${where}) FROM ${probe})`);
-      return db.prepare(`SELECT ${key} FROM main.${id(table.name)} WHERE ${equal.join(" AND ")}`);
+      return db.prepare(`SELECT ${key}, ${rowid} FROM main.${id(table.name)} WHERE ${equal.join(" AND ")}`);
     });
     this.values = table.uniques.map(({ terms, where }) => {
       const condition = where === null ? "" : ` WHERE (${where})`;
@@ -75,16 +83,18 @@ export class UniqueProbe {
    * Returns the rows that share a UNIQUE value with `row`, and the constraints involved. The result may include the
    * stored version of `row` itself.
    */
-  findConflicts(row: readonly (SqlValue | undefined)[]): Iterable<{ key: SqlValue[]; constraints: number[] }> {
+  findConflicts(row: readonly (SqlValue | undefined)[]): Iterable<UniqueConflict> {
     this.loadRow(row);
-    const found = new Map<string, { key: SqlValue[]; constraints: number[] }>();
+    const found = new Map<string, UniqueConflict>();
     this.conflictQueries.forEach((query, constraint) => {
       for (const values of ignoreRowErrors(() => query.all()) ?? []) {
         const key = readExact(values, 0, this.table.key.length, this.encoding);
         const name = canonicalKey(key, this.table.collations);
-        const known = found.get(name);
-        if (known === undefined) found.set(name, { key, constraints: [constraint] });
-        else known.constraints.push(constraint);
+        const conflict = found.get(name) ?? { key, constraints: [], rowids: [] };
+        found.set(name, conflict);
+        conflict.constraints.push(constraint);
+        const rowid = values.at(-1);
+        if (typeof rowid === "bigint" && key.includes(null)) conflict.rowids.push(rowid);
       }
     });
     return found.values();

@@ -43,6 +43,8 @@ export type OpenColumns = (key: readonly SqlValue[]) => readonly number[] | unde
 /** Determines which existing rows a written row may displace. */
 export interface DisplacementRules {
   readonly newer: OpenColumns;
+  /** Returns true if no newer change has one of the row's UNIQUE values. */
+  readonly isUnclaimed?: (row: readonly (SqlValue | undefined)[]) => boolean;
   /** For each UNIQUE constraint of the table, true if it may displace rows because the origin also has it. */
   readonly byConstraint: readonly boolean[];
   readonly onDisplace?: DisplacementListener | undefined;
@@ -260,11 +262,12 @@ export class RowWriter {
     let result: Displacement = { kind: "clear" };
     if (this.probe === undefined) return result;
     const own = this.canonicalizeKey(this.extractKey(row));
-    for (const { key, constraints } of this.probe.findConflicts(row)) {
+    for (const { key, constraints, rowids } of this.probe.findConflicts(row)) {
       if (this.canonicalizeKey(key) === own) continue;
       const open = newer(key);
       if (open !== undefined) {
         if (open.length > 0) this.resetColumns(key, open);
+        else if (rowids.length > 0 && rules.isUnclaimed?.(row)) this.deleteSuperseded(rowids);
         else if (result.kind === "clear") result = { kind: "held by newer row" };
       } else if (!constraints.some((constraint) => byConstraint[constraint])) {
         result = { kind: "violation", constraint: constraints[0]! };
@@ -459,6 +462,16 @@ export class RowWriter {
         (placeholders) => `${deletePrefix}${this.buildKeyCondition(placeholders)})`,
       );
       const deleted = this.policy.runGuarded(this.table, () => statement.run(...this.bind(key)));
+      if (deleted === 0) throw this.reject("a duplicate row with a NULL key cannot be deleted");
+    }
+  }
+
+  /** Deletes rows whose NULL key a newer row has taken. The other nodes displace them before that row arrives. */
+  private deleteSuperseded(rowids: readonly bigint[]): void {
+    const sql = () => `DELETE FROM ${this.name} WHERE ${id(this.table.rowid!)} = ?`;
+    const statement = this.statement("delete by rowid", [null], sql);
+    for (const rowid of new Set(rowids)) {
+      const deleted = this.policy.runGuarded(this.table, () => statement.run(rowid));
       if (deleted === 0) throw this.reject("a duplicate row with a NULL key cannot be deleted");
     }
   }

@@ -151,8 +151,8 @@ export const APPLY: readonly Mutant[] = [
     "only one conflicting row displaced",
     "an upsert displaces every row that has one of its UNIQUE values",
     "sqlite/writer/row_writer",
-    "for (const { key, constraints } of this.probe.findConflicts(row)) {",
-    "for (const { key, constraints } of [...this.probe.findConflicts(row)].slice(0, 1)) {",
+    "for (const { key, constraints, rowids } of this.probe.findConflicts(row)) {",
+    "for (const { key, constraints, rowids } of [...this.probe.findConflicts(row)].slice(0, 1)) {",
   ),
   mutant(
     "file rollback not detected",
