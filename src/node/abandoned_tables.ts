@@ -9,7 +9,7 @@ import { errorMessage } from "../core/errors.ts";
 import { supportsWatch } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { timeUntilTick } from "../core/ticks.ts";
-import type { Replication } from "../replication/loop.ts";
+import type { Replication } from "../replication/replication.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
 import { readParkedOrigins } from "../sqlite/metadata/parked_changes.ts";

@@ -7,7 +7,7 @@ import { DEFAULT_VERIFY_EVERY_MS } from "../core/defaults.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { requestCommit } from "../state/commit_request.ts";
 import type { Problems } from "../core/problems.ts";
-import type { Replication } from "../replication/loop.ts";
+import type { Replication } from "../replication/replication.ts";
 import { type ListedNode, listNodes, listNodesCached } from "../cluster/node_directory.ts";
 import { reportStopped, respondToStatusPolls } from "../cluster/status_poll.ts";
 import type { Runtime } from "../core/runtime_interface.ts";

@@ -10,7 +10,7 @@ import type { Database } from "../core/database_interface.ts";
 import { DEFAULT_CONFLICT_BYTES, DEFAULT_CONFLICT_LIMIT } from "../core/defaults.ts";
 import { errorMessage } from "../core/errors.ts";
 import { pollUntil } from "../core/retry.ts";
-import { Replication, type ReplicationOptions } from "../replication/loop.ts";
+import { Replication, type ReplicationOptions } from "../replication/replication.ts";
 import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { BATCH_PAUSE_MS, retryDatabase } from "../sqlite/driver/retry.ts";
 import { readConflictLimits, writeConflictLimits } from "../sqlite/metadata/conflict_limits.ts";

@@ -8,7 +8,7 @@ import type { Problems } from "../core/problems.ts";
 import { jsonKey, supportsWatch } from "../core/registry_client.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
 import { runTask, type TaskContext, type WakeSource } from "../core/task_runner.ts";
-import type { Replication } from "../replication/loop.ts";
+import type { Replication } from "../replication/replication.ts";
 import { computeMigrationDigest } from "../sqlite/copy/content_digest.ts";
 import { readUserVersion } from "../sqlite/ddl/user_version.ts";
 import { type NodePlace, withDatabase } from "../state/data_directory.ts";

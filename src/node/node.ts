@@ -30,7 +30,7 @@ import { DEFAULTS, type Node, type NodeOptions, type Settings } from "./options.
 import { retryDatabase } from "../sqlite/driver/retry.ts";
 import { Problems } from "../core/problems.ts";
 import { NodeWriteLease, withWriteLease } from "../replication/lease/write_lease.ts";
-import type { Replication } from "../replication/loop.ts";
+import type { Replication } from "../replication/replication.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { cooperativeReads } from "../backup/snapshot/table_watcher.ts";
 import { cloneFromCluster } from "../backup/transfer/clone_from_cluster.ts";
