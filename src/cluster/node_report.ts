@@ -28,6 +28,7 @@ export const FILES_2_FEATURE = "files-2";
 export const SURVIVOR_FEATURE = "shrink-survivor";
 export const MAINTENANCE_FEATURE = "maintenance";
 export const LEAVING_FEATURE = "leaving";
+export const LEAVING_SHRINK_FEATURE = "leaving-shrink";
 export const IMAGES_FEATURE = "schema-images";
 /** These names are checked before a feature is used in the whole cluster. */
 const FEATURES = [
@@ -42,6 +43,7 @@ const FEATURES = [
   SURVIVOR_FEATURE,
   VERSION_7_FEATURE,
   LEAVING_FEATURE,
+  LEAVING_SHRINK_FEATURE,
   MAINTENANCE_FEATURE,
   IMAGES_FEATURE,
 ];

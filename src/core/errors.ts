@@ -20,6 +20,9 @@ export const EXIT = {
 } as const;
 export type ExitCode = (typeof EXIT)[keyof typeof EXIT];
 
+/** A stopping node cannot leave its cluster, because no other node continues it. */
+export class NoSuccessorError extends Error {}
+
 /** An error intended for the user. The command line prints it without a stack trace and exits with `exitCode`. */
 export class MarmotError extends Error {
   override name = "MarmotError";
