@@ -7,6 +7,8 @@
  *     … --heal                                                       also purge streams and resync nodes
  *     … --lease                                                      also run requests under the write lease
  *     … --site                                                       the same with several databases on each machine
+ *     … --sidecar [--without FEATURE,…]                              compare default sidecars with one SQLite file
+ *     … --sidecar --seed S [--shrink | --keep STEP,…]                find the actions that a failure needs, or run those
  *     deno task simulate --mutants [--only NAME]… [--json FILE]      check that each injected bug is detected
  *     … --save-seeds                                                 let later runs try the detecting seeds first
  *
@@ -26,6 +28,7 @@ import { hasFocus, type HistoryOptions, type HistoryResult, runHistory } from ".
 import { MUTANTS } from "../tests/harness/simulation/mutants.ts";
 import { type MutantResult, saveKnownSeed, testMutant } from "../tests/harness/simulation/mutation.ts";
 import { saveRun, type SeedReport } from "../tests/harness/simulation/report.ts";
+import { runSidecarHistory, shrinkSidecarHistory } from "../tests/harness/simulation/sidecar/history.ts";
 
 const DEFAULT_SEEDS = 1_000;
 const SEED_LIMIT = 2 ** 31;
@@ -37,8 +40,40 @@ const MUTANT_SEEDS = 2_000;
 /** A saved run is marked if these paths have uncommitted changes. */
 const TESTED_PATHS = ["src", "tests/harness/simulation"];
 
+const { values } = parseArgs({
+  options: {
+    seeds: { type: "string" },
+    seed: { type: "string", multiple: true },
+    steps: { type: "string" },
+    jobs: { type: "string" },
+    /** No new history starts after this time limit. */
+    seconds: { type: "string" },
+    json: { type: "string" },
+    trace: { type: "boolean" },
+    heal: { type: "boolean" },
+    lease: { type: "boolean" },
+    site: { type: "boolean" },
+    sidecar: { type: "boolean" },
+    without: { type: "string" },
+    keep: { type: "string" },
+    shrink: { type: "boolean" },
+    digests: { type: "boolean" },
+    mutants: { type: "boolean" },
+    only: { type: "string", multiple: true },
+    "save-seeds": { type: "boolean" },
+    /** Stops at the first failing history and prints it as JSON. Any further --seed is tried before the range. */
+    "first-failure": { type: "boolean" },
+    /** With --first-failure, skips the histories outside this class. */
+    focus: { type: "string" },
+    /** Runs as a worker: executes every Nth seed and prints the results as JSON lines. */
+    part: { type: "string" },
+  },
+});
+
 /** Applies to every history in this run, and is passed on to worker processes. */
-const MODE_FLAGS = ["--heal", "--lease", "--site"].filter((flag) => process.argv.includes(flag));
+const MODE_FLAGS = ["--heal", "--lease", "--site", "--sidecar"].filter((flag) => process.argv.includes(flag));
+if (values.without !== undefined) MODE_FLAGS.push("--without", values.without);
+const SIDECAR = { without: values.without?.split(","), keep: values.keep?.split(",").map(Number) };
 
 const MODE = {
   resyncs: MODE_FLAGS.length > 0,
@@ -46,35 +81,11 @@ const MODE = {
   site: MODE_FLAGS.includes("--site"),
 };
 
-const simulate = (options: HistoryOptions): Promise<HistoryResult> => runHistory({ ...options, ...MODE });
+const simulate = (options: HistoryOptions): Promise<HistoryResult> =>
+  values.sidecar ? runSidecarHistory({ ...options, ...SIDECAR }) : runHistory({ ...options, ...MODE });
 const print = (line: string) => void process.stdout.write(`${line}\n`);
 
 async function main(): Promise<number> {
-  const { values } = parseArgs({
-    options: {
-      seeds: { type: "string" },
-      seed: { type: "string", multiple: true },
-      steps: { type: "string" },
-      jobs: { type: "string" },
-      /** No new history starts after this time limit. */
-      seconds: { type: "string" },
-      json: { type: "string" },
-      trace: { type: "boolean" },
-      heal: { type: "boolean" },
-      lease: { type: "boolean" },
-      site: { type: "boolean" },
-      digests: { type: "boolean" },
-      mutants: { type: "boolean" },
-      only: { type: "string", multiple: true },
-      "save-seeds": { type: "boolean" },
-      /** Stops at the first failing history and prints it as JSON. Any further --seed is tried before the range. */
-      "first-failure": { type: "boolean" },
-      /** With --first-failure, skips the histories outside this class. */
-      focus: { type: "string" },
-      /** Runs as a worker: executes every Nth seed and prints the results as JSON lines. */
-      part: { type: "string" },
-    },
-  });
   const first = Number(values.seed?.[0] ?? Date.now() % SEED_LIMIT);
   const seconds = Number(values.seconds ?? Infinity);
   if (values.mutants) return await testMutants(first, Number(values.seeds ?? MUTANT_SEEDS), values);
@@ -95,6 +106,7 @@ async function main(): Promise<number> {
 }
 
 async function runOne(seed: number, steps: number | undefined, trace: boolean): Promise<number> {
+  if (values.shrink) return await printShrunkHistory(seed);
   const result = await simulate({
     seed,
     ...(steps === undefined ? {} : { steps }),
@@ -102,6 +114,17 @@ async function runOne(seed: number, steps: number | undefined, trace: boolean): 
   });
   print(result.failure ?? `seed ${seed}: ${result.steps} actions, all invariants held, digest ${result.digest}`);
   return result.failure === undefined ? 0 : 1;
+}
+
+async function printShrunkHistory(seed: number): Promise<number> {
+  const shrunk = await shrinkSidecarHistory({ seed, ...SIDECAR });
+  if (shrunk === undefined) {
+    print(`seed ${seed} passes`);
+    return 0;
+  }
+  print(shrunk.story);
+  print(`  deno task simulate ${MODE_FLAGS.join(" ")} --seed ${seed} --keep ${shrunk.keep} --trace`);
+  return 1;
 }
 
 async function runWorker(first: number, seeds: number, stride: number, seconds: number): Promise<number> {
@@ -235,6 +258,7 @@ function spawnWorker(
 
 /** Finds the shortest failing prefix. A longer prefix can pass again, so it tries every length instead of bisecting. */
 async function shrinkFailure({ seed, failedAt }: SeedReport): Promise<void> {
+  if (values.sidecar) return print(`  deno task simulate ${MODE_FLAGS.join(" ")} --seed ${seed} --shrink`);
   for (let steps = 0; steps <= failedAt; steps++) {
     const { failure } = await simulate({ seed, steps });
     if (failure === undefined) continue;

@@ -4,7 +4,7 @@ import { isPartiallyApplied } from "./checks.ts";
 import type { Position } from "./cluster_broker.ts";
 import type { SimulatedNode } from "./node.ts";
 
-const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
+export const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
 
 /** Describes the changes that a copy contains although they come after its cursors in the streams. */
 export interface CloneState {
@@ -86,7 +86,7 @@ function isMigrating({ world: { scenario }, file }: SimulatedNode): boolean {
   return scenario.hasLeases === true && scenario.replicatesSchema && file.rows(sql).length > 0;
 }
 
-function isHealthy({ alive }: SimulatedNode): boolean {
+export function isHealthy({ alive }: Pick<SimulatedNode, "alive">): boolean {
   if (!alive?.started) return false;
   const { connected, shards } = alive.running.status();
   return connected && shards.length > 0 && shards.every(({ stopped }) => stopped === null);

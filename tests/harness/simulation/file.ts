@@ -43,7 +43,7 @@ export interface FileSummary {
 /** Application triggers can recurse indefinitely, and reaching SQLite's default limit takes 10 ms. */
 const TRIGGER_DEPTH = 40;
 
-interface Stamps {
+export interface Stamps {
   next?: (() => bigint) | undefined;
 }
 
@@ -51,7 +51,7 @@ interface Stamps {
  * Deno never frees a function that is registered with SQLite, or its closure. This indirection lets `close` release the
  * generator. See src/sqlite/driver/connection.ts.
  */
-function createStampFunction(stamps: Stamps): () => bigint {
+export function createStampFunction(stamps: Stamps): () => bigint {
   return () => stamps.next!();
 }
 

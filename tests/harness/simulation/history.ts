@@ -78,7 +78,7 @@ export interface HistoryResult {
  * The running history. An unhandled rejection is a violation because it would end a real process, unless the process
  * was already killed.
  */
-let current: World | undefined;
+let current: Pick<World, "reportViolation"> | undefined;
 process.on("unhandledRejection", (error) => {
   if (error instanceof Killed) return;
   if (current === undefined) throw error;
@@ -88,6 +88,20 @@ process.on("unhandledRejection", (error) => {
 process.on("uncaughtException", (error) => {
   if (!(error instanceof Killed)) throw error;
 });
+
+/** Reports unhandled rejections to a history, until the result is disposed. */
+export function watchRejections(world: typeof current): Disposable {
+  current = world;
+  return { [Symbol.dispose]: () => current = undefined };
+}
+
+export function createHistoryFolder(): string {
+  return mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "marmot-sim-"));
+}
+
+export function describeFailure(error: unknown): string {
+  return error instanceof Violation ? error.message : `${SIMULATION_ERROR}: ${(error as Error).stack}`;
+}
 
 /** Returns whether a seed's history belongs to a class, without running it. */
 export function hasFocus(options: HistoryOptions, focus: Focus): boolean {
@@ -134,7 +148,7 @@ function drawSettings({ seed, resyncs = false, leases, site }: HistoryOptions, r
 }
 
 /** A migration's job has no runtime. The stable IDs that it draws affect the image's size, and thus its chunks. */
-function seedGlobalRandomness(seed: number): Disposable {
+export function seedGlobalRandomness(seed: number): Disposable {
   const random = new Random(seed + 1);
   const value = (bytes: Uint8Array) => {
     for (const index of bytes.keys()) bytes[index] = random.below(256);
@@ -150,10 +164,10 @@ export async function runHistory(options: HistoryOptions): Promise<HistoryResult
   using _randomness = seedGlobalRandomness(seed);
   const settings = drawSettings(options, random);
   const setting = settings[0]!;
-  const folder = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "marmot-sim-"));
+  const folder = createHistoryFolder();
   const world = new World(random, setting, folder, trace, resyncs);
   if (site) world.addMembers(settings.slice(1));
-  current = world;
+  using _rejections = watchRejections(world);
   let step = 0;
   let failure: string | undefined;
   try {
@@ -178,14 +192,13 @@ export async function runHistory(options: HistoryOptions): Promise<HistoryResult
     await settleCluster(world);
     if (site && world.databases.every(isEveryNodeHealthy)) await runSiteDrills(world, () => settleCluster(world));
   } catch (error) {
-    failure = error instanceof Violation ? error.message : `${SIMULATION_ERROR}: ${(error as Error).stack}`;
+    failure = describeFailure(error);
     trace?.(failure);
   } finally {
     world.counters.add("events", world.time.events);
     world.counters.add("virtual seconds", Math.round(world.time.now / 1000));
     for (const database of world.databases) database.close();
     await settled();
-    current = undefined;
     rmSync(folder, { recursive: true, force: true });
   }
   // A failure during the pause before an action recurs only if that action is included.

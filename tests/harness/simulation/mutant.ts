@@ -12,7 +12,7 @@ export interface Mutant {
   /** Restricts the search to the histories that exercise the rule. */
   readonly focus?: Focus;
   /** The flag of the only histories that exercise the rule. */
-  readonly mode?: "--lease" | "--site";
+  readonly mode?: "--lease" | "--site" | "--sidecar";
   /** The unit test, such as "unit/replication/stream/publish", that must detect the mutant because random histories rarely do. */
   readonly test?: string;
 }

@@ -8,7 +8,10 @@ import type { Position } from "./cluster_broker.ts";
 import { NodeFile } from "./file.ts";
 import { type NetworkFaults, NO_FAULTS } from "./link.ts";
 import { countSchemaChanges } from "./operator.ts";
-import { SimulatedProcess, type Speed } from "./process.ts";
+import { clonePeer } from "./cloning.ts";
+import { JobObserver } from "./job_observer.ts";
+import { buildPolicy } from "./merging.ts";
+import { type Job, type ProcessHost, SimulatedProcess, type Speed } from "./process.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
 
@@ -19,7 +22,7 @@ export interface SavedCopy {
   readonly rebuilt: string | undefined;
 }
 
-export class SimulatedNode {
+export class SimulatedNode implements ProcessHost {
   readonly file: NodeFile;
   readonly application: Application;
   process: SimulatedProcess | undefined;
@@ -103,6 +106,32 @@ export class SimulatedNode {
 
   get reachesBroker(): boolean {
     return !this.isOffline && this.world.broker.up;
+  }
+
+  get settings() {
+    // Without a policy in the registry, the nodes store the one from `getInitialMergePolicy`.
+    return { shards: this.world.shards, merge: "row", usesLease: this.world.scenario.hasLeases } as const;
+  }
+
+  get heldLock(): unknown {
+    return this.application.heldLock;
+  }
+
+  getInitialMergePolicy() {
+    const { scenario } = this.world;
+    return scenario.merging === "row" ? undefined : buildPolicy(scenario, "column");
+  }
+
+  beforeRewind(): void {
+    if (!this.application.isHoldingLock) this.world.recordDiscardable(this);
+  }
+
+  observeJob(job: Job): JobObserver {
+    return new JobObserver(this, job);
+  }
+
+  fetchPeerCopy(to: string): Promise<void> {
+    return clonePeer(this, to);
   }
 
   start(): void {

@@ -6,15 +6,13 @@ import { type NodeOptions, RunningNode } from "../../../src/node/node.ts";
 import { type NodeLock, type NodePlace, tryLockNode } from "../../../src/state/data_directory.ts";
 import type { Log, LogFields, Runtime, Watcher } from "../../../src/core/runtime_interface.ts";
 import { Random } from "../random.ts";
-import { clonePeer } from "./cloning.ts";
 import { Killed, wrapConnection } from "./connection.ts";
-import { JobObserver } from "./job_observer.ts";
+import type { JobObserver } from "./job_observer.ts";
 import { Link, type NetworkFaults } from "./link.ts";
-import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
 import { never } from "./virtual_time.ts";
 import type { MergePolicy } from "../../../src/sqlite/metadata/merge_policy.ts";
-import { buildPolicy } from "./merging.ts";
+import type { World } from "./world.ts";
 
 /** The time until a connection attempt to an unreachable broker fails. */
 const UNREACHABLE_MS = 2_000;
@@ -39,8 +37,38 @@ export interface Speed {
   readonly statement: number;
 }
 
+export type Job = Parameters<NonNullable<Runtime["wrapConnection"]>>[1];
+type JobHooks = Partial<Pick<JobObserver, "beforeStatement">>;
+
+/** What a process needs from the simulated cluster. */
+export interface Surroundings
+  extends Pick<World, "time" | "random" | "counters" | "broker" | "resyncs" | "hasStarted" | "reportViolation"> {
+  readonly scenario: { readonly wal: boolean };
+  readonly hasInjectedDifference?: boolean;
+}
+
+/** The simulated node on which a process runs. */
+export interface ProcessHost {
+  readonly world: Surroundings;
+  readonly path: string;
+  readonly settings?: Partial<NodeOptions>;
+  readonly reachesBroker: boolean;
+  readonly heldPublishes: (() => void)[];
+  readonly isDuplicate?: boolean;
+  /** Identifies the application's open write transaction. */
+  readonly heldLock?: unknown;
+  getInitialMergePolicy?(): MergePolicy | undefined;
+  beforeRewind?(): void;
+  observeJob?(job: Job): JobHooks;
+  fetchPeerCopy(to: string): Promise<void>;
+  beforeStatement(sql: string, executes: boolean): void;
+  marmotCommitted(): void;
+  marmotStamp(sql: string, isJob: boolean): bigint;
+  recordLog(level: string, message: string, fields: LogFields): void;
+}
+
 export interface ProcessOptions {
-  readonly node: SimulatedNode;
+  readonly node: ProcessHost;
   readonly network: NetworkFaults;
   readonly speed: Speed;
   readonly maxPayload: number;
@@ -57,14 +85,14 @@ class InstrumentedNode extends RunningNode {
     const [resync, { node }] = [this["resync"], process.options];
     const rewind = resync.rewind.bind(resync);
     resync.rewind = (...args) => {
-      if (!node.application.isHoldingLock) node.world.recordDiscardable(node);
+      node.beforeRewind?.();
       return rewind(...args);
     };
   }
 
   protected override getInitialMergePolicy(): MergePolicy | undefined {
-    const { scenario } = this.process.options.node.world;
-    return scenario.merging === "row" ? undefined : buildPolicy(scenario, "column");
+    const { node } = this.process.options;
+    return node.getInitialMergePolicy ? node.getInitialMergePolicy() : super.getInitialMergePolicy();
   }
 
   protected override canResync(): boolean {
@@ -72,7 +100,7 @@ class InstrumentedNode extends RunningNode {
   }
 
   protected override fetchPeerCopy(_broker: Broker, to: string): Promise<void> {
-    return clonePeer(this.process.options.node, to);
+    return this.process.options.node.fetchPeerCopy(to);
   }
 
   protected override open(): Database {
@@ -115,21 +143,18 @@ export class SimulatedProcess {
       random: { bytes: (length) => Uint8Array.from({ length }, () => node.world.random.below(256)) },
       log: this.log(),
       watch: () => this.watch(),
-      wrapConnection: (db, job) => this.wrapJob(db, new JobObserver(node, job)),
+      wrapConnection: (db, job) => this.wrapJob(db, node.observeJob?.(job) ?? {}),
       openTransactions: () => ({
         reading: () => this.reader(),
-        writing: () => node.application.heldLock !== undefined,
+        writing: () => node.heldLock !== undefined,
       }),
     };
     const place = { dbPath: node.path, folder: `${node.path}-marmot`, created: false };
     const maxLockMs = options.frameBytes === SPLITTING_FRAME_BYTES ? 0 : undefined;
     const nodeOptions = {
       dbPath: node.path,
-      shards: node.world.shards,
       maxLockMs,
-      // Without a policy in the registry, the nodes store the one from `getInitialMergePolicy`.
-      merge: "row" as const,
-      usesLease: node.world.scenario.hasLeases,
+      ...node.settings,
       runtime,
       connect: () => this.connect(),
     };
@@ -211,13 +236,13 @@ export class SimulatedProcess {
     this.clockOffsetMs += ms;
   }
 
-  private wrapJob(db: Database, job: JobObserver): Database {
+  private wrapJob(db: Database, job: JobHooks): Database {
     db.exec("PRAGMA busy_timeout = 0");
     if (!this.options.node.world.scenario.wal) db.exec("PRAGMA journal_mode = MEMORY");
     return this.wrap(db, job);
   }
 
-  wrap(db: Database, job?: JobObserver): Database {
+  wrap(db: Database, job?: JobHooks): Database {
     const { node, speed } = this.options;
     const wrapped = wrapConnection(db, {
       before: (sql, executes) => {
@@ -226,12 +251,12 @@ export class SimulatedProcess {
         node.world.counters.add("statements");
         if (sql === "ROLLBACK") node.world.counters.add("Marmot transactions rolled back");
         node.beforeStatement(sql, executes);
-        if (executes) job?.beforeStatement(sql);
+        if (executes) job?.beforeStatement?.(sql);
       },
       // A job's connection waits for locks.
       beforeFirstRead: () => job === undefined && this.failSomeReads(),
       committed: () => node.marmotCommitted(),
-      holder: () => node.application.heldLock,
+      holder: () => node.heldLock,
       random: (sql) => node.marmotStamp(sql, job !== undefined),
     });
     this.connections.push(wrapped);

@@ -24,6 +24,13 @@ export class VirtualTime {
   private readonly heap: Event[] = [];
   private count = 0;
 
+  /** Runs no further event until the returned function is called. */
+  hold(): () => void {
+    const { promise, resolve } = Promise.withResolvers<void>();
+    this.realTimeWork = Promise.all([this.realTimeWork, promise]);
+    return resolve;
+  }
+
   after(delay: number, action: () => void): Timer {
     const event: Event = { time: this.now + Math.max(0, delay), order: this.count++, action };
     this.push(event);

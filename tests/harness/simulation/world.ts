@@ -4,6 +4,7 @@ import { copyFileSync, mkdirSync } from "node:fs";
 import { join } from "node:path";
 import { decodeFrame, decodeMessage } from "../../../src/wire/message_codec.ts";
 import { bytesToHex } from "../../../src/wire/bytes.ts";
+import { SqlText, type SqlValue } from "../../../src/wire/change.ts";
 import { id, quoteString } from "../../../src/sqlite/driver/quote.ts";
 import type { Random } from "../random.ts";
 import { OriginalNames } from "./migration_oracle.ts";
@@ -29,8 +30,13 @@ function formatForDigest(data: Uint8Array): string {
   return `${JSON.stringify(header)} ${compressed ? JSON.stringify(decodeFrame(frame), text) : bytesToHex(frame)}`;
 }
 
+function formatValue(value: SqlValue): string {
+  const text = value instanceof SqlText ? new TextDecoder().decode(value.bytes) : "";
+  return /^[\w -]+$/.test(text) ? `'${text}'` : literal(value);
+}
+
 /** Formats a message for the trace. It lists rows only for the first part of a batch. */
-function formatForTrace(data: Uint8Array): string {
+export function formatForTrace(data: Uint8Array): string {
   const { kind, origin, epoch, number, base, part, last, continues, frame, lease } = decodeMessage(data);
   const header = `from ${origin.slice(0, 4)}, ${epoch}.${number}, base ${base}${last ? "" : ", more parts follow"}`;
   if (lease !== undefined) return `${header}: ${JSON.stringify(lease)}`;
@@ -38,7 +44,7 @@ function formatForTrace(data: Uint8Array): string {
   if (frame.length === 0 || part > 1 || continues) return header;
   const tables = decodeFrame(frame).map(({ table, columns, changes }) => {
     const rows = changes.map(({ op, seq, values, patch, isWithdrawn }) =>
-      `${seq}: ${isWithdrawn ? "withdrawn" : patch ?? op} ${values.map(literal)}`
+      `${seq}: ${isWithdrawn ? "withdrawn" : patch ?? op} ${values.map(formatValue)}`
     );
     return `${table}(${columns}) ${rows.join("; ")}`;
   });

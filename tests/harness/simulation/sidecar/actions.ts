@@ -1,0 +1,81 @@
+/** Chooses and performs the actions of a sidecar history. */
+import type { Random } from "../../random.ts";
+import type { SidecarCluster } from "./cluster.ts";
+import type { Sidecar } from "./node.ts";
+import { deployRelease, upgrade } from "./releases.ts";
+import type { Feature } from "./scenario.ts";
+import { write } from "./writes.ts";
+
+type Action = (node: Sidecar, random: Random, step: number) => void | Promise<void>;
+
+const PAUSES_MS = [0, 0, 0, 0, 0, 0, 5, 50, 300, 1_100, 2_500];
+const CATCH_UP_SECONDS = 8;
+
+const ACTIONS: readonly (readonly [weight: number, action: Action, feature?: Feature])[] = [
+  [30, (node, random, step) => write(node, random, `w${step}`)],
+  [3, deploy],
+  [8, upgrade, "repeat"],
+  [2, disconnect],
+  [1, stop],
+  [2, (node) => node.recover()],
+  [1, (node) => node.start()],
+  [1, (node) => node.world.endRound()],
+  [2, crash, "crash"],
+  [3, expireStream, "resync"],
+  [3, interleaveWrite, "interleave"],
+];
+const LOTS = ACTIONS.flatMap((entry) => Array<typeof entry>(entry[0]).fill(entry));
+
+/** Most histories begin with an outage, because few writes are concurrent without one. */
+export async function performAction(cluster: SidecarCluster, random: Random, step: number): Promise<void> {
+  const node = random.pick(cluster.nodes);
+  const [, action, feature] = random.pick(LOTS);
+  const pauseMs = random.pick(PAUSES_MS);
+  if (step === 1 && random.below(4) > 0) await random.pick([disconnect, stop])(node);
+  else if (step === cluster.scenario.releaseStep) deploy(node, random, step);
+  else if (feature === undefined || cluster.has(feature)) await action(node, random, step);
+  else return;
+  await cluster.run(pauseMs);
+}
+
+function deploy(node: Sidecar, random: Random, step: number): void {
+  const connected = node.world.nodes.find(({ alive, isOffline }) => alive?.started && !isOffline);
+  deployRelease(random.below(2) === 0 ? node : connected ?? node, random, `m${step}`);
+}
+
+function disconnect(node: Sidecar): void {
+  if (node.isOffline) return;
+  node.world.tell(node.name, "is offline");
+  node.isOffline = true;
+  node.alive?.link?.partition();
+}
+
+async function stop({ alive, world, name }: Sidecar): Promise<void> {
+  if (!alive?.started) return;
+  world.tell(name, "stops");
+  alive.stop().catch((error) => world.reportViolation(error));
+  await world.run(300);
+}
+
+function crash({ alive, world, name }: Sidecar, random: Random): void {
+  if (alive === undefined) return;
+  alive.killCountdown = 1 + random.below(random.pick([10, 300, 2_000]));
+  world.tell(name, `will be killed after ${alive.killCountdown} statements`);
+}
+
+function interleaveWrite(node: Sidecar, random: Random, step: number): void {
+  node.interruption = { countdown: random.below(20), run: () => write(node, random, `w${step}`) };
+}
+
+/** Retention lasts for days, so the connected nodes have applied what expires. */
+async function expireStream({ world }: Sidecar): Promise<void> {
+  const connected = world.nodes.filter(({ alive, isOffline }) => alive?.started && !isOffline);
+  if (connected.length === 0) return;
+  for (let second = 0; second < CATCH_UP_SECONDS; second++) {
+    await world.run(1_000);
+    if (await world.findAnyWork(connected) !== undefined) continue;
+    const applied = Math.min(...connected.map(({ alive }) => alive!.running.cursors()[0]!));
+    world.tell("the", `stream expires through message ${applied}`);
+    return world.stream.purge(applied + 1 - world.stream.state().firstSequence);
+  }
+}

@@ -1,0 +1,174 @@
+/** Holds a simulated cluster of sidecars, and compares its nodes with the expected rows. */
+import { join } from "node:path";
+import { isDeepStrictEqual } from "node:util";
+import { getReachedSequence, listIncomplete, readStatus } from "../../../../src/state/status.ts";
+import type { Random } from "../../random.ts";
+import { ClusterBroker } from "../cluster_broker.ts";
+import { Counters } from "../counters.ts";
+import { createInitialFile } from "../file.ts";
+import { type NetworkFaults, NO_FAULTS } from "../link.ts";
+import type { Surroundings } from "../process.ts";
+import { Violation } from "../violation.ts";
+import { settled, VirtualTime } from "../virtual_time.ts";
+import { formatForTrace, type Trace } from "../world.ts";
+import { Expected } from "./expected.ts";
+import { Sidecar } from "./node.ts";
+import { Release } from "./releases.ts";
+import type { Feature, SidecarScenario } from "./scenario.ts";
+import { createTableSql, FIRST_ROWS_SQL, FIRST_SCHEMA, HISTORY_SQL } from "./schema.ts";
+
+const POLL_MS = 500;
+/** A failed resync is repeated after a minute. */
+const SETTLE_TIMEOUT_MS = 200_000;
+/** A cluster that reports no work and sends nothing for this long has its final rows. */
+const QUIET_MS = 8_000;
+const MAX_LISTED_DIFFERENCES = 6;
+
+export class SidecarCluster implements Surroundings {
+  readonly time = new VirtualTime();
+  readonly counters = new Counters();
+  readonly broker = new ClusterBroker(1, true);
+  readonly stream = this.broker.streams[0]!;
+  readonly resyncs = true;
+  readonly network: NetworkFaults;
+  readonly nodes: Sidecar[] = [];
+  readonly expected = new Expected();
+  readonly releases = [new Release("initial", FIRST_SCHEMA, [])];
+  /** The number of releases at the start of the round. */
+  settledReleases = 1;
+  /** What the applications and the operator have done. */
+  readonly story: string[] = [];
+  hasStarted = false;
+  private violation: unknown;
+
+  constructor(
+    readonly random: Random,
+    readonly scenario: SidecarScenario,
+    readonly folder: string,
+    private readonly tracing: Trace | undefined,
+  ) {
+    const { stream } = this;
+    this.network = { ...NO_FAULTS, latency: scenario.latency };
+    // The first node chooses the schema setting.
+    this.broker.registry!.values.clear();
+    stream.listen(() => this.trace("nats", () => `${stream.end} ${formatForTrace(stream.tip!.data)}`));
+  }
+
+  async start(): Promise<void> {
+    const { nodes, wal, hasHistory } = this.scenario;
+    const sql = [
+      ...Object.entries(FIRST_SCHEMA).map(([table, columns]) => createTableSql(table, columns)),
+      FIRST_ROWS_SQL,
+      ...hasHistory ? [HISTORY_SQL, "INSERT INTO schema_migrations VALUES ('initial')"] : [],
+    ];
+    for (let number = 1; number <= nodes; number++) {
+      const path = join(this.folder, `n${number}.db`);
+      createInitialFile(path, { wal, sql });
+      this.nodes.push(new Sidecar(this, `n${number}`, path));
+    }
+    this.expected.beginRound(this.nodes[0]!.readContents());
+    await this.endRound();
+    this.hasStarted = true;
+  }
+
+  has(feature: Feature): boolean {
+    return this.scenario.features.includes(feature);
+  }
+
+  reportViolation(error: unknown): void {
+    this.violation ??= error;
+  }
+
+  /** Adds a line to the story and the trace. */
+  tell(source: string, text: string): void {
+    this.story.push(`${this.formatTime()} * ${source} ${text}`);
+    this.tracing?.(this.story.at(-1)!);
+  }
+
+  trace(source: string, describe: () => string): void {
+    this.tracing?.(`${this.formatTime()}     ${source} ${describe()}`);
+  }
+
+  private formatTime(): string {
+    return (this.time.now / 1_000).toFixed(3).padStart(8);
+  }
+
+  async run(ms: number): Promise<void> {
+    const limit = this.time.now + ms;
+    await settled();
+    while (this.violation === undefined && await this.time.step(limit));
+    if (this.violation !== undefined) throw this.violation;
+  }
+
+  /** Returns the reason why a node has not caught up or is unhealthy. */
+  private findWork({ alive }: Sidecar): string | undefined {
+    if (!alive?.started) return "has not started";
+    const { connected, shards: [shard], migration, problems = [], stops } = alive.running.status();
+    const problem = stops[0] ?? shard?.stopped ?? problems.find(({ stands }) => stands)?.reason;
+    if (problem !== undefined) return `reports: ${problem}`;
+    if (migration !== undefined) return `is migrating: ${JSON.stringify(migration)}`;
+    if (!connected || shard?.publisher !== "ready") return "is not publishing";
+    if (getReachedSequence(shard) < this.stream.end) return "is behind";
+  }
+
+  async findAnyWork(nodes: readonly Sidecar[]): Promise<string | undefined> {
+    for (const node of nodes) {
+      const work = this.findWork(node);
+      if (work !== undefined) return `${node.name} ${work}`;
+    }
+    for (const { name, path } of nodes) {
+      const report = await readStatus(path);
+      const unfinished = listIncomplete(report)[0] ?? report.pending[0];
+      if (unfinished !== undefined) return `${name} has unfinished work: ${JSON.stringify(unfinished)}`;
+    }
+  }
+
+  /** Ends all faults, and requires every node to become healthy and to have the expected rows, without an operator. */
+  async endRound(): Promise<void> {
+    const { time, nodes, stream } = this;
+    Object.assign(this.network, NO_FAULTS);
+    const deadline = time.now + SETTLE_TIMEOUT_MS;
+    for (let busyAt = time.now;;) {
+      for (const node of nodes) node.recover();
+      const { end } = stream;
+      await this.run(POLL_MS);
+      const work = stream.end > end ? "the nodes keep publishing" : await this.findAnyWork(nodes);
+      if (work !== undefined) {
+        busyAt = time.now;
+        if (time.now >= deadline) throw new Violation(`not settled: ${work}`);
+        continue;
+      }
+      const differences = this.listDifferences();
+      if (differences.length === 0) break;
+      if (time.now - busyAt >= QUIET_MS) throw new Violation(differences.slice(0, MAX_LISTED_DIFFERENCES).join("\n"));
+    }
+    if (this.hasStarted) this.tell("all", "nodes are right");
+    this.expected.beginRound(nodes[0]!.readContents());
+    this.settledReleases = this.releases.length;
+    Object.assign(this.network, this.scenario.faults);
+  }
+
+  private listDifferences(): string[] {
+    const { nodes, releases, expected } = this;
+    const { schema, indexes } = releases.at(-1)!;
+    for (const node of nodes) {
+      if (node.version !== releases.length - 1) return [`migration lost: ${node.name} lists only ${node.version}`];
+      for (const [table, columns] of Object.entries(schema)) {
+        const found = node.column(`SELECT name FROM pragma_table_info('${table}')`).join();
+        if (found !== columns.map(({ name }) => name).join()) {
+          return [`wrong schema: ${node.name} has ${table}(${found})`];
+        }
+      }
+      const definitions = node.column("SELECT sql FROM sqlite_schema WHERE type = 'index'");
+      const missing = indexes.find(([, sql]) => !definitions.includes(sql));
+      if (missing !== undefined) return [`wrong schema: ${node.name} lacks ${missing[1]}`];
+    }
+    const contents = nodes.map((node) => node.readContents());
+    if (contents.every((one) => isDeepStrictEqual(one, contents[0]))) return expected.listDifferences(contents[0]!);
+    const rows = contents.map((one) => new Set([...one.values()].flat().map((row) => JSON.stringify(row))));
+    const common = rows.reduce((a, b) => a.intersection(b));
+    return nodes.flatMap(({ name }, i) =>
+      [...rows[i]!.difference(common)].map((row) => `nodes differ: ${name} has ${row}`)
+    );
+  }
+}

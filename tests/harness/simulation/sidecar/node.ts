@@ -1,0 +1,148 @@
+/** Simulates a machine with an application, its database and a sidecar with default options. */
+import { mkdirSync } from "node:fs";
+import { DatabaseSync } from "node:sqlite";
+import { cloneDatabase } from "../../../../src/backup/snapshot/clone.ts";
+import type { LogFields } from "../../../../src/core/runtime_interface.ts";
+import { isHealthy, SILENT } from "../cloning.ts";
+import { createStampFunction, type Stamps } from "../file.ts";
+import { type ProcessHost, SimulatedProcess } from "../process.ts";
+import { Violation } from "../violation.ts";
+import type { SidecarCluster } from "./cluster.ts";
+import type { Contents, Values } from "./expected.ts";
+import { type Schema, selectSql } from "./schema.ts";
+
+const PROCESS_OPTIONS = { speed: { statement: 0.01 }, maxPayload: 1024 * 1024, frameBytes: undefined };
+const DONOR_POLL_MS = 500;
+
+export class Sidecar implements ProcessHost {
+  app!: DatabaseSync;
+  isOffline = false;
+  readonly heldPublishes: (() => void)[] = [];
+  /** Runs once, when Marmot has begun this many more transactions. */
+  interruption: { countdown: number; run(): void } | undefined;
+  private process: SimulatedProcess | undefined;
+  private readonly stamps: Stamps = {};
+
+  constructor(readonly world: SidecarCluster, readonly name: string, readonly path: string) {
+    this.open();
+  }
+
+  open(): void {
+    this.app = new DatabaseSync(this.path);
+    this.app.exec(`PRAGMA journal_mode = ${this.world.scenario.wal ? "WAL" : "MEMORY"}; PRAGMA synchronous = OFF`);
+    this.stamps.next = () => this.marmotStamp();
+    this.app.function("random", createStampFunction(this.stamps));
+  }
+
+  close(): void {
+    this.process?.kill();
+    this.stamps.next = undefined;
+    this.app.close();
+  }
+
+  get alive(): SimulatedProcess | undefined {
+    return this.process?.dead ? undefined : this.process;
+  }
+
+  get reachesBroker(): boolean {
+    return !this.isOffline;
+  }
+
+  /** Ends the node's outage, if it has one. */
+  recover(): void {
+    if (this.isOffline) {
+      this.world.tell(this.name, "is online");
+      this.isOffline = false;
+      this.alive?.link?.endPartition();
+    }
+    this.start();
+  }
+
+  start(): void {
+    if (this.alive !== undefined) return;
+    if (this.world.hasStarted) this.world.tell(this.name, "starts");
+    mkdirSync(`${this.path}-marmot`, { recursive: true });
+    this.process = new SimulatedProcess({ ...PROCESS_OPTIONS, node: this, network: this.world.network });
+  }
+
+  column(sql: string): unknown[] {
+    return this.app.prepare(sql).all().map((row) => Object.values(row)[0]);
+  }
+
+  /** The number of migrations that the file lists. */
+  get version(): number {
+    const hasHistory = this.column("SELECT 1 FROM sqlite_schema WHERE name = 'schema_migrations'").length > 0;
+    return hasHistory ? this.column("SELECT 1 FROM schema_migrations WHERE version <> 'initial'").length : 0;
+  }
+
+  get schema(): Schema {
+    return this.world.releases[this.version]!.schema;
+  }
+
+  isCaptured(table: string): boolean {
+    return this.column(`SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = '${table}'`).length > 0;
+  }
+
+  read(table: string, schema: Schema): Values[] {
+    return this.app.prepare(selectSql(table, schema[table]!)).all() as Values[];
+  }
+
+  readContents(): Contents {
+    const { schema } = this;
+    return new Map(Object.keys(schema).map((table) => [table, this.read(table, schema)]));
+  }
+
+  /** Waits for a donor as a transfer does, and clones its file. Virtual time stands still while pages are copied. */
+  async fetchPeerCopy(to: string): Promise<void> {
+    const { process, world: { time, nodes, random, counters } } = this;
+    const pause = (ms: number) => new Promise<void>((resolve) => time.after(ms, () => process!.dead || resolve()));
+    const isDonor = (node: Sidecar) => node !== this && !this.isOffline && !node.isOffline && isHealthy(node);
+    const { signal } = process!.running["shutdown"];
+    do {
+      await pause(DONOR_POLL_MS);
+      signal.throwIfAborted();
+    } while (!nodes.some(isDonor));
+    const donor = random.pick(nodes.filter(isDonor));
+    let releaseTime = time.hold();
+    const sleep = async (ms: number) => {
+      releaseTime();
+      await new Promise<void>((resolve) => time.after(ms, resolve));
+      releaseTime = time.hold();
+      if (process!.dead || !isDonor(donor)) throw new Error("the transfer was interrupted");
+    };
+    try {
+      await cloneDatabase({ from: donor.path, to, log: SILENT, signal, clock: { now: () => time.now, sleep } });
+    } finally {
+      releaseTime();
+      await pause(0);
+    }
+    counters.add("resync copies");
+  }
+
+  beforeStatement(sql: string, executes: boolean): void {
+    const { interruption } = this;
+    if (interruption === undefined || !executes || !sql.startsWith("BEGIN") || interruption.countdown-- > 0) return;
+    this.interruption = undefined;
+    try {
+      interruption.run();
+    } catch (error) {
+      this.world.reportViolation(error);
+    }
+  }
+
+  marmotCommitted(): void {
+    this.alive?.fileChanged(true);
+  }
+
+  marmotStamp(): bigint {
+    return BigInt.asIntN(64, BigInt(`0x${this.world.random.hex(16)}`));
+  }
+
+  recordLog(level: string, message: string, fields: LogFields): void {
+    const describe = () => `${level} ${message} ${Object.entries(fields).map((field) => field.join("=")).join(" ")}`;
+    this.world.trace(this.name, describe);
+    if (level === "error" && fields.problem === "other") {
+      this.world.reportViolation(new Violation(`unexpected error: ${this.name} ${describe()}`));
+    }
+  }
+}

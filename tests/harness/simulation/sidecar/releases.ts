@@ -1,0 +1,192 @@
+/** Generates the application's migrations. They form one series, and a node runs those that its file does not list. */
+import type { Random } from "../../random.ts";
+import type { SidecarCluster } from "./cluster.ts";
+import { ExpectedRow, type Value } from "./expected.ts";
+import type { Sidecar } from "./node.ts";
+import {
+  type Column,
+  column,
+  COMMON_COLUMNS,
+  createTableSql,
+  FIRST_SCHEMA,
+  FLAG_TYPE,
+  HISTORY_SQL,
+  type Schema,
+} from "./schema.ts";
+
+export class Release {
+  readonly statements: string[] = [];
+  readonly rebuilt: string[] = [];
+  /** The nodes that have run it. */
+  readonly runners = new Set<Sidecar>();
+  /** For each added column, what it computes for a row. */
+  readonly fills = new Map<string, (token: string) => Value>();
+
+  constructor(
+    readonly name: string,
+    public schema: Schema,
+    public indexes: readonly (readonly [table: string, sql: string])[],
+  ) {}
+}
+
+/** Builds a release, and changes the expected rows as its first run does. */
+class ReleaseBuilder {
+  readonly release: Release;
+  private readonly cluster: SidecarCluster;
+
+  constructor(private readonly node: Sidecar, private readonly random: Random, name: string) {
+    this.cluster = node.world;
+    const { schema, indexes } = this.cluster.releases.at(-1)!;
+    this.release = new Release(name, schema, indexes);
+  }
+
+  addStep(name: string): void {
+    const { cluster, random, release } = this;
+    const table = random.pick(["post", ...Object.keys(FIRST_SCHEMA), Object.keys(release.schema).at(-1)!]);
+    const addColumn = () => this.addColumn(table, column(name, random.pick(["TEXT", FLAG_TYPE])));
+    const backfill = () => this.backfill(table, name);
+    const rebuild = cluster.has("rebuild") ? () => this.rebuild(table, name) : backfill;
+    random.pick([
+      addColumn,
+      backfill,
+      backfill,
+      rebuild,
+      rebuild,
+      rebuild,
+      () => this.editRow(table, name),
+      () => {
+        backfill();
+        this.editRow(table, name);
+      },
+      () => this.addIndex(table, name),
+      () => this.insertRow(name),
+      cluster.has("table") ? () => this.createTable(name) : addColumn,
+      cluster.has("rename") ? () => this.renameColumn(table, name) : backfill,
+    ])();
+  }
+
+  private setColumns(table: string, columns: readonly Column[]): void {
+    this.release.schema = { ...this.release.schema, [table]: columns };
+  }
+
+  private declare(table: string, added: Column, fill = (_token: string) => added.initial): void {
+    this.setColumns(table, [...this.release.schema[table]!, added]);
+    this.release.fills.set(added.id, fill);
+    for (const { cells, token, inserter = this.node.name } of this.cluster.expected.list(table)) {
+      const allowed = inserter === this.node.name ? [fill(token)] : [fill(token), added.initial];
+      cells.set(added.id, { allowed, former: [added.initial] });
+    }
+  }
+
+  private addColumn(table: string, added: Column, fill?: (token: string) => Value): void {
+    this.release.statements.push(`ALTER TABLE ${table} ADD COLUMN ${added.name} ${added.type}`);
+    this.declare(table, added, fill);
+  }
+
+  private backfill(table: string, name: string): void {
+    this.addColumn(table, column(name, "TEXT"), (token) => token.toUpperCase());
+    this.release.statements.push(`UPDATE ${table} SET ${name} = upper(token)`);
+  }
+
+  private rebuild(table: string, name: string): void {
+    const { release, random, cluster } = this;
+    const [isComputed, drops] = [random.below(2) === 0, random.below(3) === 0 && cluster.has("rename")];
+    const dropped = drops
+      ? release.schema[table]!.find(({ type }) => type === "TEXT" || type === FLAG_TYPE)
+      : undefined;
+    const kept = release.schema[table]!.filter((one) => one !== dropped);
+    for (const { cells } of dropped ? cluster.expected.list(table) : []) cells.delete(dropped!.id);
+    this.setColumns(table, kept);
+    if (isComputed) this.declare(table, column(name, "TEXT"), (token) => token.toUpperCase());
+    else this.declare(table, column(name, FLAG_TYPE));
+    release.rebuilt.push(table);
+    release.statements.push(
+      createTableSql(`new_${table}`, release.schema[table]!),
+      `INSERT INTO new_${table} SELECT ${kept.map(({ name }) => name)}, ${
+        isComputed ? "upper(token)" : 0
+      } FROM ${table}`,
+      `DROP TABLE ${table}`,
+      `ALTER TABLE new_${table} RENAME TO ${table}`,
+      ...release.indexes.filter(([indexed]) => indexed === table).map(([, sql]) => sql),
+    );
+  }
+
+  /** Chooses a value that is equal on all nodes, because any of them may run the statement. */
+  private editRow(table: string, name: string): void {
+    const rows = this.cluster.expected.list(table)
+      .filter(({ inserter, deletion, cells }) =>
+        !inserter && !deletion && !cells.get("text")!.writer && !cells.get("slug")?.writer
+      );
+    if (rows.length === 0) return;
+    const row = this.random.pick(rows);
+    const text = this.release.schema[table]!.find(({ id }) => id === "text")!;
+    this.release.statements.push(`UPDATE ${table} SET ${text.name} = '${name}' WHERE token = '${row.token}'`);
+    row.set("text", name, this.node.name);
+  }
+
+  private insertRow(name: string): void {
+    const columns = this.release.schema.post!.filter(({ id }) => id !== "id");
+    const text = columns.find(({ id }) => id === "text")!;
+    this.release.statements.push(`INSERT INTO post(token, ${text.name}) VALUES ('${name}', 'seeded')`);
+    const values = {
+      ...Object.fromEntries(columns.map(({ id, initial }) => [id, initial])),
+      token: name,
+      text: "seeded",
+    };
+    this.cluster.expected.add(new ExpectedRow("post", name, values, MIGRATION));
+  }
+
+  private addIndex(table: string, name: string): void {
+    const sql = `CREATE ${this.random.pick(["INDEX", "UNIQUE INDEX"])} ${name} ON ${table}(token)`;
+    this.release.statements.push(sql);
+    this.release.indexes = [...this.release.indexes, [table, sql]];
+  }
+
+  private createTable(name: string): void {
+    this.setColumns(name, COMMON_COLUMNS);
+    this.release.statements.push(createTableSql(name, COMMON_COLUMNS));
+  }
+
+  private renameColumn(table: string, name: string): void {
+    const columns = this.release.schema[table]!;
+    const renamed = columns.find(({ id }) => id === "text")!;
+    this.release.statements.push(`ALTER TABLE ${table} RENAME COLUMN ${renamed.name} TO ${name}`);
+    this.setColumns(table, columns.map((one) => one === renamed ? { ...one, name } : one));
+  }
+}
+
+/** The inserter of a row that a migration has added. */
+export const MIGRATION = "a migration";
+
+/** Creates a release, and runs it on the node. */
+export function deployRelease(node: Sidecar, random: Random, name: string): void {
+  const { world: cluster } = node;
+  const unsettled = cluster.releases.slice(cluster.settledReleases);
+  const isRepeated = unsettled.some(({ runners }) => runners.size > 1) || node.version < cluster.releases.length - 1;
+  if (isRepeated && !(cluster.has("repeat") && cluster.has("ahead"))) return;
+  const builder = new ReleaseBuilder(node, random, name);
+  for (const letter of random.pick(["a", "a", "ab", "abc"])) builder.addStep(name + letter);
+  cluster.releases.push(builder.release);
+  runMissingReleases(node);
+}
+
+/** Starts the latest release on a node, whether or not its migrations have arrived. */
+export function upgrade(preferred: Sidecar): void {
+  const { world: cluster } = preferred;
+  const node = [preferred, ...cluster.nodes].find(({ version }) => version < cluster.releases.length - 1) ?? preferred;
+  const isSingle = cluster.releases.length - cluster.settledReleases === 1;
+  if (cluster.has("repeat") && (isSingle || cluster.has("ahead"))) runMissingReleases(node);
+}
+
+function runMissingReleases(node: Sidecar): void {
+  const { world: cluster, app } = node;
+  for (const { name, statements, rebuilt, runners } of cluster.releases.slice(node.version + 1)) {
+    cluster.tell(node.name, runners.size > 0 ? `repeats ${name}` : `migrates to ${name}: ${statements.join("; ")}`);
+    cluster.counters.add(runners.size > 0 ? "migrations repeated" : "migrations");
+    const body = [HISTORY_SQL, ...statements, `INSERT INTO schema_migrations VALUES ('${name}')`].join(";");
+    app.exec(`PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE; ${body}; COMMIT; PRAGMA foreign_keys = ON`);
+    runners.add(node);
+    for (const table of rebuilt) cluster.expected.recordRebuild(table, node.name);
+    node.alive?.fileChanged(false);
+  }
+}

@@ -1,0 +1,51 @@
+/** Draws the settings of a sidecar history. Each has only some features, so that those meet more often. */
+import type { Random } from "../../random.ts";
+import { NO_FAULTS } from "../link.ts";
+
+/** The share of histories that have each feature. */
+const FEATURE_SHARES = {
+  /** A node runs a migration that another has run, because it has not arrived. */
+  repeat: 0.6,
+  /** Such a node, or the first, also runs further migrations. */
+  ahead: 0.4,
+  rebuild: 0.7,
+  /** Migrations create tables. */
+  table: 0.3,
+  /** Migrations rename and drop columns. */
+  rename: 0.3,
+  /** The application writes to a table whose triggers are missing. */
+  uncaptured: 0.6,
+  /** A UNIQUE value moves to another row. */
+  move: 0.4,
+  /** One statement inserts more rows than an ID block holds. */
+  bulk: 0.15,
+  crash: 0.5,
+  /** The stream expires while a node is away. */
+  resync: 0.4,
+  lossy: 0.15,
+  /** The application commits between Marmot's statements. */
+  interleave: 0.3,
+};
+
+export type Feature = keyof typeof FEATURE_SHARES;
+export type SidecarScenario = ReturnType<typeof drawScenario>;
+
+const LOSSY = { lost: 0.02, answerLost: 0.02, doubled: 0.05, late: 0.02 };
+
+export function drawScenario(random: Random, without: readonly string[]) {
+  const known = Object.keys(FEATURE_SHARES) as Feature[];
+  const unknown = without.find((name) => !(name in FEATURE_SHARES));
+  if (unknown !== undefined) throw new Error(`There is no feature "${unknown}". Choose from ${known.join(", ")}.`);
+  const settings = {
+    nodes: random.pick([2, 2, 3]),
+    wal: random.below(3) > 0,
+    steps: 12 + random.below(20),
+    /** The action that is always a migration. */
+    releaseStep: 2 + random.below(9),
+    /** Without a history table, the cluster begins with the schema setting "auto". */
+    hasHistory: random.below(4) > 0,
+    latency: random.pick([1, 1, 30]),
+  };
+  const features = known.filter((name) => random.next() < FEATURE_SHARES[name] && !without.includes(name));
+  return { ...settings, features, faults: features.includes("lossy") ? LOSSY : NO_FAULTS };
+}

@@ -1,0 +1,184 @@
+/** Generates the application's transactions. None changes a value whose latest write its node has not seen. */
+import { Random } from "../../random.ts";
+import type { SidecarCluster } from "./cluster.ts";
+import { ExpectedRow, type Value, type Values } from "./expected.ts";
+import type { Sidecar } from "./node.ts";
+import { MIGRATION } from "./releases.ts";
+import { type Column, FIRST_SCHEMA, FLAG_TYPE, PARENT, type Schema, valueSql } from "./schema.ts";
+
+/** More than the blocks of four nodes hold. */
+const BULK_ROWS = 270;
+/** An update of a UNIQUE column is documented to write its whole row. */
+const UNIQUE_COLUMN = "slug";
+
+interface VisibleRow {
+  readonly row: ExpectedRow;
+  readonly seen: Values;
+}
+
+/** One change, inside a transaction that is certain to commit. */
+class Write {
+  private readonly cluster: SidecarCluster;
+  private readonly schema: Schema;
+
+  /** @param name a text that no other write uses */
+  constructor(private readonly node: Sidecar, private readonly random: Random, private readonly name: string) {
+    this.cluster = node.world;
+    this.schema = node.schema;
+  }
+
+  perform(): void {
+    const { random, cluster } = this;
+    const table = random.pick(["post", ...Object.keys(FIRST_SCHEMA), Object.keys(this.schema).at(-1)!]);
+    if (!this.mayWrite(table)) return;
+    const dice = random.below(20);
+    if (dice < 2 && cluster.has("bulk") && table === PARENT) this.insertMany(table);
+    else if (dice < 6) this.insert(table);
+    else if (dice < 9) this.delete(table);
+    else if (dice < 11 && cluster.has("move")) this.moveUniqueValue();
+    else this.update(table);
+  }
+
+  private mayWrite(table: string): boolean {
+    return this.cluster.has("uncaptured") || this.node.isCaptured(table);
+  }
+
+  private run(table: string, sql: string): void {
+    const { node, cluster } = this;
+    cluster.tell(node.name, node.isCaptured(table) ? sql : `${sql} -- without triggers`);
+    cluster.counters.add("writes");
+    node.app.exec(sql);
+  }
+
+  /** Each run of a migration inserts its own row, and only equal rows become one. Those are left alone for a round. */
+  private listVisible(table: string): VisibleRow[] {
+    return this.node.read(table, this.schema).flatMap((seen) => {
+      const row = this.cluster.expected.rows.get(String(seen.token));
+      return row === undefined || row.deletion !== undefined || row.inserter === MIGRATION ? [] : [{ row, seen }];
+    });
+  }
+
+  /** The choice rarely depends on the other rows, so a history keeps its meaning when actions are left out. */
+  private choose(rows: readonly VisibleRow[]): VisibleRow | undefined {
+    const salt = this.random.below(2 ** 31);
+    const rank = ({ row }: VisibleRow) =>
+      new Random([...row.token].reduce((hash, letter) => Math.imul(hash, 31) + letter.charCodeAt(0), salt)).next();
+    return rows.map((row) => ({ row, rank: rank(row) })).sort((a, b) => a.rank - b.rank)[0]?.row;
+  }
+
+  /** Returns a value other than `current`, or undefined if there is none. */
+  private drawValue({ id, type }: Column, current?: Value): Value | undefined {
+    if (type === FLAG_TYPE) return current === 1 ? 0 : 1;
+    if (this.random.below(3) === 0 && !type.includes("NOT NULL") && current !== null) return null;
+    if (id !== PARENT) return this.name;
+    return this.choose(this.listVisible(PARENT).filter(({ row }) => row.token !== current))?.row.token;
+  }
+
+  private insert(table: string): void {
+    const isRequired = ({ type }: Column) => type.includes("NOT NULL") && type !== FLAG_TYPE;
+    const columns = this.schema[table]!.filter((one) =>
+      one.id !== "id" && (isRequired(one) || this.random.below(3) === 0)
+    );
+    const values = Object.fromEntries(columns.map((one) => [one.id, this.drawValue(one)]));
+    if (Object.values(values).includes(undefined)) return;
+    const literals = columns.map(({ id }) => valueSql(id, values[id]!));
+    this.run(table, `INSERT INTO ${table}(${columns.map(({ name }) => name)}) VALUES (${literals.join(", ")})`);
+    this.expectRow(table, values as Values);
+  }
+
+  private insertMany(table: string): void {
+    const text = this.schema[table]!.find(({ id }) => id === "text")!;
+    const numbers = `WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${BULK_ROWS})`;
+    this.run(table, `${numbers} INSERT INTO ${table}(token, ${text.name}) SELECT '${this.name}-' || i, 'bulk' FROM n`);
+    for (let i = 1; i <= BULK_ROWS; i++) this.expectRow(table, { token: `${this.name}-${i}`, text: "bulk" });
+  }
+
+  /** The insert may count as earlier or later than the migrations that its node lacks. */
+  private expectRow(table: string, values: Values): void {
+    const { releases, expected } = this.cluster;
+    const row = new ExpectedRow(table, String(values.token), {}, this.node.name);
+    for (const { id, initial } of releases.at(-1)!.schema[table]!.filter(({ id }) => id !== "id")) {
+      const isKnown = this.schema[table]!.some((one) => one.id === id);
+      const filled = isKnown ? [] : releases.flatMap(({ fills }) => fills.get(id)?.(row.token) ?? []);
+      row.cells.set(id, { allowed: [values[id] ?? initial, ...filled], former: [] });
+    }
+    expected.add(row);
+  }
+
+  private update(table: string): void {
+    const target = this.choose(this.listVisible(table));
+    if (target === undefined) return;
+    const columns = this.schema[table]!.filter(({ id }) => id !== "id" && id !== "token");
+    const chosen = new Set(Array.from({ length: this.random.pick([1, 1, 2]) }, () => this.random.pick(columns)));
+    const changes = [...chosen].flatMap((one) => {
+      const value = this.drawValue(one, target.seen[one.id]);
+      return value !== undefined && this.isWritable(target, one.id) ? [[one, value] as const] : [];
+    });
+    if (changes.length > 0) this.assign(target.row, changes);
+  }
+
+  private isWritable({ row, seen }: VisibleRow, columnId: string): boolean {
+    const { name } = this.node;
+    if (columnId === UNIQUE_COLUMN) return row.cells.keys().every((id) => row.isWritable(id, name, seen));
+    return row.isWritable(columnId, name, seen) && (row.table !== PARENT || row.isWritable(UNIQUE_COLUMN, name, seen));
+  }
+
+  private assign(row: ExpectedRow, changes: readonly (readonly [Column, Value])[]): void {
+    const assignments = changes.map(([{ id, name }, value]) => `${name} = ${valueSql(id, value)}`);
+    this.run(row.table, `UPDATE ${row.table} SET ${assignments.join(", ")} WHERE token = '${row.token}'`);
+    for (const [{ id }, value] of changes) row.set(id, value, this.node.name, !this.node.isCaptured(row.table));
+  }
+
+  private moveUniqueValue(): void {
+    const slug = this.schema.post!.find(({ id }) => id === UNIQUE_COLUMN)!;
+    const rows = this.listVisible("post").filter((one) => this.isWritable(one, slug.id));
+    const from = this.choose(rows.filter(({ seen }) => seen.slug !== null));
+    const to = this.choose(rows.filter((one) => one !== from));
+    if (from === undefined || to === undefined || !this.node.isCaptured("post")) return;
+    this.assign(from.row, [[slug, null]]);
+    this.assign(to.row, [[slug, from.seen.slug!]]);
+  }
+
+  private isDeletable(target: VisibleRow): boolean {
+    return target.row.cells.keys().every((id) => this.isWritable(target, id));
+  }
+
+  private delete(table: string): void {
+    const { node, cluster } = this;
+    const target = this.choose(this.listVisible(table));
+    if (target === undefined || !this.isDeletable(target)) return;
+    const { token } = target.row;
+    const visible = table === PARENT ? ["comment", "session"].flatMap((child) => this.listVisible(child)) : [];
+    const children = visible.filter(({ seen }) => seen[PARENT] === token);
+    if (!children.every((child) => this.isDeletable(child) && this.mayWrite(child.row.table))) return;
+    const hasOtherChild = cluster.expected.rows.values().some((row) => {
+      const { allowed = [], former = [] } = row.cells.get(PARENT) ?? {};
+      return [...allowed, ...former].includes(token) && !children.some((child) => child.row === row);
+    });
+    if (hasOtherChild) return;
+    this.run(table, `DELETE FROM ${table} WHERE token = '${token}'`);
+    for (const { row } of [target, ...children]) {
+      const isUncaptured = !node.isCaptured(row.table);
+      if (row === target.row || row.table === "comment") row.deletion = { writer: node.name, isUncaptured };
+      else {
+        row.set(PARENT, null, node.name, isUncaptured);
+        row.cells.get(PARENT)!.former.push("missing");
+      }
+    }
+  }
+}
+
+/** Commits a transaction, unless Marmot has a lock. */
+export function write(node: Sidecar, random: Random, name: string): void {
+  try {
+    node.app.exec("BEGIN EXCLUSIVE");
+  } catch (error) {
+    if (String(error).includes("locked")) return;
+    throw error;
+  }
+  for (const letter of random.pick(["a", "abc", "abcde"])) {
+    new Write(node, new Random(random.below(2 ** 31)), name + letter).perform();
+  }
+  node.app.exec("COMMIT");
+  node.alive?.fileChanged(false);
+}
