@@ -1,8 +1,6 @@
 /** Decides when received messages are applied, and how long each transaction may hold the write lock. */
-import type { Problems } from "../core/problems.ts";
-import type { Runtime } from "../core/runtime_interface.ts";
-import type { SchemaReplicator } from "../schema/replicator.ts";
 import type { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
+import type { CommitWaitReason } from "../state/commit_request.ts";
 import type { MetadataBackup } from "../state/metadata_backup.ts";
 import type { Delivery } from "../wire/acceptance.ts";
 import type { CommitWindows } from "./apply/commit_windows.ts";
@@ -10,13 +8,12 @@ import type { LeaseProtocol } from "./lease/lease_protocol.ts";
 import { ApplyDelayMonitor } from "./apply/delay_monitor.ts";
 import { rotateQueues, type ShardQueues } from "./apply/shard_queues.ts";
 import { AckBatcher, chooseLimits, computeNextStart, LagEstimator, OVERDUE_LIMITS } from "./apply/throttle.ts";
-import { type CommitWatcher, ReplacedError, SERVING_INTERVAL_MS } from "./capture/commit_watcher.ts";
-import { type CaptureScheduler, OLDER_COPY_REASON } from "./capture_scheduler.ts";
-import type { Engine } from "./engine.ts";
+import { ReplacedError, SERVING_INTERVAL_MS } from "./capture/commit_watcher.ts";
+import { type CaptureScheduler, OLDER_COPY_REASON, type SharedParts } from "./capture_scheduler.ts";
 import type { Migrations } from "./migration/migrations.ts";
 import { ShardFailures } from "./step_errors.ts";
 import type { Subscriber } from "./stream/subscriber.ts";
-import { POSTPONED_POLL_MS, type WorkGaps } from "./work_gaps.ts";
+import type { Pacing } from "./commit_decision.ts";
 
 /** Apply transactions that take longer than this are logged. */
 const LONG_APPLY_MS = 1_000;
@@ -29,24 +26,20 @@ const MAX_POSTPONED_MESSAGES = 2_000;
 /** Another node's change has to wait for the postponed acknowledgements, and deleting their entries takes the lock. */
 const MAX_POSTPONED_ACK_BYTES = 512 * 1024;
 
-export interface ApplySchedulerOptions {
-  readonly runtime: Pick<Runtime, "clock" | "log">;
-  readonly problems: Problems;
-  readonly engine: Engine;
-  readonly schema: SchemaReplicator;
-  readonly commits: CommitWatcher;
+export interface ApplySchedulerOptions extends SharedParts {
   readonly windows: CommitWindows;
-  readonly gaps: WorkGaps;
   readonly wal: WalCheckpointer;
   readonly metadataBackup: MetadataBackup;
-  readonly capture: Pick<CaptureScheduler, "requestScan" | "publishOverdueChanges" | "hasAckWaiters">;
+  readonly capture: Pick<CaptureScheduler, "requestScan" | "publishOverdueChanges">;
   readonly lease: Pick<LeaseProtocol, "isApplyUrgent" | "mayPostponeApply" | "fence" | "reads" | "confirmations">;
   readonly migrations: Pick<Migrations, "receiver" | "needsLease">;
   /** The local work that waits for the write lease. */
-  readonly waiters: ReadonlySet<unknown>;
+  readonly work: { readonly waiters: ReadonlySet<unknown> };
 }
 
 export class ApplyScheduler {
+  /** Why the last step has left the received messages waiting, if it has. */
+  waitReason: CommitWaitReason | undefined;
   /** The number of acknowledgements of each shard that wait for the application to pause, if any do. */
   private postponed: readonly number[] | undefined;
   private readonly ackBatcher = new AckBatcher();
@@ -94,25 +87,30 @@ export class ApplyScheduler {
 
   /** Runs at most one transaction. Returns 0 if it did, and otherwise the time to wait. */
   private applyNext(subscribers: readonly Subscriber[]): number {
+    const { runtime: { clock }, gaps, lease, migrations } = this.options;
+    const [now, checked] = [clock.now(), this.postponed];
+    this.postponed = this.waitReason = undefined;
+    if (lease.fence.isFenced || subscribers.every(({ queue }) => queue.length === 0)) return Infinity;
+    const ready = this.failures.selectQueues(subscribers, now);
+    const queues = rotateQueues(ready, this.nextShard);
+    if (queues.size === 0) return Infinity;
+    const isBookkeeping = this.isBookkeeping(queues, now, checked);
+    const isAwaited = () => isBookkeeping ? isTooLargeToPostpone(subscribers) : this.isAwaited(subscribers[0]!);
+    const wait = migrations.needsLease
+      ? undefined
+      : gaps.decide(isAwaited, this.describePacing(queues, now), isBookkeeping ? "bookkeeping" : undefined);
+    this.waitReason = wait?.reason;
+    if (wait?.reason === "application") this.postponed = ready.map(({ length }) => length);
+    if (wait !== undefined) return wait.until - now;
+    const admitted = ready.map((queue) => migrations.receiver.admit(queue));
+    return this.commit(subscribers, rotateQueues(admitted, this.nextShard), isBookkeeping);
+  }
+
+  private commit(subscribers: readonly Subscriber[], queues: ShardQueues, isBookkeeping: boolean): number {
     const { runtime: { clock, log }, engine, commits, windows, gaps, metadataBackup, capture, lease } = this.options;
     const start = clock.now();
-    const wasPostponed = this.postponed;
-    this.postponed = undefined;
-    if (lease.fence.isFenced) return Infinity;
-    if (this.waitsForWork(subscribers[0]?.queue ?? [])) return POSTPONED_POLL_MS;
-    const ready = this.failures.selectQueues(subscribers, start).map((queue) =>
-      this.options.migrations.receiver.admit(queue)
-    );
-    const queues = rotateQueues(ready, this.nextShard);
     const [first] = queues.keys();
     if (first === undefined) return Infinity;
-    const isBookkeeping = this.isBookkeeping(queues, start, wasPostponed);
-    if (isBookkeeping && gaps.postponesBookkeeping(() => isTooLargeToPostpone(queues))) {
-      this.postponed = ready.map(({ length }) => length);
-      return POSTPONED_POLL_MS;
-    }
-    const delay = this.delayMs(queues, start);
-    if (delay > 0) return delay;
     this.nextShard = first + 1;
     const lagMs = this.lag.measureLagMs(start, queues);
     const limits = chooseLimits(commits.isWriting(start), lagMs);
@@ -122,6 +120,7 @@ export class ApplyScheduler {
     const attempt = () => windows.tryRun(apply, () => lease.mayPostponeApply, isBookkeeping);
     const result = this.failures.guard(subscribers, [...queues.keys()], start, attempt);
     if (result === undefined) {
+      this.waitReason = "window";
       return Math.max(windows.retryDelayMs, this.isUnawaited(queues, start) ? SERVING_INTERVAL_MS : 0);
     }
     if (result.kind === "replaced") throw new ReplacedError(OLDER_COPY_REASON);
@@ -141,27 +140,20 @@ export class ApplyScheduler {
     commits.recordOwnCommit(end, changes, isBookkeeping);
     if (changes > 0) this.rowsAppliedAt = end;
     if (!isSplit && ms > LONG_APPLY_MS) log.info("large batch applied", { changes, ms: Math.round(ms) });
-    this.applyAfter = computeNextStart(
-      windows.isPacedByReaders ? OVERDUE_LIMITS : limits,
-      start,
-      end,
-      isSplit,
-      this.applyAfter,
-    );
+    const pace = windows.isPacedByReaders ? OVERDUE_LIMITS : limits;
+    this.applyAfter = computeNextStart(pace, start, end, isSplit, this.applyAfter);
     this.hasCredit = this.applyAfter < end;
     // The application is already waiting for the lock, and lag causes conflicts only if other nodes write too.
     if (changes > 0 && end - start < LONG_APPLY_MS && !isSplit) capture.publishOverdueChanges();
     return 0;
   }
 
-  private waitsForWork(queue: readonly Delivery[]): boolean {
-    const { gaps, lease, capture, migrations, waiters } = this.options;
-    if (queue.length === 0 || migrations.needsLease) return false;
-    return gaps.postpones(() => {
-      if (capture.hasAckWaiters || !lease.reads.hasReached(undefined)) return true;
-      if (waiters.size === 0 && lease.confirmations.isEmpty) return false;
-      return !lease.mayPostponeApply || (waiters.size > 0 && queue.length > MAX_POSTPONED_MESSAGES);
-    });
+  /** Returns true if a read, a confirmation or waiting work needs the messages while leased work runs. */
+  private isAwaited({ queue }: Subscriber): boolean {
+    const { lease, work: { waiters } } = this.options;
+    if (!lease.reads.hasReached(undefined)) return true;
+    if (waiters.size === 0 && lease.confirmations.isEmpty) return false;
+    return !lease.mayPostponeApply || (waiters.size > 0 && queue.length > MAX_POSTPONED_MESSAGES);
   }
 
   /**
@@ -169,12 +161,10 @@ export class ApplyScheduler {
    * @param checked the number of each shard's messages that passed the previous call. The last one stands for all.
    */
   private isBookkeeping(queues: ShardQueues, now: number, checked: readonly number[] = []): boolean {
-    const { engine, commits, capture, lease, migrations, waiters } = this.options;
+    const { engine, commits, gaps, lease, migrations, work } = this.options;
     // Write requests announce their gaps.
-    if (commits.isServingRequests(now) || waiters.size > 0 || !lease.reads.isEmpty || migrations.needsLease) {
-      return false;
-    }
-    if (capture.hasAckWaiters) return false;
+    if (commits.isServingRequests(now) || gaps.hasWork) return false;
+    if (gaps.waiters > 0 || work.waiters.size > 0 || !lease.reads.isEmpty || migrations.needsLease) return false;
     return queues.entries().every(([shard, queue]) =>
       engine.publishers[shard]!.kind === "ready" &&
       queue.slice(Math.max(0, (checked[shard] ?? 0) - 1)).every((delivery) => this.onlyAcknowledges(shard, delivery))
@@ -188,19 +178,20 @@ export class ApplyScheduler {
     return verdict.accepted && lease === undefined && this.options.engine.applier.isLikelyAckOnly(shard, delivery);
   }
 
-  /** Returns how long the queues must wait: for a migration, for more acknowledgements to batch, or for the throttle. */
-  private delayMs(queues: ShardQueues, now: number): number {
+  private describePacing(queues: ShardQueues, now: number): Pacing {
     const { schema, commits, wal, lease, gaps } = this.options;
-    if (this.options.migrations.needsLease) return 0;
-    const migrationDelayMs = schema.getApplyDelayMs(now);
-    if (migrationDelayMs > 0 || lease.isApplyUrgent || gaps.isHolding) return migrationDelayMs;
     const isBystander = this.isBystander(now);
     const mayWait = (shard: number, delivery: Delivery) =>
       (isBystander && isLeasedChange(delivery)) || this.changesNoRow(shard, delivery);
     const ackDelayMs = this.ackBatcher.getDelayMs(now, queues, mayWait);
     const mayTruncate = !commits.isServingRequests(now) && wal.canTruncateWhenIdle(now);
     const untilIdleMs = mayTruncate ? commits.getTimeUntilQuietMs(now) : Infinity;
-    return ackDelayMs > 0 ? Math.min(ackDelayMs, untilIdleMs) : this.applyAfter - now;
+    return {
+      schemaUntil: now + schema.getApplyDelayMs(now),
+      batchUntil: now + Math.min(ackDelayMs, untilIdleMs),
+      throttledUntil: ackDelayMs > 0 ? now : this.applyAfter,
+      isUrgent: lease.isApplyUrgent || gaps.isHolding,
+    };
   }
 
   /**
@@ -208,7 +199,7 @@ export class ApplyScheduler {
    * looking for one every millisecond would cost more than the requests themselves.
    */
   private isUnawaited(queues: ShardQueues, now: number): boolean {
-    const { commits, waiters } = this.options;
+    const { commits, work: { waiters } } = this.options;
     return commits.isServingRequests(now) && waiters.size === 0 &&
       queues.entries().every(([shard, queue]) => queue.every((delivery) => this.changesNoRow(shard, delivery)));
   }
@@ -222,19 +213,15 @@ export class ApplyScheduler {
    * Their changes then share a transaction. A read through the proxy makes apply urgent, so it sees them no later.
    */
   private isBystander(now: number): boolean {
-    const { commits, waiters } = this.options;
+    const { commits, work: { waiters } } = this.options;
     return now < this.rowsAppliedAt + SERIES_MS && commits.isServingRequests(now) && waiters.size === 0 &&
       !commits.isWriting(now);
   }
 }
 
-function isTooLargeToPostpone(queues: ShardQueues): boolean {
-  let [messages, bytes] = [0, 0];
-  for (const queue of queues.values()) {
-    messages += queue.length;
-    for (const { message } of queue) bytes += message.frame.length;
-  }
-  return messages > MAX_POSTPONED_MESSAGES || bytes > MAX_POSTPONED_ACK_BYTES;
+function isTooLargeToPostpone(subscribers: readonly Subscriber[]): boolean {
+  return subscribers.reduce((sum, { queue }) => sum + queue.length, 0) > MAX_POSTPONED_MESSAGES ||
+    subscribers.reduce((sum, { queueBytes }) => sum + queueBytes, 0) > MAX_POSTPONED_ACK_BYTES;
 }
 
 function isLeasedChange({ message, verdict }: Delivery): boolean {

@@ -17,7 +17,8 @@ import { MirrorCapture, type MirrorCaptureOptions } from "./capture/mirror_captu
 import { PublishGate } from "./lease/publish_gate.ts";
 import { UndoMaintenance } from "./lease/undo_maintenance.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
-import { POSTPONED_POLL_MS, PostponedError, type WorkGaps } from "./work_gaps.ts";
+import { RECHECK_MS } from "./commit_decision.ts";
+import { PostponedError, type WorkGaps } from "./work_gaps.ts";
 
 /** Polling interval for a publisher that is not ready. */
 const PUBLISHER_POLL_MS = 250;
@@ -28,10 +29,10 @@ const MAX_BLOCK_MS = 50;
 
 export const OLDER_COPY_REASON = "the database was replaced by an older copy";
 
-export interface CaptureSchedulerOptions
-  extends Pick<MirrorCaptureOptions, "isUrgent">, Pick<FilesGateOptions, "site"> {
+/** What the parts of the loop have in common. */
+export interface SharedParts {
   readonly db: Database;
-  readonly runtime: Pick<Runtime, "clock" | "log">;
+  readonly runtime: Runtime;
   readonly problems: Problems;
   readonly engine: Engine;
   readonly schema: SchemaReplicator;
@@ -40,10 +41,14 @@ export interface CaptureSchedulerOptions
   readonly placements: TablePlacements;
   readonly inCommitWindow: CommitWindowRunner;
   readonly gaps: WorkGaps;
-  /** Returns true if a commit that publishing depends on must wait for leased work. */
-  readonly postponesCapture: () => boolean;
   /** Wakes the replication loop. */
   readonly wake: () => void;
+}
+
+export interface CaptureSchedulerOptions
+  extends SharedParts, Pick<MirrorCaptureOptions, "isUrgent">, Pick<FilesGateOptions, "site"> {
+  /** Returns true if a commit that publishing depends on must wait for leased work. */
+  readonly postponesCapture: () => boolean;
   /** Called after each complete installation of the schema. */
   readonly onInstalled: () => void;
   /** Returns true if a job will install the changed schema. */
@@ -65,7 +70,6 @@ export class CaptureScheduler {
   private isFileChecked = true;
   private workSinceScanMs = 0;
   private hasNewSettings = false;
-  private ackWaiters = 0;
   private postponedHold: MigrationHold | undefined;
   private readonly undo: UndoMaintenance;
   private readonly gate: PublishGate;
@@ -87,11 +91,6 @@ export class CaptureScheduler {
   /** True if the hold has been extended because leased work is running. */
   get isInstallPostponed(): boolean {
     return this.hold !== undefined && this.hold === this.postponedHold;
-  }
-
-  /** True during `waitUntilAcknowledged`. */
-  get hasAckWaiters(): boolean {
-    return this.ackWaiters > 0;
   }
 
   /** True if the last scan has covered every commit that is known, including those to virtual tables. */
@@ -133,7 +132,7 @@ export class CaptureScheduler {
 
   /** Resolves when all changes committed before the call have been read back from the stream. */
   async waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
-    this.ackWaiters++;
+    this.options.gaps.waiters++;
     try {
       for (let isAcknowledged = false; !isAcknowledged;) {
         const scanned = this.scanned.next();
@@ -143,7 +142,7 @@ export class CaptureScheduler {
         isAcknowledged = await this.options.engine.waitForScannedChanges(signal);
       }
     } finally {
-      this.ackWaiters--;
+      this.options.gaps.waiters--;
     }
   }
 
@@ -191,7 +190,7 @@ export class CaptureScheduler {
 
   /** A counter that stays outside this node's partition would let IDs collide, so this waits only for short work. */
   private adjustCounters(write: () => void): void {
-    if (this.options.gaps.postpones(() => true)) throw new PostponedError("leased work is running");
+    if (this.options.gaps.decide(() => true) !== undefined) throw new PostponedError("leased work is running");
     this.options.inCommitWindow(write);
   }
 
@@ -239,7 +238,7 @@ export class CaptureScheduler {
       if (gateDelayMs > 0) return gateDelayMs;
       const startsBatch = engine.capture.isBetweenBatches(shard) && engine.capture.hasUnread(shard);
       const isSending = startsBatch && engine.publishers[shard]!.canSend;
-      if (isSending && (!this.options.mayStartBatch() || engine.basis.awaitsVersionCheck)) return POSTPONED_POLL_MS;
+      if (isSending && (!this.options.mayStartBatch() || engine.basis.awaitsVersionCheck)) return RECHECK_MS;
       if (startsBatch && !this.filesGate.isOpen()) return PUBLISHER_POLL_MS;
       if (engine.publish(shard, isUrgent)) pause = 0;
       if (engine.publishers[shard]!.kind !== "ready") pause = Math.min(pause, PUBLISHER_POLL_MS);
@@ -270,7 +269,7 @@ export class CaptureScheduler {
     const mayPostpone = !hold.hasRenamedColumn && (!hold.isUrgent || engine.tracksMigrations);
     if (mayPostpone && this.options.postponesCapture()) {
       this.postponedHold = hold;
-      return POSTPONED_POLL_MS;
+      return RECHECK_MS;
     }
     const install = () => {
       if (!hold.confirmQuiet()) return;

@@ -1,2 +1,136 @@
-/** Provides the type of `Replication` at its former path. */
+/**
+ * The replication loop. Each step scans the change logs, publishes local changes, applies remote changes, does the
+ * housekeeping and advances the lease. Steps are short, so that none of these delays another or the application for
+ * long. Every part returns the milliseconds until it is due again, and the loop sleeps until then or until an event.
+ */
+import { type Alarm, AlarmTimer } from "../core/async.ts";
+import type { ApplyScheduler } from "./apply_scheduler.ts";
+import { ReplacedError, SERVING_INTERVAL_MS } from "./capture/commit_watcher.ts";
+import type { CaptureScheduler } from "./capture_scheduler.ts";
+import { RECHECK_MS } from "./commit_decision.ts";
+import type { Housekeeping, HousekeepingOptions } from "./housekeeping.ts";
+import type { LeaseProtocol } from "./lease/lease_protocol.ts";
+import { isCommand, type NodeWriteLease } from "./lease/write_lease.ts";
+import type { Migrations } from "./migration/migrations.ts";
+import { PostponedError } from "./work_gaps.ts";
+
+/**
+ * The time for which replication may work before it lets the runtime poll its sockets. Deno polls them only on every
+ * 61st iteration of a busy event loop. With one iteration per step, messages and acknowledgements would wait for
+ * seconds and the broker would seem unreachable. Replication therefore yields POLL_TURNS times in a row. A short timer
+ * would not help, because on a loaded machine it expires before the runtime becomes idle and polls.
+ */
+const MAX_WORK_WITHOUT_POLL_MS = 50;
+const POLL_TURNS = 64;
+export const MIGRATION_POLL_MS = 100;
+
+export interface LoopParts extends HousekeepingOptions {
+  readonly capture: CaptureScheduler;
+  readonly apply: ApplyScheduler;
+  readonly migrations: Migrations;
+  readonly housekeeping: Housekeeping;
+  readonly lease: LeaseProtocol;
+  readonly work: Pick<NodeWriteLease, "waiters" | "running">;
+  readonly afterStep: () => void;
+}
+
+/** @throws the signal's reason, or ReplacedError if the database was replaced */
+export async function runLoop(parts: LoopParts, alarm: Alarm, signal: AbortSignal): Promise<void> {
+  const { runtime: { clock }, commits, capture, apply } = parts;
+  const timer = new AlarmTimer(alarm, clock);
+  let workMs = 0;
+  try {
+    while (!signal.aborted) {
+      const woken = alarm.next();
+      const start = clock.now();
+      const pause = Math.min(
+        attempt(replicate, parts),
+        // A migration that locks the database must not stop the heartbeats.
+        attempt(advanceLease, parts),
+        commits.getPollIntervalMs(clock.now()),
+      );
+      parts.afterStep();
+      const stepMs = clock.now() - start;
+      capture.recordWork(stepMs);
+      workMs += stepMs;
+      if (workMs >= MAX_WORK_WITHOUT_POLL_MS) {
+        workMs = 0;
+        // Limit the time, because an application in the same process may keep every event loop iteration busy.
+        const until = clock.now() + MAX_WORK_WITHOUT_POLL_MS;
+        for (let turn = 0; turn < POLL_TURNS && clock.now() < until; turn++) await clock.sleep(0, signal);
+      } else if (pause === 0) await clock.sleep(0, signal);
+      else {
+        timer.ringAfter(Math.min(pause, apply.waitReason === "application" ? RECHECK_MS : Infinity), start);
+        await woken;
+      }
+    }
+  } finally {
+    timer.cancel();
+  }
+}
+
+function replicate(parts: LoopParts, now: number): number {
+  const { db, link, commits, capture, apply, migrations, housekeeping, lease, stepErrors } = parts;
+  lease.announceReceived();
+  if (hasRequests(parts)) commits.recordRequest(now);
+  // A schema tool is dropping Marmot's tables. Restart once it has finished, or it would drop the new tables too.
+  if (stepErrors.hasDroppedTables && commits.debounceSchemaChange(now) === 0) {
+    throw new ReplacedError("Marmot's internal tables were dropped by another process");
+  }
+
+  const scanDelayMs = scan(parts, now);
+  if (!migrations.allows("write") || lease.fence.isFenced || db.isSuspended) {
+    housekeeping.reportSuccess(now);
+    return Math.min(scanDelayMs, commits.isServingRequests(now) ? SERVING_INTERVAL_MS : Infinity);
+  }
+
+  // A request's rows normally fit in one message, and a further step to find nothing more would delay it.
+  let publishDelayMs = capture.publish(lease.isPublishUrgent);
+  if (publishDelayMs === 0 && lease.isPublishUrgent) publishDelayMs = capture.publish(true);
+
+  const pause = Math.min(scanDelayMs, publishDelayMs, apply.step(link.subscribers));
+  if (lease.fence.isFenced) return 0;
+
+  if (migrations.allows("maintain")) return housekeeping.step(now, pause);
+  housekeeping.reportSuccess(now);
+  return Math.min(pause, MIGRATION_POLL_MS);
+}
+
+/** Looks for the application's commits and schema changes. */
+function scan({ db, commits, capture, migrations, schema, engine, work }: LoopParts, now: number): number {
+  if (db.isSuspended) return MIGRATION_POLL_MS;
+  migrations.jobs.reloadIfNeeded();
+  if (!migrations.allows("scan")) return MIGRATION_POLL_MS;
+  const [scans, hadSchema] = [capture.scans, schema.isApplied];
+  const captureDelayMs = capture.pollForCommits(now);
+  if (!migrations.allows("scan")) return MIGRATION_POLL_MS;
+  // The rows of a data migration must not be published before its entry in the migration history.
+  if (engine.tracksMigrations && capture.scans > scans && work.running.values().some(isCommand)) schema.requestCheck();
+  const schemaDelayMs = schema.step(now, commits.isWriting(now));
+  if (schema.isApplied && !hadSchema) engine.checkTracking();
+  return Math.min(captureDelayMs, schemaDelayMs, migrations.step(now));
+}
+
+function advanceLease({ gaps, link, lease }: LoopParts, now: number): number {
+  return Math.min(gaps.finishStep(link.subscribers.some(({ queue }) => queue.length > 0)), lease.step(now));
+}
+
+/** Returns true if a local request wants the lease, or if messages are arriving while any node holds it for requests. */
+function hasRequests({ lease, link, work: { waiters, running } }: LoopParts): boolean {
+  if (lease.holder?.use === "request" && link.subscribers[0]?.queue.length) return true;
+  return [waiters, running].some((work) => work.size > 0 && work.values().some(({ use }) => use === "request"));
+}
+
+/** Turns a failure into the delay before the next attempt. */
+function attempt(part: (parts: LoopParts, now: number) => number, parts: LoopParts): number {
+  const now = parts.runtime.clock.now();
+  try {
+    return part(parts, now);
+  } catch (error) {
+    if (error instanceof ReplacedError) throw error;
+    const pause = error instanceof PostponedError ? RECHECK_MS : parts.stepErrors.recordFailure(error, now);
+    parts.reporter.write(now);
+    return pause;
+  }
+}
 export type { Replication } from "./replication.ts";

@@ -2,6 +2,7 @@
 import { msSince, type Problems } from "../core/problems.ts";
 import type { NodeStatus, ShardStatus, StatusFile } from "../state/status.ts";
 import type { CommitWindows } from "./apply/commit_windows.ts";
+import type { ApplyScheduler } from "./apply_scheduler.ts";
 import type { BrokerLink } from "./broker_link.ts";
 import type { Engine } from "./engine.ts";
 import type { LeaseProtocol } from "./lease/lease_protocol.ts";
@@ -16,15 +17,15 @@ export interface StatusReporterOptions {
   readonly lease: LeaseProtocol;
   readonly migrations: Migrations;
   readonly windows: CommitWindows;
-  readonly apply: { countPostponed(shard: number): number };
-  readonly locks: StepErrorHandler["locks"];
+  readonly apply: Pick<ApplyScheduler, "countPostponed" | "waitReason">;
+  readonly stepErrors: StepErrorHandler;
 }
 
 export class StatusReporter {
   constructor(private readonly options: StatusReporterOptions) {}
 
   status(): NodeStatus {
-    const { engine, link, windows, locks, problems: { active, events } } = this.options;
+    const { engine, link, windows, apply, stepErrors: { locks }, problems: { active, events } } = this.options;
     return {
       id: engine.nodeId,
       pid: process.pid,
@@ -38,6 +39,7 @@ export class StatusReporter {
       events,
       rows: engine.rowCounts,
       locks,
+      ...apply.waitReason && { commitWait: apply.waitReason },
       ...this.options.lease.status(),
       ...this.options.migrations.status(),
       onlyReaders: windows.hasOnlyReaders,

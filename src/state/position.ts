@@ -8,7 +8,7 @@ import { formatPosition, matchPosition, type Position } from "../core/position.t
 
 import { isPartlyInstalled, isSchemaInstalled } from "../sqlite/install/installed_state.ts";
 import { isPublishingMigration, listUnrepairedTables } from "../sqlite/metadata/pending_migration.ts";
-import { requestCommit } from "./commit_request.ts";
+import { waitForCommit } from "./commit_request.ts";
 import { findDatabase, isRunning, toCommandError } from "./data_directory.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import { countTablesStillPending, type PendingMarks, readPendingMarks } from "../sqlite/changelog/change_log.ts";
@@ -29,7 +29,6 @@ export { formatPosition, type Position };
 const CLUSTER_ID_DIGITS = 8;
 /** Used for clusters that have no ID because they were created with a custom registry. */
 const NO_CLUSTER_ID = "0".repeat(CLUSTER_ID_DIGITS);
-const POLL_INTERVAL_MS = 50;
 /** How often a waiting command checks that the node is running. */
 const RUNNING_CHECK_INTERVAL_MS = 1_000;
 
@@ -157,10 +156,11 @@ export async function pollDatabase<T extends object>(
   check: (db: Database) => T | string,
 ): Promise<T> {
   const place = findDatabase(dbPath, false);
-  let [start, previous] = [clock.now(), ""];
-  for (let checkedRunningAt = -Infinity;; await clock.sleep(POLL_INTERVAL_MS, signal)) {
-    const result = checkOnce(place.dbPath, check);
-    if (typeof result !== "string") return result;
+  let [start, previous, checkedRunningAt] = [clock.now(), "", -Infinity];
+  let result!: T | string;
+  await waitForCommit(dbPath, () => {
+    result = checkOnce(place.dbPath, check);
+    if (typeof result !== "string") return true;
     const now = clock.now();
     if (extendsOnProgress && result !== previous) [start, previous] = [now, result];
     if (now - checkedRunningAt >= RUNNING_CHECK_INTERVAL_MS) {
@@ -172,8 +172,9 @@ export async function pollDatabase<T extends object>(
     if (now - start >= timeoutMs) {
       throw waitFailedError(`timed out after ${timeoutMs / 1_000} s on ${place.dbPath}: ${result}`);
     }
-    requestCommit(place.folder);
-  }
+    return false;
+  }, { clock, signal });
+  return result as T;
 }
 
 /**

@@ -34,6 +34,7 @@ import { PendingCounts } from "../sqlite/changelog/pending_counts.ts";
 import type { LeaseUse } from "../core/write_lease_interface.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { describeBacklog, type FileBacklog, readBacklogReport } from "./file_backlog.ts";
+import { COMMIT_WAITS, type CommitWaitReason } from "./commit_request.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { formatPosition, readPosition } from "./position.ts";
 import { findSiteFailure, PROXY_OUTCOMES, type ProxyReport, type ProxyStatus } from "../core/proxy_report.ts";
@@ -119,6 +120,8 @@ export interface NodeStatus {
   /** Absent if the cluster has never used the write lease. */
   readonly lease?: LeaseStatus;
   readonly migration?: MigrationStatus;
+  /** Present while received messages wait for Marmot's next commit. */
+  readonly commitWait?: CommitWaitReason;
   /** True if the node that wrote this status has stopped. A newly started process has not yet replaced the status. */
   readonly ended?: boolean;
 }
@@ -170,6 +173,8 @@ export interface StatusReport {
   /** Absent while Marmot is not running, and if the cluster has never used the write lease. */
   readonly lease?: LeaseStatus;
   readonly migration?: MigrationStatus;
+  /** Present while received messages wait for Marmot's next commit. */
+  readonly commitWait?: CommitWaitReason;
   /**
    * The position to pass to `marmot wait` on another node. It is null while changes are pending, because they have no
    * stream sequence yet.
@@ -336,6 +341,7 @@ function buildReport<T>(
     locks: last?.locks ?? { waits: 0, ms: 0 },
     ...isCurrent && last.lease !== undefined && { lease: last.lease },
     ...isCurrent && last.migration !== undefined && { migration: last.migration },
+    ...isCurrent && last.commitWait !== undefined && { commitWait: last.commitWait },
     silentMs: isCurrent && last.problems !== undefined ? readStatusAgeMs(place) : 0,
   }, extra];
 }
@@ -490,6 +496,7 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
       total === 0 ? "" : ` (${report.pending.map(({ table, entries }) => `${table} ${entries}`).join(", ")})`
     }`,
   );
+  if (report.commitWait) lines.push(`commit     waits for ${COMMIT_WAITS[report.commitWait]}`);
   if (report.files !== undefined) lines.push(`uploads    ${describeBacklog(report.files)}`);
   if (report.position) lines.push(`position   ${report.position}`);
   for (const table of report.unrepaired ?? []) lines.push(`repairing  ${table}: ${UNREPAIRED_REASON}`);

@@ -9,7 +9,7 @@ import { type ColumnMapping, type LocalTable, TableMapping } from "../../replica
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { pollUntil, retryBroker } from "../../core/retry.ts";
+import { retryBroker } from "../../core/retry.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import {
   countRestoredRows,
@@ -35,8 +35,7 @@ import { readSchema, schemaVersion, type Table } from "../../sqlite/catalog/intr
 import { type Change, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { isReadOnlyReplica } from "../../sqlite/changelog/read_only_triggers.ts";
-import { requestCommit } from "../../state/commit_request.ts";
-import { findDatabase } from "../../state/data_directory.ts";
+import { waitForCommit } from "../../state/commit_request.ts";
 import { toApplicationName } from "../../core/table_filter.ts";
 
 /** How often to check for a batch boundary, or for the restore barriers to be read back. */
@@ -188,16 +187,15 @@ export class ClusterRestore {
 
   /** If this node had not yet reached the barrier of an earlier restore, that restore would supersede this one. */
   async waitUntilCaughtUp(): Promise<void> {
-    const { db, streams, clock, signal } = this.options;
+    const { db, streams } = this.options;
     const ends = await this.outlastOutage(() =>
       Promise.all(streams.map(async (stream) => (await stream.state()).lastSequence))
     );
     const isCaughtUp = () => {
-      requestCommit(findDatabase(db.path, false).folder);
       const cursors = readPositions(db);
       return ends.every((end, shard) => (cursors.get(shard)?.sequence ?? 0) >= end);
     };
-    if (await pollUntil(isCaughtUp, POLL_INTERVAL_MS, clock, signal, CATCH_UP_TIMEOUT_MS)) return;
+    if (await waitForCommit(db.path, isCaughtUp, this.options, CATCH_UP_TIMEOUT_MS)) return;
     throw restoreError("this node has not caught up with the cluster. Check `marmot status`, or use another node");
   }
 
@@ -228,15 +226,12 @@ export class ClusterRestore {
    * @returns The number of conflicts recorded since the restore, which includes the superseded changes.
    */
   async waitForBarriers(waitForNodes: () => Promise<unknown>): Promise<number> {
-    const { db, id, clock, signal } = this.options;
+    const { db, id } = this.options;
     const hasAllBarriers = () =>
       new RestoreBarrierStore(db).localRestores.find((restore) => restore.id === id)?.places.includes(null) === false;
     // The node holds a migration back until its command has ended or asks for a confirmation.
     if (this.restoresSchema) await this.options.confirm!();
-    while (!hasAllBarriers()) {
-      requestCommit(findDatabase(db.path, false).folder);
-      await clock.sleep(POLL_INTERVAL_MS, signal);
-    }
+    await waitForCommit(db.path, hasAllBarriers, this.options);
     await this.outlastOutage(waitForNodes);
     return countConflicts(db) - this.conflictsBefore;
   }

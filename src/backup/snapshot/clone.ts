@@ -18,7 +18,7 @@ import {
   shareWithGroup,
   toCommandError,
 } from "../../state/data_directory.ts";
-import { requestCommit } from "../../state/commit_request.ts";
+import { waitForCommit } from "../../state/commit_request.ts";
 import { ProgressReporter } from "../../core/progress.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
@@ -44,7 +44,6 @@ import { renameDurably } from "../../runtime/atomic_file.ts";
 import { findUncapturedRows } from "../../sqlite/mirror/install_mirrors.ts";
 import { removeIdentity } from "../../sqlite/install/node_identity.ts";
 
-const POLL_INTERVAL_MS = 100;
 const WAIT_LOG_INTERVAL_MS = 5_000;
 const MAX_ATTEMPTS = 5;
 const GROUP_PERMISSIONS = 0o070;
@@ -312,17 +311,14 @@ async function waitFor<T>(
   { from, clock, log, signal }: CloneOptions,
   { problem, waiting }: { readonly problem: string; readonly waiting: string },
 ): Promise<T> {
-  for (let loggedAt = clock.now();;) {
-    const result = checkUnlessBusy(check);
-    if (result !== undefined) return result;
-    if (!isSourceRunning()) throw notRunningError(from, problem);
-    requestCommit(findDatabase(from, false).folder);
-    if (clock.now() - loggedAt >= WAIT_LOG_INTERVAL_MS) {
-      log.info(waiting, { from });
-      loggedAt = clock.now();
-    }
-    await clock.sleep(POLL_INTERVAL_MS, signal);
-  }
+  let result: T | undefined;
+  const isDone = () => {
+    result = checkUnlessBusy(check);
+    if (result === undefined && !isSourceRunning()) throw notRunningError(from, problem);
+    return result !== undefined;
+  };
+  while (!await waitForCommit(from, isDone, { clock, signal }, WAIT_LOG_INTERVAL_MS)) log.info(waiting, { from });
+  return result!;
 }
 
 /**

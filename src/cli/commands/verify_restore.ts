@@ -11,14 +11,13 @@ import { scanTableStates } from "../../sqlite/copy/table_states.ts";
 import { replayArchive } from "../../backup/restore/replay.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { type RestoreResult, restoreTempPath, restoreToFile } from "../../backup/restore/restore.ts";
-import { requestCommit } from "../../state/commit_request.ts";
+import { waitForCommit } from "../../state/commit_request.ts";
 import { waitForArchive } from "../../backup/restore/wait_for_archive.ts";
 import { readRestoreCheck, writeRestoreCheck } from "../../sqlite/metadata/conflicts.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
 import { LAST_RESTORE_TEST_KEY, readMetadata, writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { withProgress } from "../../core/progress.ts";
-import { pollUntil } from "../../core/retry.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import { type CommandContext, openStore } from "./context.ts";
 import type { Report } from "./output.ts";
@@ -26,7 +25,6 @@ import { holdsUploads } from "../../backup/snapshot/block_backup.ts";
 import { verifyBlocks } from "../../backup/restore/block_restore.ts";
 import { findRecoveryPoint } from "../../backup/restore/recovery_points.ts";
 
-const POLL_INTERVAL_MS = 50;
 /** How long to wait for the test row to be read back from the stream. */
 const READ_BACK_TIMEOUT_MS = 60_000;
 const ID_BYTES = 8;
@@ -67,11 +65,8 @@ async function testRestore({ dbPath, site, runtime, signal }: CommandContext, st
   try {
     const [now, started] = [new Date(), clock.now()];
     writeRestoreCheck(db, id, now.getTime());
-    const isReadBack = () => {
-      requestCommit(place.folder);
-      return readRestoreCheck(db, id) === true;
-    };
-    if (!await pollUntil(isReadBack, POLL_INTERVAL_MS, clock, signal, started + READ_BACK_TIMEOUT_MS - clock.now())) {
+    const isReadBack = () => readRestoreCheck(db, id) === true;
+    if (!await waitForCommit(dbPath, isReadBack, { clock, signal }, READ_BACK_TIMEOUT_MS)) {
       throw verifyError("the test row was not replicated. Run `marmot status` to check for problems");
     }
     const replicatedAt = clock.now();

@@ -168,8 +168,9 @@ export class CommitWindows {
     return fruitless?.since === this.options.lastAppCommitAt() && fruitless.totalMs >= ONLY_READERS_AFTER_MS;
   }
 
-  /** False also if the platform cannot detect transactions. */
+  /** False also if the platform cannot detect transactions, or if they overlap, so that one is always open. */
   get hasOpenTransaction(): boolean {
+    if (this.hasOverlap) return false;
     return this.appTransactions?.reading() !== undefined || this.appTransactions?.writing() === true;
   }
 

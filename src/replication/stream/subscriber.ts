@@ -53,7 +53,7 @@ export interface SubscriberOptions {
 export class Subscriber {
   /** The messages that have not been applied yet. */
   readonly queue: Delivery[] = [];
-  private queueBytes = 0;
+  queueBytes = 0;
   private acceptance: Acceptance;
   /** The position of the last message received. */
   private position: Cursor;

@@ -19,11 +19,16 @@ function createFixture(maxDelayMs?: number) {
     listWork: () => state.work,
     hasWaiters: () => state.hasWaiters,
     isMigrating: () => state.isMigrating,
-    isIdleSince: () => state.isIdle,
+    commits: {
+      get lastAppCommitAt() {
+        return state.isIdle ? -Infinity : state.now;
+      },
+    },
+    windows: { hasOpenTransaction: false },
     takeRequest: () => state.requests-- > 0,
   });
   const tryCommit = () => {
-    const isPostponed = gaps.postpones(() => state.isAwaited);
+    const isPostponed = gaps.decide(() => state.isAwaited) !== undefined;
     gaps.finishStep(isPostponed);
     return !isPostponed;
   };
@@ -33,7 +38,7 @@ function createFixture(maxDelayMs?: number) {
 for (
   const [situation, changes, expectedMs] of [
     ["work that never pauses", {}, 30_000],
-    ["long work, if another process keeps asking for it,", { requests: Infinity }, 2_050],
+    ["long work, if another process keeps asking for it,", { requests: Infinity }, 2_000],
     ["long work, if a wait has ended,", { requests: 1 }, 30_000],
     ["idle work", { isIdle: true }, 2_000],
     ["long work, if it is awaited,", { isAwaited: true }, 2_000],
@@ -63,7 +68,7 @@ for (
   test(`without the lease, bookkeeping waits for ${situation} for ${expectedMs} ms, and then finishes`, () => {
     const { state, gaps } = createFixture();
     Object.assign(state, { work: [] }, changes);
-    const postpones = () => gaps.postponesBookkeeping(() => state.isAwaited);
+    const postpones = () => gaps.decide(() => state.isAwaited, undefined, "bookkeeping") !== undefined;
     for (; postpones(); state.now += 50) gaps.finishStep(true);
     assert.equal(state.now, expectedMs);
     Object.assign(state, { isIdle: false, isAwaited: false, requests: 0 });
@@ -75,7 +80,7 @@ for (
 
 test("nothing is postponed without an apply delay", () => {
   assert.ok(createFixture(0).tryCommit());
-  assert.equal(createFixture(0).gaps.postponesBookkeeping(() => false), false);
+  assert.equal(createFixture(0).gaps.decide(() => false, undefined, "bookkeeping"), undefined);
 });
 
 for (const isAwaited of [false, true]) {

@@ -1,0 +1,78 @@
+/** Runs the loop's work that can wait briefly: repairs, reports and checkpoints. */
+import { ParkedRetry } from "./apply/parked_retry.ts";
+import type { ApplyScheduler, ApplySchedulerOptions } from "./apply_scheduler.ts";
+import type { SharedParts } from "./capture_scheduler.ts";
+import type { AutoincrementSync } from "./cluster_settings.ts";
+import { ConflictLogger } from "./event_logging.ts";
+import type { ReplicaResync } from "./replica_resync.ts";
+import type { StatusReporter } from "./status_reporter.ts";
+import type { StepErrorHandler } from "./step_errors.ts";
+
+/** Sample rows identify renamed columns after a rebuild. Tables with too few are sampled again at this interval. */
+const SAMPLE_INTERVAL_MS = 60_000;
+/** The interval while there are changes to publish or apply continuously. */
+const BUSY_INTERVAL_MS = 20;
+
+export interface HousekeepingOptions extends SharedParts, Pick<ApplySchedulerOptions, "wal" | "metadataBackup"> {
+  readonly apply: ApplyScheduler;
+  readonly autoincrement: AutoincrementSync;
+  readonly replicaResync: ReplicaResync;
+  readonly reporter: StatusReporter;
+  readonly stepErrors: StepErrorHandler;
+}
+
+export class Housekeeping {
+  readonly parkedRetry: ParkedRetry;
+  private readonly conflictLogger: ConflictLogger;
+  private nextSampleAt = 0;
+  private dueAt = Infinity;
+
+  constructor(private readonly options: HousekeepingOptions) {
+    const { runtime: { clock, log }, problems, schema } = options;
+    this.parkedRetry = new ParkedRetry(problems, clock, () => schema.isReplicated);
+    this.conflictLogger = new ConflictLogger(log);
+  }
+
+  /**
+   * Yields to other work, because messages and replies leave the process only after the step.
+   * @param idleMs the time until capture or apply needs another step
+   * @returns the time until the next step is due, in milliseconds
+   */
+  step(now: number, idleMs: number): number {
+    const { engine, commits, gaps, apply, autoincrement, metadataBackup, wal } = this.options;
+    const isServing = commits.isServingRequests(now);
+    const intervalMs = isServing ? commits.getServingIntervalMs(now) : idleMs > 0 ? 0 : BUSY_INTERVAL_MS;
+    this.dueAt = Math.min(this.dueAt, now + intervalMs);
+    if (now < this.dueAt) return Math.min(idleMs, this.dueAt - now);
+    this.dueAt = isServing ? now + intervalMs : Infinity;
+
+    const parkedDelayMs = this.parkedRetry.step(engine.applier, now, commits.isWriting(now));
+    const repairDelayMs = Math.min(parkedDelayMs, this.advanceRepairs(now), autoincrement.step());
+    if (repairDelayMs <= 0) this.dueAt = now;
+    this.conflictLogger.logIfDue(now, () => engine.takeConflictCounts());
+    this.reportSuccess(now);
+    metadataBackup.update(engine.installed.version, commits.lastCommits.own);
+
+    const delayMs = Math.min(idleMs, repairDelayMs);
+    // Emptying the WAL takes the write lock.
+    const keepsWal = isServing || gaps.hasWork;
+    const walDelayMs = wal.step(commits.lastCommits, keepsWal || delayMs === 0, !apply.isApplicationAtWork);
+    return Math.min(delayMs, keepsWal ? commits.getServingIntervalMs(now) : walDelayMs);
+  }
+
+  reportSuccess(now: number): void {
+    this.options.stepErrors.recordSuccess();
+    this.options.reporter.write(now);
+  }
+
+  private advanceRepairs(now: number): number {
+    const { engine, link, placements, gaps, replicaResync, inCommitWindow } = this.options;
+    if (link.subscribers.length === 0 || !placements.canPublish(engine.installed)) return Infinity;
+    if (now >= this.nextSampleAt && gaps.isIdle) {
+      inCommitWindow(() => engine.updateSamples());
+      this.nextSampleAt = now + SAMPLE_INTERVAL_MS;
+    }
+    engine.publishControlMessages();
+    return Math.min(engine.advanceRepairs(inCommitWindow), replicaResync.step(now, engine.tablesToResync));
+  }
+}
