@@ -99,6 +99,13 @@ export const EVENTS = {
     message:
       "rows that were inserted during a migration have new IDs, because other nodes use theirs; only declared foreign keys have followed",
   },
+  uncapturedWritesReplaced: {
+    code: "uncaptured_writes_replaced",
+    name: "uncaptured writes replaced",
+    level: "warn",
+    message:
+      "these tables had no triggers after a rebuild, so any updates and deletes of that time are undone; see `marmot conflicts`. To shorten that time, start the application with `marmot run`",
+  },
   rowsDoNotFit: {
     code: "rows_do_not_fit",
     name: "rows do not fit a migration",

@@ -467,7 +467,8 @@ function conflictCard({ id, table: name, kind, time, winner, loser, restoreComma
   const columns = [...new Set([...Object.keys(winner.row ?? {}), ...Object.keys(loser.row ?? {})])];
   /** @type {Parameters<typeof table>[1]} */
   const rows = columns.map((column) => {
-    const [won, lost] = [formatCell(winner.row, column), formatCell(loser.row, column)];
+    const won = kind === "skipped" && winner.row === null ? "(not written)" : formatCell(winner.row, column);
+    const lost = formatCell(loser.row, column);
     const label = column === COUNT_COLUMN ? "(number of copies)" : column;
     return { key: label, cells: [[label, "soft"], won, [lost, won === lost ? undefined : "lost warning"]] };
   });

@@ -26,7 +26,9 @@ const KIND_DESCRIPTIONS: Readonly<Record<ConflictKind, string>> = {
   "skipped": "the change did not fit a migrated table and was skipped; it may be lost",
   "rewound": "the write was not confirmed when its node lost the write lease, and was undone",
 };
-const UNCAPTURED_NOTE = "The loser's node had rebuilt the table. If it did not write this row then, nothing was lost.";
+const UNCAPTURED_NOTE =
+  "The loser's node had rebuilt the table. If it did not write this row then, nothing was lost. " +
+  "To capture such writes, start the application with `marmot run`.";
 
 export interface ConflictFormatOptions {
   /** List every conflict. By default, only the first unresolved ones are listed. */
@@ -94,7 +96,7 @@ function formatEntry(
     ...id.endsWith(UNCAPTURED_SUFFIX) && kind !== "insert/insert" ? [`  ${UNCAPTURED_NOTE}`] : [],
     ...alignColumns([
       ["", title("winner", winner), title("loser", loser)],
-      ...listDifferences(winner, loser, key, unique),
+      ...listDifferences(kind, winner, loser, key, unique),
     ])
       .map((line) => `    ${line}`),
   ];
@@ -102,13 +104,16 @@ function formatEntry(
 
 /** Returns the name, winning value and losing value of each column that differs or is part of the UNIQUE value. */
 function listDifferences(
+  kind: ConflictKind,
   winner: ConflictSide,
   loser: ConflictSide,
   key: readonly string[],
   unique: readonly string[],
 ): string[][] {
   const columns = [...new Set([...Object.keys(winner.row ?? {}), ...Object.keys(loser.row ?? {})])];
-  const cell = ({ row }: ConflictSide, column: string) => row === null ? "(deleted)" : formatValue(row[column]);
+  // The table may still have an earlier version of a skipped row.
+  const absent = kind === "skipped" && winner.row === null ? "(not written)" : "(deleted)";
+  const cell = ({ row }: ConflictSide, column: string) => row === null ? absent : formatValue(row[column]);
   const isDeletion = winner.row === null || loser.row === null;
   // The key is in the heading, and repeating it is only useful if the table has no other column.
   const compared = isDeletion && columns.length > key.length ? columns.filter((name) => !key.includes(name)) : columns;

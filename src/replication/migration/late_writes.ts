@@ -3,11 +3,7 @@
  * entries. Each is kept if it fits the migrated table, and otherwise goes to the conflict log.
  */
 import { randomBytes } from "node:crypto";
-import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
-import { type ClassifiedEntry, deleteEntriesThrough } from "../../sqlite/changelog/change_log.ts";
-import { findDisplacedKeys } from "../../sqlite/changelog/displaced_keys.ts";
-import { ChangeLogMigrator } from "../../sqlite/changelog/log_migration.ts";
-import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
+import { type ClassifiedEntry, deleteEntriesThrough, type LogShape } from "../../sqlite/changelog/change_log.ts";
 import { OP_WITHDRAWN } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { fitChange, type NamedChange, type NamedValue } from "../../sqlite/image/fit_change.ts";
@@ -28,9 +24,8 @@ import {
 } from "../../wire/change.ts";
 import { COUNT_COLUMN } from "../../wire/counted_rows.ts";
 import { KEEP } from "../../wire/patch.ts";
-import { serializeKey } from "../../wire/row_key.ts";
 import { describeSkippedChange } from "../apply/conflict_recorder.ts";
-import type { Conflict, ConflictKind } from "../../sqlite/metadata/conflicts.ts";
+import { type Conflict, type ConflictKind, UNCAPTURED_SUFFIX } from "../../sqlite/metadata/conflicts.ts";
 import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
 import { TableMapping } from "../apply/table_mapping.ts";
 import { DiscardedRows } from "../lease/discarded_rows.ts";
@@ -39,14 +34,24 @@ import type { JobContext } from "./job_context.ts";
 
 /** A table's pending entries, which `takeEntries` has removed from its change log. */
 export interface TakenEntries {
-  readonly shape: TableShape;
+  readonly shape: LogShape;
   readonly entries: readonly ClassifiedEntry[];
+}
+
+/** A conflict between this node's row and an image's. A deleted row is undefined. */
+interface Loss {
+  readonly kind: ConflictKind;
+  readonly winner?: readonly SqlValue[] | undefined;
+  readonly loser?: readonly SqlValue[] | undefined;
+  readonly isOwnWinner?: boolean;
+  /** True if the table had no triggers, so that this node may not have written the row at all. */
+  readonly isUncaptured?: boolean;
 }
 
 export class LateWrites {
   readonly effects: LocalEffects;
   readonly mapping: TableMapping;
-  /** The conflicts between a repeated migration's rows and the cluster's. */
+  /** The conflicts between this node's rows and the image's. */
   readonly losses: Conflict[] = [];
   private readonly discarded: DiscardedRows;
   private readonly time: number;
@@ -73,7 +78,7 @@ export class LateWrites {
     return [{ shape: log.shape, entries: entries.filter(({ op }) => op < OP_WITHDRAWN) }];
   }
 
-  /** Writes entries again, so that they are logged under the new schema. An update yields to the image's values. */
+  /** Repeats entries one by one in a table whose rows cannot be matched by key. */
   rewriteEntries({ shape, entries }: TakenEntries, isDiscarded: boolean): void {
     this.effects.write(shape.table, "captured", () => {
       for (const entry of entries) {
@@ -81,37 +86,14 @@ export class LateWrites {
         const fits = named?.op === "insert"
           ? this.insert(shape.table, named.values)
           : named && this.fit(shape.table, named);
-        if (!fits) this.rejectEntry(shape, entry);
+        if (fits) continue;
+        this.rejectEntry(shape, entry);
+        for (const column of named?.op === "update" ? listWritten(entry) : []) {
+          this.fit(shape.table, nameEntry(shape, entry, [column])!);
+        }
       }
     });
     refillVirtualTables(this.context.db, ({ mirror }) => mirror === shape.table);
-  }
-
-  /** After a patch, logs the pending rows again that it has changed, because their entries would undo that elsewhere. */
-  correctEntries(name: string): void {
-    const { context: { db }, installed } = this;
-    const [table, log] = [installed.captured.get(name)!, this.mapping.logs.get(name)!];
-    if (log.lowest() === undefined) return;
-    const keyOf = ({ values }: ClassifiedEntry) => table.keyIndexes.map((index) => values[index]!);
-    const entries = log.readEntries(0, log.highest()).filter(({ op }) => op < OP_WITHDRAWN);
-    const rows = Map.groupBy(entries, (entry) => serializeKey(keyOf(entry), table.collations));
-    const finder = new RowFinder(db, table, installed.schema.encoding);
-    const stale: SqlValue[][] = [];
-    for (const entries of rows.values()) {
-      const newest = entries.at(-1)!;
-      const row = finder.read(keyOf(newest));
-      const isOverwritten = (listColumns: typeof listWritten) => {
-        if (newest.op === OP_DELETE || row === undefined) return (newest.op === OP_DELETE) !== (row === undefined);
-        const written = new Map(entries.flatMap((entry) => listColumns(entry).map((i) => [i, entry.values[i]!])));
-        return written.entries().some(([index, value]) => !isIdenticalValue(row[index]!, value));
-      };
-      if (isOverwritten(listWritten)) this.rejectEntry(log.shape, newest);
-      if (isOverwritten(listPublished)) stale.push(keyOf(newest));
-    }
-    const displaced = findDisplacedKeys(db, table, table.uniques, installed.schema.encoding);
-    recaptureRows(db, table, stale, installed.schema.encoding);
-    new ChangeLogMigrator(db).recaptureDisplacedRows(table, table.uniques);
-    recaptureRows(db, table, displaced, installed.schema.encoding);
   }
 
   /** Applies all parked changes, whose tables must then be copied. */
@@ -163,13 +145,18 @@ export class LateWrites {
     this.reject(shape, values === undefined ? createDelete(key) : createUpsert(values), this.installed.nodeId);
   }
 
-  recordLoss(shape: TableShape, kind: ConflictKind, loser: readonly SqlValue[], winner?: readonly SqlValue[]): void {
-    const describe = (values: readonly SqlValue[]) => this.describe(shape, createUpsert(values), this.installed.nodeId);
+  recordLoss(shape: TableShape, { kind, winner, loser, isOwnWinner, isUncaptured }: Loss): void {
+    const { nodeId } = this.installed;
+    const [won, lost] = [winner, loser].map((values) => values && this.describe(shape, createUpsert(values), nodeId));
+    const conflict = (lost ?? won)!;
     this.losses.push({
-      ...describe(loser),
+      ...conflict,
+      id: makeUnique(conflict.id) + (isUncaptured ? UNCAPTURED_SUFFIX : ""),
       kind,
-      winnerNode: UNKNOWN_ORIGIN,
-      winner: winner && describe(winner).loser,
+      winnerNode: isOwnWinner ? nodeId : UNKNOWN_ORIGIN,
+      loserNode: isOwnWinner ? UNKNOWN_ORIGIN : nodeId,
+      winner: won?.loser,
+      loser: lost?.loser,
     });
   }
 
@@ -185,11 +172,8 @@ export class LateWrites {
   /** Stores the conflicts, and reports what needs an operator. */
   finish(): void {
     const { context: { events }, discarded, effects: { outdated } } = this;
-    const misfits = [...this.misfits.values()];
-    // Another node, or a later migration, may discard another row with the same key.
-    discarded.store(
-      [...misfits, ...this.losses].map((one) => ({ ...one, id: `${one.id}-${randomBytes(4).toString("hex")}` })),
-    );
+    const misfits = Array.from(this.misfits.values(), (one) => ({ ...one, id: makeUnique(one.id) }));
+    discarded.store([...misfits, ...this.losses]);
     for (const [table, rows] of Map.groupBy(misfits, ({ table }) => table)) {
       events.push(["rowsDoNotFit", { table, rows: rows.length }]);
     }
@@ -198,9 +182,9 @@ export class LateWrites {
   }
 }
 
-function listPublished(entry: ClassifiedEntry): number[] {
-  const { classification, values } = entry;
-  return [...values.keys()].filter((index) => classification?.kind !== "patch" || classification.patch[index] !== KEEP);
+/** Another node, or a later migration, may discard another row with the same key. */
+function makeUnique(conflictId: string): string {
+  return `${conflictId}-${randomBytes(4).toString("hex")}`;
 }
 
 export function listWritten({ values, before }: ClassifiedEntry): number[] {
@@ -214,10 +198,9 @@ export function pick({ columns }: TableShape, values: readonly SqlValue[], index
 }
 
 /** Returns undefined for an update without a before-image, which might replace a confirmed value. */
-function nameEntry(shape: TableShape, entry: ClassifiedEntry): NamedChange | undefined {
+function nameEntry(shape: TableShape, entry: ClassifiedEntry, written = listWritten(entry)): NamedChange | undefined {
   const where = pick(shape, entry.values, shape.key);
   if (entry.op === OP_DELETE) return { op: "delete", where, values: [] };
-  const written = listWritten(entry);
   const values = pick(shape, entry.values, written);
   if (entry.op === OP_INSERT) return { op: "insert", where, values };
   return entry.before && { op: "update", where: [...where, ...pick(shape, entry.before, written)], values };

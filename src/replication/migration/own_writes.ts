@@ -1,34 +1,46 @@
 /** Carries a receiver's unpublished writes across an image: it takes them out first, and writes them again afterwards. */
-import { countPending } from "../../sqlite/changelog/change_log.ts";
+import { countPending, type LogShape } from "../../sqlite/changelog/change_log.ts";
 import { findTableOrigins } from "../../sqlite/ddl/stable_ids.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { IdAlignment } from "../../sqlite/image/align_ids.ts";
 import type { CopiedTable, PatchedTable } from "../../sqlite/image/image_file.ts";
-import { patchTable } from "../../sqlite/image/import_rows.ts";
 import type { SchemaStep } from "../../sqlite/image/schema_step.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
-import { readAppliedSchema } from "../../schema/cluster_schema.ts";
+import { type AgreedSchema, readAppliedSchema } from "../../schema/cluster_schema.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { deleteParkedChanges, readParkedOrigins, readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import { deletePendingMigration } from "../../sqlite/metadata/pending_migration.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
 import { BULK_ENTRIES } from "../capture/capture.ts";
 import type { JobContext, MigrationContents } from "./job_context.ts";
 import { LateWrites, type TakenEntries } from "./late_writes.ts";
-import { mergeOwnRows, type OwnRows, takeCopiedRows, takePatchedRows } from "./repeated_writes.ts";
+import { PatchMerge } from "./merge_patch.ts";
+import { findMatchingTable, mergeOwnRows } from "./merge_rows.ts";
+import {
+  describeRepetition,
+  type OwnRow,
+  type OwnRows,
+  readPendingRows,
+  type Repetition,
+  takeCopiedRows,
+} from "./own_rows.ts";
 
 /** Whether the pending entries precede the image's migration, include another run of it, or are being rewound. */
 export type EntryKind = "unmigrated" | "repeated" | "discarded";
 
 export class OwnWrites {
-  private readonly entries: TakenEntries[] = [];
+  private readonly entries: (TakenEntries & { readonly rows?: readonly OwnRow[] | undefined })[] = [];
   private readonly rows: OwnRows[] = [];
+  private readonly appliedNames: AgreedSchema["names"];
   private equalInserts = 0;
 
   constructor(
     private readonly context: JobContext,
     private readonly contents: MigrationContents,
     private readonly kind: EntryKind,
-  ) {}
+  ) {
+    this.appliedNames = readAppliedSchema(context.db).names;
+  }
 
   /** @param emptied the tables that are about to be dropped or copied, by their present names */
   take(former: InstalledState, step: SchemaStep, emptied: readonly string[]): void {
@@ -37,14 +49,15 @@ export class OwnWrites {
     const gaps = new Set(readGaps(db).map(({ table }) => table));
     const pending = new Set(countPending(db).map(({ table }) => fold(table)));
     const isWritten = ({ name }: CopiedTable) => gaps.has(fold(name)) || pending.has(fold(name));
-    const { names } = readAppliedSchema(db);
+    const names = this.appliedNames;
     const isNew = ({ name }: CopiedTable) => kind === "repeated" && !(fold(name) in names) && !gaps.has(fold(name));
     const copied = contents.copied.filter(isWritten);
     if (kind !== "discarded") this.alignIds(former, copied, contents.patched.filter(isWritten), isNew);
     for (const image of kind === "discarded" || context.request.readOnly ? [] : copied) {
-      if (kind !== "repeated" && !gaps.has(fold(image.name))) continue;
-      const state = { isNewTable: isNew(image), isCaughtUp: contents.before !== undefined };
-      this.rows.push(...takeCopiedRows(db, late, image, state));
+      if (!former.captured.has(fold(image.name)) || (kind !== "repeated" && !gaps.has(fold(image.name)))) continue;
+      const repetition = this.describeRepetition(late, image);
+      const state = { isNewTable: isNew(image), isCaughtUp: contents.before !== undefined, repetition };
+      this.rows.push(takeCopiedRows(db, late, image, state));
     }
     // A table that the node's own migration has dropped is in neither schema, but its log remains.
     const orphaned = [...pending].filter((name) => !former.captured.has(name));
@@ -55,10 +68,22 @@ export class OwnWrites {
         deleteParkedChanges(db, table, readParkedOrigins(db, table).newestId);
       }
     }
-    const taken = kind === "discarded"
-      ? [...emptied, ...orphaned].flatMap((table) => late.takeEntries(table, BULK_ENTRIES))
-      : emptied.flatMap((table) => late.takeEntries(table, Infinity)).map((one) => followRenames(one, step));
-    this.entries.push(...taken);
+    if (kind !== "discarded") return emptied.forEach((table) => this.takePending(late, step, table));
+    this.entries.push(...[...emptied, ...orphaned].flatMap((table) => late.takeEntries(table, BULK_ENTRIES)));
+  }
+
+  private takePending(late: LateWrites, step: SchemaStep, name: string): void {
+    const [table, log] = [late.mapping.installed.captured.get(name), late.mapping.logs.get(name)];
+    if (log?.lowest() === undefined) return;
+    const shape = followRenames(log.shape, step);
+    const image = this.contents.copied.find((image) => fold(image.name) === fold(shape.table));
+    const rows = table && image && !isCounted(table) ? readPendingRows(this.context.db, late, table, image) : undefined;
+    this.entries.push(...late.takeEntries(name, Infinity).map(({ entries }) => ({ shape, entries, rows })));
+  }
+
+  private describeRepetition(late: LateWrites, { name }: CopiedTable): Repetition {
+    const table = late.mapping.installed.captured.get(fold(name))!;
+    return describeRepetition(this.context.db, table, this.appliedNames[fold(name)]?.columns ?? {});
   }
 
   private alignIds(
@@ -83,26 +108,35 @@ export class OwnWrites {
   restore(late: LateWrites, patched: readonly PatchedTable[]): void {
     const { context: { db, events }, kind, equalInserts } = this;
     for (const table of patched) {
-      late.effects.write(table.name, "uncaptured", () => patchTable(db, table));
-      if (kind === "repeated") mergeOwnRows(db, late, takePatchedRows(db, late, table));
-      late.correctEntries(fold(table.name));
+      new PatchMerge(db, late, table, kind === "repeated" ? this.describeRepetition(late, table) : undefined).run();
     }
     for (const rows of this.rows) mergeOwnRows(db, late, rows);
-    for (const entries of this.entries) late.rewriteEntries(entries, kind === "discarded");
-    if (kind !== "repeated") return;
+    for (const { shape, entries, rows } of this.entries) {
+      if (rows !== undefined && findMatchingTable(late, shape) !== undefined) mergeOwnRows(db, late, { shape, rows });
+      else late.rewriteEntries({ shape, entries }, kind === "discarded");
+    }
+    const uncaptured = this.rows.filter(({ returned }) => returned !== undefined).map(({ shape }) => shape.table);
+    if (uncaptured.length > 0) events.push(["uncapturedWritesReplaced", { tables: uncaptured.join(", ") }]);
+    if (kind !== "repeated") {
+      const lost = late.losses.filter(({ loserNode }) => loserNode === late.mapping.installed.nodeId);
+      for (const [table, rows] of Map.groupBy(lost, ({ table }) => table)) {
+        events.push(["rowsDoNotFit", { table, rows: rows.length }]);
+      }
+      return;
+    }
     // Whatever else this node has changed is found again, and becomes a migration of its own.
     deletePendingMigration(db);
     events.push(["migrationRepeated", { equalInserts, conflicts: late.losses.length }]);
   }
 }
 
-function followRenames({ shape, entries }: TakenEntries, { before, after }: SchemaStep): TakenEntries {
+function followRenames(shape: LogShape, { before, after }: SchemaStep): LogShape {
   const found = findTableOrigins(before.names, after.names, {}).entries().find(([, { table }]) =>
     table === fold(shape.table)
   );
-  if (found === undefined) return { shape, entries };
+  if (found === undefined) return shape;
   const [table, origin] = found;
   const renamed = new Map([...origin.columns].filter(([now, old]) => now !== old).map(([now, old]) => [old, now]));
   const columns = shape.columns.map((column) => renamed.get(fold(column)) ?? column);
-  return { shape: { ...shape, table: table === origin.table ? shape.table : table, columns }, entries };
+  return { ...shape, table: table === origin.table ? shape.table : table, columns };
 }

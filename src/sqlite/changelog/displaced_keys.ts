@@ -58,7 +58,7 @@ function listInputColumns({ uniques, columns, key, sql }: Table): string[] {
  * Returns undefined if the table needs an application-defined function or collation. Nodes then park its changes, which
  * therefore displace nothing.
  */
-function createProbe(db: Database, table: Table, encoding: TextEncoding): UniqueProbe | undefined {
+export function createProbe(db: Database, table: Table, encoding: TextEncoding): UniqueProbe | undefined {
   // A stub would stay on the connection, and give wrong values to the tables that it writes next.
   const policy = { withStubs: <T>(compile: () => T) => compile() };
   try {

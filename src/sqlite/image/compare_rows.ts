@@ -8,7 +8,21 @@ import { IS_ENTRY, logName, valueColumn } from "../changelog/triggers.ts";
 import { OP_BEFORE_IMAGE } from "../changelog/update_classifier.ts";
 import { fold, id } from "../driver/quote.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
-import { type CopiedTable, differsSql, hasKeyInSql, imageTable, type PatchedTable } from "./image_file.ts";
+import {
+  type CopiedTable,
+  differsSql,
+  hasKeyInSql,
+  imageTable,
+  lacksKeyInSql,
+  type PatchedTable,
+  selectLoggedKeysSql,
+} from "./image_file.ts";
+
+interface Comparison {
+  readonly table: Table;
+  readonly image: CopiedTable;
+  readonly encoding: TextEncoding;
+}
 
 /**
  * Returns the rows of one side that the other lacks or has with other values, in the columns of the local table. A column
@@ -18,7 +32,7 @@ import { type CopiedTable, differsSql, hasKeyInSql, imageTable, type PatchedTabl
 export function readUnmatchedRows(
   db: Database,
   side: "local" | "image",
-  { table, image, encoding }: { table: Table; image: CopiedTable; encoding: TextEncoding },
+  { table, image, encoding }: Comparison,
   where = "1",
 ): SqlValue[][] {
   const select = (source: string, present: readonly string[], condition: string) => {
@@ -36,6 +50,24 @@ export function readUnmatchedRows(
     .map((row) => readExact(row, 0, table.columns.length, encoding));
 }
 
+/** Returns the image's rows that the local table lacks although it has no entry for them, like `readUnmatchedRows`. */
+export function readMissingRows(db: Database, { table, image, encoding }: Comparison): SqlValue[][] {
+  const isPresent = (column: string) => image.columns.some((other) => fold(other) === fold(column));
+  if (isCounted(table) || !table.key.every(isPresent)) return [];
+  const values = table.columns.map((column) => isPresent(column) ? `t.${id(column)}` : "NULL");
+  const known = [`SELECT ${table.key.map(id).join()} FROM main.${id(table.name)}`, selectLoggedKeysSql(table)];
+  const isMissing = known.map((keys) => lacksKeyInSql(table, keys)).join(" AND ");
+  return db.prepare(`SELECT ${exactColumns(values)} FROM ${imageTable("rows", image.name)} AS t WHERE ${isMissing}`)
+    .all().map((row) => readExact(row, 0, values.length, encoding));
+}
+
+export function hasEntryForEveryRow(db: Database, table: Table): boolean {
+  const unlogged = `SELECT 1 FROM main.${id(table.name)} AS t WHERE ${
+    lacksKeyInSql(table, selectLoggedKeysSql(table))
+  }`;
+  return !isCounted(table) && db.prepare(unlogged).get() === undefined;
+}
+
 /** Returns the entries of the rows that a patch replaces or deletes ("deletes"), or updates. */
 export function listPatchedEntries(db: Database, patch: PatchedTable, part: "deletes" | "updates"): Set<number> {
   return new Set(db.prepare(`SELECT seq ${fromPatchedEntries(patch, part)}`).all().map(Number));
@@ -45,11 +77,15 @@ export function listPatchedEntries(db: Database, patch: PatchedTable, part: "del
  * After a patch, returns the entries that are the only one of their row and have done exactly what the patch has. A
  * migration can leave millions of them, which then need not be read.
  */
-export function listRepeatedEntries(db: Database, table: Table, patch: PatchedTable): number[] {
+export function listRepeatedEntries(
+  db: Database,
+  table: Table,
+  patch: PatchedTable,
+  part: "deletes" | "updates",
+): number[] {
   const log = `main.${id(logName(table.name))}`;
   const key = patch.key.map((column, i) => id(valueColumn(column)) + patch.keyCollates[i]).join();
-  const isOnly = (part: "deletes" | "updates") =>
-    `e.seq IN (SELECT seq ${fromPatchedEntries(patch, part)} GROUP BY ${key} HAVING count(*) = 1)`;
+  const isOnly = `e.seq IN (SELECT seq ${fromPatchedEntries(patch, part)} GROUP BY ${key} HAVING count(*) = 1)`;
   const others = (row: string) =>
     table.columns.filter((column) => !patch.updated.includes(column)).map((column) =>
       `${row}.${id(valueColumn(column))}`
@@ -57,7 +93,7 @@ export function listRepeatedEntries(db: Database, table: Table, patch: PatchedTa
   const keepsOthers = `EXISTS (SELECT 1 FROM ${log} AS b WHERE b.seq = e.seq - 1 AND b.op = ${OP_BEFORE_IMAGE} ` +
     `AND NOT ${differsSql(others("e"), others("b"))})`;
   return db.prepare(
-    `SELECT seq FROM ${log} AS e WHERE (${isOnly("deletes")} OR (${isOnly("updates")} AND ${keepsOthers})) ` +
+    `SELECT seq FROM ${log} AS e WHERE ${isOnly} AND ${part === "updates" ? keepsOthers : "1"} ` +
       `AND e.op <> ${OP_DELETE} AND ${matchesRowSql(table)}`,
   ).all().map(Number);
 }

@@ -20,6 +20,7 @@ import {
   imageTable,
   lacksKeyInSql,
   type PatchedTable,
+  selectLoggedKeysSql,
 } from "./image_file.ts";
 
 const TOUCHED = "temp.marmot_touched";
@@ -73,7 +74,7 @@ export function canPatch(db: Database, table: Table): boolean {
  */
 export function findSuspectColumns(db: Database, table: Table, added: readonly string[]): string[] {
   const suspects: string[] = [];
-  const logged = `SELECT ${list(table.key.map(valueColumn))} FROM main.${id(logName(table.name))} WHERE ${IS_ENTRY}`;
+  const logged = selectLoggedKeysSql(table);
   const info = db.prepare(`SELECT name, "notnull", dflt_value FROM pragma_table_info(?, 'main') ORDER BY cid DESC`);
   for (const [name, isRequired, initial] of hasRows(db, table.name) ? info.all(table.name) : []) {
     const column = String(name);

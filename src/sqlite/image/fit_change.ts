@@ -55,3 +55,17 @@ export function fitChange(db: Database, table: Table, encoding: TextEncoding, ch
     throw error;
   }
 }
+
+/** Returns false, with nothing changed, if any of the changes does not fit. */
+export function fitAllChanges(
+  db: Database,
+  table: Table,
+  encoding: TextEncoding,
+  changes: readonly NamedChange[],
+): boolean {
+  db.exec("SAVEPOINT fit_changes");
+  const fits = changes.every((change) => fitChange(db, table, encoding, change));
+  if (!fits) db.exec("ROLLBACK TO fit_changes");
+  db.exec("RELEASE fit_changes");
+  return fits;
+}

@@ -3,6 +3,7 @@ import { writeFileSync } from "node:fs";
 import type { Database } from "../../core/database_interface.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { PREFIX, type Table } from "../catalog/introspect.ts";
+import { IS_ENTRY, logName, valueColumn } from "../changelog/triggers.ts";
 import type { SchemaState } from "../ddl/three_way_merge.ts";
 import { transaction } from "../driver/connection.ts";
 import { id } from "../driver/quote.ts";
@@ -78,6 +79,11 @@ export function createImage<T extends ImageContents>(db: Database, path: string,
 
 export function readImageContents<T extends ImageContents>(db: Database): T {
   return JSON.parse(String(db.prepare(`SELECT json FROM ${MANIFEST_TABLE}`).get()![0]));
+}
+
+/** Returns a query for the keys of a table's pending entries. */
+export function selectLoggedKeysSql({ name, key }: Pick<Table, "name" | "key">): string {
+  return `SELECT ${key.map(valueColumn).map(id).join()} FROM main.${id(logName(name))} WHERE ${IS_ENTRY}`;
 }
 
 /** Returns SQL that is true if the key of the row aliased `t` is among the results of `select`. */

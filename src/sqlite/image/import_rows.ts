@@ -3,7 +3,6 @@ import type { Database } from "../../core/database_interface.ts";
 import { COLUMNS_TABLE } from "../catalog/internal_tables.ts";
 import { PREFIX } from "../catalog/introspect.ts";
 import { tokenize } from "../catalog/sql_scanner.ts";
-import { IS_ENTRY, logName, valueColumn } from "../changelog/triggers.ts";
 import { runMigration } from "../ddl/migration_planner.ts";
 import { OBJECT_TYPES, objectKey, readSchemaObjects, type SchemaObject } from "../ddl/schema_objects.ts";
 import { fold, id } from "../driver/quote.ts";
@@ -16,6 +15,7 @@ import {
   imageTable,
   lacksKeyInSql,
   type PatchedTable,
+  selectLoggedKeysSql,
 } from "./image_file.ts";
 import { dropObjects, readTriggers, rebuildIndexes, refillVirtualTables } from "./local_effects.ts";
 import { LocalRows } from "./local_rows.ts";
@@ -73,13 +73,13 @@ function insertRows(db: Database, { name, columns, counter }: CopiedTable, onCon
   db.prepare("UPDATE main.sqlite_sequence SET seq = max(seq, ?) WHERE name = ?").run(BigInt(counter), name);
 }
 
-/** Applies a patch to a captured table, whose triggers the caller must have suspended. */
-export function patchTable(db: Database, table: PatchedTable): void {
+/** Applies a patch's updates, and deletes the rows that it deletes or replaces. The caller must suspend the triggers. */
+export function patchExistingRows(db: Database, table: PatchedTable): void {
   const { name, key, keyCollates, updated } = table;
   const [target, updates] = [`main.${id(name)} AS t`, imageTable("updates", name)];
   db.exec(`DELETE FROM ${target} WHERE ${hasKeyInSql(table, `SELECT * FROM ${imageTable("deletes", name)}`)}`);
   if (table.hasAllKeys) {
-    const pending = `SELECT ${list(key.map(valueColumn))} FROM main.${id(logName(name))} WHERE ${IS_ENTRY}`;
+    const pending = selectLoggedKeysSql(table);
     const isGone = [`SELECT ${list(key)} FROM ${updates}`, pending].map((keys) => lacksKeyInSql(table, keys));
     db.exec(`DELETE FROM ${target} WHERE ${isGone.join(" AND ")}`);
   }
@@ -91,8 +91,12 @@ export function patchTable(db: Database, table: PatchedTable): void {
         `WHERE ${isSameRow} AND ${differsSql(valuesOf("t"), valuesOf("u"))}`,
     );
   }
+}
+
+/** Completes `patchExistingRows`. */
+export function insertPatchedRows(db: Database, table: PatchedTable): void {
   insertRows(db, table, "REPLACE");
-  refillVirtualTables(db, ({ mirror }) => mirror === name);
+  refillVirtualTables(db, ({ mirror }) => mirror === table.name);
 }
 
 /** Adopts the origin's affinity histories. A receiver skips the steps of a migration, so its own would differ. */

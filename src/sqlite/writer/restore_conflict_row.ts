@@ -122,6 +122,14 @@ function restoreSkipped(db: Database, schema: Schema, table: Table, row: Row, or
   const [existing] = db.prepare(`SELECT count(*) FROM main.${id(table.name)} WHERE ${conditions.join(" AND ")}`)
     .get(...row.map(([, value]) => toDriver(value, schema.encoding)))!;
   const missing = (isCounted(original) ? decodeCount(original.changes[0]!.values[0]) : 1) - Number(existing);
+  // The entry does not show which values the write changed, and the others may be older than the migration.
+  if (missing > 0 && hasKey(db, schema, table, row)) {
+    throw new MarmotError(
+      `Cannot restore the row: ${table.name} has a row with this key. \`marmot conflicts --json\` shows the skipped ` +
+        "values. Set those that you need with UPDATE, and then dismiss the conflict.",
+      EXIT.refused,
+    );
+  }
   for (let copy = 0; copy < missing; copy++) insertRow(db, schema, table, row);
   return missing > 0
     ? `Restored the row in ${table.name}. ${DUPLICATE_ADVICE}`

@@ -26,8 +26,8 @@ export const IMAGE: readonly Mutant[] = [
   mutant(
     "image overwrites pending rows",
     "a receiver logs the pending rows again that a patch has changed",
-    "replication/migration/own_writes",
-    "late.correctEntries(fold(table.name));",
+    "replication/migration/merge_patch",
+    "this.correctEntries();",
     "",
   ),
   mutant(

@@ -1,0 +1,168 @@
+/**
+ * Applies an image's patch to a table with pending entries. The cluster's values outside the patch are unknown, so the
+ * entries that write them stay in the change log.
+ */
+import type { Database } from "../../core/database_interface.ts";
+import type { Table } from "../../sqlite/catalog/introspect.ts";
+import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
+import type { ChangeLog, ClassifiedEntry } from "../../sqlite/changelog/change_log.ts";
+import { findDisplacedKeys } from "../../sqlite/changelog/displaced_keys.ts";
+import { EntryWriter } from "../../sqlite/changelog/entry_writer.ts";
+import { ChangeLogMigrator } from "../../sqlite/changelog/log_migration.ts";
+import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
+import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import type { TextEncoding } from "../../sqlite/driver/values.ts";
+import { listPatchedEntries, listRepeatedEntries } from "../../sqlite/image/compare_rows.ts";
+import type { PatchedTable } from "../../sqlite/image/image_file.ts";
+import { insertPatchedRows, patchExistingRows } from "../../sqlite/image/import_rows.ts";
+import { OP_DELETE } from "../../wire/change.ts";
+import { KEEP } from "../../wire/patch.ts";
+import { isEqual } from "../repair/table_diff.ts";
+import { type LateWrites, listWritten, pick } from "./late_writes.ts";
+import { mergeOwnRows } from "./merge_rows.ts";
+import {
+  describeLoggedRow,
+  groupEntries,
+  type OwnRow,
+  type Repetition,
+  SAMPLED_ROWS,
+  type Values,
+} from "./own_rows.ts";
+
+const isPatch = ({ classification }: ClassifiedEntry) => classification?.kind === "patch";
+
+export class PatchMerge {
+  private readonly table: Table;
+  private readonly log: ChangeLog;
+  private readonly encoding: TextEncoding;
+  private readonly finder: RowFinder;
+
+  constructor(
+    private readonly db: Database,
+    private readonly late: LateWrites,
+    private readonly patch: PatchedTable,
+    private readonly repetition: Repetition | undefined,
+  ) {
+    const { installed, logs } = late.mapping;
+    this.table = installed.captured.get(fold(patch.name))!;
+    this.log = logs.get(fold(patch.name))!;
+    this.encoding = installed.schema.encoding;
+    this.finder = new RowFinder(db, this.table, this.encoding);
+  }
+
+  run(): void {
+    const { db, patch, finder } = this;
+    if (this.log.lowest() === undefined) {
+      return this.writeUncaptured(() => {
+        patchExistingRows(db, patch);
+        insertPatchedRows(db, patch);
+      });
+    }
+    this.writeUncaptured(() => patchExistingRows(db, patch));
+    this.mergeUpdatedRows();
+    const exposed = this.readDisplaceableRows();
+    this.writeUncaptured(() => insertPatchedRows(db, patch));
+    this.mergeReplacedRows();
+    const displaced = exposed.filter(({ key }) => finder.read(key) === undefined);
+    if (displaced.length > 0) this.writeUncaptured(() => displaced.forEach((row) => this.putBack(row, row.values!)));
+    this.correctEntries();
+  }
+
+  private mergeUpdatedRows(): void {
+    const { db, late, log, repetition } = this;
+    const patched = this.patch.updated.map((column) => this.table.columns.indexOf(column));
+    if (patched.length === 0) return;
+    const rows = this.readPatchedRows("updates").filter(({ key }) => this.finder.read(key) !== undefined);
+    const covered: number[] = [];
+    for (const entry of rows.flatMap(({ entries }) => entries).filter(isPatch)) {
+      const written = listWritten(entry);
+      if (!written.some((column) => patched.includes(column))) continue;
+      if (written.every((column) => patched.includes(column))) covered.push(entry.seq);
+      else log.removeFromPatch(entry.seq, patched);
+    }
+    log.delete(covered);
+    mergeOwnRows(db, late, { shape: log.shape, rows, repetition, patched });
+  }
+
+  private mergeReplacedRows(): void {
+    const { db, late, log, table, repetition } = this;
+    const rows = this.readPatchedRows("deletes");
+    const covered: number[] = [];
+    for (const entry of rows.flatMap(({ entries }) => entries)) {
+      // The rows that an entry has displaced on this node are gone, so it must still displace them on the others.
+      if (table.uniques.length > 0 && entry.op !== OP_DELETE && !isPatch(entry)) log.withdraw(entry.seq);
+      else covered.push(entry.seq);
+    }
+    log.delete(covered);
+    mergeOwnRows(db, late, { shape: log.shape, rows, repetition, patched: [...table.columns.keys()] });
+  }
+
+  private readPatchedRows(part: "deletes" | "updates"): OwnRow[] {
+    const { db, log, table, patch } = this;
+    if (this.repetition !== undefined) log.delete(listRepeatedEntries(db, table, patch, part).slice(SAMPLED_ROWS));
+    const seqs = listPatchedEntries(db, patch, part);
+    return seqs.size === 0 ? [] : this.readRows(({ seq }) => seqs.has(seq));
+  }
+
+  /** Returns the rows outside the patch to which this node may have given the UNIQUE value of one of its rows. */
+  private readDisplaceableRows(): OwnRow[] {
+    if (this.table.uniques.length === 0) return [];
+    const replaced = listPatchedEntries(this.db, this.patch, "deletes");
+    return this.readRows((entry) => !isPatch(entry) && !replaced.has(entry.seq))
+      .map((row) => ({ ...row, values: this.finder.read(row.key) })).filter(({ values }) => values !== undefined);
+  }
+
+  /** Inserts a row that the patch has displaced. If its UNIQUE values are still taken, it gets its former ones. */
+  private putBack({ key, entries, isNew }: OwnRow, values: Values): void {
+    const { late, log: { shape } } = this;
+    const insert = (row: Values) =>
+      late.fit(shape.table, { op: "insert", where: [], values: pick(shape, row, [...row.keys()]) });
+    if (insert(values)) return;
+    const isUnique = (column: number) => shape.merge?.whole.includes(fold(shape.columns[column]!));
+    const winner = isNew ? undefined : entries[0]!.before?.map((former, i) => isUnique(i) ? former : values[i]!);
+    if (winner !== undefined && insert(winner)) {
+      late.recordLoss(shape, { kind: "update/update", winner, loser: values });
+    } else late.rejectRow(shape, key, values);
+  }
+
+  /** Logs the values again that the remaining entries would undo on the other nodes. */
+  private correctEntries(): void {
+    const { db, table, encoding } = this;
+    const writer = new EntryWriter(db, table, encoding);
+    const stale: Values[] = [];
+    for (const { key, values, entries } of this.readRows(() => true)) {
+      const row = this.finder.read(key);
+      if (values === undefined || row === undefined) {
+        if (values !== row) stale.push(key);
+        continue;
+      }
+      const published = entries.reduce(applyEntry, row);
+      if (isEqual(published, row)) continue;
+      if (this.log.shape.merge === undefined) stale.push(key);
+      else {
+        writer.add({ op: OP_BEFORE_IMAGE, values: published });
+        writer.add({ op: OP_MERGED_UPDATE, values: row });
+      }
+    }
+    const displaced = findDisplacedKeys(db, table, table.uniques, encoding);
+    recaptureRows(db, table, stale, encoding);
+    new ChangeLogMigrator(db).recaptureDisplacedRows(table, table.uniques);
+    recaptureRows(db, table, displaced, encoding);
+  }
+
+  private readRows(isWanted: (entry: ClassifiedEntry) => boolean): OwnRow[] {
+    const { table, log } = this;
+    return Array.from(groupEntries(table, log, isWanted).values(), (entries) => describeLoggedRow(table, entries));
+  }
+
+  private writeUncaptured(write: () => void): void {
+    this.late.effects.write(this.table.name, "uncaptured", write);
+  }
+}
+
+function applyEntry(row: Values, { classification, values }: ClassifiedEntry): Values {
+  return values.map((value, i) =>
+    classification?.kind === "patch" && classification.patch[i] === KEEP ? row[i]! : value
+  );
+}

@@ -1,0 +1,199 @@
+/** Writes a receiver's own rows over those of an image, as ordinary changes, and logs the values that lose. */
+import type { Database } from "../../core/database_interface.ts";
+import type { Table } from "../../sqlite/catalog/introspect.ts";
+import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
+import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
+import { OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { fitAllChanges, type NamedChange } from "../../sqlite/image/fit_change.ts";
+import { refillVirtualTables } from "../../sqlite/image/local_effects.ts";
+import { OP_DELETE, OP_UPDATE, type TableShape } from "../../wire/change.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
+import { isEqual } from "../repair/table_diff.ts";
+import { type LateWrites, pick } from "./late_writes.ts";
+import { type Outcome, type RowPair, ValueMerge } from "./merge_values.ts";
+import type { OwnRow, OwnRows, Values } from "./own_rows.ts";
+
+interface Update extends RowPair {
+  readonly outcomes: Map<number, Outcome>;
+}
+
+/** Returns the migrated table, unless it is gone or its rows have other keys. */
+export function findMatchingTable(late: LateWrites, shape: TableShape): Table | undefined {
+  const table = late.mapping.installed.captured.get(fold(shape.table));
+  const key = shape.key.map((index) => fold(shape.columns[index]!));
+  return table && isCounted(table) === isCounted(shape) && String(table.key.map(fold)) === String(key)
+    ? table
+    : undefined;
+}
+
+export function mergeOwnRows(db: Database, late: LateWrites, own: OwnRows): void {
+  const { shape, rows, returned = [] } = own;
+  for (const winner of returned) late.recordLoss(shape, { kind: "update/delete", winner, isUncaptured: true });
+  if (rows.length === 0) return;
+  const table = findMatchingTable(late, shape);
+  if (table === undefined) return rows.forEach(({ key, values }) => late.rejectRow(shape, key, values));
+  late.effects.write(table.name, "captured", () => new RowMerge(db, late, table, own).run());
+  refillVirtualTables(db, ({ mirror }) => mirror === shape.table);
+}
+
+class RowMerge {
+  private readonly finder: RowFinder;
+  /** The index in the migrated table of each of this node's columns, or -1. */
+  private readonly indexes: readonly number[];
+  private readonly usesLease: boolean;
+  /** True if confirmed work may have inserted or deleted these very rows. */
+  private readonly mayBeConfirmed: boolean;
+
+  constructor(
+    private readonly db: Database,
+    private readonly late: LateWrites,
+    private readonly table: Table,
+    private readonly own: OwnRows,
+  ) {
+    this.finder = new RowFinder(db, table, late.mapping.installed.schema.encoding);
+    this.indexes = own.shape.columns.map((column) => table.columns.map(fold).indexOf(fold(column)));
+    this.usesLease = late.mapping.installed.hasUndo;
+    this.mayBeConfirmed = this.usesLease && own.patched !== undefined && own.repetition === undefined;
+  }
+
+  run(): void {
+    const { finder, own } = this;
+    const sorted = own.rows.toSorted((a, b) => (a.entries.at(-1)?.seq ?? 0) - (b.entries.at(-1)?.seq ?? 0));
+    const rows = finder.withKeys(() => sorted.map(({ key }) => key), () =>
+      sorted.map((row) => {
+        const found = finder.read(row.key);
+        return { ...row, cluster: found && this.indexes.map((index) => found[index] ?? null) };
+      }));
+    // Deletes come first and inserts last, because they free and take UNIQUE values.
+    const { deleted = [], common = [], absent = [] } = Object.groupBy(
+      rows,
+      ({ values, cluster }) => values === undefined ? "deleted" : cluster === undefined ? "absent" : "common",
+    );
+    if (isCounted(own.shape)) {
+      for (const row of [...deleted, ...common, ...absent]) {
+        if (!this.writeCopies(row, row.cluster)) this.late.rejectRow(own.shape, row.key, row.values);
+      }
+      return;
+    }
+    for (const row of deleted) if (row.cluster !== undefined) this.deleteRow(row, row.cluster);
+    this.updateRows(common as RowPair[]);
+    for (const row of absent) this.insertRow(row, row.values!);
+  }
+
+  private deleteRow({ key, entries, isNew }: OwnRow, cluster: Values): void {
+    const { late, own: { shape, patched, repetition } } = this;
+    const isAnother = isNew && entries[0]!.op !== OP_DELETE && !isEqual(cluster, entries[0]!.values);
+    if (this.mayBeConfirmed || (isAnother && this.table.assignedKey && repetition === undefined)) {
+      return late.recordLoss(shape, { kind: "update/delete", winner: cluster });
+    }
+    if (isAnother || (patched !== undefined && repetition === undefined)) {
+      late.recordLoss(shape, { kind: "update/delete", loser: cluster, isOwnWinner: true });
+    }
+    if (!late.fit(shape.table, { op: "delete", where: pick(shape, cluster, shape.key), values: [] })) {
+      late.rejectRow(shape, key, undefined);
+    }
+  }
+
+  private insertRow(row: OwnRow, values: Values): void {
+    const { late, own: { shape } } = this;
+    if (!row.isNew || this.mayBeConfirmed) {
+      return late.recordLoss(shape, { kind: "update/delete", loser: values, isUncaptured: row.entries.length === 0 });
+    }
+    const named = pick(shape, values, [...values.keys()]);
+    if (this.write(row, { op: "insert", where: [], values: named })) return;
+    if (!late.insert(shape.table, named)) late.rejectRow(shape, row.key, values);
+  }
+
+  private updateRows(pairs: readonly RowPair[]): void {
+    const merge = new ValueMerge(this.own, pairs, this.usesLease);
+    const updates = pairs.map((pair) => ({ ...pair, outcomes: merge.decideRow(pair) }));
+    for (const update of updates) {
+      for (const column of listKept(update)) if (this.indexes[column]! < 0) update.outcomes.set(column, "loses");
+    }
+    const rejected = updates.filter((update) => !this.writeColumns(update, listKept(update)));
+    for (const update of rejected.length > 1 && this.writeTogether(rejected) ? [] : rejected) {
+      if (this.writeColumns(update, listKept(update))) continue;
+      for (const column of listKept(update)) {
+        if (!this.writeColumns(update, [column])) update.outcomes.set(column, "loses");
+      }
+    }
+    for (const update of updates) this.recordLosses(update);
+  }
+
+  private writeColumns(row: RowPair, columns: readonly number[]): boolean {
+    const { shape } = this.own;
+    const where = pick(shape, row.cluster, shape.key);
+    return this.write(row, { op: "update", where, values: pick(shape, row.values, columns) });
+  }
+
+  /** Writes a change, if necessary in place of the rows that it had already displaced on this node. */
+  private write({ values: winner, displaced }: OwnRow, change: NamedChange): boolean {
+    const { late, own: { shape } } = this;
+    if (late.fit(shape.table, change)) return true;
+    if (displaced === undefined || this.usesLease) return false;
+    const deletes = displaced.map((row) => ({ op: "delete", where: pick(shape, row, shape.key), values: [] } as const));
+    if (!this.writeWholeRows([...deletes, change], [shape.key.map((index) => winner![index]!)], OP_UPDATE)) {
+      return false;
+    }
+    for (const loser of displaced) late.recordLoss(shape, { kind: "displaced", winner, loser, isOwnWinner: true });
+    return true;
+  }
+
+  /** Rows that have exchanged UNIQUE values cannot be updated one at a time. */
+  private writeTogether(updates: readonly Update[]): boolean {
+    const { shape } = this.late.mapping.logs.get(fold(this.table.name))!;
+    const rows = updates.map((update) => {
+      const row = this.finder.read(update.key)!;
+      for (const column of listKept(update)) row[this.indexes[column]!] = update.values[column]!;
+      return { where: pick(shape, row, shape.key), values: pick(shape, row, [...row.keys()]) };
+    });
+    const changes = (["delete", "insert"] as const).flatMap((op) => rows.map((row) => ({ op, ...row })));
+    return this.writeWholeRows(changes, updates.map(({ key }) => key), shape.merge ? OP_MERGED_UPDATE : OP_UPDATE);
+  }
+
+  /** Writes all changes or none. They are published as whole rows, because a delete would reach other nodes' children. */
+  private writeWholeRows(changes: readonly NamedChange[], keys: readonly Values[], op: number): boolean {
+    const { db, table, late: { mapping: { logs, installed: { schema: { encoding } } } } } = this;
+    const log = logs.get(fold(table.name))!;
+    const head = log.highest();
+    if (!fitAllChanges(db, table, encoding, changes)) return false;
+    log.delete(Array.from(log.readEntries(head, log.highest()), ({ seq }) => seq));
+    recaptureRows(db, table, keys, encoding, op);
+    return true;
+  }
+
+  private recordLosses(update: Update): void {
+    const { values, cluster, outcomes, entries, isNew } = update;
+    const kept = listKept(update);
+    const winner = cluster.map((value, column) => kept.includes(column) ? values[column]! : value);
+    const kind = isNew && entries.length > 0 && this.table.assignedKey ? "insert/insert" : "update/update";
+    for (const [outcome, lost] of [["wins", cluster], ["loses", values]] as const) {
+      const loser = winner.map((value, column) => outcomes.get(column) === outcome ? lost[column]! : value);
+      const loss = {
+        kind,
+        winner,
+        loser,
+        isOwnWinner: outcome === "wins",
+        isUncaptured: entries.length === 0,
+      } as const;
+      if (!isEqual(winner, loser)) this.late.recordLoss(this.own.shape, loss);
+    }
+  }
+
+  /** In a table without a key, a write sets the number of equal rows. Without an entry, it can only have added some. */
+  private writeCopies(own: OwnRow, cluster: Values | undefined): boolean {
+    const { late, own: { shape } } = this;
+    const missing = Number(own.values?.[0] ?? 0) - Number(cluster?.[0] ?? 0);
+    if (missing === 0 || (own.entries.length === 0 && missing < 0)) return true;
+    if (own.entries.length === 0 && !own.isNew) return false;
+    const row = pick(shape, own.values ?? cluster!, shape.key);
+    const change = { op: missing > 0 ? "insert" : "delete", where: row, values: row } as const;
+    return Array.from({ length: Math.abs(missing) }).every(() => late.fit(shape.table, change));
+  }
+}
+
+/** Lists the columns in which this node's value replaces the image's. */
+function listKept({ outcomes }: Update): number[] {
+  return [...outcomes].filter(([, outcome]) => outcome === "stands" || outcome === "wins").map(([column]) => column);
+}

@@ -1,0 +1,110 @@
+/**
+ * Decides for each value of a row whether a receiver's pending write or the image wins. The write stands if the image has
+ * a value that it started from. See docs/internals/migrations.md#pending-writes.
+ */
+import type { ClassifiedEntry, LogShape } from "../../sqlite/changelog/change_log.ts";
+import { OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { isIdenticalValue, OP_DELETE, OP_INSERT, type SqlValue, toDisplayValue } from "../../wire/change.ts";
+import { isLarger } from "../../wire/patch.ts";
+import { listWritten } from "./late_writes.ts";
+import type { OwnRow, OwnRows, Values } from "./own_rows.ts";
+
+/** A row that exists both on this node and in the image. */
+export interface RowPair extends OwnRow {
+  readonly values: Values;
+  readonly cluster: Values;
+}
+
+/** This node's value "stands" or is "superseded" without a conflict. If it "wins" or "loses", the loser is logged. */
+export type Outcome = "stands" | "superseded" | "wins" | "loses";
+
+interface Trace {
+  /** The values that the column had before and after each of its changes. */
+  readonly history: readonly SqlValue[];
+  readonly changes: number;
+  /** False if the first change has no before-image, like that of INSERT OR REPLACE. */
+  readonly hasStart: boolean;
+}
+
+export class ValueMerge {
+  /** For each column, how often the migration changes it in a row. Undefined if no row shows that it does. */
+  private readonly migrationChanges: (number | undefined)[] = [];
+
+  /** @param usesLease true if the image may have confirmed values, which a write must not replace unseen */
+  constructor(private readonly own: OwnRows, pairs: readonly RowPair[], private readonly usesLease: boolean) {
+    // Where both nodes have reached the same values, the changes are the migration's.
+    for (const { values, cluster, entries, isNew } of own.repetition === undefined ? [] : pairs) {
+      if (isNew || !this.columns.every((column) => isIdenticalValue(values[column]!, cluster[column]!))) continue;
+      for (const column of this.columns) {
+        const { changes } = this.trace(entries, column);
+        if (changes > 0) this.migrationChanges[column] = Math.min(changes, this.migrationChanges[column] ?? Infinity);
+      }
+    }
+  }
+
+  private get columns(): readonly number[] {
+    return this.own.patched ?? [...this.own.shape.columns.keys()];
+  }
+
+  /** Returns the outcome for each column in which the two rows differ. */
+  decideRow(pair: RowPair): Map<number, Outcome> {
+    const differing = this.columns.filter((column) => !isIdenticalValue(pair.values[column]!, pair.cluster[column]!));
+    return new Map(differing.map((column) => [column, this.decideValue(pair, column)]));
+  }
+
+  private decideValue({ values, cluster, entries, isNew, uncaptured }: RowPair, column: number): Outcome {
+    const { shape, repetition } = this.own;
+    const { history, changes, hasStart } = this.trace(entries, column);
+    if (changes === 0) return uncaptured?.includes(column) ? "loses" : "superseded";
+    if (repetition === undefined) {
+      if (history.some((value) => isSameOrConverted(value, cluster[column]!))) return "stands";
+      if (shape.merge?.max.includes(fold(shape.columns[column]!)) && isLarger(values[column]!, history[0]!)) {
+        return isLarger(values[column]!, cluster[column]!) ? "stands" : "superseded";
+      }
+      return hasStart || this.usesLease ? "loses" : "wins";
+    }
+    // The migration's results differ if it generates values or has read outdated ones, or after a later edit.
+    const isExplained = changes <= (this.migrationChanges[column] ?? 1);
+    const isBackfill = isExplained && repetition.hasWrittenAllRows && this.migrationChanges[column] !== undefined;
+    // A later edit may have restored the default, from which the backfill started.
+    if (isBackfill && repetition.added.includes(column)) return "loses";
+    if (history.some((value) => isIdenticalValue(value, cluster[column]!))) return "stands";
+    const isWholeRow = !isNew && !hasStart && (shape.merge === undefined || entries[0]!.op === OP_MERGED_UPDATE);
+    return !isExplained || (isWholeRow && !(isBackfill && entries.length === 1)) ? "wins" : "loses";
+  }
+
+  private trace(entries: readonly ClassifiedEntry[], column: number): Trace {
+    const { shape, repetition } = this.own;
+    const history: SqlValue[] = [];
+    let [changes, unloggedChanges, hasStart] = [0, 0, true];
+    let previous: SqlValue | undefined;
+    for (const entry of entries.filter(({ op }) => op !== OP_DELETE)) {
+      const { op, before, values } = entry;
+      const old = before !== undefined ? before[column] : op === OP_INSERT ? undefined : previous;
+      previous = values[column]!;
+      if (old !== undefined && isIdenticalValue(old, previous)) continue;
+      if (isLogged(shape, entry, column)) changes++;
+      else if (old === undefined && repetition === undefined) continue;
+      else {
+        // All entries of older triggers show an added column's last value. Only one that changes nothing else has
+        // certainly written it.
+        if (listWritten(entry).every((other) => !isLogged(shape, entry, other))) unloggedChanges++;
+        changes = Math.max(1, unloggedChanges);
+      }
+      if (history.length === 0) hasStart = old !== undefined;
+      history.push(...old === undefined ? [] : [old], previous);
+    }
+    return { history, changes, hasStart };
+  }
+}
+
+function isLogged({ backfilledThrough }: LogShape, { seq }: ClassifiedEntry, column: number): boolean {
+  return seq > (backfilledThrough.get(column) ?? 0);
+}
+
+/** A column's new type turns 5 into '5' or 5.0, which is no change of the value. */
+function isSameOrConverted(a: SqlValue, b: SqlValue): boolean {
+  if (typeof a === typeof b || a === null || b === null) return isIdenticalValue(a, b);
+  return String(toDisplayValue(a)) === String(toDisplayValue(b));
+}

@@ -1,0 +1,152 @@
+/** Collects the rows that a receiver has written in a table that an image is about to replace. */
+import type { Database } from "../../core/database_interface.ts";
+import type { Table } from "../../sqlite/catalog/introspect.ts";
+import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
+import {
+  type ChangeLog,
+  type ClassifiedEntry,
+  deleteEntriesThrough,
+  type LogShape,
+} from "../../sqlite/changelog/change_log.ts";
+import { createProbe } from "../../sqlite/changelog/displaced_keys.ts";
+import { OP_WITHDRAWN } from "../../sqlite/changelog/update_classifier.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { hasEntryForEveryRow, readMissingRows, readUnmatchedRows } from "../../sqlite/image/compare_rows.ts";
+import type { CopiedTable } from "../../sqlite/image/image_file.ts";
+import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
+import { OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { serializeKey } from "../../wire/row_key.ts";
+import type { LateWrites } from "./late_writes.ts";
+
+export type Values = readonly SqlValue[];
+
+/** This many rows that equal the cluster's are kept, because their entries show what the migration does to a row. */
+export const SAMPLED_ROWS = 100;
+
+/** A row that this node may have written. */
+export interface OwnRow {
+  readonly key: Values;
+  /** Undefined if it was deleted. */
+  readonly values: Values | undefined;
+  readonly entries: readonly ClassifiedEntry[];
+  /** True if this node has inserted it. */
+  readonly isNew: boolean;
+  /** The columns that may have been written without triggers. */
+  readonly uncaptured?: readonly number[];
+  /** The image's rows that this node lacks and whose UNIQUE values the row has. REPLACE logs no delete. */
+  readonly displaced?: readonly Values[] | undefined;
+}
+
+export interface OwnRows {
+  readonly shape: LogShape;
+  readonly rows: readonly OwnRow[];
+  /** Set if the entries may include the node's own run of the migration. */
+  readonly repetition?: Repetition | undefined;
+  /** For a patch, the columns that it has for these rows. */
+  readonly patched?: readonly number[];
+  /** The image's rows that this node may have deleted without triggers. */
+  readonly returned?: readonly Values[];
+}
+
+export interface Repetition {
+  /** The columns that the cluster's table did not have before. */
+  readonly added: readonly number[];
+  readonly hasWrittenAllRows: boolean;
+}
+
+interface CopyState {
+  readonly isNewTable: boolean;
+  /** False for a snapshot, which also lacks the rows that other nodes have deleted in the skipped messages. */
+  readonly isCaughtUp: boolean;
+  readonly repetition: Repetition;
+}
+
+/** @param known the table's columns in the last cluster schema that this node has applied, by their folded names */
+export function describeRepetition(db: Database, table: Table, known: Readonly<Record<string, string>>): Repetition {
+  const added = [...table.columns.keys()].filter((index) => !Object.hasOwn(known, fold(table.columns[index]!)));
+  return { added, hasWrittenAllRows: hasEntryForEveryRow(db, table) };
+}
+
+/** Returns the rows of a table's pending entries, for a node that has not run the migration. */
+export function readPendingRows(db: Database, late: LateWrites, table: Table, image: CopiedTable): OwnRow[] {
+  const { installed: { schema: { encoding } }, logs } = late.mapping;
+  const finder = new RowFinder(db, table, encoding);
+  const probe = table.uniques.length > 0 ? createProbe(db, table, encoding) : undefined;
+  const collisions = (probe ? readMissingRows(db, { table, image, encoding }) : []).flatMap((row) =>
+    Array.from(probe!.findConflicts(row), ({ key }) => ({ name: serializeKey(key, table.collations), row }))
+  );
+  const displaced = Map.groupBy(collisions, ({ name }) => name);
+  return Array.from(groupEntries(table, logs.get(fold(table.name))!, () => true), ([name, entries]) => {
+    const own = describeLoggedRow(table, entries);
+    return { ...own, values: finder.read(own.key), displaced: displaced.get(name)?.map(({ row }) => row) };
+  });
+}
+
+/** Empties the change log of a table that this node has migrated too, and returns the rows that differ from the copy. */
+export function takeCopiedRows(db: Database, late: LateWrites, image: CopiedTable, state: CopyState): OwnRows {
+  const { installed: { captured, nodeId, schema: { encoding } }, logs } = late.mapping;
+  const [table, log] = [captured.get(fold(image.name))!, logs.get(fold(image.name))!];
+  const gap = new GapRows(db, table, nodeId);
+  const hasGap = gap.findGap() !== undefined;
+  const unmatched = readUnmatchedRows(db, "local", { table, image, encoding });
+  const differing = new Map(unmatched.map((values) => [nameKey(table, values), values]));
+  const sampled = new Set<string>();
+  const logged = groupEntries(table, log, ({ op }, name) => {
+    if (sampled.size < SAMPLED_ROWS && !differing.has(name)) sampled.add(name);
+    return differing.has(name) || sampled.has(name) || op === OP_DELETE || op === OP_INSERT;
+  });
+  const lastId = gap.readLastId();
+  const isUncapturedInsert = lastId === undefined
+    ? (key: Values) => state.isCaughtUp && gap.readSettled(key) === undefined
+    : gap.createInsertTest();
+  const finder = new RowFinder(db, table, encoding);
+  const others = [...logged]
+    .filter(([name, entries]) => sampled.has(name) || (!differing.has(name) && entries.at(-1)!.op === OP_DELETE))
+    .map(([, entries]) => describeLoggedRow(table, entries));
+  const rows: OwnRow[] = finder.withKeys(() => others.map(({ key }) => key), () =>
+    others.flatMap((own) => {
+      const values = finder.read(own.key);
+      return (values === undefined) === (own.values === undefined) ? { ...own, values } : [];
+    }));
+  for (const [name, values] of differing) {
+    const [key, entries] = [readKey(table, values), logged.get(name) ?? []];
+    const settled = hasGap ? gap.readSettled(key) ?? [] : table.columns;
+    const uncaptured = [...values.keys()].filter((index) => !settled.includes(table.columns[index]!));
+    const isNew = (state.isNewTable && entries[0]?.before === undefined) || hasInsert(entries) ||
+      (hasGap && isUncapturedInsert(key));
+    if (entries.length + uncaptured.length > 0) rows.push({ key, values, entries, isNew, uncaptured });
+  }
+  const mayHaveKnown = (row: Values) =>
+    lastId === undefined ? state.isCaughtUp : readKey(table, row)[0] as bigint <= lastId;
+  const returned = hasGap ? readMissingRows(db, { table, image, encoding }).filter(mayHaveKnown) : undefined;
+  deleteEntriesThrough(db, table.name, log.highest());
+  return { shape: log.shape, rows, repetition: state.repetition, returned };
+}
+
+export function groupEntries(
+  table: Table,
+  log: ChangeLog,
+  isWanted: (entry: ClassifiedEntry, name: string) => boolean,
+): Map<string, ClassifiedEntry[]> {
+  const name = ({ values }: ClassifiedEntry) => nameKey(table, values);
+  const entries = log.readEntries(0, log.highest()).filter((one) => one.op < OP_WITHDRAWN && isWanted(one, name(one)));
+  return Map.groupBy(entries, name);
+}
+
+export function describeLoggedRow(table: Table, entries: readonly ClassifiedEntry[]): OwnRow {
+  const { op, values } = entries.at(-1)!;
+  const key = readKey(table, values);
+  return { key, values: op === OP_DELETE ? undefined : values, entries, isNew: hasInsert(entries) };
+}
+
+function hasInsert(entries: readonly ClassifiedEntry[]): boolean {
+  return entries.some(({ op, classification }) => op === OP_INSERT || classification?.kind === "new row");
+}
+
+function readKey({ keyIndexes }: Table, values: Values): Values {
+  return keyIndexes.map((index) => values[index]!);
+}
+
+function nameKey(table: Table, values: Values): string {
+  return serializeKey(readKey(table, values), table.collations);
+}
