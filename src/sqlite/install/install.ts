@@ -83,6 +83,7 @@ import { buildKeylessTriggers } from "../changelog/keyless_triggers.ts";
 import { migrateRowIdentity } from "./identity_change.ts";
 import { installRowidIndexes } from "./rowid_indexes.ts";
 import { type MergePolicy, mergesColumns, readMergePolicy, writeMergePolicy } from "../metadata/merge_policy.ts";
+import { rememberObjects } from "../metadata/schema_history_sync.ts";
 import { storeRestoredSettings } from "../metadata/restored_settings.ts";
 import {
   chooseMergeRules,
@@ -326,6 +327,7 @@ class Installation {
     if (colliding.length > 0) this.addNote("idsMayCollide", colliding.join(", "));
     this.request.ids?.install(captured.values(), this.names);
     if (this.request.change === undefined) recordRenames(this.db, this.renames, this.renamedColumns);
+    rememberObjects(this.db);
     const { schema, names, notes } = this;
     const version = schemaVersion(this.db);
     if (readMetadata(this.db, "schema") !== String(version)) {

@@ -3,8 +3,18 @@
  * sees the intermediate tables, columns and types. Without their history, it would park changes that refer to them.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { COLUMNS_TABLE, FINGERPRINTS_TABLE, TABLES_TABLE } from "../catalog/internal_tables.ts";
+import {
+  COLUMNS_TABLE,
+  FINGERPRINTS_TABLE,
+  readMetadata,
+  TABLES_TABLE,
+  writeMetadata,
+} from "../catalog/internal_tables.ts";
+import { objectKey, readSchemaObjects } from "../ddl/schema_objects.ts";
 import { fold } from "../driver/quote.ts";
+
+/** Metadata key for the indexes, views and triggers that the database has ever had, as a JSON list of object keys. */
+const OBJECTS_KEY = "known objects";
 
 type Row = readonly (string | null)[];
 
@@ -16,6 +26,8 @@ export interface FormerSchema {
   readonly columns: readonly Row[];
   /** Former fingerprints, as [table, fingerprint, UNIQUE constraints]. */
   readonly fingerprints: readonly Row[];
+  /** Dropped indexes, views and triggers, by object key. Version 0.9 omits it. */
+  readonly objects?: readonly string[];
 }
 
 const toText = (value: unknown) => value === null ? null : String(value);
@@ -36,11 +48,24 @@ function readCapturedShapes(
   }));
 }
 
+function readObjectKeys(db: Database): Record<"known" | "present", Set<string>> {
+  const present = new Set(readSchemaObjects(db).filter(({ type }) => type !== "table").map(objectKey));
+  return { known: new Set(JSON.parse(readMetadata(db, OBJECTS_KEY) ?? "[]")), present };
+}
+
+/** Lets other nodes tell an object that this node has dropped from one that it never had. */
+export function rememberObjects(db: Database): void {
+  const { known, present } = readObjectKeys(db);
+  if (!present.isSubsetOf(known)) writeMetadata(db, OBJECTS_KEY, JSON.stringify([...known.union(present)]));
+}
+
 export function readFormerSchema(db: Database): FormerSchema {
+  const { known, present } = readObjectKeys(db);
   const captured = readCapturedShapes(db);
   const formerTablesSql =
     `SELECT name, state, renamed_to, home FROM ${TABLES_TABLE} WHERE state IN ('renamed', 'dropped')`;
   return {
+    ...!known.isSubsetOf(present) && { objects: [...known.difference(present)] },
     tables: queryRows(db, formerTablesSql),
     columns: queryRows(db, `SELECT table_name, name, renamed_to, affinities FROM ${COLUMNS_TABLE}`).filter(
       ([table, name, , affinities]) => {
