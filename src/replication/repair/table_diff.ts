@@ -4,6 +4,7 @@
  * The comparison takes no write lock. Concurrent application writes are pending entries, so apply preserves them.
  */
 import type { Database } from "../../core/database_interface.ts";
+import { toApplicationName } from "../../core/table_filter.ts";
 import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
@@ -42,17 +43,23 @@ export class TableDiff {
     private readonly db: Database,
     private readonly snapshot: Database,
     private readonly mapping: TableMapping,
+    /** The folded names of the tables that are not compared. */
+    readonly skipped: ReadonlySet<string> = new Set(),
   ) {
     const snapshotTables = new Map(readCapturedTables(snapshot).tables.map((table) => [fold(table.name), table]));
     const own = mapping.installed.captured;
+    const isCompared = (name: string) => !skipped.has(toApplicationName(name));
     const mismatched = [...new Set([...own.keys(), ...snapshotTables.keys()])].find((name) =>
-      !haveSameSchema(own.get(name), snapshotTables.get(name))
+      isCompared(name) && !haveSameSchema(own.get(name), snapshotTables.get(name))
     );
     this.schemaMismatch = mismatched === undefined
       ? undefined
       : `table ${mismatched} has a different schema on the source node, or exists on only one of the two nodes`;
     this.pairs = mismatched === undefined
-      ? [...own].map(([name, table]) => ({ own: table, other: snapshotTables.get(name)! }))
+      ? [...own].filter(([name]) => isCompared(name)).map(([name, table]) => ({
+        own: table,
+        other: snapshotTables.get(name)!,
+      }))
       : [];
   }
 

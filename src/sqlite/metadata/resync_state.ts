@@ -37,11 +37,21 @@ export function markResyncStarted(db: Database): void {
   db.prepare(`INSERT OR REPLACE INTO ${NODE_TABLE} VALUES (?, 1)`).run(RESYNC_KEY);
 }
 
-/** Returns the reason why a snapshot may not match the streams at its cursors, or undefined if it matches. */
-export function findInconsistency(snapshot: Database): string | undefined {
+/** Call it only if the resync has changed no table. */
+export function cancelResync(db: Database): void {
+  db.prepare(`DELETE FROM ${NODE_TABLE} WHERE name = ?`).run(RESYNC_KEY);
+}
+
+/**
+ * Returns the reason why a snapshot may not match the streams at its cursors, or undefined if it matches.
+ * @param acceptsGaps true for a node that the source may need for their repair. It must then call `inheritGaps`.
+ */
+export function findInconsistency(snapshot: Database, acceptsGaps = false): string | undefined {
   const [parked] = readParkedTables(snapshot);
   if (parked !== undefined) return `the source node has parked changes for table ${parked.table}: ${parked.reason}`;
-  if (readGaps(snapshot).length > 0) return "the source node is repairing tables that were written without triggers";
+  if (readGaps(snapshot).some(({ isEmptied }) => isEmptied || !acceptsGaps)) {
+    return "the source node is repairing tables that were written without triggers";
+  }
   return readPartiallyAppliedShards(snapshot).length > 0
     ? "the source node is resyncing or has a partially applied batch"
     : undefined;
@@ -69,6 +79,12 @@ export function adoptSnapshotMetadata(db: Database, snapshot: Database): void {
       `INSERT INTO ${IDS_TABLE} VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET highest = max(highest, excluded.highest)`,
     ).run(name!, highest!);
   }
+}
+
+/** Like a clone, a resynced node has its source's uncaptured rows, so it cannot confirm that other nodes have them. */
+export function inheritGaps(db: Database, snapshot: Database): void {
+  copyRows(db, snapshot, GAPS_TABLE, "");
+  db.exec(`UPDATE ${GAPS_TABLE} SET logged = 0`);
 }
 
 /** Copies the rows of an internal table from the snapshot. Existing rows are kept. */
