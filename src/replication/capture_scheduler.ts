@@ -262,7 +262,7 @@ export class CaptureScheduler {
   /** Installs a changed schema once the application's migration has ended. Returns the time to wait in milliseconds. */
   private installAfterMigration(now: number): number {
     const { db, engine, inCommitWindow, runtime: { clock } } = this.options;
-    const hold = this.hold ??= new MigrationHold(db, engine.installed, now);
+    const hold = this.hold ??= new MigrationHold(db, engine.installed, now, this.options.schema.series);
     const pause = hold.remainingMs(clock.now(), this.isStopping);
     if (pause > 0) return pause;
     // The old triggers would keep the migration from dropping a renamed column. An image needs no triggers.

@@ -40,6 +40,7 @@ import {
   toSchemaMode,
   writeAppliedSchema,
 } from "./cluster_schema.ts";
+import { ChangeSeries } from "./change_series.ts";
 import { findCommonAncestor } from "./common_ancestor.ts";
 import {
   buildProposal,
@@ -123,6 +124,8 @@ export class SchemaReplicator {
   setting: SchemaSetting | undefined;
   /** True if the database's own setting is "images", which ends "auto" on this node. */
   usesImages = false;
+  /** The migration hold records the steps. */
+  readonly series: ChangeSeries = new ChangeSeries();
   /** The current cluster schema. Undefined until the registry has been read. */
   private agreed: AgreedSchema | undefined;
   /** The cluster schema that this node last applied. */
@@ -277,7 +280,7 @@ export class SchemaReplicator {
   shouldHoldPublishing(now: number): boolean {
     const hasLocalChanges = this.localChanges.some((name) => name !== MIGRATION_HISTORY_LABEL);
     return this.isReplicated && hasLocalChanges && this.mayPropose && now < this.localChangesSince + MAX_ROW_HOLD_MS &&
-      this.mismatch.reason === undefined;
+      this.mismatch.reason === undefined && !this.series.isChurn;
   }
 
   /**
@@ -323,7 +326,9 @@ export class SchemaReplicator {
 
   /** Returns the time at which the local migration counts as finished, if it makes no further changes. */
   private getMigrationEnd(now: number): number {
-    if (now >= this.changedAt + MIGRATION_QUIET_MS || !this.hasMigrationHistory) return -Infinity;
+    if (now >= this.changedAt + MIGRATION_QUIET_MS || !this.hasMigrationHistory || this.series.isChurn) {
+      return -Infinity;
+    }
     // The next machine repeats a migration whose image is late. Only a long series is expected to have long pauses.
     const seriesMs = this.usesImages ? PROPOSAL_DEBOUNCE_MS + this.changedAt - this.migratingSince : Infinity;
     return Math.min(

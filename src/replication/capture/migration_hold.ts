@@ -3,6 +3,8 @@
  * as it meets another writer, whatever its busy timeout, and rows applied to a half-copied table break the copy.
  */
 import type { Database } from "../../core/database_interface.ts";
+import { ChangeSeries } from "../../schema/change_series.ts";
+import { readSchemaObjects } from "../../sqlite/ddl/schema_objects.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { prepareDataVersion } from "../../sqlite/driver/pragmas.ts";
 import { BATCH_PAUSE_MS } from "../../sqlite/driver/retry.ts";
@@ -38,6 +40,7 @@ export class MigrationHold {
     private readonly db: Database,
     private readonly installed: InstalledState,
     private readonly since: number,
+    private readonly series: ChangeSeries = new ChangeSeries(),
   ) {}
 
   /** True if the application is writing while a table lacks triggers. Installing cannot wait for a commit window. */
@@ -83,7 +86,10 @@ export class MigrationHold {
     if (this.state !== undefined && version === this.dataVersion) return this.state;
     const state = readMigrationState(this.db, this.installed);
     if (state.step === this.state?.step) this.otherCommits++;
-    else [this.steps, this.lastStepAt] = [this.steps + 1, now];
+    else {
+      [this.steps, this.lastStepAt] = [this.steps + 1, now];
+      this.series.recordStep(now, readSchemaObjects(this.db), state.history, this.installed.schema.tables.keys());
+    }
     if (JSON.stringify(state.copies) !== JSON.stringify(this.state?.copies)) this.lastCopyPhaseAt = now;
     this.dataVersion = version;
     return this.state = state;
@@ -92,12 +98,13 @@ export class MigrationHold {
   private seriesEnd({ hasRenamedColumn }: MigrationState): number {
     const { lastStepAt, since } = this;
     if (hasRenamedColumn || this.isUrgent) return -Infinity;
+    if (this.series.isChurn) return since + TRAFFIC_QUIET_MS;
     if (this.otherCommits >= TRAFFIC_COMMITS) return Math.min(lastStepAt + TRAFFIC_QUIET_MS, since + MAX_TRAFFIC_MS);
     return Math.min(lastStepAt + (this.steps > 1 ? SERIES_QUIET_MS : STEP_QUIET_MS), since + MAX_SERIES_MS);
   }
 
   private copyEnd({ copies }: MigrationState): number {
-    if (copies.length === 0) return -Infinity;
+    if (copies.every(({ table, phase }) => phase === "dropped" && this.series.isScratchTable(table))) return -Infinity;
     // The staging table is usually dropped right after the rows have been copied back.
     const quietMs = copies.every(({ phase }) => phase === "copied back") ? STEP_QUIET_MS : COPY_QUIET_MS;
     return Math.min(this.lastCopyPhaseAt + quietMs, this.since + MAX_COPY_MS);

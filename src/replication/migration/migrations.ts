@@ -153,7 +153,8 @@ export class Migrations implements LeaseMigrations {
     const { lease, schema, runtime: { clock } } = this.options;
     if (this.decided === undefined || this.streamPhase === "due") return false;
     if (lease.mayHaveUnconfirmed) return true;
-    const quietAt = Math.min(this.decided.at + QUIET_MS, this.decided.since + MAX_QUIET_WAIT_MS);
+    const maxWaitMs = schema.series.isChurn ? QUIET_MS : MAX_QUIET_WAIT_MS;
+    const quietAt = Math.min(this.decided.at + QUIET_MS, this.decided.since + maxWaitMs);
     const isQuiet = clock.now() >= quietAt && schema.getApplyDelayMs(clock.now()) === 0;
     return !this.jobs.isBackingOff && (isQuiet || this.migratingNode === this.options.engine.nodeId);
   }

@@ -4,6 +4,7 @@ import { hasStagingName, LEGACY_NAME_REASON } from "../../core/table_filter.ts";
 import { schemaVersion } from "../catalog/introspect.ts";
 import { parseTriggerName } from "../changelog/triggers.ts";
 import { listStoredTables, readMigrationHistories } from "../ddl/migration_tables.ts";
+import { readUserVersion } from "../ddl/user_version.ts";
 import { fold, id } from "../driver/quote.ts";
 import { hasRenamedColumn, type InstalledState, needsReinstall } from "./installed_state.ts";
 
@@ -19,6 +20,8 @@ export interface TableCopy {
 export interface MigrationState {
   /** Changes with each migration step: DDL, a write to a migration history table, or a new phase of a copy. */
   readonly step: string;
+  /** Changes with the migration history and `user_version`. */
+  readonly history: string;
   readonly needsReinstall: boolean;
   readonly hasRenamedColumn: boolean;
   readonly copies: readonly TableCopy[];
@@ -39,6 +42,7 @@ export function readMigrationState(db: Database, installed: InstalledState): Mig
   );
   return {
     step: JSON.stringify([schemaVersion(db), history, copies]),
+    history: JSON.stringify([history, readUserVersion(db)]),
     needsReinstall: needsReinstall(db, installed),
     hasRenamedColumn: hasRenamedColumn(db),
     copies,

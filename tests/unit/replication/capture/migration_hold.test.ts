@@ -101,3 +101,11 @@ test("a pending change does not overwrite a later write made while the table had
   await pair.converged("note");
   assert.deepEqual(a.rows("SELECT v FROM note ORDER BY id"), [["uncaptured"], ["remote"]]);
 });
+
+test("stops holding for tables that come and go, but holds for a migration among them", async () => {
+  await using pair = await corePair(SCHEMA);
+  const { commitAt } = startHold(pair.a);
+  const replace = (n: number) => `DROP TABLE IF EXISTS report_${n - 1}; CREATE TABLE report_${n} AS SELECT * FROM note`;
+  assert.deepEqual([1, 2, 3, 4].map((n) => commitAt(500 * n, replace(n))), [250, 750, 0, 0]);
+  assert.equal(commitAt(2_100, "ALTER TABLE note ADD COLUMN a"), 750);
+});
