@@ -11,6 +11,7 @@ import { readLastSequences } from "./membership.ts";
 import { NODES_KEY } from "./status_poll.ts";
 import { removeFromDirectory } from "./node_directory.ts";
 import type { NodeReport } from "./node_report.ts";
+import { recordVanished } from "./vanished_nodes.ts";
 
 /** A starting node has its partition before it has a lease and an entry in the directory. */
 const UNLISTED_GRACE_MS = 30_000;
@@ -69,9 +70,12 @@ export async function removeAbsentNodes(
 /** The node keeps its key, so that it can publish its pending changes if it was only cut off. */
 async function forgetVanished(
   broker: Broker,
-  { id, key, name }: NodeReport,
+  node: NodeReport,
   { runtime }: TaskContext,
 ): Promise<void> {
+  const { id, key, name, server, mainNode } = node;
+  // The first node reports no key, but has access through its broker.
+  if (mainNode === undefined && (key ?? server) !== undefined) await recordVanished(broker.registry, node);
   if (key !== undefined) await broker.withdrawCandidate?.(key);
   await removeFromDirectory(broker.registry, [id]);
   runtime.log.info("forgot an ephemeral node that stayed offline", { node: name });

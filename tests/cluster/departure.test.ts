@@ -40,6 +40,11 @@ async function connect(node: TestNode, ...flags: string[]): Promise<void> {
   await node.marmot!.waitFor(/ connected broker=/, WAIT);
 }
 
+function accepts(host: TestNode, member: TestNode): boolean {
+  const { configuration } = getBrokerFiles(resolveBrokerDirectory(host.folder));
+  return readFileSync(configuration, "utf8").includes(readMemberFile(member.folder)!.key);
+}
+
 const write = ({ app, name }: TestNode) => app.run("INSERT INTO note(body) VALUES (?)", name);
 
 test("a broker's node that is killed at each step of leaving loses no row, and forget replaces a broker", async (cluster) => {
@@ -60,11 +65,7 @@ test("a broker's node that is killed at each step of leaving loses no row, and f
     await Promise.all([a, b].map(write));
   }
   assert.equal(await findId(c, b), undefined);
-  const acceptsB = ({ folder }: TestNode) =>
-    readFileSync(getBrokerFiles(resolveBrokerDirectory(folder)).configuration, "utf8").includes(
-      readMemberFile(b.folder)!.key,
-    );
-  await waitUntil("no broker accepts b", () => Promise.resolve(![a, c, d].some(acceptsB)));
+  await waitUntil("no broker accepts b", () => Promise.resolve(![a, c, d].some((node) => accepts(node, b))));
   await cluster.converged({ nodes: [a, c, d] });
 
   // The invitation outlives its issuer, whose broker then goes to the node that has joined again.
@@ -76,7 +77,7 @@ test("a broker's node that is killed at each step of leaving loses no row, and f
   assert.equal(await d.app.value("SELECT count(*) FROM note"), 3 * (STEPS.length + 1));
 });
 
-test("forgets a vanished node, which keeps its pending rows although another node has its IDs", async (cluster) => {
+test("forgets a vanished node, which keeps its pending rows and can still be revoked", async (cluster) => {
   const { a } = cluster;
   const b = await joinNode(cluster, "b");
   await b.stop();
@@ -95,4 +96,14 @@ test("forgets a vanished node, which keeps its pending rows although another nod
   await cluster.converged();
   assert.equal(await a.app.value("SELECT count(*) FROM note"), 100);
   assert.equal(await a.app.value("SELECT count(DISTINCT id / 64 % 4) FROM note"), 1);
+
+  await b.stop();
+  await connect(b, "--ephemeral", "--replace-after", "1s", "--broker", "never");
+  await waitUntil("b is ephemeral again", async () => (await marmot(a, "nodes", "--json")).includes("forgetAfterMs"));
+  const id = (await findId(a, b))!;
+  await b.kill();
+  await waitUntil("b is listed as vanished", async () => (await marmot(a, "nodes")).includes("have vanished"), WAIT);
+  assert.match(await marmot(a, "forget", id), /Its key and the invitation that it used are revoked/);
+  assert.ok(!accepts(a, b));
+  assert.doesNotMatch(await marmot(a, "nodes"), /vanished/);
 });

@@ -104,7 +104,11 @@ async function loadSavedConnection(dbPath: string): Promise<EffectiveConfig | un
  * @param operation The operation to name in the error message.
  * @throws MarmotError (usage) unless exactly one node matches
  */
-export function findNodeByName(name: string, nodes: readonly ListedNode[], operation: string): ListedNode {
+export function findNodeByName<N extends Pick<ListedNode, "id" | "name">>(
+  name: string,
+  nodes: readonly N[],
+  operation: string,
+): N {
   const matches = nodes.filter((node) => node.id.startsWith(name) || node.name === name);
   const [node] = matches;
   if (node !== undefined && matches.length === 1) return node;

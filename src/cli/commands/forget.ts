@@ -11,6 +11,7 @@ import {
   withdrawCandidate,
 } from "../../broker/server/cluster_topology.ts";
 import { type ListedNode, listNodes, removeFromDirectory } from "../../cluster/node_directory.ts";
+import { listVanished, removeVanished, type VanishedNode } from "../../cluster/vanished_nodes.ts";
 import type { Registry } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { SHORT_ID_LENGTH } from "../../core/format.ts";
@@ -39,7 +40,8 @@ export async function forget(context: CommandContext, name: string, force: boole
     const forgotten = await forgetSitePart(registry, name);
     if (forgotten !== undefined) return forgotten;
     const nodes = await listNodes(broker, context.runtime, context.signal);
-    const found = findNodeByName(name, nodes, `forget ${name}`);
+    const vanished = (await listVanished(registry, nodes)).map((node) => ({ ...node, state: "silent" as const }));
+    const found = findNodeByName(name, [...nodes, ...vanished], `forget ${name}`);
     const members = await findAuxiliaryEntries(context, broker, found);
     const node = { ...found, pending: members.reduce((sum, { entry }) => sum + entry.pending, found.pending) };
     const { folder } = findDatabase(context.dbPath, false);
@@ -74,6 +76,7 @@ export async function forget(context: CommandContext, name: string, force: boole
     }
     for (const member of members) await removeFromDirectory(member.registry, [member.entry.id]);
     await removeFromDirectory(registry, [node.id]);
+    await removeVanished(registry, node.id);
     if (node.pending > 0) {
       lines.push(`${node.pending} changes that existed only on that node at ${node.time} are lost.`);
     }
@@ -114,7 +117,7 @@ function findPlanMember(
 
 /** Returns why forgetting the node would be ineffective or unsafe, or undefined if it can be forgotten. */
 function nodeObstacle(
-  node: ListedNode,
+  node: VanishedNode & Pick<ListedNode, "state">,
   nodes: readonly ListedNode[],
   ownKey: string | undefined,
   force: boolean,

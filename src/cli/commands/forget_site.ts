@@ -39,7 +39,7 @@ async function removeDirectory(registry: Registry, given: string): Promise<strin
 export async function findAuxiliaryEntries(
   { runtime, signal }: CommandContext,
   main: Broker,
-  node: ListedNode,
+  node: Pick<ListedNode, "id">,
 ): Promise<{ readonly registry: Registry; readonly entry: ListedNode }[]> {
   const find = async (name: string) => {
     const broker = await openAuxiliaryBroker(main, name);

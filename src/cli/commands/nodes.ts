@@ -2,6 +2,7 @@
 import type { Broker } from "../../core/broker_interface.ts";
 import { alignColumns, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
+import { listVanished, type VanishedNode } from "../../cluster/vanished_nodes.ts";
 import { readLastSnapshot, type SnapshotSummary } from "../../backup/snapshot/scheduler.ts";
 import { readLastCachedSnapshot } from "../../backup/snapshot/broker_cache_scheduler.ts";
 import { listBrokers, type ListedBroker } from "./nodes_brokers.ts";
@@ -19,11 +20,13 @@ const BROKER_STORE_NAME = "the cluster's broker";
 export async function nodes(
   context: CommandContext,
 ): Promise<Report> {
-  const [listed, snapshots] = await withBroker(context, (broker) =>
-    Promise.all([
+  const [listed, snapshots, vanished] = await withBroker(context, async (broker) => {
+    const [listed, snapshots] = await Promise.all([
       listNodes(broker, context.runtime, context.signal),
       listKnownSnapshots(broker, context.signal),
-    ]));
+    ]);
+    return [listed, snapshots, await listVanished(broker.registry, listed)] as const;
+  });
   const shown = listed.map((node): NodeWithSnapshot => {
     const last = snapshots.findLast((entry) => entry.node === node.id);
     return last === undefined ? node : { ...node, snapshot: last.time, snapshotStore: last.store };
@@ -32,6 +35,7 @@ export async function nodes(
   const text = [
     formatNodeTable(shown),
     ...brokers ? [formatBrokerTable(brokers, shown)] : [],
+    ...vanished.length > 0 ? [describeVanished(vanished)] : [],
     describeLatestSnapshot(snapshots),
   ].join("\n\n");
   const json = shown.map(({ server, ...node }) => {
@@ -44,6 +48,11 @@ export async function nodes(
 /** Translates a state of the JSON output for the text output. */
 export function formatState(state: ListedNode["state"] | ListedBroker["state"]): string {
   return state === "runs" ? "running" : state;
+}
+
+function describeVanished(nodes: readonly VanishedNode[]): string {
+  const rows = alignColumns(nodes.map(({ id, name }) => [id.slice(0, SHORT_ID_LENGTH), name]));
+  return ["These ephemeral nodes have vanished, and keep their access until `marmot forget`:", ...rows].join("\n");
 }
 
 function describeLatestSnapshot(snapshots: readonly SnapshotSummary[]): string {

@@ -57,6 +57,7 @@ const STATE_KEYS = [
   "schema",
   "snapshots",
   "store-writers",
+  "vanished",
   "verify",
   "verify-request",
   "write-lease.heartbeat",
