@@ -1,7 +1,7 @@
 /** Lists the nodes of a cluster with their state and replication lag. */
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream, MessageIdentity, StreamState } from "../core/change_stream_interface.ts";
-import { formatCount } from "../core/format.ts";
+import { formatCount, SHORT_ID_LENGTH } from "../core/format.ts";
 import { msSince } from "../core/problems.ts";
 import { jsonKey, supportsWatch } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -150,16 +150,25 @@ export async function describeLaggingNodes(
 ): Promise<string[]> {
   const call = WAITING_POLL_PREFIX + newPollId(runtime);
   const nodes = await collectReports(registry, call, runtime.clock, signal);
-  return nodes.flatMap(({ name, call: respondedTo, cursors, stops, time, unwrittenFiles, incomplete }) => {
-    if (respondedTo !== call) {
-      return [`${name} ${respondedTo === null ? "has been stopped" : "has not responded"} since ${time}`];
-    }
-    if (stops.length > 0) return [`${name} is blocked: ${stops[0]}`];
-    if (incomplete) return [`${name} is repairing table ${incomplete[0]}`];
-    if (unwrittenFiles) return [`${name} has ${formatCount(unwrittenFiles, "file")} left to write`];
-    const hasReached = sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0));
-    return hasReached ? [] : [`${name} is behind`];
-  });
+  return nodes.flatMap(
+    ({ id, mainNode, name, call: respondedTo, cursors, stops, time, unwrittenFiles, incomplete }) => {
+      if (respondedTo !== call) {
+        const isReinstalled = nodes.some((other) => other.name === name && other.call === call);
+        const subject = isReinstalled ? `an earlier node at ${name}` : name;
+        const remedy = `if it will not return, run \`marmot forget DATABASE ${
+          (mainNode ?? id).slice(0, SHORT_ID_LENGTH)
+        }\``;
+        return [
+          `${subject} ${respondedTo === null ? "has been stopped" : "has not responded"} since ${time} (${remedy})`,
+        ];
+      }
+      if (stops.length > 0) return [`${name} is blocked: ${stops[0]}`];
+      if (incomplete) return [`${name} is repairing table ${incomplete[0]}`];
+      if (unwrittenFiles) return [`${name} has ${formatCount(unwrittenFiles, "file")} left to write`];
+      const hasReached = sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0));
+      return hasReached ? [] : [`${name} is behind`];
+    },
+  );
 }
 
 /** Returns every node's directory entry, without polling. Its version and features are current, but not its status. */

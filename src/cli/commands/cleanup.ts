@@ -1,5 +1,8 @@
 /** `marmot cleanup`: removes Marmot's tables and triggers from a database. */
 import { existsSync } from "node:fs";
+import { ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
+import { getBrokerFiles } from "../../broker/server/files.ts";
+import { readMemberFile } from "../../state/membership_file.ts";
 import { errorMessage, MarmotError } from "../../core/errors.ts";
 import { cleanUp, type CleanUpOptions, describeSettings, requirePublished } from "../../node/admin/cleanup.ts";
 import { withDatabase } from "../../state/data_directory.ts";
@@ -42,6 +45,20 @@ function describeNextSteps({ main, auxiliaries }: CommandContext["site"]): strin
     "To replicate again, start Marmot with its usual command. A lone node starts afresh. A member rejoins if its rows " +
     "are unchanged, or if all nodes were cleaned and have the same rows.",
     `To remove Marmot for good, run \`rm -r ${folders}\` once no other node needs this node's broker.`,
+    ...describeMembership(resolveDatabasePaths(main).folder),
+  ];
+}
+
+/** The other nodes do not learn of a cleanup. */
+function describeMembership(folder: string): string[] {
+  const forget = "If this node will not return, run `marmot forget` on another one, where `marmot nodes` shows its ID.";
+  if (!existsSync(getBrokerFiles(new ClusterPlanStore(folder).path).store)) {
+    return readMemberFile(folder) === undefined ? [] : [forget];
+  }
+  return [
+    "This node has one of the cluster's brokers, and replication and backups need a majority of them. If fewer than " +
+    "three nodes remain, run `marmot cluster shrink` on one of them before you stop another or remove that directory.",
+    forget,
   ];
 }
 
