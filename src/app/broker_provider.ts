@@ -16,7 +16,7 @@ import { type BrokerOptions, connectBroker, type NatsBroker } from "../nats/jets
 import type { NatsAuth } from "../nats/credentials.ts";
 import { classifyConnectError, isCertificateUntrusted } from "../nats/errors.ts";
 import { findReachableGateways, requireValidClock } from "../broker/gateway/client.ts";
-import { BROKERS_KEY, ClusterPlanStore, withdrawCandidate } from "../broker/server/cluster_topology.ts";
+import { BROKERS_KEY, ClusterPlanStore, readTopology, withdrawCandidate } from "../broker/server/cluster_topology.ts";
 import { readFreeBytes } from "../broker/server/disk_space.ts";
 import { formatHostPort } from "../broker/server/server_config.ts";
 import type { EmbeddedServer } from "../broker/server/supervisor.ts";
@@ -35,7 +35,7 @@ import { EmbeddedBroker, type EmbeddedBrokerOptions } from "./embedded_broker.ts
 import { resolveNatsAuth } from "./resolve_config.ts";
 import { publishDeparture } from "../broker/gateway/departed_keys.ts";
 import { readNodeReports } from "../cluster/node_directory.ts";
-import { LEAVING_FEATURE, listNodesWithout } from "../cluster/node_report.ts";
+import { LEAVING_FEATURE, LEAVING_SHRINK_FEATURE, listNodesWithout } from "../cluster/node_report.ts";
 import type { BrokerRole } from "../site/departure.ts";
 
 const GATEWAY_URL_PREFIX = "marmot://";
@@ -219,11 +219,10 @@ class BrokerNode implements BrokerRole {
   async handOver(registry: Registry, signal: AbortSignal): Promise<void> {
     // A leaf node stores no streams.
     if (this.#local.isStandalone && this.effective.config.leafUrl.length > 0) return;
-    if (this.#local.isStandalone) throw new Error("its broker is not part of an automatic cluster of three or five");
-    const nodes = this.#local.server === undefined ? [] : await readNodeReports(registry);
-    const old = listNodesWithout(LEAVING_FEATURE, nodes.filter(({ server, call }) => server && call !== null));
-    if (old.length > 0) throw new Error(`${old.join(" and ")} must be upgraded before a broker can leave`);
-    await this.#peer.handOver(signal);
+    if (!this.#mayCluster) throw new Error("its options keep its broker out of an automatic cluster");
+    if (this.#local.server !== undefined) await requireBrokerFeature(registry, LEAVING_FEATURE, "a broker can leave");
+    const action = "a broker can leave without a spare node";
+    await this.#peer.handOver(() => requireBrokerFeature(registry, LEAVING_SHRINK_FEATURE, action), signal);
   }
 
   async endAccess(registry: Registry): Promise<void> {
@@ -237,12 +236,8 @@ class BrokerNode implements BrokerRole {
       this.#plans.retire();
     }
     await publishDeparture(registry, key);
-    if (member === undefined) {
-      this.#plans.write({
-        ...plan!,
-        members: plan!.members.filter((other) => other.key !== key),
-      });
-    }
+    // A plan with one remaining member would make this broker standalone at its next start.
+    if (member === undefined) this.#plans.write({ ...plan!, members: [] });
   }
 
   async close(): Promise<void> {
@@ -327,6 +322,14 @@ class BrokerNode implements BrokerRole {
     const url = buildAdvertisedUrl(server, this.effective.config);
     this.events.announce(this.place, buildJoinInfo(this.effective, { url, credentialsFile, caFile: tls?.caFile }));
   }
+}
+
+/** Rejects if a running node that has a broker, or could get one, lacks a feature. */
+async function requireBrokerFeature(registry: Registry, feature: string, action: string): Promise<void> {
+  const [nodes, { offers }] = await Promise.all([readNodeReports(registry), readTopology(registry)]);
+  const hosts = nodes.filter(({ server, key }) => server !== undefined || offers.some((offer) => offer.key === key));
+  const old = listNodesWithout(feature, hosts.filter(({ call }) => call !== null));
+  if (old.length > 0) throw new Error(`${old.join(" and ")} must be upgraded before ${action}`);
 }
 
 /** Replaces the advice to check an address that the operator has never configured. */

@@ -99,13 +99,15 @@ export class BackupTasks {
     this.wakeArchiver.notify();
     this.monitor.prompted.notify();
     let [isStored, isLogged] = [false, false];
+    // An ephemeral node has no later chance, and must reconnect when another one leaves with its broker.
+    const offlineMs = this.node.site.forgetAfterMs === undefined ? OFFLINE_TIMEOUT_MS : FAILING_TIMEOUT_MS;
     let waitFailure: string | undefined;
     this.waitUntilStored().then(() => isStored = true, (error) => waitFailure = errorMessage(error));
     while (await sleepUnlessAborted(clock, POLL_INTERVAL_MS, signal) && !isStored) {
       const waitedMs = clock.now() - stoppedAt;
       const failure = waitFailure ?? problems.active.find(({ code }) => code === "backup_failing")?.reason;
       const [limitMs, reason] = !status().connected
-        ? [OFFLINE_TIMEOUT_MS, "the broker is unreachable"]
+        ? [offlineMs, "the broker is unreachable"]
         : failure !== undefined
         ? [FAILING_TIMEOUT_MS, failure]
         : [BACKUP_STOP_TIMEOUT_MS, "the store or the broker is too slow"];

@@ -5,10 +5,11 @@
 import { releasePartition } from "../cluster/id_allocator.ts";
 import { readLastSequences } from "../cluster/membership.ts";
 import { leaveDirectory, listNodes } from "../cluster/node_directory.ts";
+import { removeVanished } from "../cluster/vanished_nodes.ts";
 import { untilAborted } from "../core/async.ts";
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import { DEPARTURE_TIMEOUT_MS } from "../core/defaults.ts";
-import { errorMessage } from "../core/errors.ts";
+import { errorMessage, NoSuccessorError } from "../core/errors.ts";
 import { retryBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { RunningNode } from "../node/node.ts";
@@ -17,7 +18,11 @@ import { readStatus } from "../state/status.ts";
 const FINISH_TIMEOUT_MS = 6_000;
 const PREPARE_TIMEOUT_MS = DEPARTURE_TIMEOUT_MS - FINISH_TIMEOUT_MS;
 const POLL_INTERVAL_MS = 200;
+/** A successor is ready shortly before it appears in the directory. */
+const ALONE_GRACE_MS = 3_000;
 const FAILURE_MESSAGE = "cannot leave the cluster; this node stays a member, so keep its disk and start it again";
+const LAST_NODE_MESSAGE = "the cluster ends with this node; to continue from the backup, start one node with " +
+  "--create and the same --store instead of --join, and create a new invitation";
 
 /** The steps that concern the node's broker and key. */
 export interface BrokerRole {
@@ -33,6 +38,9 @@ interface CopiedDatabase {
 }
 
 export class Departure {
+  /** True if the cluster continues with this node as a member, and may need its changes or its broker. */
+  hasFailed = false;
+  private hasStore = false;
   private copied: readonly CopiedDatabase[] = [];
   private step = "";
 
@@ -42,7 +50,12 @@ export class Departure {
    * Passes on everything that only this node has. Call it while the nodes still run.
    * @param nodes one for each database, ending with the main one
    */
-  prepare(nodes: readonly RunningNode[], publish: (signal: AbortSignal) => Promise<void>): Promise<void> {
+  prepare(
+    nodes: readonly RunningNode[],
+    publish: (signal: AbortSignal) => Promise<void>,
+    hasStore = false,
+  ): Promise<void> {
+    this.hasStore = hasStore;
     return this.attempt(PREPARE_TIMEOUT_MS, async (signal) => {
       this.begin("publishing its changes", signal);
       await publish(signal);
@@ -79,6 +92,7 @@ export class Departure {
 
   /** The streams are not enough, because they expire and do not contain large uploads. */
   private async waitForSuccessors(own: RunningNode, broker: Broker, signal: AbortSignal): Promise<string[]> {
+    const graceEnd = this.runtime.clock.now() + ALONE_GRACE_MS;
     let sequences: readonly number[] | undefined;
     for (;; await this.runtime.clock.sleep(POLL_INTERVAL_MS, signal)) {
       // Rows that were written without triggers, as in a table rebuild, reach the streams only through a repair.
@@ -87,7 +101,9 @@ export class Departure {
       }
       const nodes = await listNodes(broker, this.runtime, signal, true);
       const others = nodes.filter(({ id, state }) => id !== own.id && state !== "stopped");
-      if (others.length === 0) throw new Error("no other node is running");
+      if (others.length === 0 && this.runtime.clock.now() > graceEnd) {
+        throw new NoSuccessorError("no other node is running");
+      }
       const current = others.filter(({ state, cursors, stops, incomplete, unwrittenFiles }) =>
         state === "runs" && stops.length === 0 && !incomplete && !unwrittenFiles &&
         sequences?.every((sequence, shard) => sequence <= (cursors[shard] ?? 0))
@@ -112,7 +128,13 @@ export class Departure {
     try {
       await untilAborted(steps(ended.signal), ended.signal);
     } catch (error) {
-      this.runtime.log.error(FAILURE_MESSAGE, { step: this.step, reason: errorMessage(error) });
+      const reason = errorMessage(error);
+      this.hasFailed = !(error instanceof NoSuccessorError);
+      // The last node has published its changes, and its stop waits for the backup.
+      if (!this.hasFailed && this.hasStore) {
+        return this.runtime.log.warn(LAST_NODE_MESSAGE, { reason });
+      }
+      this.runtime.log.error(FAILURE_MESSAGE, { step: this.step, reason });
     } finally {
       clearTimeout(timer);
       ended.abort();
@@ -122,5 +144,5 @@ export class Departure {
 
 async function leaveDatabase({ node, registry, successors }: CopiedDatabase): Promise<void> {
   if (!await leaveDirectory(registry, node.id, successors)) throw new Error("the other nodes have left first");
-  await releasePartition(registry, node.id, node.highestIds, "left");
+  await Promise.all([releasePartition(registry, node.id, node.highestIds, "left"), removeVanished(registry, node.id)]);
 }

@@ -138,6 +138,10 @@ export class Site implements LateAuxiliaries {
     return node;
   }
 
+  get hasFailedToLeave(): boolean {
+    return this.settings.ephemeral?.departure.hasFailed === true;
+  }
+
   private get layout(): SiteLayout {
     const { options, auxiliaries, settings } = this;
     return { main: options.dbPath, auxiliaries, forgetAfterMs: settings.ephemeral?.forgetAfterMs };
@@ -304,7 +308,7 @@ export class Site implements LateAuxiliaries {
     const { departure } = this.settings.ephemeral ?? {};
     if (departure !== undefined && !this.hasFailed && !this.hasSuccessor) {
       const nodes = [...this.runningAuxiliaries.map(({ node }) => node), this.main];
-      await departure.prepare(nodes, (signal) => this.settled(signal));
+      await departure.prepare(nodes, (signal) => this.settled(signal), this.options.snapshots !== undefined);
     }
     await this.stop();
   }

@@ -14,14 +14,15 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 /** Creates a seed without a broker. Its candidates have no addresses, so it never forms a cluster. */
 function createSeed(folder: TempFolder, keys: KeyValueRegistry) {
   const [registry, log, plans] = [keys as Registry, createRecordingLog(), new ClusterPlanStore(folder.path)];
-  const local = { describe: () => assert.fail("no plan is made"), restartAsSeed: () => assert.fail("no plan is made") };
+  const describe = () => ({ key: "seed", name: "a", addresses: [], authority: "" });
+  const local = { describe, restartAsSeed: () => assert.fail("no plan is made") };
   const seed = new ClusterSeed(local, { folder: folder.path, signal: new AbortController().signal }, log);
   return {
     log,
-    async addCandidate(name: string): Promise<void> {
+    async addCandidate(name: string, isEphemeral?: true): Promise<void> {
       const key = await loadOrCreatePublicKey(folder.file(name));
       new GatewayStore(folder.path).importMembers([[key, name]], new Date());
-      const candidate = { key, name, addresses: [], authority: "" };
+      const candidate = { key, name, addresses: [], authority: "", isEphemeral };
       await updateTopology(registry, (topology) => ({ ...topology, offers: [...topology.offers, candidate] }));
     },
     listStored: () => plans.candidates.map(({ name }) => name),
@@ -43,6 +44,15 @@ test("stores a candidate before selecting it, even if the change notification is
   await seed.reconcile();
   assert.ok(hasProbed());
   assert.deepEqual(seed.listStored(), ["b", "c"]);
+});
+
+test("a permanent seed neither clusters with ephemeral nodes nor waits for them at its next start", async () => {
+  await using folder = await tempFolder();
+  const seed = createSeed(folder, createMemoryRegistry(new MemoryKeyValueStore()));
+  for (const name of ["b", "c", "d"]) await seed.addCandidate(name, true);
+  await seed.reconcile();
+  assert.deepEqual(seed.log.entries, []);
+  assert.deepEqual(seed.listStored(), []);
 });
 
 test("reads the candidates again after a failed read", async () => {

@@ -130,7 +130,7 @@ test(
   },
 );
 
-soakOnly(test)("admits several nodes at the same time", async (cluster) => {
+test("admits several nodes at the same time", async (cluster) => {
   const invitation = parseInvitation(await createInvitation(cluster, "--uses", "20"));
   const { addresses: [servers], authority: ca } = invitation;
   const tls = { handshakeFirst: true, ca, servername: GATEWAY_SERVER_NAME };

@@ -1,4 +1,4 @@
-/** Replaces all machines of a site under traffic, as a deploy by image does. */
+/** Replaces all machines of a site under traffic, as a deploy by image does, and scales it in and out. */
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { mkdirSync, readdirSync, readFileSync, rmSync } from "node:fs";
@@ -13,7 +13,8 @@ import { sized } from "../harness/seeds.ts";
 import { ServedNode } from "../harness/served_node.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const REPLACEMENTS = sized(3, 6);
+const DEPLOYS = sized(1, 2);
+const JOINS = 3 * DEPLOYS + 3;
 const WRITE_PAUSE_MS = 200;
 
 /** Stands for a DNS name, which leads to one of the current machines. */
@@ -28,7 +29,24 @@ async function startName(getPort: () => number): Promise<Disposable & { readonly
   return { address: `127.0.0.1:${port}`, [Symbol.dispose]: () => void server.close() };
 }
 
-test("a site replaces all machines with one invitation, and keeps its writes, uploads and backup", async (context) => {
+async function retire(running: ServedNode[], node: ServedNode): Promise<void> {
+  node.program.signal("SIGTERM");
+  await node.program.exited;
+  assert.ok(node.program.output.includes("left the cluster"), running.map(({ program }) => program.output).join("\n"));
+  running.splice(running.indexOf(node), 1);
+  rmSync(node.folder, { recursive: true });
+}
+
+function assertRestored(folder: string, confirmed: readonly string[]): void {
+  const uploads = join(folder, "uploads");
+  const contents = readdirSync(uploads).map((file) => readFileSync(join(uploads, file), "utf8"));
+  assert.deepEqual(confirmed.filter((title) => !contents.includes(title)), []);
+  using db = openDatabase(join(folder, "app.db"), { readOnly: true });
+  const titles = db.prepare("SELECT title FROM issue").all().flat();
+  assert.deepEqual(confirmed.filter((title) => !titles.includes(title)), []);
+}
+
+test("a site deploys, scales to one machine and back, and keeps its writes, uploads and backup", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
   await using folder = await tempFolder();
   await using cleanup = new AsyncDisposableStack();
@@ -47,8 +65,8 @@ test("a site replaces all machines with one invitation, and keeps its writes, up
   const first = await add("first", "--create");
   const direct = await first.invite();
   using name = await startName(() => running.at(-1)!.ports.gateway);
-  const invitation = await first.run(`invite app.db --uses ${REPLACEMENTS} --address ${name.address}`);
-  for (const name of ["second", "third"]) await add(name, "--join", direct);
+  const invitation = await first.run(`invite app.db --uses ${JOINS} --address ${name.address}`);
+  await Promise.all(["second", "third"].map((name) => add(name, "--join", direct)));
   await first.program.waitFor("broker cluster formed", { timeoutMs: 90_000 });
 
   let isWriting = true;
@@ -60,16 +78,21 @@ test("a site replaces all machines with one invitation, and keeps its writes, up
       if (status === 303) confirmed.set(title, `/files/${/\d+/.exec(text)![0]}`);
     }
   })();
+  let machines = 0;
+  const addThree = () => Promise.all([1, 2, 3].map(() => add(`machine-${machines++}`, "--join", invitation)));
   try {
-    for (let machine = 0; machine < REPLACEMENTS; machine++) {
-      await add(`machine-${machine}`, "--join", invitation);
-      const { program, folder } = running[0]!;
-      program.signal("SIGTERM");
-      await program.exited;
-      assert.ok(program.output.includes("left the cluster"), running.map((node) => node.program.output).join("\n"));
-      running.shift();
-      rmSync(folder, { recursive: true });
+    for (let deploy = 0; deploy < DEPLOYS; deploy++) {
+      await addThree();
+      await Promise.all(running.slice(0, 3).map((node) => retire(running, node)));
     }
+    // The first departure shrinks the cluster, and the second moves its only broker.
+    await retire(running, running[0]!);
+    await retire(
+      running,
+      running.find(({ program }) => program.output.includes("this node now runs the only broker"))!,
+    );
+    await addThree();
+    await running[0]!.program.waitFor("broker cluster formed", { timeoutMs: 90_000 });
   } finally {
     isWriting = false;
     await writing;
@@ -77,24 +100,18 @@ test("a site replaces all machines with one invitation, and keeps its writes, up
 
   const last = running.at(-1)!;
   for (const command of ["wait app.db --nodes all", "verify app.db", "status app.db --check"]) await last.run(command);
-  assert.equal(JSON.parse(await last.run("nodes app.db --json")).length, 3);
+  assert.equal(JSON.parse(await last.run("nodes app.db --json")).length, 4);
   assert.equal(await last.run("invite app.db --list"), "No active invitations found.");
   for (const node of running) {
     for (const [title, path] of confirmed) assert.equal((await node.request(path)).text, title);
   }
 
-  // Without a spare node, the brokers stay members.
   for (const { program } of running) program.signal("SIGTERM");
   await Promise.all(running.map(({ program }) => program.exited));
-  for (const { program } of running) assert.match(program.output, /this node stays a member/);
+  assert.match(running.map(({ program }) => program.output).join("\n"), /the cluster ends with this node/);
 
   const restored = cleanup.use(await ServedNode.create(folder.file("restored")));
   restored.program = last.program;
   await restored.run(`restore --store ${store} --to app.db`);
-  const uploads = join(restored.folder, "uploads");
-  const contents = readdirSync(uploads).map((file) => readFileSync(join(uploads, file), "utf8"));
-  assert.deepEqual([...confirmed.keys()].filter((title) => !contents.includes(title)), []);
-  using db = openDatabase(join(restored.folder, "app.db"), { readOnly: true });
-  const titles = db.prepare("SELECT title FROM issue").all().flat();
-  assert.deepEqual([...confirmed.keys()].filter((title) => !titles.includes(title)), []);
+  assertRestored(restored.folder, [...confirmed.keys()]);
 });

@@ -36,7 +36,7 @@ import { listOtherGateways, predatesCluster, staleDirectoryError } from "./seed_
 import { isShrinkingTo, shrinkCluster } from "./shrink.ts";
 import { ACCESS_KEY } from "../gateway/access_registry.ts";
 import { omitDeparted } from "../gateway/departed_keys.ts";
-import { handOverBroker } from "./hand_over.ts";
+import { BrokerHandOver } from "./hand_over.ts";
 
 /** Polling covers lost change notifications. */
 const POLL_INTERVAL_MS = 5_000;
@@ -94,6 +94,7 @@ export class BrokerPeer {
   #savedGateways = "";
   /** A leaving node is no candidate, and one that is "relieved" has stopped its broker for good. */
   #state: "staying" | "leaving" | "relieved" = "staying";
+  #seedGoal: "grow" | "keep" | "move" = "grow";
 
   constructor(
     private readonly local: LocalBroker,
@@ -162,20 +163,29 @@ export class BrokerPeer {
     return [...new Set(known)].filter((address) => !own.includes(address));
   }
 
-  /** Withdraws this node as a candidate, and has a spare node take over its broker. Rejects with the reason if none can. */
-  async handOver(signal: AbortSignal): Promise<void> {
+  /** Withdraws this node as a candidate, and has another node take over its broker. Rejects with the reason if none can. */
+  async handOver(requireShrinkSupport: () => Promise<void>, signal: AbortSignal): Promise<void> {
     const [{ local, options: { key } }, { registry }] = [this, this.#connection!];
     this.#state = "leaving";
-    const stopBroker = async () => {
-      this.#state = "relieved";
-      if (local.server !== undefined) {
-        this.log.info("leaving the cluster", { step: "handing its streams to the other brokers" });
-      }
-      await this.#stopMaintenance();
-      await local.stop();
+    this.#seedGoal = "keep";
+    const moveOnlyBroker = () => {
+      if (this.#seedGoal === "move") return;
+      this.#seedGoal = "move";
       this.#changes.notify();
     };
-    await handOverBroker({ registry, key, signal, server: () => local.server, stopBroker });
+    const stopBroker = () => this.#relieve();
+    await new BrokerHandOver({ registry, key, signal, local, requireShrinkSupport, moveOnlyBroker, stopBroker }).run();
+  }
+
+  async #relieve(): Promise<void> {
+    this.#state = "relieved";
+    if (this.local.server !== undefined) {
+      this.log.info("leaving the cluster", { step: "handing its streams to the other brokers" });
+    }
+    await this.#stopMaintenance();
+    await this.local.stop();
+    this.local.quorumStatus.update(undefined);
+    this.#changes.notify();
   }
 
   async close(): Promise<void> {
@@ -222,7 +232,7 @@ export class BrokerPeer {
     const { local } = this;
     if (local.isStandalone) {
       this.#seed ??= new ClusterSeed(local, { ...this.options, signal: this.#shutdown.signal }, this.log);
-      return await this.#seed.reconcile(registry);
+      return await this.#seed.reconcile(registry, this.#seedGoal);
     }
     // A broker without a quorum may have been removed, which is checked when the registry proves unreachable.
     let stored = await (local.quorumStatus.isLost ? BROKERS_KEY.get(registry) : BROKERS_KEY.getWatched(registry));
@@ -249,12 +259,12 @@ export class BrokerPeer {
     if (localPlan?.ready === true && this.#isRemoved(localPlan, topology)) {
       return await this.#retire(localPlan, topology);
     }
-    const { cluster, offers, over } = topology;
+    const { cluster, offers, over, host = over?.by } = topology;
     // Store the candidates too, so that this node can find a cluster that forms while it is offline.
     this.#saveGateways(
       cluster?.ready === true
         ? { running: cluster.members }
-        : { running: over === undefined ? [] : [over.by], offered: offers },
+        : { running: host === undefined ? [] : [host], offered: offers },
     );
     await this.#applyPlan(cluster);
     if (cluster?.ready !== true) return;
@@ -393,10 +403,11 @@ export class BrokerPeer {
     await this.#leaveCluster(topology.cluster?.members ?? first);
   }
 
-  /** @throws MarmotError (refused) on the seed, which needs an invitation to continue as a client */
+  /** @throws MarmotError (refused) on a seed that stays, which needs an invitation to continue as a client */
   async #leaveCluster(running: readonly BrokerCandidate[]): Promise<void> {
     this.#shutdown.signal.throwIfAborted();
     if (this.local.isSeed) {
+      if (this.#state !== "staying") return await this.#relieve();
       const successor = running.find(({ key }) => key !== this.options.key)?.name ?? "another node";
       const error = staleDirectoryError(this.options.folder, successor, `${successor} took over the cluster`);
       this.options.onSuperseded(error);

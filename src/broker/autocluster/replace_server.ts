@@ -14,7 +14,8 @@ import {
   resetVoters,
   resumeAllStreams,
 } from "./replica_count.ts";
-import { deliverClusterSecret, isCandidateReachable } from "./candidates.ts";
+import { deliverClusterSecret } from "./candidates.ts";
+import { findSpares } from "./placement.ts";
 import {
   type BrokerCandidate,
   type BrokerTopology,
@@ -100,10 +101,13 @@ export class BrokerReplacer {
     // A leaving node cannot wait for an offline broker, without which it must not stop its own.
     const lost = offline.find((name) => leaving.includes(name)) ??
       offline.find((name) => leaver !== undefined || isOverdue(name));
-    const replaced = lost ?? (online.length <= topology.size ? online.find((name) => name === leaving[0]) : undefined);
+    // The successors of all leaving nodes start together, because those share one stop timeout.
+    const staying = online.filter((name) => !leaving.includes(name)).length;
+    const successors = Math.min(online.length, topology.size) - staying;
     if (lost !== undefined && online.length >= topology.size) await this.#removeOfflineBroker(lost, topology, registry);
-    else if (replaced !== undefined || view.peers.length < topology.size) {
-      await this.#recruitBroker(replaced, view, topology, registry);
+    else if (lost !== undefined || successors > 0 || view.peers.length < topology.size) {
+      const found = await this.#recruitBrokers(Math.max(1, successors), view, topology, registry);
+      if (!found && successors <= 0) this.#logVacancy(lost, view, topology);
     } else if (offline.length === 0 && leaver === undefined && online.length > topology.size) {
       await this.#removeSurplusBroker(view, topology, registry);
     }
@@ -149,7 +153,10 @@ export class BrokerReplacer {
   /** No broker is replaced during a shrink, so the request must not outlast the node that would carry it out. */
   async #cancelAbandonedShrink(now: number, registry: Registry): Promise<void> {
     if (now - this.#survivorLastSeen < Math.max(SURVIVOR_TIMEOUT_MS, this.options.replaceAfterMs)) return;
-    await updateTopology(registry, (topology) => ({ ...topology, single: false, survivor: undefined }));
+    await updateTopology(
+      registry,
+      (topology) => ({ ...topology, single: false, survivor: undefined, regrows: undefined }),
+    );
     this.log.warn("shrink canceled, because the node that was to keep its broker is offline");
   }
 
@@ -262,30 +269,19 @@ export class BrokerReplacer {
     await this.#removeBroker(getServerName(surplus));
   }
 
-  /**
-   * Adds a reachable candidate to the plan and sends it the cluster secret.
-   * @param lost the offline or leaving broker to replace, or undefined if the cluster is growing
-   */
-  async #recruitBroker(
-    lost: string | undefined,
-    { peers, running }: ClusterView,
+  /** Adds up to `count` candidates to the plan and sends them the cluster secret. Returns false if there are none. */
+  async #recruitBrokers(
+    count: number,
+    view: ClusterView,
     topology: BrokerTopology,
     registry: Registry,
-  ): Promise<void> {
+  ): Promise<boolean> {
     const { plans, signal } = this.options;
     const plan = topology.cluster!;
-    const isMember = ({ key }: BrokerCandidate) => plan.members.some((member) => member.key === key);
-    const available = topology.offers.filter(({ key }) => !peers.includes(topology.servers[key] ?? ""));
-    // Prefer a candidate that this or a previous leader has already added to the plan.
-    const preferred = available.toSorted((a, b) =>
-      Number(isMember(b)) - Number(isMember(a)) || compareDurability(a, b)
-    );
-    // Vanished machines are slow to fail, so all are probed at once.
-    const probes = preferred.map(isCandidateReachable);
-    for (const [index, candidate] of preferred.entries()) {
-      if (!await probes[index]) continue;
-      if (!isMember(candidate)) {
-        const isOffline = lost !== undefined && !running.includes(lost);
+    const spares = await findSpares(topology, view, count);
+    await Promise.all(spares.map(async (candidate) => {
+      if (!plan.members.some(({ key }) => key === candidate.key)) {
+        const isOffline = view.peers.some((name) => !view.running.includes(name));
         this.log.info(isOffline ? "replacing an offline broker" : "adding a broker to the cluster", {
           node: candidate.name,
         });
@@ -293,13 +289,14 @@ export class BrokerReplacer {
         if (!await addToPlan(registry, candidate, bytes)) return;
         this.#nextReplicaCheck = 0;
       }
-      await deliverClusterSecret(
-        candidate,
-        plans.secret(plan)!,
-        AbortSignal.any([signal, AbortSignal.timeout(DELIVERY_TIMEOUT_MS)]),
-      );
-      return;
-    }
+      const deadline = AbortSignal.any([signal, AbortSignal.timeout(DELIVERY_TIMEOUT_MS)]);
+      await deliverClusterSecret(candidate, plans.secret(plan)!, deadline);
+    }));
+    return spares.length > 0;
+  }
+
+  /** @param lost the offline broker to replace, or undefined if the cluster is growing */
+  #logVacancy(lost: string | undefined, { peers }: ClusterView, topology: BrokerTopology): void {
     const vacancy = lost ?? String(topology.size);
     if (vacancy === this.#loggedVacancy) return;
     this.#loggedVacancy = vacancy;
@@ -310,7 +307,7 @@ export class BrokerReplacer {
       });
       return;
     }
-    const offline = plan.members.find(({ key }) => topology.servers[key] === lost)?.name ?? lost;
+    const offline = topology.cluster!.members.find(({ key }) => topology.servers[key] === lost)?.name ?? lost;
     // With a short --replace-after, it may only be restarting. Every node warns of a broker that stays offline.
     this.log.info("waiting for the offline broker, or for an invited node to replace it", { away: offline });
   }

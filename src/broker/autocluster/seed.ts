@@ -1,7 +1,7 @@
 /**
  * Migrates the seed node's standalone broker to a cluster of three once two candidates are available. The standalone
  * store remains authoritative until all streams are copied, and any failure falls back to it. Atomically writing the
- * plan with `ready` set commits the migration.
+ * plan with `ready` set commits the migration. A leaving seed forms a cluster of two, which shrinks to its successor.
  */
 import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
@@ -38,9 +38,11 @@ import {
   hashSecret,
   parseTopology,
   updateTopology,
+  withShrinkTo,
 } from "../server/cluster_topology.ts";
 import { measureDirectorySize } from "./disk_space_check.ts";
 import type { LocalBroker } from "./local_broker.ts";
+import { mayRunBroker } from "./placement.ts";
 import { CLUSTER_SIZE, computeReplicaCount } from "../../nats/replica_count.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
@@ -89,15 +91,27 @@ export class ClusterSeed {
     if (this.#plans.wasMigrationTooSlow) this.#nextAttempt = performance.now() + SLOW_RETRY_DELAY_MS;
   }
 
-  /** Forms or rejoins a cluster if possible. Call this regularly while the broker is standalone. */
-  async reconcile(registry: Registry): Promise<void> {
+  /**
+   * Forms or rejoins a cluster if possible. Call this regularly while the broker is standalone.
+   * @param goal "move" gives the broker to another node, and "keep" leaves it as it is
+   */
+  async reconcile(registry: Registry, goal: "grow" | "keep" | "move" = "grow"): Promise<void> {
     if (await this.#rejoinIfNeeded()) return;
-    const { offers, single } = this.#isStalePlanCleared
+    const { offers, single, host } = this.#isStalePlanCleared
       ? await BROKERS_KEY.getWatched(registry) ?? parseTopology(undefined)
       : await this.#clearStalePlan(registry);
-    // A node that is restored from a copy of this directory queries the candidates for a cluster.
-    this.#plans.candidates = offers;
-    if (!single && performance.now() >= this.#nextAttempt) await this.#tryFormCluster(offers, registry);
+    const self = this.local.describe();
+    const mayGrow = self.isEphemeral || offers.some(({ isEphemeral }) => !isEphemeral);
+    // A node that is restored from a copy of this directory queries the candidates for a cluster, and waits for them.
+    this.#plans.candidates = mayGrow ? offers : [];
+    const isHostNeeded = host !== undefined || offers.some(({ isEphemeral }) => isEphemeral);
+    if (isHostNeeded && JSON.stringify(host) !== JSON.stringify(self)) {
+      await updateTopology(registry, (topology) => ({ ...topology, host: self }));
+    }
+    if (goal === "move") await this.#tryFormCluster(offers, 1, registry);
+    else if (goal === "grow" && mayGrow && !single && performance.now() >= this.#nextAttempt) {
+      await this.#tryFormCluster(offers, CLUSTER_SIZE - 1, registry);
+    }
   }
 
   /**
@@ -118,7 +132,9 @@ export class ClusterSeed {
     const { takenOverClusterIds: ids } = this.#plans;
     const by = ids.length > 0 ? this.local.describe() : undefined;
     const cleared = await updateTopology(registry, (before) => {
-      const topology = by === undefined ? before : { ...before, over: { ids: [...ids], by } };
+      // A member may have been offline since an earlier cluster, which another node dissolved.
+      const dissolved = [...new Set([...before.over?.ids ?? [], ...ids])];
+      const topology = by === undefined ? before : { ...before, over: { ids: dissolved, by }, host: undefined };
       const { cluster, offers } = topology;
       if (cluster === undefined) return topology;
       // After a takeover, the former members are presumed lost, and this node is no longer a candidate.
@@ -128,22 +144,22 @@ export class ClusterSeed {
       );
       // A ready plan is obsolete only if the cluster was shrunk to this node or taken over by it.
       const isObsolete = !cluster.ready || topology.single || isTakenOver;
-      return isObsolete
-        ? { ...topology, offers: remaining, cluster: undefined, survivor: undefined, informed: [] }
-        : topology;
+      if (!isObsolete) return topology;
+      const ended = { cluster: undefined, survivor: undefined, regrows: undefined, leaving: undefined, informed: [] };
+      return { ...topology, ...ended, offers: remaining, single: topology.single && !topology.regrows };
     });
     this.#isStalePlanCleared = true;
     return cleared;
   }
 
   /** Tries to form a cluster if enough candidates are reachable, and schedules a retry if that fails. */
-  async #tryFormCluster(offers: readonly BrokerCandidate[], registry: Registry): Promise<void> {
+  async #tryFormCluster(offers: readonly BrokerCandidate[], required: number, registry: Registry): Promise<void> {
     const members = readMemberKeys(this.options.folder);
-    const selected = await this.#selectCandidates(offers.filter(({ key }) => members.includes(key)));
+    const selected = await this.#selectCandidates(offers.filter(({ key }) => members.includes(key)), required);
     if (selected === undefined) return;
     const names = selected.map(({ name }) => name).join(", ");
     try {
-      this.log.info("forming a three-broker cluster", { with: names });
+      this.log.info(required === 1 ? "passing on the only broker" : "forming a three-broker cluster", { with: names });
       await this.#formCluster(selected, registry);
     } catch (error) {
       if (this.options.signal.aborted) return;
@@ -164,15 +180,19 @@ export class ClusterSeed {
   }
 
   /**
-   * Returns two reachable candidates, preferring those with fewer failed attempts, or undefined if there are too few.
+   * Returns the reachable candidates, preferring those with fewer failed attempts, or undefined if there are too few.
    */
-  async #selectCandidates(offers: readonly BrokerCandidate[]): Promise<BrokerCandidate[] | undefined> {
-    const required = CLUSTER_SIZE - 1;
+  async #selectCandidates(
+    offers: readonly BrokerCandidate[],
+    required: number,
+  ): Promise<BrokerCandidate[] | undefined> {
     if (offers.length < required) return undefined;
     const [selected, unresponsive]: [BrokerCandidate[], BrokerCandidate[]] = [[], []];
+    const self = this.local.describe();
     const preferred = offers.toSorted(compareDurability);
     for (const candidate of preferred.sort((a, b) => this.#getFailureCount(a) - this.#getFailureCount(b))) {
-      if (selected.length < required) (await isCandidateReachable(candidate) ? selected : unresponsive).push(candidate);
+      if (selected.length === required || !mayRunBroker(candidate, [self], [self, ...selected], CLUSTER_SIZE)) continue;
+      (await isCandidateReachable(candidate) ? selected : unresponsive).push(candidate);
     }
     this.#plans.wereCandidatesUnreachable = selected.length < required;
     if (selected.length === required) return selected;
@@ -210,12 +230,12 @@ export class ClusterSeed {
     let newBroker: ClusterBroker | undefined;
     try {
       this.#isStalePlanCleared = false;
-      // A new cluster has a new secret, and `servers` must list only the nodes that know it.
-      await updateTopology(registry, (topology) => ({ ...topology, cluster: plan, informed: [], servers: {} }));
+      const published = await updateTopology(registry, (topology) => addPlan(topology, plan));
+      if (published.cluster?.id !== plan.id) return this.#plans.clear();
       newBroker = await ClusterBroker.start({ folder, key, plan, program, users: () => [] }, this.log);
       const deadline = this.#createDeadline(FORMATION_TIMEOUT_MS);
       const formed = [
-        newBroker.waitUntilComplete(CLUSTER_SIZE, deadline),
+        newBroker.waitUntilComplete(plan.members.length, deadline),
         ...others.map((other) => deliverClusterSecret(other, secret, deadline)),
       ];
       await withTimeoutMessage(
@@ -267,10 +287,10 @@ export class ClusterSeed {
       const [from, to] = sessions;
       const started = performance.now();
       const limits = { limitMs: MIGRATION_TIMEOUT_MS, signal: deadline };
-      const streams = await copyStreams(from!, to!, { ...limits, replicas: CLUSTER_SIZE });
+      const streams = await copyStreams(from!, to!, { ...limits, replicas: plan.members.length });
       await waitForReplicas(inspector, streams, limits);
       const replicationDeadline = AbortSignal.any([deadline, AbortSignal.timeout(FULL_REPLICATION_TIMEOUT_MS)]);
-      await newBroker.waitUntilComplete(CLUSTER_SIZE, replicationDeadline).catch(() =>
+      await newBroker.waitUntilComplete(plan.members.length, replicationDeadline).catch(() =>
         newBroker.waitUntilComplete(CLUSTER_QUORUM, deadline)
       );
       const ms = Math.round(performance.now() - started);
@@ -288,6 +308,15 @@ export class ClusterSeed {
   #createDeadline(ms: number): AbortSignal {
     return AbortSignal.any([this.options.signal, AbortSignal.timeout(ms)]);
   }
+}
+
+/** Returns the topology unchanged if a candidate has withdrawn meanwhile, because it is leaving. */
+function addPlan(topology: BrokerTopology, cluster: ClusterPlan): BrokerTopology {
+  const [seed, ...others] = cluster.members;
+  if (!others.every(({ key }) => topology.offers.some((offer) => offer.key === key))) return topology;
+  // A new cluster has a new secret, and `servers` must list only the nodes that know it.
+  const planned = { ...topology, cluster, informed: [], servers: {} };
+  return others.length > 1 ? planned : withShrinkTo({ ...planned, leaving: [seed!.key] }, others[0]!.key);
 }
 
 /** Deletes the standalone store once all members know the cluster and the streams are sufficiently replicated. */

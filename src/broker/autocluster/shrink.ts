@@ -1,6 +1,8 @@
 /** Reduces the cluster to this node's broker while nodes continue to write. */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Registry } from "../../core/broker_interface.ts";
+import { BACKUP_STOP_TIMEOUT_MS, DEPARTURE_TIMEOUT_MS } from "../../core/defaults.ts";
+import { GatewayStore } from "../gateway/store.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import {
   type BrokerTopology,
@@ -46,7 +48,7 @@ export interface ShrinkOptions {
   readonly signal: AbortSignal;
 }
 
-/** Returns true if an operator has requested a single broker, on the node with this key. */
+/** Returns true if a single broker was requested, on the node with this key. */
 export function isShrinkingTo(key: string, topology: BrokerTopology): boolean {
   return topology.single && findSurvivor(topology)?.key === key;
 }
@@ -64,17 +66,31 @@ export async function shrinkCluster(
     log.warn("cannot move the streams to this node's broker; retrying", { reason: String(error) });
     return false;
   }
+  const inspector = new ClusterInspector(server);
+  const { running } = await inspector.fetchView(false).finally(() => inspector.close());
   const topology = await readTopology(registry);
   if (!isShrinkingTo(key, topology)) return false;
+  const { cluster: plan, leaving = [] } = topology;
+  const { members, users } = plan!;
+  // A leaving seed finishes as a client, although no gateway has admitted it.
+  const guests = [members[0]!.key].filter((seed) => seed !== key && leaving.includes(seed));
   // From this point, the node can start alone even after a crash.
-  const reducedPlan = becomeSoleMember(folder, topology.cluster!, key, keyFile);
-  // The seed is either this node or offline.
-  const others = topology.cluster!.members.slice(1).map((member) => member.key).filter((other) => other !== key);
+  const reducedPlan = becomeSoleMember(folder, { ...plan!, users: [...users, ...guests] }, key, keyFile);
+  expireAccess(folder, guests.filter((guest) => !users.includes(guest)), log);
+  const others = members.map((member) => member.key)
+    .filter((other) => other !== key && running.includes(topology.servers[other] ?? ""));
   await dismissMembers(registry, reducedPlan, others, createDeadline(LEAVE_TIMEOUT_MS)).catch((error) =>
     log.debug("some members will learn of the shrink from the gateway", { reason: String(error) })
   );
   signal.throwIfAborted();
   return true;
+}
+
+/** No command revokes a former seed's key, which must not stay valid if the node is killed before it has left. */
+function expireAccess(folder: string, keys: readonly string[], log: Log): void {
+  sleep(DEPARTURE_TIMEOUT_MS + BACKUP_STOP_TIMEOUT_MS, undefined, { ref: false })
+    .then(() => new GatewayStore(folder).removeMembers(keys))
+    .catch((error) => log.warn("cannot end the access of the former first node", { reason: String(error) }));
 }
 
 /**

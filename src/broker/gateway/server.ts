@@ -198,7 +198,7 @@ export class Gateway {
       this.hasBroker(),
     ]);
     const voucherKey = invitations?.find((invitation) => invitation.id === id)?.voucherKey;
-    const members = topology?.cluster?.ready ? topology.cluster.members : [];
+    const members = topology?.cluster?.ready ? topology.cluster.members : [topology?.host ?? []].flat();
     const own = admits ? [this.store.settings()!.authority] : [];
     const authorities = [...new Set([...own, ...members.map(({ authority }) => authority)])];
     const voucher = { admits, authorities, addresses: members.flatMap(({ addresses }) => addresses) };

@@ -53,8 +53,12 @@ const topologySchema = v.object({
   /** The candidates: nodes that are willing to run a broker. */
   offers: v.array(candidateSchema),
   cluster: v.optional(clusterPlanSchema),
-  /** True if an operator has requested a single broker. */
+  /** True if an operator or a leaving node has requested a single broker. */
   single: v.optional(v.boolean(), false),
+  /** Present if that request is a leaving node's. It ends with the shrink, so that the cluster can grow again. */
+  regrows: v.optional(v.literal(true)),
+  /** The node with the only broker, once ephemeral nodes have joined. Their gateways refer joining nodes to it. */
+  host: v.optional(candidateSchema),
   /** The public nkey of the member that keeps its broker in a shrink, if that is not the seed. */
   survivor: v.optional(v.string()),
   /** The target number of brokers. */
@@ -129,6 +133,7 @@ export interface MemberReport {
   readonly server: string | undefined;
   /** The current addresses of the node's gateway. */
   readonly addresses: readonly string[];
+  readonly isEphemeral?: true | undefined;
 }
 
 /**
@@ -137,7 +142,7 @@ export interface MemberReport {
  */
 export async function publishMemberReport(
   registry: Registry,
-  { key, admitted, server, addresses }: MemberReport,
+  { key, admitted, server, addresses, isEphemeral }: MemberReport,
   prepare: (topology: BrokerTopology) => BrokerTopology = (topology) => topology,
 ): Promise<BrokerTopology> {
   const merge = (before: BrokerTopology) => {
@@ -149,7 +154,7 @@ export async function publishMemberReport(
     };
     const users = [...new Set(Object.values(admittedByGateway).flat())].sort();
     const members = topology.cluster.members.map((member) =>
-      member.key === key ? { ...member, addresses: [...addresses] } : member
+      member.key === key ? { ...member, addresses: [...addresses], isEphemeral } : member
     );
     const servers = server === undefined ? topology.servers : { ...topology.servers, [key]: server };
     return { ...topology, admitted: admittedByGateway, servers, cluster: { ...topology.cluster, members, users } };
@@ -185,7 +190,12 @@ export function requestReplacement(registry: Registry, key: string): Promise<Bro
   });
 }
 
-/** Takes a broker out of that queue, because it has been replaced or its node has started again. */
+/** Adds a leaving node's request to move all streams to the member with this key. An operator's request outlasts it. */
+export function withShrinkTo(topology: BrokerTopology, survivor: string): BrokerTopology {
+  return { ...topology, single: true, survivor, ...!topology.single && { regrows: true } };
+}
+
+/** Takes a broker out of the replacement queue, because it has been replaced or its node has started again. */
 export async function endReplacement(registry: Registry, key: string): Promise<void> {
   await updateTopology(
     registry,

@@ -63,7 +63,13 @@ export async function cluster(
     const survivor = single && cluster?.ready
       ? await withRetries(() => chooseSurvivor(context, broker, before, ownKey))
       : undefined;
-    const wanted = await changeTopology((topology) => ({ ...topology, single, survivor, size: size ?? topology.size }));
+    const wanted = await changeTopology((topology) => ({
+      ...topology,
+      single,
+      survivor,
+      regrows: undefined,
+      size: size ?? topology.size,
+    }));
     if (!single) return report("requested", GROW_MESSAGES[wanted.size], wanted.size);
     const host = findSurvivor(wanted);
     const name = host?.key === ownKey ? "this node" : (host ?? wanted.over?.by)?.name ?? "the first node";

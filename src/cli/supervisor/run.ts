@@ -112,7 +112,8 @@ export async function runNode(options: RunOptions): Promise<number> {
     }
     if (started instanceof Standby) return await runOnStandby(started, http, services, options, runtime);
     if (isFirstStart) await logFindings(options);
-    return await runUntilStopped(started, services, options, runtime);
+    const code = await runUntilStopped(started, services, options, runtime);
+    return code === EXIT.ok && started.site?.hasFailedToLeave ? EXIT.failure : code;
   } catch (error) {
     if (stop.aborted && started === undefined) return EXIT.ok;
     if (!(started instanceof Standby)) await started?.node.stop();

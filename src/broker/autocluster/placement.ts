@@ -1,0 +1,64 @@
+/** Decides which nodes get a broker, and which one keeps its broker when a departure shrinks the cluster. */
+import { type BrokerCandidate, type BrokerTopology, compareDurability } from "../server/cluster_topology.ts";
+import type { ClusterView } from "../server/cluster_view.ts";
+import { isCandidateReachable } from "./candidates.ts";
+
+type Membership = Pick<ClusterView, "peers" | "running">;
+
+/**
+ * Returns false if a candidate would give ephemeral nodes a majority that they lack so far. They tend to stop together,
+ * and would take the quorum from the permanent nodes.
+ * @param kept the current and chosen members that will run beside the candidate
+ */
+export function mayRunBroker(
+  candidate: BrokerCandidate,
+  current: readonly BrokerCandidate[],
+  kept: readonly BrokerCandidate[],
+  size: number,
+): boolean {
+  const count = (nodes: readonly BrokerCandidate[]) => nodes.filter(({ isEphemeral }) => isEphemeral).length;
+  return !candidate.isEphemeral || count(current) > current.length / 2 || count([...kept, candidate]) < size / 2;
+}
+
+/** Returns up to `count` reachable candidates whose brokers may be added to a ready cluster. */
+export async function findSpares(
+  topology: BrokerTopology,
+  view: Membership,
+  count: number,
+  probe: (candidate: BrokerCandidate) => Promise<boolean> = isCandidateReachable,
+): Promise<BrokerCandidate[]> {
+  const { cluster, offers, servers, size } = topology;
+  const isMember = ({ key }: BrokerCandidate) => cluster!.members.some((member) => member.key === key);
+  // Prefer a candidate that a leader has already added to the plan.
+  const preferred = offers.filter(({ key }) => !view.peers.includes(servers[key] ?? ""))
+    .sort((a, b) => Number(isMember(b)) - Number(isMember(a)) || compareDurability(a, b));
+  // Vanished machines are slow to fail, so all are probed at once.
+  const probes = preferred.map(probe);
+  const spares: BrokerCandidate[] = [];
+  for (const [index, candidate] of preferred.entries()) {
+    const kept = [...listStaying(topology, view), ...spares];
+    const isAllowed = isMember(candidate) || mayRunBroker(candidate, cluster!.members, kept, size);
+    if (spares.length < count && isAllowed && await probes[index]) spares.push(candidate);
+  }
+  return spares;
+}
+
+/**
+ * Returns the member that is to run the only broker, if any can. A seed cannot continue as a client, so it keeps its
+ * broker unless it is leaving. A permanent one is waited for, because it may only be restarting.
+ */
+export function chooseSoleBroker(topology: BrokerTopology, view: Membership): BrokerCandidate | undefined {
+  const [seed, staying] = [topology.cluster!.members[0]!, listStaying(topology, view)];
+  if (staying.includes(seed)) return seed;
+  const isAnyOffline = view.peers.some((name) => !view.running.includes(name));
+  if (isAnyOffline && !seed.isEphemeral && !topology.leaving?.includes(seed.key)) return undefined;
+  return staying.toSorted(compareDurability)[0];
+}
+
+function listStaying(
+  { cluster, servers, leaving = [] }: BrokerTopology,
+  { peers, running }: Membership,
+): BrokerCandidate[] {
+  const online = peers.filter((name) => running.includes(name));
+  return cluster!.members.filter(({ key }) => !leaving.includes(key) && online.includes(servers[key] ?? ""));
+}
