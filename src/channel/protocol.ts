@@ -42,7 +42,9 @@ export function isLasting({ use }: Claim): boolean {
 
 /** The steps of a maintenance. If the connection closes before "end", the node abandons it. */
 export type MaintenanceStep =
-  | { readonly step: "pause" | "check links" | "end" | "check release" }
+  /** With `needsUnusedFiles`, the step fails if an application that Marmot cannot stop uses a database. */
+  | { readonly step: "pause"; readonly needsUnusedFiles?: boolean }
+  | { readonly step: "check links" | "end" | "check release" }
   | { readonly step: "save"; readonly databases: readonly string[] }
   /** `outcomes` is keyed by path. The other databases' results are discarded. */
   | { readonly step: "reinstate"; readonly outcomes: Readonly<Record<string, "imported" | "compacted">> };

@@ -39,7 +39,7 @@ export class SiteMaintenance implements Maintenance {
   async advance(request: MaintenanceStep, signal: AbortSignal): Promise<void> {
     switch (request.step) {
       case "pause":
-        return await this.pauseNodes(signal);
+        return await this.pauseNodes(request.needsUnusedFiles === true, signal);
       case "save":
         return await (this.copying = this.save(request.databases, signal));
       case "check links":
@@ -107,7 +107,7 @@ export class SiteMaintenance implements Maintenance {
     if (failure !== undefined) throw new Error(`it ${failure}`);
   }
 
-  private async pauseNodes(signal: AbortSignal): Promise<void> {
+  private async pauseNodes(needsUnusedFiles: boolean, signal: AbortSignal): Promise<void> {
     const { id, broker, broker: { registry }, runtime, runtime: { clock, log } } = this;
     const old = listNodesWithout(MAINTENANCE_FEATURE, await this.retry(() => readNodeReports(registry), signal));
     if (old.length > 0) {
@@ -115,7 +115,7 @@ export class SiteMaintenance implements Maintenance {
     }
     let awaited = (await this.retry(() => listNodes(broker, runtime, signal), signal))
       .filter(({ state }) => state === "runs");
-    const record = { id, state: "running", beat: 0, paused: [] } as const;
+    const record = { id, state: "running", beat: 0, paused: [], used: needsUnusedFiles ? [] : undefined } as const;
     const claim = () => MAINTENANCE_KEY.update(registry, ({ state }) => state === "running" ? undefined : record);
     if (this.pause.hasSavedDatabases || (await this.retry(claim, signal)).id !== id) {
       throw pauseError("another maintenance is running. Try again when it has ended");
@@ -126,12 +126,23 @@ export class SiteMaintenance implements Maintenance {
       send: () => this.update("running"),
       onError: (error) => log.debug("cannot renew the maintenance", { reason: errorMessage(error) }),
     }, () => this.closed.promise);
+    const users: string[] = [];
     const haveAllPaused = async () => {
-      const { paused } = await this.requireRunning(signal);
+      const { paused, used } = await this.requireRunning(signal);
+      users.push(...awaited.filter(({ id }) => used?.includes(id)).map(({ name }) => name));
       awaited = awaited.filter(({ id }) => !paused.includes(id));
       return awaited.length === 0;
     };
-    if (await pollUntil(haveAllPaused, POLL_INTERVAL_MS, clock, signal, PAUSE_TIMEOUT_MS)) return;
+    const isPaused = await pollUntil(haveAllPaused, POLL_INTERVAL_MS, clock, signal, PAUSE_TIMEOUT_MS);
+    if (users.length > 0) {
+      // After an abandoned maintenance, the nodes would begin to use the write lease.
+      await this.retry(() => this.update("ended"), signal);
+      throw pauseError(
+        `an application that Marmot cannot stop is using ${users.join(", ")}, and could lose writes. ` +
+          "Stop it first, or start it with `marmot run`",
+      );
+    }
+    if (isPaused) return;
     const names = awaited.map(({ name }) => name).join(", ");
     throw pauseError(`the application or a worker has not stopped on ${names}. See the log there, and try again`);
   }

@@ -6,6 +6,7 @@ import { jsonKey, type RegistryKey } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { LeaseUnavailableError } from "../core/write_lease_interface.ts";
 import type { Node } from "../node/node.ts";
+import { isUsedOutside } from "./outside_use.ts";
 
 /** A maintenance is abandoned if its record stays unchanged for this long. */
 const SILENCE_MS = 15_000;
@@ -20,6 +21,8 @@ export interface MaintenanceRecord {
   readonly beat: number;
   /** The IDs of the nodes that have stopped their applications. */
   readonly paused: readonly string[];
+  /** If it is present, a node also adds its ID here if another application uses its database. Version 0.9 does not. */
+  readonly used?: readonly string[] | undefined;
 }
 
 export const MAINTENANCE_KEY: RegistryKey<MaintenanceRecord> = jsonKey<MaintenanceRecord>("maintenance", {
@@ -48,6 +51,8 @@ export class SitePause {
   private followedId: string | undefined;
   private seenRunningAt = Infinity;
   private services: Pausable | undefined;
+  /** Whether another application was using the database at the start of a maintenance. */
+  private outsideUse = { id: "", isUsed: false };
   private heard = { beat: "", at: 0 };
 
   constructor(private readonly runtime: Runtime, readonly signal: AbortSignal) {}
@@ -87,7 +92,7 @@ export class SitePause {
   }
 
   private async step(node: Node, registry: Registry): Promise<void> {
-    const { id, state } = await MAINTENANCE_KEY.update(registry, (record) => this.answer(record, node.id));
+    const { id, state, used } = await MAINTENANCE_KEY.update(registry, (record) => this.answer(record, node.id));
     this.isKnown = true;
     const wasMissed = id !== (this.followedId ?? id);
     this.followedId = id;
@@ -98,6 +103,9 @@ export class SitePause {
       this.seenRunningAt = Infinity;
       await this.services?.pause();
       this.seenRunningAt = this.runtime.clock.now();
+      await this.step(node, registry);
+    } else if (state === "running" && used !== undefined && this.outsideUse.id !== id) {
+      this.outsideUse = { id, isUsed: await isUsedOutside(node.dbPath, this.runtime, this.signal) };
       await this.step(node, registry);
     } else if (state !== "running" && this.isPaused && !this.hasSavedDatabases) {
       if (state === "abandoned") await this.settleOutcome(node);
@@ -113,7 +121,10 @@ export class SitePause {
     if (record.state !== "running" || !this.isPaused) return undefined;
     const [beat, now] = [`${record.id} ${record.beat}`, this.runtime.clock.now()];
     if (beat !== this.heard.beat) this.heard = { beat, at: now };
-    if (!record.paused.includes(nodeId)) return { ...record, paused: [...record.paused, nodeId] };
+    const { id, paused, used } = record;
+    if (!paused.includes(nodeId) && (used === undefined || this.outsideUse.id === id)) {
+      return { ...record, paused: [...paused, nodeId], used: used?.concat(this.outsideUse.isUsed ? nodeId : []) };
+    }
     return now - this.heard.at > SILENCE_MS ? { ...record, state: "abandoned" } : undefined;
   }
 

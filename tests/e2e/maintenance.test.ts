@@ -306,7 +306,7 @@ test("a file that the disk cannot hold three times is refused", async () => {
   assert.throws(() => requireWritable([db], readFreeBytes(db.path)), /Free .* more\. No database has changed/);
 });
 
-test("with plain replication, an import is checked, previewed, published and undone", async () => {
+test("sidecars check, preview, publish and undo an import, and refuse a maintenance beside their applications", async () => {
   await using cluster = await startCluster({ nodes: 2, prepare });
   const { a, b } = cluster;
   const [file, bad] = [`${a.path}.new`, `${a.path}.bad`];
@@ -321,6 +321,9 @@ test("with plain replication, an import is checked, previewed, published and und
     writeFileSync(bad, content);
     assert.equal((await marmot("import", a.path, bad)).code, EXIT.database);
   }
+  writeFileSync(bad, readFileSync(file));
+  query(bad, "ALTER TABLE post ADD note");
+  assert.match((await marmot("import", a.path, bad)).stderr, /other definitions of post/);
   const preview = await marmot("import", a.path, file, "--dry-run");
   assert.match(preview.stdout, /issue: 1 row\n {2}post: 3 rows/);
   assert.match(preview.stderr, /Only this node .* application_id/);
@@ -335,6 +338,15 @@ test("with plain replication, an import is checked, previewed, published and und
   assert.equal((await marmot(...undo.split(" ").slice(1))).code, 0);
   await cluster.converged();
   assert.equal(query(b.path, state), "12000,0,0");
-  query(file, "ALTER TABLE post ADD note");
-  assert.match((await marmot("import", a.path, file)).stderr, /other definitions of post/);
+  query(a.path, "ALTER TABLE post ADD note");
+  const hasColumn = "SELECT count(*) FROM pragma_table_info('post') WHERE name = 'note'";
+  await waitUntil("b has the column", async () => await b.app.value(hasColumn) === 1, { nodes: [a, b] });
+  assert.match((await marmot("import", a.path, file)).stdout, /Schema: redefine post/);
+  await waitUntil("b has the file's schema", async () => await b.app.value(hasColumn) === 0, { nodes: [a, b] });
+  assert.equal(query(b.path, state), "11999,2,1");
+
+  await a.app.value(hasColumn);
+  const { stderr } = await marmot("lock", a.path, "--maintenance", "--", "true");
+  for (const { path } of [a, b]) assert.ok(/cannot stop is using .*/.exec(stderr)?.[0].includes(path), stderr);
+  assert.equal(query(a.path, "SELECT name FROM sqlite_schema WHERE name GLOB '__marmot__*undo*'"), "");
 });

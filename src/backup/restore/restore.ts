@@ -1,7 +1,9 @@
 /** Restores a backup to a database file. No running cluster is needed. */
-import { existsSync, realpathSync, rmSync, truncateSync, writeFileSync } from "node:fs";
+import { existsSync, realpathSync, rmSync, statSync, truncateSync, writeFileSync } from "node:fs";
 import { dirname, resolve } from "node:path";
 import { BrokerUnreachableError, errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { formatBytes } from "../../core/format.ts";
+import { readFreeBytes } from "../../runtime/free_space.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { DATABASE_FILE_SUFFIXES, isRunning, removeDatabase, toCommandError } from "../../state/data_directory.ts";
 import { withProgress } from "../../core/progress.ts";
@@ -22,6 +24,8 @@ import { overwriteDatabase } from "../../sqlite/copy/online_copy.ts";
 
 const TEMP_SUFFIX = ".marmot-restore";
 const REPLACE_BUSY_TIMEOUT_MS = 1_000;
+/** Covers the page numbers and checksums in a journal. */
+const JOURNAL_OVERHEAD = 1.02;
 const JOURNAL_SUFFIXES = DATABASE_FILE_SUFFIXES.slice(1);
 const UNCHECKED_WARNING = "cannot fully check the restored database without the application's functions or collations";
 const DIRECTORY_RENAMED_WARNING =
@@ -101,6 +105,7 @@ export async function installRestored(
 ): Promise<void> {
   const to = resolveDestination(destination);
   const staged = restoreTempPath(to);
+  requireSpaceToInstall(to);
   prepareReplacement(to, snapshotId, log);
   if (stagedFolder !== undefined) renameDurably(stagedFolder, `${to}-marmot`);
   if (!existsSync(to)) {
@@ -115,6 +120,20 @@ export async function installRestored(
     return overwrite();
   }).catch((error) => Promise.reject(toCommandError(to, error)));
   removeDatabase(staged);
+}
+
+/** SQLite journals the former pages of a file that it overwrites, and the file may also grow. */
+export function requireSpaceToInstall(destination: string): void {
+  const to = resolveDestination(destination);
+  if (!existsSync(to)) return;
+  const missing = JOURNAL_OVERHEAD * Math.max(statSync(to).size, statSync(restoreTempPath(to)).size) -
+    readFreeBytes(to);
+  if (missing <= 0) return;
+  throw new MarmotError(
+    `Cannot replace ${to}: that takes ${formatBytes(Math.ceil(missing))} more disk space. It is unchanged. Free the ` +
+      "space or move the old file away, and run the command again.",
+    EXIT.failure,
+  );
 }
 
 /** Resolves a symbolic link, so that its target is replaced and the link is preserved. */

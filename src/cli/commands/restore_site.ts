@@ -3,7 +3,13 @@ import { existsSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
 import { findRecoveryPoint } from "../../backup/restore/recovery_points.ts";
-import { checkDestination, installRestored, requireUnused, restoreTempPath } from "../../backup/restore/restore.ts";
+import {
+  checkDestination,
+  installRestored,
+  requireSpaceToInstall,
+  requireUnused,
+  restoreTempPath,
+} from "../../backup/restore/restore.ts";
 import { blame, type DatabaseRecovery, findSiteRecovery } from "../../backup/restore/site_recovery.ts";
 import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts";
 import { openAuxiliaryStore } from "../../backup/stores/auxiliary_store.ts";
@@ -77,6 +83,7 @@ async function restoreDatabases(
     }
   }
   if (dryRun) return reports;
+  for (const path of [to, ...staged.map(({ to }) => to)]) requireSpaceToInstall(path);
   for (const { to, point } of staged) await installRestored(to, point.snapshot.id, log);
   await installRestored(to, main.point.snapshot.id, log, stagedFolder);
   return reports;

@@ -20,6 +20,7 @@ import {
   commitUnlessLost,
   hasReplicatedSchema,
   inTransactions,
+  pauseNodes,
   refuse,
   requireWritable,
   whilePaused,
@@ -48,16 +49,19 @@ export async function importFile(context: CommandContext, { file, dryRun }: Impo
   }
   requireWritable([db], statSync(file).size);
   const usesLease = readStatusFile(place)?.lease !== undefined || readProxyReport(place) !== undefined;
-  const mayMigrate = usesLease && hasReplicatedSchema(db);
-  if (dryRun) return describe(db, transaction(db, "DEFERRED", () => compare(db, file, mayMigrate)));
+  const prefersImage = usesLease && hasReplicatedSchema(db);
+  if (dryRun) return describe(db, transaction(db, "DEFERRED", () => compare(db, file, prefersImage)));
   const { signal } = context;
-  const write = () => applyWithUndo(db, compare(db, file, mayMigrate), log);
+  const write = () => applyWithUndo(db, compare(db, file, prefersImage), log);
   if (usesLease) {
     const node = new ChannelClient(place.folder, clock);
     const maintenance = { node, place, runtime, stop: signal };
-    return await whilePaused(maintenance, [db], (lost) => commitUnlessLost(maintenance, [db], lost, write)).finally(
-      () => node.close(),
-    );
+    try {
+      await pauseNodes(maintenance, { needsUnusedFiles: false });
+      return await whilePaused(maintenance, [db], (lost) => commitUnlessLost(maintenance, [db], lost, write));
+    } finally {
+      node.close();
+    }
   }
   const report = await inTransactions([db], write);
   log.info("imported the file on this node, which publishes it even if this command is interrupted");
@@ -65,13 +69,13 @@ export async function importFile(context: CommandContext, { file, dryRun }: Impo
   return report;
 }
 
-function compare(db: Database, file: string, mayMigrate: boolean): FileImport {
-  const plan = new FileImport(db, realpathSync(file), mayMigrate);
-  if (mayMigrate || plan.schemaChanges.length === 0) return plan;
+function compare(db: Database, file: string, prefersImage: boolean): FileImport {
+  const plan = new FileImport(db, realpathSync(file), prefersImage);
+  if (plan.mayMigrate || plan.schemaChanges.length === 0) return plan;
   throw refuse(
     db.path,
-    `${file} has other definitions of ${plan.schemaChanges.map(({ table }) => table).join(", ")}, and only a site ` +
-      "with a replicated schema can import those. Migrate the cluster or the file until their schemas are equal",
+    `${file} has other definitions of ${plan.schemaChanges.map(({ table }) => table).join(", ")}, and only a cluster ` +
+      "with a replicated schema and one shard can import those. Migrate the cluster or the file until their schemas are equal",
   );
 }
 

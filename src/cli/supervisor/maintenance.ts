@@ -37,7 +37,9 @@ import { listImportNotes } from "./import_notes.ts";
 import { waitUntilPublished } from "../../state/position.ts";
 
 /** The copy, the WAL of the transaction and the image can each be as large as the database. */
-const COPIES_ON_DISK = 3;
+const IMPORT_COPIES = 3;
+/** A command that rebuilds the tables doubles the file, and SQLite journals the copy that is written back into it. */
+const MAINTENANCE_COPIES = 6;
 const POLL_INTERVAL_MS = 50;
 const PUBLISH_TIMEOUT_MS = 60_000;
 const LOST = "the node has stopped or lost the write lease. Try again when it runs";
@@ -57,19 +59,17 @@ export async function runMaintenance(context: MaintenanceContext, application: A
   const { place, runtime: { log } } = context;
   using resources = new DisposableStack();
   const others = listStartedAuxiliaries(place.dbPath).filter(({ kind }) => kind === "application");
-  const databases = [place, ...others].map(({ dbPath }) =>
-    resources.use(openDatabase(findDatabase(dbPath, false).dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS }))
-  );
-  if (process.platform === "win32") {
-    throw refuse(place.dbPath, "Windows cannot stop the command's processes reliably. Use `marmot import`");
+  const open = (stack: DisposableStack) =>
+    [place, ...others].map(({ dbPath }) =>
+      stack.use(openDatabase(findDatabase(dbPath, false).dbPath, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS }))
+    );
+  {
+    // The node would take an open connection for an application's.
+    using connections = new DisposableStack();
+    requireMaintainable(open(connections));
   }
-  for (const db of databases) {
-    if (journalMode(db) !== "wal") throw refuse(db.path, "it has a rollback journal. Start Marmot with --wal");
-    if (!hasReplicatedSchema(db)) {
-      throw refuse(db.path, `its schema is not replicated. Run \`${formatCommand("schema", db.path)} replicated\``);
-    }
-  }
-  requireWritable(databases);
+  await pauseNodes(context, { needsUnusedFiles: true });
+  const databases = open(resources);
   const code = await whilePaused(context, databases, async (lost) => {
     const files = await handOver(context, databases, lost);
     resources.dispose();
@@ -94,6 +94,19 @@ export async function runMaintenance(context: MaintenanceContext, application: A
     );
   });
   return code;
+}
+
+function requireMaintainable(databases: readonly Database[]): void {
+  for (const db of databases) {
+    if (process.platform === "win32") {
+      throw refuse(db.path, "Windows cannot stop the command's processes reliably. Use `marmot import`");
+    }
+    if (journalMode(db) !== "wal") throw refuse(db.path, "it has a rollback journal. Start Marmot with --wal");
+    if (!hasReplicatedSchema(db)) {
+      throw refuse(db.path, `its schema is not replicated. Run \`${formatCommand("schema", db.path)} replicated\``);
+    }
+  }
+  requireWritable(databases, 0, MAINTENANCE_COPIES);
 }
 
 /** A database as the command gets it. */
@@ -204,13 +217,10 @@ async function importResults(
   return Object.fromEntries(pairs.map(({ live, isCompacted }) => [live.path, isCompacted ? "compacted" : "imported"]));
 }
 
-/** Pauses all nodes, runs `write` under the lease, and waits for the confirmation. */
-export async function whilePaused<T>(
-  { node, place, runtime, stop }: MaintenanceContext,
-  databases: readonly Database[],
-  write: (lost: AbortSignal) => Promise<T>,
-): Promise<T> {
-  const { clock, log } = runtime;
+export async function pauseNodes(
+  { node, place, runtime: { log }, stop }: MaintenanceContext,
+  options: { readonly needsUnusedFiles: boolean },
+): Promise<void> {
   if (wasStartedUnderLock()) {
     throw refuse(
       place.dbPath,
@@ -218,7 +228,16 @@ export async function whilePaused<T>(
     );
   }
   log.info("stopping the applications and workers of all nodes");
-  await node.call("maintain", { step: "pause" }, stop);
+  await node.call("maintain", { step: "pause", ...options }, stop);
+}
+
+/** After `pauseNodes`, runs `write` under the lease, waits for the confirmation and lets the nodes resume. */
+export async function whilePaused<T>(
+  { node, place, runtime, stop }: MaintenanceContext,
+  databases: readonly Database[],
+  write: (lost: AbortSignal) => Promise<T>,
+): Promise<T> {
+  const { clock, log } = runtime;
   const waiting = new ProgressReporter(runtime, () => ({ task: "waiting for the write lease" }));
   const hold = await node.acquire({ use: "command", awaitsCommits: true }, stop).finally(() =>
     waiting[Symbol.dispose]()
@@ -273,9 +292,9 @@ export function hasReplicatedSchema(db: Database): boolean {
 }
 
 /** @param sourceBytes the size of a file to import */
-export function requireWritable(databases: readonly Database[], sourceBytes = 0): void {
+export function requireWritable(databases: readonly Database[], sourceBytes = 0, copies: number = IMPORT_COPIES): void {
   const bytes = databases.reduce((sum, db) => sum + readDatabaseSize(db).bytes, 0);
-  const needed = COPIES_ON_DISK * Math.max(bytes, sourceBytes);
+  const needed = copies * Math.max(bytes, sourceBytes);
   for (const db of databases) {
     if (isReadOnlyReplica(db)) throw refuse(db.path, "this node is a read-only replica. Use a writable node");
     const missing = needed - readFreeBytes(db.path);

@@ -40,6 +40,8 @@ export class FileImport {
   readonly changedPragmas: readonly string[];
   /** The tables whose AUTOINCREMENT counters are above their rows' IDs and were raised, or are lower in the file. Set by `apply`. */
   counters: Record<"raised" | "lowered", readonly string[]> = { raised: [], lowered: [] };
+  /** True if the node may publish the transaction as an image. */
+  readonly mayMigrate: boolean;
   readonly wanted: readonly SchemaObject[];
   readonly shadows: ReadonlyMap<string, string>;
   private readonly obsolete: readonly SchemaObject[];
@@ -47,18 +49,19 @@ export class FileImport {
 
   /**
    * Compares the files. Call it in a transaction, and close the connection after that.
-   * @param mayMigrate whether the node will publish the transaction as an image
+   * @param prefersImage false if only a change of the schema may make the transaction a migration
    */
-  constructor(private readonly db: Database, path: string, readonly mayMigrate: boolean) {
+  constructor(private readonly db: Database, path: string, prefersImage: boolean) {
     db.prepare("ATTACH ? AS source").run(path);
     const [present, wanted] = [readObjects(db, "main"), this.wanted = readObjects(db, "source")];
-    const define = ({ type, sql }: SchemaObject) => mayMigrate ? sql : normalizeSql(type, sql);
+    const define = ({ type, sql }: SchemaObject) => prefersImage ? sql : normalizeSql(type, sql);
     const common = new Set(present.map(define)).intersection(new Set(wanted.map(define)));
     this.obsolete = present.filter((object) => !common.has(define(object)));
     const added = wanted.filter((object) => !common.has(define(object)));
     const [before, after] = [listTables(present), listTables(wanted)];
     this.schemaChanges = [...listTables([...this.obsolete, ...added])].sort()
       .map((table) => ({ table, action: !before.has(table) ? "create" : after.has(table) ? "redefine" : "drop" }));
+    this.mayMigrate = prefersImage || (this.schemaChanges.length > 0 && mayCopyMigrations(db));
     const shadows = this.shadows = readShadowTables(db, "source");
     const indexed = [...new Set(shadows.values())].flatMap((index) => listIndexedTables(wanted, index));
     for (const table of wanted.filter(isStoredTable)) {
