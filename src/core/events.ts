@@ -112,6 +112,12 @@ export const EVENTS = {
     level: "error",
     message: "writes that a migration had not seen do not fit its result; `marmot conflicts` lists their rows",
   },
+  sumUncertain: {
+    code: "sum_uncertain",
+    name: "sums may be inexact",
+    level: "warn",
+    message: "some changes to the --sum columns of this table may not be counted exactly once; recompute the columns",
+  },
   localTableOutdated: {
     code: "local_table_outdated",
     name: "local table outdated",

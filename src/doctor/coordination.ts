@@ -2,6 +2,9 @@
 import type { ForeignKey } from "../sqlite/catalog/foreign_keys.ts";
 import type { Table } from "../sqlite/catalog/introspect.ts";
 import { fold, unquote } from "../sqlite/driver/quote.ts";
+import { formatCommand, formatCount, quoteShellWord } from "../core/format.ts";
+import type { ContestedColumn } from "../sqlite/metadata/contested_columns.ts";
+import type { FindingItem } from "./findings.ts";
 
 /** A library's name, a pattern for its tables and, where that pattern is a common word, columns that must exist. */
 const QUEUES: readonly (readonly [name: string, table: RegExp, ...columns: string[]])[] = [
@@ -92,10 +95,21 @@ export function recognizeApplicationIds(table: Table, foreignKeys: readonly Fore
     : undefined;
 }
 
-/** Returns the columns that appear to be incremented in place. */
-export function findCounterColumns(table: Table): string[] {
+export function describeContested({ table, column, changes, integer }: ContestedColumn, dbPath: string): FindingItem {
+  const item = { table, detail: `${column} (${formatCount(changes, "time")})` };
+  const option = isLastModifiedColumn(column) ? "--max" : integer ? "--sum" : undefined;
+  if (option === undefined) return item;
+  return {
+    ...item,
+    command: `${formatCommand("merge", dbPath)} ${quoteShellWord(table)} ${option} ${quoteShellWord(column)}`,
+  };
+}
+
+/** Returns the columns that appear to be incremented in place, except the case-folded `summed` ones. */
+export function findCounterColumns(table: Table, summed: readonly string[] = []): string[] {
   return table.columns.filter((column) =>
-    TALLY_COLUMN.test(toSnakeCase(column)) && isNumeric(table, column) && !table.key.includes(column)
+    TALLY_COLUMN.test(toSnakeCase(column)) && isNumeric(table, column) && !table.key.includes(column) &&
+    !summed.includes(fold(column))
   );
 }
 

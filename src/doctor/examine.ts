@@ -34,6 +34,7 @@ import { hasMigrationTool } from "../sqlite/ddl/migration_tables.ts";
 import { readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
 import { readEffectiveFilter } from "../sqlite/metadata/backup_metadata.ts";
 import { describeUnmatchedPatterns } from "./pattern_check.ts";
+import { describeContested } from "./coordination.ts";
 
 /** The settings to assume where the node has not recorded its own. */
 export interface DoctorSettings extends TableSettings {
@@ -172,6 +173,7 @@ function observe(
     ...checkProxySettings(report, result.hasLocalSchema),
     ...checkVerification(readVerifyFile(place), result.inclusions),
     ...checkBackup(report, readBackupFile(place), settings.store !== undefined),
+    contested_columns: report.contested?.map((column) => describeContested(column, report.db)) ?? [],
     incomplete_site: listProblems(report, "incomplete_site"),
     incomplete_tables: listIncomplete(report).map(({ table, reason }) => ({ table, detail: reason })),
     broker_offline: listProblems(report, "broker_offline"),

@@ -12,6 +12,8 @@ export interface FindingItem {
   readonly rows?: number;
   /** A statement that repairs or lists the affected rows. */
   readonly sql?: string;
+  /** A Marmot command that applies the remedy to this item. */
+  readonly command?: string;
 }
 
 interface Advice {
@@ -179,11 +181,18 @@ const ADVICE = {
     consequence: "Each node uses its own blocks of IDs and never reuses one, so the table may reject the next ID.",
     remedy: (command) => `If inserts fail, remove the keyword: ${command("ids")} --revert TABLE`,
   },
+  contested_columns: {
+    severity: "warning",
+    title: (count) => `Two nodes have changed the same value at once in ${formatCount(count, "column")}`,
+    consequence: "Only one change remains. If both wrote the same value, as when each sells one of ten items or " +
+      "claims the same job, no conflict is logged.",
+    remedy: () => `If a column is a counter, run the command below it and correct its values. ${USE_PROXY}`,
+  },
   counter_columns: {
     severity: "warning",
     title: (count) => `Counters can lose increments in ${tables(count)}`,
     consequence: "Marmot replicates a column's new value. If two nodes add to it at once, only one addition remains.",
-    remedy: () => `${USE_PROXY} Or update each counter on only one node, or recompute it from the rows that it counts.`,
+    remedy: (command) => `${USE_PROXY} Or add up the changes of each counter: ${command("merge")} TABLE --sum COLUMN`,
   },
   timestamp_conflicts: {
     severity: "warning",

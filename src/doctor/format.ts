@@ -67,11 +67,11 @@ export function formatFinding({ severity, title, items, consequence, remedy }: F
 
 /** Lists the items. Tables with the same detail share a line. */
 function formatItems(items: readonly FindingItem[]): string[] {
-  const groups = [...Map.groupBy(items, ({ detail, sql }) => JSON.stringify([detail, sql])).values()];
+  const groups = [...Map.groupBy(items, ({ detail, sql, command }) => JSON.stringify([detail, sql, command])).values()];
   const lines = groups.slice(0, MAX_DETAILS).flatMap((group) => {
-    const { detail, sql } = group[0]!;
+    const { detail, sql, command = sql } = group[0]!;
     const text = [formatNames(group.flatMap(({ table }) => table ?? [])), detail].filter(Boolean).join(": ");
-    return [...wrap(text, "-", 2), ...sql === undefined ? [] : [`${INDENT}  ${sql}`]];
+    return [...wrap(text, "-", 2), ...command === undefined ? [] : [`${INDENT}  ${command}`]];
   });
   const more = groups.slice(MAX_DETAILS).flat().length;
   return more === 0 ? lines : [...lines, `${INDENT}- and ${more} more; --json lists all`];

@@ -62,7 +62,8 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
   // Tables that the operator or a built-in rule excludes are meant to be local.
   const isWanted = ({ name }: { readonly name: string }) =>
     getExclusionReason(name, patterns, schema.tables.get(fold(name))) === undefined;
-  const captured = hasInternalTables(db) ? readCapturedTables(db).tables : [];
+  const { tables: captured = [], names } = hasInternalTables(db) ? readCapturedTables(db) : {};
+  const listSums = ({ name }: Table) => names?.tables.get(fold(name))?.shape?.merge?.sum;
   const rejected = excluded.filter(({ name }) => schema.tables.has(fold(name)));
   const replicated = new Map([...schema.tables.values(), ...captured].filter(isWanted).map((t) => [fold(t.name), t]));
   for (const { name } of rejected) replicated.delete(fold(name));
@@ -86,7 +87,7 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
       .map(({ name, reason }) => ({ table: name, detail: reason })),
     contended_unique: describe(tables, (table) => findContendedKeys(table, getForeignKeys(table)).join("; ")),
     application_ids: describe(tables, (table) => recognizeApplicationIds(table, getForeignKeys(table))),
-    counter_columns: describe(tables, (table) => findCounterColumns(table).join(", ")),
+    counter_columns: describe(tables, (table) => findCounterColumns(table, listSums(table)).join(", ")),
     unindexed_tables: tables.filter(({ identity, name }) =>
       identity === "whole row" && listIndexedColumns(db, name).length === 0
     )

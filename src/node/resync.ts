@@ -354,6 +354,8 @@ export class Resync {
     await apply((work) => {
       rewind?.finish(work);
       if (rewind !== undefined) writeSettledTicket(db, fence.revokedTicket);
+      // The resync may skip the barrier of a restore, which the debts predate.
+      engine.applier.loadPayments().settle(work, "all");
       adoptSnapshotMetadata(db, copy);
       if (readPendingMigration(db)?.isDiscarded) deletePendingMigration(db);
       // The skipped messages may have changed the rows of pending entries.
@@ -392,6 +394,11 @@ export class Resync {
     const cursors = new CursorStore(copy);
     for (const [shard, log] of engine.sentLogs.entries()) {
       const accepted = cursors.readOrigins(shard).get(engine.installed.nodeId);
+      const known = engine.applier.getLastAccepted(shard, engine.nodeId);
+      const skipsOwn = known?.epoch !== accepted?.epoch || known?.number !== accepted?.number;
+      for (const table of skipsOwn ? work.sums.listUnsettledTables(engine.mapping) : []) {
+        this.options.problems.recordEvent("sumUncertain", { table, reason: "a resync skips this node's own messages" });
+      }
       let batch: Uint8Array[] = [];
       for (const { nonce, epoch, number, last, frame } of log.read()) {
         if (accepted?.nonce !== nonce || accepted.epoch !== epoch || number > accepted.number) continue;
@@ -399,6 +406,7 @@ export class Resync {
         if (!last) continue;
         for (const batchFrame of batch) {
           for (const [log, { seqs }] of new LocalEntries(engine.mapping, batchFrame).logs) {
+            work.sums.skip(engine.mapping, log, seqs);
             work.discardEntries(log, seqs);
           }
         }

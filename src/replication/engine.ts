@@ -476,7 +476,7 @@ export class Engine {
   }
 
   /**
-   * Advances gap repair and foreign key repair.
+   * Advances gap repair, foreign key repair and the payments of `--sum` columns.
    * @returns the time until the next call is due, in milliseconds
    */
   advanceRepairs(inCommitWindow: CommitWindowRunner = (action) => action()): number {
@@ -485,6 +485,7 @@ export class Engine {
       const now = this.options.clock.now();
       const pause = Math.min(
         this.repair.step(now, inCommitWindow),
+        this.payDebts(now, inCommitWindow),
         this.foreignKeyRepair?.step(now, inCommitWindow) ?? Infinity,
       );
       const reason = "other nodes still have rows in this table. On one of them, run `DELETE FROM t` to delete the " +
@@ -499,6 +500,13 @@ export class Engine {
       if (error instanceof SchemaChangedError) return 0;
       throw error;
     }
+  }
+
+  private payDebts(now: number, inCommitWindow: CommitWindowRunner): number {
+    const { applier, publishers } = this;
+    // Until this node has caught up, the stream may hold payments that a rollback of the file has undone.
+    if (publishers.some(({ kind }) => kind !== "ready")) return Infinity;
+    return applier.loadPayments().step(now, (body) => inCommitWindow(() => applier.applyOutOfBand(body)));
   }
 
   /** Creates a verification, which compares the tables with those on other nodes. */
@@ -560,6 +568,8 @@ export class Engine {
       shards,
       nonce,
       clock,
+      random: this.options.random,
+      onOverflow: (table) => this.options.problems.recordEvent("sumUncertain", { table, reason: "integer overflow" }),
       maxLockMs,
       digest: computeMessageDigest,
       changeFeed: this.changeFeed,

@@ -22,6 +22,8 @@ import { readParkedTables } from "../sqlite/metadata/parked_changes.ts";
 
 import { findUncapturedRows, type UncapturedRows } from "../sqlite/mirror/install_mirrors.ts";
 import { describeStartup, readStartupStep, waitForStartup } from "./startup.ts";
+import { transaction } from "../sqlite/driver/connection.ts";
+import { countDebts } from "../sqlite/changelog/sum_debts.ts";
 
 export { formatPosition, type Position };
 
@@ -109,7 +111,9 @@ export async function waitUntilPublished(dbPath: string, options: WaitOptions): 
     if (uncaptured.length > 0) return `changes to ${uncaptured[0]!.mirror.table.name} are not published yet`;
     marks ??= readPendingMarks(db);
     const tables = countTablesStillPending(db, marks);
-    return tables === 0 ? readPosition(db) : `changes to ${tables} table(s) are not published yet`;
+    if (tables > 0) return `changes to ${tables} table(s) are not published yet`;
+    const [owing] = transaction(db, "DEFERRED", () => countDebts(db));
+    return owing === undefined ? readPosition(db) : `concurrent changes to ${owing.table} are not added up yet`;
   });
 }
 

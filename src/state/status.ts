@@ -44,6 +44,8 @@ import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { isAlone } from "./alone_marker.ts";
 import { readBackupFile } from "./backup_file.ts";
 import { readStartupStep } from "./startup.ts";
+import { type ContestedColumn, readContestedColumns } from "../sqlite/metadata/contested_columns.ts";
+import { includeDebts } from "../sqlite/changelog/sum_debts.ts";
 
 /** The replication progress of one shard. */
 export interface ShardStatus {
@@ -157,6 +159,8 @@ export interface StatusReport {
   /** Tables whose next ID has reached at least half of the signed 32-bit integer range. */
   readonly largeIds?: readonly { readonly table: string; readonly next: number }[];
   readonly conflicts?: ConflictCounts;
+  /** Absent if there are none. */
+  readonly contested?: readonly ContestedColumn[];
   /** The time up to which the cluster's backup has every change, as far as this node knows, in ISO 8601 format. */
   readonly restorableUntil?: string | undefined;
   /** The time of the last restore test that recovered all writes made before it, in ISO 8601 format. */
@@ -330,6 +334,7 @@ function buildReport<T>(
     excluded: last?.excluded ?? [],
     largeIds: stored.largeIds,
     conflicts: stored.conflicts,
+    ...stored.contested?.length && { contested: stored.contested },
     restorableUntil: readBackupFile(place)?.restorableUntil,
     restored: stored.restored,
     diskFull: findFullDisk(place),
@@ -388,6 +393,7 @@ type StoredStatus =
   & Required<Pick<StatusReport, "node" | "readOnly" | "pending" | "parked" | "largeIds" | "conflicts" | "position">>
   & {
     readonly cursors: readonly number[];
+    readonly contested?: readonly ContestedColumn[];
     readonly restored?: string | undefined;
     readonly unrepaired?: readonly string[];
   };
@@ -416,12 +422,14 @@ function readStoredStatus<T>(
     if (!hasInternalTables(db)) return [NEVER_REPLICATED, undefined];
     const largeIds = [...readNextIds(db)].map(([table, next]) => ({ table, next: Number(next) }))
       .filter(({ next }) => next >= LARGE_ID_THRESHOLD && Number.isSafeInteger(next));
-    const { pending, parked, conflicts } = count(db);
+    const { pending: entries, parked, conflicts } = count(db);
+    const pending = includeDebts(db, entries);
     // Read the position after the pending counts, so that it covers every change that is no longer pending.
     const position = pending.length === 0 && !isPublishingMigration(db) ? formatPosition(readPosition(db)) : null;
     const [node, restored] = [readMetadata(db, "id"), readMetadata(db, LAST_RESTORE_TEST_KEY)];
     const stored = { node, cursors: readCursors(db), pending, position, parked, largeIds, conflicts, restored };
-    return [{ ...stored, readOnly: isReadOnlyReplica(db), unrepaired: listUnrepairedTables(db) }, readExtra(db)];
+    const [unrepaired, contested] = [listUnrepairedTables(db), readContestedColumns(db)];
+    return [{ ...stored, readOnly: isReadOnlyReplica(db), unrepaired, contested }, readExtra(db)];
   } catch (error) {
     // Opening a WAL database creates its shared-memory file, and SQLite reports a failure to do so without the cause.
     const diskFull = ["input/output", "cannot open"].includes(sqliteProblem(error)) ? findFullDisk(place) : undefined;
@@ -613,6 +621,8 @@ function formatConsistencyLines(report: StatusReport): string[] {
     lines.push(`conflicts  ${unresolved} unresolved (run marmot conflicts to list them)${losses}`);
   }
   if (conflicts?.dropped) lines.push(`conflicts  ${describeDroppedConflicts(conflicts.dropped)}`);
+  const contested = report.contested?.map(({ table, column }) => `${table}.${column}`).join(", ");
+  if (contested !== undefined) lines.push(`contested  ${contested} (changed on two nodes at once)`);
   if (report.restorableUntil !== undefined) lines.push(`backup     can restore up to ${report.restorableUntil}`);
   if (report.restored !== undefined) {
     lines.push(`restore    last tested at ${report.restored}: all writes were recovered`);

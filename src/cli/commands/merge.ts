@@ -35,6 +35,7 @@ interface MergeRequest {
   readonly table: string | undefined;
   readonly by: MergeMode | undefined;
   readonly max: string | undefined;
+  readonly sum?: string | undefined;
   readonly reset: boolean;
 }
 
@@ -42,6 +43,8 @@ interface TableReport {
   readonly table: string;
   readonly merge: MergeMode;
   readonly max: readonly string[];
+  /** Absent if there are none. */
+  readonly sum?: readonly string[];
   /** The columns other than the key whose updates replace the whole row. */
   readonly whole: readonly string[];
   /** The sets of columns that are merged as one. */
@@ -67,14 +70,16 @@ export async function merge(
   }
   const { names, tables } = read(readCapturedTables);
   const table = request.table === undefined ? undefined : findTable(tables, request.table);
-  if (request.max !== undefined) read((db) => requireMaxColumn(db, table!, names, request.max!));
-  const isChange = request.by !== undefined || request.max !== undefined || request.reset;
+  const column = request.max ?? request.sum;
+  if (column !== undefined) read((db) => requireColumn(db, table!, names, column, request.sum !== undefined));
+  const isChange = request.by !== undefined || column !== undefined || request.reset;
   const policy = await withBroker(context, async (broker) => {
     const current = await MERGE_POLICY_KEY.get(broker.registry) ?? read(readMergePolicy);
     if (!isChange) return current;
     const change = (stored: MergePolicy | undefined) => changePolicy(stored ?? current, request, table, names);
-    // An older node would stop at the first patch.
-    if (request.by !== "row" && mergesColumns(change(current))) {
+    // An older node would stop at the first patch, or pay no debts.
+    if (request.sum !== undefined) await requireFeature(context, broker, "sum", "use --sum");
+    else if (request.by !== "row" && mergesColumns(change(current))) {
       await requireFeature(context, broker, "merge", "merge by column");
     }
     return (await MERGE_POLICY_KEY.update(broker.registry, change))!;
@@ -95,27 +100,41 @@ function findTable(tables: readonly Table[], name: string): Table {
   throw new MarmotError(`Cannot find the merge policy of ${name}: it is not a replicated table. ${advice}`, EXIT.usage);
 }
 
-function requireMaxColumn(db: Database, table: Table, names: SchemaHistory, column: string): void {
+function requireColumn(db: Database, table: Table, names: SchemaHistory, column: string, isSum: boolean): void {
   const policy: MergePolicy = { mode: "column", tables: [{ table: table.name, mode: "column", max: [column] }] };
   const [{ max, reason }] = reportTables(db, policy, [table], names) as [TableReport];
-  if (max.length > 0) return;
-  const cause = !table.columns.map(fold).includes(fold(column))
+  const affinity = table.affinities[table.columns.map(fold).indexOf(fold(column))];
+  const hasWrongType = isSum && (affinity === "T" || affinity === "R");
+  if (max.length > 0 && !hasWrongType) return;
+  const cause = affinity === undefined
     ? "the table has no such stored column"
+    : hasWrongType
+    ? "its type cannot store integers"
     : reason ?? "it is part of the key, a UNIQUE constraint, or a constraint on several columns";
-  throw new MarmotError(`Cannot use --max for ${table.name}.${column}: ${cause}. Choose another column.`, EXIT.usage);
+  const option = isSum ? "--sum" : "--max";
+  throw new MarmotError(
+    `Cannot use ${option} for ${table.name}.${column}: ${cause}. Choose another column.`,
+    EXIT.usage,
+  );
 }
 
 function changePolicy(
   policy: MergePolicy,
-  { by, max, reset }: MergeRequest,
+  { by, max, sum, reset }: MergeRequest,
   table: Table | undefined,
   names: SchemaHistory,
 ): MergePolicy {
   if (table === undefined) return { ...policy, mode: by! };
   const others = policy.tables.filter((entry) => !isPolicyOf(entry, table.name, names));
   if (reset) return { ...policy, tables: others };
-  const columns = new Set([...resolveTablePolicy(policy, table, names).max, ...max === undefined ? [] : [fold(max)]]);
-  const entry = { table: table.name, mode: by ?? "column", max: by === "row" ? [] : [...columns] };
+  const current = by === "row" ? { max: [], sum: [] } : resolveTablePolicy(policy, table, names);
+  const [newMax, newSum] = [
+    new Set(max === undefined ? [] : [fold(max)]),
+    new Set(sum === undefined ? [] : [fold(sum)]),
+  ];
+  const raised = [...new Set(current.max).union(newMax).difference(newSum)];
+  const summed = [...new Set(current.sum).union(newSum).difference(newMax)];
+  const entry = { table: table.name, mode: by ?? "column", max: raised, ...summed.length > 0 && { sum: summed } };
   return { ...policy, tables: [...others, entry] };
 }
 
@@ -151,10 +170,13 @@ function reportTables(
         reason: "a BEFORE UPDATE trigger or an ON UPDATE action can change a row during its update",
       };
     }
-    const rules = deriveMergeRules(table, resolveTablePolicy(policy, table, names).max);
+    const requested = resolveTablePolicy(policy, table, names);
+    const rules = deriveMergeRules(table, requested.max, requested.sum);
     const spell = (columns: readonly string[]) => table.columns.filter((column) => columns.includes(fold(column)));
     const whole = spell(rules.whole).filter((column) => !table.key.includes(column));
-    return { table: table.name, merge: "column", max: spell(rules.max), whole, groups: rules.groups.map(spell) };
+    const max = spell(rules.max.filter((column) => !rules.sum?.includes(column)));
+    const sum = rules.sum && { sum: spell(rules.sum) };
+    return { table: table.name, merge: "column", max, ...sum, whole, groups: rules.groups.map(spell) };
   });
 }
 
@@ -162,10 +184,11 @@ function format({ mode }: MergePolicy, reports: readonly TableReport[], isAdopte
   const summary = mode === "column"
     ? "By default, concurrent updates are merged by column."
     : "By default, an update replaces the whole row. To merge by column, run `marmot merge --by column`.";
-  const lines = alignColumns(reports.map(({ table, merge, max, whole, groups, reason }) => {
+  const lines = alignColumns(reports.map(({ table, merge, max, sum, whole, groups, reason }) => {
     const notes = [
       ...reason === undefined ? [] : [reason],
       ...max.length > 0 ? [`larger value wins: ${max.join(", ")}`] : [],
+      ...sum === undefined ? [] : [`changes add up: ${sum.join(", ")}`],
       ...groups.map((group) => `merged together: ${group.join(", ")}`),
       ...whole.length > 0 ? [`whole row if changed: ${whole.join(", ")}`] : [],
     ];

@@ -22,6 +22,7 @@ import { backupPath } from "../../state/metadata_backup.ts";
 import { prepareDataVersion } from "../../sqlite/driver/pragmas.ts";
 import { restoreDeclaredKeys } from "../../sqlite/catalog/autoincrement.ts";
 import { listGoChangeLogs } from "../../sqlite/changelog/go_change_log.ts";
+import { includeDebts } from "../../sqlite/changelog/sum_debts.ts";
 
 export interface CleanUpOptions {
   readonly dbPath: string;
@@ -100,8 +101,9 @@ export function describeSettings(dbPath: string): string[] {
   return withDatabase(dbPath, { readOnly: true }, (db) => {
     const { schema, merge, keyless, idBlock, virtualTables } = readSettings(db);
     const { all, reverted = [] } = readEffectivePolicy(db);
-    const tables = merge.tables.map(({ table, mode, max }) =>
-      `merge ${table} by ${mode}${max.length > 0 ? `, max ${max.join(", ")}` : ""}`
+    const tables = merge.tables.map(({ table, mode, max, sum }) =>
+      `merge ${table} by ${mode}${max.length > 0 ? `, max ${max.join(", ")}` : ""}` +
+      (sum === undefined ? "" : `, sum ${sum.join(", ")}`)
     );
     return [
       schema && `schema ${schema}`,
@@ -119,7 +121,7 @@ export function describeSettings(dbPath: string): string[] {
 /** @throws MarmotError (refused) if changes are pending */
 export function requirePublished(db: Database, dbPath: string): void {
   const goLogs = listGoChangeLogs(db);
-  const pending = goLogs.length > 0 ? goLogs.filter(({ entries }) => entries > 0) : countPending(db);
+  const pending = goLogs.length > 0 ? goLogs.filter(({ entries }) => entries > 0) : includeDebts(db, countPending(db));
   for (const { mirror, rowids } of findUncapturedRows(db)) {
     pending.push({ table: mirror.table.name, entries: rowids.length });
   }

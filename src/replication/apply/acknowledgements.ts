@@ -65,6 +65,8 @@ export class LocalEntries {
         if (pendingSeqs.length > 0) this.add(log, pendingSeqs);
         if (withdrawn !== undefined) this.withdrawn.set(log, [...this.withdrawn.get(log) ?? [], ...withdrawn]);
         if (log.mayDifferFromRows(pendingSeqs)) this.differing.add(log);
+        // See `Sums.acknowledge`.
+        if (log.sumColumns.length > 0) this.isAckOnly = false;
       }
       if (unmatched > 0 || this.differing.size > 0) this.isAckOnly = false;
     }

@@ -17,7 +17,7 @@ import type { LocalEntries } from "./acknowledgements.ts";
 import { type ApplyLimits, IDLE_LIMITS } from "./throttle.ts";
 import { completesBatch, MessagePreparer, type PreparedFrame, type PreparedMessage } from "./prepare.ts";
 import type { ShardQueues } from "./shard_queues.ts";
-import type { Clock } from "../../core/runtime_interface.ts";
+import type { Clock, Random } from "../../core/runtime_interface.ts";
 import type { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { listSkipped } from "../../sqlite/metadata/conflicts.ts";
@@ -33,6 +33,8 @@ import { type NotAppliedListener, ParkedTables } from "./parked_tables.ts";
 import { OvertakenWrites } from "./overtaken_writes.ts";
 import { PendingUpdates } from "./pending_updates.ts";
 import { UncapturedWrites } from "./uncaptured_writes.ts";
+import { SumPayments } from "./sum_payments.ts";
+import { Sums } from "./sums.ts";
 
 export interface ApplierOptions {
   readonly db: Database;
@@ -40,6 +42,7 @@ export interface ApplierOptions {
   readonly nonce: string;
   readonly shards: number;
   readonly clock: Clock;
+  readonly random: Random;
   /** A batch that would hold the write lock for longer is split into several transactions. Unlimited by default. */
   readonly maxLockMs?: number | undefined;
   /** Computes the message digest that is stored with a cursor. */
@@ -52,6 +55,8 @@ export interface ApplierOptions {
   /** Called periodically during long preparations, outside any transaction. */
   readonly betweenSteps: () => void;
   readonly onNotApplied: NotAppliedListener;
+  /** Called if the total of a `--sum` column does not fit in 64 bits. */
+  readonly onOverflow: (table: string) => void;
   /** Called after a commit that added entries. Undefined for a copy that only replays messages, which adds none. */
   readonly onLogged: ((hasYielded: boolean) => void) | undefined;
   /** Returns a priority if pending entries must yield to another node's message. */
@@ -102,9 +107,12 @@ export class Applier {
   private readonly partialShards: Set<number>;
   private readonly preparer: MessagePreparer;
   private readonly overtaken: OvertakenWrites;
+  private readonly sums: Sums;
+  private sumPayments: SumPayments | undefined;
 
   constructor(private readonly options: ApplierOptions, private mapping: TableMapping) {
     this.cursors = new CursorStore(options.db);
+    this.sums = new Sums(options.db, options.clock);
     this.overtaken = new OvertakenWrites(options.db);
     this.uncaptured = new UncapturedWrites(options.db, mapping, options.onLogged !== undefined);
     this.parkedTables = new ParkedTables(
@@ -126,9 +134,16 @@ export class Applier {
   useSchema(mapping: TableMapping): void {
     this.uncaptured = new UncapturedWrites(this.options.db, mapping, this.options.onLogged !== undefined);
     this.mapping = mapping;
+    this.sumPayments = undefined;
     this.preparer.useSchema(mapping);
     this.parkedTables.useSchema(mapping);
     this.repairs.requests.load();
+  }
+
+  /** The first call for a schema must be made outside a transaction. */
+  loadPayments(): SumPayments {
+    const isHeld = (table: string) => this.hasPendingMigration || this.parkedTables.has(table);
+    return this.sumPayments ??= new SumPayments({ ...this.options, sums: this.sums, mapping: this.mapping, isHeld });
   }
 
   /** True while a batch is partially applied. Reads may see an incomplete transaction. */
@@ -247,6 +262,8 @@ export class Applier {
       tx.mustCommit = true;
     }
     if (verdict.newEpoch) this.cursors.dropParts(shard, message.origin);
+    // This node has caught up, and is about to publish its backlog.
+    if (verdict.newEpoch && message.nonce === this.options.nonce) this.loadPayments().settle(tx, "pending");
     if (!message.last) {
       this.cursors.storePart(shard, message.origin, message);
       return true;
@@ -293,7 +310,7 @@ export class Applier {
         if (item.kind === "rows") this.overtaken.track(item.changes, mapping, delivery);
       }
     }
-    if (localEntries !== undefined) this.checkAddedColumns(items, localEntries, tx);
+    if (localEntries !== undefined) this.checkEntries(items, localEntries, tx);
     for (const [log, { seqs }] of localEntries?.logs ?? []) {
       tx.updates.checkAcknowledged(log, seqs, localEntries!.withdrawn.get(log) ?? []);
       tx.acknowledge(log, seqs, delivery);
@@ -313,6 +330,8 @@ export class Applier {
           this.resendRows(item.changes, tx);
           break;
         case "notes":
+          // Debts predate a restore, which overrides only the entries that exist at its barrier.
+          if (item.notes.some(({ kind }) => kind === "restored")) this.loadPayments().settle(tx, "all");
           repairs.applyVerifyMessages(shard, delivery, item.notes, tx);
           break;
         case "repair request":
@@ -337,8 +356,8 @@ export class Applier {
     }
   }
 
-  /** See `PendingUpdates.checkAddedColumns`. Entries that predate a column are always decoded. */
-  private checkAddedColumns(items: readonly FrameItem[], localEntries: LocalEntries, tx: ApplyTransaction): void {
+  /** Examines entries before they are deleted. Those that predate a column or have a sum are always decoded. */
+  private checkEntries(items: readonly FrameItem[], localEntries: LocalEntries, tx: ApplyTransaction): void {
     for (const item of items) {
       if (item.kind !== "rows") continue;
       const target = this.mapping.resolve(item.changes);
@@ -346,6 +365,9 @@ export class Applier {
       const pending = localEntries.logs.get(target.local.log);
       const changes = item.changes.changes.filter(({ seq }) => pending?.has(seq));
       tx.updates.checkAddedColumns(changes, target.local, target.mapping);
+      if (target.local.log.sumColumns.length > 0 && this.parkedTables.has(target.local.table.name)) {
+        this.sums.openAccounts({ ...target, pending: tx.getPendingRows(target.local) }, changes);
+      }
     }
   }
 
@@ -358,6 +380,10 @@ export class Applier {
   ): void {
     const { message: { origin, nonce }, sequence, time } = delivery;
     this.mapping.installed.ids?.observeIds(changes);
+    if (this.hasPendingMigration && origin === this.options.nodeId) {
+      const own = this.mapping.resolve(changes);
+      if (own.kind === "write") this.sums.acknowledge(own, changes.changes);
+    }
     // A migration has seen this node's earlier changes, so writing them again could undo it.
     if (this.hasPendingMigration && nonce === this.options.nonce) return;
     const target = this.hasPendingMigration ? this.mapping.resolveMissed(changes) : this.mapping.resolve(changes);
@@ -372,7 +398,8 @@ export class Applier {
       if (target.kind === "skip") {
         this.parkedTables.reportSkipped(changes.table, target.reason);
         if (target.isConflict) this.conflictRecorder.recordSkipped(run, { node: origin, time });
-      } else if (target.kind === "write" && !isInTable) {
+      } else if (target.kind === "write" && isInTable) this.sums.acknowledge(target, rows);
+      else if (target.kind === "write") {
         const isReplayed = localEntries !== undefined && !wasPending;
         const kind = this.classifyOrigin(origin, isReplayed, shard, sequence);
         const priority = origin === this.options.nodeId ? undefined : this.options.findPriority(delivery);
@@ -413,8 +440,9 @@ export class Applier {
     body: (tx: ApplyTransaction) => AbortReason | void,
   ): ApplyTransaction | AbortReason {
     const { db, changeFeed } = this.options;
+    this.loadPayments();
     const updates = new PendingUpdates(db, this.mapping.installed, this.options.onLogged !== undefined);
-    const tx = new ApplyTransaction(this.shards.length, this.conflictRecorder, updates, this.uncaptured);
+    const tx = new ApplyTransaction(this.shards.length, this.conflictRecorder, updates, this.uncaptured, this.sums);
     const write = changeFeed.withRecording(() => {
       if (schemaVersion(db) !== this.mapping.installed.version) return "schema changed";
       if (!this.isSameFile()) return "replaced";
@@ -460,6 +488,8 @@ export class Applier {
     if (updates.hasWithdrawn) this.preparer.discardMatches();
     if (updates.hasWithdrawn || updates.hasYielded) this.withdrawals++;
     if (updates.hasNewEntries) this.options.onLogged?.(updates.hasYielded);
+    // A payment corrects the entries before it, so it belongs in their batch.
+    if (updates.hasPayments) this.options.onLogged?.(true);
     this.rowCounters.add(rowCounters);
     if (split !== undefined) this.partialShards.add(split.shard);
     for (const [shard, { cursor, lastAccepted }] of shards) {

@@ -30,6 +30,8 @@ import { computeRowDigest } from "../../wire/row_digest.ts";
 import { hashKey } from "../../wire/row_key.ts";
 import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
 import { type ChangeSource, UNKNOWN_ORIGIN } from "./precedence.ts";
+import { isMirror } from "../../core/table_filter.ts";
+import { addContestedColumns, type ContestedColumn } from "../../sqlite/metadata/contested_columns.ts";
 
 /** The minimum interval between checks for a restore check row, which a command writes to the conflict log. */
 const POLL_INTERVAL_MS = 1_000;
@@ -113,6 +115,9 @@ export class ConflictRecorder {
   readonly store: ConflictStore;
   /** Counts the remote changes to rows with pending entries, by table. Unlike conflicts, it includes equal values. */
   readonly contestedRows = new Map<string, number>();
+  /** The canonical keys of the rows being applied whose `--sum` columns add up instead of conflicting. */
+  summedRows: ReadonlySet<string> | undefined;
+  private contested: ContestedColumn[] = [];
   /** The rows that the current transaction must restore. */
   lostInserts: LostInsert[] = [];
   /** Conflicts by kind since the last call of `takeCounts`, including dropped conflicts. */
@@ -146,12 +151,15 @@ export class ConflictRecorder {
     budget.isMeasured = false;
     this.newCounts.clear();
     this.lostInserts = [];
+    this.contested = [];
+    this.summedRows = undefined;
     this.dropped = { count: 0, time: 0 };
   }
 
   /** Stores the number of dropped conflicts. Must be called before the apply transaction commits. */
   finish(): void {
     for (const [kind, count] of this.newCounts) addCount(this.counts, kind, count);
+    addContestedColumns(this.db, this.contested);
     const { count, time } = this.dropped;
     if (count > 0) {
       this.store.addDropped(this.nodeId, count, time);
@@ -209,6 +217,15 @@ export class ConflictRecorder {
     return counts;
   }
 
+  /** Counts a remote change to a row with pending entries. @param cells its values in the columns that both change */
+  recordContested({ table }: LocalTable, cells: readonly [number, SqlValue][], { time }: ChangeSource): void {
+    this.contestedRows.set(table.name, (this.contestedRows.get(table.name) ?? 0) + 1);
+    for (const [index, value] of isMirror(table.name) ? [] : cells) {
+      const column = table.columns[index]!;
+      this.contested.push({ table: table.name, column, changes: 1, time, integer: typeof value === "bigint" });
+    }
+  }
+
   /**
    * Records a remote change that a pending entry supersedes.
    * @param seq the row's newest pending entry, or undefined if another row holds one of the change's UNIQUE values
@@ -241,6 +258,9 @@ export class ConflictRecorder {
     let kind = classifyConflict(remoteOp, localOp);
     if (kind === undefined || winner !== undefined && matchesRow(change, winner, mapping)) return;
     if (haveEqualContent(this.db, local.table.name, change.values, winner)) return;
+    const isSummed = this.summedRows !== undefined && change.op !== OP_DELETE &&
+      this.differOnlyInSums(local, winner, local.writer.mergeRow(winner, mapping.carried, change.values));
+    if (isSummed) return;
     // A later change replaces the record of an earlier one, unless it is a patch of other columns.
     const columns = change.patch === undefined || winner === undefined
       ? ""
@@ -281,6 +301,7 @@ export class ConflictRecorder {
   ): void {
     if (loser === undefined || winner?.every((value, i) => isIdenticalValue(value ?? null, loser[i]!))) return;
     if (haveEqualContent(this.db, local.table.name, winner, loser)) return;
+    if (this.differOnlyInSums(local, loser, winner)) return;
     const id = this.makeConflictId(local.writer.extractKey(loser), seq, local) + LOCAL_LOSER_SUFFIX;
     addCount(this.newCounts, kind);
     if (!this.hasRoomFor(id)) return this.countDropped(source);
@@ -345,6 +366,15 @@ export class ConflictRecorder {
     }
   }
 
+  private differOnlyInSums(
+    { log, writer }: LocalTable,
+    row: LostUpdates["loser"],
+    other: LostUpdates["winner"],
+  ): boolean {
+    if (!row || !other || !this.summedRows?.has(writer.canonicalizeKey(writer.extractKey(row)))) return false;
+    return row.every((value, i) => log.sumColumns.includes(i) || isIdenticalValue(value, other[i] ?? null));
+  }
+
   private hasRoomFor(id: string): boolean {
     const { recorded, entries } = this.budget;
     return recorded.size < entries || recorded.has(id) || (this.measureBudget() && this.hasRoomFor(id));
@@ -400,7 +430,7 @@ export class ConflictRecorder {
   private writeRecord(
     kind: ConflictKind,
     { id, source, winner, loser, omitted, isLocalLoser }: ConflictRows,
-    { table, log }: LocalTable,
+    { table, log, writer }: LocalTable,
     maxBytes?: number,
   ): number | undefined {
     const { columns, key: keyIndexes, fingerprint, affinities } = log.shape;
@@ -422,7 +452,9 @@ export class ConflictRecorder {
       loser: toChanges(loser, omitted),
     }, maxBytes);
     if (bytes !== undefined && kind === "insert/insert" && log.maxColumns.length > 0) {
-      const isKept = (value: SqlValue, i: number) => log.maxColumns.includes(i) || isIdenticalValue(value, winner![i]!);
+      const isSummed = winner !== undefined && this.summedRows?.has(writer.canonicalizeKey(writer.extractKey(winner)));
+      const isKept = (value: SqlValue, i: number) =>
+        (log.sumColumns.includes(i) ? isSummed : log.maxColumns.includes(i)) || isIdenticalValue(value, winner![i]!);
       this.store.setMerged({ id, time: source.time }, winner !== undefined && loser?.every(isKept) === true);
     }
     return bytes;

@@ -8,7 +8,7 @@ import { evaluateDefaults, RowFinder } from "../../sqlite/catalog/table_reader.t
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { EntryWriter } from "../../sqlite/changelog/entry_writer.ts";
 import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
-import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
+import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE, OP_WITHDRAWN_PATCH } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
@@ -45,6 +45,8 @@ export class PendingUpdates {
   hasWithdrawn = false;
   /** True if entries have yielded to a leased change. */
   hasYielded = false;
+  /** True if the transaction has logged payments of debts. */
+  hasPayments = false;
   private readonly correctedLogs = new Set<ChangeLog>();
   private readonly republished = new Map<Table, Map<string, Key>>();
   private readonly newPatches = new Map<string, PatchedRow>();
@@ -63,6 +65,7 @@ export class PendingUpdates {
     if (log.maxColumns.length === 0 || op === OP_DELETE || log.readStoredOp(seq) === OP_UPDATE) return;
     const row = writer.read(key);
     for (const column of row === undefined ? [] : log.maxColumns) {
+      if (log.sumColumns.includes(column)) continue;
       const index = carried.valueIndexes[carried.columns.indexOf(column)];
       if (index === undefined || patch?.[index] === KEEP || !isLarger(values[index]!, row![column]!)) continue;
       writer.updateExisting({ columns: [column], valueIndexes: [index] }, values, key);
@@ -142,8 +145,12 @@ export class PendingUpdates {
     if (table === undefined || withdrawn.length + sentWithdrawn.length === 0) return;
     const differing = new Set(withdrawn).symmetricDifference(new Set(sentWithdrawn)).intersection(new Set(seqs));
     for (const seq of differing) {
-      for (const { values } of log.readEntries(seq - 1, seq)) {
-        this.republish(table, table.keyIndexes.map((column) => values[column]!));
+      for (const { op, values } of log.readEntries(seq - 1, seq)) {
+        const key = table.keyIndexes.map((column) => values[column]!);
+        // A patch has no effect on a row that is still deleted.
+        const hasNoEffect = op === OP_WITHDRAWN_PATCH && log.sumColumns.length > 0 &&
+          new RowFinder(this.db, table, this.installed.schema.encoding).read(key) === undefined;
+        if (!hasNoEffect) this.republish(table, key);
       }
     }
   }

@@ -29,6 +29,7 @@ import {
 import type { ApplyTransaction } from "./transaction.ts";
 import type { GapGuard } from "./uncaptured_writes.ts";
 import { guardUndo } from "./undo_guard.ts";
+import { omitReplacedRows } from "./sums.ts";
 
 type Key = readonly SqlValue[];
 
@@ -60,7 +61,10 @@ export function applyChanges(
     }
     guardUndo(tx, changes, local, mapping);
     const pipeline = new Pipeline(tx, local, mapping, origin, parked);
-    local.writer.withKeys(() => changes.map((change) => extractKey(change, mapping)), () => pipeline.run(changes));
+    local.writer.withKeys(() => changes.map((change) => extractKey(change, mapping)), () => {
+      if (local.log.sumColumns.length === 0) pipeline.run(changes);
+      else pipeline.runWithSums(changes);
+    });
     if (parked?.isLocal) tx.updates.checkReapplied(changes, local, mapping);
     tx.changes += changes.length;
   });
@@ -118,6 +122,18 @@ class Pipeline {
       new YieldingEntries({ tx, local, mapping, source: origin, priority, pending, writes: this.writes });
   }
 
+  runWithSums(changes: readonly ParkedChange[]): void {
+    const { tx, local, mapping, pending } = this;
+    const nameRow = (change: Change) => local.writer.canonicalizeKey(extractKey(change, mapping));
+    const hasAllColumns = mapping.carried.columns.length === local.table.columns.length;
+    tx.sums.track({ local, mapping, pending }, changes, this.origin, (rows) => {
+      tx.conflictRecorder.summedRows = rows;
+      // The delete of a REPLACE would conflict, although only a count has changed.
+      this.run(omitReplacedRows(changes, (a, b) => hasAllColumns && rows.has(nameRow(a)) && nameRow(a) === nameRow(b)));
+      tx.conflictRecorder.summedRows = undefined;
+    });
+  }
+
   run(changes: readonly ParkedChange[]): void {
     const { tx, local, mapping, lookup, writes, guard } = this;
     const mayDisplaceLeased = this.origin.isHolder && local.table.uniques.length > 0 && local.pending.mayHaveUpdates;
@@ -146,8 +162,7 @@ class Pipeline {
     const examined = this.lookup.examine(change, key);
     const { tx, local, mapping, pending, origin: source } = this;
     if (source.kind === "remote" && examined.state.pending !== "none") {
-      const { contestedRows } = tx.conflictRecorder;
-      contestedRows.set(local.table.name, (contestedRows.get(local.table.name) ?? 0) + 1);
+      tx.conflictRecorder.recordContested(local, this.lookup.findContestedCells(change, key), source);
     }
     const mayBeConfirmed = source.priority !== undefined || source.isHolder;
     const state = this.guard?.isUncapturedInsert(key) ? { ...examined.state, mayBeOtherRecord: true } : examined.state;
@@ -197,7 +212,8 @@ class Pipeline {
 
   /**
    * A delete removes patches, so that they cannot reach a new row with the same key. An insert only marks them, because
-   * the new row must be restored if they are already in flight.
+   * the new row must be restored if they are already in flight. So does a delete in a table with `--sum`, whose accounts
+   * already include them.
    */
   private withdrawUpdates(examined: ExaminedChange): void {
     const { tx, local: { log } } = this;
@@ -205,7 +221,7 @@ class Pipeline {
     if (!isDelete) this.replaced.push(this.describeLostUpdates(examined));
     const { patches, wholeRows } = this.pending!.takeUpdates(examined.write.key);
     for (const seq of wholeRows) log.withdraw(seq);
-    if (isDelete) tx.discardEntries(log, [...patches]);
+    if (isDelete && log.sumColumns.length === 0) tx.discardEntries(log, [...patches]);
     else for (const seq of patches) log.withdrawPatch(seq);
     tx.mustCommit = tx.updates.hasWithdrawn = true;
   }

@@ -11,6 +11,7 @@ import type { PendingUpdates } from "./pending_updates.ts";
 import { type ChangeKind, classifyChange, type RowState } from "./precedence.ts";
 import { type RowWrite, toRow } from "./row_writes.ts";
 import type { ColumnMapping, LocalTable } from "./table_mapping.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
 
 type Key = readonly SqlValue[];
 /** Values by index of the local column. */
@@ -110,6 +111,21 @@ export class RowLookup {
     };
     const isPatched = patched !== undefined;
     return { change, kind, state, write, unpatched: own, isPatched, unsetColumns, overridingPatch, mustRepublish };
+  }
+
+  /**
+   * Returns a change's values in the columns that pending entries change too. A whole row shows which column it changes
+   * only if the table has one besides its key.
+   */
+  findContestedCells({ op, patch, values, isWithdrawn }: Change, key: Key): [column: number, value: SqlValue][] {
+    const { local: { table, log }, pending } = this;
+    const hasOneColumn = table.columns.length === table.key.length + 1 && !isCounted(table);
+    if (op === OP_DELETE || isWithdrawn || (patch === undefined && !hasOneColumn)) return [];
+    const patched = pending?.findPatchedColumns(key);
+    const { carried } = patch === undefined ? this.mapping : this.mapPatch(patch);
+    return [...toCells(carried, values)].filter(([column]) =>
+      (hasOneColumn || patched?.has(column)) && !table.keyIndexes.includes(column) && !log.maxColumns.includes(column)
+    );
   }
 
   /** Returns the local columns that a patch sets. */

@@ -9,6 +9,7 @@ import { PendingRows } from "./pending_rows.ts";
 import type { PendingUpdates } from "./pending_updates.ts";
 import type { LocalTable } from "./table_mapping.ts";
 import type { UncapturedWrites } from "./uncaptured_writes.ts";
+import type { Sums } from "./sums.ts";
 
 /**
  * The number of acknowledged entries that are collected and deleted together. Deleting one takes 0.4 µs, or about 20 µs
@@ -101,6 +102,7 @@ export class ApplyTransaction {
     readonly conflictRecorder: ConflictRecorder,
     readonly updates: PendingUpdates,
     readonly uncaptured: UncapturedWrites,
+    readonly sums: Sums,
   ) {
     this.deleteBatchSize = shardCount > 1 ? SHARDED_DELETE_BATCH_ENTRIES : DELETE_BATCH_ENTRIES;
     conflictRecorder.begin();

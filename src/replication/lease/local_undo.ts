@@ -76,6 +76,7 @@ function restoreTable(
     const changed = chunk.map((row) => ({ ...row, isInserted: false }));
     discarded.record(log, changed, (keys) => keys.map((key) => oldRows.get(undo!.nameKey(key))!.values));
   }
+  tx.sums.discard(log, target.local.table, seqs);
   log.delete(seqs);
   const rows = [...oldRows.values()];
   // Delete first, to free the UNIQUE values of the deleted rows.

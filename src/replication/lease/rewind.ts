@@ -56,8 +56,10 @@ export class Rewind {
         yield () => this.discarded.record(log, chunk, (keys) => this.readSnapshotRows(name, keys));
       }
       for (let start = 0; start < seqs.length; start += CHUNK_SIZE) {
-        yield () => {
+        yield (tx) => {
           countDiscard(this.db);
+          const table = this.mapping.installed.captured.get(name);
+          if (table !== undefined) tx.sums.discard(log, table, seqs.slice(start, start + CHUNK_SIZE));
           log.delete(seqs.slice(start, start + CHUNK_SIZE));
         };
       }

@@ -18,6 +18,8 @@ import type { OldRow } from "../../sqlite/changelog/undo_log.ts";
 import { extractKey, type TableMapping, type WriteTarget } from "../apply/table_mapping.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
+import { AccountStore } from "../../sqlite/changelog/sum_debts.ts";
+import { nameCell } from "../apply/sums.ts";
 
 /** The number of rows compared at a time. */
 const CHUNK_ROWS = 500;
@@ -91,10 +93,24 @@ export class TableDiff {
         );
       }
       // Writing a row whose key contains NULL also deletes its duplicates, which the comparison cannot see.
-      for (const rows of diffTable(remote, local, "missing or changed", (key) => key.includes(null))) {
+      const isSummed = this.createSumTest(own);
+      for (const rows of diffTable(remote, local, "missing or changed", (key) => key.includes(null) || isSummed(key))) {
         yield this.prepareUpdate(own, rows.map(({ values }) => createUpsert(values)));
       }
     }
+  }
+
+  /** Returns a test for rows whose equal `--sum` values may result from different changes, which must add up. */
+  private createSumTest(table: Table): (key: readonly SqlValue[]) => boolean {
+    const { sumColumns, shape } = this.mapping.logs.get(fold(table.name))!;
+    const target = sumColumns.length > 0 ? this.mapping.resolve(shape) : undefined;
+    if (target?.kind !== "write") return () => false;
+    const accounts = new AccountStore(this.db);
+    const { pending } = target.local;
+    return (key) => {
+      while (!pending.indexNextBatch()) continue;
+      return pending.hasEntry(key) || sumColumns.some((column) => accounts.read(nameCell(table, key, column)));
+    };
   }
 
   private prepareUpdate(table: Table, changes: readonly Change[]): ChunkUpdate {

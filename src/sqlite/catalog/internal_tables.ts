@@ -156,6 +156,8 @@ export const LOCAL_RESTORES_KEY = "restores";
 export const BEFORE_RESTORES_KEY = "before restores";
 /** Metadata key for the stream positions of all cluster restores applied here. Clones keep this value. */
 export const PASSED_RESTORES_KEY = "passed restores";
+/** See metadata/contested_columns.ts. */
+export const CONTESTED_KEY = "contested";
 
 /** Moves counters from the node's reserve back to the highest ID, for a file that stops being this node. See id_blocks.ts. */
 function releaseIdReserves(db: Database): void {
@@ -172,9 +174,8 @@ function releaseIdReserves(db: Database): void {
 /** Removes node-specific state from a clone so that it can become a new node. The cluster's layout is kept. */
 export function clearNodeIdentity(db: Database): void {
   releaseIdReserves(db);
-  const identityKeys = ["id", "lane", LAST_RESTORE_TEST_KEY, LOCAL_RESTORES_KEY, BEFORE_RESTORES_KEY].map((name) =>
-    `'${name}'`
-  );
+  const identityKeys = ["id", "lane", LAST_RESTORE_TEST_KEY, LOCAL_RESTORES_KEY, BEFORE_RESTORES_KEY, CONTESTED_KEY]
+    .map((name) => `'${name}'`);
   db.exec(`DELETE FROM ${NODE_TABLE} WHERE name IN (${identityKeys.join(", ")})`);
   // The new node has no change feed consumers yet. Databases from older Marmot versions lack this table.
   const hasChangeFeed =

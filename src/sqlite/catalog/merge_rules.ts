@@ -12,17 +12,21 @@ export interface MergeRules {
   readonly groups: readonly (readonly string[])[];
   /** The columns in which the larger of two concurrent values wins. */
   readonly max: readonly string[];
+  /** Those of `max` in which concurrent changes then add up. Absent if there are none. */
+  readonly sum?: readonly string[];
 }
 
 const WORD = /[\w$\u0080-\uffff]+/y;
 const WRITING_KEYWORDS = ["insert", "update", "delete", "replace"];
 
-/** @param max The requested `--max` columns. Those that are bound to other columns or rows are omitted. */
-export function deriveMergeRules(table: Table, max: readonly string[]): MergeRules {
+/** Requested `--max` and `--sum` columns that are bound to other columns or rows are omitted. */
+export function deriveMergeRules(table: Table, max: readonly string[], sum: readonly string[] = []): MergeRules {
   const whole = [...new Set([...table.key.map(fold), ...findUniqueInputs(table)])];
   const groups = findGroups(table);
   const bound = new Set([...whole, ...groups.flat()]);
-  return { whole, groups, max: table.columns.map(fold).filter((column) => max.includes(column) && !bound.has(column)) };
+  const raised = table.columns.map(fold).filter((column) => [...max, ...sum].includes(column) && !bound.has(column));
+  const summed = raised.filter((column) => sum.includes(column));
+  return { whole, groups, max: raised, ...summed.length > 0 && { sum: summed } };
 }
 
 /** Returns the case-folded columns on which a UNIQUE value depends, including through expressions and conditions. */

@@ -33,6 +33,8 @@ import {
   OP_WITHDRAWN_PATCH,
   UpdateClassifier,
 } from "./update_classifier.ts";
+import { deleteAccounts, forgetStreamValues } from "./sum_debts.ts";
+import { type Count, toCount } from "./sum_entries.ts";
 
 /**
  * Entries are read in chunks. The first chunk has at most this many rows, and fewer if recent entries were large. Later
@@ -135,9 +137,12 @@ export class ChangeLog {
     this.deleteRange = prepare(`DELETE FROM ${log} WHERE seq BETWEEN ? AND ?`);
     this.deleteListed = prepare(`DELETE FROM ${log} WHERE seq IN (SELECT value FROM json_each(?))`);
     this.addBookmark = prepare(`INSERT INTO ${log}(seq, op, stamp) VALUES (?, 0, 0)`);
-    this.removeBookmark = prepare(`DELETE FROM ${log} WHERE seq >= ? AND seq < ? AND op = 0`);
+    const isNeeded = `stamp <> 0 AND EXISTS (SELECT 1 FROM ${log} WHERE seq = b.seq + 1 AND ${IS_ENTRY})`;
+    this.removeBookmark = prepare(
+      `DELETE FROM ${log} AS b WHERE seq >= ? AND seq < ? AND op = 0 AND NOT (${isNeeded})`,
+    );
     this.deleteBeforeImages = prepare(
-      `DELETE FROM ${log} WHERE seq IN (SELECT value - 1 FROM json_each(?)) AND op = ${OP_BEFORE_IMAGE}`,
+      `DELETE FROM ${log} WHERE seq IN (SELECT value - 1 FROM json_each(?)) AND NOT ${IS_ENTRY}`,
     );
     this.countRange = prepare(`SELECT count(*) FROM ${log} WHERE seq BETWEEN ? AND ? AND ${IS_ENTRY}`);
     this.selectWithdrawn = prepare(`SELECT seq FROM ${log} WHERE seq BETWEEN ? AND ? AND op >= ${OP_WITHDRAWN}`);
@@ -197,6 +202,23 @@ export class ChangeLog {
   /** The indexes of the columns in which the larger of two concurrent values wins. */
   get maxColumns(): readonly number[] {
     return this.classifier.max;
+  }
+
+  /** Those of `maxColumns` in which concurrent changes add up. */
+  get sumColumns(): readonly number[] {
+    return this.classifier.sum;
+  }
+
+  /** Returns the value that a `--sum` column had before an entry. */
+  readOldCount({ seq, op, before, values, classification }: ClassifiedEntry, column: number): Count {
+    if (op === OP_UPDATE || op === OP_DELETE || classification?.kind === "new row") return "unknown";
+    // Without a before-image, the entry is withdrawn or only repeats its row.
+    if (op !== OP_INSERT) return toCount((before ?? values)[column]);
+    const bookmark = seq - (this.readStoredOp(seq - 1) === OP_DELETE ? 2 : 1);
+    const value = id(valueColumn(this.shape.columns[column]!));
+    const query = `SELECT ${value} FROM ${id(logName(this.shape.table))} WHERE seq = ? AND op = 0`;
+    const count = this.prepareOnce(query).get(BigInt(bookmark))?.[0];
+    return typeof count === "bigint" || count === "absent" ? count : "unknown";
   }
 
   /** Turns a pending insert or whole-row update into a withdrawn update, which only displaces other rows. */
@@ -499,6 +521,7 @@ export function clearChangeLogs(db: Database): void {
   for (const table of listLoggedTables(db)) db.exec(`DELETE FROM ${id(logName(table))}`);
   db.exec(`UPDATE ${COLUMNS_TABLE} SET filled_to = NULL`);
   clearInitialEntries(db);
+  deleteAccounts(db);
 }
 
 /** Deletes a table's entries up to `seq`. Emptying a table is many times faster than deleting most of its rows. */
@@ -509,4 +532,5 @@ export function deleteEntriesThrough(db: Database, table: string, seq: number): 
     INSERT INTO ${log}(seq, op, stamp) VALUES (${seq}, 0, 0);
     INSERT INTO ${log} SELECT * FROM temp.marmot_newer;
     DROP TABLE temp.marmot_newer`);
+  forgetStreamValues(db, table);
 }

@@ -23,7 +23,7 @@ const ROWID_NAMES = ["rowid", "oid", "_rowid_"];
  *
  * Sequence numbers must never decrease, but SQLite assigns the highest existing number plus one. When the newest entry
  * is acknowledged, it is therefore replaced by a bookmark: an empty row with the same number and `op` 0, which remains
- * until a newer entry exists.
+ * until a newer entry exists. A bookmark with a stamp has the counts that an insert replaces; see sum_entries.ts.
  */
 export const IS_ENTRY = "op > 0";
 
@@ -337,7 +337,7 @@ function list(sql: string, open: number): string[] {
 
 /** Splits a capture trigger's name into its original table and its suffix. Returns undefined for any other name. */
 export function parseTriggerName(name: string): { table: string; suffix: string } | undefined {
-  const match = /^__marmot__(.*)_(insert|update|key|delete|displace|displaced|gone)$/s.exec(name);
+  const match = /^__marmot__(.*?)_(insert|update|key|delete|oldsum_displace|displace|displaced|gone)$/s.exec(name);
   return match && !isUndoTrigger(name) ? { table: match[1]!, suffix: match[2]! } : undefined;
 }
 

@@ -47,7 +47,11 @@ export class UndoLog {
   ) {
     const prepare = (sql: string) => new LazyStatement(db, () => sql);
     const records = `FROM ${UNDO_TABLE} WHERE table_name = ${quoteString(fold(table.name))}`;
-    const start = `(SELECT seq - 1 FROM ${id(logName(table.name))} WHERE op <> 0 ORDER BY seq LIMIT 1)`;
+    // The counts that an insert replaces are logged between its record and its entry.
+    const hasCounts = `EXISTS (SELECT 1 FROM ${id(logName(table.name))} WHERE seq = e.seq - 1 AND stamp <> 0)`;
+    const start = `(SELECT seq - 1 - ${hasCounts} FROM ${
+      id(logName(table.name))
+    } e WHERE op <> 0 ORDER BY seq LIMIT 1)`;
     const values = exactColumns([...table.columns.keys()].map(undoColumn));
     this.selectRecords = prepare(`SELECT seq, kind, ${values} ${records} ORDER BY seq, rowid`);
     // A barrier replaces all records, so it can only be the first.

@@ -32,8 +32,9 @@ const NEW_ROW: Classification = { kind: "new row" };
 export class UpdateClassifier {
   private readonly whole: readonly number[];
   private readonly groups: readonly (readonly number[])[];
-  /** The indexes of the `--max` columns. */
+  /** The indexes of the `--max` and `--sum` columns. */
   readonly max: readonly number[];
+  readonly sum: readonly number[];
   /** The columns whose blobs an update without changes assigns. SQLite cannot write an indexed blob in place. */
   private readonly resendable: readonly number[];
   /** The previous result. Consecutive updates usually change the same columns and can share it. */
@@ -47,6 +48,7 @@ export class UpdateClassifier {
     this.whole = toIndexes(rules?.whole);
     this.groups = rules?.groups.map((group) => toIndexes(group)) ?? [];
     this.max = toIndexes(rules?.max);
+    this.sum = toIndexes(rules?.sum);
     const bound = new Set([...key, ...this.whole, ...this.max]);
     this.resendable = [...columns.keys()].filter((column) => !bound.has(column));
     this.actions = columns.map(() => KEEP);
@@ -66,6 +68,10 @@ export class UpdateClassifier {
     }
     // A decrease is deliberate, so it is an assignment.
     for (const column of this.max) if (isLarger(after[column]!, before[column]!)) actions[column] = RAISE;
+    // Only integers add up. Other values conflict as usual.
+    for (const column of this.sum) {
+      if (actions[column] === RAISE && typeof after[column] !== "bigint") actions[column] = ASSIGN;
+    }
     for (let i = 0; i < actions.length; i++) {
       if (actions[i] !== this.previous.patch[i]) return this.previous = { kind: "patch", patch: actions.join("") };
     }

@@ -36,12 +36,13 @@ export function chooseMergeRules(
   table: Table,
   names: SchemaHistory,
   previous: MergeRules | undefined,
+  logsPatches = true,
 ): MergeRules | undefined {
-  const { mode, max } = resolveTablePolicy(policy, table, names);
-  if (mode === "column") return deriveMergeRules(table, max);
+  const { mode, max, sum } = resolveTablePolicy(policy, table, names);
+  if (mode === "column") return deriveMergeRules(table, max, logsPatches ? sum : []);
   if (previous === undefined) return undefined;
   const hasUpdates = db.prepare(`SELECT 1 FROM ${id(logName(table.name))} WHERE op >= ${OP_MERGED_UPDATE} LIMIT 1`);
-  return hasUpdates.get() === undefined ? undefined : deriveMergeRules(table, previous.max);
+  return hasUpdates.get() === undefined ? undefined : deriveMergeRules(table, previous.max, previous.sum);
 }
 
 /**

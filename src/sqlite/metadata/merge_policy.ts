@@ -16,6 +16,8 @@ export interface TableMergePolicy {
   readonly mode: MergeMode;
   /** The columns in which the larger of two concurrent values wins. */
   readonly max: readonly string[];
+  /** The columns in which concurrent changes add up. Absent if there are none. */
+  readonly sum?: readonly string[];
 }
 
 /** Stored as JSON, in the registry and in each database. */
@@ -54,16 +56,17 @@ export function isPolicyOf(entry: TableMergePolicy, table: string, names: Schema
   return [entry.table, names.resolveTable(entry.table)?.name ?? entry.table].map(fold).includes(fold(table));
 }
 
-/** Returns a table's mode and the current, case-folded names of its `--max` columns. */
+/** Returns a table's mode and the current, case-folded names of its `--max` and `--sum` columns. */
 export function resolveTablePolicy(
   policy: MergePolicy,
   table: Table,
   names: SchemaHistory,
-): Omit<TableMergePolicy, "table"> {
+): Required<Omit<TableMergePolicy, "table">> {
   // Every column of a counted table is part of its key.
-  if (isCounted(table)) return { mode: "row", max: [] };
+  if (isCounted(table)) return { mode: "row", max: [], sum: [] };
   const entry = policy.tables.findLast((entry) => isPolicyOf(entry, table.name, names));
-  if (entry === undefined) return { mode: policy.mode, max: [] };
+  if (entry === undefined) return { mode: policy.mode, max: [], sum: [] };
   const present = new Set(table.columns.map(fold));
-  return { mode: entry.mode, max: entry.max.flatMap((name) => names.resolveColumn(table.name, name, present) ?? []) };
+  const resolve = (name: string) => names.resolveColumn(table.name, name, present) ?? [];
+  return { mode: entry.mode, max: entry.max.flatMap(resolve), sum: entry.sum?.flatMap(resolve) ?? [] };
 }

@@ -17,6 +17,7 @@ import {
 } from "../catalog/internal_tables.ts";
 import { fold, id as quoted } from "../driver/quote.ts";
 import { logName } from "../changelog/triggers.ts";
+import { deleteAccounts } from "../changelog/sum_debts.ts";
 
 /** The number of restores to retain. A node with unpublished changes is not expected to miss more than this. */
 const MAX_RETAINED_RESTORES = 20;
@@ -68,6 +69,7 @@ export class RestoreBarrierStore {
 
   /** Records a restore that this node starts. Call this in the transaction that restores the rows. */
   recordRestore(restore: LocalRestore): void {
+    for (const table of Object.keys(restore.tables)) deleteAccounts(this.db, table);
     writeMetadata(
       this.db,
       LOCAL_RESTORES_KEY,

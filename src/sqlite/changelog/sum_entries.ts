@@ -1,0 +1,68 @@
+/** Defines what a change log records for `--sum` columns: the values that inserts replace, and payments of debts. */
+import type { Database } from "../../core/database_interface.ts";
+import type { SqlValue } from "../../wire/change.ts";
+import type { Table } from "../catalog/introspect.ts";
+import { fold, id } from "../driver/quote.ts";
+import { type ColumnFallback, fallbackRowSql, keyFallbackSql } from "./column_fallback.ts";
+import { createTriggerBuilder, logName, type TriggerDefinition, triggerValueSql, valueColumn } from "./triggers.ts";
+
+/** The value of a `--sum` column. It is "absent" if the row does not exist, and "unknown" if it cannot be added up. */
+export type Count = bigint | null | "absent" | "unknown";
+
+/** The low bits of a payment's stamp, by which a node recognizes it even after its file was rolled back. */
+const PAYMENT_BITS = 0x9e3779bn;
+const PAYMENT_MASK = 0xfffffffn;
+
+/** @param value undefined if the row does not exist */
+export function toCount(value: SqlValue | undefined): Count {
+  if (value === undefined) return "absent";
+  return value === null || typeof value === "bigint" ? value : "unknown";
+}
+
+/** NULL and a missing row count as zero. Returns undefined if a value is unknown. */
+export function subtractCounts(after: Count, before: Count): bigint | undefined {
+  if (after === "unknown" || before === "unknown") return undefined;
+  return (typeof after === "bigint" ? after : 0n) - (typeof before === "bigint" ? before : 0n);
+}
+
+/**
+ * Returns the trigger that logs the counts that an insert is about to replace, because REPLACE has no OLD row. The insert
+ * may never happen, so the counts are logged as a bookmark, which readers skip and the next one replaces.
+ * @param sum case-folded column names
+ */
+export function buildSumTriggers(table: Table, fallback: ColumnFallback, sum: readonly string[]): TriggerDefinition[] {
+  const columns = table.columns.filter((column) => sum.includes(fold(column)));
+  if (columns.length === 0) return [];
+  const log = id(logName(table.name));
+  const keyFallback = keyFallbackSql(table, fallback);
+  const hasKey = table.key.map((column, i) =>
+    `now.${id(column)}${table.keyCollates[i]!}=${triggerValueSql("NEW", column, keyFallback !== "")}`
+  ).join(" AND ");
+  const counts = columns.map((column) =>
+    `ifnull((SELECT ifnull(now.${id(column)},0) FROM ${id(table.name)} now WHERE ${hasKey}),'absent')`
+  );
+  const droppable = [...table.key, ...columns].filter((column) => fallback.droppable.has(column));
+  const from = droppable.length === 0
+    ? ""
+    : `${keyFallback === "" ? " FROM" : `${keyFallback},`} ${fallbackRowSql(fallback, droppable)} now`;
+  const body = `INSERT INTO ${log}(op,${columns.map(valueColumn).map(id).join()}) SELECT 0,${counts.join()}${from}; ` +
+    `DELETE FROM ${log} WHERE seq=(SELECT max(seq) FROM ${log})-1 AND op=0;`;
+  // Earlier versions recognize the end of the name, and remove the trigger after a downgrade.
+  return [createTriggerBuilder(table)("oldsum_displace", "INSERT", body, "", "BEFORE")];
+}
+
+export function isPayment({ stamp }: { readonly stamp: bigint }): boolean {
+  return (stamp & PAYMENT_MASK) === PAYMENT_BITS;
+}
+
+/** Marks a table's entries after `after` as payments. */
+export function markPayments(db: Database, table: string, after: number): void {
+  db.exec(`UPDATE ${id(logName(table))} SET stamp = stamp & ~${PAYMENT_MASK} | ${PAYMENT_BITS} WHERE seq > ${after}`);
+}
+
+export function countPayments(db: Database, table: string): number {
+  const log = id(logName(table));
+  if (db.prepare(`PRAGMA main.table_info(${log})`).all().length === 0) return 0;
+  const count = db.prepare(`SELECT count(*) FROM ${log} WHERE op > 0 AND stamp & ${PAYMENT_MASK} = ${PAYMENT_BITS}`);
+  return Number(count.get()![0]);
+}
