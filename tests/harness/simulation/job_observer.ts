@@ -15,6 +15,7 @@ export class JobObserver {
   beforeStatement(sql: string): void {
     if (this.isStartingSnapshot && this.job.name === "exportMigration") this.recordExport();
     if (this.hasImage && /DELETE FROM \S+_change_log";/.test(sql)) this.recordReplacedEntries(sql);
+    if (this.hasImage && sql.startsWith("SELECT seq FROM main.")) this.recordPatchedEntries(sql);
     this.hasImage ||= sql.startsWith("ATTACH");
     this.isStartingSnapshot = this.hasImage && sql === "BEGIN DEFERRED";
   }
@@ -23,6 +24,11 @@ export class JobObserver {
   private recordReplacedEntries(deleteSql: string): void {
     const { file, discardableStamps } = this.node;
     for (const { table, stamp } of file.pending()) if (deleteSql.includes(logName(table))) discardableStamps.add(stamp);
+  }
+
+  /** It does the same with the entries that overlap a patch. The sidecar's histories check the values that result. */
+  private recordPatchedEntries(querySql: string): void {
+    if (/image\."__marmot__(updates|deletes)_/.test(querySql)) this.recordReplacedEntries(querySql);
   }
 
   /** An image must have the same effect as the entries that were pending in its snapshot. */

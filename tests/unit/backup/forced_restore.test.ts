@@ -1,14 +1,16 @@
 /** Tests a restore that replaces an existing file. */
 import assert from "node:assert/strict";
-import { copyFileSync, mkdirSync, statSync, writeFileSync } from "node:fs";
+import { copyFileSync, existsSync, mkdirSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
-import { restoreTempPath, restoreToFile } from "../../../src/backup/restore/restore.ts";
+import { installRestored, restoreTempPath, restoreToFile } from "../../../src/backup/restore/restore.ts";
 import { createSnapshot } from "../../../src/backup/snapshot/create.ts";
 import { FilesystemStore } from "../../../src/backup/stores/filesystem.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { memoryCluster } from "../../harness/memory_cluster.ts";
 import { createRecordingLog } from "../../harness/recording_log.ts";
+import { LimitedDisk } from "../../harness/disk.ts";
+import { tempFolder } from "../../harness/tmp.ts";
 
 test("a restore keeps the file in place, and ignores the WALs of a damaged database and a killed attempt", async () => {
   await using cluster = await memoryCluster();
@@ -33,4 +35,23 @@ test("a restore keeps the file in place, and ignores the WALs of a damaged datab
   using db = openDatabase(to);
   assert.deepEqual(db.prepare("SELECT * FROM t, pragma_integrity_check").all(), [["saved", "ok"]]);
   assert.equal(statSync(to).ino, ino);
+});
+
+test("a restore without space for the journal leaves the database and its data directory in place", async (t) => {
+  await using folder = await tempFolder();
+  await using disk = await LimitedDisk.mount(folder.file("disk"), 3_300_000);
+  if (disk === undefined) return t.skip("mounting a tmpfs is not permitted");
+  const to = `${disk.path}/app.db`;
+  for (const [version, path] of [to, restoreTempPath(to)].entries()) {
+    using db = openDatabase(path);
+    db.exec(`CREATE TABLE t AS SELECT ${version} AS version, randomblob(1000000)`);
+  }
+  mkdirSync(`${to}-marmot`);
+  writeFileSync(`${disk.path}/filler`, new Uint8Array(600_000));
+  await assert.rejects(installRestored(to, "id", createRecordingLog()), /more disk space\. It is unchanged/);
+  assert.ok(existsSync(`${to}-marmot`));
+  rmSync(`${disk.path}/filler`);
+  await installRestored(to, "id", createRecordingLog());
+  using db = openDatabase(to);
+  assert.deepEqual(db.prepare("SELECT version FROM t").get(), [1n]);
 });
