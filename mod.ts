@@ -7,7 +7,8 @@
  *
  * const node = await startNode({ dbPath: "app.db" });
  * const db = new DatabaseSync("app.db", { timeout: 5000 });
- * db.exec("CREATE TABLE notes(id TEXT PRIMARY KEY, body TEXT); INSERT INTO notes VALUES ('a', 'hello')");
+ * db.exec("CREATE TABLE IF NOT EXISTS notes(id TEXT PRIMARY KEY, body TEXT)");
+ * db.prepare("INSERT INTO notes VALUES (?, 'hello')").run(crypto.randomUUID());
  * await node.settled({ on: "all nodes" }); // wait until every node has applied the writes
  * console.log(node.status().shards);
  * await node.stop();

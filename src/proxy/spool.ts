@@ -51,10 +51,6 @@ export class Spool {
 
   constructor(private readonly space: SpoolSpace) {}
 
-  get isEnded(): boolean {
-    return this.state === "ended";
-  }
-
   /** True if everything has been read. The next piece then needs no disk space. */
   get isEmpty(): boolean {
     return this.state === "discarded" || (this.memory.length === 0 && this.readOffset === this.fileBytes);

@@ -491,7 +491,8 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   ];
   for (const { stream, cursor, end, publisher, stopped, behindSeconds = 0 } of report.starting ? [] : report.shards) {
     const behind = behindSeconds === 0 ? "" : ` (${behindSeconds} s behind)`;
-    const state = publisher === "starting" && !report.connected ? "disconnected" : publisher;
+    const isStarting = publisher === "starting" || publisher === "marking";
+    const state = !isStarting ? publisher : report.connected ? "starting" : "disconnected";
     lines.push(
       `shard      ${stream} cursor ${cursor} of ${end}${behind}, publisher ${state}${
         stopped === null ? "" : `; stopped${since("shard", stream, stopped)}: ${stopped}`

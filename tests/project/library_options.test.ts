@@ -4,6 +4,7 @@ import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { buildConfig, validateOptionNames } from "../../src/app/library/options_to_config.ts";
+import { startNode } from "../../src/app/library/start_node.ts";
 import { CLUSTER_GROUPS, NODE_OPTIONS, OPTIONS } from "../../src/config/options.ts";
 import { PROJECT } from "../harness/runtime.ts";
 
@@ -33,4 +34,8 @@ test("the library accepts every option of its types, and none of the proxy's", (
 
 test("a device can refuse to run a broker", () => {
   assert.equal(buildConfig({ dbPath: "a.db", broker: "never" }).config.broker, "never");
+});
+
+test("the library creates no file for a URI or an in-memory database", async () => {
+  for (const dbPath of [":memory:", "file:y.db"]) await assert.rejects(startNode({ dbPath }), /it is not a path/);
 });

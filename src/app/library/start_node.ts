@@ -1,4 +1,5 @@
 /** Implements the library's `startNode`, which runs a node inside the calling process. */
+import { existsSync } from "node:fs";
 import type { Broker } from "../../core/broker_interface.ts";
 import { STDERR, writeStdio } from "../../runtime/stdio.ts";
 import { resolveHttpOptions } from "../resolve_config.ts";
@@ -52,6 +53,7 @@ export async function startNode(options: StartOptions): Promise<Node> {
   let http: HttpServer | undefined;
   try {
     validateOptionNames(options);
+    requireFilePath(options.dbPath);
     const runtime = options.runtime ?? systemRuntime(translateLog(options.log ?? createStderrLog()));
     http = await startHttpIfConfigured(options);
     const started = await start(options, runtime);
@@ -61,6 +63,13 @@ export async function startNode(options: StartOptions): Promise<Node> {
     await http?.close();
     throw translateError(error);
   }
+}
+
+/** SQLite libraries give these names a special meaning, so the application would use another database. */
+function requireFilePath(dbPath: string): void {
+  if (!/^(:memory:$|file:)/.test(dbPath) || existsSync(dbPath)) return;
+  const remedy = "Set dbPath to the path of a database file, not to a URI or an in-memory database.";
+  throw new MarmotError(`Cannot replicate ${JSON.stringify(dbPath)}: it is not a path. ${remedy}`, EXIT.usage);
 }
 
 /** Starts the HTTP server if one is configured. As with the CLI, it responds while the node is still starting. */

@@ -59,13 +59,22 @@ function unknownFlagError(word: string, options: readonly Option[]): MarmotError
   return usageError(`Cannot use ${flag}: there is no such flag.${describeGoOption(name) ?? ` ${hint}`}`);
 }
 
+/** Commands that other programs have. */
+const ADVICE_FOR_GUESSES: ReadonlyMap<string, string> = new Map([
+  ["start", "Run `marmot app.db` instead."],
+  ["stop", "Press Ctrl-C, stop the service, or send SIGTERM to the process that `marmot status` shows."],
+  [
+    "join",
+    "Start the new node with --join, as in `marmot app.db --join INVITATION`. `marmot invite` prints the invitation.",
+  ],
+  ["leave", "Stop the node and run `marmot forget` on another one. With --ephemeral, a node leaves when it stops."],
+  ["backup", "Start the node with --store for a continuous backup, or run `marmot snapshot`."],
+]);
+
 export function unexpectedArgumentError(given: string, commands: readonly string[]): MarmotError {
-  if (given === "start") return usageError("Cannot start: there is no such command. Run `marmot app.db` instead.");
-  if (given === "join") {
-    return usageError(
-      "Cannot join: there is no such command. Start the new node with --join, as in `marmot app.db --join INVITATION`. " +
-        "`marmot invite` prints the invitation.",
-    );
+  const advice = ADVICE_FOR_GUESSES.get(given);
+  if (advice !== undefined) {
+    return usageError(`Cannot ${given === "backup" ? "back up" : given}: there is no such command. ${advice}`);
   }
   if (isInvitation(given)) {
     return usageError("Cannot use an invitation without --join. Pass it as in `marmot app.db --join INVITATION`.");

@@ -5,6 +5,7 @@ import { decodeMessage } from "../../wire/message_codec.ts";
 import type { ChangeStream, Subscription } from "../../core/change_stream_interface.ts";
 import {
   BrokerUnreachableError,
+  errorMessage,
   MarmotError,
   MessageFormatError,
   StreamGapError,
@@ -201,7 +202,7 @@ export class Subscriber {
     let reason = getStopReason(error, this.options.stream.name);
     this.isNextUnreadable = error instanceof MessageFormatError;
     if (reason === undefined) {
-      this.recordTransientFailure(String(error));
+      this.recordTransientFailure(errorMessage(error));
     } else {
       const needsRecovery = error instanceof StreamGapError || error instanceof StreamReplacedError;
       const obstacle = needsRecovery ? this.options.onStreamGap?.(reason, isTruncated(error)) : undefined;
