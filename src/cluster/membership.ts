@@ -72,7 +72,10 @@ const SEPARATE_CLUSTER_ADVICE = "use a different --stream-prefix and --subject-p
 class AdmissionError extends MarmotError {}
 
 /** The database cannot catch up by replaying the streams from their start. */
-export class RowMismatchError extends MarmotError {}
+export class RowMismatchError extends MarmotError {
+  /** True if the only reason is that the first changes have expired. */
+  hasInitialRows = false;
+}
 
 /** Returns true if retrying cannot help a node whose attempt to join failed with this error. */
 export function isPermanentJoinError(error: MarmotError): boolean {
@@ -271,8 +274,9 @@ export class Membership {
     const rows = await readOwnDigests(cluster);
     const isIncluded = cluster.inStreams && isEmpty(rows);
     const reasons = isIncluded || isUnused ? [] : describeDifferences(rows, cluster.rows, options);
+    const hasInitialRows = reasons.length === 0 && !isUnused;
     if (!hasFullHistory) reasons.push("the streams no longer contain all changes since the cluster was created");
-    if (reasons.length > 0) throw rowMismatchError(reasons, cluster.inStreams);
+    if (reasons.length > 0) throw Object.assign(rowMismatchError(reasons, cluster.inStreams), { hasInitialRows });
   }
 
   /**

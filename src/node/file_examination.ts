@@ -110,6 +110,7 @@ export class FileExamination {
       isChosen: async () => isProposedByPeer(broker, former!.id, await this.readDigest()),
       cleanedNodes: async () => this.compareWithCleanedNodes(broker, former!.id, await isAlone()),
       canReplay: () => this.canReplay(broker),
+      hasInitialRows: () => this.mismatch?.hasInitialRows === true,
       equalsPeer: () => this.equalsPeer(broker),
       original: () => this.findOriginal(broker),
     };

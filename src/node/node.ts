@@ -48,6 +48,7 @@ export type { NodePlace } from "../state/data_directory.ts";
 export type { Node, NodeOptions } from "./options.ts";
 import { forgetCleanup, wasCleaned } from "../state/cleanup_record.ts";
 import { setResyncing } from "../state/resync_marker.ts";
+import { describeTables } from "../state/start_facts.ts";
 import { UnfamiliarFile } from "./unfamiliar_file.ts";
 import { describeReset } from "../state/start_messages.ts";
 import { hasPeers, recordPeers } from "../sqlite/metadata/peers.ts";
@@ -219,9 +220,12 @@ export class RunningNode implements Node {
       this.log.warn("ignoring --backfill; it publishes existing rows only at the first start");
     }
     const file = this.examine(db, isInvited);
+    const isForeign = () => describeTables(db, this.place) === "foreign";
     let connection: BrokerSession | undefined;
     if (isFirstStart) connection = await this.connectForAdmission(db, file, connectFirst);
-    else if (isInvited && !await file.admitAtStart(undefined)) connection = await this.waitForConnection(connectFirst);
+    else if (await this.withDatabaseRetry(isForeign) && !await file.admitAtStart(undefined)) {
+      connection = await this.waitForConnection(connectFirst);
+    }
     if (connection !== undefined) await file.admitAtStart(connection.broker);
     forgetCleanup(this.place.folder);
     try {
@@ -266,7 +270,7 @@ export class RunningNode implements Node {
     return waitForBroker("waiting for the broker", () => this.connect(connectFirst), runtime, signal, isForming);
   }
 
-  /** Admits a file without internal tables that has replaced the database. The proxy does not serve it until then. */
+  /** Admits an unfamiliar file that has replaced the database. The proxy does not serve it until then. */
   private async admitReplacement(db: Database): Promise<void> {
     const { connection, place } = this;
     setResyncing(place.folder, true);
@@ -347,7 +351,8 @@ export class RunningNode implements Node {
       if (!existsSync(place.dbPath)) throw new MarmotError("The database file does not exist.", EXIT.database);
       const session = this.openSession();
       restoreDroppedTables(session.db, place, runtime, this.active?.replication.engine.recoveryState);
-      if (!hasInternalTables(session.db)) await this.admitReplacement(session.db);
+      const isOwn = describeTables(session.db, place, this.id) === "own";
+      if (!isOwn) await this.admitReplacement(session.db);
       await this.activate(session);
       unusable.clear();
     };

@@ -15,6 +15,8 @@ export interface LocalFacts {
   readonly isCleaned: boolean;
   /** The file records that its cluster had other nodes. */
   readonly hadPeers: boolean;
+  /** A node has run in the data directory. */
+  readonly hasFormerNode: boolean;
   readonly hasBrokerDirectory: boolean;
   /** Another Marmot process runs on the file. */
   readonly isInUse: boolean;
@@ -67,6 +69,8 @@ export interface ClusterFacts {
   readonly hasCopy: boolean;
   /** The file starts a new cluster, or it has the cluster's initial rows and the streams are complete. */
   readonly canReplay: boolean;
+  /** The file has the cluster's initial rows. Ask `canReplay` first. */
+  readonly hasInitialRows: boolean;
   /** The file has the current rows of a running node. */
   readonly equalsPeer: boolean;
   /** The node that foreign tables name. It is "here" if it last ran at this host and path, and has stopped. */
@@ -123,8 +127,10 @@ export function decideStart(facts: StartFacts): StartDecision {
   const preparation = decidePreparation(facts);
   if (preparation !== undefined) return preparation;
   if (facts.tables === "none") return decidePlainFile(facts);
-  // Without an invitation, nothing says that a new node is intended. The node's lease detects a second process.
-  return facts.isInvited && facts.tables === "foreign" ? decideCopy(facts) : "continue";
+  if (facts.tables === "own") return "continue";
+  // Otherwise nothing says that this is not the original. The node's lease detects a second process.
+  const isOtherNode = facts.isInvited || (facts.hasFormerNode && facts.isMember);
+  return isOtherNode ? decideCopy(facts) : "continue";
 }
 
 /** A node must not take a broker away from the other nodes of its cluster, unless its database has been given up. */
@@ -179,13 +185,18 @@ function decidePlainFile(facts: StartFacts): StartDecision {
   }
   if (isAlone) return "reject: only copy";
   if (!facts.hasRunningPeer) {
-    if (!facts.isMember) return "reject: not initial rows";
+    if (!facts.isMember) return isExpendable(facts) ? "wait for peer" : "reject: not initial rows";
     const isSecondAttempt = isCleanedMember && facts.hasBrokerDirectory && facts.isRecreated && facts.isBlank;
     return isSecondAttempt && facts.hasWaited ? "reject: leftover directory" : "wait for peer";
   }
   if (facts.equalsPeer) return "adopt";
-  const mayReplace = facts.heal && facts.isMember && (facts.isReplacement || facts.isBlank);
-  return mayReplace ? "replace" : "reject: different rows";
+  return isExpendable(facts) ? "replace" : "reject: different rows";
+}
+
+/** Returns true if the node is meant to be in this cluster, and the operator need not choose between two sets of rows. */
+function isExpendable(facts: StartFacts): boolean {
+  if (!facts.heal || !(facts.isMember || facts.isInvited)) return false;
+  return facts.isReplacement || facts.isBlank || (!facts.isCleaned && facts.hasInitialRows);
 }
 
 /** Returns undefined if only a running node can decide. */

@@ -72,15 +72,16 @@ export function observeDisk(dbPath: string, runtime: Runtime, signal: AbortSigna
     isBlank: () => read(isBlank),
     isCleaned: () => wasCleaned(locate().folder),
     hadPeers: () => read(hasPeers),
+    hasFormerNode: () => readFormerNode(locate()) !== undefined,
     hasBrokerDirectory: () => existsSync(join(locate().folder, "nats")),
     isInUse: () => isRunning(locate()),
   };
 }
 
-export function describeTables(db: Database, place: NodePlace): LocalFacts["tables"] {
+export function describeTables(db: Database, place: NodePlace, runningId?: string): LocalFacts["tables"] {
   if (!hasInternalTables(db)) return "none";
   const id = readMetadata(db, "id");
   // A clone names no node yet, and a node that has never joined a cluster has no original to compete with.
-  if (id === undefined || readMetadata(db, "cluster") === undefined) return "own";
+  if (id === undefined || id === runningId || readMetadata(db, "cluster") === undefined) return "own";
   return id === readStatusFile(place)?.id || id === readFormerNode(place)?.id ? "own" : "foreign";
 }

@@ -28,18 +28,21 @@ const MISSING: Known = { ...JOINED, file: "missing", isInvited: false, tables: "
 const NEW_SERVER: Known = { ...MISSING, file: "present", hasUnreadStore: true, startOver: false };
 const PLAIN: Known = { ...PREPARED, tables: "none", isConnected: true, isReplacement: false, hasCopy: true };
 const NEW: Known = { ...PLAIN, isMember: false, canTransfer: true };
+const LATE: Known = { ...NEW, canReplay: false, isInvited: true, isCleaned: false, heal: true };
 const CLEANED: Known = { ...PLAIN, isMember: true, isCleaned: true, isAlone: false };
 const CHANGED: Known = { ...CLEANED, isUnchanged: false, cleanedNodes: "incomplete" };
 const BEHIND: Known = { ...CLEANED, isUnchanged: true, isBehind: true };
 const REPLACED: Known = { ...PLAIN, isReplacement: true, isMember: true, isCleaned: false };
 const DIFFERS: Known = { hasRunningPeer: true, equalsPeer: false };
 const COPY: Known = { ...PREPARED, tables: "foreign", isInvited: true, hasCopy: true };
+const SWAPPED: Known = { ...COPY, isInvited: false, hasFormerNode: true, isMember: true };
 const RENAMED: Known = {
   ...COPY,
   isCleaned: false,
   isInvited: false,
   isSeed: true,
   hasBrokerDirectory: false,
+  hasFormerNode: false,
   startOver: false,
 };
 const INVITED: Known = { hasNewInvitation: true, isInUse: false, hasBrokerDirectory: false };
@@ -63,8 +66,12 @@ const SITUATIONS: [StartDecision, Known][] = [
   ["replay own history", { ...NEW, canReplay: true, isMember: true, isCleaned: false, isBehind: true }],
   ["keep copy", { ...NEW, canReplay: true, hasCopy: false, isBlank: false, isBehind: true }],
   ["adopt", { ...NEW, canReplay: false, hasRunningPeer: true, equalsPeer: true }],
-  ["reject: different rows", { ...NEW, canReplay: false, ...DIFFERS }],
-  ["reject: not initial rows", { ...NEW, canReplay: false, hasRunningPeer: false }],
+  ["reject: different rows", { ...NEW, canReplay: false, ...DIFFERS, isInvited: false }],
+  ["reject: different rows", { ...LATE, ...DIFFERS, isBlank: false, hasInitialRows: false }],
+  ["replace", { ...LATE, ...DIFFERS, isBlank: true }],
+  ["replace", { ...LATE, ...DIFFERS, hasInitialRows: true }],
+  ["wait for peer", { ...LATE, hasRunningPeer: false, isBlank: true }],
+  ["reject: not initial rows", { ...NEW, canReplay: false, hasRunningPeer: false, isInvited: false }],
   ["retire broker", { ...CLEANED, isSeed: true, hasLoneBroker: true }],
   ["resume", { ...BEHIND, isBehind: false }],
   ["resume", { ...BEHIND, isConnected: false }],
@@ -94,7 +101,9 @@ const SITUATIONS: [StartDecision, Known][] = [
   ["reject: copied or moved", { ...COPY, hasPendingWork: true, original: "stopped" }],
   ["continue", { ...COPY, hasPendingWork: true, original: "forgotten" }],
   ["continue", { ...COPY, original: "here" }],
-  ["continue", { ...COPY, isInvited: false }],
+  ["continue", { ...COPY, isInvited: false, hasFormerNode: false }],
+  ["become new node", { ...SWAPPED, hasPendingWork: false, original: "stopped" }],
+  ["reject: copied or moved", { ...SWAPPED, hasPendingWork: true, original: "stopped" }],
   ["reject: other cluster", { ...COPY, original: "in another cluster" }],
   ["reject: missing directory", { ...RENAMED, hadPeers: true }],
   ["continue", { ...RENAMED, hadPeers: false }],
