@@ -26,7 +26,7 @@ import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { loadOrCreatePublicKey } from "../broker/server/files.ts";
 import { removeDatabase } from "../state/data_directory.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
-import { cloneFromCluster } from "../backup/transfer/clone_from_cluster.ts";
+import { cloneMember } from "../backup/transfer/clone_from_cluster.ts";
 import { collectAndDecide, observeDisk } from "../state/start_facts.ts";
 import { rejectionError } from "../state/start_messages.ts";
 import { connectServer } from "./broker_provider.ts";
@@ -50,6 +50,8 @@ export interface MemberConnection {
   readonly flags: readonly string[];
   /** Reverts the join if the cluster rejects the node. Does nothing if no invitation was redeemed. */
   readonly undo: () => void;
+  /** The configured invitation, if the node has redeemed it. */
+  readonly invitation?: Invitation | undefined;
 }
 
 /**
@@ -80,7 +82,7 @@ export async function resolveMembership(
     return undefined;
   }
   requireNoBrokerOptions(effective);
-  if (invitation === undefined || before?.invitation === invitationHash) return existing;
+  if (invitation === undefined || before?.invitation === invitationHash) return existing && { ...existing, invitation };
   const decision = await collectAndDecide({
     ...observeDisk(dbPath, systemRuntime(log), signal),
     hasNewInvitation: true,
@@ -107,7 +109,7 @@ export async function resolveMembership(
     if (leavesCluster) setDataDirectoryAside(folder, { keep: KEY_FILE, last: basename(plans.path) }, log);
     const undo = saveMembership(folder, invitation, { key, invitation: invitationHash, addresses, flags }, authorities);
     log.info("joined the cluster", { broker: addresses[0] });
-    return { flags: buildMemberFlags(folder, readMemberFile(folder)!), undo };
+    return { flags: buildMemberFlags(folder, readMemberFile(folder)!), undo, invitation };
   } catch (error) {
     if (existing === undefined || leavesCluster || !(error instanceof BrokerUnreachableError)) throw error;
     log.warn(UNREDEEMED_WARNING, { reason: error.message });
@@ -245,7 +247,7 @@ export async function downloadMemberDatabase(
       const broker = await connectNewMember(effective, runtime, signal);
       try {
         await admit?.(broker);
-        await cloneFromCluster(broker, dbPath, runtime, signal);
+        await cloneMember(broker, dbPath, runtime, signal, { readOnly: effective.config.readOnly });
       } finally {
         await broker.close();
       }

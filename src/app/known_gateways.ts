@@ -2,6 +2,7 @@
 import { join } from "node:path";
 import { readIfExists } from "../runtime/files.ts";
 import { type MemberFile, readMemberFile, writeMemberFile } from "../state/membership_file.ts";
+import type { FoundGateways } from "../broker/gateway/client.ts";
 import type { Invitation } from "../broker/gateway/invitation.ts";
 import type { KnownGateways } from "../broker/autocluster/peer.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
@@ -48,6 +49,17 @@ export function saveMovedGateway(folder: string, announced: readonly string[]): 
   const addresses = [...new Set([...before.addresses, ...announced])];
   writeMemberFile(folder, { ...before, joined: before.joined ?? before.addresses, announced, addresses });
   return addresses;
+}
+
+/** Adds the gateways of a voucher until `saveGateways` replaces them. Returns false if all were known. */
+export function saveFoundGateways(folder: string, { addresses, authorities }: FoundGateways): boolean {
+  const file = join(folder, AUTHORITY_FILE);
+  const trusted = readIfExists(file) ?? "";
+  const added = authorities.filter((authority) => !trusted.includes(authority));
+  if (added.length === 0) return false;
+  saveMovedGateway(folder, addresses);
+  writeFileAtomic(file, trusted + added.join(""));
+  return true;
 }
 
 /**

@@ -1,7 +1,7 @@
 /** Carries out the decisions of a start that precede the node: it downloads a missing file or retires an old broker. */
 import { existsSync } from "node:fs";
 import { findCachedSnapshot } from "../backup/snapshot/broker_cache.ts";
-import { cloneFromCluster } from "../backup/transfer/clone_from_cluster.ts";
+import { cloneMember } from "../backup/transfer/clone_from_cluster.ts";
 import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { getBrokerFiles, readBrokerState } from "../broker/server/files.ts";
 import { readRegistryClusterId } from "../cluster/membership.ts";
@@ -77,7 +77,7 @@ export async function prepareDatabase(context: PreparationContext): Promise<void
         return void await withBroker((broker) => {
           // Remove any leftover WAL or journal, as SQLite does when the database is missing.
           if (!existsSync(place.dbPath)) removeDatabase(place.dbPath);
-          return cloneFromCluster(broker, place.dbPath, runtime, signal);
+          return cloneMember(broker, place.dbPath, runtime, signal, { readOnly: effective.config.readOnly });
         });
       case "retire broker":
         return setBrokerAside(place, getBrokerFiles(place.folder).folder, runtime.log);

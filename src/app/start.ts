@@ -30,6 +30,8 @@ import { readInheritedFlags } from "../state/membership_file.ts";
 import { recoverFromMaintenance } from "../site/saved_database.ts";
 import { recordStartupWait } from "../state/startup.ts";
 import { describeUnmatchedPatterns } from "../doctor/pattern_check.ts";
+import { recoverLink } from "../site/database_links.ts";
+import { withGatewaySearch } from "./gateway_search.ts";
 import { Departure } from "../site/departure.ts";
 
 export interface StartRequest {
@@ -76,9 +78,10 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
   for (const warning of describeIgnoredOptions({ ...given, config: { ...given.config, create } })) {
     runtime.log.warn(warning);
   }
+  const dbPath = requireDatabase(given);
+  recoverLink(dbPath);
   const auxiliaries = [...request.auxiliaries ?? []];
   if (given.config.files.length > 0) auxiliaries.push(prepareDirectories(request));
-  const dbPath = requireDatabase(given);
   for (const database of [{ dbPath }, ...request.auxiliaries ?? []]) {
     await recoverFromMaintenance(database.dbPath, runtime);
   }
@@ -102,6 +105,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       effective,
       runtime.log,
     );
+    if (joined?.invitation) provider = withGatewaySearch(provider, joined.invitation, dbPath, runtime);
     if (checksName) provider = { ...provider, connect: withMainNameCheck(provider.connect, dbPath) };
     const [isInvited, mayRecover] = [joined !== undefined, request.recoverMissingDatabase === true];
     await prepareDatabase({ effective, provider, isInvited, mayRecover, admit, runtime, signal });

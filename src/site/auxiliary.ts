@@ -20,6 +20,7 @@ import {
 } from "../state/data_directory.ts";
 import { readSite, type SiteDatabase, siteFilePath } from "../state/site_file.ts";
 import { hasJoinInfo, resolveDatabasePaths } from "../state/database_paths.ts";
+import { recoverLink } from "./database_links.ts";
 import { restoreOnStart } from "./restore_on_start.ts";
 
 const MAX_DATABASES = 16;
@@ -47,6 +48,7 @@ export type AuxiliaryOptions = NodeOptions & { readonly startOver?: boolean; rea
 export function listAuxiliaries(main: string, paths: readonly string[]): Auxiliary[] {
   const reject = (subject: string, reason: string) =>
     new MarmotError(`Cannot replicate ${subject}: ${reason}.`, EXIT.usage);
+  for (const path of [main, ...paths]) recoverLink(path);
   const site = readSite(main);
   if (site.named !== undefined && hasFile(main) && isReplicated(main)) {
     throw reject(`${main} as the main database`, `it belongs to the site of ${site.main}. List that database first`);
@@ -133,7 +135,7 @@ export function buildAuxiliaryOptions(
 
 /** Starts a database that the cluster has. It is fetched unless the local file can join as it is. */
 export async function startKnownAuxiliary(options: AuxiliaryOptions, host: NodeHost): Promise<RunningNode> {
-  const { dbPath, runtime, signal } = options;
+  const { dbPath, readOnly, runtime, signal } = options;
   try {
     if (hasFile(dbPath)) return await startNode(options, host);
   } catch (error) {
@@ -147,7 +149,7 @@ export async function startKnownAuxiliary(options: AuxiliaryOptions, host: NodeH
   if (!existsSync(dbPath)) removeDatabase(dbPath);
   const isRestored = !hasFile(dbPath) &&
     await restoreOnStart({ ...options, create: isAlone || (options.create && !options.startOver) });
-  if (!isRestored) await cloneMember(broker, dbPath, runtime, signal);
+  if (!isRestored) await cloneMember(broker, dbPath, runtime, signal, { readOnly, acceptsLastTransfer: true });
   return await startNode(options, host);
 }
 

@@ -1,8 +1,41 @@
 /** Watches the configured paths that lead to their databases through symbolic links. The application opens those paths. */
-import { existsSync, lstatSync, readlinkSync, realpathSync } from "node:fs";
+import { existsSync, lstatSync, readlinkSync, realpathSync, rmSync } from "node:fs";
 import { dirname, resolve } from "node:path";
-import { writeSymbolicLink } from "../runtime/atomic_file.ts";
+import { moveEntry, writeSymbolicLink } from "../runtime/atomic_file.ts";
+import { originalPath } from "../runtime/original_database.ts";
+import { DATABASE_FILE_SUFFIXES, isRunning } from "../state/data_directory.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
+
+/** A second link, which leads a restarted node to its data directory if a maintenance command has replaced the first. */
+const SPARE_SUFFIX = "-marmot-link";
+
+/** Puts back a link after a crash during a maintenance. Call it before the path is resolved. */
+export function recoverLink(path: string): void {
+  const spare = path + SPARE_SUFFIX;
+  if (!isLink(spare)) return;
+  const place = { ...resolveDatabasePaths(spare), created: false };
+  if (isRunning(place)) return;
+  if (existsSync(originalPath(place.dbPath)) && resolveDatabasePaths(path).dbPath !== place.dbPath) {
+    // The application may have written to that file since the crash.
+    for (const suffix of DATABASE_FILE_SUFFIXES) {
+      if (existsSync(path + suffix)) moveEntry(path + suffix, `${path}.discarded${suffix}`);
+    }
+    moveEntry(spare, path);
+  } else rmSync(spare);
+}
+
+function isLink(path: string): boolean {
+  return existsSync(dirname(path)) && lstatSync(path, { throwIfNoEntry: false })?.isSymbolicLink() === true;
+}
+
+function writeSpareLink(path: string, target: string): void {
+  try {
+    writeSymbolicLink(path + SPARE_SUFFIX, target);
+  } catch (error) {
+    // A command cannot replace the link in a read-only directory either.
+    if (!["EACCES", "EROFS"].includes((error as NodeJS.ErrnoException).code ?? "")) throw error;
+  }
+}
 
 export class DatabaseLinks {
   private readonly links: readonly { readonly path: string; readonly dbPath: string }[];
@@ -23,12 +56,13 @@ export class DatabaseLinks {
 
   /** Returns a function that puts back the links that have since been removed, or replaced by something else. */
   save(): () => void {
-    const saved = this.links.filter(({ path }) => lstatSync(path, { throwIfNoEntry: false })?.isSymbolicLink())
+    const saved = this.links.filter(({ path }) => isLink(path))
       .map((link) => ({ ...link, target: readlinkSync(link.path) }));
+    for (const { path, target } of saved) writeSpareLink(path, target);
     return () => {
       for (const { path, dbPath, target } of saved) {
-        if (!existsSync(dirname(path)) || resolveDatabasePaths(path).dbPath === dbPath) continue;
-        writeSymbolicLink(path, target);
+        if (existsSync(dirname(path)) && resolveDatabasePaths(path).dbPath !== dbPath) writeSymbolicLink(path, target);
+        if (isLink(path + SPARE_SUFFIX)) rmSync(path + SPARE_SUFFIX);
       }
     };
   }

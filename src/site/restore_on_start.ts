@@ -7,7 +7,7 @@ import { replayArchive } from "../backup/restore/replay.ts";
 import { downloadSnapshot, restoreToFile } from "../backup/restore/restore.ts";
 import { type DatabaseRecovery, findSiteRecovery } from "../backup/restore/site_recovery.ts";
 import { type Manifest, readManifests, SnapshotDamagedError } from "../backup/snapshot/manifest.ts";
-import { isEmptyFile } from "../backup/transfer/clone_from_cluster.ts";
+import { giveOwnPartition, isEmptyFile } from "../backup/transfer/clone_from_cluster.ts";
 import { installDatabase } from "../backup/transfer/install_database.ts";
 import { readRegistryClusterId } from "../cluster/membership.ts";
 import { ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
@@ -33,7 +33,7 @@ const LOCK_TIMEOUT_MS = 500;
 const STORE_TIMEOUT_MS = 10_000;
 const RETRY_INTERVAL_MS = 1_000;
 
-interface RestoreContext extends Pick<NodeOptions, "connect"> {
+interface RestoreContext extends Pick<NodeOptions, "connect" | "readOnly"> {
   readonly place: NodePlace;
   readonly auxiliaries: readonly SiteDatabase[];
   readonly store: Store;
@@ -70,7 +70,7 @@ export async function restoreOnStart(
     using _starting = markStarting(place.folder, runtime.log, "restoring the backup");
     removeDatabase(fetched);
     const context = { place, auxiliaries: options.auxiliaries ?? [], store: snapshots.store, connect, runtime, signal };
-    if (!await fetchBackup(fetched, context)) return false;
+    if (!await fetchBackup(fetched, { ...options, ...context })) return false;
     await install(fetched, place.dbPath, context);
     return true;
   } catch (error) {
@@ -143,6 +143,10 @@ async function fetchBackup(to: string, context: RestoreContext): Promise<boolean
   const snapshot = await downloadIntact(to, manifests.filter((manifest) => manifest.cluster === cluster), context);
   if (snapshot === undefined) return false;
   runtime.log.warn("database is missing; rejoining the cluster from its latest snapshot", { snapshot: snapshot.id });
+  if (!context.readOnly) {
+    const broker = await context.connect(context.place, signal);
+    await giveOwnPartition(to, broker, runtime, signal).finally(() => broker.close());
+  }
   if (isOfUploads(snapshot)) {
     // The streams have only the rows. The node asks its peers for the blocks that the store lacks, or reports them.
     await downloadBlocks(to, { store, ...runtime, signal }, await new StoredBlocks(store, signal).listSince(snapshot));

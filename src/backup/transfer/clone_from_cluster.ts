@@ -2,6 +2,13 @@
 import { existsSync, statSync } from "node:fs";
 import { resolve } from "node:path";
 import type { Broker } from "../../core/broker_interface.ts";
+import {
+  allocateClonePartition,
+  installClonePartition,
+  type PartitionAssignment,
+  releasePartition,
+} from "../../cluster/id_allocator.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
 import { readRegistryClusterId } from "../../cluster/membership.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
@@ -43,12 +50,51 @@ export function cloneFromCluster(
   signal: AbortSignal,
   from: readonly number[] = [],
 ): Promise<Manifest> {
-  return clone(broker, path, runtime, signal, { from, acceptsLastTransfer: false });
+  return clone(broker, path, runtime, signal, { from });
 }
 
-/** Like `cloneFromCluster`, for a further database of a site, whose only copy may be that of `storeFirstSnapshot`. */
-export function cloneMember(broker: Broker, path: string, runtime: Runtime, signal: AbortSignal): Promise<Manifest> {
-  return clone(broker, path, runtime, signal, { from: [], acceptsLastTransfer: true });
+/** Like `cloneFromCluster`, for a file that an application may write as soon as it exists. */
+export async function cloneMember(
+  broker: Broker,
+  path: string,
+  runtime: Runtime,
+  signal: AbortSignal,
+  options: Pick<CloneRequest, "acceptsLastTransfer"> & { readonly readOnly?: boolean | undefined } = {},
+): Promise<Manifest> {
+  let holder: string | undefined;
+  const prepare = async (downloaded: string) => {
+    if (!options.readOnly) holder = await giveOwnPartition(downloaded, broker, runtime, signal);
+  };
+  try {
+    return await clone(broker, path, runtime, signal, { ...options, from: [], prepare });
+  } catch (error) {
+    // A service that is restarted after each rejection would use up the partitions.
+    const isRejected = error instanceof MarmotError && error.exitCode === EXIT.refused;
+    if (isRejected && holder !== undefined) await releasePartition(broker.registry, holder, {}, "left");
+    throw error;
+  }
+}
+
+/** Replaces the donor's ID partition in a snapshot, and returns the name under which the new one is reserved. */
+export async function giveOwnPartition(
+  path: string,
+  { registry }: Broker,
+  runtime: Runtime,
+  signal: AbortSignal,
+): Promise<string | undefined> {
+  const token = bytesToHex(runtime.random.bytes(8));
+  let reserved: PartitionAssignment | undefined;
+  const reserve = async () => reserved = await allocateClonePartition(registry, runtime, token, signal);
+  await installClonePartition(path, () => retryBroker(reserve, runtime.clock, signal, BROKER_TIMEOUT_MS), runtime.log);
+  return reserved?.lane.holder;
+}
+
+interface CloneRequest {
+  readonly from: readonly number[];
+  /** True for a further database of a site, whose only copy may be that of `storeFirstSnapshot`. */
+  readonly acceptsLastTransfer?: boolean;
+  /** Changes the downloaded file before it is installed. */
+  readonly prepare?: (downloaded: string) => Promise<void>;
 }
 
 async function clone(
@@ -56,7 +102,7 @@ async function clone(
   path: string,
   runtime: Pick<Runtime, "clock" | "random" | "log">,
   signal: AbortSignal,
-  { from, acceptsLastTransfer }: { readonly from: readonly number[]; readonly acceptsLastTransfer: boolean },
+  { from, acceptsLastTransfer, prepare }: CloneRequest,
 ): Promise<Manifest> {
   const { registry, handover } = broker;
   const to = resolve(path);
@@ -77,6 +123,7 @@ async function clone(
   const downloadPath = `${to}.marmot-fetched`;
   try {
     const manifest = await download(broker, downloadPath, { from, findFallback }, runtime, signal);
+    await prepare?.(downloadPath);
     await withProgress(runtime, "installing database", () => installDatabase(downloadPath, to, runtime, signal));
     // An older donor uploads even a large snapshot as a whole, and would leave it there.
     if (manifest.stored > MAX_UNSTAGED_BYTES) {

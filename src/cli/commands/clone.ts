@@ -5,7 +5,7 @@ import { resolveDatabasePaths } from "../../state/database_paths.ts";
 import { requireBothOperands } from "../../app/resolve_config.ts";
 import { checkDestination } from "../../backup/restore/restore.ts";
 import { cloneDatabase } from "../../backup/snapshot/clone.ts";
-import { cloneFromCluster, isEmptyFile } from "../../backup/transfer/clone_from_cluster.ts";
+import { cloneMember, isEmptyFile } from "../../backup/transfer/clone_from_cluster.ts";
 import { allocateClonePartition, type PartitionAssignment } from "../../cluster/id_allocator.ts";
 import { errorMessage } from "../../core/errors.ts";
 import { formatBytes } from "../../core/format.ts";
@@ -31,7 +31,7 @@ async function download({ effective, runtime, signal }: CommandContext, to: stri
   if (!isEmptyFile(dbPath)) checkDestination(dbPath, false);
   const broker = await connectServer(effective, runtime.log, signal);
   try {
-    const manifest = await cloneFromCluster(broker, dbPath, runtime, signal);
+    const manifest = await cloneMember(broker, dbPath, runtime, signal);
     const { bytes, emptied, behind } = manifest;
     const text = [`Created ${to}: ${formatBytes(bytes)}.`, ...describeOmissions(manifest)].join("\n");
     return { text, json: { to, bytes, emptied, behind } };
