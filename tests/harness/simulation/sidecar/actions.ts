@@ -2,13 +2,15 @@
 import type { Random } from "../../random.ts";
 import type { SidecarCluster } from "./cluster.ts";
 import type { Sidecar } from "./node.ts";
-import { deployRelease, upgrade } from "./releases.ts";
+import { hasSavedDisk, restoreDisk, saveDisk } from "./old_disks.ts";
+import { contradict, deployRelease, upgrade } from "./releases.ts";
 import type { Feature } from "./scenario.ts";
 import { write } from "./writes.ts";
 
 type Action = (node: Sidecar, random: Random, step: number) => void | Promise<void>;
 
 const PAUSES_MS = [0, 0, 0, 0, 0, 0, 5, 50, 300, 1_100, 2_500];
+const START_MS = 500;
 const CATCH_UP_SECONDS = 8;
 
 const ACTIONS: readonly (readonly [weight: number, action: Action, feature?: Feature])[] = [
@@ -23,6 +25,8 @@ const ACTIONS: readonly (readonly [weight: number, action: Action, feature?: Fea
   [2, crash, "crash"],
   [3, expireStream, "resync"],
   [3, interleaveWrite, "interleave"],
+  [4, contradict, "contradict"],
+  [7, saveOrRestoreDisk, "restore"],
 ];
 const LOTS = ACTIONS.flatMap((entry) => Array<typeof entry>(entry[0]).fill(entry));
 
@@ -32,7 +36,7 @@ export async function performAction(cluster: SidecarCluster, random: Random, ste
   const [, action, feature] = random.pick(LOTS);
   const pauseMs = random.pick(PAUSES_MS);
   if (step === 1 && random.below(4) > 0) await random.pick([disconnect, stop])(node);
-  else if (step === cluster.scenario.releaseStep) deploy(node, random, step);
+  else if (step === cluster.scenario.releaseStep) (cluster.has("contradict") ? contradict : deploy)(node, random, step);
   else if (feature === undefined || cluster.has(feature)) await action(node, random, step);
   else return;
   await cluster.run(pauseMs);
@@ -65,6 +69,23 @@ function crash({ alive, world, name }: Sidecar, random: Random): void {
 
 function interleaveWrite(node: Sidecar, random: Random, step: number): void {
   node.interruption = { countdown: random.below(20), run: () => write(node, random, `w${step}`) };
+}
+
+/** A restore destroys what the node has not published, so the round ends first. */
+async function saveOrRestoreDisk(candidate: Sidecar, random: Random, step: number): Promise<void> {
+  const { world } = candidate;
+  const node = world.nodes.find(hasSavedDisk);
+  if (node === undefined) {
+    write(candidate, random, `w${step}`);
+    await world.run(random.pick([0, 2, 50]));
+    return saveDisk(candidate);
+  }
+  await world.endRound();
+  restoreDisk(node, random.pick(["old", "current", "no"] as const));
+  if (random.below(2) === 0) await expireStream(node);
+  node.start();
+  // Entries from before the start cannot be told from those of the old file.
+  await world.run(START_MS);
 }
 
 /** Retention lasts for days, so the connected nodes have applied what expires. */

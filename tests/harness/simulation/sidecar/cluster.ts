@@ -1,6 +1,7 @@
 /** Holds a simulated cluster of sidecars, and compares its nodes with the expected rows. */
 import { join } from "node:path";
 import { isDeepStrictEqual } from "node:util";
+import { MERGE_POLICY_KEY } from "../../../../src/sqlite/metadata/merge_policy.ts";
 import { getReachedSequence, listIncomplete, readStatus } from "../../../../src/state/status.ts";
 import type { Random } from "../../random.ts";
 import { ClusterBroker } from "../cluster_broker.ts";
@@ -15,7 +16,15 @@ import { Expected } from "./expected.ts";
 import { Sidecar } from "./node.ts";
 import { Release } from "./releases.ts";
 import type { Feature, SidecarScenario } from "./scenario.ts";
-import { createTableSql, FIRST_ROWS_SQL, FIRST_SCHEMA, HISTORY_SQL } from "./schema.ts";
+import {
+  COUNTER,
+  createTableSql,
+  FIRST_ROWS_SQL,
+  FIRST_SCHEMA,
+  HISTORY_SQL,
+  MANUAL_COLUMNS,
+  PARENT,
+} from "./schema.ts";
 
 const POLL_MS = 500;
 /** A failed resync is repeated after a minute. */
@@ -23,6 +32,9 @@ const SETTLE_TIMEOUT_MS = 200_000;
 /** A cluster that reports no work and sends nothing for this long has its final rows. */
 const QUIET_MS = 8_000;
 const MAX_LISTED_DIFFERENCES = 6;
+const COLUMN_TYPES_SQL = `SELECT c.name || ' ' || c.type FROM sqlite_schema t, pragma_table_info(t.name) c
+  WHERE t.type = 'table' AND t.name NOT GLOB '__marmot__*' ORDER BY t.name, c.cid`;
+const SUM_POLICY = { mode: "column", tables: [{ table: PARENT, mode: "column", max: [], sum: [COUNTER] }] };
 
 export class SidecarCluster implements Surroundings {
   readonly time = new VirtualTime();
@@ -38,6 +50,8 @@ export class SidecarCluster implements Surroundings {
   settledReleases = 1;
   /** What the applications and the operator have done. */
   readonly story: string[] = [];
+  /** True if this round has DDL that no migration records. */
+  hasManualDdl = false;
   hasStarted = false;
   private violation: unknown;
 
@@ -51,6 +65,7 @@ export class SidecarCluster implements Surroundings {
     this.network = { ...NO_FAULTS, latency: scenario.latency };
     // The first node chooses the schema setting.
     this.broker.registry!.values.clear();
+    if (this.has("sum")) this.broker.registry!.values.set(MERGE_POLICY_KEY.name, JSON.stringify(SUM_POLICY));
     stream.listen(() => this.trace("nats", () => `${stream.end} ${formatForTrace(stream.tip!.data)}`));
   }
 
@@ -145,6 +160,8 @@ export class SidecarCluster implements Surroundings {
     if (this.hasStarted) this.tell("all", "nodes are right");
     this.expected.beginRound(nodes[0]!.readContents());
     this.settledReleases = this.releases.length;
+    this.hasManualDdl = false;
+    for (const node of nodes) node.isOutdated = false;
     Object.assign(this.network, this.scenario.faults);
   }
 
@@ -154,7 +171,9 @@ export class SidecarCluster implements Surroundings {
     for (const node of nodes) {
       if (node.version !== releases.length - 1) return [`migration lost: ${node.name} lists only ${node.version}`];
       for (const [table, columns] of Object.entries(schema)) {
-        const found = node.column(`SELECT name FROM pragma_table_info('${table}')`).join();
+        const found = node.column(
+          `SELECT name FROM pragma_table_info('${table}') WHERE name NOT GLOB '${MANUAL_COLUMNS}'`,
+        ).join();
         if (found !== columns.map(({ name }) => name).join()) {
           return [`wrong schema: ${node.name} has ${table}(${found})`];
         }
@@ -163,6 +182,8 @@ export class SidecarCluster implements Surroundings {
       const missing = indexes.find(([, sql]) => !definitions.includes(sql));
       if (missing !== undefined) return [`wrong schema: ${node.name} lacks ${missing[1]}`];
     }
+    const types = new Set(nodes.map((node) => node.column(COLUMN_TYPES_SQL).join()));
+    if (types.size > 1) return [...types].map((one) => `schemas differ: ${one}`);
     const contents = nodes.map((node) => node.readContents());
     if (contents.every((one) => isDeepStrictEqual(one, contents[0]))) return expected.listDifferences(contents[0]!);
     const rows = contents.map((one) => new Set([...one.values()].flat().map((row) => JSON.stringify(row))));

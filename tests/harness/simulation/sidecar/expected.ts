@@ -32,8 +32,10 @@ export class ExpectedRow {
   isWritable(column: string, node: string, seen: Values): boolean {
     const cell = this.cells.get(column);
     if (cell === undefined || this.deletion !== undefined) return false;
-    if ((cell.writer ?? node) === node) return true;
-    return cell.allowed.includes(seen[column]!) && !cell.former.includes(seen[column]!);
+    if (cell.writer === node) return true;
+    // A column that the node lacks has no value there.
+    if (cell.writer === undefined && !(column in seen)) return true;
+    return cell.allowed.includes(seen[column]!) && (cell.writer === undefined || !cell.former.includes(seen[column]!));
   }
 
   set(column: string, value: Value, writer: string, isUncaptured = false): void {

@@ -17,6 +17,8 @@ const DONOR_POLL_MS = 500;
 export class Sidecar implements ProcessHost {
   app!: DatabaseSync;
   isOffline = false;
+  /** True if the node has got back an older file in this round. */
+  isOutdated = false;
   readonly heldPublishes: (() => void)[] = [];
   /** Runs once, when Marmot has begun this many more transactions. */
   interruption: { countdown: number; run(): void } | undefined;

@@ -7,6 +7,7 @@ import {
   type Column,
   column,
   COMMON_COLUMNS,
+  COUNTER,
   createTableSql,
   FIRST_SCHEMA,
   FLAG_TYPE,
@@ -92,7 +93,7 @@ class ReleaseBuilder {
     const { release, random, cluster } = this;
     const [isComputed, drops] = [random.below(2) === 0, random.below(3) === 0 && cluster.has("rename")];
     const dropped = drops
-      ? release.schema[table]!.find(({ type }) => type === "TEXT" || type === FLAG_TYPE)
+      ? release.schema[table]!.find(({ id, type }) => id !== COUNTER && ["TEXT", FLAG_TYPE].includes(type))
       : undefined;
     const kept = release.schema[table]!.filter((one) => one !== dropped);
     for (const { cells } of dropped ? cluster.expected.list(table) : []) cells.delete(dropped!.id);
@@ -161,6 +162,7 @@ export const MIGRATION = "a migration";
 /** Creates a release, and runs it on the node. */
 export function deployRelease(node: Sidecar, random: Random, name: string): void {
   const { world: cluster } = node;
+  if (cluster.hasManualDdl || node.isOutdated) return;
   const unsettled = cluster.releases.slice(cluster.settledReleases);
   const isRepeated = unsettled.some(({ runners }) => runners.size > 1) || node.version < cluster.releases.length - 1;
   if (isRepeated && !(cluster.has("repeat") && cluster.has("ahead"))) return;
@@ -174,8 +176,25 @@ export function deployRelease(node: Sidecar, random: Random, name: string): void
 export function upgrade(preferred: Sidecar): void {
   const { world: cluster } = preferred;
   const node = [preferred, ...cluster.nodes].find(({ version }) => version < cluster.releases.length - 1) ?? preferred;
+  if (node.isOutdated) return;
   const isSingle = cluster.releases.length - cluster.settledReleases === 1;
   if (cluster.has("repeat") && (isSingle || cluster.has("ahead"))) runMissingReleases(node);
+}
+
+/** Adds one column with a different type on each node. The first to reach the stream wins. */
+export function contradict({ world: cluster }: Sidecar, random: Random, step: number): void {
+  const { nodes, releases, settledReleases, scenario } = cluster;
+  const replicatesSchema = scenario.hasHistory || releases.length > 1;
+  if (!replicatesSchema || releases.length > settledReleases || nodes.some(({ isOutdated }) => isOutdated)) return;
+  cluster.hasManualDdl = true;
+  cluster.counters.add("contradictions");
+  const table = random.pick(Object.keys(FIRST_SCHEMA));
+  for (const [index, type] of ["TEXT", "INTEGER"].entries()) {
+    const [node, sql] = [nodes[index]!, `ALTER TABLE ${table} ADD COLUMN x${step} ${type}`];
+    cluster.tell(node.name, `runs by hand: ${sql}`);
+    node.app.exec(sql);
+    node.alive?.fileChanged(false);
+  }
 }
 
 function runMissingReleases(node: Sidecar): void {

@@ -25,6 +25,14 @@ const FEATURE_SHARES = {
   lossy: 0.15,
   /** The application commits between Marmot's statements. */
   interleave: 0.3,
+  /** Several nodes change a counter with `--sum` at once. */
+  sum: 0.3,
+  /** A node adds a child to a row that another deletes. */
+  orphan: 0.25,
+  /** Nodes add one column with different types, without recording a migration. */
+  contradict: 0.15,
+  /** A node gets back an older file. */
+  restore: 0.2,
 };
 
 export type Feature = keyof typeof FEATURE_SHARES;

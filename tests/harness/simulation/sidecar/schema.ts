@@ -17,6 +17,11 @@ export const FLAG_TYPE = "INTEGER NOT NULL DEFAULT 0";
 /** The name of the only table with children, and of their foreign keys. */
 export const PARENT = "post";
 
+/** The column that may have `--sum`, in the table `post`. */
+export const COUNTER = "views";
+/** Matches the columns that were added by hand. No release knows them. */
+export const MANUAL_COLUMNS = "x*";
+
 export function column(id: string, type: string): Column {
   return { id, name: id, type, initial: type === FLAG_TYPE ? 0 : null };
 }
@@ -25,7 +30,7 @@ const TEXT = column("text", "TEXT NOT NULL");
 export const COMMON_COLUMNS = [column("id", "INTEGER PRIMARY KEY"), column("token", "TEXT NOT NULL"), TEXT];
 
 export const FIRST_SCHEMA: Schema = {
-  post: [...COMMON_COLUMNS, column("slug", "TEXT UNIQUE"), column("flag", FLAG_TYPE)],
+  post: [...COMMON_COLUMNS, column("slug", "TEXT UNIQUE"), column(COUNTER, FLAG_TYPE), column("flag", FLAG_TYPE)],
   comment: [
     ...COMMON_COLUMNS,
     column(PARENT, "INTEGER NOT NULL REFERENCES post ON DELETE CASCADE"),

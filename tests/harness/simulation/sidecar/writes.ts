@@ -4,7 +4,7 @@ import type { SidecarCluster } from "./cluster.ts";
 import { ExpectedRow, type Value, type Values } from "./expected.ts";
 import type { Sidecar } from "./node.ts";
 import { MIGRATION } from "./releases.ts";
-import { type Column, FIRST_SCHEMA, FLAG_TYPE, PARENT, type Schema, valueSql } from "./schema.ts";
+import { type Column, COUNTER, FIRST_SCHEMA, FLAG_TYPE, PARENT, type Schema, valueSql } from "./schema.ts";
 
 /** More than the blocks of four nodes hold. */
 const BULK_ROWS = 270;
@@ -36,6 +36,7 @@ class Write {
     else if (dice < 6) this.insert(table);
     else if (dice < 9) this.delete(table);
     else if (dice < 11 && cluster.has("move")) this.moveUniqueValue();
+    else if (dice > 14 && cluster.has("sum")) this.count();
     else this.update(table);
   }
 
@@ -81,9 +82,20 @@ class Write {
     );
     const values = Object.fromEntries(columns.map((one) => [one.id, this.drawValue(one)]));
     if (Object.values(values).includes(undefined)) return;
+    const deletedParent = PARENT in values ? this.findDeletedParent() : undefined;
+    if (deletedParent !== undefined) values[PARENT] = deletedParent;
     const literals = columns.map(({ id }) => valueSql(id, values[id]!));
     this.run(table, `INSERT INTO ${table}(${columns.map(({ name }) => name)}) VALUES (${literals.join(", ")})`);
     this.expectRow(table, values as Values);
+    if (deletedParent !== undefined) expectDeclaredAction(this.cluster.expected.rows.get(this.name)!);
+  }
+
+  /** Returns the token of a row whose delete has not arrived. */
+  private findDeletedParent(): Value | undefined {
+    const { cluster, node, schema } = this;
+    if (!cluster.has("orphan")) return undefined;
+    const isDeleted = ({ token }: Values) => cluster.expected.rows.get(String(token))?.deletion?.isUncaptured === false;
+    return node.read(PARENT, schema).find(isDeleted)?.token;
   }
 
   private insertMany(table: string): void {
@@ -108,7 +120,7 @@ class Write {
   private update(table: string): void {
     const target = this.choose(this.listVisible(table));
     if (target === undefined) return;
-    const columns = this.schema[table]!.filter(({ id }) => id !== "id" && id !== "token");
+    const columns = this.schema[table]!.filter(({ id }) => !["id", "token", COUNTER].includes(id));
     const chosen = new Set(Array.from({ length: this.random.pick([1, 1, 2]) }, () => this.random.pick(columns)));
     const changes = [...chosen].flatMap((one) => {
       const value = this.drawValue(one, target.seen[one.id]);
@@ -117,9 +129,20 @@ class Write {
     if (changes.length > 0) this.assign(target.row, changes);
   }
 
+  /** Only a captured change shows its amount. */
+  private count(): void {
+    const row = this.choose(this.listVisible(PARENT).slice(0, 2))?.row;
+    if (row === undefined || !this.node.isCaptured(PARENT)) return;
+    const amount = this.random.pick([1, 1, 10, -3]);
+    this.run(PARENT, `UPDATE post SET ${COUNTER} = ${COUNTER} + ${amount} WHERE token = '${row.token}'`);
+    row.set(COUNTER, Number(row.cells.get(COUNTER)!.allowed[0]) + amount, "the sum");
+  }
+
   private isWritable({ row, seen }: VisibleRow, columnId: string): boolean {
     const { name } = this.node;
-    if (columnId === UNIQUE_COLUMN) return row.cells.keys().every((id) => row.isWritable(id, name, seen));
+    if (columnId === UNIQUE_COLUMN) {
+      return row.cells.keys().every((id) => id === COUNTER || row.isWritable(id, name, seen));
+    }
     return row.isWritable(columnId, name, seen) && (row.table !== PARENT || row.isWritable(UNIQUE_COLUMN, name, seen));
   }
 
@@ -143,6 +166,11 @@ class Write {
     return target.row.cells.keys().every((id) => this.isWritable(target, id));
   }
 
+  /** Returns true for a child that another node has inserted, and that nothing has changed since. */
+  private mayBeOrphaned({ inserter, cells }: ExpectedRow): boolean {
+    return this.cluster.has("orphan") && inserter !== undefined && cells.get(PARENT)!.writer === undefined;
+  }
+
   private delete(table: string): void {
     const { node, cluster } = this;
     const target = this.choose(this.listVisible(table));
@@ -151,12 +179,13 @@ class Write {
     const visible = table === PARENT ? ["comment", "session"].flatMap((child) => this.listVisible(child)) : [];
     const children = visible.filter(({ seen }) => seen[PARENT] === token);
     if (!children.every((child) => this.isDeletable(child) && this.mayWrite(child.row.table))) return;
-    const hasOtherChild = cluster.expected.rows.values().some((row) => {
+    const others = [...cluster.expected.rows.values()].filter((row) => {
       const { allowed = [], former = [] } = row.cells.get(PARENT) ?? {};
       return [...allowed, ...former].includes(token) && !children.some((child) => child.row === row);
     });
-    if (hasOtherChild) return;
+    if (!others.every((row) => this.mayBeOrphaned(row) && node.isCaptured(table))) return;
     this.run(table, `DELETE FROM ${table} WHERE token = '${token}'`);
+    for (const row of others) expectDeclaredAction(row);
     for (const { row } of [target, ...children]) {
       const isUncaptured = !node.isCaptured(row.table);
       if (row === target.row || row.table === "comment") row.deletion = { writer: node.name, isUncaptured };
@@ -166,6 +195,11 @@ class Write {
       }
     }
   }
+}
+
+function expectDeclaredAction(child: ExpectedRow): void {
+  if (child.table === "comment") child.deletion = { writer: "ON DELETE CASCADE", isUncaptured: false };
+  else child.set(PARENT, null, "ON DELETE SET NULL");
 }
 
 /** Commits a transaction, unless Marmot has a lock. */
