@@ -6,19 +6,13 @@ import type { Database } from "../../core/database_interface.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
 import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
 import type { ChangeLog, ClassifiedEntry } from "../../sqlite/changelog/change_log.ts";
-import { findDisplacedKeys } from "../../sqlite/changelog/displaced_keys.ts";
-import { EntryWriter } from "../../sqlite/changelog/entry_writer.ts";
-import { ChangeLogMigrator } from "../../sqlite/changelog/log_migration.ts";
-import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
-import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
+import { correctEntries } from "../../sqlite/changelog/correct_entries.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { TextEncoding } from "../../sqlite/driver/values.ts";
 import { listPatchedEntries, listRepeatedEntries } from "../../sqlite/image/compare_rows.ts";
 import type { PatchedTable } from "../../sqlite/image/image_file.ts";
 import { insertPatchedRows, patchExistingRows } from "../../sqlite/image/import_rows.ts";
 import { OP_DELETE } from "../../wire/change.ts";
-import { KEEP } from "../../wire/patch.ts";
-import { isEqual } from "../repair/table_diff.ts";
 import { type LateWrites, listWritten, pick } from "./late_writes.ts";
 import { mergeOwnRows } from "./merge_rows.ts";
 import {
@@ -66,7 +60,7 @@ export class PatchMerge {
     this.mergeReplacedRows();
     const displaced = exposed.filter(({ key }) => finder.read(key) === undefined);
     if (displaced.length > 0) this.writeUncaptured(() => displaced.forEach((row) => this.putBack(row, row.values!)));
-    this.correctEntries();
+    correctEntries(db, this.table, this.encoding, this.log.shape.merge);
   }
 
   private mergeUpdatedRows(): void {
@@ -126,31 +120,6 @@ export class PatchMerge {
     } else late.rejectRow(shape, key, values);
   }
 
-  /** Logs the values again that the remaining entries would undo on the other nodes. */
-  private correctEntries(): void {
-    const { db, table, encoding } = this;
-    const writer = new EntryWriter(db, table, encoding);
-    const stale: Values[] = [];
-    for (const { key, values, entries } of this.readRows(() => true)) {
-      const row = this.finder.read(key);
-      if (values === undefined || row === undefined) {
-        if (values !== row) stale.push(key);
-        continue;
-      }
-      const published = entries.reduce(applyEntry, row);
-      if (isEqual(published, row)) continue;
-      if (this.log.shape.merge === undefined) stale.push(key);
-      else {
-        writer.add({ op: OP_BEFORE_IMAGE, values: published });
-        writer.add({ op: OP_MERGED_UPDATE, values: row });
-      }
-    }
-    const displaced = findDisplacedKeys(db, table, table.uniques, encoding);
-    recaptureRows(db, table, stale, encoding);
-    new ChangeLogMigrator(db).recaptureDisplacedRows(table, table.uniques);
-    recaptureRows(db, table, displaced, encoding);
-  }
-
   private readRows(isWanted: (entry: ClassifiedEntry) => boolean): OwnRow[] {
     const { table, log } = this;
     return Array.from(groupEntries(table, log, isWanted).values(), (entries) => describeLoggedRow(table, entries));
@@ -159,10 +128,4 @@ export class PatchMerge {
   private writeUncaptured(write: () => void): void {
     this.late.effects.write(this.table.name, "uncaptured", write);
   }
-}
-
-function applyEntry(row: Values, { classification, values }: ClassifiedEntry): Values {
-  return values.map((value, i) =>
-    classification?.kind === "patch" && classification.patch[i] === KEEP ? row[i]! : value
-  );
 }

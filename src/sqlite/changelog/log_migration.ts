@@ -232,12 +232,11 @@ export class ChangeLogMigrator {
   /**
    * Logs rows again that have a pending entry and were written while the table had no triggers. Otherwise the stale entry
    * would overwrite the row when it is read back. An emptied table is skipped, because it must not delete rows elsewhere.
+   * @param recapture by default, it logs whole rows
    */
-  recaptureAfterGap(table: Table, isMerged = false): void {
+  recaptureAfterGap(table: Table, recapture = () => this.recaptureStaleRows(table, 0)): void {
     if (!this.needsValues || this.isEmpty(table.name)) return;
-    if (this.db.prepare(`SELECT 1 FROM main.${id(table.name)} LIMIT 1`).get() !== undefined) {
-      this.recaptureStaleRows(table, 0, isMerged ? "stale" : undefined);
-    }
+    if (this.db.prepare(`SELECT 1 FROM main.${id(table.name)} LIMIT 1`).get() !== undefined) recapture();
   }
 
   /**

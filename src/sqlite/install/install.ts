@@ -38,6 +38,7 @@ import {
 } from "../metadata/pending_migration.ts";
 import { FIRST_INSTALL_KEY, type InstalledState, type InstallNote, isPartlyInstalled } from "./installed_state.ts";
 import { ChangeLogMigrator, type ColumnRename, findRecreatedColumns } from "../changelog/log_migration.ts";
+import { correctEntries } from "../changelog/correct_entries.ts";
 import { findDisplacedKeys } from "../changelog/displaced_keys.ts";
 import { recaptureRows } from "../changelog/recapture_rows.ts";
 import { type KnownTable, SchemaHistory } from "../metadata/schema_history.ts";
@@ -578,7 +579,9 @@ class Installation {
     if (isFirstInstall ? this.request.backfill && isNew : isNew && hadNoTriggers) {
       this.logAllRows(table, isFirstInstall);
     }
-    if (isRebuilt && hadNoTriggers) this.logs.recaptureAfterGap(table, merge !== undefined);
+    if (isRebuilt && hadNoTriggers) {
+      this.logs.recaptureAfterGap(table, merge && (() => correctEntries(this.db, table, this.schema.encoding, merge)));
+    }
     if (!isNew && (hadNoTriggers || !hasLog)) this.resumeCapture(table.name, known.state === "excluded");
     this.names.recordCapturedTable(table, merge);
     const previous = hasLog && !isNew ? known.shape : null;

@@ -4,6 +4,7 @@ import type { SidecarCluster } from "./cluster.ts";
 import { ExpectedRow, type Value } from "./expected.ts";
 import type { Sidecar } from "./node.ts";
 import {
+  ARCHIVED,
   type Column,
   column,
   COMMON_COLUMNS,
@@ -115,6 +116,7 @@ class ReleaseBuilder {
   /** Chooses a value that is equal on all nodes, because any of them may run the statement. */
   private editRow(table: string, name: string): void {
     const rows = this.cluster.expected.list(table)
+      .filter(({ cells }) => cells.get("text")!.allowed[0] !== ARCHIVED)
       .filter(({ inserter, deletion, cells }) =>
         !inserter && !deletion && !cells.get("text")!.writer && !cells.get("slug")?.writer
       );

@@ -43,10 +43,17 @@ export const FIRST_SCHEMA: Schema = {
   ],
 };
 
+/**
+ * The text of the rows that only migrations write. Without such a row, nothing shows which changes of a node that has
+ * repeated a migration are the migration's.
+ */
+export const ARCHIVED = "archived";
+
 export const FIRST_ROWS_SQL = `
-  INSERT INTO post(token, text, slug) VALUES ('p1', 'a', 'one'), ('p2', 'b', 'two'), ('p3', 'c', NULL), ('p4', 'd', NULL);
-  INSERT INTO comment(token, text, post) VALUES ('c1', 'a', 1), ('c2', 'b', 1), ('c3', 'c', 2);
-  INSERT INTO session(token, text, post) VALUES ('s1', 'a', 2), ('s2', 'b', 3), ('s3', 'c', NULL)`;
+  INSERT INTO post(token, text, slug) VALUES ('p0', '${ARCHIVED}', NULL),
+    ('p1', 'a', 'one'), ('p2', 'b', 'two'), ('p3', 'c', NULL), ('p4', 'd', NULL);
+  INSERT INTO comment(token, text, post) VALUES ('c0', '${ARCHIVED}', 1), ('c1', 'a', 2), ('c2', 'b', 2), ('c3', 'c', 3);
+  INSERT INTO session(token, text, post) VALUES ('s0', '${ARCHIVED}', 1), ('s1', 'a', 3), ('s2', 'b', 4), ('s3', 'c', NULL)`;
 
 export function createTableSql(table: string, columns: readonly Column[]): string {
   return `CREATE TABLE ${table}(${columns.map(({ name, type }) => `${name} ${type}`).join(", ")})`;

@@ -4,7 +4,7 @@ import type { SidecarCluster } from "./cluster.ts";
 import { ExpectedRow, type Value, type Values } from "./expected.ts";
 import type { Sidecar } from "./node.ts";
 import { MIGRATION } from "./releases.ts";
-import { type Column, COUNTER, FIRST_SCHEMA, FLAG_TYPE, PARENT, type Schema, valueSql } from "./schema.ts";
+import { ARCHIVED, type Column, COUNTER, FIRST_SCHEMA, FLAG_TYPE, PARENT, type Schema, valueSql } from "./schema.ts";
 
 /** More than the blocks of four nodes hold. */
 const BULK_ROWS = 270;
@@ -53,7 +53,7 @@ class Write {
 
   /** Each run of a migration inserts its own row, and only equal rows become one. Those are left alone for a round. */
   private listVisible(table: string): VisibleRow[] {
-    return this.node.read(table, this.schema).flatMap((seen) => {
+    return this.node.read(table, this.schema).filter(({ text }) => text !== ARCHIVED).flatMap((seen) => {
       const row = this.cluster.expected.rows.get(String(seen.token));
       return row === undefined || row.deletion !== undefined || row.inserter === MIGRATION ? [] : [{ row, seen }];
     });

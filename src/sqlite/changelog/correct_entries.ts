@@ -1,0 +1,60 @@
+/** Brings a change log up to date after its table was written without triggers. */
+import type { Database } from "../../core/database_interface.ts";
+import { isIdenticalValue, OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import { KEEP } from "../../wire/patch.ts";
+import { serializeKey } from "../../wire/row_key.ts";
+import type { Table } from "../catalog/introspect.ts";
+import type { MergeRules } from "../catalog/merge_rules.ts";
+import { RowFinder } from "../catalog/table_reader.ts";
+import type { TextEncoding } from "../driver/values.ts";
+import { ChangeLog, type ClassifiedEntry } from "./change_log.ts";
+import { findDisplacedKeys } from "./displaced_keys.ts";
+import { EntryWriter } from "./entry_writer.ts";
+import { ChangeLogMigrator } from "./log_migration.ts";
+import { recaptureRows } from "./recapture_rows.ts";
+import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE, OP_WITHDRAWN } from "./update_classifier.ts";
+
+type Values = readonly SqlValue[];
+
+/**
+ * Logs the values again that the pending entries would undo. With column merge it logs no others, because those would
+ * overwrite the concurrent updates of other nodes.
+ */
+export function correctEntries(
+  db: Database,
+  table: Table,
+  encoding: TextEncoding,
+  merge: MergeRules | undefined,
+): void {
+  const shape = { ...table, table: table.name, key: table.keyIndexes, merge, backfilledThrough: new Map() };
+  const log = new ChangeLog(db, shape, encoding);
+  const finder = new RowFinder(db, table, encoding);
+  // The rows that the entries would leave different from the table's. `published` is undefined after a delete.
+  const stale = new Map<string, { key: Values; row: Values | undefined; published: Values | undefined }>();
+  for (const entry of log.readEntries(0, log.highest()).filter(({ op }) => op < OP_WITHDRAWN)) {
+    const key = table.keyIndexes.map((index) => entry.values[index]!);
+    const [name, row] = [serializeKey(key, table.collations), finder.read(key)];
+    const published = applyEntry(stale.get(name)?.published ?? row ?? entry.values, entry);
+    const isCurrent = row && published
+      ? row.every((value, i) => isIdenticalValue(value, published[i]!))
+      : row === published;
+    if (isCurrent) stale.delete(name);
+    else stale.set(name, { key, row, published });
+  }
+  const displaced = findDisplacedKeys(db, table, table.uniques, encoding);
+  const writer = new EntryWriter(db, table, encoding);
+  for (const { key, row, published } of stale.values()) {
+    if (row && published && merge) {
+      writer.add({ op: OP_BEFORE_IMAGE, values: published });
+      writer.add({ op: OP_MERGED_UPDATE, values: row });
+    } else recaptureRows(db, table, [key], encoding);
+  }
+  new ChangeLogMigrator(db).recaptureDisplacedRows(table, table.uniques);
+  recaptureRows(db, table, displaced, encoding);
+}
+
+function applyEntry(row: Values, { op, classification, values }: ClassifiedEntry): Values | undefined {
+  if (op === OP_DELETE) return undefined;
+  if (classification?.kind !== "patch") return values;
+  return values.map((value, i) => classification.patch[i] === KEEP ? row[i]! : value);
+}

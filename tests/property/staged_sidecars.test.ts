@@ -1,0 +1,77 @@
+/** Stages the losses that sidecar histories have found. Each test compares the nodes with one file that ran the same SQL. */
+import assert from "node:assert/strict";
+import type { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { openApplication } from "../harness/migrating_cluster.ts";
+import { Random } from "../harness/random.ts";
+import { NO_FAULTS } from "../harness/simulation/link.ts";
+import { SidecarCluster } from "../harness/simulation/sidecar/cluster.ts";
+import type { Sidecar } from "../harness/simulation/sidecar/node.ts";
+import { drawScenario } from "../harness/simulation/sidecar/scenario.ts";
+import { tempFolder } from "../harness/tmp.ts";
+import { migrateOnce } from "../harness/upgrading_cluster.ts";
+
+const COLUMNS = "id INTEGER PRIMARY KEY, code TEXT UNIQUE, title, state";
+const CREATE = `CREATE TABLE item(${COLUMNS}); INSERT INTO item(code) VALUES ('a'), ('b'), ('c'), ('d')`;
+const REBUILD = `CREATE TABLE new(${COLUMNS}, label); INSERT INTO new SELECT *, upper(code) FROM item;
+  DROP TABLE item; ALTER TABLE new RENAME TO item`;
+const SETTLE_MS = 10_000;
+
+function readItems(db: DatabaseSync): unknown[] {
+  const columns = db.prepare("SELECT name FROM pragma_table_info('item') WHERE name <> 'id'").all().map(({ name }) =>
+    name
+  );
+  return db.prepare(`SELECT ${columns} FROM item ORDER BY code`).all();
+}
+
+/** Starts two sidecars with the table `item`, and kills the second. */
+async function startPair() {
+  const [folder, random, lines] = [await tempFolder(), new Random(1), [] as string[]];
+  const scenario = {
+    ...drawScenario(random, []),
+    nodes: 2,
+    wal: true,
+    hasHistory: true,
+    features: [],
+    faults: NO_FAULTS,
+  };
+  const cluster = new SidecarCluster(random, scenario, folder.path, (line) => lines.push(line));
+  const plain = openApplication(":memory:");
+  await cluster.start();
+  const [server, device] = cluster.nodes as [Sidecar, Sidecar];
+  const migrate = ({ app }: Sidecar, sql: string) => [plain, app].forEach((db) => migrateOnce(db, sql, sql));
+  migrate(server, CREATE);
+  await cluster.run(SETTLE_MS);
+  device.alive!.kill();
+  return {
+    server,
+    device,
+    migrate,
+    write: ({ app }: Sidecar, sql: string) => [plain, app].forEach((db) => db.exec(sql)),
+    wait: () => cluster.run(SETTLE_MS),
+    expire: () => cluster.stream.purge(Infinity),
+    /** Lets the server publish first. */
+    async assertRightAfterReturn() {
+      for (const node of cluster.nodes) {
+        node.recover();
+        await cluster.run(SETTLE_MS);
+      }
+      assert.equal(await cluster.findAnyWork(cluster.nodes), undefined, lines.join("\n"));
+      for (const { app } of cluster.nodes) assert.deepEqual(readItems(app), readItems(plain), lines.join("\n"));
+    },
+    async [Symbol.asyncDispose]() {
+      for (const closable of [plain, ...cluster.nodes]) closable.close();
+      await folder[Symbol.asyncDispose]();
+    },
+  };
+}
+
+test("a rebuild does not extend pending updates to the columns that another node has changed", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  write(server, "UPDATE item SET state = 'sent'");
+  write(device, "UPDATE item SET title = 'captured'");
+  migrate(device, REBUILD);
+  write(device, "UPDATE item SET title = 'uncaptured' WHERE code = 'a'");
+  await pair.assertRightAfterReturn();
+});
