@@ -15,6 +15,7 @@ import { serializeKey } from "../../wire/row_key.ts";
 import type { PendingRows } from "./pending_rows.ts";
 import type { ChangeOrigin } from "./precedence.ts";
 import { type ColumnMapping, extractKey, type LocalTable, type TableMapping } from "./table_mapping.ts";
+import { OP_WITHDRAWN } from "../../sqlite/changelog/update_classifier.ts";
 
 type Key = readonly SqlValue[];
 
@@ -183,7 +184,11 @@ function advance({ account, changes, index }: ChangedCell): Count {
   return count;
 }
 
-/** Unless a remote change has followed it, a row's oldest entry has replaced the value that the stream still has. */
+export function writesColumn({ op, classification }: ClassifiedEntry, column: number): boolean {
+  return op < OP_WITHDRAWN && (classification?.kind !== "patch" || classification.patch[column] !== KEEP);
+}
+
+/** Unless a remote change has followed it, a cell's oldest entry has replaced the value that the stream still has. */
 export function deriveStreamValue(
   account: Account,
   log: ChangeLog,
@@ -192,7 +197,7 @@ export function deriveStreamValue(
   rows: Pick<LocalTable["writer"], "read">,
 ): void {
   if (account.stream !== "unknown" || (log.lowest() ?? Infinity) <= account.through) return;
-  const [oldest] = omitReplacedRows(readEntries());
+  const [oldest] = omitReplacedRows(readEntries().filter((entry) => writesColumn(entry, column)));
   account.stream = oldest === undefined ? toCount(rows.read(account.key)?.[column]) : log.readOldCount(oldest, column);
   account.through = log.highest();
 }

@@ -45,8 +45,10 @@ export function buildSumTriggers(table: Table, fallback: ColumnFallback, sum: re
   const from = droppable.length === 0
     ? ""
     : `${keyFallback === "" ? " FROM" : `${keyFallback},`} ${fallbackRowSql(fallback, droppable)} now`;
+  // Apply suppresses only the INSERT, so the DELETE checks that the newest row is a bookmark.
+  const previous = `SELECT seq-1 FROM ${log} WHERE seq=(SELECT max(seq) FROM ${log}) AND op=0`;
   const body = `INSERT INTO ${log}(op,${columns.map(valueColumn).map(id).join()}) SELECT 0,${counts.join()}${from}; ` +
-    `DELETE FROM ${log} WHERE seq=(SELECT max(seq) FROM ${log})-1 AND op=0;`;
+    `DELETE FROM ${log} WHERE seq=(${previous}) AND op=0;`;
   // Earlier versions recognize the end of the name, and remove the trigger after a downgrade.
   return [createTriggerBuilder(table)("oldsum_displace", "INSERT", body, "", "BEFORE")];
 }

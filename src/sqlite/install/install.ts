@@ -83,7 +83,13 @@ import { hasDerivedKey, KEYLESS_METADATA_KEY, readKeylessMode } from "../catalog
 import { buildKeylessTriggers } from "../changelog/keyless_triggers.ts";
 import { migrateRowIdentity } from "./identity_change.ts";
 import { installRowidIndexes } from "./rowid_indexes.ts";
-import { type MergePolicy, mergesColumns, readMergePolicy, writeMergePolicy } from "../metadata/merge_policy.ts";
+import {
+  type MergePolicy,
+  mergesColumns,
+  readMergePolicy,
+  resolveTablePolicy,
+  writeMergePolicy,
+} from "../metadata/merge_policy.ts";
 import { rememberObjects } from "../metadata/schema_history_sync.ts";
 import { storeRestoredSettings } from "../metadata/restored_settings.ts";
 import {
@@ -109,6 +115,8 @@ import {
   invalidateUndo,
   prepareUndo,
 } from "./undo_install.ts";
+import { buildSumTriggers } from "../changelog/sum_entries.ts";
+import { renameAccountColumns } from "../changelog/sum_debts.ts";
 
 /** Lengths of node IDs and capture gap IDs, in hexadecimal digits. */
 const NODE_ID_DIGITS = 32;
@@ -489,6 +497,7 @@ class Installation {
     if (renamed.length === 0) return;
     this.logs.renameColumns(table, renamed);
     this.names.renameColumns(table, renamed);
+    renameAccountColumns(this.db, table, renamed);
     this.renamedColumns.push({ table, renamed });
     for (const [oldName, newName] of renamed) {
       this.addNote("columnRenamed", table, `renamed from ${oldName} to ${newName}`);
@@ -537,7 +546,10 @@ class Installation {
     }
     const recreated = hasLog ? this.migrateColumns(table, insertTrigger?.sql, since) : [];
     const { fallback, updates } = this.chooseTriggerOptions(table);
-    const expected = (hasDerivedKey(table) ? buildKeylessTriggers : buildCaptureTriggers)(table, fallback, updates);
+    const expected = [
+      ...(hasDerivedKey(table) ? buildKeylessTriggers : buildCaptureTriggers)(table, fallback, updates),
+      ...buildSumTriggers(table, fallback, resolveTablePolicy(this.mergePolicy, table, this.names).sum),
+    ];
     const isUpToDate = captureTriggers.length === expected.length &&
       captureTriggers.every((t, i) => t.name === expected[i]!.name && t.sql === expected[i]!.sql);
     const isMisordered = this.misorderedTables.has(fold(table.name)) ||
@@ -557,7 +569,14 @@ class Installation {
     // Rows that are logged again below are certain to be published with the added columns.
     const hasBackfill = added.length > 0 || this.names.getBackfillLimits(table.name).size > 0;
     const backfilledThrough = hasBackfill ? this.logs.highest(table.name) : undefined;
-    const merge = chooseMergeRules(this.db, this.mergePolicy, table, this.names, known?.shape?.merge);
+    const merge = chooseMergeRules(
+      this.db,
+      this.mergePolicy,
+      table,
+      this.names,
+      known?.shape?.merge,
+      updates === "patch",
+    );
     recaptureReclassifiedRows(this.db, table, this.schema.encoding, known?.shape?.merge, merge);
     const hasOtherColumns = added.length > 0 || known?.shape?.columns.length !== table.columns.length;
     if (hasLog && hasOtherColumns) recaptureResentBlobs(this.db, table, this.schema.encoding, merge, added);

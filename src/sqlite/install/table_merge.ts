@@ -36,7 +36,7 @@ export function chooseMergeRules(
   table: Table,
   names: SchemaHistory,
   previous: MergeRules | undefined,
-  logsPatches = true,
+  logsPatches: boolean,
 ): MergeRules | undefined {
   const { mode, max, sum } = resolveTablePolicy(policy, table, names);
   if (mode === "column") return deriveMergeRules(table, max, logsPatches ? sum : []);
