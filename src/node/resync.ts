@@ -262,6 +262,7 @@ export class Resync {
         const mustWait = () => awaitsOwnMigration(db, readAppliedSchema(copy), replication.engine.installed.hasUndo);
         if (await this.options.retryDatabase(mustWait)) return UNSHARED_MIGRATION;
         await this.adoptSchema(db, replication, copy);
+        await this.renumberInserts(db, replication, copy);
         const rows = new TableDiff(db, copy, replication.engine.mapping);
         if (rows.schemaMismatch === undefined) await this.applyCopy(db, replication, copy, rows);
         return rows.schemaMismatch;
@@ -291,6 +292,20 @@ export class Resync {
     const isRepeated = !this.options.lease.mayHaveUnconfirmed && await retryDatabase(isContained);
     const job = { snapshotPath: copy.path, discardsEntries: !isRepeated && this.mustRewind(replication), isRepeated };
     await jobs.run("adoptSchema", job, readDatabaseSize(copy).bytes);
+    await retryDatabase(() => jobs.reloadIfNeeded());
+  }
+
+  /** Moves the pending inserts, and the counters, out of the way of the copy's rows. */
+  private async renumberInserts(db: Database, replication: Replication, copy: Database): Promise<void> {
+    const { engine, migrations: { jobs } } = replication;
+    const { readOnly, retryDatabase } = this.options;
+    if (readOnly || engine.sentLogs.length > 1 || !engine.ids.isActive || this.mustRewind(replication)) return;
+    if (new TableDiff(db, copy, engine.mapping).schemaMismatch !== undefined) return;
+    await this.applyTransaction(replication, (work) => {
+      markResyncStarted(db);
+      this.acknowledge(engine, copy, work);
+    });
+    await retryDatabase(() => jobs.run("renumberForSnapshot", copy.path, 0));
     await retryDatabase(() => jobs.reloadIfNeeded());
   }
 

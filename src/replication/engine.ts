@@ -124,6 +124,8 @@ export class Engine {
   hasUnscannedCorrections = false;
   /** True if installations record pending migrations. */
   tracksMigrations = false;
+  /** See `IdTurn.mayPublish`, which replaces it in a running node. */
+  mayPublish = (isAnnounced: boolean): boolean => !isAnnounced;
   private settings: InstallSettings = {};
   private selectDataVersion: Statement | undefined;
   private hasLoggedSinceScan = false;
@@ -155,7 +157,8 @@ export class Engine {
     this.changeFeed = new ChangeFeedTable(options.db);
     this.basis = new BatchBasis(this, options.maySendVersion7);
     this.restoreBarrier = new RestoreBarrier(options.db, this);
-    this.capture = new Capture(options.db, options.shards, options.clock, options.frameBytes, options.maySendVersion5);
+    const ids = shards === 1 ? this.ids : undefined;
+    this.capture = new Capture(options.db, shards, options.clock, options.frameBytes, options.maySendVersion5, ids);
     this.repairContext = new RepairContext(this, options);
     this.repair = new RepairCoordinator(this.repairContext, () => random.bytes(1)[0]! / 256, wake);
     this.installLogger = new InstallLogger(problems, log, options.nodeSettings.triggeredTables);
@@ -443,7 +446,7 @@ export class Engine {
     if (!publisher.canSend || this.applier.parkedTables.holdsPublishing) return false;
     // An image will contain the pending entries.
     if (this.applier.hasPendingMigration) return false;
-    if (findMigratingNode(this.applier.getAcceptanceState(0)) !== undefined) return false;
+    if (!this.mayPublish(findMigratingNode(this.applier.getAcceptanceState(0)) !== undefined)) return false;
     const isFirst = this.capture.isBetweenBatches(shard);
     const part = this.capture.read(shard, cursor, publisher.isCongested && !isUrgent);
     if (part === undefined) return false;

@@ -4,6 +4,7 @@
  * (I8).
  */
 import type { Change, TableChanges } from "../../wire/change.ts";
+import { isSameStamp } from "../../wire/id_origin.ts";
 import { readFrameSeqs } from "../../wire/message_codec.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import type { TableMapping } from "./table_mapping.ts";
@@ -83,7 +84,7 @@ export class LocalEntries {
    */
   isStillAckOnly(): boolean {
     return this.isAckOnly && this.newest.every(({ table, seq, stamp }) => {
-      return this.mapping.findLogs(table).some((log) => log.readStamp(seq) === stamp);
+      return this.mapping.findLogs(table).some((log) => isSameStamp(log.readStamp(seq), stamp));
     });
   }
 

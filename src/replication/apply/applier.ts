@@ -10,6 +10,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { ConflictRecorder } from "./conflict_recorder.ts";
 import { assertInvariant } from "../../core/errors.ts";
 import { type ControlEvent, decodeItems, type FrameItem } from "./control_messages.ts";
+import { type CollisionHandler, hasCollision, IdCollisionError } from "./id_collisions.ts";
 import { applyChanges } from "./pipeline.ts";
 import type { ChangeOrigin, LeasePriority } from "./precedence.ts";
 import { RepairMessageHandler } from "./repair_messages.ts";
@@ -69,6 +70,8 @@ type AbortReason =
   | "schema changed"
   /** The stored cursors differ from those that this process wrote, so the database file was replaced. */
   | "replaced"
+  /** Pending inserts must get other IDs first. */
+  | "ids collide"
   /** A cluster restore started after the messages were selected. They must be selected again. */
   | "restore started";
 
@@ -102,6 +105,8 @@ export class Applier {
   hasPendingMigration = false;
   /** The number of transactions in which pending entries have yielded or were withdrawn. */
   withdrawals = 0;
+  /** Without it, two inserts with one ID are an ordinary conflict. */
+  collisions: CollisionHandler | undefined;
   private readonly shards: ShardState[];
   /** The shards that have a partially applied batch. */
   private readonly partialShards: Set<number>;
@@ -183,6 +188,12 @@ export class Applier {
       try {
         return this.tryApplyMessages(queues, limits);
       } catch (error) {
+        if (error instanceof IdCollisionError) {
+          const earlier = queues.get(0)!.slice(0, queues.get(0)!.indexOf(error.delivery));
+          if (earlier.length > 0) return this.applyMessages(new Map([[0, earlier]]), limits);
+          this.collisions!.request(error.delivery);
+          return { kind: "ids collide" };
+        }
         if (!(error instanceof RowRejectedError) || !this.parkedTables.markFailed(error)) throw error;
       }
     }
@@ -393,6 +404,10 @@ export class Applier {
     for (const { changes: rows, wasPending, isInTable } of runs) {
       if (hasLostEntries && !wasPending) continue;
       if (this.hasPendingMigration && wasPending) continue;
+      const mayCollide = target.kind === "write" && !wasPending && this.collisions?.examined.has(delivery) === false;
+      if (mayCollide && hasCollision(tx, rows, target, this.mapping.installed, this.hasPendingMigration)) {
+        throw new IdCollisionError(delivery);
+      }
       const run = { ...changes, changes: rows };
       if (this.parkedTables.parkIfNeeded(run, target, origin, wasPending)) continue;
       if (target.kind === "skip") {

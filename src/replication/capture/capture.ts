@@ -4,7 +4,9 @@
  * A scan records a mark, the end of each change log in one read snapshot, without reading any entries. Batches end at
  * marks, so transactions stay whole (I4) even during a broker outage, at the cost of one number per table and mark.
  */
-import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { markStamp } from "../../wire/id_origin.ts";
+import type { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
 import { findLargeUnchanged } from "../../wire/patch.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
 import type { Database } from "../../core/database_interface.ts";
@@ -78,6 +80,8 @@ export class Capture {
   private readonly scannedTo = new Map<string, number>();
   /** The newest entry read for publishing from each change log. Its stamp reveals a rollback of the database. */
   private readonly lastRead = new Map<string, { readonly seq: number; readonly stamp: bigint }>();
+  /** The tables that may have pending inserts with IDs from outside the partition. */
+  private readonly foreignCandidates = new Set<string>();
   private heads: LogHeads;
   private version = -1;
   private readonly entryCache = new EntryCache();
@@ -104,6 +108,8 @@ export class Capture {
     private readonly frameBytes = FRAME_BYTES,
     /** Returns true if every node can read patches that omit values. */
     private readonly mayOmitValues = (): boolean => false,
+    /** Set if colliding inserts are renumbered. */
+    private readonly ids?: Pick<IdSequences, "getOrigins">,
   ) {
     this.heads = new LogHeads(db, []);
     this.restores = new RestoreBarrierStore(db);
@@ -207,7 +213,10 @@ export class Capture {
     if (mark === undefined) return { kind: "schema changed" };
     // This can fail on a lock, so do it before advancing the scan positions.
     if (mark.changes > 0) this.addMark(mark);
-    for (const [table, end] of mark.ends) this.scannedTo.set(table, end);
+    for (const [table, end] of mark.ends) {
+      this.scannedTo.set(table, end);
+      this.foreignCandidates.add(table);
+    }
     this.isFirstScan = false;
     this.backlog.recordWritten(this.scannedAt, mark.changes);
     return { kind: "scanned", changes: mark.changes };
@@ -286,6 +295,17 @@ export class Capture {
 
   hasUnread(shard: number): boolean {
     return this.findFirstUnreadMark(this.readers[shard]!) < this.marks.length;
+  }
+
+  /** Returns true if an entry that has yet to be read has a generated ID from outside this node's partition. */
+  hasUnreadForeignIds(): boolean {
+    if (!this.hasUnread(0)) return false;
+    for (const table of this.foreignCandidates) {
+      const seq = this.ids?.getOrigins(table)?.findForeignSeq(this.getScannedSeq(table)) ?? 0;
+      if (seq === 0 || seq < (this.sources.get(table)?.log.lowest() ?? Infinity)) this.foreignCandidates.delete(table);
+      else if (!this.hasRead(0, table, seq) && !this.isTableHeld(table)) return true;
+    }
+    return false;
   }
 
   /** Lets batches include everything that has been scanned. If `isHolding`, later scans wait for the next call. */
@@ -432,6 +452,7 @@ export class Capture {
       let newest: Change | undefined;
       newPositions.set(table, end);
       if (this.isTableHeld(table)) continue;
+      const origins = this.ids?.getOrigins(table);
       for (const change of this.readShardChanges(shard, table, source, after, end)) {
         if (full) {
           newPositions.set(table, change.seq - 1);
@@ -440,7 +461,8 @@ export class Capture {
         if (!begun) this.encoder.begin(source.log.shape);
         begun = true;
         const sent = this.omitLargeValues(change, source.log);
-        this.encoder.add(sent.op, sent.seq, sent.stamp, sent.values, sent);
+        const stamp = origins && sent.op === OP_INSERT ? markStamp(sent.stamp, origins.find(sent.seq)) : sent.stamp;
+        this.encoder.add(sent.op, sent.seq, stamp, sent.values, sent);
         newest = change;
         changes++;
         full = this.encoder.size >= this.frameBytes;

@@ -2,6 +2,7 @@
 import type { Broker } from "../../core/broker_interface.ts";
 import type { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
 import type { ParkedTable } from "../../sqlite/metadata/parked_changes.ts";
+import type { SentLog } from "../../state/sent_log.ts";
 import type { Activity, MigrationState } from "./migration_state.ts";
 import type { EngineComponents } from "../repair/context.ts";
 import type { Subscriber } from "../stream/subscriber.ts";
@@ -12,6 +13,8 @@ export interface LeaseEngine extends EngineComponents {
   readonly parkedTables: readonly ParkedTable[];
   readonly dataVersion: number;
   readonly ids: IdSequences;
+  readonly sentLogs: readonly SentLog[];
+  mayPublish: (isAnnounced: boolean) => boolean;
   restartPublishers(reason: string): void;
   writeWithInstalledSchema(write: () => void): void;
 }

@@ -332,7 +332,7 @@ export class LeaseProtocol implements LeaseSession {
     const { nodeId, publishers: [publisher] } = this.options.engine;
     const isEpochClosed = (this.received.get(nodeId)?.lease?.fence?.epoch ?? 0) === publisher?.epoch;
     return this.hasMigration || isEpochClosed || this.fence.isFenced || this.queue.length > 0 ||
-      this.intent?.use != null ||
+      this.intent?.use != null || this.migrations.needsLease ||
       listOpenTickets(this.received).length > 0;
   }
 
@@ -456,7 +456,8 @@ export class LeaseProtocol implements LeaseSession {
 
   private advanceMigration(now: number, intent: Intent): void {
     const { confirmations, options: { lease } } = this;
-    const isMigrating = this.migrations.state.local !== "none" || this.queue[0]?.isMigrating;
+    const isMigrating = this.migrations.state.local !== "none" || this.migrations.needsLease ||
+      this.queue[0]?.isMigrating;
     const turn = isMigrating ? this.findOpenTurn(intent) : undefined;
     if (turn === undefined || !this.schemaHandover.confirmKnown()) return;
     const isAwaited = lease.site.hasWaiters || this.queue.length > 1 || !confirmations.isEmpty;

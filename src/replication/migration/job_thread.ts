@@ -8,6 +8,7 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { disableAutoCheckpoint, disableCheckConstraints, prepareCheckpoint } from "../../sqlite/driver/pragmas.ts";
+import { renumberForMessages, renumberForSnapshot } from "./renumber_jobs.ts";
 import type { JobContext, JobSettings } from "./job_context.ts";
 import { acknowledgeMigration, exportMigration, installMigration } from "./origin_jobs.ts";
 import { adoptSchema, applyMigration } from "./receiver_jobs.ts";
@@ -15,7 +16,15 @@ import { adoptSchema, applyMigration } from "./receiver_jobs.ts";
 /** Up to this size, a job takes no longer than starting a thread. */
 const MAX_INLINE_BYTES = 16 * 1024 * 1024;
 
-const JOBS = { installMigration, exportMigration, acknowledgeMigration, applyMigration, adoptSchema };
+const JOBS = {
+  installMigration,
+  exportMigration,
+  acknowledgeMigration,
+  applyMigration,
+  adoptSchema,
+  renumberForMessages,
+  renumberForSnapshot,
+};
 
 export type JobName = keyof typeof JOBS;
 export type JobInput<Name extends JobName> = Parameters<typeof JOBS[Name]>[1];

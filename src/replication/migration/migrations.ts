@@ -23,6 +23,8 @@ import {
 import type { NodeStatus } from "../../state/status.ts";
 import { commitsMigration } from "../../wire/image_codec.ts";
 import { findMigratingNode } from "../../wire/lease_records.ts";
+import { IdTurn } from "./id_turn.ts";
+import { Renumbering } from "./renumbering.ts";
 import type { LeaseCapture, LeaseLink, LeaseMigrations, MigrationTurn } from "../lease/context.ts";
 import type { NodeWriteLease } from "../lease/write_lease.ts";
 import {
@@ -76,6 +78,8 @@ export class Migrations implements LeaseMigrations {
   readonly receiver: MigrationReceiver;
   readonly history: HistoryCheck;
   private readonly sender: MigrationSender;
+  private readonly idTurn: IdTurn;
+  private readonly renumbering: Renumbering;
   private pending: PendingMigration | undefined;
   /** The number of scans and the schema version at which `pending` was read. */
   private readAt = "";
@@ -100,6 +104,9 @@ export class Migrations implements LeaseMigrations {
     const jobs = this.jobs = new MigrationJobs({ ...options, reload });
     const receiver = this.receiver = new MigrationReceiver({ ...options, jobs });
     this.sender = new MigrationSender({ ...options, jobs, receiver });
+    this.renumbering = new Renumbering({ ...options, jobs });
+    this.idTurn = new IdTurn(options);
+    options.engine.mayPublish = (isAnnounced) => this.idTurn.mayPublish(isAnnounced);
   }
 
   get state(): MigrationState {
@@ -151,6 +158,7 @@ export class Migrations implements LeaseMigrations {
 
   get needsLease(): boolean {
     const { lease, schema, runtime: { clock } } = this.options;
+    if (this.idTurn.needsLease) return !this.receiver.isBlocked && !this.jobs.isBackingOff;
     if (this.decided === undefined || this.streamPhase === "due") return false;
     if (lease.mayHaveUnconfirmed) return true;
     const maxWaitMs = schema.series.isChurn ? QUIET_MS : MAX_QUIET_WAIT_MS;
@@ -163,7 +171,7 @@ export class Migrations implements LeaseMigrations {
     if (this.jobs.current !== undefined && this.jobs.failing.reason === undefined) {
       this.workedAt = this.options.runtime.clock.now();
     }
-    return Math.max(this.workedAt, this.receiver.arrived?.at ?? -Infinity);
+    return Math.max(this.workedAt, this.idTurn.progressAt, this.receiver.arrived?.at ?? -Infinity);
   }
 
   /** The node whose announcement has been applied, and whose commit has not. */
@@ -227,7 +235,8 @@ export class Migrations implements LeaseMigrations {
       this.receiver.arrived = undefined;
       this.mayHaveFiles = false;
     }
-    return this.pending !== undefined || migratingNode !== undefined ? POLL_INTERVAL_MS : Infinity;
+    const hasIdWork = (!capture.isHoldingForMigration && this.renumbering.step()) || this.idTurn.isActive;
+    return this.pending !== undefined || migratingNode !== undefined || hasIdWork ? POLL_INTERVAL_MS : Infinity;
   }
 
   private get isLoaded(): boolean {
@@ -318,6 +327,10 @@ export class Migrations implements LeaseMigrations {
   advance(now: number, { ticket, isWorkRunning, isAwaited }: MigrationTurn): void {
     const { engine, schema, capture, commits } = this.options;
     if (this.jobs.isBusy) return;
+    if (this.idTurn.needsLease) {
+      this.withdrawnInEpoch = undefined;
+      return this.idTurn.advance();
+    }
     if (this.needsLease) {
       const isBulk = this.pending!.statements === 0 && !schema.hasLocalChanges;
       const deadline = Math.min(commits.lastAppCommitAt + MAX_IDLE_MS, this.decided!.at + MAX_WRITING_MS);

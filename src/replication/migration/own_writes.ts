@@ -7,6 +7,8 @@ import type { CopiedTable, PatchedTable } from "../../sqlite/image/image_file.ts
 import type { SchemaStep } from "../../sqlite/image/schema_step.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { type AgreedSchema, readAppliedSchema } from "../../schema/cluster_schema.ts";
+import { readLocalSchema } from "../../schema/admin.ts";
+import { hasSameHistory } from "../../schema/reconcile.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { deleteParkedChanges, readParkedOrigins, readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import { deletePendingMigration } from "../../sqlite/metadata/pending_migration.ts";
@@ -32,7 +34,7 @@ export class OwnWrites {
   private readonly entries: (TakenEntries & { readonly rows?: readonly OwnRow[] | undefined })[] = [];
   private readonly rows: OwnRows[] = [];
   private readonly appliedNames: AgreedSchema["names"];
-  private equalInserts = 0;
+  private ids: IdAlignment | undefined;
 
   constructor(
     private readonly context: JobContext,
@@ -92,21 +94,17 @@ export class OwnWrites {
     patched: readonly PatchedTable[],
     isNew: (table: CopiedTable) => boolean,
   ): void {
-    const ids = new IdAlignment(this.context.db, former);
-    // Moving a row changes its children, so each step repeats until nothing moves. Separating comes first, because the
-    // children of different rows with the same ID would look equal.
-    while (copied.filter((image) => ids.separateRows(image, isNew(image))).length > 0);
-    const repeated = this.kind === "repeated" ? [...copied, ...patched] : [];
-    while (repeated.filter((image) => ids.joinEqualRows(image, isNew(image))).length > 0);
-    this.equalInserts = ids.joined.size;
-    for (const [table, rows] of Map.groupBy(ids.separated.values(), String)) {
-      this.context.events.push(["rowsRenumbered", { table, rows: rows.length }]);
-    }
+    const { db, events } = this.context;
+    const repeated = this.kind === "repeated"
+      ? { isRecorded: !hasSameHistory(readLocalSchema(db), readAppliedSchema(db)), isNewTable: isNew }
+      : undefined;
+    this.ids = new IdAlignment(db, former, repeated);
+    for (const moved of this.ids.align([...copied, ...patched])) events.push(["rowsRenumbered", moved]);
   }
 
   /** Applies the patches, and writes what was taken. Call it once the copied tables are filled and captured. */
   restore(late: LateWrites, patched: readonly PatchedTable[]): void {
-    const { context: { db, events }, kind, equalInserts } = this;
+    const { context: { db, events }, kind, ids } = this;
     for (const table of patched) {
       new PatchMerge(db, late, table, kind === "repeated" ? this.describeRepetition(late, table) : undefined).run();
     }
@@ -117,6 +115,7 @@ export class OwnWrites {
     }
     const uncaptured = this.rows.filter(({ returned }) => returned !== undefined).map(({ shape }) => shape.table);
     if (uncaptured.length > 0) events.push(["uncapturedWritesReplaced", { tables: uncaptured.join(", ") }]);
+    ids?.restoreOrigins(late.mapping.installed);
     if (kind !== "repeated") {
       const lost = late.losses.filter(({ loserNode }) => loserNode === late.mapping.installed.nodeId);
       for (const [table, rows] of Map.groupBy(lost, ({ table }) => table)) {
@@ -126,7 +125,7 @@ export class OwnWrites {
     }
     // Whatever else this node has changed is found again, and becomes a migration of its own.
     deletePendingMigration(db);
-    events.push(["migrationRepeated", { equalInserts, conflicts: late.losses.length }]);
+    events.push(["migrationRepeated", { equalInserts: ids!.joined.size, conflicts: late.losses.length }]);
   }
 }
 

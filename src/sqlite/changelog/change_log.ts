@@ -21,6 +21,7 @@ import type { StreamedBlobs } from "./streamed_blobs.ts";
 import { IS_ENTRY, logName, parseLogName, valueColumn } from "./triggers.ts";
 import type { TextEncoding } from "../driver/values.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
+import { isSameStamp } from "../../wire/id_origin.ts";
 import { KEEP } from "../../wire/patch.ts";
 import type { CopyCounter } from "./copy_counter.ts";
 import { clearInitialEntries } from "./initial_entries.ts";
@@ -355,7 +356,7 @@ export class ChangeLog {
         storedStamps.set(Number(seq), stamp as bigint);
       }
     }
-    return seqs.filter((seq, index) => storedStamps.get(seq) === stamps[index]);
+    return seqs.filter((seq, index) => isSameStamp(storedStamps.get(seq), stamps[index]!));
   }
 
   /**

@@ -1,12 +1,8 @@
-/**
- * Gives a receiver's unpublished rows other IDs before it applies an image, so that equal IDs mean the same record.
- * Declared foreign keys and pending entries follow.
- */
+/** Gives a receiver's unpublished rows other IDs before it applies an image, so that equal IDs mean the same record. */
 import type { Database } from "../../core/database_interface.ts";
-import { isMirror } from "../../core/table_filter.ts";
 import { OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
+import type { IdOrigin } from "../../wire/id_origin.ts";
 import { serializeKey } from "../../wire/row_key.ts";
-import { type ForeignKey, readForeignKeys } from "../catalog/foreign_keys.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { recaptureRows } from "../changelog/recapture_rows.ts";
 import { IS_ENTRY, logName, valueColumn } from "../changelog/triggers.ts";
@@ -14,27 +10,69 @@ import { fold, id } from "../driver/quote.ts";
 import { exactColumns, readExact } from "../driver/values.ts";
 import type { InstalledState } from "../install/installed_state.ts";
 import { GapRows } from "../metadata/gap_rows.ts";
-import { chooseCounter, ownsId } from "../metadata/id_blocks.ts";
-import { IdSequences, isAutoincrement, readNextIds } from "../metadata/id_partitions.ts";
-import { MANAGED_ID_LIMIT } from "../metadata/id_triggers.ts";
+import { ownsId } from "../metadata/id_blocks.ts";
+import { IdOrigins, larger } from "../metadata/id_origins.ts";
+import { IdSequences, isAutoincrement } from "../metadata/id_partitions.ts";
 import { readUnmatchedRows } from "./compare_rows.ts";
 import { type CopiedTable, imageTable } from "./image_file.ts";
-import { LocalEffects, rebuildIndexes } from "./local_effects.ts";
+import { IdMoves, type Move } from "./move_ids.ts";
 import { countRows } from "./row_difference.ts";
+import { createRecordTest, listCollisions, readPendingInserts, readRivals, type Rival } from "./separate_rows.ts";
 
-const MOVES = "temp.marmot_moves";
-
-type Move = readonly [from: bigint, to: bigint];
+/** Describes a receiver that has run the image's migration too. */
+export interface RepeatedRun {
+  /** True if a migration history lists it. Otherwise, the application may have created a table on first use. */
+  readonly isRecorded: boolean;
+  readonly isNewTable: (image: CopiedTable) => boolean;
+}
 
 export class IdAlignment {
-  private readonly foreignKeys: readonly ForeignKey[];
   /** The rows that have taken the ID of an equal row, by `nameRow`. */
   readonly joined = new Set<string>();
-  /** The table of each row that has taken an unused ID, by `nameRow`. */
-  readonly separated = new Map<string, string>();
+  private readonly moves: IdMoves;
+  private readonly sequences: IdSequences;
+  /** The origins of the pending inserts' IDs, by folded table name. */
+  private readonly origins = new Map<string, ReadonlyMap<bigint, IdOrigin>>();
 
-  constructor(private readonly db: Database, private readonly installed: InstalledState) {
-    this.foreignKeys = readForeignKeys(db);
+  constructor(
+    private readonly db: Database,
+    private readonly installed: InstalledState,
+    private readonly repeated: RepeatedRun | undefined,
+  ) {
+    this.moves = new IdMoves(db, installed);
+    this.sequences = new IdSequences(db);
+  }
+
+  /** Returns how many rows of each table have taken an unused ID. */
+  align(images: readonly CopiedTable[]): { table: string; rows: number }[] {
+    const { db, installed, moves, repeated } = this;
+    if (images.length === 0) return [];
+    // The origins of the newest entries can only be inferred from their old IDs.
+    this.sequences.install(installed.captured.values(), installed.names);
+    // Moving a row changes its children, so each step repeats until nothing moves. Separating comes first, because the
+    // children of different rows with the same ID would look equal.
+    while (images.filter((image) => this.separateRows(image)).length > 0);
+    while (repeated && images.filter((image) => this.joinEqualRows(image, repeated.isNewTable(image))).length > 0);
+    moves.finish();
+    return images.flatMap((image) => this.findTable(image) ?? []).flatMap((table) => {
+      const moved = [...moves.formerIds.get(table)?.keys() ?? []].filter((one) =>
+        !this.joined.has(nameRow(table, one))
+      );
+      const origins = new Map(readPendingInserts(db, table).entries().map(([one, { origin }]) => [one, origin]));
+      for (const one of moved) origins.set(one, "generated");
+      this.origins.set(fold(table.name), origins);
+      return moved.length === 0 ? [] : { table: table.name, rows: moved.length };
+    });
+  }
+
+  /** Call it when the pending rows have been logged again, or their IDs would count as chosen. */
+  restoreOrigins({ captured, nodeId }: InstalledState): void {
+    const { db, sequences: { partition } } = this;
+    for (const [name, origins] of this.origins) {
+      const table = captured.get(name);
+      if (partition === undefined || table === undefined || !isAutoincrement(table)) continue;
+      new IdOrigins(db, table, partition).save(new GapRows(db, table, nodeId).readLargestId(), origins);
+    }
   }
 
   /**
@@ -42,7 +80,7 @@ export class IdAlignment {
    * of equal rows, so any other number is taken for ordinary writes.
    * @returns true if it has moved a row
    */
-  joinEqualRows(image: CopiedTable, isNewTable: boolean): boolean {
+  private joinEqualRows(image: CopiedTable, isNewTable: boolean): boolean {
     const { db, installed: { schema: { encoding } } } = this;
     const table = this.findTable(image);
     const inserted = table === undefined ? [] : this.readInserted(table, image, isNewTable);
@@ -56,59 +94,86 @@ export class IdAlignment {
       const equal = unknown.get(values) ?? [];
       return equal.length !== rows.length ? [] : rows.map((row, i) => [row[index], equal[i]![index]] as Move);
     });
-    this.move(table, moves);
-    for (const [from, to] of moves) {
-      this.separated.delete(nameRow(table, from));
-      this.joined.add(nameRow(table, to));
-    }
+    this.moves.move(table, moves);
+    for (const [, to] of moves) this.joined.add(nameRow(table, to));
     // An insert with REPLACE may have had a published ID, which a patch leaves on the other nodes.
-    if ("updated" in image) recaptureRows(db, table, moves.map(([from]) => [from]), encoding);
+    const vacated = moves.filter(([from, to]) => this.moves.formerIds.get(table)!.get(to) === from);
+    if ("updated" in image) recaptureRows(db, table, vacated.map(([from]) => [from]), encoding);
     return moves.length > 0;
+  }
+
+  /** Moves the new rows whose IDs another node has generated too. Returns true if there were any. */
+  private separateRows(image: CopiedTable): boolean {
+    const { db, installed, moves } = this;
+    const table = this.findTable(image);
+    if (table === undefined) return false;
+    const findRivals = (ids: readonly bigint[]) =>
+      this.readRivals(table, image, image.chosenId === undefined ? [] : ids, BigInt(image.chosenId ?? 0));
+    const ids = new Set([
+      ...listCollisions({ db, installed, moves }, table, findRivals),
+      ..."updated" in image ? [] : this.listUnmanagedIds(table, image),
+    ]).difference(moves.formerIds.get(table) ?? new Set());
+    if (ids.size === 0) return false;
+    const key = id(table.key[0]!);
+    const largest = `SELECT ifnull(max(${key}), 0) FROM ${
+      imageTable("rows", image.name)
+    } WHERE typeof(${key}) = 'integer'`;
+    return moves.moveToUnusedIds(
+      table,
+      [...ids],
+      larger(db.prepare(largest).get()![0] as bigint, BigInt(image.counter ?? 0)),
+    );
+  }
+
+  /** A patch also names the rows that its origin has inserted and deleted again. */
+  private readRivals(table: Table, image: CopiedTable, ids: readonly bigint[], chosenId: bigint): Map<bigint, Rival> {
+    const { db, installed: { schema: { encoding } } } = this;
+    const read = (part: "rows" | "deletes", columns: readonly string[]) =>
+      readRivals({ db, encoding, tableSql: imageTable(part, image.name), columns, chosenId }, table, ids);
+    return new Map([..."updated" in image ? read("deletes", table.key) : [], ...read("rows", image.columns)]);
   }
 
   /**
-   * Moves the new rows whose IDs another node has assigned too, or will assign. A table has no ID counter until it has
-   * triggers, so its first inserts after a migration can take any node's IDs.
-   * @returns true if it has moved a row
+   * A table has no managed counter until it has triggers, so its first inserts after a migration, on either node, can
+   * take any IDs. Lists this node's that the image has too, or that another node will assign.
    */
-  separateRows(image: CopiedTable, isNewTable: boolean): boolean {
-    const { db } = this;
-    const table = this.findTable(image);
-    if (table === undefined) return false;
+  private listUnmanagedIds(table: Table, image: CopiedTable): bigint[] {
+    const { db, repeated } = this;
+    const isNewTable = repeated?.isNewTable(image) === true;
     const gap = new GapRows(db, table, this.installed.nodeId);
-    const [key, rows] = [id(table.key[0]!), imageTable("rows", image.name)];
-    // If the origin's migration has left a new table empty, this node's rows in it are ordinary writes.
-    const ownLastId = isNewTable && countRows(db, rows) === 0 ? 0n : gap.findGap() && gap.readLastId();
+    const partition = isAutoincrement(table) ? this.sequences.partition : undefined;
+    // A recorded migration's own rows can differ between its runs, as in their timestamps.
+    const hasOrdinaryRows = isNewTable &&
+      ((!repeated.isRecorded && partition !== undefined) || countRows(db, imageTable("rows", image.name)) === 0);
+    const ownLastId = hasOrdinaryRows ? 0n : gap.findGap() && gap.readLastId();
     const lastId = image.lastId === undefined ? ownLastId : BigInt(image.lastId);
-    if (lastId === undefined) return false;
-    const newIds = db.prepare(`SELECT ${key} FROM ${rows} WHERE ${key} > min(?, ?) AND typeof(${key}) = 'integer'`);
-    const taken = new Set(newIds.all(lastId, ownLastId ?? lastId).map(([one]) => one as bigint));
-    const known = [gap.readLargestId(), readNextIds(db).get(table.name) ?? 0n, BigInt(image.counter ?? 0), ...taken];
-    let highest = known.reduce((a, b) => a > b ? a : b);
-    if (highest >= MANAGED_ID_LIMIT) return false;
-    const partition = isAutoincrement(table) ? new IdSequences(db).readPartition() : undefined;
-    const selectRow = db.prepare(`SELECT 1 FROM main.${id(table.name)} WHERE ${key} = ?`);
-    // An ID that does not follow another one was chosen by the application.
-    const isForeign = (one: bigint) =>
-      ownLastId !== undefined && one > ownLastId && partition !== undefined && !ownsId(one, partition) &&
-      (one === 1n || selectRow.get(one - 1n) !== undefined);
-    const takeId = () => highest = (partition === undefined ? highest : chooseCounter(highest, partition, false)) + 1n;
-    const ids = this.readInserted(table, image, isNewTable).map((row) => row[table.keyIndexes[0]!] as bigint);
-    const moves = ids.filter((one) => !this.separated.has(nameRow(table, one)) && (taken.has(one) || isForeign(one)))
-      .map((one): Move => [one, takeId()]);
-    this.move(table, moves);
-    for (const [, to] of moves) this.separated.set(nameRow(table, to), table.name);
-    return moves.length > 0;
+    if (lastId === undefined) return [];
+    const rows = new Map(
+      this.readInserted(table, image, isNewTable).map((row) => [row[table.keyIndexes[0]!] as bigint, row]),
+    );
+    const rivals = this.readRivals(
+      table,
+      image,
+      [...rows.keys()],
+      (ownLastId ?? lastId) < lastId ? ownLastId! : lastId,
+    );
+    const isSameRecord = createRecordTest(table, this.moves);
+    const selectRow = db.prepare(`SELECT 1 FROM main.${id(table.name)} WHERE ${id(table.key[0]!)} = ?`);
+    const vacated = new Set(this.moves.formerIds.get(table)?.values());
+    const hasId = (one: bigint) => vacated.has(one) || selectRow.get(one) !== undefined;
+    // SQLite numbers a new table from 1. Up to half of the rows may have been deleted since.
+    const limit = isNewTable && hasId(1n) ? 2 * countRows(db, `main.${id(table.name)}`) : 0;
+    return [...rows.keys()].filter((one) => {
+      if (isNewTable && (one < 1n || one > limit)) return false;
+      if (rivals.has(one)) return !isNewTable || !isSameRecord(rows.get(one)!, rivals.get(one)!);
+      const isForeign = one > (ownLastId ?? one) && partition !== undefined && !ownsId(one, partition);
+      return isForeign && (isNewTable || one === 1n || hasId(one - 1n));
+    });
   }
 
-  /** Returns the local table if SQLite assigns its IDs. An ID that refers to another row is the application's. */
   private findTable({ name, columns }: CopiedTable): Table | undefined {
     const table = this.installed.captured.get(fold(name));
-    if (!table?.assignedKey || isMirror(name) || !columns.includes(table.key[0]!)) return undefined;
-    const isReference = this.foreignKeys.some(({ from, columns }) =>
-      from === fold(name) && columns.includes(fold(table.key[0]!))
-    );
-    return isReference ? undefined : table;
+    return table && this.moves.canMove(table) && columns.includes(table.key[0]!) ? table : undefined;
   }
 
   /** Returns the unpublished rows as they were inserted, except those that the image has under the same ID. */
@@ -130,40 +195,6 @@ export class IdAlignment {
     return current.filter((row) => logged.has(row[index]) || isUncaptured([row[index]!]))
       .map((row) => lastId === undefined ? logged.get(row[index])! : row)
       .filter((row) => !this.joined.has(nameRow(table, row[index] as bigint)));
-  }
-
-  /** Lists the table's key and the columns that refer to it, also through a child that shares its parent's ID. */
-  private listIdColumns({ name, key }: Table): (readonly [table: string, column: string])[] {
-    const found = [[fold(name), fold(key[0]!)] as const];
-    for (const [parent, parentColumn] of found) {
-      const primaryKey = this.installed.schema.tables.get(parent)?.key.map(fold) ?? [];
-      for (const { from, columns, parents } of this.foreignKeys.filter(({ to }) => to === parent)) {
-        const column = columns[(parents.length > 0 ? parents : primaryKey).indexOf(parentColumn)];
-        const isListed = found.some(([table, listed]) => table === from && listed === column);
-        if (column !== undefined && !isListed) found.push([from, column]);
-      }
-    }
-    return found;
-  }
-
-  private move(table: Table, moves: readonly Move[]): void {
-    if (moves.length === 0) return;
-    const { db, installed } = this;
-    db.exec(`CREATE TABLE ${MOVES}(marmot_from INTEGER PRIMARY KEY, marmot_to)`);
-    const insert = db.prepare(`INSERT INTO ${MOVES} VALUES (?, ?)`);
-    for (const move of moves) insert.run(...move);
-    const update = (target: string, column: string) =>
-      db.exec(
-        `UPDATE OR ABORT main.${id(target)} SET ${id(column)} = marmot_to FROM ${MOVES} WHERE ${
-          id(column)
-        } = marmot_from`,
-      );
-    for (const [target, column] of this.listIdColumns(table)) {
-      new LocalEffects(db, installed).write(target, "uncaptured", () => update(target, column));
-      if (installed.captured.has(target)) update(logName(target), valueColumn(column));
-      rebuildIndexes(db, ({ content }) => fold(content) === target);
-    }
-    db.exec(`DROP TABLE ${MOVES}`);
   }
 }
 

@@ -11,6 +11,7 @@ import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../changelog/update_classifie
 import { findRowidAlias } from "../ddl/migration_planner.ts";
 import { fold, id } from "../driver/quote.ts";
 import { hasRows } from "../metadata/capture_gaps.ts";
+import { readChosenId } from "../metadata/id_origins.ts";
 import { readNextIds } from "../metadata/id_partitions.ts";
 import {
   type CopiedTable,
@@ -37,6 +38,7 @@ export function describeTable(db: Database, table: string): CopiedTable {
     name,
     columns: rowid === undefined ? columns : [rowid, ...columns],
     counter: nextId === undefined ? undefined : String(nextId - 1n),
+    chosenId: readChosenId(db, name)?.toString(),
     mirrorSql: isMirror(name) ? sql : undefined,
   };
 }

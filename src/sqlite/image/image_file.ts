@@ -17,6 +17,8 @@ export interface CopiedTable {
   readonly counter?: string | undefined;
   /** For a rebuilt table, its largest ID before that, in decimal. Version 0.8 omits it. */
   readonly lastId?: string | undefined;
+  /** See `readChosenId`. It is in decimal, and version 0.9 omits it. */
+  readonly chosenId?: string | undefined;
   /** The definition of a mirror, which is not among the schema's objects. */
   readonly mirrorSql?: string | undefined;
 }

@@ -9,7 +9,8 @@
  * or fire application triggers.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { OP_DELETE, type TableChanges } from "../../wire/change.ts";
+import { OP_DELETE, OP_INSERT, type TableChanges } from "../../wire/change.ts";
+import { readIdOrigin } from "../../wire/id_origin.ts";
 import { sqliteProblem, transaction } from "../driver/connection.ts";
 import { skipQuoted, stripComments } from "../catalog/sql_scanner.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
@@ -21,6 +22,7 @@ import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
 import { reconcileTriggers } from "../catalog/trigger_writer.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 import { chooseCounter, type IdBlocks, isConsecutive, isReserve, nextIdInPartition } from "./id_blocks.ts";
+import { IdOrigins, pruneIdOrigins } from "./id_origins.ts";
 import { type IdOverrun, OverrunFinder } from "./id_overruns.ts";
 import { buildIdTriggers, MANAGED_ID_LIMIT, SHARED_TABLES_SQL } from "./id_triggers.ts";
 
@@ -98,6 +100,8 @@ interface ManagedTable {
   readonly table: Table;
   readonly largest: LazyStatement;
   readonly overruns: OverrunFinder;
+  /** Undefined without a partition. */
+  readonly origins: IdOrigins | undefined;
   /** The highest ID that this process has observed, including IDs of deleted rows. */
   highestSeen: bigint;
   /** A counter value that was found to be valid, and the highest ID that was stored at that time. */
@@ -158,6 +162,7 @@ export class IdSequences {
           table,
           largest,
           overruns: new OverrunFinder(this.db, table),
+          origins: this.partition && new IdOrigins(this.db, table, this.partition, () => this.requestSave(table)),
           highestSeen: before.get(fold(table.name))?.highestSeen ?? 0n,
         }];
       }),
@@ -166,7 +171,17 @@ export class IdSequences {
     this.initialIds = this.partition === undefined && this.tables.size > 0 ? readNextIds(this.db) : new Map();
     if (this.usesLease) this.followRenames(names);
     this.installTriggers();
+    if (this.partition !== undefined) pruneIdOrigins(this.db, [...this.tables.keys()]);
     if (this.isActive) this.adjustUnsettledCounters(true);
+  }
+
+  getOrigins(table: string): IdOrigins | undefined {
+    return this.tables.get(fold(table))?.origins;
+  }
+
+  private requestSave({ name }: Table): void {
+    delete this.tables.get(fold(name))?.settled;
+    this.markUnsettled([name]);
   }
 
   /** A reserve does not show a table's highest ID, so the stored one must follow the table to its new name. */
@@ -227,9 +242,11 @@ export class IdSequences {
     if (this.tables.size === 0) return;
     const managed = this.tables.get(fold(this.names?.resolveTable(table)?.name ?? table));
     if (managed === undefined) return;
-    for (const { op, values } of changes) {
-      const rowId = values[op === OP_DELETE ? 0 : key[0]!];
-      if (typeof rowId === "bigint" && rowId > managed.highestSeen && rowId < MANAGED_ID_LIMIT) {
+    for (const change of changes) {
+      const rowId = change.values[change.op === OP_DELETE ? 0 : key[0]!];
+      if (typeof rowId !== "bigint") continue;
+      if (change.op === OP_INSERT && readIdOrigin(change) === "chosen") managed.origins?.observeChosenId(rowId);
+      if (rowId > managed.highestSeen && rowId < MANAGED_ID_LIMIT) {
         managed.highestSeen = rowId;
         this.unsettled.add(managed);
       }
@@ -284,7 +301,7 @@ export class IdSequences {
     );
   }
 
-  private get isActive(): boolean {
+  get isActive(): boolean {
     return this.partition !== undefined && this.tables.size > 0;
   }
 
@@ -355,6 +372,7 @@ export class IdSequences {
         this.advanceCounter(managed, counters, rescan || hasDecreased);
       } else if (managed.highestSeen === before) managed.settled = { seq: counters[0]!.seq, highest: before };
       if (managed.highestSeen > before) raiseHighestId(this.db, name, managed.highestSeen);
+      managed.origins!.save(managed.highestSeen);
     }
   }
 

@@ -1,0 +1,105 @@
+/** The jobs that move pending inserts out of the way of the queued messages, or of a snapshot's rows. */
+import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
+import { openDatabase } from "../../sqlite/driver/connection.ts";
+import { fold, id } from "../../sqlite/driver/quote.ts";
+import { IdMoves } from "../../sqlite/image/move_ids.ts";
+import { listCollisions, readRivals, type Rival } from "../../sqlite/image/separate_rows.ts";
+import { type InstalledState, readInstalledState } from "../../sqlite/install/installed_state.ts";
+import { CursorStore } from "../../sqlite/metadata/cursors.ts";
+import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
+import { larger, readChosenId } from "../../sqlite/metadata/id_origins.ts";
+import { IdSequences, isAutoincrement, raiseHighestId, readHighestIds } from "../../sqlite/metadata/id_partitions.ts";
+import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
+import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
+import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
+import { copyValue, type Message, OP_INSERT, type TableChanges } from "../../wire/change.ts";
+import { readIdOrigin, unmarkStamp } from "../../wire/id_origin.ts";
+import { decodeFrame } from "../../wire/message_codec.ts";
+import { type JobContext, writeInJob } from "./job_context.ts";
+
+export interface MessagesJob {
+  /** The last message of the batch that apply has reached. Its other parts are stored. */
+  readonly next: Message;
+  readonly laterFrames: readonly Uint8Array[];
+  /** See `listCollisions`. */
+  readonly inFlight: ReadonlySet<bigint>;
+}
+
+export function renumberForMessages(context: JobContext, { next, laterFrames, inFlight }: MessagesJob): void {
+  const { db } = context;
+  renumber(context, (installed, moves) => {
+    const rivals = new Map<Table, Map<bigint, Rival>>();
+    const collect = (frame: Uint8Array) => decodeFrame(frame).forEach((rows) => addRivals(rivals, installed, rows));
+    for (const { payload } of new CursorStore(db).readBatchFrames(0, next)) collect(payload);
+    laterFrames.forEach(collect);
+    for (const [table, rows] of rivals.entries().filter(([table]) => moves.canMove(table))) {
+      const highest = rows.keys().reduce(larger, 0n);
+      const colliding = new Set(listCollisions({ db, installed, moves }, table, () => rows, inFlight));
+      const gap = new GapRows(db, table, installed.nodeId);
+      if (readPendingMigration(db) !== undefined && gap.findGap() !== undefined) {
+        const [isUncaptured, finder] = [gap.createInsertTest(), new RowFinder(db, table, installed.schema.encoding)];
+        for (const [rowId, { origin, stamp }] of rows) {
+          const isOwn = inFlight.has(unmarkStamp(stamp!));
+          if (origin === "generated" && !isOwn && isUncaptured([rowId]) && finder.read([rowId])) colliding.add(rowId);
+        }
+      }
+      raiseHighestId(db, fold(table.name), highest);
+      moves.moveToUnusedIds(table, [...colliding], highest);
+    }
+  });
+}
+
+function addRivals(all: Map<Table, Map<bigint, Rival>>, { captured, names }: InstalledState, rows: TableChanges): void {
+  const table = captured.get(fold(names.resolveTable(rows.table)?.name ?? rows.table));
+  if (table === undefined || !isAutoincrement(table)) return;
+  const rivals = all.get(table) ?? new Map<bigint, Rival>();
+  all.set(table, rivals);
+  // Only UNIQUE values are compared, and the rows of a large batch need not all be in memory.
+  const isUnique = (column: string) => table.uniques.some(({ terms }) => terms.some(({ sql }) => sql === id(column)));
+  const indexes = table.columns.map((column) => isUnique(column) ? rows.columns.indexOf(column) : -1);
+  for (const change of rows.changes.filter(({ op }) => op === OP_INSERT)) {
+    const rowId = change.values[rows.key[0]!];
+    if (typeof rowId !== "bigint" || rowId >= MANAGED_ID_LIMIT || rivals.has(rowId)) continue;
+    const values = indexes.map((index) => copyValue(change.values[index] ?? null));
+    rivals.set(rowId, { origin: readIdOrigin(change), stamp: change.stamp, values });
+  }
+}
+
+/** The entries that the snapshot contains must have been deleted. */
+export function renumberForSnapshot(context: JobContext, snapshotPath: string): void {
+  const { db } = context;
+  using snapshot = openDatabase(snapshotPath);
+  const [{ tables, encoding }, highestIds] = [readSchema(snapshot, true), readHighestIds(snapshot)];
+  renumber(context, (installed, moves) => {
+    const separate = ([name, table]: [string, Table]) => {
+      const [other, chosenId] = [tables.get(name), readChosenId(snapshot, name)];
+      if (other === undefined || chosenId === undefined || !moves.canMove(table)) return false;
+      const source = { db: snapshot, encoding, tableSql: id(other.name), columns: other.columns, chosenId };
+      const highest = larger(BigInt(highestIds[name] ?? 0), new GapRows(snapshot, other, "").readLargestId());
+      if (highest < MANAGED_ID_LIMIT) raiseHighestId(db, name, highest);
+      const colliding = listCollisions({ db, installed, moves }, table, (ids) => readRivals(source, table, ids));
+      return moves.moveToUnusedIds(table, colliding, highest);
+    };
+    // Children look equal until their parents have moved.
+    while ([...installed.captured].filter(separate).length > 0);
+  });
+}
+
+/** Afterwards, the counters are above the IDs that `body` has raised, so that later inserts cannot take them. */
+function renumber(context: JobContext, body: (installed: InstalledState, moves: IdMoves) => void): void {
+  const { db } = context;
+  writeInJob(context, () => {
+    const installed = readInstalledState(db);
+    const adjustCounters = () => new IdSequences(db).install(installed.captured.values(), installed.names);
+    // The origins of the newest entries can only be inferred from their old IDs.
+    adjustCounters();
+    const moves = new IdMoves(db, installed);
+    body(installed, moves);
+    moves.finish();
+    adjustCounters();
+    for (const [{ name }, { size }] of moves.formerIds) {
+      context.events.push(["rowsRenumbered", { table: name, rows: size }]);
+    }
+    for (const table of moves.effects.outdated) context.events.push(["localTableOutdated", { table }]);
+  });
+}

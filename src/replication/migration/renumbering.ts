@@ -1,0 +1,74 @@
+/** Starts the job that moves pending inserts when apply has met their IDs. See docs/internals/ids.md#renumbering. */
+import type { Database } from "../../core/database_interface.ts";
+import type { Delivery } from "../../wire/acceptance.ts";
+import { concatBytes } from "../../wire/bytes.ts";
+import { unmarkStamp } from "../../wire/id_origin.ts";
+import { readFrameSeqs } from "../../wire/message_codec.ts";
+import type { CollisionHandler } from "../apply/id_collisions.ts";
+import type { LeaseEngine, LeaseLink } from "../lease/context.ts";
+import type { MigrationJobs } from "./jobs.ts";
+
+export interface RenumberingOptions {
+  readonly db: Database;
+  readonly engine: LeaseEngine;
+  readonly link: LeaseLink;
+  readonly jobs: MigrationJobs;
+  readonly wake: () => void;
+}
+
+export class Renumbering implements CollisionHandler {
+  readonly examined = new WeakSet<Delivery>();
+  private next: Delivery | undefined;
+
+  constructor(private readonly options: RenumberingOptions) {}
+
+  request(delivery: Delivery): void {
+    if (this.next !== delivery) this.options.wake();
+    this.next = delivery;
+  }
+
+  /** Returns true while apply waits for the job. */
+  step(): boolean {
+    const { next, options: { db, engine, link, jobs } } = this;
+    if (engine.publishers.length === 1) engine.applier.collisions = this;
+    const queue = link.subscribers[0]?.queue ?? [];
+    if (next === undefined || next !== queue[0] || this.examined.has(next)) return false;
+    // A job reads whole change logs, so one for each message would take quadratic time.
+    const later = assembleBatches(queue.slice(1));
+    const inFlight = this.listStampsInFlight(next);
+    jobs.start("renumberForMessages", { next: next.message, laterFrames: [...later.values()].flat(), inFlight }, () => {
+      // After a power failure, the rows would move again, and exist under both of their new IDs.
+      db.walGuard?.syncWal();
+      for (const delivery of [next, ...inFlight.size === 0 ? later.keys() : []]) this.examined.add(delivery);
+    });
+    return true;
+  }
+
+  /** Returns the entries that the stream may accept after a message. */
+  private listStampsInFlight({ message, verdict }: Delivery): Set<bigint> {
+    const { applier, nodeId, sentLogs: [log] } = this.options.engine;
+    const { epoch = 0, number = 0, lease } = applier.getLastAccepted(0, nodeId) ?? {};
+    if (verdict.isLeased && message.basis !== undefined && message.origin !== nodeId) return new Set();
+    const open = (log?.read() ?? []).filter((part) => part.epoch >= epoch && part.epoch !== lease?.fence?.epoch);
+    const accepted = open.findLastIndex((part) => part.epoch === epoch && part.last && part.number <= number);
+    const tables = open.slice(accepted + 1).flatMap(({ frame }) => readFrameSeqs(frame));
+    return new Set(tables.flatMap(({ stamps }) => stamps.map(unmarkStamp)));
+  }
+}
+
+/** Returns the frames of each batch that is wholly in the queue, by its last message. An image ends the search. */
+function assembleBatches(queue: readonly Delivery[]): Map<Delivery, Uint8Array[]> {
+  const batches = new Map<Delivery, Uint8Array[]>();
+  const unfinished = new Map<string, { readonly frames: Uint8Array[]; readonly fragments: Uint8Array[] }>();
+  for (const delivery of queue.filter(({ verdict }) => verdict.accepted)) {
+    const { kind, origin, part, frame, continues, last } = delivery.message;
+    if (kind === "image") break;
+    if (part === 1) unfinished.set(origin, { frames: [], fragments: [] });
+    const batch = unfinished.get(origin);
+    if (batch === undefined || kind !== "changes") continue;
+    batch.fragments.push(frame);
+    if (!continues) batch.frames.push(concatBytes(batch.fragments.splice(0)));
+    if (last) batches.set(delivery, batch.frames);
+  }
+  return batches;
+}

@@ -1,0 +1,169 @@
+/**
+ * Gives unpublished rows other IDs. Their pending entries and declared foreign keys follow, and the old and new IDs are
+ * recorded. It needs a job's connection, because it suspends triggers.
+ */
+import type { Database } from "../../core/database_interface.ts";
+import { isMirror, toApplicationName } from "../../core/table_filter.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
+import { type ForeignKey, readForeignKeys } from "../catalog/foreign_keys.ts";
+import { PREFIX, type Table } from "../catalog/introspect.ts";
+import { logName, valueColumn } from "../changelog/triggers.ts";
+import { fold, id } from "../driver/quote.ts";
+import type { InstalledState } from "../install/installed_state.ts";
+import { invalidateUndo } from "../install/undo_install.ts";
+import { readPositions } from "../metadata/cursors.ts";
+import { GapRows } from "../metadata/gap_rows.ts";
+import { chooseCounter } from "../metadata/id_blocks.ts";
+import { larger } from "../metadata/id_origins.ts";
+import { IdSequences, isAutoincrement, raiseHighestId, readNextIds } from "../metadata/id_partitions.ts";
+import { MANAGED_ID_LIMIT } from "../metadata/id_triggers.ts";
+import { readPendingMigration } from "../metadata/pending_migration.ts";
+import { ChangeFeedTable } from "../writer/change_feed_table.ts";
+import { hasKeyInSql } from "./image_file.ts";
+import { LocalEffects, rebuildIndexes } from "./local_effects.ts";
+
+const MOVES = "temp.marmot_moves";
+const MOVED_ROWS = "temp.marmot_moved_rows";
+const RECORD_TABLE = `${PREFIX}renumbered`;
+const RECORD_RETENTION_MS = 30 * 24 * 3_600_000;
+
+export type Move = readonly [from: bigint, to: bigint];
+
+export class IdMoves {
+  readonly effects: LocalEffects;
+  /** For each table, the first ID of each moved row by its present one. */
+  readonly formerIds = new Map<Table, Map<bigint, bigint>>();
+  private readonly foreignKeys: readonly ForeignKey[];
+  private readonly written = new Set<Table>();
+
+  constructor(private readonly db: Database, private readonly installed: InstalledState) {
+    this.foreignKeys = readForeignKeys(db);
+    const replicated = new Set(installed.captured.keys().map(toApplicationName));
+    const names = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table'").all().map(String);
+    const local = names.filter((name) => !replicated.has(fold(name)) && !name.startsWith(PREFIX));
+    this.effects = new LocalEffects(db, { excluded: local.map((name) => ({ name, reason: "" })) });
+  }
+
+  /** Returns true if SQLite assigns the table's IDs. An ID that refers to another row is the application's. */
+  canMove(table: Table): boolean {
+    return table.assignedKey && !isMirror(table.name) && !this.isReference(table, table.key[0]!);
+  }
+
+  isReference({ name }: Table, column: string): boolean {
+    return this.foreignKeys.some(({ from, columns }) => from === fold(name) && columns.includes(fold(column)));
+  }
+
+  /**
+   * Moves rows into this node's partition, in their order, above its own IDs and `highestTaken`.
+   * @returns true if it has moved a row
+   */
+  moveToUnusedIds(table: Table, ids: readonly bigint[], highestTaken: bigint): boolean {
+    if (ids.length === 0) return false;
+    const { db } = this;
+    const key = table.key[0]!;
+    const [inRows, inEntries] = db.prepare(
+      `SELECT (SELECT ifnull(max(${id(key)}), 0) FROM main.${id(table.name)}), ifnull(max(${id(valueColumn(key))}), 0)
+      FROM main.${id(logName(table.name))} WHERE typeof(${id(valueColumn(key))}) = 'integer'`,
+    ).get() as [bigint, bigint];
+    let highest = [inRows, inEntries, readNextIds(db).get(table.name) ?? 0n, highestTaken].reduce(larger);
+    if (highest >= MANAGED_ID_LIMIT) return false;
+    const partition = isAutoincrement(table) ? new IdSequences(db).readPartition() : undefined;
+    const takeId = () => highest = (partition === undefined ? highest : chooseCounter(highest, partition, false)) + 1n;
+    this.move(table, ids.toSorted((a, b) => a < b ? -1 : 1).map((one): Move => [one, takeId()]));
+    if (partition !== undefined) raiseHighestId(db, fold(table.name), highest);
+    return true;
+  }
+
+  /** The new IDs must be free. */
+  move(table: Table, moves: readonly Move[]): void {
+    if (moves.length === 0) return;
+    const { db } = this;
+    db.exec(`CREATE TABLE ${MOVES}(marmot_from INTEGER PRIMARY KEY, marmot_to)`);
+    const insert = db.prepare(`INSERT INTO ${MOVES} VALUES (?, ?)`);
+    const formerIds = this.formerIds.get(table) ?? new Map<bigint, bigint>();
+    for (const [from, to] of moves) {
+      insert.run(from, to);
+      formerIds.set(to, formerIds.get(from) ?? from).delete(from);
+    }
+    this.formerIds.set(table, formerIds);
+    for (const [target, column] of this.listIdColumns(table)) {
+      const captured = this.installed.captured.get(target);
+      this.updateRows(target, column, captured === table && column === fold(table.key[0]!));
+      if (captured === undefined || !captured.columns.map(fold).includes(column)) continue;
+      // If the file is rolled back, a message with the new ID must not acknowledge an entry with the old one.
+      const updated = db.prepare(
+        `UPDATE main.${id(logName(target))} SET ${id(valueColumn(column))} = ${newIdSql(valueColumn(column))},
+        stamp = random() FROM ${MOVES} WHERE marmot_from = ${id(valueColumn(column))}`,
+      ).run();
+      if (updated > 0) this.written.add(captured);
+    }
+    db.exec(`DROP TABLE ${MOVES}`);
+  }
+
+  /** Records the moves. Call it once, in the same transaction. */
+  finish(): void {
+    const { db, installed: { hasUndo, nodeId }, written } = this;
+    if (this.formerIds.size === 0) return;
+    if (hasUndo) invalidateUndo(db, written);
+    new ChangeFeedTable(db).recordTables([...written]);
+    const time = Math.trunc(readPositions(db).get(0)?.time ?? 0);
+    db.exec(`CREATE TABLE IF NOT EXISTS main.${RECORD_TABLE}(time, node, table_name, old_id, new_id);
+      DELETE FROM ${RECORD_TABLE} WHERE time < ${time - RECORD_RETENTION_MS}`);
+    const insert = db.prepare(`INSERT INTO ${RECORD_TABLE} VALUES (${time}, ?, ?, ?, ?)`);
+    for (const [{ name }, ids] of this.formerIds) for (const [to, from] of ids) insert.run(nodeId, name, from, to);
+  }
+
+  /** Lists the table's key and the columns that refer to it, also through a child that shares its parent's ID. */
+  private listIdColumns({ name, key }: Table): (readonly [table: string, column: string])[] {
+    const found = [[fold(name), fold(key[0]!)] as const];
+    for (const [parent, parentColumn] of found) {
+      const primaryKey = this.installed.schema.tables.get(parent)?.key.map(fold) ?? [];
+      for (const { from, columns, parents } of this.foreignKeys.filter(({ to }) => to === parent)) {
+        const column = columns[(parents.length > 0 ? parents : primaryKey).indexOf(parentColumn)];
+        const isGenerated = this.installed.schema.tables.get(from)?.generated.some((one) => fold(one) === column);
+        const isListed = found.some(([table, listed]) => table === from && listed === column);
+        if (column !== undefined && !isListed && !isGenerated) found.push([from, column]);
+      }
+    }
+    return found;
+  }
+
+  private updateRows(name: string, column: string, isParent: boolean): void {
+    const { db } = this;
+    const table = this.installed.captured.get(name);
+    const rows = `main.${id(name)} AS t`;
+    const isMoved = `marmot_from = t.${id(column)} AND ${table && !isParent ? this.isOwnRowSql(table) : "1"}`;
+    if (db.prepare(`SELECT 1 FROM ${rows}, ${MOVES} WHERE ${isMoved}`).get() === undefined) return;
+    let sql = `UPDATE OR ${table ? "ABORT" : "REPLACE"} ${rows} SET ${id(column)} = ${newIdSql(column)}
+      FROM ${MOVES} WHERE ${isMoved}`;
+    if (table?.assignedKey && fold(table.key[0]!) === column) {
+      // The triggers that maintain a search index rarely expect an update of the ID.
+      const values = table.columns.map((one) => fold(one) === column ? "marmot_to" : id(one));
+      sql = `CREATE TABLE ${MOVED_ROWS} AS SELECT marmot_from, marmot_to,
+          ${table.columns.map((one) => `+t.${id(one)} AS ${id(one)}`).join()} FROM ${rows}, ${MOVES} WHERE ${isMoved};
+        DELETE FROM ${rows} WHERE ${id(column)} IN (SELECT marmot_from FROM ${MOVED_ROWS});
+        INSERT INTO main.${id(name)}(${table.columns.map(id).join()}) SELECT ${values.join()} FROM ${MOVED_ROWS};
+        DROP TABLE ${MOVED_ROWS}`;
+    }
+    this.effects.write(name, "uncaptured", () => db.exec(sql));
+    rebuildIndexes(db, ({ content }) => fold(content) === name);
+    if (table !== undefined) this.written.add(table);
+  }
+
+  /** Another node's child can arrive before its parent, and must stay. Only complete change logs tell the two apart. */
+  private isOwnRowSql(table: Table): string {
+    const { db, installed: { nodeId } } = this;
+    const hasUnloggedRows = readPendingMigration(db) !== undefined || new GapRows(db, table, nodeId).findGap();
+    if (hasUnloggedRows || isCounted(table)) return "1";
+    const logged = `SELECT ${table.key.map(valueColumn).map(id).join()} FROM main.${id(logName(table.name))}`;
+    const hasNullKey = table.key.map((column) => `t.${id(column)} ISNULL`);
+    return `(${[...hasNullKey, hasKeyInSql(table, logged)].join(" OR ")})`;
+  }
+}
+
+/** A reference can have another storage class than the ID, and an entry must keep that of its row. */
+function newIdSql(column: string): string {
+  return `CASE typeof(${
+    id(column)
+  }) WHEN 'text' THEN '' || marmot_to WHEN 'real' THEN 1.0 * marmot_to ELSE marmot_to END`;
+}

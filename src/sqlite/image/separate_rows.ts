@@ -1,0 +1,114 @@
+/**
+ * Decides which unpublished inserts need a new ID, because a message, an image or a snapshot has another record with
+ * theirs. See docs/internals/ids.md#renumbering.
+ */
+import type { Database } from "../../core/database_interface.ts";
+import { OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { areSeparateInserts, type IdOrigin, isSameStamp, unmarkStamp } from "../../wire/id_origin.ts";
+import { serializeKey } from "../../wire/row_key.ts";
+import type { Table } from "../catalog/introspect.ts";
+import { IS_ENTRY, logName, valueColumn } from "../changelog/triggers.ts";
+import { fold, id } from "../driver/quote.ts";
+import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
+import type { InstalledState } from "../install/installed_state.ts";
+import { IdOrigins } from "../metadata/id_origins.ts";
+import { IdSequences, isAutoincrement } from "../metadata/id_partitions.ts";
+import type { IdMoves } from "./move_ids.ts";
+
+/** A row that precedes this node's pending entries. Its values are in the order of the local columns. */
+export interface Rival {
+  readonly origin: IdOrigin;
+  readonly values: readonly SqlValue[];
+  /** Without the stamp of its entry, an equal row is taken for the same insert. */
+  readonly stamp?: bigint | undefined;
+}
+
+export interface PendingInsert {
+  readonly origin: IdOrigin;
+  readonly stamp: bigint;
+}
+
+/** Returns the pending inserts whose IDs the application has not chosen, including those of deleted rows. */
+export function readPendingInserts(db: Database, table: Table): Map<bigint, PendingInsert> {
+  const inserts = new Map<bigint, PendingInsert>();
+  const partition = isAutoincrement(table) ? new IdSequences(db).readPartition() : undefined;
+  if (partition === undefined) return inserts;
+  const origins = new IdOrigins(db, table, partition);
+  const key = id(valueColumn(table.key[0]!));
+  const select = `SELECT seq, stamp, ${key} FROM main.${id(logName(table.name))} WHERE op = ${OP_INSERT}`;
+  for (const [seq, stamp, rowId] of db.prepare(select).all() as [bigint, bigint, bigint][]) {
+    const origin = origins.find(Number(seq));
+    if (origin !== "chosen" && !inserts.has(rowId)) inserts.set(rowId, { origin, stamp });
+  }
+  return inserts;
+}
+
+/** A table in an image or a snapshot. */
+export interface RivalSource {
+  readonly db: Database;
+  readonly encoding: TextEncoding;
+  readonly tableSql: string;
+  readonly columns: readonly string[];
+  /** See `readChosenId`. */
+  readonly chosenId: bigint;
+}
+
+/** Returns the source's rows with the given IDs, unless the application may have chosen those. */
+export function readRivals(source: RivalSource, table: Table, ids: Iterable<bigint>): Map<bigint, Rival> {
+  const present = new Set(source.columns.map(fold));
+  const columns = table.columns.map((column) => present.has(fold(column)) ? id(column) : "NULL");
+  const wanted = [...ids].filter((one) => one > source.chosenId);
+  if (wanted.length === 0 || !present.has(fold(table.key[0]!))) return new Map();
+  const rows = source.db.prepare(
+    `SELECT ${exactColumns(columns)} FROM ${source.tableSql}
+    WHERE ${id(table.key[0]!)} IN (SELECT value FROM json_each(?))`,
+  ).all(`[${wanted.join()}]`).map((row) => readExact(row, 0, columns.length, source.encoding));
+  return new Map(rows.map((values) => [values[table.keyIndexes[0]!] as bigint, { origin: "uncertain", values }]));
+}
+
+/**
+ * Returns the IDs of the pending inserts that are other records than their rivals.
+ * @param inFlight the unmarked stamps of the entries that the stream may still accept, which must not change
+ */
+export function listCollisions(
+  { db, installed, moves }: { db: Database; installed: InstalledState; moves: IdMoves },
+  table: Table,
+  findRivals: (ids: readonly bigint[]) => ReadonlyMap<bigint, Rival>,
+  inFlight: ReadonlySet<bigint> = new Set(),
+): bigint[] {
+  const inserts = readPendingInserts(db, table);
+  const rivals = findRivals([...inserts.keys()]);
+  const colliding = new Set(
+    inserts.entries().filter(([rowId, { origin, stamp }]) => {
+      const rival = rivals.get(rowId);
+      if (rival === undefined || inFlight.has(unmarkStamp(stamp))) return false;
+      return areSeparateInserts(origin, rival.origin) && !isSameStamp(stamp, rival.stamp ?? 0n);
+    }).map(([rowId]) => rowId),
+  );
+  if (colliding.size === 0) return [];
+  const isSameRecord = createRecordTest(table, moves);
+  const versions = db.prepare(
+    `SELECT ${exactColumns(table.columns.map(valueColumn).map(id))} FROM main.${id(logName(table.name))}
+    WHERE ${IS_ENTRY} AND op <> ${OP_DELETE} AND ${id(valueColumn(table.key[0]!))} IN (SELECT value FROM json_each(?))`,
+  ).all(`[${[...colliding].join()}]`);
+  for (const version of versions) {
+    const values = readExact(version, 0, table.columns.length, installed.schema.encoding);
+    const rowId = values[table.keyIndexes[0]!] as bigint;
+    if (isSameRecord(values, rivals.get(rowId)!)) colliding.delete(rowId);
+  }
+  return [...colliding];
+}
+
+/** Rows with a common UNIQUE value are one record, unless it includes a reference, which may be about to move. */
+export function createRecordTest(table: Table, moves: IdMoves): (values: readonly SqlValue[], rival: Rival) => boolean {
+  const findColumn = (sql: string) =>
+    table.columns.findIndex((name) => id(name) === sql && name !== table.key[0] && !moves.isReference(table, name));
+  const uniques = table.uniques.filter(({ where }) => where === null)
+    .map(({ terms }) => terms.map(({ sql }) => findColumn(sql))).filter((columns) => !columns.includes(-1));
+  return (values, rival) => {
+    const isEqualIn = (column: number) =>
+      serializeKey([values[column]!], []) === serializeKey([rival.values[column]!], []);
+    if (rival.stamp === undefined && values.keys().every(isEqualIn)) return true;
+    return uniques.some((columns) => columns.every((column) => values[column] !== null && isEqualIn(column)));
+  };
+}

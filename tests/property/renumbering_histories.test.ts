@@ -1,0 +1,213 @@
+/**
+ * Checks that inserts on several sidecars give the rows and references that they give on one file, although their IDs
+ * collide. The nodes run in the simulator, with outages, crashes, resyncs and restored files.
+ */
+import assert from "node:assert/strict";
+import { copyFileSync, rmSync } from "node:fs";
+import process from "node:process";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { Random } from "../harness/random.ts";
+import { forEachSeed } from "../harness/seeds.ts";
+import { createHistoryFolder, seedGlobalRandomness } from "../harness/simulation/history.ts";
+import { SidecarCluster } from "../harness/simulation/sidecar/cluster.ts";
+import type { Sidecar } from "../harness/simulation/sidecar/node.ts";
+import { drawScenario } from "../harness/simulation/sidecar/scenario.ts";
+import { settled } from "../harness/simulation/virtual_time.ts";
+
+const SCHEMA = `CREATE TABLE invoice(id INTEGER PRIMARY KEY, name, note, previous REFERENCES invoice);
+  CREATE TABLE detail(id INTEGER PRIMARY KEY, invoice INT UNIQUE REFERENCES invoice ON DELETE CASCADE, name);
+  CREATE TABLE label(invoice TEXT REFERENCES invoice ON DELETE CASCADE, name, PRIMARY KEY (invoice, name));
+  CREATE TABLE word(id INTEGER PRIMARY KEY, name UNIQUE);
+  CREATE TABLE feed(id INTEGER PRIMARY KEY, source);
+  CREATE VIRTUAL TABLE search USING fts5(name);
+  CREATE TRIGGER added AFTER INSERT ON invoice BEGIN INSERT INTO search(rowid, name) VALUES (NEW.id, NEW.name); END;
+  CREATE TRIGGER removed AFTER DELETE ON invoice BEGIN DELETE FROM search WHERE rowid = OLD.id; END`;
+const RESULTS = [
+  "SELECT i.name, i.note, p.name AS parent FROM invoice i LEFT JOIN invoice p ON p.id = i.previous",
+  "SELECT d.name, i.name AS parent FROM detail d LEFT JOIN invoice i ON i.id = d.invoice",
+  "SELECT l.name, i.name AS parent FROM label l LEFT JOIN invoice i ON i.id = l.invoice",
+  "SELECT s.name, i.name AS parent FROM search s LEFT JOIN invoice i ON i.id = s.rowid",
+  "SELECT name FROM word",
+  "SELECT id FROM feed",
+];
+
+const series = (count: number) =>
+  `(WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ${count}) SELECT i FROM n)`;
+const read = (db: DatabaseSync, sql: string) =>
+  db.prepare(sql).all().map((row) => JSON.stringify(Object.values(row))).sort();
+
+function importSql(name: string, count: number): string {
+  return `INSERT INTO invoice(name) SELECT '${name} ' || i FROM ${series(count)};
+    INSERT INTO detail(invoice, name) SELECT id, name FROM invoice WHERE name GLOB '${name} *';
+    INSERT INTO label SELECT id, 'new' FROM invoice WHERE name GLOB '${name} *1'`;
+}
+
+class History {
+  readonly plain = new DatabaseSync(":memory:");
+
+  constructor(readonly cluster: SidecarCluster, readonly random: Random) {}
+
+  write(node: Sidecar, sql: string): void {
+    this.cluster.tell(node.name, sql.slice(0, 160));
+    for (const db of [node.app, this.plain]) db.exec(`BEGIN; ${sql}; COMMIT`);
+    node.alive?.fileChanged(false);
+  }
+
+  disconnect(node: Sidecar): void {
+    if (node.isOffline) return;
+    this.cluster.tell(node.name, "is offline");
+    node.isOffline = true;
+    node.alive?.link?.partition();
+  }
+
+  async expireStream(): Promise<void> {
+    const { cluster, cluster: { stream } } = this;
+    await cluster.run(4_000);
+    const connected = cluster.nodes.filter(({ alive, isOffline }) => alive?.started && !isOffline);
+    if (connected.length === 0 || await cluster.findAnyWork(connected) !== undefined) return;
+    const applied = Math.min(...connected.map(({ alive }) => alive!.running.cursors()[0]!));
+    cluster.tell("the", "stream expires");
+    stream.purge(applied + 1 - stream.state().firstSequence);
+  }
+
+  async act(step: number): Promise<void> {
+    const { random, cluster } = this;
+    const node = random.pick(cluster.nodes);
+    const [name, count] = [`${node.name} ${step}`, random.pick([1, 40, 150, 600])];
+    const write = (sql: string) => () => this.write(node, sql);
+    await random.pick<() => unknown>([
+      ...Array(6).fill(write(importSql(name, count))),
+      write(`UPDATE invoice SET note = ${step}, previous = (SELECT id FROM invoice WHERE name GLOB '${node.name} *0'
+        ORDER BY name) WHERE name GLOB '${node.name} *3'`),
+      write(`DELETE FROM invoice WHERE name GLOB '${node.name} *${1 + random.below(3)}'`),
+      ...Array(2).fill(write(`INSERT OR IGNORE INTO word(name) SELECT '${name} ' || (i / 3) FROM ${series(count)}`)),
+      write(`REPLACE INTO feed SELECT i, '${name}' FROM ${series(count)}`),
+      () => this.disconnect(node),
+      () => node.recover(),
+      () => node.alive && (node.alive.killCountdown = 1 + random.below(random.pick([300, 3_000]))),
+      () => this.expireStream(),
+    ])();
+    await cluster.run(random.pick([0, 0, 0, 3, 20, 100, 1_200]));
+  }
+
+  async assertResults(queries: readonly string[] = RESULTS): Promise<void> {
+    const { cluster, cluster: { nodes }, plain } = this;
+    await cluster.endRound();
+    for (const { app } of nodes) {
+      for (const sql of queries) assert.deepEqual(read(app, sql), read(plain, sql));
+      for (const sql of ["invoice", "detail", "label", "word", "feed"].map((table) => `SELECT * FROM ${table}`)) {
+        assert.deepEqual(read(app, sql), read(nodes[0]!.app, sql));
+      }
+    }
+  }
+}
+
+async function runHistory(
+  seed: number,
+  body: (history: History, a: Sidecar, b: Sidecar) => Promise<void>,
+): Promise<void> {
+  using _randomness = seedGlobalRandomness(seed);
+  const scenario = { ...drawScenario(new Random(seed), []), hasHistory: true };
+  const trace = process.env.TEST_TRACE ? console.log : undefined;
+  const cluster = new SidecarCluster(new Random(seed), scenario, createHistoryFolder(), trace);
+  const history = new History(cluster, new Random(seed));
+  try {
+    await cluster.start();
+    history.write(cluster.nodes[0]!, SCHEMA);
+    await cluster.run(3_000);
+    await cluster.endRound();
+    await body(history, cluster.nodes[0]!, cluster.nodes[1]!);
+    await history.assertResults();
+  } finally {
+    for (const node of cluster.nodes) node.close();
+    history.plain.close();
+    await settled();
+    rmSync(cluster.folder, { recursive: true, force: true });
+  }
+}
+
+test("random imports keep their rows and children, and chosen IDs name one row", () =>
+  forEachSeed(6, (seed) =>
+    runHistory(seed, async (history, a, b) => {
+      if (seed % 2 === 0) history.disconnect(history.random.pick([a, b]));
+      for (let step = 0; step < 20; step++) await history.act(step);
+    })));
+
+for (const source of ["messages", "a snapshot", "an image"]) {
+  test(`rows that collide with ${source} are moved, and their old IDs are recorded`, () =>
+    runHistory(1, async (history, a, b) => {
+      history.disconnect(b);
+      for (const node of [a, b]) {
+        history.write(
+          node,
+          `${importSql(node.name, 400)}; REPLACE INTO feed SELECT i, '${node.name}' FROM ${series(400)}`,
+        );
+      }
+      const before = read(b.app, "SELECT id, name FROM invoice");
+      if (source === "an image") history.write(a, "CREATE INDEX by_name ON invoice(name)");
+      await (source === "a snapshot" ? history.expireStream() : history.cluster.run(4_000));
+      await history.assertResults();
+      const former = `SELECT ifnull(old_id, id), name FROM invoice
+        LEFT JOIN __marmot__renumbered ON table_name = 'invoice' AND new_id = id WHERE name GLOB '${b.name} *'`;
+      assert.deepEqual(read(b.app, former), before);
+    }));
+}
+
+test("an insert keeps its row after upserts have moved the counter into another node's block", () =>
+  runHistory(1, async (history, a, b) => {
+    b.alive!.kill();
+    for (let i = 0; i < 200; i++) history.write(a, `INSERT INTO word(name) VALUES ('a ${i}')`);
+    await history.cluster.run(1_000);
+    const [taken] = a.column("SELECT max(id) FROM word");
+    history.write(b, "INSERT INTO word(name) VALUES ('b')");
+    const skipped = Number(taken) - Number(b.column("SELECT id FROM word")[0]) - 1;
+    history.write(b, "INSERT OR IGNORE INTO word(name) VALUES ('b');".repeat(skipped));
+    history.write(b, "INSERT INTO word(name) VALUES ('last')");
+    assert.deepEqual(b.column("SELECT max(id) FROM word"), [taken]);
+  }));
+
+test("a restored file keeps the inserts that reuse its published IDs", () =>
+  runHistory(1, async (history, _, b) => {
+    b.app.exec(`VACUUM INTO '${b.path}.old'`);
+    history.write(b, importSql("published", 5));
+    await history.assertResults();
+    b.close();
+    for (const suffix of ["-wal", "-shm"]) rmSync(b.path + suffix, { force: true });
+    copyFileSync(`${b.path}.old`, b.path);
+    b.open();
+    history.write(b, importSql("restored", 5));
+  }));
+
+test("a table that is created on first use keeps the rows of all nodes", () =>
+  forEachSeed(3, (seed) =>
+    runHistory(seed, async (history) => {
+      const { random, cluster } = history;
+      for (let step = 0; step < 16; step++) {
+        history.write(
+          random.pick(cluster.nodes),
+          `CREATE TABLE IF NOT EXISTS visit(id INTEGER PRIMARY KEY, path);
+          CREATE TABLE IF NOT EXISTS setting(id INTEGER PRIMARY KEY, value);
+          INSERT INTO visit(path) SELECT '${step} ' || i FROM ${series(random.pick([1, 1, 1, 200]))};
+          REPLACE INTO setting VALUES (1000, ${step})`,
+        );
+        await cluster.run(random.pick([0, 50, 250, 600]));
+      }
+      await history.assertResults(["SELECT path FROM visit", "SELECT id FROM setting"]);
+    })));
+
+test("inserts within the partition, and those with chosen IDs, take no ticket", () =>
+  runHistory(1, async (history, a, b) => {
+    const readTickets = () => a.column("SELECT value FROM __marmot__node WHERE value GLOB '*\"ticket\"*'");
+    const before = readTickets();
+    assert.notDeepEqual(before, []);
+    for (let step = 0; step < 20; step++) {
+      history.write(
+        step % 3 === 0 ? a : b,
+        `${importSql(`${step}`, 30)}; INSERT INTO feed VALUES (${5_000 + step}, 0)`,
+      );
+      await history.cluster.run(50);
+    }
+    await history.assertResults();
+    assert.deepEqual(readTickets(), before);
+  }));
