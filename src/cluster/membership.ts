@@ -16,7 +16,7 @@ import {
   MarmotError,
   MessageFormatError,
 } from "../core/errors.ts";
-import { IdAllocator, type PartitionHolder } from "./id_allocator.ts";
+import { IdAllocator } from "./id_allocator.ts";
 import { type IdOptions, InitialIds } from "./initial_ids.ts";
 import type { SharedAutoincrementPolicy } from "../sqlite/metadata/autoincrement_policy.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -43,14 +43,15 @@ import {
 } from "../sqlite/metadata/merge_policy.ts";
 import { DEFAULT_SETTINGS, readInitialSettings, readSettings } from "../sqlite/metadata/restored_settings.ts";
 import { usesLegacyNames } from "../sqlite/catalog/name_rules.ts";
-import { followSettings } from "./setting_copies.ts";
 import {
   areMirrorsEnabled,
   MIRROR_SETTINGS,
   type MirrorSetting,
   readVirtualTables,
 } from "../sqlite/mirror/virtual_tables.ts";
-import { followSetting, followTableSetting } from "./table_settings.ts";
+import type { Problems } from "../core/problems.ts";
+import { ALL_NAMES_FEATURE, TRIGGERED_TABLES_FEATURE, VIRTUAL_TABLES_FEATURE } from "./node_report.ts";
+import { type FollowingNode, SettingsFollower, type SwitchRequest } from "./settings_follower.ts";
 
 const CLUSTER_KEY = jsonKey<ClusterEntry | undefined>("cluster", undefined);
 /** Metadata key of the cluster ID in a database. */
@@ -63,6 +64,11 @@ const INITIAL_READ_TIMEOUT_MS = 10_000;
 const READ_BATCH_BYTES = 64 * 1024;
 /** Maximum number of differing tables to list in an error. */
 const MAX_LISTED_TABLES = 5;
+
+const MIRROR_REQUESTS: Record<MirrorSetting, Omit<SwitchRequest, "isNeeded">> = {
+  virtualTables: { feature: VIRTUAL_TABLES_FEATURE, subject: "virtual tables" },
+  triggeredTables: { feature: TRIGGERED_TABLES_FEATURE, subject: "indexes that triggers fill" },
+};
 
 const CLONE_ADVICE = "Create this node's database from a member's with `marmot clone`";
 const CLEANUP_ADVICE = "To remove Marmot's tables and triggers from this database, run `marmot cleanup --force`.";
@@ -110,14 +116,13 @@ interface ClusterEntry {
 }
 
 /** The operations that joining needs from the local node. */
-export interface JoiningNode extends PartitionHolder {
+export interface JoiningNode extends FollowingNode {
   /** Starts replicating tables without a primary key. */
   replicateKeylessTables(): void;
   replicateAllNames(): void;
   /** Stops capturing tables without a primary key and discards their entries. Nothing may have been published. */
   discardKeylessTables(): void;
   readonly engine: {
-    readonly nodeId: string;
     readonly installed: InstalledState;
     requestMirrors(setting: MirrorSetting): void;
   };
@@ -166,8 +171,7 @@ export class Membership {
   legacyNames = false;
   /** Which virtual tables the cluster replicated when this database was admitted. */
   mirrorSettings: readonly MirrorSetting[] = [];
-  private settingWatch: AbortController | undefined;
-  private settingCopies: AbortController | undefined;
+  private following: AbortController | undefined;
   /** The cluster's merge policy when this database was admitted, so that its first triggers already follow it. */
   mergePolicy: MergePolicy | undefined;
   /** The settings with which this node would create the cluster, unless its options override them. */
@@ -193,6 +197,7 @@ export class Membership {
     private readonly runtime: Runtime,
     private readonly signal: AbortSignal,
     private readonly retryDatabase: <T>(action: () => T) => Promise<T>,
+    private readonly problems: Problems,
   ) {
     this.idAllocator = new IdAllocator(options.idBlock, runtime, signal, retryDatabase);
     this.initialIds = new InitialIds(options, runtime.log);
@@ -310,7 +315,7 @@ export class Membership {
       ? await retryDatabase(() => readMetadata(db, INITIAL_DIGESTS_METADATA_KEY))
       : undefined;
     const { idBlock } = await retryDatabase(() => readSettings(db));
-    let hasKeylessSetting = await retryDatabase(() => readKeylessMode(db)) !== undefined;
+    const hasKeylessSetting = await retryDatabase(() => readKeylessMode(db)) !== undefined;
     // A cluster whose registry was lost keeps its setting.
     this.keylessTables ||= hasKeylessSetting;
     if (initialDigests !== undefined) await this.runDeferredAdmission(db, JSON.parse(initialDigests), broker);
@@ -326,13 +331,11 @@ export class Membership {
       if (this.keylessTables && !cluster.keyless) {
         // The node expected to create the cluster, but only the operator may change an existing one.
         await retryDatabase(() => node.discardKeylessTables());
-        this.keylessTables = hasKeylessSetting = false;
+        this.keylessTables = false;
       }
       await retryDatabase(() => node.inCommitWindow(() => writeMetadata(db, CLUSTER_ID_METADATA_KEY, id)));
     } else if (localId !== id) throw wrongClusterError();
     if (this.isOutdated) await this.updateInitialDigests(db, registry);
-    this.settingWatch?.abort();
-    if (!hasKeylessSetting) this.followKeylessSetting(registry, cluster, node);
     const { merge, readOnly, usesLease } = this.options;
     // The steps are independent, and each takes a round trip.
     await Promise.all([
@@ -342,50 +345,46 @@ export class Membership {
       readOnly !== true &&
       this.idAllocator.acquirePartition(registry, node, idBlock, usesLease && cluster.autoincrement?.all),
     ]);
-    this.settingCopies?.abort();
-    const signal = AbortSignal.any([(this.settingCopies = new AbortController()).signal, this.signal]);
-    void followSettings(registry, { db, node, runtime: this.runtime, signal, retryDatabase });
+    await this.followSettings(db, registry, cluster, node);
+  }
+
+  /** Enables the switches that the cluster has before the node reads the streams, and follows later changes. */
+  private async followSettings(
+    db: Database,
+    registry: Registry,
+    cluster: ClusterEntry,
+    node: JoiningNode,
+  ): Promise<void> {
+    const { options, runtime, problems, retryDatabase } = this;
+    this.following?.abort();
+    const signal = AbortSignal.any([(this.following = new AbortController()).signal, this.signal]);
+    const follower = new SettingsFollower(registry, { db, node, runtime, problems, signal, retryDatabase });
+    const followSwitch = (name: keyof ClusterEntry, enable: () => void, request?: SwitchRequest) =>
+      cluster[name] ? enable() : follower.followSwitch(CLUSTER_KEY, name, enable, request);
+    follower.start();
+    if (await retryDatabase(() => readKeylessMode(db)) === undefined) {
+      followSwitch("keyless", () => {
+        this.keylessTables = true;
+        node.replicateKeylessTables();
+      });
+    }
     for (const setting of MIRROR_SETTINGS) {
       const hasMirrors = await retryDatabase(() => areMirrorsEnabled(db, setting));
+      const isRequested = hasMirrors || (options.virtualTables && options[setting]);
+      const isNeeded = () =>
+        readVirtualTables(db).supported.some(({ filledFrom }) =>
+          (filledFrom.length > 0) === (setting === "triggeredTables")
+        );
       const enable = () => void (hasMirrors || node.engine.requestMirrors(setting));
-      const isRequested = hasMirrors || Boolean(this.options.virtualTables && this.options[setting]);
-      const isNeeded = async () => {
-        const { supported } = await retryDatabase(() => readVirtualTables(db));
-        return supported.some(({ filledFrom }) => (filledFrom.length > 0) === (setting === "triggeredTables"));
-      };
-      const context = { setting, nodeId: node.engine.nodeId, isRequested, runtime: this.runtime, signal, enable };
-      if (cluster[setting]) enable();
-      else void followTableSetting(registry, CLUSTER_KEY, { ...context, isNeeded });
+      followSwitch(setting, enable, isRequested ? { ...MIRROR_REQUESTS[setting], isNeeded } : undefined);
     }
-    const isLegacy = await retryDatabase(() => usesLegacyNames(db));
-    if (isLegacy) this.followNamesSetting(registry, cluster, node, signal);
-  }
-
-  /** Tells the node when no member excludes tables by name alone any longer. */
-  private followNamesSetting(registry: Registry, cluster: ClusterEntry, node: JoiningNode, signal: AbortSignal): void {
-    if (cluster.allNames) return node.replicateAllNames();
-    const { engine } = node;
-    void followTableSetting(registry, CLUSTER_KEY, {
-      setting: "allNames",
-      nodeId: engine.nodeId,
-      isRequested: true,
-      runtime: this.runtime,
-      signal,
-      isNeeded: () => Promise.resolve(engine.installed.excluded.some(({ reason }) => reason === LEGACY_NAME_REASON)),
-      enable: () => node.replicateAllNames(),
-    });
-  }
-
-  /** Tells the node when the cluster replicates tables without a primary key, which an operator can enable later. */
-  private followKeylessSetting(registry: Registry, cluster: ClusterEntry, node: JoiningNode): void {
-    const watch = this.settingWatch = new AbortController();
-    const enable = () => {
-      this.keylessTables = true;
-      node.replicateKeylessTables();
-    };
-    if (cluster.keyless) return enable();
-    const signal = AbortSignal.any([watch.signal, this.signal]);
-    void followSetting(registry, CLUSTER_KEY, { setting: "keyless", enable, runtime: this.runtime, signal });
+    if (await retryDatabase(() => usesLegacyNames(db))) {
+      followSwitch("allNames", () => node.replicateAllNames(), {
+        feature: ALL_NAMES_FEATURE,
+        subject: "tables that version 0.7 excludes by name",
+        isNeeded: () => node.engine.installed.excluded.some(({ reason }) => reason === LEGACY_NAME_REASON),
+      });
+    }
   }
 
   /**

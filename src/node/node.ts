@@ -159,6 +159,7 @@ export class RunningNode implements Node {
       options.runtime,
       this.shutdown.signal,
       (action) => this.withDatabaseRetry(action),
+      this.problems,
     );
     const context = { place, runtime: options.runtime, problems: this.problems, signal: this.shutdown.signal };
     const { site = { main: place.dbPath, auxiliaries: [] } } = host;

@@ -2,7 +2,6 @@
 import { ParkedRetry } from "./apply/parked_retry.ts";
 import type { ApplyScheduler, ApplySchedulerOptions } from "./apply_scheduler.ts";
 import type { SharedParts } from "./capture_scheduler.ts";
-import type { AutoincrementSync } from "./cluster_settings.ts";
 import { ConflictLogger } from "./event_logging.ts";
 import type { ReplicaResync } from "./replica_resync.ts";
 import type { StatusReporter } from "./status_reporter.ts";
@@ -15,7 +14,6 @@ const BUSY_INTERVAL_MS = 20;
 
 export interface HousekeepingOptions extends SharedParts, Pick<ApplySchedulerOptions, "wal" | "metadataBackup"> {
   readonly apply: ApplyScheduler;
-  readonly autoincrement: AutoincrementSync;
   readonly replicaResync: ReplicaResync;
   readonly reporter: StatusReporter;
   readonly stepErrors: StepErrorHandler;
@@ -39,7 +37,7 @@ export class Housekeeping {
    * @returns the time until the next step is due, in milliseconds
    */
   step(now: number, idleMs: number): number {
-    const { engine, commits, gaps, apply, autoincrement, metadataBackup, wal } = this.options;
+    const { engine, commits, gaps, apply, metadataBackup, wal } = this.options;
     const isServing = commits.isServingRequests(now);
     const intervalMs = isServing ? commits.getServingIntervalMs(now) : idleMs > 0 ? 0 : BUSY_INTERVAL_MS;
     this.dueAt = Math.min(this.dueAt, now + intervalMs);
@@ -47,7 +45,7 @@ export class Housekeeping {
     this.dueAt = isServing ? now + intervalMs : Infinity;
 
     const parkedDelayMs = this.parkedRetry.step(engine.applier, now, commits.isWriting(now));
-    const repairDelayMs = Math.min(parkedDelayMs, this.advanceRepairs(now), autoincrement.step());
+    const repairDelayMs = Math.min(parkedDelayMs, this.advanceRepairs(now));
     if (repairDelayMs <= 0) this.dueAt = now;
     this.conflictLogger.logIfDue(now, () => engine.takeConflictCounts());
     this.reportSuccess(now);

@@ -4,6 +4,7 @@ import type { Broker } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { Notifier } from "../core/task_runner.ts";
 import { SchemaReplicator } from "../schema/replicator.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
@@ -20,7 +21,6 @@ import { BrokerLink } from "./broker_link.ts";
 import { CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { TablePlacements } from "./capture/table_placement.ts";
 import { CaptureScheduler, type SharedParts } from "./capture_scheduler.ts";
-import { AutoincrementSync, followMergePolicy } from "./cluster_settings.ts";
 import { DDL_BATCH_STATEMENTS, Engine } from "./engine.ts";
 import type { ReplicationSettings } from "./settings.ts";
 import { Housekeeping } from "./housekeeping.ts";
@@ -79,6 +79,9 @@ export class Replication {
   readonly captureScheduler: CaptureScheduler;
   private readonly parts: LoopParts;
   private readonly metadataBackup: MetadataBackup;
+  readonly installations: Notifier = new Notifier();
+  private readonly connection = Promise.withResolvers<void>();
+  readonly connected: Promise<void> = this.connection.promise;
   private readonly ended = new AbortController();
   private readonly alarm = new Alarm();
   private running: Promise<void> | undefined;
@@ -142,7 +145,6 @@ export class Replication {
       ...applying,
       apply,
       reporter: new StatusReporter({ ...applying, apply, file: new StatusFile(place, problems) }),
-      autoincrement: new AutoincrementSync({ ...shared, signal, rescan: () => capture.requestScan() }),
       replicaResync: new ReplicaResync(problems, (reason) => leftBehind(reason, false, "replicaResyncStarted")),
     };
     this.parts = { ...parts, housekeeping: new Housekeeping(parts), afterStep: () => this.reportActivity() };
@@ -196,7 +198,7 @@ export class Replication {
       mayStartBatch: () => this.migrations.history.confirmUnchanged(),
       onInstalled: () => {
         this.parts.housekeeping.parkedRetry.requestRetry();
-        this.parts.autoincrement.requestCheck();
+        this.installations.notify();
       },
     });
   }
@@ -287,6 +289,13 @@ export class Replication {
     if (!this.migrations.allows("write")) throw new BusyError("the schema is changing");
   }
 
+  stageSetting(write: () => void): void {
+    if (!this.migrations.allows("maintain") || this.lease.fence.isFenced) throw new BusyError("the schema may change");
+    this.inCommitWindow(write);
+    this.captureScheduler.requestScan();
+    this.alarm.ring();
+  }
+
   useMergePolicy(policy: MergePolicy): void {
     this.captureScheduler.reinstallWith({ mergePolicy: policy });
   }
@@ -296,13 +305,7 @@ export class Replication {
     if (this.ended.signal.aborted) return;
     this.engine.connect(broker.streams, (other) => this.options.conflict(`process ${other}`));
     this.schema.connect(broker.registry);
-    this.parts.autoincrement.connect(broker.registry);
-    followMergePolicy(broker.registry, {
-      ...this.options,
-      signal: this.ended.signal,
-      wake: () => this.alarm.ring(),
-      adopt: (policy) => this.useMergePolicy(policy),
-    });
+    this.connection.resolve();
     this.link.start(broker, this.engine, this.ended.signal);
     this.lease.refreshCluster();
   }

@@ -1,0 +1,183 @@
+/**
+ * Keeps a database's copy of the cluster's settings in step with the registry. The copy outlives the registry, in backups
+ * and on a node that survives the broker, and a recreated registry gets the settings back from it.
+ */
+import type { Registry } from "../core/broker_interface.ts";
+import type { Database } from "../core/database_interface.ts";
+import { DEFAULT_ID_BLOCK } from "../core/defaults.ts";
+import type { RegistryKey } from "../core/registry_client.ts";
+import { type BackgroundTask, type Notifier, runTask, type TaskContext } from "../core/task_runner.ts";
+import { readSchemaSetting, SCHEMA_SETTING_KEY, writeSchemaSetting } from "../schema/cluster_schema.ts";
+import { writeMetadata } from "../sqlite/catalog/internal_tables.ts";
+import { transaction } from "../sqlite/driver/connection.ts";
+import {
+  adoptAutoincrementPolicy,
+  AUTOINCREMENT_KEY,
+  readAutoincrementPolicy,
+} from "../sqlite/metadata/autoincrement_policy.ts";
+import {
+  isSamePolicy,
+  MERGE_POLICY_KEY,
+  type MergePolicy,
+  readMergePolicy,
+  ROW_POLICY,
+} from "../sqlite/metadata/merge_policy.ts";
+import { ID_BLOCK_METADATA_KEY, readSettings } from "../sqlite/metadata/restored_settings.ts";
+import type { PartitionHolder } from "./id_allocator.ts";
+import { readNodeReports } from "./node_directory.ts";
+import { listNodesWithout } from "./node_report.ts";
+
+const VERSION_POLL_INTERVAL_MS = 5_000;
+/** A switch is polled as well as watched, because a notification can be lost. */
+const SWITCH_POLL_INTERVAL_MS = 30_000;
+
+export interface FollowingNode extends PartitionHolder {
+  /** Resolves when the node reads the streams, which it does only after a resync that is due. */
+  readonly connected: Promise<void>;
+  /** Notified after each installation, which may have stored a setting that a command has staged. */
+  readonly installations: Notifier;
+  useMergePolicy(policy: MergePolicy): void;
+  /** Runs a transaction that stages a setting, and schedules its installation. @throws BusyError */
+  stageSetting(write: () => void): void;
+}
+
+interface FollowerContext extends TaskContext {
+  readonly db: Database;
+  readonly node: FollowingNode;
+  readonly retryDatabase: <T>(action: () => T) => Promise<T>;
+}
+
+interface Setting<Value, Own> extends Pick<BackgroundTask, "wakeOn" | "intervalMs"> {
+  readonly key: RegistryKey<Value>;
+  readOwn(): Own;
+  /** Returns the cluster's value, after storing this node's if that takes precedence. */
+  agree(own: Own): Promise<Value>;
+  /** Returns true if the setting cannot change again. It is repeated while the database is locked. */
+  adopt(value: Value, own: Own): boolean | void;
+}
+
+/**
+ * Asks the cluster for a switch. An older node would skip the changes to further kinds of tables, or park them and lose
+ * the use of the write lease, so the request waits until every node has the feature.
+ */
+export interface SwitchRequest {
+  readonly feature: string;
+  readonly subject: string;
+  /** Returns true if the database has a table that waits for the switch. */
+  isNeeded(): boolean;
+}
+
+/** Follows the settings until the signal is aborted. */
+export class SettingsFollower {
+  constructor(private readonly registry: Registry, private readonly context: FollowerContext) {}
+
+  start(): void {
+    this.followSchemaSetting();
+    void this.context.node.connected.then(() => {
+      this.followMergePolicy();
+      this.followAutoincrementPolicy();
+    });
+  }
+
+  /** Calls `enable` once an entry has a switch, which is a setting that is never turned off. */
+  followSwitch<Entry>(
+    key: RegistryKey<Entry | undefined>,
+    name: keyof Entry & string,
+    enable: () => void,
+    request?: SwitchRequest,
+  ): void {
+    const { registry, context: { node, retryDatabase, runtime: { log } } } = this;
+    let reported = "";
+    this.follow(`setting ${name}`, {
+      key,
+      intervalMs: request === undefined ? SWITCH_POLL_INTERVAL_MS : VERSION_POLL_INTERVAL_MS,
+      readOwn: () => request,
+      async agree(request) {
+        const entry = await key.getWatched(registry);
+        if (entry?.[name] || request === undefined) return entry;
+        const { feature, subject, isNeeded } = request;
+        const others = (await readNodeReports(registry)).filter(({ id }) => id !== node.nodeId);
+        const nodes = listNodesWithout(feature, others).sort().join(", ");
+        if (nodes === "") return await key.update(registry, (entry) => entry ? { ...entry, [name]: true } : undefined);
+        if (nodes === reported || !await retryDatabase(isNeeded)) return entry;
+        log.warn(`${subject} will replicate once these nodes are upgraded or removed with \`marmot forget\``, {
+          nodes,
+        });
+        reported = nodes;
+        return entry;
+      },
+      adopt(entry) {
+        if (entry?.[name]) enable();
+        return Boolean(entry?.[name]);
+      },
+    });
+  }
+
+  private followSchemaSetting(): void {
+    const { registry, context: { db, node } } = this;
+    const key = SCHEMA_SETTING_KEY;
+    this.follow("schema mode", {
+      key,
+      readOwn: () => readSchemaSetting(db),
+      agree: (own) => own === "local" ? key.get(registry) : key.setIfAbsent(registry, own),
+      adopt(setting, own) {
+        const { schema, idBlock = DEFAULT_ID_BLOCK } = readSettings(db);
+        const isAhead = setting === "auto" && own === "images";
+        if (!isAhead && (setting !== own || (setting === "local" && schema === "replicated"))) {
+          node.inCommitWindow(() => writeSchemaSetting(db, setting));
+        }
+        const block = node.ids.partition?.block ?? idBlock;
+        if (block !== idBlock) node.inCommitWindow(() => writeMetadata(db, ID_BLOCK_METADATA_KEY, String(block)));
+      },
+    });
+  }
+
+  private followMergePolicy(): void {
+    const { registry, context: { db, node, runtime: { log } } } = this;
+    const key = MERGE_POLICY_KEY;
+    /** It may not be installed yet. */
+    let adopted: MergePolicy | undefined;
+    this.follow("merge policy", {
+      key,
+      readOwn: () => adopted ?? readMergePolicy(db),
+      agree: (own) => isSamePolicy(own, ROW_POLICY) ? key.get(registry) : key.setIfAbsent(registry, own),
+      adopt(policy, own) {
+        if (policy === undefined || isSamePolicy(policy, own)) return;
+        log.info("adopting the cluster's merge policy", { merge: policy.mode, exceptions: policy.tables.length });
+        node.useMergePolicy(adopted = policy);
+      },
+    });
+  }
+
+  /** The higher version wins, and the registry wins a tie. */
+  private followAutoincrementPolicy(): void {
+    const { registry, context: { db, node, runtime: { log } } } = this;
+    const key = AUTOINCREMENT_KEY;
+    this.follow("AUTOINCREMENT policy", {
+      key,
+      wakeOn: [node.installations.subscribe],
+      readOwn: () => readAutoincrementPolicy(db),
+      agree: ({ all, reverted, version }) =>
+        key.update(registry, (stored) => version > stored.version ? { all, reverted, version } : undefined),
+      adopt(shared, own) {
+        const isSame = own.all === shared.all && String(own.reverted ?? []) === String(shared.reverted ?? []);
+        if (own.version > shared.version || (own.version === shared.version && isSame)) return;
+        node.stageSetting(() => transaction(db, "IMMEDIATE", () => adoptAutoincrementPolicy(db, shared)));
+        log.info("adopted the cluster's AUTOINCREMENT setting", { automatic: shared.all });
+      },
+    });
+  }
+
+  private follow<Value, Own>(name: string, setting: Setting<Value, Own>): void {
+    const { key, wakeOn = [], intervalMs, readOwn, agree, adopt } = setting;
+    const { registry, context } = this;
+    const done = new AbortController();
+    const signal = AbortSignal.any([done.signal, context.signal]);
+    const run = async () => {
+      const value = await agree(await context.retryDatabase(readOwn));
+      if (await context.retryDatabase(() => signal.aborted || adopt(value, readOwn()))) done.abort();
+    };
+    const task = { name: `follow the cluster's ${name}`, wakeOn: [key.writes(registry), ...wakeOn], intervalMs, run };
+    void runTask(task, { ...context, signal });
+  }
+}
