@@ -215,6 +215,18 @@ export const EVENTS = {
     level: "info",
     message: "updated foreign keys that referenced a displaced row to reference its replacement",
   },
+  deleteActionsApplied: {
+    code: "delete_actions_applied",
+    name: "ON DELETE actions were applied",
+    level: "warn",
+    message: "applied ON DELETE actions to rows whose parent was removed concurrently; see `marmot conflicts`",
+  },
+  deleteActionRejected: {
+    code: "delete_action_rejected",
+    name: "an ON DELETE action was rejected",
+    level: "warn",
+    message: "cannot apply an ON DELETE action; run `marmot doctor` to find the orphaned rows",
+  },
   foreignKeyUnrepaired: {
     code: "foreign_key_unrepaired",
     name:
