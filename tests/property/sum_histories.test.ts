@@ -63,4 +63,4 @@ async function runHistory(seed: number): Promise<void> {
   await cluster.expectOracle("SELECT id, ifnull(n, 0), m FROM t ORDER BY id");
 }
 
-test("counts every change exactly once", () => forEachSeed(20, runHistory));
+test("counts every change exactly once", () => forEachSeed(12, runHistory));

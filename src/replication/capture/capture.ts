@@ -235,8 +235,10 @@ export class Capture {
     for (const { name, seq } of heads) {
       const scannedSeq = this.getScannedSeq(name);
       if (seq <= scannedSeq) continue;
-      mark.ends.set(name, seq);
       const { log } = this.sources.get(name)!;
+      // An ignored insert only logs a bookmark, so no acknowledgement would ever discard its mark.
+      if (log.sumColumns.length > 0 && log.lowest() === undefined) continue;
+      mark.ends.set(name, seq);
       // On the first scan, everything before the oldest pending entry has already been published.
       const rows = this.isFirstScan ? seq + 1 - (log.lowest() ?? seq + 1) : seq - scannedSeq;
       this.hasBulkChanges ||= rows >= BULK_ENTRIES;

@@ -1,7 +1,7 @@
 /** Brings a change log up to date after its table was written without triggers. */
 import type { Database } from "../../core/database_interface.ts";
 import { isIdenticalValue, OP_DELETE, type SqlValue } from "../../wire/change.ts";
-import { KEEP } from "../../wire/patch.ts";
+import { KEEP, larger, RAISE } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { Table } from "../catalog/introspect.ts";
 import type { MergeRules } from "../catalog/merge_rules.ts";
@@ -56,5 +56,6 @@ export function correctEntries(
 function applyEntry(row: Values, { op, classification, values }: ClassifiedEntry): Values | undefined {
   if (op === OP_DELETE) return undefined;
   if (classification?.kind !== "patch") return values;
-  return values.map((value, i) => classification.patch[i] === KEEP ? row[i]! : value);
+  const { patch } = classification;
+  return values.map((value, i) => patch[i] === KEEP ? row[i]! : patch[i] === RAISE ? larger(row[i]!, value) : value);
 }
