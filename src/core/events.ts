@@ -156,6 +156,19 @@ export const EVENTS = {
     level: "warn",
     message: "resync from another node completed",
   },
+  oldChangesSetAside: {
+    code: "old_changes_set_aside",
+    name: "pending changes of an older copy were set aside",
+    level: "warn",
+    message: "the database is an older copy whose pending changes may already have been published; kept a copy and " +
+      "taking the cluster's rows. Writes between the restore and Marmot's start are only in that copy",
+  },
+  lostChangesRepublished: {
+    code: "lost_changes_republished",
+    name: "changes that the broker had lost were published again",
+    level: "warn",
+    message: "the cluster had continued without changes that this node has; kept a copy and publishing them again",
+  },
   uncapturedWritesLost: {
     code: "uncaptured_writes_lost",
     name: "what was written to these tables without triggers, while the node got its state from another one, is gone",

@@ -49,6 +49,7 @@ export type { Node, NodeOptions } from "./options.ts";
 import { forgetCleanup, wasCleaned } from "../state/cleanup_record.ts";
 import { setResyncing } from "../state/resync_marker.ts";
 import { describeTables } from "../state/start_facts.ts";
+import { keepCopy } from "./replace_file.ts";
 import { UnfamiliarFile } from "./unfamiliar_file.ts";
 import { describeReset } from "../state/start_messages.ts";
 import { hasPeers, recordPeers } from "../sqlite/metadata/peers.ts";
@@ -188,6 +189,7 @@ export class RunningNode implements Node {
       retryDatabase: (action) => this.withDatabaseRetry(action),
       readOnly: options.readOnly,
       copy: fetchPeerCopy,
+      keepCopy: (db) => this.keepCopy(db),
       lease: this.writeLease,
       restart,
     });
@@ -317,6 +319,7 @@ export class RunningNode implements Node {
 
   private async activate(session: DatabaseSession): Promise<void> {
     await session.install(this.active);
+    await this.withDatabaseRetry(() => this.resync.noteOpened(session.db, session.replication));
     this.active = session;
     this.id = session.replication.nodeId;
     void session.run().catch((error) => this.failWith(error));
@@ -382,6 +385,10 @@ export class RunningNode implements Node {
   /** Fetches a copy of another node's database that has reached at least the given sequences. */
   protected fetchPeerCopy(broker: Broker, path: string, minSequences: readonly number[]): Promise<unknown> {
     return cloneFromCluster(broker, path, this.options.runtime, this.shutdown.signal, minSequences);
+  }
+
+  protected keepCopy(db: Database): Promise<string> {
+    return keepCopy(db, this.place, this.log, this.shutdown.signal);
   }
 
   /** Connects the active session to the streams, after a resync if one is due. */

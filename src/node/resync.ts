@@ -9,7 +9,6 @@ import { join } from "node:path";
 import { errorMessage } from "../core/errors.ts";
 import type { EventCode } from "../core/events.ts";
 import { pollUntil } from "../core/retry.ts";
-import { LocalEntries } from "../replication/apply/acknowledgements.ts";
 import { Rewind } from "../replication/lease/rewind.ts";
 import type { NodeWriteLease } from "../replication/lease/write_lease.ts";
 import { awaitsOwnMigration, containsOwnMigration, UNSHARED_MIGRATION } from "../replication/migration/overlap.ts";
@@ -29,10 +28,11 @@ import {
   reinitializeStreams,
   skipToReinitializedStart,
 } from "./stream_recovery.ts";
+import { type OwnAccepted, PublishedEntries } from "./published_entries.ts";
 import type { Condition, Problems } from "../core/problems.ts";
-import type { Replication } from "../replication/loop.ts";
+import type { Replication } from "../replication/replication.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import { openDatabase, transaction } from "../sqlite/driver/connection.ts";
+import { openDatabase, sqliteProblem, transaction } from "../sqlite/driver/connection.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { CursorStore } from "../sqlite/metadata/cursors.ts";
 import { readGaps } from "../sqlite/metadata/capture_gaps.ts";
@@ -71,6 +71,8 @@ export interface ResyncOptions {
   readonly readOnly: boolean;
   /** Fetches a copy of another node's database that has no pending changes and has reached the given sequences. */
   readonly copy: (broker: Broker, path: string, minSequences: readonly number[]) => Promise<unknown>;
+  /** Saves a copy of the database, and returns its path. */
+  readonly keepCopy: (db: Database) => Promise<string>;
   readonly lease: NodeWriteLease;
   /** Reopens the database, after which the node calls `isDue`. */
   readonly restart: (event: EventCode, reason: string) => void;
@@ -102,10 +104,21 @@ export class Resync {
   /** The reason why the last attempt failed. */
   private blockedReason: string | undefined;
   private readonly blocked: Condition;
+  private readonly published = new PublishedEntries();
 
   constructor(private readonly options: ResyncOptions) {
     const message = "resync required but not yet possible; will retry";
     this.blocked = options.problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
+  }
+
+  /** Call it before a session publishes. @throws if the database is locked */
+  noteOpened(db: Database, { engine, inCommitWindow }: Replication): void {
+    try {
+      this.published.noteOpened(db, engine, this.requestedMode !== undefined, inCommitWindow);
+    } catch (error) {
+      // A node must start on a full disk. Without the record, a resync is only more cautious.
+      if (!["full", "input/output"].includes(sqliteProblem(error))) throw error;
+    }
   }
 
   /**
@@ -280,10 +293,7 @@ export class Resync {
     const { engine, migrations: { jobs, state } } = replication;
     const { streamed } = await retryDatabase(() => readAppliedSchema(db));
     if (state.local !== "image" && streamed === readAppliedSchema(copy).streamed) return;
-    await this.applyTransaction(replication, (work) => {
-      markResyncStarted(db);
-      this.acknowledge(engine, copy, work);
-    });
+    await this.begin(db, replication, readOwnAccepted(engine, copy));
     setResyncing(place.folder, true);
     const isContained = () => {
       const pending = readPendingMigration(db);
@@ -301,10 +311,7 @@ export class Resync {
     const { readOnly, retryDatabase } = this.options;
     if (readOnly || engine.sentLogs.length > 1 || !engine.ids.isActive || this.mustRewind(replication)) return;
     if (new TableDiff(db, copy, engine.mapping).schemaMismatch !== undefined) return;
-    await this.applyTransaction(replication, (work) => {
-      markResyncStarted(db);
-      this.acknowledge(engine, copy, work);
-    });
+    await this.begin(db, replication, readOwnAccepted(engine, copy));
     await retryDatabase(() => jobs.run("renumberForSnapshot", copy.path, 0));
     await retryDatabase(() => jobs.reloadIfNeeded());
   }
@@ -350,10 +357,7 @@ export class Resync {
       ? new Rewind(db, copy, engine.mapping, rows, new DiscardedRows(db, engine.mapping, place.folder))
       : undefined;
     const apply = (body: (work: ApplyTransaction) => void) => this.applyTransaction(replication, body);
-    await apply((work) => {
-      markResyncStarted(db);
-      this.acknowledge(engine, copy, work);
-    });
+    await this.begin(db, replication, readOwnAccepted(engine, copy));
     const winner = rewind === undefined ? this.findLeasedSide(replication, copy) : undefined;
     if (winner !== undefined) await apply(() => rows.setWinner(winner));
     setResyncing(place.folder, true);
@@ -404,29 +408,32 @@ export class Resync {
     return hasMissedTurn && isLeaseInUse(latest) ? "snapshot" : undefined;
   }
 
-  /** Deletes pending entries that the cluster has already accepted. Republishing them could overwrite newer changes. */
-  private acknowledge(engine: Replication["engine"], copy: Database, work: ApplyTransaction): void {
-    const cursors = new CursorStore(copy);
-    for (const [shard, log] of engine.sentLogs.entries()) {
-      const accepted = cursors.readOrigins(shard).get(engine.installed.nodeId);
-      const known = engine.applier.getLastAccepted(shard, engine.nodeId);
-      const skipsOwn = known?.epoch !== accepted?.epoch || known?.number !== accepted?.number;
+  /** Marks the resync as started, and deletes the pending entries that the cluster has or may have accepted. */
+  private async begin(db: Database, replication: Replication, accepted: OwnAccepted): Promise<void> {
+    const { published, options: { keepCopy, problems, retryDatabase } } = this;
+    const { engine } = replication;
+    await this.applyTransaction(replication, (work) => {
+      markResyncStarted(db);
+      const skipsOwn = accepted.some((last, shard) => {
+        const known = engine.applier.getLastAccepted(shard, engine.nodeId);
+        return known?.epoch !== last?.epoch || known?.number !== last?.number;
+      });
       for (const table of skipsOwn ? work.sums.listUnsettledTables(engine.mapping) : []) {
-        this.options.problems.recordEvent("sumUncertain", { table, reason: "a resync skips this node's own messages" });
+        problems.recordEvent("sumUncertain", { table, reason: "a resync skips this node's own messages" });
       }
-      let batch: Uint8Array[] = [];
-      for (const { nonce, epoch, number, last, frame } of log.read()) {
-        if (accepted?.nonce !== nonce || accepted.epoch !== epoch || number > accepted.number) continue;
-        batch.push(frame);
-        if (!last) continue;
-        for (const batchFrame of batch) {
-          for (const [log, { seqs }] of new LocalEntries(engine.mapping, batchFrame).logs) {
-            work.sums.skip(engine.mapping, log, seqs);
-            work.discardEntries(log, seqs);
-          }
-        }
-        batch = [];
-      }
-    }
+      published.acknowledge(engine, accepted, work);
+    });
+    // A rewind moves all entries to the conflict log.
+    if (replication.lease.isRewinding && this.mustRewind(replication)) return;
+    const doubtful = await retryDatabase(() => published.findDoubtful(db, engine, accepted));
+    if (doubtful.size === 0) return;
+    const tables = Array.from(doubtful.keys(), ({ shape }) => shape.table).join(", ");
+    problems.recordEvent("oldChangesSetAside", { tables, kept: await keepCopy(db) });
+    await this.applyTransaction(replication, (work) => published.discardDoubtful(db, engine, accepted, work));
   }
+}
+
+function readOwnAccepted({ sentLogs, nodeId }: Replication["engine"], copy: Database): OwnAccepted {
+  const cursors = new CursorStore(copy);
+  return sentLogs.map((_, shard) => cursors.readOrigins(shard).get(nodeId));
 }

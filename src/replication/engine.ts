@@ -422,7 +422,7 @@ export class Engine {
         wake,
         rewind: () => this.capture.restart(shard),
         onDuplicateNode: conflict,
-        beforeSend: (part, frame) => this.sentLogs[shard]?.append(part, frame),
+        sentLog: this.sentLogs[shard],
       })
     );
   }

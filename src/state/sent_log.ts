@@ -3,9 +3,10 @@
  * behind the stream's retention window can no longer read its messages back, and uses this record to determine which
  * entries the cluster accepted.
  */
-import { closeSync, openSync, renameSync, rmSync, writeSync } from "node:fs";
+import { closeSync, openSync, renameSync, rmSync, writeFileSync, writeSync } from "node:fs";
 import { join } from "node:path";
-import { PRIVATE_FILE_MODE, readBytesIfExists } from "../runtime/files.ts";
+import { PRIVATE_FILE_MODE, readBytesIfExists, readIfExists } from "../runtime/files.ts";
+import type { LastAccepted } from "../wire/acceptance.ts";
 import { entriesOnly } from "../wire/message_codec.ts";
 
 /** The file is rotated at this size. The previous file is kept until the next rotation. */
@@ -16,6 +17,8 @@ const LENGTH_BYTES = 4;
 export interface SentPart {
   readonly nonce: string;
   readonly epoch: number;
+  /** The number of the part's first message. Versions up to 0.9 omit it. */
+  readonly first?: number;
   /** The number of the part's last message. */
   readonly number: number;
   /** True if this part completes the batch, which then takes effect. */
@@ -23,7 +26,7 @@ export interface SentPart {
 }
 
 export interface SentFrame extends SentPart {
-  /** The frame's tables and entries, without row values. */
+  /** The frame's tables and entries, without row values. Empty for other kinds of message. */
   readonly frame: Uint8Array;
 }
 
@@ -35,8 +38,8 @@ export class SentLog {
   constructor(private readonly folder: string, private readonly shard: number) {}
 
   /**
-   * Records a part before it is sent. Errors are ignored because a full disk must not block publishing. An unrecorded
-   * part may later be sent twice.
+   * Records a part before it is sent. Errors are ignored because a full disk must not block publishing. `covers`
+   * notices the missing record.
    */
   append(part: SentPart, frame: Uint8Array): void {
     try {
@@ -47,6 +50,41 @@ export class SentLog {
     } catch {
       this.close();
     }
+  }
+
+  /** Records that an epoch is about to follow the message `after`. As in `append`, an error only makes `covers` fail. */
+  recordMarker(epoch: number, after: LastAccepted | undefined): void {
+    const text = `${epoch} ${after?.epoch ?? 0} ${after?.number ?? 0}\n`;
+    try {
+      writeFileSync(this.path("epoch"), text, { mode: PRIVATE_FILE_MODE });
+    } catch {
+      this.close();
+    }
+  }
+
+  /** Returns the parts of an epoch up to its last accepted message. */
+  readAccepted(accepted: LastAccepted | undefined): SentFrame[] {
+    return this.read().filter(({ nonce, epoch, number }) =>
+      nonce === accepted?.nonce && epoch === accepted.epoch && number <= accepted.number
+    );
+  }
+
+  /** Returns true if the log has every message that the cluster has accepted from this node after `applied`. */
+  covers(applied: LastAccepted | undefined, accepted: LastAccepted | undefined): boolean {
+    if (accepted === undefined) return true;
+    const isSameEpoch = applied?.epoch === accepted.epoch && applied.nonce === accepted.nonce;
+    if (!isSameEpoch && !this.isNextEpoch(accepted.epoch, applied)) return false;
+    let covered = isSameEpoch ? applied.number : 1;
+    for (const { nonce, epoch, number, first = number } of this.read()) {
+      const isNext = nonce === accepted.nonce && epoch === accepted.epoch && first <= covered + 1;
+      if (isNext) covered = Math.max(covered, number);
+    }
+    return covered >= accepted.number;
+  }
+
+  private isNextEpoch(epoch: number, applied: LastAccepted | undefined): boolean {
+    const [marked, afterEpoch, afterNumber] = (readIfExists(this.path("epoch")) ?? "").split(" ").map(Number);
+    return marked === epoch && afterEpoch === (applied?.epoch ?? 0) && afterNumber! <= (applied?.number ?? 0);
   }
 
   close(): void {
@@ -73,7 +111,7 @@ export class SentLog {
     [this.size, this.epoch] = [0, epoch];
   }
 
-  private path(kind: "log" | "old"): string {
+  private path(kind: "log" | "old" | "epoch"): string {
     return join(this.folder, `sent-${this.shard}.${kind}`);
   }
 }

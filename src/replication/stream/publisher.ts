@@ -23,6 +23,7 @@ import { encodeMessage, hasPatches, MAX_HEADER_BYTES, omitsValues } from "../../
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
+import type { SentLog } from "../../state/sent_log.ts";
 import { LinkCapacity } from "./link_capacity.ts";
 
 /** The limits for messages that await the broker's acknowledgement. */
@@ -89,11 +90,8 @@ export interface PublisherOptions {
   readonly rewind: () => void;
   /** Called with the nonce of another running process that publishes under this node's ID. */
   readonly onDuplicateNode: (nonce: string) => void;
-  /** Called before a part of a batch is sent. `number` is the number of the part's last message. */
-  readonly beforeSend?: (
-    part: { nonce: string; epoch: number; number: number; last: boolean },
-    frame: Uint8Array,
-  ) => void;
+  /** Learns of every message before it is sent. */
+  readonly sentLog?: Pick<SentLog, "append" | "recordMarker"> | undefined;
 }
 
 /** A part of a batch, or a message of another kind, to be published. */
@@ -292,6 +290,7 @@ export class Publisher {
       ? part.frame.length
       : Math.max(1, Math.floor(this.maxMessageBytes - MAX_HEADER_BYTES));
     const version = part.kind === undefined ? describeVersion(part.frame) : {};
+    const first = this.state.number + 1;
     for (let offset = 0; offset === 0 || offset < part.frame.length; offset += maxFragmentBytes) {
       const frame = part.frame.subarray(offset, offset + maxFragmentBytes);
       const continues = offset + maxFragmentBytes < part.frame.length;
@@ -309,9 +308,10 @@ export class Publisher {
       this.unacknowledged.add(message);
     }
     const { epoch, number } = this.state;
+    const entries = part.kind === undefined ? part.frame : new Uint8Array(0);
+    this.options.sentLog?.append({ nonce: this.options.nonce, epoch, first, number, last: part.last }, entries);
     if (part.kind === undefined) {
       this.retainFrame({ epoch, number, frame: part.frame });
-      this.options.beforeSend?.({ nonce: this.options.nonce, epoch, number, last: part.last }, part.frame);
       const isWhole = part.last && this.unsent.at(-1)!.header.part === 1;
       if (isWhole && this.leasedMessageBytes < Infinity) {
         this.held = { message: this.unsent.pop()!, frame: part.frame };
@@ -466,6 +466,7 @@ export class Publisher {
     const now = this.options.clock.now();
     if (state.sentAt !== undefined && now - state.sentAt < MARKER_RESEND_MS) return;
     state.sentAt = now;
+    this.options.sentLog?.recordMarker(state.epoch, seen);
     const position = { epoch: state.epoch, number: 1, base: cursor, part: 1, last: true, continues: false };
     const header = { ...this.sender, kind: "changes" as const, ...position };
     this.transmit({ header, data: encodeMessage({ ...header, frame: new Uint8Array(0) }) });

@@ -103,6 +103,11 @@ class InstrumentedNode extends RunningNode {
     return this.process.options.node.fetchPeerCopy(to);
   }
 
+  /** A real copy would take real time. */
+  protected override keepCopy(): Promise<string> {
+    return Promise.resolve("a copy");
+  }
+
   protected override open(): Database {
     const db = super.open();
     if (!this.process.options.node.world.scenario.wal) db.exec("PRAGMA journal_mode = MEMORY");

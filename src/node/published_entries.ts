@@ -1,0 +1,77 @@
+/**
+ * Finds the pending entries that the cluster has or may have accepted, for a resync that skips their messages.
+ * Publishing them again would undo later changes on every node. See docs/internals/repair.md.
+ */
+import type { Database } from "../core/database_interface.ts";
+import { LocalEntries } from "../replication/apply/acknowledgements.ts";
+import type { ApplyTransaction } from "../replication/apply/transaction.ts";
+import type { Engine } from "../replication/engine.ts";
+import type { ChangeLog } from "../sqlite/changelog/change_log.ts";
+import { deleteAccounts } from "../sqlite/changelog/sum_debts.ts";
+import { type LogEnd, readSentLimits, writeUnsentEntries } from "../sqlite/metadata/unsent_entries.ts";
+import type { LastAccepted } from "../wire/acceptance.ts";
+
+/** The last message that the cluster has accepted from this node, by shard. */
+export type OwnAccepted = readonly (LastAccepted | undefined)[];
+
+const listEpochs = (accepted: OwnAccepted): number[] => accepted.map((last) => last?.epoch ?? 0);
+
+export class PublishedEntries {
+  /** Later entries were written under this process, so no other copy of the file has them. */
+  private endsAtOpen: readonly LogEnd[] = [];
+
+  /**
+   * Call it before a session publishes.
+   * @param isSameFile true if the previous session has ended only to let the resync run
+   * @param write runs a write transaction
+   */
+  noteOpened(db: Database, engine: Engine, isSameFile: boolean, write: (action: () => void) => void): void {
+    const { nodeId: node, applier, mapping, sentLogs } = engine;
+    const epochs = listEpochs(sentLogs.map((_, shard) => applier.getLastAccepted(shard, node)));
+    const hasPublished = readSentLimits(db, node, epochs) === undefined;
+    if (isSameFile && !hasPublished) return;
+    const ends = [...mapping.logs].filter(([, log]) => log.lowest() !== undefined).map(([table, log]) => {
+      const seq = log.highest();
+      return { table, seq, stamp: String(log.readStamp(seq) ?? "") };
+    });
+    this.endsAtOpen = ends;
+    if (hasPublished) write(() => writeUnsentEntries(db, { node, epochs, ends }));
+  }
+
+  /** Deletes the entries of the accepted batches that the sent logs list. */
+  acknowledge({ sentLogs, mapping }: Engine, accepted: OwnAccepted, work: ApplyTransaction): void {
+    for (const [shard, sentLog] of sentLogs.entries()) {
+      const parts = sentLog.readAccepted(accepted[shard]);
+      for (const { frame } of parts.slice(0, parts.findLastIndex(({ last }) => last) + 1)) {
+        for (const [log, { seqs }] of new LocalEntries(mapping, frame).logs) {
+          work.sums.skip(mapping, log, seqs);
+          work.discardEntries(log, seqs);
+        }
+      }
+    }
+  }
+
+  /** Returns the newest entry of each log that may be in an accepted message of which this node has no record. */
+  findDoubtful(db: Database, engine: Engine, accepted: OwnAccepted): Map<ChangeLog, number> {
+    const { nodeId, applier, mapping, sentLogs } = engine;
+    const doubtful = new Map<ChangeLog, number>();
+    const isKnown = sentLogs.every((log, shard) => log.covers(applier.getLastAccepted(shard, nodeId), accepted[shard]));
+    const ends = isKnown ? [] : readSentLimits(db, nodeId, listEpochs(accepted)) ?? this.endsAtOpen;
+    for (const [name, log] of mapping.logs) {
+      const end = ends.find(({ seq, stamp }) => String(log.readStamp(seq)) === stamp) ??
+        ends.find(({ table }) => table === name);
+      if (end !== undefined && (log.lowest() ?? Infinity) <= end.seq) doubtful.set(log, end.seq);
+    }
+    return doubtful;
+  }
+
+  /** Deletes the doubtful entries. If the resync is interrupted, the next one keeps all that remain. */
+  discardDoubtful(db: Database, engine: Engine, accepted: OwnAccepted, work: ApplyTransaction): void {
+    for (const [log, end] of this.findDoubtful(db, engine, accepted)) {
+      work.discardEntries(log, Array.from(log.readEntries(0, end), ({ seq }) => seq));
+    }
+    // The debts of an older copy may have been paid too.
+    deleteAccounts(db);
+    writeUnsentEntries(db, { node: engine.nodeId, epochs: listEpochs(accepted), ends: [] });
+  }
+}

@@ -1,0 +1,31 @@
+/** Records which pending entries are too new to have been sent by an earlier process. See docs/internals/repair.md. */
+import type { Database } from "../../core/database_interface.ts";
+import { readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
+
+const UNSENT_KEY = "unsent";
+
+/** The end of a change log that has pending entries. The stamp finds the log again after a rename. */
+export interface LogEnd {
+  readonly table: string;
+  readonly seq: number;
+  readonly stamp: string;
+}
+
+/** States that `node` has sent no entry beyond `ends` in the given epoch of each shard, or before. Stored as JSON. */
+export interface UnsentEntries {
+  readonly node: string;
+  readonly epochs: readonly number[];
+  readonly ends: readonly LogEnd[];
+}
+
+/** Returns the ends of the entries that can have been sent up to these epochs, or undefined if that is unknown. */
+export function readSentLimits(db: Database, node: string, epochs: readonly number[]): readonly LogEnd[] | undefined {
+  if (epochs.every((epoch) => epoch === 0)) return [];
+  const stored: UnsentEntries | null = JSON.parse(readMetadata(db, UNSENT_KEY) ?? "null");
+  const applies = stored?.node === node && epochs.every((epoch, shard) => epoch <= stored.epochs[shard]!);
+  return applies ? stored.ends : undefined;
+}
+
+export function writeUnsentEntries(db: Database, unsent: UnsentEntries): void {
+  writeMetadata(db, UNSENT_KEY, JSON.stringify(unsent));
+}

@@ -1,0 +1,83 @@
+/** Tests nodes that start from an older copy of their database. */
+import assert from "node:assert/strict";
+import { copyFileSync, rmSync } from "node:fs";
+import { test } from "node:test";
+import { SentLog } from "../../../src/state/sent_log.ts";
+import { DiskCluster } from "../../harness/disk_cluster.ts";
+import { tempFolder } from "../../harness/tmp.ts";
+
+const SCHEMA = "CREATE TABLE item(name TEXT PRIMARY KEY, price); CREATE TABLE visit(page);";
+const ROWS = "SELECT * FROM item UNION ALL SELECT page, count(*) FROM visit GROUP BY page ORDER BY 1";
+
+for (const directory of ["old", "current", "no"]) {
+  for (const history of ["complete", "expired"]) {
+    test(`an old file with ${directory} data directory undoes nothing if the history is ${history}`, async () => {
+      const journal = directory === "old" ? "DELETE" : "WAL";
+      await using cluster = await DiskCluster.create(`PRAGMA journal_mode = ${journal}; ${SCHEMA}`);
+      const [server, device] = [await cluster.add(), await cluster.add()];
+      await device.publish("INSERT INTO item VALUES ('lamp', 1)");
+      await device.stop();
+      device.write("UPDATE item SET price = 34; INSERT INTO item VALUES ('sold', 2); INSERT INTO visit VALUES ('/')");
+      const restore = device.takeImage();
+      for (let run = 0; run < 2; run++) {
+        await device.start();
+        await device.publish("INSERT INTO visit VALUES ('/')");
+        await device.stop();
+      }
+      await cluster.expectRows(ROWS, ["/ 3", "lamp 34", "sold 2"]);
+      await server.publish("DELETE FROM item WHERE name = 'sold'; UPDATE item SET price = 999");
+      if (history === "expired") cluster.expireHistory();
+      restore(directory === "current" ? "app.db" : "");
+      if (directory === "no") rmSync(`${device.path}-marmot`, { recursive: true });
+      await device.start();
+      device.write("INSERT INTO item VALUES ('new', 5)");
+      await cluster.expectRows(ROWS, ["/ 3", "lamp 999", "new 5"]);
+      const event = device.findEvent("old_changes_set_aside");
+      assert.equal(event !== undefined, history === "expired");
+      if (event !== undefined) assert.ok(device.read(ROWS, String(event.kept)).includes("sold 2"));
+    });
+  }
+}
+
+test("a node without a sent log keeps its offline writes if the cluster has accepted nothing newer", async () => {
+  await using cluster = await DiskCluster.create(SCHEMA);
+  const [server, device] = [await cluster.add(), await cluster.add()];
+  await device.publish("INSERT INTO item VALUES ('lamp', 1)");
+  await device.stop();
+  device.write("UPDATE item SET price = 2");
+  await server.publish("INSERT INTO visit VALUES ('/')");
+  cluster.expireHistory();
+  rmSync(`${device.path}-marmot`, { recursive: true });
+  await device.start();
+  await cluster.expectRows(ROWS, ["/ 1", "lamp 2"]);
+});
+
+test("the first node does not take the identity of a member whose file it is given", async () => {
+  await using cluster = await DiskCluster.create(SCHEMA);
+  const [first, member] = [await cluster.add(), await cluster.add()];
+  await member.publish("INSERT INTO item VALUES ('lamp', 1)");
+  await cluster.expectRows(ROWS, ["lamp 1"]);
+  for (const machine of cluster.machines) await machine.stop();
+  copyFileSync(member.path, first.path);
+  for (const machine of cluster.machines) await machine.start();
+  assert.notEqual(first.node!.id, member.node!.id);
+  first.write("UPDATE item SET price = 2");
+  await cluster.expectRows(ROWS, ["lamp 2"]);
+});
+
+test("a sent log covers only an unbroken run of messages from the file's position", async () => {
+  await using folder = await tempFolder();
+  const log = new SentLog(folder.path, 0);
+  const at = (epoch: number, number: number) => ({ nonce: `process ${epoch}`, epoch, number });
+  log.recordMarker(2, at(1, 7));
+  for (const [first, number] of [[2, 2], [3, 5], [7, 7]] as const) {
+    log.append({ ...at(2, number), first, last: true }, new Uint8Array(0));
+  }
+  log.close();
+  for (const number of [1, 2, 4, 5]) assert.ok(log.covers(at(1, 7), at(2, number)));
+  assert.ok(log.covers(at(2, 6), at(2, 7)));
+  assert.ok(!log.covers(at(1, 6), at(2, 1)), "the file is older than the log");
+  assert.ok(!log.covers(at(2, 5), at(2, 7)), "a record is missing");
+  assert.ok(!log.covers(at(2, 7), at(2, 8)), "the log is older than the stream");
+  assert.ok(!log.covers(at(2, 7), at(3, 1)), "another copy has begun an epoch");
+});
