@@ -185,13 +185,20 @@ function selectGuardedTransport(): void {
   setTransportFactory({ factory: () => new GuardedTransport(), dnsResolveFn: nodeResolveHost });
 }
 
-/** The factory is global, and a program that runs Marmot as a library replaces it whenever it calls `connect` itself. */
+/**
+ * The factory is global, and a program that runs Marmot as a library replaces it whenever it calls `connect` itself.
+ * Also ends a reconnection attempt whose server stops during the login, for which nats.js would await its timeout.
+ */
 function keepGuardedTransport(connection: NatsConnectionImpl): void {
-  const protocol = connection.protocol as unknown as { prepare(): unknown };
+  const protocol = connection.protocol as unknown as { prepare(): { reject(error: Error): void } };
   const prepare = protocol.prepare.bind(protocol);
   protocol.prepare = () => {
     selectGuardedTransport();
-    return prepare();
+    const login = prepare();
+    void connection.protocol.transport.closed().then(() =>
+      login.reject(new errors.ConnectionError("connection closed"))
+    );
+    return login;
   };
 }
 
