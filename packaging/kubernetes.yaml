@@ -25,6 +25,20 @@ spec:
     - name: marmot
       port: 4223
 ---
+# The brokers need a majority, so a drain evicts one pod at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: app
+  labels:
+    app: app
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app: app
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
