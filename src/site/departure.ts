@@ -32,7 +32,7 @@ export interface BrokerRole {
 
 interface CopiedDatabase {
   readonly node: RunningNode;
-  readonly registry: Registry;
+  readonly broker: Broker;
   /** The IDs of the other nodes that have all of this node's changes. */
   readonly successors: readonly string[];
 }
@@ -63,10 +63,10 @@ export class Departure {
       const copied = await Promise.all(nodes.map(async (node) => {
         const broker = await node.joined;
         const successors = await this.retry(() => this.waitForSuccessors(node, broker, signal), signal);
-        return { node, registry: broker.registry, successors };
+        return { node, broker, successors };
       }));
       this.begin("giving up its broker role", signal);
-      await this.retry(async () => await this.role()?.handOver(copied.at(-1)!.registry, signal), signal);
+      await this.retry(async () => await this.role()?.handOver(copied.at(-1)!.broker.registry, signal), signal);
       signal.throwIfAborted();
       this.copied = copied;
     });
@@ -83,11 +83,23 @@ export class Departure {
         const hasUnpublished = unrepaired.length > 0 || pending.some(({ entries }) => entries > 0);
         if (hasUnpublished) throw new Error(`a program is still writing to ${dbPath}`);
       }
-      await Promise.all(this.copied.map((database) => this.retry(() => leaveDatabase(database), signal)));
+      await Promise.all(this.copied.map((database) => this.retry(() => this.leaveDatabase(database, signal), signal)));
       this.begin("ending its access", signal);
-      await this.retry(async () => await this.role()?.endAccess(main.registry), signal);
+      await this.retry(async () => await this.role()?.endAccess(main.broker.registry), signal);
       this.runtime.log.info("left the cluster");
     });
+  }
+
+  private async leaveDatabase({ node, broker, successors }: CopiedDatabase, signal: AbortSignal): Promise<void> {
+    const { registry } = broker;
+    // The nodes that were the first to have its changes may have left too.
+    while (!await leaveDirectory(registry, node.id, successors)) {
+      successors = await this.waitForSuccessors(node, broker, signal);
+    }
+    await Promise.all([
+      releasePartition(registry, node.id, node.highestIds, "left"),
+      removeVanished(registry, node.id),
+    ]);
   }
 
   /** The streams are not enough, because they expire and do not contain large uploads. */
@@ -140,9 +152,4 @@ export class Departure {
       ended.abort();
     }
   }
-}
-
-async function leaveDatabase({ node, registry, successors }: CopiedDatabase): Promise<void> {
-  if (!await leaveDirectory(registry, node.id, successors)) throw new Error("the other nodes have left first");
-  await Promise.all([releasePartition(registry, node.id, node.highestIds, "left"), removeVanished(registry, node.id)]);
 }

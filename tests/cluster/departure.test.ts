@@ -75,6 +75,9 @@ test("a broker's node that is killed at each step of leaving loses no row, and f
   await waitUntilFormed(cluster);
   await cluster.converged({ nodes: [b, c, d] });
   assert.equal(await d.app.value("SELECT count(*) FROM note"), 3 * (STEPS.length + 1));
+
+  const { stdout, stderr } = await runProgram([...marmotCommand(), "cleanup", a.path, "--force"]);
+  assert.match(stdout + stderr, /marmot cluster shrink.*marmot forget/s);
 });
 
 test("forgets a vanished node, which keeps its pending rows and can still be revoked", async (cluster) => {

@@ -207,6 +207,8 @@ export class Gateway {
   }
 
   private async admit(context: InvitationContext, { secret, key, name }: JoinRequest): Promise<Rejection | undefined> {
+    // While a departure shrinks the cluster, the remaining broker might not learn of a new key.
+    if ((await BROKERS_KEY.get(context.registry))?.regrows) return UNAVAILABLE;
     const [id, now] = [computeInvitationId(secret), new Date()];
     const { invitations = [], revoked, left = [] } = await shareInvitations(context, now);
     if (invitations.some((invitation) => invitation.id === id)) {

@@ -1,7 +1,10 @@
 /** Tests the node directory and the broker load that continuous monitoring causes. */
 import assert from "node:assert/strict";
+import { rmSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
+import { describeLaggingNodes } from "../../../src/cluster/node_directory.ts";
+import type { Registry } from "../../../src/core/broker_interface.ts";
 import type { ChangeStream } from "../../../src/core/change_stream_interface.ts";
 import type { Database } from "../../../src/core/database_interface.ts";
 import { ClusterCache } from "../../../src/http/cluster_cache.ts";
@@ -10,6 +13,7 @@ import { removeDatabase } from "../../../src/state/data_directory.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { computeSchemaDigest, SchemaDigestCache } from "../../../src/sqlite/copy/content_digest.ts";
+import { waitUntil } from "../../harness/cluster.ts";
 import { MemoryKeyValueStore } from "../../harness/memory_registry.ts";
 import { createRecordingLog } from "../../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../../harness/memory_stream.ts";
@@ -20,6 +24,7 @@ const NAMES = ["a", "b", "c"];
 
 interface MonitoredCluster {
   readonly nodes: readonly Node[];
+  readonly registry: Registry;
   /** Starts a node on a new database of this name. */
   readonly start: (name: string) => Promise<Node>;
   /** Counts node status polls and requests for the stream's state. */
@@ -53,7 +58,7 @@ async function withCluster(body: (cluster: MonitoredCluster) => Promise<void>): 
   const nodes = await Promise.all(NAMES.map(start));
   try {
     await Promise.all(nodes.map((node) => node.settled(AbortSignal.timeout(TIMEOUT_MS))));
-    await body({ nodes, start, requests });
+    await body({ nodes, registry, start, requests });
   } finally {
     await Promise.all(nodes.map((node) => node.stop()));
   }
@@ -90,6 +95,24 @@ test("a node that lost its database replaces its previous directory entry", asyn
         listed.map(({ id }) => `${id} runs`).sort(),
       );
       assert.equal(listed.length, NAMES.length);
+    } finally {
+      await replacement.stop();
+    }
+  });
+});
+
+test("a wait tells a reinstalled node from its predecessor, and names the remedy", async () => {
+  await withCluster(async ({ nodes: [, b], registry, start }) => {
+    const { id, dbPath } = b!;
+    await b!.stop();
+    removeDatabase(dbPath);
+    rmSync(`${dbPath}-marmot`, { recursive: true });
+    const replacement = await start("b");
+    try {
+      const [runtime, signal] = [systemRuntime(createRecordingLog()), AbortSignal.timeout(TIMEOUT_MS)];
+      await waitUntil("both are listed", async () => (await replacement.nodes()).length > NAMES.length);
+      const lagging = await describeLaggingNodes({ registry }, [], runtime, signal);
+      assert.match(lagging.join(), new RegExp(`an earlier node at .*marmot forget DATABASE ${id.slice(0, 8)}`));
     } finally {
       await replacement.stop();
     }

@@ -1,6 +1,8 @@
 /** Tests what a leaving node passes on before it stops. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { removeFromDirectory } from "../../../src/cluster/node_directory.ts";
+import { NoSuccessorError } from "../../../src/core/errors.ts";
 import type { RunningNode } from "../../../src/node/node.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { Departure } from "../../../src/site/departure.ts";
@@ -29,4 +31,34 @@ test("a node leaves only after another one has the rows of its rebuilt table", a
   const departure = new Departure(() => undefined, systemRuntime(createRecordingLog()));
   await departure.prepare([node], (signal) => node.settled(signal));
   assert.equal(staying.value(COUNT), ROWS + 2);
+});
+
+test("a node that keeps its broker has failed to leave, unless it is the last one", async () => {
+  await using cluster = await memoryCluster();
+  await cluster.add(`CREATE TABLE note${COLUMNS}`).start();
+  const node = await cluster.add(`CREATE TABLE note${COLUMNS}`).start() as RunningNode;
+  const leave = async (error: Error) => {
+    const log = createRecordingLog();
+    const role = { handOver: () => Promise.reject(error), endAccess: () => assert.fail("the node stays a member") };
+    const departure = new Departure(() => role, systemRuntime(log));
+    await departure.prepare([node], (signal) => node.settled(signal), true);
+    await departure.finish();
+    return [departure.hasFailed, log.entries.at(-1)!.message.split(";")[0]];
+  };
+  assert.deepEqual(await leave(new Error("too old")), [true, "cannot leave the cluster"]);
+  assert.deepEqual(await leave(new NoSuccessorError("alone")), [false, "the cluster ends with this node"]);
+});
+
+test("a node finds another successor if its first one has left", async () => {
+  await using cluster = await memoryCluster();
+  const start = async () => await cluster.add(`CREATE TABLE note${COLUMNS}`).start() as RunningNode;
+  const [first, leaving] = [await start(), await start()];
+  const log = createRecordingLog();
+  const departure = new Departure(() => undefined, systemRuntime(log));
+  await departure.prepare([leaving], (signal) => leaving.settled(signal));
+  await start();
+  await first.stop();
+  await removeFromDirectory((await leaving.joined).registry, [first.id]);
+  await departure.finish();
+  assert.equal(log.entries.at(-1)!.message, "left the cluster");
 });
