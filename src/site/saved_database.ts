@@ -9,6 +9,7 @@ import { retry } from "../core/retry.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { createDirectoryDurably, moveEntry, renameDurably } from "../runtime/atomic_file.ts";
 import { giveToDirectoryOwner } from "../runtime/file_owner.ts";
+import { readFreeBytes } from "../runtime/free_space.ts";
 import { originalPath } from "../runtime/original_database.ts";
 import { copyDatabase } from "../sqlite/copy/online_copy.ts";
 import {
@@ -20,7 +21,7 @@ import {
   setSchemaVersion,
 } from "../sqlite/copy/saved_copy.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openFile, sqliteProblem, transaction } from "../sqlite/driver/connection.ts";
-import { switchToWal } from "../sqlite/driver/pragmas.ts";
+import { readDatabaseSize, switchToWal } from "../sqlite/driver/pragmas.ts";
 import { removeDatabase, toCommandError, tryLockNode, withDatabase } from "../state/data_directory.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
@@ -29,6 +30,7 @@ import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 /** A command is killed within two seconds after `marmot lock` or its node. Until then, it could still write. */
 export const COMMAND_EXIT_MS = 3_000;
 const BUSY_RETRY_MS = 5;
+const SPACE_MARGIN = 1.1;
 const NEVER = new AbortController().signal;
 
 /** What has become of the command's result. A "compacted" one is "imported" too. */
@@ -97,10 +99,20 @@ function prepareFiles(dbPath: string, outcome: Outcome): { readonly layout: File
 /** The file may also have the writes of other processes than the command. */
 async function keepDiscarded(dbPath: string, log: Log): Promise<void> {
   const kept = discardedPath(dbPath);
+  // The return comes first. It writes the whole saved copy to the WAL.
+  const needed = [dbPath, originalPath(dbPath)].reduce((sum, path) => sum + readDatabaseBytes(path), 0);
+  if (readFreeBytes(dbPath) < SPACE_MARGIN * needed) {
+    return log.warn("cannot keep a copy of the discarded database", { reason: "the disk is too full" });
+  }
   await copyDurably(dbPath, kept).then(
     () => log.warn("returning to the database from before the maintenance", { kept }),
     (error) => log.warn("cannot keep a copy of the discarded database", { reason: errorMessage(error) }),
   );
+}
+
+function readDatabaseBytes(path: string): number {
+  using db = openFile(path, { busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS });
+  return readDatabaseSize(db).bytes;
 }
 
 export function discardedPath(dbPath: string): string {

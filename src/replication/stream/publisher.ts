@@ -16,6 +16,7 @@
  *
  * A stale batch is sent again at once: only its last message with a newer basis if possible, or else from step 2.
  */
+import { errorMessage } from "../../core/errors.ts";
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { MessageHeader, MessageKind } from "../../wire/change.ts";
 import type { LeaseRecord } from "../../wire/lease_records.ts";
@@ -519,7 +520,7 @@ export class Publisher {
     if (attempt !== this.attempt) return;
     // A lost connection is reported by itself, and a link that drops out may still carry a backlog.
     if (this.options.stream.connected && ++this.failures >= REPORT_AFTER_FAILURES) {
-      this.failing.raise(`Cannot publish to the stream (retrying): ${String(error)}`, {}, "stream_unavailable");
+      this.failing.raise(`Cannot publish to the stream (retrying): ${errorMessage(error)}`, {}, "stream_unavailable");
     } else this.options.log.debug("publish failed", { stream: this.options.stream.name, error: String(error) });
     this.failedInState = this.state.kind;
     this.notBefore = this.options.clock.now() + RETRY_MS;
