@@ -56,7 +56,7 @@ const TIMER_TOLERANCE_MS = 1;
 export class AlarmTimer {
   private pending: { readonly at: number; readonly stop: AbortController } | undefined;
 
-  constructor(private readonly alarm: Alarm, private readonly clock: Clock) {}
+  constructor(private readonly alarm: Pick<Alarm, "ring">, private readonly clock: Clock) {}
 
   /** Replaces the deadline. @param since the earliest time from which the caller may have counted `ms` */
   ringAfter(ms: number, since: number): void {

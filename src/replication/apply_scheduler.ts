@@ -19,6 +19,8 @@ import type { Pacing } from "./commit_decision.ts";
 const LONG_APPLY_MS = 1_000;
 /** No further transaction starts after a step has applied for this long. */
 const MAX_BURST_MS = 150;
+/** More messages than this are worth another step after their transaction. */
+const MAX_ROUTINE_MESSAGES = 16;
 /** A change that follows a longer pause is applied at once. */
 const SERIES_MS = 100;
 /** Each request looks through the queue, so a longer one would slow it down. */
@@ -30,7 +32,7 @@ export interface ApplySchedulerOptions extends SharedParts {
   readonly windows: CommitWindows;
   readonly wal: WalCheckpointer;
   readonly metadataBackup: MetadataBackup;
-  readonly capture: Pick<CaptureScheduler, "requestScan" | "publishOverdueChanges">;
+  readonly capture: Pick<CaptureScheduler, "requestScan" | "publishOverdueChanges" | "hasSentAll">;
   readonly lease: Pick<LeaseProtocol, "isApplyUrgent" | "mayPostponeApply" | "fence" | "reads" | "confirmations">;
   readonly migrations: Pick<Migrations, "receiver" | "needsLease">;
   /** The local work that waits for the write lease. */
@@ -78,11 +80,16 @@ export class ApplyScheduler {
     const start = clock.now();
     this.delays.clearIfExpired(start);
     this.options.windows.observeReaders(start);
+    const isRoutine = subscribers.every(({ queue }) =>
+      queue.length <= MAX_ROUTINE_MESSAGES && queue.every(isUnleasedChange)
+    );
     const delay = this.applyNext(subscribers);
     while (delay === 0 && this.hasCredit && clock.now() < start + MAX_BURST_MS) {
       if (this.applyNext(subscribers) > 0) break;
     }
-    return delay;
+    // Publishing, the lease or a migration may have waited for the commit. Otherwise a further step would find no work.
+    const isDone = isRoutine && subscribers.every(({ queue }) => queue.length === 0) && this.options.capture.hasSentAll;
+    return isDone ? Infinity : delay;
   }
 
   /** Runs at most one transaction. Returns 0 if it did, and otherwise the time to wait. */
@@ -222,6 +229,10 @@ export class ApplyScheduler {
 function isTooLargeToPostpone(subscribers: readonly Subscriber[]): boolean {
   return subscribers.reduce((sum, { queue }) => sum + queue.length, 0) > MAX_POSTPONED_MESSAGES ||
     subscribers.reduce((sum, { queueBytes }) => sum + queueBytes, 0) > MAX_POSTPONED_ACK_BYTES;
+}
+
+function isUnleasedChange({ message, verdict }: Delivery): boolean {
+  return verdict.accepted && !verdict.isLeased && message.kind === "changes" && message.lease === undefined;
 }
 
 function isLeasedChange({ message, verdict }: Delivery): boolean {

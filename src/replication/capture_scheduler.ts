@@ -98,6 +98,14 @@ export class CaptureScheduler {
     return !this.isScanRequested;
   }
 
+  /** True if every publisher is ready, and has sent all that was scanned. */
+  get hasSentAll(): boolean {
+    const { publishers, capture } = this.options.engine;
+    return publishers.every(({ kind }, shard) =>
+      kind === "ready" && capture.isBetweenBatches(shard) && !capture.hasUnread(shard)
+    );
+  }
+
   requestScan(): void {
     this.isScanRequested = true;
   }

@@ -21,6 +21,8 @@ export interface HousekeepingOptions extends SharedParts, Pick<ApplySchedulerOpt
 
 export class Housekeeping {
   readonly parkedRetry: ParkedRetry;
+  /** True if the last step has left the WAL to a running application. */
+  sawApplicationAtWork = false;
   private readonly conflictLogger: ConflictLogger;
   private nextSampleAt = 0;
   private dueAt = Infinity;
@@ -36,10 +38,10 @@ export class Housekeeping {
    * @param idleMs the time until capture or apply needs another step
    * @returns the time until the next step is due, in milliseconds
    */
-  step(now: number, idleMs: number): number {
+  step(now: number, idleMs: number, isBusy: boolean): number {
     const { engine, commits, gaps, apply, metadataBackup, wal } = this.options;
     const isServing = commits.isServingRequests(now);
-    const intervalMs = isServing ? commits.getServingIntervalMs(now) : idleMs > 0 ? 0 : BUSY_INTERVAL_MS;
+    const intervalMs = isServing ? commits.getServingIntervalMs(now) : isBusy ? BUSY_INTERVAL_MS : 0;
     this.dueAt = Math.min(this.dueAt, now + intervalMs);
     if (now < this.dueAt) return Math.min(idleMs, this.dueAt - now);
     this.dueAt = isServing ? now + intervalMs : Infinity;
@@ -54,7 +56,8 @@ export class Housekeeping {
     const delayMs = Math.min(idleMs, repairDelayMs);
     // Emptying the WAL takes the write lock.
     const keepsWal = isServing || gaps.hasWork;
-    const walDelayMs = wal.step(commits.lastCommits, keepsWal || delayMs === 0, !apply.isApplicationAtWork);
+    this.sawApplicationAtWork = apply.isApplicationAtWork;
+    const walDelayMs = wal.step(commits.lastCommits, keepsWal || delayMs === 0, !this.sawApplicationAtWork);
     return Math.min(delayMs, keepsWal ? commits.getServingIntervalMs(now) : walDelayMs);
   }
 

@@ -3,7 +3,7 @@
  * housekeeping and advances the lease. Steps are short, so that none of these delays another or the application for
  * long. Every part returns the milliseconds until it is due again, and the loop sleeps until then or until an event.
  */
-import { type Alarm, AlarmTimer } from "../core/async.ts";
+import type { Alarm } from "../core/async.ts";
 import type { ApplyScheduler } from "./apply_scheduler.ts";
 import { ReplacedError, SERVING_INTERVAL_MS } from "./capture/commit_watcher.ts";
 import type { CaptureScheduler } from "./capture_scheduler.ts";
@@ -12,6 +12,7 @@ import type { Housekeeping, HousekeepingOptions } from "./housekeeping.ts";
 import type { LeaseProtocol } from "./lease/lease_protocol.ts";
 import { isCommand, type NodeWriteLease } from "./lease/write_lease.ts";
 import type { Migrations } from "./migration/migrations.ts";
+import { StepTimer } from "./step_timer.ts";
 import { PostponedError } from "./work_gaps.ts";
 
 /**
@@ -36,8 +37,8 @@ export interface LoopParts extends HousekeepingOptions {
 
 /** @throws the signal's reason, or ReplacedError if the database was replaced */
 export async function runLoop(parts: LoopParts, alarm: Alarm, signal: AbortSignal): Promise<void> {
-  const { runtime: { clock }, commits, capture, apply } = parts;
-  const timer = new AlarmTimer(alarm, clock);
+  const { runtime: { clock }, commits, capture } = parts;
+  const timer = new StepTimer(parts, alarm);
   let workMs = 0;
   try {
     while (!signal.aborted) {
@@ -47,7 +48,7 @@ export async function runLoop(parts: LoopParts, alarm: Alarm, signal: AbortSigna
         attempt(replicate, parts),
         // A migration that locks the database must not stop the heartbeats.
         attempt(advanceLease, parts),
-        commits.getPollIntervalMs(clock.now()),
+        commits.getStepDelayMs(clock.now()),
       );
       parts.afterStep();
       const stepMs = clock.now() - start;
@@ -60,7 +61,7 @@ export async function runLoop(parts: LoopParts, alarm: Alarm, signal: AbortSigna
         for (let turn = 0; turn < POLL_TURNS && clock.now() < until; turn++) await clock.sleep(0, signal);
       } else if (pause === 0) await clock.sleep(0, signal);
       else {
-        timer.ringAfter(Math.min(pause, apply.waitReason === "application" ? RECHECK_MS : Infinity), start);
+        timer.ringAfter(pause, start);
         await woken;
       }
     }
@@ -84,14 +85,17 @@ function replicate(parts: LoopParts, now: number): number {
     return Math.min(scanDelayMs, commits.isServingRequests(now) ? SERVING_INTERVAL_MS : Infinity);
   }
 
-  // A request's rows normally fit in one message, and a further step to find nothing more would delay it.
+  // New rows normally fit in one message, and a further step to find nothing more would be wasted.
   let publishDelayMs = capture.publish(lease.isPublishUrgent);
-  if (publishDelayMs === 0 && lease.isPublishUrgent) publishDelayMs = capture.publish(true);
+  const hasPublished = publishDelayMs === 0;
+  if (hasPublished && (lease.isPublishUrgent || capture.hasSentAll)) {
+    publishDelayMs = capture.publish(lease.isPublishUrgent);
+  }
 
   const pause = Math.min(scanDelayMs, publishDelayMs, apply.step(link.subscribers));
   if (lease.fence.isFenced) return 0;
 
-  if (migrations.allows("maintain")) return housekeeping.step(now, pause);
+  if (migrations.allows("maintain")) return housekeeping.step(now, pause, hasPublished || pause <= 0);
   housekeeping.reportSuccess(now);
   return Math.min(pause, MIGRATION_POLL_MS);
 }

@@ -139,6 +139,7 @@ export class Replication {
     const metadataBackup = this.metadataBackup = new MetadataBackup(db, place, runtime);
     const wal = new WalCheckpointer(db, runtime);
     wal.isInherited = options.inheritsWal === true;
+    wal.onCheckpoint = () => commits.recordCheckpoint();
     const applying = { ...steps, windows, wal, metadataBackup, lease, work: options.lease };
     const apply = new ApplyScheduler(applying);
     const parts = {

@@ -91,6 +91,15 @@ export function loadReadableWait(): ReadableWait | undefined {
   }
 }
 
+type Statx = (directory: number, path: Uint8Array, flags: number, mask: number, result: Uint8Array) => number;
+
+/** Returns undefined except on Deno and Linux, and if the C library is too old. */
+export function loadStatx(): Statx | undefined {
+  if (process.versions.deno === undefined || loadCLibrary() === undefined) return undefined;
+  const statx = { parameters: ["i32", "buffer", "i32", "u32", "buffer"], result: "i32", optional: true } as const;
+  return Deno.dlopen(LIBRARY, { statx }).symbols.statx as Statx | null ?? undefined;
+}
+
 function mayLoadOnDeno(): boolean {
   return Deno.permissions.querySync({ name: "ffi", path: LIBRARY }).state === "granted";
 }

@@ -116,6 +116,7 @@ export class CommitWatcher {
   private versionAtFileCheck: number | undefined;
   /** True after a write to the main database file, which may be a checkpoint or a copy over the file. */
   private needsValidation = false;
+  private isOwnCheckpoint = false;
   private isRewritten = false;
   private readonly applicationLoad = new LoadDetector();
   private readonly ownLoad = new LoadDetector();
@@ -141,13 +142,32 @@ export class CommitWatcher {
     this.fileCheckedAt = now;
     if (isReplaced(this.db)) return true;
     this.versionAtFileCheck = this.lastDataVersion;
-    if (this.file.isRewritten()) this.needsValidation = true;
+    if (this.file.isRewritten()) [this.needsValidation, this.isOwnCheckpoint] = [true, false];
     else if (this.needsValidation && !this.isWriting(now)) {
       this.needsValidation = false;
       this.isRewritten = true;
       return this.file.isNoLongerWal();
     }
     return false;
+  }
+
+  /** A copy over the file could coincide with this connection's checkpoint, but that is worth no step of its own. */
+  recordCheckpoint(): void {
+    if (this.needsValidation && !this.isOwnCheckpoint) return;
+    if (this.file.isRewritten()) this.needsValidation = this.isOwnCheckpoint = true;
+  }
+
+  /** Returns false if a step would find neither a commit nor another file. This costs far less than a step. */
+  mayHaveChanged(): boolean {
+    try {
+      if (this.db.isSuspended || isReplaced(this.db) || this.file.isModified) return true;
+      if (Number(this.dataVersion.get()![0]) !== this.lastDataVersion) return true;
+      this.versionAtFileCheck = this.lastDataVersion;
+      return false;
+    } catch {
+      // The step meets the same error, and handles it.
+      return true;
+    }
   }
 
   /**
@@ -197,8 +217,10 @@ export class CommitWatcher {
         this.notifiedAt = clock.now();
         wake();
         while (!this.isBusy(clock.now())) {
-          if (await watcher.wait(WATCH_TIMEOUT_MS, signal)) this.recordFileEvent(clock.now());
-          wake();
+          const hasEvent = await watcher.wait(WATCH_TIMEOUT_MS, signal);
+          if (hasEvent) this.recordFileEvent(clock.now());
+          // This connection's commits and checkpoints cause events too.
+          if ((hasEvent && !this.transactions?.isWriteLockFree?.()) || this.mayHaveChanged()) wake();
           if (clock.now() < this.nextScanAt) await clock.sleep(this.nextScanAt - clock.now(), signal);
         }
         watcher.pause?.();
@@ -310,13 +332,19 @@ export class CommitWatcher {
     return true;
   }
 
-  /** Returns how long to wait for a file event before polling, in milliseconds. */
-  getPollIntervalMs(now: number): number {
+  /** Returns the longest sleep between steps. Some checks are rate-limited, so a second step follows each commit. */
+  getStepDelayMs(now: number): number {
     this.watchingSince ??= now;
-    if (this.needsValidation) return VALIDATION_POLL_INTERVAL_MS;
+    if (this.needsValidation && !this.isOwnCheckpoint) return VALIDATION_POLL_INTERVAL_MS;
+    const followUpMs = this.lastCommits.external + POLL_INTERVAL_MS - now;
+    return followUpMs > 0 ? followUpMs : timeUntilTick(now, IDLE_POLL_INTERVAL_MS);
+  }
+
+  /** Returns how long to wait for a file event before calling `mayHaveChanged`, in milliseconds. */
+  getPollIntervalMs(now: number): number {
     const isActive = now - this.lastCommits.external < IDLE_AFTER_MS;
     const lacksEvents = this.missedEvents > MAX_MISSED_EVENTS;
-    return lacksEvents || isActive ? POLL_INTERVAL_MS : timeUntilTick(now, IDLE_POLL_INTERVAL_MS);
+    return lacksEvents || isActive ? POLL_INTERVAL_MS : Infinity;
   }
 
   isWriting(now: number): boolean {

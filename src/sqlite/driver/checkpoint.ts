@@ -63,7 +63,7 @@ const FALLBACK_IDLE_MS = 1_000;
  * another process truncates the WAL. Its read transaction normally prevents that, but has brief gaps.
  */
 const LITESTREAM_IDLE_MS = 10_000;
-const DETECT_LITESTREAM_SQL = "SELECT 1 FROM main.sqlite_schema WHERE name = '_litestream_seq'";
+const DETECT_LITESTREAM_SQL = "SELECT 1 FROM pragma_table_info('_litestream_seq', 'main')";
 
 /** The clock times of the latest commits by other connections and by Marmot. */
 export interface LastCommits {
@@ -80,6 +80,8 @@ export class WalCheckpointer {
    * mode only because the WAL has pages. After a truncation, the open connections would lock out all later ones.
    */
   isInherited = false;
+  /** Called after a checkpoint has written to the main file. */
+  onCheckpoint: (() => void) | undefined;
   private readonly noopCheckpoint: Statement;
   private readonly passiveCheckpoint: Statement;
   private readonly truncateCheckpoint: Statement;
@@ -228,7 +230,9 @@ export class WalCheckpointer {
     // A checkpoint syncs the WAL before it copies. Syncing first shortens the time between the check and the writes.
     this.db.walGuard?.syncWal();
     this.requireSameFile();
-    return this.run(this.passiveCheckpoint);
+    const counts = this.run(this.passiveCheckpoint);
+    this.onCheckpoint?.();
+    return counts;
   }
 
   private requireSameFile(): void {

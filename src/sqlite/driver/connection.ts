@@ -1,5 +1,5 @@
 /** Implements `Database` with node:sqlite, and provides transaction helpers and SQLite error classification. */
-import { existsSync, statSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { DatabaseSync, type SQLInputValue, type StatementSync } from "node:sqlite";
 import type {
   Authorizer,
@@ -10,6 +10,7 @@ import type {
   Statement,
 } from "../../core/database_interface.ts";
 import { journalMode } from "./pragmas.ts";
+import { statQuickly } from "../../runtime/statx.ts";
 import { ReaderWalGuard } from "./wal_guard.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { originalPath } from "../../runtime/original_database.ts";
@@ -97,7 +98,7 @@ export function isReplaced(db: Database): boolean {
 
 /** Returns the inode of a path, or 0 if it does not exist. */
 function readInode(path: string): bigint {
-  return statSync(path, { bigint: true, throwIfNoEntry: false })?.ino ?? 0n;
+  return statQuickly(path)?.ino ?? 0n;
 }
 
 /** Queries the SQLite library for its version. Deno reports a different version in `process.versions`. */
@@ -161,7 +162,7 @@ class NodeSqliteDatabase implements Database {
   }
 
   writtenAt(): bigint {
-    return statSync(this.path, { bigint: true, throwIfNoEntry: false })?.mtimeNs ?? 0n;
+    return statQuickly(this.path)?.mtimeNs ?? 0n;
   }
 
   prepare(sql: string): Statement {

@@ -16,6 +16,11 @@ export class DatabaseFile {
     this.writtenAt = this.db.writtenAt?.();
   }
 
+  /** True if the main file was modified since the last call of `isRewritten`. */
+  get isModified(): boolean {
+    return this.db.writtenAt?.() !== this.writtenAt;
+  }
+
   /**
    * Returns true, and clears the page cache, if a WAL database's main file was modified since the last call. Only a
    * checkpoint or an external write such as `cp` modifies it. With a rollback journal this returns false, because every

@@ -8,10 +8,11 @@
  * 2. A deleted WAL. If a user deletes the -wal file and copies a backup over the database, a checkpoint would write pages
  *    of the old database into the backup. SQLite also checkpoints when the last connection closes.
  */
-import { closeSync, existsSync, fstatSync, fsyncSync, openSync, readSync } from "node:fs";
+import { closeSync, existsSync, fsyncSync, openSync, readSync } from "node:fs";
 import process from "node:process";
 import { DatabaseSync, type StatementSync } from "node:sqlite";
 import type { WalGuard } from "../../core/database_interface.ts";
+import { statQuickly } from "../../runtime/statx.ts";
 
 /** The two salt values in the WAL header, which change on every reset. See sqlite.org/fileformat.html#walformat. */
 const SALT_OFFSET = 16;
@@ -73,7 +74,7 @@ export class ReaderWalGuard implements WalGuard {
   }
 
   isWalDeleted(): boolean {
-    return this.reader !== undefined && fstatSync(this.reader.walDescriptor).nlink === 0;
+    return this.reader !== undefined && statQuickly(this.reader.walDescriptor)!.nlink === 0n;
   }
 
   syncWal(): void {

@@ -153,7 +153,7 @@ test("counts entries from before the start as a commit of the application", () =
   using db = openDatabase(":memory:");
   const times = [0, 1].map((changes) => {
     const watcher = new CommitWatcher(db);
-    watcher.getPollIntervalMs(IDLE_MS);
+    watcher.getStepDelayMs(IDLE_MS);
     watcher.recordScan(IDLE_MS, changes, 0);
     return watcher.lastAppCommitAt;
   });
@@ -182,7 +182,7 @@ test("an idle database is polled often only while its commits keep arriving with
   app.exec("CREATE TABLE t(v)");
   const watcher = new CommitWatcher(db);
   watcher.pollForCommit(0);
-  watcher.getPollIntervalMs(0);
+  watcher.getStepDelayMs(0);
   let now = 0;
   const watch = () => ({ wait: () => Promise.reject(new Error("stopped")), close() {} });
   const runtime = { clock: { now: () => now }, watch } as unknown as Runtime;
@@ -193,7 +193,7 @@ test("an idle database is polled often only while its commits keep arriving with
     const end = new AbortController();
     if (isNotified) await watcher.watchFile(runtime, () => end.abort(), end.signal);
     assert.ok(watcher.pollForCommit(now));
-    intervals.push(watcher.getPollIntervalMs(now + IDLE_MS));
+    intervals.push(Math.min(watcher.getPollIntervalMs(now + IDLE_MS), watcher.getStepDelayMs(now + IDLE_MS)));
   }
   assert.deepEqual(intervals, [1_000, 250, 1_000, 1_000]);
 });
