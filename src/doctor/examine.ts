@@ -14,15 +14,14 @@ import { SCHEMA_MODE_METADATA_KEY } from "../sqlite/metadata/restored_settings.t
 import { SchemaHistory } from "../sqlite/metadata/schema_history.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { findDatabase, toCommandError, withDatabase } from "../state/data_directory.ts";
-import { readProxyReport } from "../state/proxy_report_file.ts";
-import { readSite } from "../state/site_file.ts";
 import { listIncomplete, readStatus, type StatusReport } from "../state/status.ts";
 import { readVerifyFile } from "../state/verify_report.ts";
 import { checkBackup } from "./backup_check.ts";
 import { checkConnections } from "./connection_check.ts";
 import { buildFindings, describeOrphans, type FindingItem, type Findings, type Observations } from "./findings.ts";
+import { hasIdleLeaseTriggers } from "./lease_triggers.ts";
 import { findOrphans, isCaughtUp } from "./orphan_check.ts";
-import { checkProxy, checkProxySettings } from "./proxy_check.ts";
+import { checkProxy, checkProxySettings, isBehindMainProxy } from "./proxy_check.ts";
 import { checkSchema, listExcludedTables, type TableSettings } from "./schema_check.ts";
 import { checkFreePages } from "./space_check.ts";
 import { checkTimestampConflicts } from "./timestamp_conflicts.ts";
@@ -99,6 +98,7 @@ export async function examine(
       ...space,
       ...tools,
       ...connections,
+      lease_triggers: hasIdleLeaseTriggers(report) ? [{}] : [],
       unmatched_patterns: unmatched,
     },
     dbPath,
@@ -145,12 +145,6 @@ function checkMigrationTool(db: Database): Observations {
 
 function hasLocalSchema(db: Database): boolean {
   return hasInternalTables(db) && readMetadata(db, SCHEMA_MODE_METADATA_KEY) !== "replicated";
-}
-
-/** A site's proxy reports only to the main database. */
-function isBehindMainProxy({ db, running }: StatusReport): boolean {
-  const { main, named } = readSite(db);
-  return running && named !== undefined && readProxyReport(findDatabase(main, false)) !== undefined;
 }
 
 function observe(

@@ -273,6 +273,13 @@ const ADVICE = {
       "Keep connections open: set CONN_MAX_AGE to None in Django, or PDO::ATTR_PERSISTENT to true in PHP and in " +
       "Laravel's connection options. Elsewhere, use a connection pool.",
   },
+  lease_triggers: {
+    severity: "warning",
+    title: () => "The write lease has left triggers that slow down new connections",
+    consequence: "Since `marmot lock` or a proxy first used the lease, a connection costs about 1.7 times as much.",
+    remedy: (command) => `To remove them until its next use, run this on each node: ${command("doctor")} --fix`,
+    fixable: true,
+  },
   separate_migrations: {
     severity: "warning",
     title: () => "Migrations replicate apart from their rows",

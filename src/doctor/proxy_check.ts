@@ -1,4 +1,7 @@
 /** Adjusts the findings to a node whose application writes under the write lease. */
+import { findDatabase } from "../state/data_directory.ts";
+import { readProxyReport } from "../state/proxy_report_file.ts";
+import { readSite } from "../state/site_file.ts";
 import { formatCommand, formatCount } from "../core/format.ts";
 import { findSiteFailure } from "../core/proxy_report.ts";
 import type { StatusReport } from "../state/status.ts";
@@ -46,4 +49,10 @@ export function checkProxySettings(
     "one slow request delays the writes on all nodes: --proxy-forward",
   ];
   return { proxy_settings: details.flatMap((detail) => detail ? { detail } : []) };
+}
+
+/** A site's proxy reports only to the main database. */
+export function isBehindMainProxy({ db, running }: StatusReport): boolean {
+  const { main, named } = readSite(db);
+  return running && named !== undefined && readProxyReport(findDatabase(main, false)) !== undefined;
 }

@@ -65,6 +65,17 @@ export function isLeaseInUse(origins: Origins): boolean {
   return origins.values().some(({ lease }) => hasRequestedWork(lease));
 }
 
+export function findLastTicket(origins: Origins): number {
+  return origins.values().reduce((highest, { lease }) => Math.max(highest, lease?.ticket ?? 0), 0);
+}
+
+/** Returns true if a ticket for work is open, or was drawn after the given one. */
+export function hasWorkAfter(origins: Origins, ticket: number): boolean {
+  return origins.values().some(({ lease }) =>
+    lease !== undefined && lease.withoutWork === undefined && (lease.use !== null || lease.ticket > ticket)
+  );
+}
+
 function hasRequestedWork(lease: LeaseState | undefined): boolean {
   return lease !== undefined && lease.ticket > 0 && lease.withoutWork !== "all";
 }
@@ -104,9 +115,13 @@ export function applyLeaseRecord(
     case "request": {
       const { withoutWork: _, ...state }: LeaseState = own ?? { ticket: 0, use: null };
       if (state.use !== null) return [sender, { ...state, use: record.use }];
-      const highest = origins.values().reduce((highest, { lease }) => Math.max(highest, lease?.ticket ?? 0), 0);
       const withoutWork = hasRequestedWork(own) ? "latest" : "all";
-      return [sender, { ...state, ticket: highest + 1, use: record.use, ...isWithoutWork && { withoutWork } }];
+      return [sender, {
+        ...state,
+        ticket: findLastTicket(origins) + 1,
+        use: record.use,
+        ...isWithoutWork && { withoutWork },
+      }];
     }
     case "release":
       return own && [sender, { ...endMigration(own), use: null }];

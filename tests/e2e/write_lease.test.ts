@@ -5,6 +5,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
+import { hasIdleLeaseTriggers, removeLeaseTriggers } from "../../src/doctor/lease_triggers.ts";
 import { listNotReadyReasons } from "../../src/http/dashboard_state.ts";
 import { renderMetrics } from "../../src/http/metrics.ts";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
@@ -145,6 +146,32 @@ test("a node that has never held the lease keeps its uncontested deletes and rep
   assert.equal(absent.issues, "2 replacement,3 confirmed");
   await waitForIssues(cluster.members, absent.issues);
   assert.deepEqual(absent.column("SELECT kind FROM __marmot__conflicts"), ["update/delete"]);
+});
+
+test("removed undo triggers return before leased work, whose rows also win on a node that missed it", async () => {
+  await using cluster = await startMembers(2);
+  const [absent, other] = cluster.members;
+  const hasTriggers = (member: Member) =>
+    member.column("SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND name LIKE '%undo%'").length > 0;
+  await other.node.withWriteLease(() => other.createIssue("first"));
+  for (const member of cluster.members) {
+    await waitUntil("doctor reports the triggers", async () => hasIdleLeaseTriggers(await readStatus(member.path)));
+    await removeLeaseTriggers(member.path, { clock: runtime.clock, signal: NEVER });
+    assert(!hasTriggers(member));
+  }
+  await absent.node.stop();
+  absent.app.exec("UPDATE issue SET title = 'unleased'");
+  await other.node.withWriteLease(() => {
+    assert(hasTriggers(other));
+    other.app.exec("UPDATE issue SET title = 'confirmed'");
+  });
+  await other.node.settled();
+  const broker = cluster.adopt(await other.connect(), (broker) => broker.close());
+  await broker.streams[0]!.beginAt!(other.node.cursors()[0]!);
+  await absent.start();
+  await until("the triggers are back", () => hasTriggers(absent));
+  await absent.node.settled();
+  await waitForIssues(cluster.members, "1 confirmed");
 });
 
 test("work on three nodes is serialized, and the lease is free afterwards", async () => {

@@ -4,10 +4,12 @@ import { formatCount } from "../../core/format.ts";
 import { examine } from "../../doctor/examine.ts";
 import type { Findings } from "../../doctor/findings.ts";
 import { formatFindings, formatNames } from "../../doctor/format.ts";
+import { hasIdleLeaseTriggers, removeLeaseTriggers } from "../../doctor/lease_triggers.ts";
 import { mergeFindings } from "../../doctor/site_findings.ts";
 import { enableAutoincrementEverywhere } from "../../node/admin/id_report.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { readProxyReport } from "../../state/proxy_report_file.ts";
+import { readStatus } from "../../state/status.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
 import { collectReports, combineReports, toLabel } from "./whole_site.ts";
@@ -20,6 +22,7 @@ interface DoctorRequest {
 interface DatabaseReport extends Report {
   readonly examined: Findings & { readonly db: string };
   readonly converted: readonly string[];
+  readonly removesTriggers: boolean;
 }
 
 /**
@@ -37,6 +40,7 @@ export async function doctor(context: CommandContext, { fix }: DoctorRequest): P
     const isLeased = context.effective.config.proxy !== undefined ||
       databases.some(({ db }) => readProxyReport(findDatabase(db, false)) !== undefined);
     if (fix) parts.push(describeConversion(succeeded.flatMap(({ converted }) => converted)));
+    if (succeeded.some((one) => one.removesTriggers)) parts.push("Removed the write lease's triggers from this node.");
     parts.push(formatFindings(isSite ? mergeFindings(databases) : databases[0]!, subject, isLeased));
   }
   return { ...combineReports(reports), text: parts.join("\n\n") };
@@ -45,10 +49,13 @@ export async function doctor(context: CommandContext, { fix }: DoctorRequest): P
 async function examineDatabase(context: CommandContext, fix: boolean): Promise<DatabaseReport> {
   const { dbPath, effective: { config } } = context;
   const converted = fix ? await enableAutoincrementEverywhere(dbPath, config) : [];
+  const removesTriggers = fix && hasIdleLeaseTriggers(await readStatus(dbPath));
+  if (removesTriggers) await removeLeaseTriggers(dbPath, { clock: context.runtime.clock, signal: context.signal });
   const examined = { db: dbPath, ...await examine(dbPath, config, context) };
   const exitCode = examined.errors === 0 ? EXIT.ok : EXIT.failure;
   const fixed = converted.length > 0 ? [{ kind: "colliding_ids", tables: converted }] : [];
-  return { text: "", json: { ...examined, fixed }, exitCode, examined, converted };
+  if (removesTriggers) fixed.push({ kind: "lease_triggers", tables: [] });
+  return { text: "", json: { ...examined, fixed }, exitCode, examined, converted, removesTriggers };
 }
 
 function describeConversion(tables: readonly string[]): string {

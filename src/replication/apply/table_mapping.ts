@@ -185,7 +185,7 @@ export class TableMapping {
           isCounted(table) ? new CopyCounter(db, table, encoding, () => installed.version) : undefined,
         ),
       );
-      if (installed.hasUndo && supportsUndo(table)) {
+      if (installed.hasUndo && !installed.isUndoPaused && supportsUndo(table)) {
         this.undoLogs.set(name, new UndoLog(db, table, this.logs.get(name)!, encoding));
       }
     }

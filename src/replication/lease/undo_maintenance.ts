@@ -3,12 +3,14 @@ import type { Database } from "../../core/database_interface.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { listUndoTables } from "../../sqlite/changelog/undo_log.ts";
 import { sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
-import { isLeaseInUse } from "../../wire/lease_records.ts";
+import { endUndoPause, readUndoPause } from "../../sqlite/install/undo_install.ts";
+import { hasWorkAfter, isLeaseInUse } from "../../wire/lease_records.ts";
 import type { CommitWindowRunner } from "../repair/context.ts";
 import type { LeaseEngine, LeaseLink } from "./context.ts";
 
 const PRUNE_INTERVAL_MS = 10_000;
 const PRUNE_RETRY_MS = 250;
+const PAUSE_POLL_MS = 1_000;
 
 export interface UndoMaintenanceOptions {
   readonly db: Database;
@@ -19,22 +21,30 @@ export interface UndoMaintenanceOptions {
 
 export class UndoMaintenance {
   private nextPruneAt = 0;
+  private nextPausePollAt = 0;
+  private pausedAfter: number | undefined;
 
   constructor(private readonly options: UndoMaintenanceOptions) {}
 
   /**
-   * Returns true if the undo triggers must be installed. A node needs them even if only others run leased work, because
-   * it may be stopped at any time and then resync past that work.
+   * Returns true if the undo triggers must be installed or removed. A node needs them even if only others run leased
+   * work, because it may be stopped at any time and then resync past that work.
    */
   step(now: number, mustNotWrite: boolean): boolean {
-    const { engine, link } = this.options;
-    if (engine.installed.hasUndo) {
-      if (now >= this.nextPruneAt && !mustNotWrite) this.nextPruneAt = now + this.pruneUnchangedTables();
-      return false;
-    }
-    if (engine.isReadOnly) return false;
+    const { db, engine, link, inCommitWindow } = this.options;
     const origins = link.subscribers[0]?.origins ?? engine.applier.getAcceptanceState(0);
-    return isLeaseInUse(origins);
+    const { hasUndo, isUndoPaused = false } = engine.installed;
+    if (!hasUndo) return !engine.isReadOnly && isLeaseInUse(origins);
+    if (mustNotWrite) return false;
+    if (now >= this.nextPausePollAt || isUndoPaused !== (this.pausedAfter !== undefined)) {
+      [this.pausedAfter, this.nextPausePollAt] = [readUndoPause(db), now + PAUSE_POLL_MS];
+    }
+    if (this.pausedAfter !== undefined && hasWorkAfter(origins, this.pausedAfter)) {
+      inCommitWindow(() => transaction(db, "IMMEDIATE", () => endUndoPause(db)));
+      this.pausedAfter = undefined;
+    }
+    if (now >= this.nextPruneAt && !isUndoPaused) this.nextPruneAt = now + this.pruneUnchangedTables();
+    return isUndoPaused !== (this.pausedAfter !== undefined);
   }
 
   /** A statement such as INSERT OR IGNORE can save a row without adding an entry. Returns the delay until the next call. */

@@ -114,6 +114,7 @@ import {
   installUndoTriggers,
   invalidateUndo,
   prepareUndo,
+  readUndoPause,
 } from "./undo_install.ts";
 import { buildSumTriggers } from "../changelog/sum_entries.ts";
 import { renameAccountColumns } from "../changelog/sum_debts.ts";
@@ -230,6 +231,7 @@ class Installation {
   private previousPatterns!: TablePatterns;
   private readonly logs: ChangeLogMigrator;
   private readonly hasUndo: boolean;
+  private isUndoPaused = false;
   /** The captured tables as the undo records describe them. Undefined if there are no valid records. */
   private undoShapes: string | undefined;
   private fallbackColumns!: ReadonlySet<string>;
@@ -284,8 +286,11 @@ class Installation {
     storeRestoredSettings(this.db, this.schema);
     this.hasSchemaChanged = readMetadata(this.db, "schema") !== String(schemaVersion(this.db));
     this.names = SchemaHistory.read(this.db);
+    this.isUndoPaused = readUndoPause(this.db) !== undefined;
     const hasUndoRecords = this.hasUndo && prepareUndo(this.db, this.schema);
-    if (hasUndoRecords && !this.hasSchemaChanged) this.undoShapes = describeCapturedShapes(this.names);
+    if (hasUndoRecords && !this.isUndoPaused && !this.hasSchemaChanged) {
+      this.undoShapes = describeCapturedShapes(this.names);
+    }
     const included = this.schema.tables.values().filter((table) =>
       getExclusionReason(table.name, this.request.patterns, table) === undefined
     );
@@ -347,9 +352,10 @@ class Installation {
     const logs = new Set(
       this.listInternalTables().map((name) => parseLogName(fold(name))).filter((table) => table !== undefined),
     );
-    const { nodeId, moved, renames, hasUndo } = this;
+    const { nodeId, moved, renames } = this;
+    const undo = { hasUndo: this.hasUndo, isUndoPaused: this.isUndoPaused };
     const inclusions = readInclusions(this.db, names);
-    return { nodeId, schema, version, captured, excluded, inclusions, names, logs, moved, renames, notes, hasUndo };
+    return { nodeId, schema, version, captured, excluded, inclusions, names, logs, moved, renames, notes, ...undo };
   }
 
   /** False if this transaction has moved logs or changed tables itself, which a later batch could not detect. */
@@ -513,7 +519,9 @@ class Installation {
     const { statements } = this;
     const error = tryInSavepoint(this.db, () => {
       this.captureTable(table, isFirstInstall);
-      if (this.hasUndo) this.statements += installUndoTriggers(this.db, table, this.chooseTriggerOptions(table));
+      if (this.hasUndo) {
+        this.statements += installUndoTriggers(this.db, table, this.chooseTriggerOptions(table), this.isUndoPaused);
+      }
     });
     if (error === undefined) return undefined;
     this.notes.length = noteCount;

@@ -41,8 +41,9 @@ export interface InstalledState {
   /** Maps the case-folded old name to the new name for the logs in `moved` whose entries are unchanged. */
   readonly renames: ReadonlyMap<string, string>;
   readonly notes: readonly InstallNote[];
-  /** True if the undo table and its triggers exist. */
+  /** True if the undo table exists. So do its triggers, unless the installation has found them paused. */
   readonly hasUndo: boolean;
+  readonly isUndoPaused?: boolean;
   /** The ID allocator from the installation request. */
   readonly ids?: IdSequences;
 }

@@ -1,5 +1,6 @@
 /** Installs and removes the undo table and its triggers, which only a node that may hold the write lease needs. */
 import type { Database } from "../../core/database_interface.ts";
+import { findLastTicket } from "../../wire/lease_records.ts";
 import { PREFIX, type Schema, type Table } from "../catalog/introspect.ts";
 import { invalidateUndoSql } from "../changelog/undo_log.ts";
 import {
@@ -12,6 +13,32 @@ import {
 import { fold, id } from "../driver/quote.ts";
 import type { SchemaHistory } from "../metadata/schema_history.ts";
 import { isUndoTrigger } from "../changelog/triggers.ts";
+import { readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
+import { CursorStore } from "../metadata/cursors.ts";
+
+/** The last ticket before the operator removed the triggers, or empty. The table stays, and with it the lease's rules. */
+const PAUSE_KEY = "undo_paused";
+
+export function readUndoPause(db: Database): number | undefined {
+  return Number(readMetadata(db, PAUSE_KEY)) || undefined;
+}
+
+export function requestUndoPause(db: Database): void {
+  writeMetadata(db, PAUSE_KEY, String(findLastTicket(new CursorStore(db).readOrigins(0))));
+}
+
+export function endUndoPause(db: Database): void {
+  writeMetadata(db, PAUSE_KEY, "");
+}
+
+export function hasUndoTriggers(db: Database): boolean {
+  return listTriggers(db).some(({ name }) => isUndoTrigger(name));
+}
+
+function listTriggers(db: Database): { name: string }[] {
+  const rows = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'trigger'").all();
+  return rows.map(([name]) => ({ name: String(name) }));
+}
 
 /** Returns true even if a schema tool has dropped the table or the triggers. */
 export function hasUndoObjects({ internalTables, triggers }: Schema): boolean {
@@ -24,15 +51,14 @@ export function dropUndoTriggers(db: Database, objects: readonly { readonly name
 }
 
 export function dropUndoObjects(db: Database): void {
-  const triggers = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'trigger'").all();
-  dropUndoTriggers(db, triggers.map(([name]) => ({ name: String(name) })));
+  dropUndoTriggers(db, listTriggers(db));
   db.exec(`DROP TABLE IF EXISTS main.${UNDO_TABLE}`);
 }
 
 /**
  * Drops the triggers of renamed tables, whose change logs are about to move, and makes the undo table wide enough. It
  * never shrinks, because outdated triggers may still use it.
- * @returns False if the table is new, so that it has no records of the pending entries.
+ * @returns False if the table or the triggers are new, so that there are no records of the pending entries.
  */
 export function prepareUndo(db: Database, { tables, triggers }: Schema): boolean {
   dropUndoTriggers(
@@ -46,17 +72,22 @@ export function prepareUndo(db: Database, { tables, triggers }: Schema): boolean
     db.exec(`DROP TABLE IF EXISTS main.${UNDO_TABLE}; CREATE TABLE main.${UNDO_TABLE}(${columns.join(", ")})`);
   }
   db.exec(`CREATE INDEX IF NOT EXISTS main.${UNDO_TABLE}_order ON ${UNDO_TABLE}(table_name, seq)`);
-  return isKept;
+  return isKept && triggers.some(({ name }) => isUndoTrigger(name));
 }
 
 /** Creates or updates a table's undo triggers, and returns the number of DDL statements that this took. */
-export function installUndoTriggers(db: Database, table: Table, options: Omit<UndoTriggerOptions, "indexes">): number {
+export function installUndoTriggers(
+  db: Database,
+  table: Table,
+  options: Omit<UndoTriggerOptions, "indexes">,
+  isPaused = false,
+): number {
   const objects = db.prepare(
     "SELECT name, sql, rowid FROM main.sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql NOTNULL",
   )
     .all(table.name).map(([name, sql, rowid]) => ({ name: String(name), sql: String(sql), rowid: Number(rowid) }));
   const indexes = objects.filter(({ sql }) => fold(sql).startsWith("create unique index"));
-  const wanted = supportsUndo(table) ? buildUndoTriggers(table, { ...options, indexes }) : [];
+  const wanted = supportsUndo(table) && !isPaused ? buildUndoTriggers(table, { ...options, indexes }) : [];
   const existing = objects.filter(({ name }) => isUndoTrigger(name));
   if (existing.length === wanted.length && existing.every(({ sql }, i) => sql === wanted[i]!.sql)) return 0;
   dropUndoTriggers(db, existing);

@@ -7,6 +7,8 @@ import { DiscardedRows } from "../../../../src/replication/lease/discarded_rows.
 import { undoPendingEntries } from "../../../../src/replication/lease/local_undo.ts";
 import { UndoMaintenance } from "../../../../src/replication/lease/undo_maintenance.ts";
 import { countPending } from "../../../../src/sqlite/changelog/change_log.ts";
+import { writeMetadata } from "../../../../src/sqlite/catalog/internal_tables.ts";
+import { endUndoPause } from "../../../../src/sqlite/install/undo_install.ts";
 import { type CoreMember, type CorePair, corePair, type CorePairOptions } from "../../../harness/core_pair.ts";
 import { Random } from "../../../harness/random.ts";
 import { forEachSeed } from "../../../harness/seeds.ts";
@@ -236,4 +238,23 @@ test("no trigger scans its table, even one that was small when it was analyzed",
       assert.match(plan, /SEARCH t /, statement);
     }
   }
+});
+
+test("writes without the triggers need a snapshot, also after the triggers have returned", async () => {
+  await using pair = await startPair(SIMPLE);
+  const { a } = pair;
+  a.run(ROWS);
+  await pair.converged();
+  writeMetadata(a.node.db, "undo_paused", "1");
+  a.node.install();
+  a.run("REPLACE INTO t VALUES (4, 'a', 0)");
+  assert.match(undo(a)!, /cannot be restored locally/);
+  endUndoPause(a.node.db);
+  a.node.install();
+  assert.match(undo(a)!, /cannot be restored locally/);
+  await pair.converged();
+  const expected = dump(a);
+  a.run("DELETE FROM t");
+  assert.equal(undo(a), undefined);
+  assert.deepEqual(dump(a), expected);
 });
