@@ -137,4 +137,3 @@ function attempt(part: (parts: LoopParts, now: number) => number, parts: LoopPar
     return pause;
   }
 }
-export type { Replication } from "./replication.ts";

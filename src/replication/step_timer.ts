@@ -1,5 +1,6 @@
 /** Wakes the loop at its deadline. Until then, it polls for the few changes that cause no event. */
 import { type Alarm, AlarmTimer } from "../core/async.ts";
+import { timeUntilTick } from "../core/ticks.ts";
 import { RECHECK_MS } from "./commit_decision.ts";
 import type { Housekeeping, HousekeepingOptions } from "./housekeeping.ts";
 
@@ -20,7 +21,9 @@ export class StepTimer {
   /** See `AlarmTimer.ringAfter`. */
   ringAfter(ms: number, since: number): void {
     const { runtime: { clock }, commits, apply } = this.parts;
-    const pollMs = apply.waitReason === "application" ? RECHECK_MS : commits.getPollIntervalMs(since);
+    const intervalMs = apply.waitReason === "application" ? RECHECK_MS : commits.getPollIntervalMs(since);
+    // Aligned polls keep their timer across steps, and share a wake-up with other tasks.
+    const pollMs = timeUntilTick(clock.now(), intervalMs);
     this.until = pollMs < ms ? clock.now() + ms : undefined;
     this.timer.ringAfter(Math.min(ms, pollMs), since);
   }

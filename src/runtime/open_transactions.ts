@@ -2,10 +2,10 @@
  * Detects other processes' open transactions on a WAL database by inspecting SQLite's locks on the -shm file. This also
  * works across containers. See sqlite.org/walformat.html for the file format.
  */
-import { statSync } from "node:fs";
 import type { OpenTransactions } from "../core/runtime_interface.ts";
 import { createFileLocks } from "./file_locks.ts";
 import type { ByteRange, FileLocks } from "./file_locks_interface.ts";
+import { statQuickly } from "./statx.ts";
 
 /**
  * Byte offsets in the -shm file of the commit counter, the last committed frame, the number of checkpointed frames and
@@ -51,7 +51,7 @@ class ShmDescriptors {
 
   /** Returns undefined if the file does not exist or cannot be opened. */
   getDescriptor(path: string): number | undefined {
-    const found = statSync(path, { bigint: true, throwIfNoEntry: false });
+    const found = statQuickly(path);
     if (found === undefined) return undefined;
     const file = `${found.dev}:${found.ino}`;
     const known = this.descriptors.get(file);
