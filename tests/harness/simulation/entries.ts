@@ -1,4 +1,5 @@
 /** Records every change log entry of a history as it was when its transaction committed. */
+import { unmarkStamp } from "../../../src/wire/id_origin.ts";
 import { Violation } from "./violation.ts";
 
 export interface Entry {
@@ -31,6 +32,8 @@ export type UncapturedChange = "made" | "deleted";
 
 export class Entries {
   private readonly byStamp = new Map<string, Entry>();
+  /** A message replaces the low bits of an insert's stamp. */
+  private readonly byUnmarkedStamp = new Map<bigint, Entry>();
   private readonly expected = new Set<string>();
   /** Maps an uncaptured change (kind, table and key) to the nodes on which it happened. */
   private readonly uncaptured = new Map<string, Set<unknown>>();
@@ -72,6 +75,7 @@ export class Entries {
     const known = this.byStamp.get(entry.stamp);
     const recorded = { ...entry, order: known?.order ?? this.byStamp.size };
     this.byStamp.set(entry.stamp, recorded);
+    if (/^-?\d+$/.test(entry.stamp)) this.byUnmarkedStamp.set(unmarkStamp(BigInt(entry.stamp)), recorded);
     return recorded;
   }
 
@@ -84,7 +88,7 @@ export class Entries {
     { patch, isWithdrawn }: Pick<Entry, "patch" | "isWithdrawn">,
     omitted: readonly number[] = [],
   ): Entry {
-    const entry = this.byStamp.get(stamp);
+    const entry = this.byStamp.get(stamp) ?? this.byUnmarkedStamp.get(unmarkStamp(BigInt(stamp)));
     if (entry === undefined) throw new Violation("I5: a message contains an entry that no application created");
     if (omitted.some((index) => patch?.has(columns[index]!) !== false)) {
       throw new Violation("a change omits a value that it sets");
