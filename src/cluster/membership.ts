@@ -42,6 +42,7 @@ import {
   ROW_POLICY,
 } from "../sqlite/metadata/merge_policy.ts";
 import { DEFAULT_SETTINGS, readInitialSettings, readSettings } from "../sqlite/metadata/restored_settings.ts";
+import { DELETE_ACTIONS_KEY } from "../sqlite/metadata/deleted_parents.ts";
 import { usesLegacyNames } from "../sqlite/catalog/name_rules.ts";
 import {
   areMirrorsEnabled,
@@ -107,6 +108,8 @@ interface ClusterEntry {
   readonly allNames?: true | undefined;
   /** True if that was so from the start, so that `rows` covers them. */
   readonly rowsHaveAllNames?: true | undefined;
+  /** True if ON DELETE actions reach late children. Only a cluster with one shard is created with it. */
+  readonly deleteActions?: true | undefined;
   /** The merge mode that the cluster was created with. Older versions omit it, which means "row". */
   readonly merge?: MergeMode | undefined;
   /** The exceptions to that mode, if the cluster was created from a backup that had any. */
@@ -319,10 +322,12 @@ export class Membership {
     // A cluster whose registry was lost keeps its setting.
     this.keylessTables ||= hasKeylessSetting;
     if (initialDigests !== undefined) await this.runDeferredAdmission(db, JSON.parse(initialDigests), broker);
+    const hasActions = await retryDatabase(() => readMetadata(db, DELETE_ACTIONS_KEY)) !== undefined;
     const fallbackEntry = {
       id: localId ?? this.newId(),
       rows: null,
       inStreams: false,
+      deleteActions: hasActions || undefined,
       keyless: this.keylessTables || undefined,
     };
     const cluster = (await CLUSTER_KEY.setIfAbsent(registry, fallbackEntry))!;
@@ -335,6 +340,9 @@ export class Membership {
       }
       await retryDatabase(() => node.inCommitWindow(() => writeMetadata(db, CLUSTER_ID_METADATA_KEY, id)));
     } else if (localId !== id) throw wrongClusterError();
+    if (cluster.deleteActions && !hasActions) {
+      await retryDatabase(() => node.inCommitWindow(() => writeMetadata(db, DELETE_ACTIONS_KEY, "1")));
+    }
     if (this.isOutdated) await this.updateInitialDigests(db, registry);
     const { merge, readOnly, usesLease } = this.options;
     // The steps are independent, and each takes a round trip.
@@ -435,6 +443,7 @@ export class Membership {
       autoincrement: this.initialIds.proposed,
       allNames: true,
       rowsHaveAllNames: true,
+      deleteActions: shards === 1 || undefined,
       mergeTables: tables.length > 0 ? tables : undefined,
       keyless: this.keylessTables || undefined,
     };

@@ -20,8 +20,10 @@ test("doctor fails until collisions are prevented, lost records resolved and orp
   await waitUntil("a logs a summary", () => Promise.resolve(/WARN +checked the database: 1 error/.test(a.log)));
   await whileFrozen(async () => {
     await a.app.script("INSERT INTO job(node) VALUES ('a'); DELETE FROM project");
-    await b.app.script("INSERT INTO job(node) VALUES ('b'); INSERT INTO item VALUES ('i', 'p')");
+    await b.app.script("INSERT INTO job(node) VALUES ('b')");
   });
+  await converged();
+  await b.app.script("PRAGMA foreign_keys = OFF; INSERT INTO item VALUES ('i', 'p')");
   await converged();
   const verified = await marmot(a, "verify");
   assert.equal(verified.code, 0, verified.stderr);

@@ -31,6 +31,7 @@ import { lostEntries } from "../../state/lost_entries.ts";
 import { selectDroppedValues, type TableMapping } from "./table_mapping.ts";
 import { ApplyTransaction, RowCounters, ShardProgress } from "./transaction.ts";
 import { type NotAppliedListener, ParkedTables } from "./parked_tables.ts";
+import { LateChildren } from "./late_children.ts";
 import { OvertakenWrites } from "./overtaken_writes.ts";
 import { PendingUpdates } from "./pending_updates.ts";
 import { UncapturedWrites } from "./uncaptured_writes.ts";
@@ -99,6 +100,7 @@ export class Applier {
   readonly conflictRecorder: ConflictRecorder;
   readonly parkedTables: ParkedTables;
   uncaptured: UncapturedWrites;
+  lateChildren: LateChildren;
   /** Rows received and published since this applier was created. */
   readonly rowCounters = new RowCounters();
   /** True while the tables have a migration that the cluster lacks. */
@@ -129,7 +131,9 @@ export class Applier {
     );
     this.conflictRecorder = new ConflictRecorder(options.db, options.nodeId, options.clock);
     this.repairs = new RepairMessageHandler(options.db, options.nodeId, this.conflictRecorder);
-    this.preparer = new MessagePreparer(options, mapping, this.cursors, this.parkedTables, this.repairs);
+    this.lateChildren = new LateChildren(options.db, mapping);
+    const listRelated: LateChildren["prepare"] = (local, changes) => this.lateChildren.prepare(local, changes);
+    this.preparer = new MessagePreparer(options, mapping, this.cursors, this.parkedTables, this.repairs, listRelated);
     this.partialShards = new Set(readPartiallyAppliedShards(options.db));
     this.shards = Array.from({ length: options.shards }, (_, shard): ShardState => {
       return { cursor: this.cursors.read(shard), lastAccepted: this.cursors.readOrigins(shard) };
@@ -138,6 +142,7 @@ export class Applier {
 
   useSchema(mapping: TableMapping): void {
     this.uncaptured = new UncapturedWrites(this.options.db, mapping, this.options.onLogged !== undefined);
+    this.lateChildren = new LateChildren(this.options.db, mapping);
     this.mapping = mapping;
     this.sumPayments = undefined;
     this.preparer.useSchema(mapping);
@@ -420,6 +425,10 @@ export class Applier {
         const priority = origin === this.options.nodeId ? undefined : this.options.findPriority(delivery);
         const isHolder = kind === "remote" && this.findHolderAt(delivery, tx) === this.options.nodeId;
         if (priority !== undefined) this.overtaken.save(rows, target, delivery);
+        // The deletes of a migration may only move rows.
+        if (kind === "remote" && !this.hasPendingMigration) {
+          this.lateChildren.observe(tx, rows, target, { kind, node: origin, time });
+        }
         applyChanges(tx, rows, target, { kind, node: origin, time, priority, isHolder });
         if (this.hasPendingMigration) {
           // The migration may have converted a dropped column, and has not seen these values.

@@ -128,7 +128,7 @@ export class ConflictRecorder {
   /** Conflicts of the current transaction that did not fit, and the time of the last one. */
   private dropped = { count: 0, time: 0 };
   /** False only if all records are known to have been published and read back. */
-  private mayHaveUnsent = true;
+  mayHaveUnsent = true;
   private nextPollAt = 0;
   private hasPolledSinceCommit = false;
   /** Incremented whenever displaced rows are recorded or received, so that foreign key repair can detect new ones. */

@@ -8,6 +8,7 @@ import type { RepairMessageHandler } from "./repair_messages.ts";
 import type { ApplyLimits } from "./throttle.ts";
 import { interleaveQueues, type ShardQueues } from "./shard_queues.ts";
 import type { TableMapping } from "./table_mapping.ts";
+import type { LateChildren } from "./late_children.ts";
 import type { ParkedTables } from "./parked_tables.ts";
 import type { CursorStore } from "../../sqlite/metadata/cursors.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
@@ -79,6 +80,7 @@ export class MessagePreparer {
     private readonly cursors: CursorStore,
     private readonly parkedTables: ParkedTables,
     private readonly repairs: RepairMessageHandler,
+    private readonly listRelated: LateChildren["prepare"],
   ) {}
 
   useSchema(mapping: TableMapping): void {
@@ -190,7 +192,10 @@ export class MessagePreparer {
       entries += shape.changes.length;
       const target = this.mapping.resolve(shape);
       if (target.kind !== "write") continue;
-      while (!target.local.pending.indexNextBatch()) this.options.betweenSteps();
+      const related = this.listRelated(target.local, Array.isArray(shape.changes) ? shape.changes : []);
+      for (const { pending } of [target.local, ...related]) {
+        while (!pending.indexNextBatch()) this.options.betweenSteps();
+      }
     }
     // A control message has a transaction to itself, so its size limits nothing.
     return { localEntries, needsDecoding: true, items, entries, bytes: kind === "changes" ? unpackedSize(payload) : 0 };

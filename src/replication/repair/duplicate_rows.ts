@@ -4,10 +4,11 @@
  */
 import type { ApplyTarget, LocalTable } from "../apply/table_mapping.ts";
 import type { EngineComponents, RepairContext } from "./context.ts";
+import type { DisplacedParent } from "./delete_actions.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { Conflict } from "../../sqlite/metadata/conflicts.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { findRowsByValues, type ForeignKey, hasIndexOn, readForeignKeys } from "../../sqlite/catalog/foreign_keys.ts";
+import { findRowsByValues, type Link, listLinks, readForeignKeys } from "../../sqlite/catalog/foreign_keys.ts";
 import {
   type Change,
   estimateBytes,
@@ -64,7 +65,7 @@ export interface RowRepair {
   readonly merged?: { readonly removed: Row; readonly survivor: Row; readonly local: LocalTable };
 }
 
-type ConflictId = Pick<Conflict, "id" | "time">;
+type ConflictId = Pick<Conflict, "id" | "time" | "winnerNode" | "loserNode">;
 
 /** Indexes one table's replacements by the removed rows' values in `columns`. */
 interface ReplacementIndex {
@@ -151,6 +152,8 @@ export class DuplicateRows {
   private candidates: (Replacement & { readonly conflict: ConflictId })[] = [];
   /** The conflicts whose rows have been confirmed as duplicates. The caller marks and removes them. */
   readonly confirmed: ConflictId[] = [];
+  /** The displaced rows that are confirmed to be different records, so that nothing takes their place. */
+  lost: DisplacedParent[] = [];
   /** The rows that cannot be repaired, because redirecting them would collide with a different record. */
   private readonly unrepairable = new Set<string>();
   /** Caches the results of `findSuccessor`. */
@@ -176,9 +179,11 @@ export class DuplicateRows {
   trackConflicts(conflicts: readonly Conflict[]): boolean {
     const added = conflicts.flatMap((conflict) => {
       const replacement = this.toReplacement(conflict);
-      return replacement === undefined ? [] : { ...replacement, conflict: { id: conflict.id, time: conflict.time } };
+      const { id, time, winnerNode, loserNode } = conflict;
+      return replacement === undefined ? [] : { ...replacement, conflict: { id, time, winnerNode, loserNode } };
     });
     this.candidates = [...this.candidates, ...added].slice(-MAX_TRACKED_ROWS);
+    this.lost = this.lost.slice(-MAX_TRACKED_ROWS);
     if (this.displaced.all.length > MAX_TRACKED_ROWS) {
       const newest = this.displaced.all.slice(-MAX_TRACKED_ROWS / 2);
       this.displaced = new ReplacementSet();
@@ -191,6 +196,7 @@ export class DuplicateRows {
   clear(): void {
     [this.displaced, this.merges, this.candidates] = [new ReplacementSet(), new ReplacementSet(), []];
     this.unrepairable.clear();
+    this.lost = [];
   }
 
   /** Returns repairs by case-folded table name. The result is limited in size, so more may remain. */
@@ -358,6 +364,9 @@ export class DuplicateRows {
           : this.compareRecords(removed, survivor, this.getChildTable(local));
         if (verdict === "same" && this.displaced.add(replacement)) this.successors.clear();
         if (verdict === "same") this.confirmed.push(replacement.conflict);
+        if (verdict === "different" && local !== undefined) {
+          this.lost.push({ table, key: local.writer.extractKey(removed), cause: replacement.conflict });
+        }
         return verdict === "undecided";
       });
     }
@@ -431,18 +440,16 @@ export class DuplicateRows {
   private get tables(): readonly ChildTable[] {
     const { mapping } = this.node;
     if (this.tableCache?.mapping === mapping) return this.tableCache.tables;
-    const keys = Map.groupBy(readForeignKeys(this.db), ({ from }) => from);
-    const parents = new Set([...keys.values()].flat().map(({ to }) => to));
-    const tables = [...keys].flatMap(([name, keys]): ChildTable[] => {
+    const { captured, schema } = mapping.installed;
+    const keys = readForeignKeys(this.db);
+    const parents = new Set(keys.map(({ to }) => to));
+    const links = Map.groupBy(listLinks(this.db, captured, schema.encoding), ({ child }) => fold(child.name));
+    const tables = [...links].flatMap(([name, links]): ChildTable[] => {
       const local = this.findLocalTable(name);
-      const references = local === undefined
-        ? []
-        : keys.flatMap((key) => this.resolveReference(local, key, parents.has(name)) ?? []);
+      const references = links.flatMap((link) => this.resolveReference(link, parents.has(name)) ?? []);
       return local === undefined || references.length === 0 ? [] : [{ name, local, references }];
     });
-    const referringIds = new Set(
-      [...keys.values()].flat().filter(({ columns }) => columns.includes("id")).map(({ from }) => from),
-    );
+    const referringIds = new Set(keys.filter(({ columns }) => columns.includes("id")).map(({ from }) => from));
     this.tableCache = { mapping, tables, referringIds };
     return tables;
   }
@@ -452,25 +459,11 @@ export class DuplicateRows {
     return this.tables.find((table) => table.name === name) ?? { name, local, references: [] };
   }
 
-  /**
-   * Resolves a foreign key. Returns undefined if it does not match the parent's columns, or if it is part of the
-   * primary key of a table that has children itself, which a different key would orphan.
-   */
-  private resolveReference(
-    { table }: LocalTable,
-    { to, columns: names, parents: parentNames }: ForeignKey,
-    hasChildren: boolean,
-  ): Reference | undefined {
-    const parent = this.findLocalTable(to);
-    if (parent === undefined) return undefined;
-    const columns = findColumnIndexes(names, table.columns);
-    const parentColumns = findColumnIndexes(
-      parentNames.length > 0 ? parentNames : parent.table.key.map(fold),
-      parent.table.columns,
-    );
-    const isInvalid = [...columns, ...parentColumns].includes(-1) || columns.length !== parentColumns.length;
-    if (isInvalid || (hasChildren && columns.some((column) => table.keyIndexes.includes(column)))) return undefined;
-    return { columns, parent, parentColumns, isIndexed: hasIndexOn(this.db, table, columns) };
+  /** Returns undefined for a part of the primary key of a table with children, which a different key would orphan. */
+  private resolveReference(link: Link, hasChildren: boolean): Reference | undefined {
+    const parent = this.findLocalTable(fold(link.parent.name));
+    if (hasChildren && link.columns.some((column) => link.child.keyIndexes.includes(column))) return undefined;
+    return parent && { ...link, parent };
   }
 
   private findLocalTable(name: string): LocalTable | undefined {
@@ -502,8 +495,4 @@ function readRow({ pending, writer }: LocalTable, key: Row): Row | undefined {
 
 function formatRowId({ name, local }: Pick<ChildTable, "name" | "local">, key: Row): string {
   return `${name}\n${local.writer.canonicalizeKey(key)}`;
-}
-
-function findColumnIndexes(names: readonly string[], columns: readonly string[]): number[] {
-  return names.map((name) => columns.findIndex((column) => fold(column) === name));
 }

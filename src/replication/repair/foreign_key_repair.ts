@@ -10,6 +10,7 @@
 import type { CommitWindowRunner, EngineComponents, RepairContext } from "./context.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { Problems } from "../../core/problems.ts";
+import { DeleteActions } from "./delete_actions.ts";
 import { DuplicateRows, type RowRepair } from "./duplicate_rows.ts";
 import { findFirstRecentRowid, readDisplacements } from "../../sqlite/metadata/conflicts.ts";
 import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts";
@@ -49,6 +50,7 @@ type State =
 
 export class ForeignKeyRepair {
   private readonly duplicates: DuplicateRows;
+  private readonly actions: DeleteActions;
   private state: State = { kind: "idle" };
   /** The conflict recorder's count of displaced rows when the conflict log was last read. */
   private lastDisplacedCount = -1;
@@ -70,6 +72,7 @@ export class ForeignKeyRepair {
     private readonly problems: Problems,
     private readonly isEnabled: () => boolean,
   ) {
+    this.actions = new DeleteActions(db, node, context, problems);
     const reportedTables = new Set<string>();
     this.duplicates = new DuplicateRows(db, node, context, (table) => {
       if (!reportedTables.has(table)) problems.recordEvent("foreignKeyUnrepaired", { table });
@@ -86,18 +89,24 @@ export class ForeignKeyRepair {
   restart(): void {
     this.state = { kind: "idle" };
     this.duplicates.clear();
+    this.actions.restart();
     this.lastDisplacedCount = -1;
     this.readTo = this.activeFrom;
   }
 
   /** True if repair is disabled, or if no repair is in progress and no repairable row is known. */
   get isComplete(): boolean {
+    if (!this.actions.isIdle) return false;
     const hasReadAllConflicts = this.lastDisplacedCount === this.node.applier.conflictRecorder.displacementVersion;
     return !this.isEnabled() || (this.state.kind === "idle" && hasReadAllConflicts && this.findWork() === undefined);
   }
 
   /** Performs one unit of work. Returns the time until the next call is due, in milliseconds. */
   step(now: number, inCommitWindow: CommitWindowRunner): number {
+    return Math.min(this.redirect(now, inCommitWindow), this.actions.step(now, inCommitWindow));
+  }
+
+  private redirect(now: number, inCommitWindow: CommitWindowRunner): number {
     const { state, context } = this;
     this.markConfirmedDuplicates(inCommitWindow);
     if (state.kind === "idle") return this.checkIfDue(now);
@@ -139,6 +148,7 @@ export class ForeignKeyRepair {
     const work = this.findWork();
     const pauseEnd = now + PAUSE_FACTOR * (this.context.now() - now);
     if (work === undefined) {
+      this.actions.displaced = [...this.duplicates.lost];
       this.notBefore = pauseEnd;
       this.checkTimes = this.checkTimes.filter((time) => time > now);
       if (this.checkTimes.length === 0) {

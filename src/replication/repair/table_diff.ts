@@ -11,6 +11,7 @@ import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import type { TextEncoding } from "../../sqlite/driver/values.ts";
 import { RowFinder, TableReader } from "../../sqlite/catalog/table_reader.ts";
 import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { LateChildren } from "../apply/late_children.ts";
 import type { PendingRows } from "../apply/pending_rows.ts";
 import { applyChanges } from "../apply/pipeline.ts";
 import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
@@ -37,6 +38,7 @@ export class TableDiff {
   private readonly pairs: readonly TablePair[];
   /** The rows before the pending entries, by folded table name. Undefined unless `setWinner` was called. */
   private baselines: Map<string, ReadonlyMap<string, OldRow> | undefined> | undefined;
+  private readonly lateChildren: LateChildren;
   private isHolder = false;
   /** The reason why the snapshot is unusable, if a table exists on only one side or has a different schema. */
   readonly schemaMismatch: string | undefined;
@@ -48,6 +50,7 @@ export class TableDiff {
     /** The folded names of the tables that are not compared. */
     readonly skipped: ReadonlySet<string> = new Set(),
   ) {
+    this.lateChildren = new LateChildren(db, mapping);
     const snapshotTables = new Map(readCapturedTables(snapshot).tables.map((table) => [fold(table.name), table]));
     const own = mapping.installed.captured;
     const isCompared = (name: string) => !skipped.has(toApplicationName(name));
@@ -120,7 +123,9 @@ export class TableDiff {
     while (!target.local.pending.indexNextBatch()) { /* Index all pending entries. */ }
     const time = Math.max(0, ...readPositions(this.snapshot).values().map((cursor) => cursor.time));
     const origin = { kind: "snapshot", node: UNKNOWN_ORIGIN, time } as const;
+    this.lateChildren.prepare(target.local, changes);
     return (work) => {
+      this.lateChildren.observe(work, changes, target, origin);
       const pending = this.baselines && work.getPendingRows(target.local);
       if (pending === undefined) return applyChanges(work, changes, target, origin);
       const oldRows = this.baselines!.get(fold(table.name));

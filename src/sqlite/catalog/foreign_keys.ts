@@ -1,6 +1,7 @@
 /** Reads foreign key declarations and finds the rows that reference given values. */
 import type { Database } from "../../core/database_interface.ts";
 import type { SqlValue } from "../../wire/change.ts";
+import { serializeKey } from "../../wire/row_key.ts";
 import { fold, id, LIMIT } from "../driver/quote.ts";
 import type { Table } from "./introspect.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
@@ -20,11 +21,25 @@ export interface ForeignKey {
    */
   readonly columns: readonly string[];
   readonly parents: readonly string[];
+  /** The declared actions, such as "CASCADE" or "NO ACTION". */
+  readonly onDelete: string;
+  readonly onUpdate: string;
+}
+
+/** A foreign key, resolved to column indexes. They are in the order of the parent's primary key, if it is referenced. */
+export interface Link extends Pick<ForeignKey, "onDelete" | "onUpdate"> {
+  readonly child: Table;
+  readonly columns: readonly number[];
+  readonly parent: Table;
+  readonly parentColumns: readonly number[];
+  readonly isIndexed: boolean;
+  readonly encoding: TextEncoding;
 }
 
 export function readForeignKeys(db: Database): ForeignKey[] {
   const rows = db.prepare(
-    `SELECT l.name, f.id, f."table", f."from", f."to" FROM pragma_table_list AS l, pragma_foreign_key_list(l.name) AS f
+    `SELECT l.name, f.id, f."table", f."from", f."to", f.on_delete, f.on_update
+    FROM pragma_table_list AS l, pragma_foreign_key_list(l.name) AS f
     WHERE l.schema = 'main' ORDER BY l.name, f.id, f.seq`,
   ).all();
   const keys = Map.groupBy(rows, ([table, number]) => `${number} ${table}`);
@@ -33,7 +48,39 @@ export function readForeignKeys(db: Database): ForeignKey[] {
     to: fold(String(terms[0]![2])),
     columns: terms.map(([, , , column]) => fold(String(column))),
     parents: terms.flatMap(([, , , , column]) => column === null ? [] : [fold(String(column))]),
+    onDelete: String(terms[0]![5]),
+    onUpdate: String(terms[0]![6]),
   }));
+}
+
+/** Lists the foreign keys between these tables, except those that do not match their stored columns. */
+export function listLinks(db: Database, tables: ReadonlyMap<string, Table>, encoding: TextEncoding): Link[] {
+  return readForeignKeys(db).flatMap(({ from, to, columns: names, parents, ...actions }) => {
+    const [child, parent] = [tables.get(from), tables.get(to)];
+    if (child === undefined || parent === undefined) return [];
+    const declared = parents.length > 0
+      ? parents.map((name) => parent.columns.map(fold).indexOf(name))
+      : parent.keyIndexes;
+    const parentColumns = declared.toSorted((a, b) => parent.keyIndexes.indexOf(a) - parent.keyIndexes.indexOf(b));
+    const columns = parentColumns.map((column) => child.columns.map(fold).indexOf(names[declared.indexOf(column)]!));
+    if ([...columns, ...declared].includes(-1) || names.length !== declared.length) return [];
+    return [{ ...actions, child, columns, parent, parentColumns, isIndexed: hasIndexOn(db, child, columns), encoding }];
+  });
+}
+
+/** Finds all rows that reference one of the tuples, even if that takes a scan. */
+export function findChildren(
+  db: Database,
+  { child, columns, encoding }: Link,
+  values: RowSearch["values"],
+): ReturnType<typeof findRowsByValues> {
+  const search = { table: child, columns, values, missing: undefined, isIndexed: true, limit: Number.MAX_SAFE_INTEGER };
+  return findRowsByValues(db, search, encoding);
+}
+
+/** Identifies a row among those of all tables. */
+export function nameRow({ name, collations }: Table, key: readonly SqlValue[]): string {
+  return `${fold(name)} ${serializeKey(key, collations)}`;
 }
 
 /** Returns true if SQLite can use an index to search the table by these columns. */

@@ -173,9 +173,10 @@ export class ConflictStore {
     else this.deleteUnsentMark.run(markId);
   }
 
-  /** Returns how much this node can record before its unpublished entries alone fill the log. */
-  getRemainingCapacity(): ConflictLogSize {
-    const [limits, unsent] = [readConflictLimits(this.db), this.measure(`kind <> '${CHECK}' AND NOT sent`)];
+  /** Returns how much this node can record before its unpublished entries, and all since `keptFrom`, fill the log. */
+  getRemainingCapacity(keptFrom: number = Number.MAX_SAFE_INTEGER): ConflictLogSize {
+    const limits = readConflictLimits(this.db);
+    const unsent = this.measure(`kind <> '${CHECK}' AND (NOT sent OR time >= ${keptFrom})`);
     return { entries: limits.entries - unsent.entries, bytes: limits.bytes - unsent.bytes };
   }
 

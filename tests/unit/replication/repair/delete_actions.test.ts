@@ -1,0 +1,252 @@
+/** Tests that ON DELETE actions reach the children that another node has added concurrently, and no other rows. */
+import assert from "node:assert/strict";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { TableDiff } from "../../../../src/replication/repair/table_diff.ts";
+import { writeMetadata } from "../../../../src/sqlite/catalog/internal_tables.ts";
+import { openDatabase } from "../../../../src/sqlite/driver/connection.ts";
+import { writeConflictLimits } from "../../../../src/sqlite/metadata/conflict_limits.ts";
+import { readConflicts } from "../../../../src/sqlite/metadata/conflicts.ts";
+import { DELETE_ACTIONS_KEY } from "../../../../src/sqlite/metadata/deleted_parents.ts";
+import { adoptSnapshotMetadata } from "../../../../src/sqlite/metadata/resync_state.ts";
+import { restoreRow } from "../../../../src/sqlite/writer/restore_conflict_row.ts";
+import { waitUntil } from "../../../harness/cluster.ts";
+import { converge, settle } from "../../../harness/core_node.ts";
+import { CoreMember } from "../../../harness/core_pair.ts";
+import { memoryCluster } from "../../../harness/memory_cluster.ts";
+import { MemoryStream } from "../../../harness/memory_stream.ts";
+import { Random } from "../../../harness/random.ts";
+import { forEachSeed } from "../../../harness/seeds.ts";
+import { tempFolder } from "../../../harness/tmp.ts";
+
+const SHOP = `CREATE TABLE invoice(id INTEGER PRIMARY KEY, code);
+  CREATE TABLE line(id INTEGER PRIMARY KEY, invoice INTEGER NOT NULL REFERENCES invoice ON DELETE CASCADE, item);
+  CREATE TABLE note(id INTEGER PRIMARY KEY, line INTEGER REFERENCES line ON DELETE CASCADE);
+  CREATE TABLE mail(id INTEGER PRIMARY KEY, invoice INTEGER REFERENCES invoice ON DELETE SET NULL);
+  CREATE TABLE label(invoice INTEGER REFERENCES invoice ON DELETE CASCADE, text);
+  INSERT INTO invoice(id) VALUES (1), (2), (3), (4);`;
+const TABLES = ["invoice", "line", "note", "mail", "label"];
+const UNIQUE_CODE = "CREATE UNIQUE INDEX code ON invoice(code);";
+const ADD_CHILDREN = "INSERT INTO line VALUES (10, 1, 'tea'); INSERT INTO mail VALUES (10, 1);";
+const DELETE_PARENT = "DELETE FROM invoice WHERE id = 1;";
+const KEYS_OFF = "PRAGMA foreign_keys = OFF;";
+
+async function startCluster(schema: string, { size = 2, frameBytes = 100_000, isEnabled = true } = {}) {
+  const folder = await tempFolder();
+  const streams = [new MemoryStream("changes-1")];
+  let [count, time] = [0, 0];
+  const hex = (digits: number) => (++count).toString(16).padStart(2, "0").padEnd(digits, "0");
+  const options = { hex, now: () => time += 20, streams, frameBytes, keylessTables: true };
+  const members = Array.from({ length: size }, (_, index) => {
+    const own = { ...options, mergePolicy: { mode: "column", tables: [] }, path: folder.file(`${index}.db`) } as const;
+    const member = new CoreMember(own, schema, (app) => app.exec("PRAGMA synchronous = OFF; PRAGMA foreign_keys = ON"));
+    if (isEnabled) writeMetadata(member.node.db, DELETE_ACTIONS_KEY, "1");
+    return member;
+  });
+  const sync = async (online = members) => {
+    for (let round = 0; round < 4; round++) await converge(online.map(({ node }) => node), streams);
+  };
+  await sync();
+  return {
+    members,
+    stream: streams[0]!,
+    sync,
+    async [Symbol.asyncDispose]() {
+      for (const member of members) member.close();
+      await folder[Symbol.asyncDispose]();
+    },
+  };
+}
+
+function resync(member: CoreMember, source: CoreMember): void {
+  const { db, mapping, applier } = member.node;
+  for (const update of new TableDiff(db, source.node.db, mapping).differences()) {
+    if (update !== undefined) applier.applyOutOfBand(update);
+  }
+  applier.applyOutOfBand(() => adoptSnapshotMetadata(db, source.node.db));
+  member.restart();
+}
+
+function readChildren(member: CoreMember): unknown[] {
+  return ["line", "mail"].map((table) => member.rows(`SELECT invoice FROM ${table} ORDER BY id`).flat());
+}
+
+interface Race {
+  readonly schema?: string;
+  readonly parent?: string;
+  readonly children?: string;
+  /** The parents of the lines and of the mails. By default, the late children are untouched. */
+  readonly expected?: unknown[];
+  readonly isEnabled?: boolean;
+}
+
+const APPLIED = [[], [null]];
+const RACES: Record<string, Race> = {
+  "a delete cascades to late children and clears their references": { expected: APPLIED },
+  "a delete reaches a child that was moved to its row": {
+    schema: "INSERT INTO line VALUES (1, 2, 'old')",
+    children: "UPDATE line SET invoice = 1",
+    expected: [[], []],
+  },
+  "a late child that has moved on is kept": {
+    children: `${ADD_CHILDREN} UPDATE line SET invoice = 2`,
+    expected: [[2], [null]],
+  },
+  "an action fires the application's triggers": {
+    schema: "CREATE TRIGGER audit AFTER DELETE ON line BEGIN INSERT INTO mail VALUES (20, 4); END",
+    expected: [[], [null, 4]],
+  },
+  "a trigger can reject the action for its table": {
+    schema: "CREATE TRIGGER keep BEFORE DELETE ON line BEGIN SELECT RAISE(ROLLBACK, 'kept'); END",
+    expected: [[1], [null]],
+  },
+  "a reference without an action protects a late child": {
+    schema: "CREATE TABLE payment(id INTEGER PRIMARY KEY, line INTEGER REFERENCES line)",
+    children: `${ADD_CHILDREN} INSERT INTO payment VALUES (1, 10)`,
+    expected: [[1], [null]],
+  },
+  "a cluster without the setting keeps late children": { isEnabled: false },
+  "a delete that has left other children behind keeps the late ones": {
+    schema: "INSERT INTO label VALUES (1, 'old')",
+    parent: KEYS_OFF + DELETE_PARENT,
+  },
+  "an update does not make a child late": {
+    schema: ADD_CHILDREN,
+    parent: KEYS_OFF + DELETE_PARENT,
+    children: "UPDATE line SET item = 'coffee'; UPDATE mail SET id = id",
+  },
+  "replacing a parent keeps its late children": { parent: "REPLACE INTO invoice VALUES (1, 'new')" },
+  "deleting and inserting a parent keeps its late children": {
+    parent: `${DELETE_PARENT} INSERT INTO invoice VALUES (1, 'new')`,
+  },
+  "changing a parent's key keeps its late children": { parent: "UPDATE invoice SET id = 9 WHERE id = 1" },
+  "rebuilding the parent table keeps late children": {
+    parent: `${KEYS_OFF} CREATE TABLE copy(id INTEGER PRIMARY KEY, code); INSERT INTO copy SELECT * FROM invoice;
+      DELETE FROM invoice; DROP TABLE invoice; ALTER TABLE copy RENAME TO invoice`,
+  },
+};
+
+for (const [name, race] of Object.entries(RACES)) {
+  const { schema = "", parent = DELETE_PARENT, children = ADD_CHILDREN, expected = [[1], [1]], isEnabled } = race;
+  test(`${name}, in both stream orders`, async () => {
+    for (const first of [0, 1]) {
+      await using cluster = await startCluster(SHOP + schema, { frameBytes: 1, isEnabled });
+      const { members, sync } = cluster;
+      members[0]!.run(parent);
+      members[1]!.run(children);
+      await sync([members[first]!]);
+      await sync();
+      for (const member of members) assert.deepEqual(readChildren(member), expected, `node ${first} is first`);
+    }
+  });
+}
+
+test("a UNIQUE conflict never cascades, and clears references unless it can redirect them", async () => {
+  for (const [total, expected] of [[1, [[6], [6]]], [2, [[5], [null]]]] as const) {
+    await using cluster = await startCluster(`${SHOP} ${UNIQUE_CODE} ALTER TABLE invoice ADD total`);
+    const [a, b] = cluster.members;
+    a!.run(
+      "INSERT INTO invoice VALUES (5, 'x', 1); INSERT INTO line VALUES (1, 5, ''); INSERT INTO mail VALUES (1, 5)",
+    );
+    b!.run(`INSERT INTO invoice VALUES (6, 'x', ${total})`);
+    await cluster.sync([a!]);
+    await cluster.sync();
+    for (const member of cluster.members) assert.deepEqual(readChildren(member), expected);
+  }
+});
+
+test("a resync does not cascade from a row that may have lost a UNIQUE conflict", async () => {
+  await using cluster = await startCluster(SHOP + UNIQUE_CODE);
+  const [a, b] = cluster.members;
+  a!.run(DELETE_PARENT);
+  b!.run(ADD_CHILDREN);
+  await cluster.sync([a!]);
+  resync(b!, a!);
+  await cluster.sync();
+  assert.deepEqual(readChildren(a!), [[1], [null]]);
+});
+
+test("changes only as many rows as the conflict log holds, and another node can restore them", async () => {
+  await using cluster = await startCluster(SHOP);
+  const [a, b] = cluster.members;
+  writeConflictLimits(b!.node.db, { entries: 3, bytes: 1_000_000 });
+  a!.run(DELETE_PARENT);
+  b!.run(`${ADD_CHILDREN} INSERT INTO line VALUES (11, 1, ''); INSERT INTO note VALUES (1, 10), (2, 11)`);
+  const dump = (member: CoreMember) => TABLES.map((table) => member.rows(`SELECT * FROM ${table}`));
+  const before = dump(b!);
+  await cluster.sync([a!]);
+  await cluster.sync();
+  assert.deepEqual(readChildren(a!), [[1], [null]]);
+  a!.run("INSERT INTO invoice(id) VALUES (1)");
+  using db = openDatabase(a!.node.db.path);
+  for (const { loser, kind, winner } of readConflicts(db, {})) restoreRow(db, loser!, kind, winner);
+  await cluster.sync();
+  assert.deepEqual(dump(b!), before);
+});
+
+test("a new cluster has the setting", async () => {
+  await using cluster = await memoryCluster();
+  const [a, b] = [cluster.add(SHOP), cluster.add(SHOP)];
+  await a.start();
+  await b.start();
+  await b.stop();
+  a.app.exec(DELETE_PARENT);
+  b.app.exec(ADD_CHILDREN);
+  await b.start();
+  await waitUntil("the reference is cleared", () => Promise.resolve(a.value("SELECT invoice FROM mail") === null));
+});
+
+/** The oracle is one file that runs all inserts and then all deletes, which is an order that every node could have seen. */
+async function checkHistory(seed: number): Promise<void> {
+  const random = new Random(seed);
+  const hasKeys = seed % 4 > 0;
+  const schema = SHOP + (random.below(2) ? "CREATE INDEX line_invoice ON line(invoice);" : "") +
+    (hasKeys ? "" : `INSERT INTO line SELECT id, id, 'old' FROM invoice; ${KEYS_OFF}`);
+  await using cluster = await startCluster(schema, { size: 3, frameBytes: random.pick([1, 100_000]) });
+  const { members, stream, sync } = cluster;
+  const offline = seed % 3 === 0 ? members[2] : undefined;
+  const statements: string[] = [];
+  for (let id = 10; id < 250; id++) {
+    const member = random.pick(members);
+    const { node } = member;
+    const write = (parent: string, build: (parentId: unknown) => string) => {
+      const ids = member.rows(`SELECT id FROM ${parent}`).flat();
+      if (ids.length === 0) return;
+      statements.push(build(random.pick(ids)));
+      member.run(statements.at(-1)!);
+    };
+    const roll = random.below(30);
+    if (roll < 1) write("invoice", () => `INSERT INTO invoice(id) VALUES (${id})`);
+    else if (roll < 4) write("invoice", (parent) => `INSERT INTO line VALUES (${id}, ${parent}, 'new')`);
+    else if (roll < 6) write("line", (parent) => `INSERT INTO note VALUES (${id}, ${parent})`);
+    else if (roll < 7) write("invoice", (parent) => `INSERT INTO mail VALUES (${id}, ${parent})`);
+    else if (roll < 8) write("invoice", (parent) => `INSERT INTO label VALUES (${parent}, ${id})`);
+    else if (roll < 9) {
+      write(hasKeys ? "invoice" : "invoice WHERE id < 5", (row) => `DELETE FROM invoice WHERE id = ${row}`);
+    } else if (member === offline) continue;
+    else if (roll < 15) node.publish(0);
+    else if (roll < 19) stream.flush();
+    else if (roll < 25) {
+      node.receive(0, 1 + random.below(20));
+      node.apply(0);
+    } else if (roll < 29) node.engine.advanceRepairs();
+    else member.restart();
+    await settle();
+  }
+  if (offline !== undefined) {
+    await sync(members.slice(0, 2));
+    resync(offline, members[0]!);
+  }
+  await sync();
+  using oracle = new DatabaseSync(":memory:");
+  const { INSERT = [], DELETE = [] } = Object.groupBy(statements, (sql) => sql.split(" ")[0]!);
+  oracle.exec([schema, ...INSERT, ...DELETE].join(";"));
+  for (const sql of TABLES.map((table) => `SELECT * FROM ${table} ORDER BY 1, 2`)) {
+    const expected = oracle.prepare(sql).all().map((row) => Object.values(row));
+    for (const member of members) assert.deepEqual(member.rows(sql), expected, sql);
+  }
+}
+
+test("generated histories with crashes and resyncs end like one file, with and without foreign keys", async () => {
+  await forEachSeed(8, checkHistory);
+});
