@@ -63,7 +63,9 @@ function useCurrentNames(db: Database, policy: MergePolicy): MergePolicy {
   const { tables } = readSchema(db, true);
   const renamed = policy.tables.map((entry) => {
     const table = tables.get(fold(names.resolveTable(entry.table)?.name ?? entry.table));
-    return table === undefined ? entry : { table: table.name, ...resolveTablePolicy(policy, table, names) };
+    if (table === undefined) return entry;
+    const { mode, max, sum } = resolveTablePolicy(policy, table, names);
+    return { table: table.name, mode, max, ...sum.length > 0 && { sum } };
   });
   return { ...policy, tables: renamed };
 }
