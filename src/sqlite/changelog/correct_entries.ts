@@ -27,7 +27,7 @@ export function correctEntries(
   merge: MergeRules | undefined,
 ): void {
   const shape = { ...table, table: table.name, key: table.keyIndexes, merge, backfilledThrough: new Map() };
-  const log = new ChangeLog(db, shape, encoding);
+  const log = new ChangeLog(db, { ...shape, affinities: [] }, encoding);
   const finder = new RowFinder(db, table, encoding);
   // The rows that the entries would leave different from the table's. `published` is undefined after a delete.
   const stale = new Map<string, { key: Values; row: Values | undefined; published: Values | undefined }>();

@@ -68,11 +68,19 @@ export function restoreRow(
   if (conflictKind === "update/update" || (conflictKind === "rewound" && winner !== undefined)) {
     const won = new Map(winner && mapToCurrentColumns(winner, table, names));
     // The larger value of a --max column was kept, whichever change won.
-    const { max } = resolveTablePolicy(readMergePolicy(db), table, names);
+    const { max, sum } = resolveTablePolicy(readMergePolicy(db), table, names);
     const lost = fullRow.filter(([column, value]) =>
       !max.includes(fold(column)) && !(won.has(column) && isIdenticalValue(won.get(column)!, value))
     );
-    return restoreColumns(db, schema, table, fullRow, lost);
+    // Sums that were added up are logged only because another column conflicts.
+    const others = lost.filter(([column]) => !sum.includes(fold(column)));
+    return restoreColumns(
+      db,
+      schema,
+      table,
+      fullRow,
+      conflictKind === "update/update" && others.length > 0 ? others : lost,
+    );
   }
   // Another node may have assigned the ID of a rewound insert since.
   const needsNewId = hasAssignedId &&
