@@ -1,5 +1,5 @@
 /** Implements /readyz, /position and /wait, which let clients wait for a node to catch up and read their own writes. */
-import { setTimeout as sleep } from "node:timers/promises";
+import { errorMessage } from "../core/errors.ts";
 import { joinPositions, splitPosition } from "../core/position.ts";
 import type { Node } from "../node/node.ts";
 import {
@@ -16,7 +16,6 @@ import { PositionWaiters } from "./position_waiters.ts";
 
 /** The maximum wait of `/readyz?sync`. */
 const SYNC_TIMEOUT_MS = 30_000;
-const SYNC_POLL_INTERVAL_MS = 100;
 /** The maximum wait while the broker is unreachable or changes are parked. It is short because a user is waiting. */
 const BLOCKED_TIMEOUT_MS = 200;
 /** Caches cluster IDs by node ID, because reading one requires opening the database. */
@@ -36,23 +35,11 @@ export async function checkReadiness(node: Node, isSync: boolean, signal: AbortS
   if (!isSync) return undefined;
   const limit = AbortSignal.any([signal, AbortSignal.timeout(SYNC_TIMEOUT_MS)]);
   try {
-    await node.settled(limit);
-    // Wait on the local status first, to avoid polling other nodes. Limit this wait, because the known end of a stream
-    // is stale after a truncation.
-    const isBehind = () => node.status().shards.some((shard) => getReachedSequence(shard) < shard.end);
-    for (const start = performance.now(); isBehind() && performance.now() < start + SYNC_TIMEOUT_MS / 2;) {
-      await sleep(SYNC_POLL_INTERVAL_MS, undefined, { signal: limit });
-    }
-    while (!await hasCaughtUp(node)) await sleep(SYNC_POLL_INTERVAL_MS, undefined, { signal: limit });
-    return undefined;
-  } catch {
-    return "node has not caught up yet";
+    await node.inSync(limit);
+    return listNotReadyReasons({ running: true, ...node.status() })[0];
+  } catch (error) {
+    return `node has not caught up yet${limit.aborted ? "" : `: ${errorMessage(error)}`}`;
   }
-}
-
-async function hasCaughtUp(node: Node): Promise<boolean> {
-  const own = (await node.nodes()).find(({ id }) => id === node.id);
-  return own?.behind.messages === 0;
 }
 
 /** The main node comes first, because its wait covers the whole site. */

@@ -54,6 +54,7 @@ import { UnfamiliarFile } from "./unfamiliar_file.ts";
 import { describeReset } from "../state/start_messages.ts";
 import { hasPeers, recordPeers } from "../sqlite/metadata/peers.ts";
 import { markStarting } from "../state/startup.ts";
+import { waitUntilInSync } from "../replication/catch_up.ts";
 import { giveToDirectoryOwner } from "../runtime/file_owner.ts";
 
 /** The delay before retrying an unreachable broker or an unusable database. */
@@ -432,6 +433,8 @@ export class RunningNode implements Node {
   settled(signal: AbortSignal = this.shutdown.signal): Promise<void> {
     return this.replication.waitUntilAcknowledged(signal);
   }
+
+  inSync: Node["inSync"] = (signal) => waitUntilInSync(this.replication, this.options.runtime.clock, signal);
 
   withWriteLease: Node["withWriteLease"] = (action, options) =>
     withWriteLease(this.writeLease, action, options?.signal);

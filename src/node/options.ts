@@ -45,6 +45,8 @@ export interface Node {
   nodes(options?: { readonly recent?: boolean }): Promise<readonly ListedNode[]>;
   /** Resolves when everything committed before the call has been published and read back from the stream. */
   settled(signal?: AbortSignal): Promise<void>;
+  /** See `waitUntilInSync`. */
+  inSync(signal: AbortSignal): Promise<void>;
   /**
    * Yields the transactions received from other nodes, in order and once each, until the node stops. To resume after a
    * restart, pass the ID of the last processed transaction as `since`.

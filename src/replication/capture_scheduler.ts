@@ -138,15 +138,20 @@ export class CaptureScheduler {
     return true;
   }
 
+  /** Resolves when capture has seen all changes committed before the call. */
+  async waitForScan(signal: AbortSignal): Promise<void> {
+    const scanned = this.scanned.next();
+    this.requestScan();
+    this.options.wake();
+    await untilAborted(scanned, signal);
+  }
+
   /** Resolves when all changes committed before the call have been read back from the stream. */
   async waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
     this.options.gaps.waiters++;
     try {
       for (let isAcknowledged = false; !isAcknowledged;) {
-        const scanned = this.scanned.next();
-        this.requestScan();
-        this.options.wake();
-        await untilAborted(scanned, signal);
+        await this.waitForScan(signal);
         isAcknowledged = await this.options.engine.waitForScannedChanges(signal);
       }
     } finally {

@@ -335,6 +335,10 @@ export class Site implements LateAuxiliaries {
       stop: () => this.leaving ??= this.leaveAndStop(),
       withWriteLease: (action, options) => withWriteLease(writeLease, action, options?.signal),
       settled: (signal) => this.settled(signal),
+      inSync: async (signal) => {
+        if (this.auxiliaries.length > 0) await this.settled(signal);
+        await main.inSync(signal);
+      },
     };
   }
 }

@@ -95,7 +95,9 @@ test("the unit passes the verification and security checks of systemd-analyze", 
 test("a site's units are valid, and impose no mount, umask or final exit code 2 on the application", async (context) => {
   if (!await haveProgram(context, ["systemd-analyze", "--version"])) return;
   await using folder = await tempFolder();
-  for (const name of ["marmot-site@.service", "marmot-worker@.service", "marmot-cron@.service"]) {
+  for (
+    const name of ["marmot-site@.service", "marmot-app@.service", "marmot-worker@.service", "marmot-cron@.service"]
+  ) {
     const text = await readFile(join(PROJECT, "packaging", name), "utf8");
     assert.doesNotMatch(text, /^(UMask=|ReadWritePaths=|RestartPreventExitStatus=.*\b2\b)/m);
     const unit = folder.file(name);

@@ -35,7 +35,7 @@ export interface Settling {
 }
 
 /** A running node. */
-export interface Node extends Omit<PlainNode, "settled" | "writeLease" | "contestedRows" | "problems"> {
+export interface Node extends Omit<PlainNode, "settled" | "inSync" | "writeLease" | "contestedRows" | "problems"> {
   /**
    * Resolves once all transactions committed before the call have been published and read back from the stream.
    * With `{ on: "all nodes" }`, it also waits until every node has applied them. This includes stopped nodes, so the
