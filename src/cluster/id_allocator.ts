@@ -205,6 +205,17 @@ export async function releasePartition(
   await PARTITIONS_KEY.update(registry, (map) => map && removeHolder(map, nodeId, highest, removal));
 }
 
+/** Makes all nodes assign only higher IDs than these. */
+export async function raiseFloors(registry: Registry, highest: HighestIds): Promise<void> {
+  await PARTITIONS_KEY.update(registry, (map) => map && mapFloors(map, (floor) => mergeFloors(floor, highest)));
+}
+
+function mapFloors(map: PartitionMap, change: (floor?: HighestIds) => HighestIds): PartitionMap {
+  const raise = (entry: PartitionEntry): PartitionEntry => ({ ...entry, floor: change(entry.floor) });
+  const nodes = Object.fromEntries(Object.entries(map.nodes).map(([name, entry]) => [name, raise(entry)]));
+  return { ...map, nodes, offer: map.offer && raise(map.offer), floor: change(map.floor) };
+}
+
 /** Lets a node keep its partition under a new ID. */
 export async function transferPartition(registry: Registry, from: string, to: string): Promise<void> {
   await PARTITIONS_KEY.update(registry, (partitions) => {
@@ -271,17 +282,9 @@ function acceptsBlock({ block, formerBlocks = [] }: PartitionMap, requested: num
 export async function enlargeBlocks(registry: Registry, block: number, highestIds: HighestIds): Promise<void> {
   const stored = await PARTITIONS_KEY.update(registry, (partitions) => {
     if (partitions === undefined || partitions.block >= block) return undefined;
-    const { nodes, offer, formerBlocks = [] } = partitions;
+    const { formerBlocks = [] } = partitions;
     const raiseFloor = (floor?: HighestIds) => addMargin(partitions, mergeFloors(floor, highestIds), RESIZE_GAP);
-    const raise = (entry: PartitionEntry): PartitionEntry => ({ ...entry, floor: raiseFloor(entry.floor) });
-    return {
-      ...partitions,
-      block,
-      formerBlocks: [...formerBlocks, partitions.block],
-      nodes: Object.fromEntries(Object.entries(nodes).map(([name, entry]) => [name, raise(entry)])),
-      offer: offer && raise(offer),
-      floor: raiseFloor(partitions.floor),
-    };
+    return { ...mapFloors(partitions, raiseFloor), block, formerBlocks: [...formerBlocks, partitions.block] };
   });
   if (stored?.block === block) return;
   const reason = stored === undefined

@@ -15,6 +15,8 @@ export interface StreamState {
   readonly bytes: number;
   /** The size limit, or -1 if there is none. */
   readonly maxBytes: number;
+  /** The age at which messages expire. Absent if the broker does not report it. */
+  readonly maxAgeMs?: number | undefined;
   /** The broker's time when it read the state, in milliseconds since 1970. Absent if the broker does not report it. */
   readonly time?: number | undefined;
 }

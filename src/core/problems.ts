@@ -40,6 +40,8 @@ export type ProblemCode =
   | "duplicate_jobs"
   /** One of the brokers has been unreachable for some time, while the others have a quorum. */
   | "broker_offline"
+  /** Another node has changes that the streams have lost. This node still replicates. */
+  | "cluster_split"
   /** Snapshots or archived changes cannot be written to the store. */
   | "backup_failing"
   /** The node is connected, but its attempts to publish or subscribe keep failing, as on a leaf node without its hub. */
@@ -66,7 +68,7 @@ export interface Problem {
 
 /** Returns true if the problem is that the broker cannot be reached or cannot store changes. */
 export function isBrokerOutage({ subject, stands, code }: Problem): boolean {
-  return subject === "broker" ? stands : code === "stream_unavailable";
+  return subject === "broker" ? stands && code !== "cluster_split" : code === "stream_unavailable";
 }
 
 /** Returns the broker's outage and the stall that it causes. Neither keeps a node from serving reads. */

@@ -81,6 +81,7 @@ export class JetStreamChangeStream implements ChangeStream {
       lastSequence: state.last_seq,
       bytes: state.bytes,
       maxBytes: config.max_bytes > 0 ? config.max_bytes : -1,
+      maxAgeMs: config.max_age > 0 ? config.max_age / 1e6 : Infinity,
       time: ts === undefined ? undefined : Date.parse(ts),
     };
   }

@@ -26,6 +26,7 @@ import { runVerifyScheduler } from "./verify_scheduler.ts";
 import type { SiteLayout } from "../state/site_file.ts";
 import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import { BackupTasks } from "./backup_tasks.ts";
+import { monitorSplits } from "../cluster/splits.ts";
 import { monitorDamage } from "./damage_monitor.ts";
 import { removeAbsentNodes } from "../cluster/absent_nodes.ts";
 
@@ -110,10 +111,17 @@ export class BackgroundTasks {
     broker.onTrouble?.((reason) => reason === undefined ? noQuorum.clear() : noQuorum.raise(reason));
     const node = this.nodeContext;
     const settled = () => context.replication().waitUntilAcknowledged(context.signal);
+    const hasRejoined = async () => {
+      const { subscribers } = context.replication().link;
+      if (subscribers.length === 0 || !subscribers.every(({ isReceiving }) => isReceiving)) return false;
+      await settled();
+      return true;
+    };
     const onAwaited = () => requestCommit(context.place.folder);
     this.backup = snapshots && new BackupTasks(snapshots, broker, { ...node, settled });
     await Promise.all([
       monitorDamage(context),
+      monitorSplits(broker.registry, { ...context, nodeId: () => context.replication().nodeId, hasRejoined }),
       removeAbsentNodes(broker, { ...context, engine: () => context.replication().engine }),
       monitorRetention(broker, context),
       monitorAbandonedTables(broker, context),

@@ -119,7 +119,10 @@ export class DatabaseSession {
     }
     await this.retry(() => this.storeConflictLimits());
     const last = previous?.replication.status() ?? readStatusFile(place);
-    const isOlderCopy = await this.retry(() => isDatabaseRolledBack(last, db));
+    // A node that has rejoined a restored stream has a lower cursor, but at a later message.
+    const isLater =
+      replication.engine.applier.cursor(0).time > (previous?.replication.engine.applier.cursor(0).time ?? Infinity);
+    const isOlderCopy = !isLater && await this.retry(() => isDatabaseRolledBack(last, db));
     if (isOlderCopy) problems.recordEvent("databaseRolledBack", { db: place.dbPath });
     setResyncing(
       place.folder,

@@ -4,6 +4,7 @@ import { VERSION_6_FEATURE, VERSION_7_FEATURE } from "../cluster/node_report.ts"
 import { openChangeFeed } from "./change_feed.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { isPermanentJoinError, Membership, requireStreams } from "../cluster/membership.ts";
+import { reportSplit } from "../cluster/splits.ts";
 import { MessageVersionCheck } from "../cluster/message_version.ts";
 import type { Database } from "../core/database_interface.ts";
 import { BrokerUnreachableError, ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
@@ -311,9 +312,12 @@ export class RunningNode implements Node {
       onActivity: () => this.activity.notify(),
       conflict: (reason) => this.failWithIdConflict(reason),
       replaced: (reason) => this.restart("databaseReopened", reason),
-      leftBehind: (...loss) => {
+      leftBehind: (reason, isTruncated, event) => {
         const { broker } = this.connection!;
-        return this.canResync(broker) ? this.resync.requestRecovery(broker, ...loss) : undefined;
+        // The subscriber calls again every few seconds, which repeats a failed report.
+        const logFailure = (error: unknown) => this.log.debug("cannot report the split", { error: String(error) });
+        if (isTruncated) reportSplit(broker.registry, this.id).catch(logFailure);
+        return this.canResync(broker) ? this.resync.requestRecovery(broker, reason, isTruncated, event) : undefined;
       },
     });
   }

@@ -55,7 +55,7 @@ export async function confirmProbe(
 function findLocalProblem({ problems = [] }: NodeStatus): Problem | undefined {
   const blocking = problems.filter(({ stands }) => stands);
   // During an outage, the shards also report that they cannot publish or subscribe.
-  const isOutage = blocking.some(({ subject }) => subject === "broker");
+  const isOutage = blocking.some(({ subject, code }) => subject === "broker" && code !== "cluster_split");
   const outage = listOutageProblems(blocking);
   return blocking.find((problem) =>
     problem.subject === "node" ? !outage.includes(problem) : problem.subject === "shard" && !isOutage

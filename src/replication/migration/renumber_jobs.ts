@@ -2,8 +2,8 @@
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { fold, id } from "../../sqlite/driver/quote.ts";
-import { IdMoves } from "../../sqlite/image/move_ids.ts";
-import { listCollisions, readRivals, type Rival } from "../../sqlite/image/separate_rows.ts";
+import { IdMoves, type MovedRow } from "../../sqlite/image/move_ids.ts";
+import { createRecordTest, listCollisions, readRivals, type Rival } from "../../sqlite/image/separate_rows.ts";
 import { type InstalledState, readInstalledState } from "../../sqlite/install/installed_state.ts";
 import { CursorStore } from "../../sqlite/metadata/cursors.ts";
 import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
@@ -11,6 +11,7 @@ import { larger, readChosenId } from "../../sqlite/metadata/id_origins.ts";
 import { IdSequences, isAutoincrement, raiseHighestId, readHighestIds } from "../../sqlite/metadata/id_partitions.ts";
 import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
 import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
+import { markResyncStarted } from "../../sqlite/metadata/resync_state.ts";
 import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
 import { copyValue, type Message, OP_INSERT, type TableChanges } from "../../wire/change.ts";
 import { readIdOrigin, unmarkStamp } from "../../wire/id_origin.ts";
@@ -83,6 +84,46 @@ export function renumberForSnapshot(context: JobContext, snapshotPath: string): 
     // Children look equal until their parents have moved.
     while ([...installed.captured].filter(separate).length > 0);
   });
+}
+
+export interface LostRowsJob {
+  readonly snapshotPath: string;
+  /** The IDs that another node has given to the same lost rows. */
+  readonly moved: readonly MovedRow[];
+  /** The IDs that the cluster has generated since the loss, by folded table name. */
+  readonly generated: ReadonlyMap<string, readonly bigint[]>;
+}
+
+/** Moves the rows that the streams have lost, if the cluster has reused their IDs, and marks the resync as started. */
+export function renumberLostRows(context: JobContext, { snapshotPath, moved, generated }: LostRowsJob): MovedRow[] {
+  const { db } = context;
+  using snapshot = openDatabase(snapshotPath);
+  const [{ encoding }, highestIds] = [readSchema(snapshot, true), readHighestIds(snapshot)];
+  let result: MovedRow[] = [];
+  renumber(context, ({ captured, schema }, moves) => {
+    markResyncStarted(db);
+    moves.movesAllChildren = true;
+    const tables = [...captured].filter(([, table]) => moves.canMove(table));
+    for (const [name, table] of tables) {
+      moves.move(table, moved.filter(([one]) => one === name).map(([, from, to]) => [BigInt(from), BigInt(to)]));
+    }
+    const separate = ([name, table]: [string, Table]) => {
+      const ids = generated.get(name) ?? [];
+      const source = { db: snapshot, encoding, tableSql: id(table.name), columns: table.columns, chosenId: 0n };
+      const [rivals, isSameRecord] = [readRivals(source, table, ids), createRecordTest(table, moves)];
+      const finder = new RowFinder(db, table, schema.encoding);
+      const colliding = ids.filter((rowId) => {
+        const [row, rival] = [finder.read([rowId]), rivals.get(rowId)];
+        return row !== undefined && (rival === undefined || !isSameRecord(row, rival));
+      });
+      return moves.moveToUnusedIds(table, colliding, ids.reduce(larger, BigInt(highestIds[name] ?? 0)));
+    };
+    while (tables.filter(separate).length > 0);
+    result = [...moves.formerIds].flatMap(([{ name }, ids]) =>
+      Array.from(ids, ([to, from]): MovedRow => [fold(name), String(from), String(to)])
+    );
+  });
+  return result;
 }
 
 /** Afterwards, the counters are above the IDs that `body` has raised, so that later inserts cannot take them. */

@@ -11,6 +11,12 @@ export class EntryWriter {
 
   constructor(private readonly db: Database, private readonly table: Table, private readonly encoding: TextEncoding) {}
 
+  /** Replaces the upper 32 bits of the stamps of the entries after `seq`. */
+  markStamps(seq: number, mark: bigint): void {
+    this.db.prepare(`UPDATE ${id(logName(this.table.name))} SET stamp = stamp & 0xffffffff | ? WHERE seq > ?`)
+      .run(mark << 32n, BigInt(seq));
+  }
+
   /** Appends one entry. `values` holds the key for a delete, and all columns otherwise. */
   add({ op, values }: { readonly op: number; readonly values: readonly SqlValue[] }): void {
     const { columns, key } = this.table;

@@ -29,7 +29,12 @@ const RECORD_RETENTION_MS = 30 * 24 * 3_600_000;
 
 export type Move = readonly [from: bigint, to: bigint];
 
+/** A `Move` as JSON, with the folded table name. */
+export type MovedRow = readonly [table: string, from: string, to: string];
+
 export class IdMoves {
+  /** Set it if children without pending entries must follow too. */
+  movesAllChildren = false;
   readonly effects: LocalEffects;
   /** For each table, the first ID of each moved row by its present one. */
   readonly formerIds = new Map<Table, Map<bigint, bigint>>();
@@ -154,7 +159,7 @@ export class IdMoves {
   private isOwnRowSql(table: Table): string {
     const { db, installed: { nodeId } } = this;
     const hasUnloggedRows = readPendingMigration(db) !== undefined || new GapRows(db, table, nodeId).findGap();
-    if (hasUnloggedRows || isCounted(table)) return "1";
+    if (this.movesAllChildren || hasUnloggedRows || isCounted(table)) return "1";
     const logged = `SELECT ${table.key.map(valueColumn).map(id).join()} FROM main.${id(logName(table.name))}`;
     const hasNullKey = table.key.map((column) => `t.${id(column)} ISNULL`);
     return `(${[...hasNullKey, hasKeyInSql(table, logged)].join(" OR ")})`;
