@@ -7,7 +7,7 @@
  *     … --heal                                                       also purge streams and resync nodes
  *     … --lease                                                      also run requests under the write lease
  *     … --site                                                       the same with several databases on each machine
- *     … --sidecar [--without FEATURE,…]                              compare default sidecars with one SQLite file
+ *     … --sidecar [--with | --without FEATURE,…]                     compare default sidecars with one SQLite file
  *     … --sidecar --seed S [--shrink | --keep STEP,…]                find the actions that a failure needs, or run those
  *     deno task simulate --mutants [--only NAME]… [--json FILE]      check that each injected bug is detected
  *     … --save-seeds                                                 let later runs try the detecting seeds first
@@ -54,6 +54,7 @@ const { values } = parseArgs({
     lease: { type: "boolean" },
     site: { type: "boolean" },
     sidecar: { type: "boolean" },
+    with: { type: "string" },
     without: { type: "string" },
     keep: { type: "string" },
     shrink: { type: "boolean" },
@@ -72,8 +73,13 @@ const { values } = parseArgs({
 
 /** Applies to every history in this run, and is passed on to worker processes. */
 const MODE_FLAGS = ["--heal", "--lease", "--site", "--sidecar"].filter((flag) => process.argv.includes(flag));
+if (values.with !== undefined) MODE_FLAGS.push("--with", values.with);
 if (values.without !== undefined) MODE_FLAGS.push("--without", values.without);
-const SIDECAR = { without: values.without?.split(","), keep: values.keep?.split(",").map(Number) };
+const SIDECAR = {
+  with: values.with?.split(","),
+  without: values.without?.split(","),
+  keep: values.keep?.split(",").map(Number),
+};
 
 const MODE = {
   resyncs: MODE_FLAGS.length > 0,

@@ -10,7 +10,6 @@ import { write } from "./writes.ts";
 type Action = (node: Sidecar, random: Random, step: number) => void | Promise<void>;
 
 const PAUSES_MS = [0, 0, 0, 0, 0, 0, 5, 50, 300, 1_100, 2_500];
-const START_MS = 500;
 const CATCH_UP_SECONDS = 8;
 
 const ACTIONS: readonly (readonly [weight: number, action: Action, feature?: Feature])[] = [
@@ -85,7 +84,7 @@ async function saveOrRestoreDisk(candidate: Sidecar, random: Random, step: numbe
   if (random.below(2) === 0) await expireStream(node);
   node.start();
   // Entries from before the start cannot be told from those of the old file.
-  await world.run(START_MS);
+  while (node.alive?.started === false) await world.run(10);
 }
 
 /** Retention lasts for days, so the connected nodes have applied what expires. */

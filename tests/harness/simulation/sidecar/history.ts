@@ -21,6 +21,8 @@ import { drawScenario } from "./scenario.ts";
 export interface SidecarOptions extends Pick<HistoryOptions, "seed" | "steps" | "trace"> {
   /** The features to leave out. See scenario.ts. */
   readonly without?: readonly string[] | undefined;
+  /** The features that every history has. */
+  readonly with?: readonly string[] | undefined;
   /** The numbers of the only actions to perform. */
   readonly keep?: readonly number[] | undefined;
 }
@@ -40,7 +42,7 @@ export async function runSidecarHistory(options: SidecarOptions): Promise<Histor
   const { seed, steps = Infinity, trace, without = [], keep } = options;
   const seeds = new Random(seed);
   const fork = () => new Random(seeds.below(2 ** 31));
-  const scenario = drawScenario(fork(), without);
+  const scenario = drawScenario(fork(), without, options.with);
   const cluster = new SidecarCluster(fork(), scenario, createHistoryFolder(), trace);
   const { counters, time } = cluster;
   using _randomness = seedGlobalRandomness(seed);

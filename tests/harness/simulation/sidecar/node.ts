@@ -81,8 +81,9 @@ export class Sidecar implements ProcessHost {
     return this.world.releases[this.version]!.schema;
   }
 
-  isCaptured(table: string): boolean {
-    return this.column(`SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = '${table}'`).length > 0;
+  isCaptured(table: string, column = ""): boolean {
+    const triggers = `SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = '${table}'`;
+    return this.column(`${triggers} AND instr(sql, '${column}')`).length > 0;
   }
 
   read(table: string, schema: Schema): Values[] {

@@ -33,6 +33,8 @@ const FEATURE_SHARES = {
   contradict: 0.15,
   /** A node gets back an older file. */
   restore: 0.2,
+  /** A known limit: writes to a new column that cannot be told from a repeated backfill. See `resemblesBackfill`. */
+  ambiguous: 0,
 };
 
 export type Feature = keyof typeof FEATURE_SHARES;
@@ -40,9 +42,9 @@ export type SidecarScenario = ReturnType<typeof drawScenario>;
 
 const LOSSY = { lost: 0.02, answerLost: 0.02, doubled: 0.05, late: 0.02 };
 
-export function drawScenario(random: Random, without: readonly string[]) {
+export function drawScenario(random: Random, without: readonly string[], required: readonly string[] = []) {
   const known = Object.keys(FEATURE_SHARES) as Feature[];
-  const unknown = without.find((name) => !(name in FEATURE_SHARES));
+  const unknown = [...without, ...required].find((name) => !(name in FEATURE_SHARES));
   if (unknown !== undefined) throw new Error(`There is no feature "${unknown}". Choose from ${known.join(", ")}.`);
   const settings = {
     nodes: random.pick([2, 2, 3]),
@@ -54,6 +56,8 @@ export function drawScenario(random: Random, without: readonly string[]) {
     hasHistory: random.below(4) > 0,
     latency: random.pick([1, 1, 30]),
   };
-  const features = known.filter((name) => random.next() < FEATURE_SHARES[name] && !without.includes(name));
+  const features = known.filter((name) =>
+    (random.next() < FEATURE_SHARES[name] || required.includes(name)) && !without.includes(name)
+  );
   return { ...settings, features, faults: features.includes("lossy") ? LOSSY : NO_FAULTS };
 }

@@ -11,6 +11,8 @@ const BULK_ROWS = 270;
 /** An update of a UNIQUE column is documented to write its whole row. */
 const UNIQUE_COLUMN = "slug";
 
+type Assignment = readonly [Column, Value];
+
 interface VisibleRow {
   readonly row: ExpectedRow;
   readonly seen: Values;
@@ -126,7 +128,18 @@ class Write {
       const value = this.drawValue(one, target.seen[one.id]);
       return value !== undefined && this.isWritable(target, one.id) ? [[one, value] as const] : [];
     });
+    if (this.resemblesBackfill(table, changes) && !this.cluster.has("ambiguous")) return;
     if (changes.length > 0) this.assign(target.row, changes);
+  }
+
+  /** Returns true for an update that clears a new column, or changes it along with another before a trigger has it. */
+  private resemblesBackfill(table: string, changes: readonly Assignment[]): boolean {
+    const { cluster, node } = this;
+    const repeatable = cluster.has("repeat") ? cluster.releases.slice(cluster.settledReleases) : [];
+    return changes.some(([{ id }, value]) =>
+      repeatable.some(({ fills }) => fills.get(id)?.("a token")) &&
+      (value === null || (changes.length > 1 && !node.isCaptured(table, id)))
+    );
   }
 
   /** Only a captured change shows its amount. */
@@ -146,7 +159,7 @@ class Write {
     return row.isWritable(columnId, name, seen) && (row.table !== PARENT || row.isWritable(UNIQUE_COLUMN, name, seen));
   }
 
-  private assign(row: ExpectedRow, changes: readonly (readonly [Column, Value])[]): void {
+  private assign(row: ExpectedRow, changes: readonly Assignment[]): void {
     const assignments = changes.map(([{ id, name }, value]) => `${name} = ${valueSql(id, value)}`);
     this.run(row.table, `UPDATE ${row.table} SET ${assignments.join(", ")} WHERE token = '${row.token}'`);
     for (const [{ id }, value] of changes) row.set(id, value, this.node.name, !this.node.isCaptured(row.table));
