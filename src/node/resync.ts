@@ -11,7 +11,8 @@ import type { EventCode } from "../core/events.ts";
 import { pollUntil } from "../core/retry.ts";
 import { Rewind } from "../replication/lease/rewind.ts";
 import type { NodeWriteLease } from "../replication/lease/write_lease.ts";
-import { awaitsOwnMigration, containsOwnMigration, UNSHARED_MIGRATION } from "../replication/migration/overlap.ts";
+import { awaitsOwnMigration, readRebaseInput, UNSHARED_MIGRATION } from "../replication/migration/overlap.ts";
+import type { AdoptJob } from "../replication/migration/receiver_jobs.ts";
 import { TableDiff } from "../replication/repair/table_diff.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
 import type { Broker } from "../core/broker_interface.ts";
@@ -34,11 +35,13 @@ import type { Replication } from "../replication/replication.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { openDatabase, sqliteProblem, transaction } from "../sqlite/driver/connection.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
-import { CursorStore } from "../sqlite/metadata/cursors.ts";
+import { CursorStore, readOrigins } from "../sqlite/metadata/cursors.ts";
 import { readGaps } from "../sqlite/metadata/capture_gaps.ts";
 import {
   adoptSnapshotMetadata,
+  cancelResync,
   findInconsistency,
+  inheritGaps,
   isResyncInProgress,
   markResyncStarted,
 } from "../sqlite/metadata/resync_state.ts";
@@ -103,6 +106,8 @@ export class Resync {
   private deciding: Promise<void> | undefined;
   /** The reason why the last attempt failed. */
   private blockedReason: string | undefined;
+  /** True if the current attempt discards a pending migration together with all pending writes. */
+  private discardsMigration = false;
   private readonly blocked: Condition;
   private readonly published = new PublishedEntries();
 
@@ -182,8 +187,13 @@ export class Resync {
   }
 
   /** Work that is still running could write after the rows are restored, so a resync then keeps the pending entries. */
-  private mustRewind({ lease, migrations }: Replication): boolean {
-    return (lease.isRewinding || migrations.state.local === "image") && this.options.lease.running.size === 0;
+  private mustRewind({ lease }: Replication): boolean {
+    return (lease.isRewinding || this.discardsMigration) && this.options.lease.running.size === 0;
+  }
+
+  /** A replica repairs nothing, so it would confirm uncaptured rows that a third node lacks. */
+  private acceptsGaps({ engine }: Replication, copy: Database): boolean {
+    return !this.options.readOnly || readOrigins(copy).filter((origin) => origin !== engine.nodeId).length < 2;
   }
 
   private async handleTruncation(broker: Broker, reason: string): Promise<void> {
@@ -256,11 +266,8 @@ export class Resync {
       return void problems.recordEvent("streamResumed", {});
     }
     const { migrations } = replication;
+    this.discardsMigration = false;
     await pollUntil(() => ["none", "image"].includes(migrations.state.local), DECISION_POLL_MS, runtime.clock, signal);
-    const hasGaps = await retryDatabase(() => readGaps(db).length > 0 && !isResyncInProgress(db));
-    if (hasGaps && !this.options.readOnly && !this.mustRewind(replication)) {
-      return "this node has rows that were written without capture triggers and have not been replicated";
-    }
     const minSequences = await retryDatabase(() => findRequiredSequences(db, broker));
     const path = join(place.folder, "other-node.db");
     removeDatabase(path);
@@ -269,14 +276,15 @@ export class Resync {
       const copy = openDatabase(path);
       try {
         await this.options.retryDatabase(() => adoptMirrors(db, copy, replication));
-        const objection = findInconsistency(copy) ??
+        const objection = findInconsistency(copy, this.acceptsGaps(replication, copy)) ??
           await retryDatabase(() => findCopyObjection(copy, db, minSequences, broker));
         if (objection !== undefined) return objection;
         const mustWait = () => awaitsOwnMigration(db, readAppliedSchema(copy), replication.engine.installed.hasUndo);
         if (await this.options.retryDatabase(mustWait)) return UNSHARED_MIGRATION;
-        await this.adoptSchema(db, replication, copy);
-        await this.renumberInserts(db, replication, copy);
-        const rows = new TableDiff(db, copy, replication.engine.mapping);
+        const kept = await this.adoptSchema(db, replication, copy);
+        if (typeof kept === "string") return kept;
+        await this.renumberInserts(db, replication, copy, kept);
+        const rows = new TableDiff(db, copy, replication.engine.mapping, kept);
         if (rows.schemaMismatch === undefined) await this.applyCopy(db, replication, copy, rows);
         return rows.schemaMismatch;
       } finally {
@@ -287,30 +295,66 @@ export class Resync {
     }
   }
 
-  /** Migrations in the stream are not in the registry, so a node that skips or discards one needs the copy's schema. */
-  private async adoptSchema(db: Database, replication: Replication, copy: Database): Promise<void> {
+  /**
+   * Migrations in the stream are not in the registry, so a node that skips one needs the copy's schema. Tables with a
+   * capture gap are replaced in the same way, which keeps their uncaptured inserts.
+   * @returns the tables that keep this node's definition, or the reason why the resync must wait
+   */
+  private async adoptSchema(
+    db: Database,
+    replication: Replication,
+    copy: Database,
+  ): Promise<ReadonlySet<string> | string> {
     const { place, retryDatabase } = this.options;
-    const { engine, migrations: { jobs, state } } = replication;
-    const { streamed } = await retryDatabase(() => readAppliedSchema(db));
-    if (state.local !== "image" && streamed === readAppliedSchema(copy).streamed) return;
+    const { engine, migrations: { jobs } } = replication;
+    const choices = await retryDatabase(() => this.listAdoptions(db, replication, copy));
+    let result: ReadonlySet<string> | string = new Set();
+    if (choices.length === 0) return result;
+    const wasInProgress = await retryDatabase(() => isResyncInProgress(db));
     await this.begin(db, replication, readOwnAccepted(engine, copy));
     setResyncing(place.folder, true);
-    const isContained = () => {
-      const pending = readPendingMigration(db);
-      return pending?.route === "image" && !pending.isDiscarded && containsOwnMigration(db, readAppliedSchema(copy));
-    };
-    const isRepeated = !this.options.lease.mayHaveUnconfirmed && await retryDatabase(isContained);
-    const job = { snapshotPath: copy.path, discardsEntries: !isRepeated && this.mustRewind(replication), isRepeated };
-    await jobs.run("adoptSchema", job, readDatabaseSize(copy).bytes);
-    await retryDatabase(() => jobs.reloadIfNeeded());
+    for (const own of choices) {
+      this.discardsMigration = own === "discard";
+      const job = {
+        snapshotPath: copy.path,
+        own: own === "discard" && !this.mustRewind(replication) ? "replace" : own,
+      };
+      await jobs.run("adoptSchema", job, readDatabaseSize(copy).bytes, (kept) => result = kept);
+      await retryDatabase(() => jobs.reloadIfNeeded());
+      if (typeof result !== "string") return result;
+    }
+    if (!wasInProgress) await this.applyTransaction(replication, () => cancelResync(db));
+    setResyncing(place.folder, wasInProgress);
+    return choices.at(-1) === "rebase" ? `${result}, so ${UNSHARED_MIGRATION}` : result;
+  }
+
+  /** Lists the ways to adopt the copy's schema, in the order in which to try them. */
+  private listAdoptions(db: Database, { engine, lease }: Replication, copy: Database): AdoptJob["own"][] {
+    const { readOnly, lease: { mayHaveUnconfirmed } } = this.options;
+    const pending = readPendingMigration(db);
+    const { base, cluster, order } = readRebaseInput(db, readAppliedSchema(copy));
+    if (pending === undefined && base.streamed === cluster.streamed) {
+      const keepsGaps = readGaps(db).length > 0 && !readOnly && !lease.isRewinding;
+      return keepsGaps && new TableDiff(db, copy, engine.mapping).schemaMismatch === undefined ? ["keep"] : [];
+    }
+    if (lease.isRewinding) return ["discard"];
+    if (pending === undefined) return base.version === 0 && !readOnly ? ["rebase", "yield"] : ["replace"];
+    if (pending.isDiscarded || pending.route === "image only") return ["discard"];
+    if (!engine.installed.hasUndo) return order === "ahead" ? ["rebase"] : ["rebase", "yield"];
+    return mayHaveUnconfirmed || order === "diverged" ? ["discard"] : ["rebase", "discard"];
   }
 
   /** Moves the pending inserts, and the counters, out of the way of the copy's rows. */
-  private async renumberInserts(db: Database, replication: Replication, copy: Database): Promise<void> {
+  private async renumberInserts(
+    db: Database,
+    replication: Replication,
+    copy: Database,
+    kept: ReadonlySet<string>,
+  ): Promise<void> {
     const { engine, migrations: { jobs } } = replication;
     const { readOnly, retryDatabase } = this.options;
     if (readOnly || engine.sentLogs.length > 1 || !engine.ids.isActive || this.mustRewind(replication)) return;
-    if (new TableDiff(db, copy, engine.mapping).schemaMismatch !== undefined) return;
+    if (new TableDiff(db, copy, engine.mapping, kept).schemaMismatch !== undefined) return;
     await this.begin(db, replication, readOwnAccepted(engine, copy));
     await retryDatabase(() => jobs.run("renumberForSnapshot", copy.path, 0));
     await retryDatabase(() => jobs.reloadIfNeeded());
@@ -369,13 +413,16 @@ export class Resync {
       if (difference !== undefined) await apply(difference);
       await clock.sleep(0, this.options.signal);
     }
-    const gapTables = await this.options.retryDatabase(() => readGaps(db).map(({ table }) => table));
+    const gapTables = await this.options.retryDatabase(() =>
+      readGaps(db).map(({ table }) => table).filter((table) => !rows.skipped.has(table))
+    );
     await apply((work) => {
       rewind?.finish(work);
       if (rewind !== undefined) writeSettledTicket(db, fence.revokedTicket);
       // The resync may skip the barrier of a restore, which the debts predate.
       engine.applier.loadPayments().settle(work, "all");
       adoptSnapshotMetadata(db, copy);
+      if (!this.options.readOnly) inheritGaps(db, copy);
       if (readPendingMigration(db)?.isDiscarded) deletePendingMigration(db);
       // The skipped messages may have changed the rows of pending entries.
       for (const undo of engine.mapping.undoLogs.values()) undo.invalidate();

@@ -10,6 +10,8 @@ import { fold } from "../sqlite/driver/quote.ts";
 import { type AgreedSchema, EMPTY_SCHEMA } from "./cluster_schema.ts";
 import type { LocalSchema } from "./reconcile.ts";
 
+const NO_HISTORY: FormerSchema = { tables: [], columns: [], fingerprints: [] };
+
 /** The local or cluster schema, with its history. */
 interface SchemaSide {
   readonly names: StableIds;
@@ -40,10 +42,7 @@ export function findCommonAncestor(
   const isUnaltered = (name: string) =>
     new Set(definitions.map((side) => side.get(objectKey({ type: "table", name })))).size === 1;
   const localSide: SchemaSide = { names: local.names, formerly };
-  const clusterSide: SchemaSide = {
-    names: agreed.names,
-    formerly: agreed.formerly ?? { tables: [], columns: [], fingerprints: [] },
-  };
+  const clusterSide: SchemaSide = { names: agreed.names, formerly: agreed.formerly ?? NO_HISTORY };
   const names: Record<string, TableIds> = { ...local.names };
   const common: Record<string, TableIds> = {};
   const objects: SchemaObject[] = [];
@@ -82,6 +81,16 @@ export function findCommonAncestor(
     }
   }
   return { local: { ...local, names }, base: { ...EMPTY_SCHEMA, objects, names: common } };
+}
+
+/** Returns a node's IDs, with the cluster's for the tables and columns that either side has renamed. */
+export function matchRenamedTables(own: AgreedSchema, cluster: AgreedSchema): StableIds {
+  const { local } = findCommonAncestor({ ...own, userVersion: 0 }, cluster, own.formerly ?? NO_HISTORY, []);
+  const side = { names: cluster.names, formerly: cluster.formerly ?? NO_HISTORY };
+  const findId = (table: string) => cluster.names[resolveTableName(table, side) ?? ""]?.id;
+  return Object.fromEntries(
+    Object.entries(local.names).map(([name, ids]) => [name, { ...ids, id: findId(name) ?? ids.id }]),
+  );
 }
 
 /** Follows renames to a table's current name on one side. Returns undefined if that side does not have the table. */

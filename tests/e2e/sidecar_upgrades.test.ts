@@ -1,9 +1,11 @@
 /** Upgrades an application beside sidecars with default options. The oracle is the same application on one file. */
 import assert from "node:assert/strict";
+import { randomBytes } from "node:crypto";
 import { test } from "node:test";
 import { textKey } from "../../src/core/registry_client.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { listConflicts } from "../../src/node/admin/conflicts.ts";
+import { decideSchema } from "../../src/schema/admin.ts";
 import { clearChangeLogs } from "../../src/sqlite/changelog/change_log.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { recordGap } from "../../src/sqlite/metadata/capture_gaps.ts";
@@ -164,21 +166,72 @@ test("a node with an unrepaired table that an image patches resyncs and keeps it
   cluster.assertResults(...RESULTS);
 });
 
-test("a node that is ahead of the cluster's migration waits with its writes until another node follows", async () => {
+for (const source of ["the image", "a snapshot"]) {
+  test(`a node that is ahead of ${source} publishes its further migration and its writes`, async () => {
+    await using cluster = await startSidecars(SHOP);
+    const { nodes: [a, b], plain } = cluster;
+    await b.stop();
+    for (const db of [plain, a.app, b.app]) migrateOnce(db, "cents", TO_CENTS);
+    await cluster.settle();
+    for (const db of [plain, a.app]) db.exec(`UPDATE price SET amount = 1 WHERE id = 6; ${signUp("'eve'")}`);
+    for (const db of [plain, b.app]) {
+      migrateOnce(db, "plans", `${REBUILD}; ALTER TABLE price ADD COLUMN tax; UPDATE price SET tax = 7 WHERE id < 9`);
+      db.exec("INSERT INTO account VALUES (NULL, 'bob', 'paid')");
+    }
+    await cluster.settle();
+    if (source === "a snapshot") await purgeStream(cluster.server);
+    await b.start();
+    await cluster.settle();
+    cluster.assertResults(...RESULTS, "SELECT tax FROM price", "SELECT * FROM schema_migrations");
+  });
+}
+
+test("a node with another recorded migration waits for a decision, and then keeps its writes", async () => {
   await using cluster = await startSidecars(SHOP);
   const { nodes: [a, b], plain } = cluster;
   await b.stop();
-  for (const db of [plain, a.app, b.app]) migrateOnce(db, "cents", TO_CENTS);
-  for (const db of [plain, b.app]) {
-    migrateOnce(db, "plans", REBUILD);
-    db.exec(signUp("'bob', 'paid'"));
-  }
+  for (const db of [plain, a.app]) migrateOnce(db, "cities", "ALTER TABLE account ADD COLUMN city");
+  migrateOnce(b.app, "plans", `${REBUILD}; CREATE TABLE plan(name TEXT PRIMARY KEY)`);
+  b.app.exec(`${signUp("'bob', 'paid'")}; UPDATE price SET amount = 0 WHERE id = 1`);
+  plain.exec(`${signUp("'bob', NULL")}; UPDATE price SET amount = 0 WHERE id = 1`);
   await cluster.settle();
   await b.start();
   await cluster.until("the node says why it waits", () => /another node has the same migrations/.test(b.describe()));
-  migrateOnce(a.app, "plans", REBUILD);
+  const { registry } = cluster.adopt(await a.connect(), (broker) => broker.close());
+  await decideSchema(registry, cluster.use(openDatabase(a.path, { busyTimeoutMs: 5_000 })), randomBytes);
   await cluster.settle();
-  cluster.assertResults(...RESULTS, "SELECT * FROM schema_migrations");
+  cluster.assertResults(...RESULTS, "SELECT * FROM schema_migrations", "SELECT * FROM pragma_table_info('plan')");
+  assert.ok(b.events.includes("migration_discarded"));
+});
+
+test("with local schemas, a node resyncs although it and its only running peer have rebuilt a table", async () => {
+  await using cluster = await startSidecars(TABLES, "DELETE");
+  const { nodes: [a, b, c], plain } = cluster;
+  await Promise.all([b.stop(), c.stop()]);
+  for (const db of [plain, b.app]) db.exec(`UPDATE account SET name = 'anna'; ${signUp("'early'")}`);
+  for (const db of [plain, a.app, b.app]) db.exec(`BEGIN; ${REBUILD}; COMMIT`);
+  for (const db of [plain, a.app]) db.exec(signUp("'eve', 'paid'"));
+  for (const db of [plain, b.app]) db.exec(signUp("'bob', 'paid'"));
+  await cluster.settle();
+  await purgeStream(cluster.server);
+  await b.start();
+  await cluster.settle();
+  cluster.assertResults(...RESULTS);
+});
+
+test("rows keep arriving while scratch tables come and go", async () => {
+  await using cluster = await startSidecars(SHOP);
+  const { nodes: [a, b] } = cluster;
+  let n = 0;
+  const report = () =>
+    a.app.exec(`DROP TABLE IF EXISTS report_${n}; CREATE TABLE report_${++n} AS SELECT * FROM price`);
+  const reports = setInterval(report, 400);
+  cluster.defer(() => clearInterval(reports));
+  report();
+  for (const [amount, [from, to]] of [[a, b], [b, a], [a, b]].entries()) {
+    from!.app.exec(`UPDATE price SET amount = ${amount} WHERE id = 9`);
+    await cluster.until("the row arrives", () => to!.column("SELECT amount FROM price WHERE id = 9")[0] === amount);
+  }
 });
 
 test("columns that two nodes add to one table at the same time both take effect", async () => {

@@ -117,7 +117,12 @@ export class LateWrites {
     const present = new Set(captured.get(table)?.columns.map(fold));
     const columns = shape.columns.map((column) => names.resolveColumn(table, column, present) ?? column);
     for (const change of shape.changes.filter(({ isWithdrawn }) => !isWithdrawn)) {
-      if (!this.fit(table, nameChange({ ...shape, columns }, change))) this.reject(shape, change, origin);
+      const named = nameChange({ ...shape, columns }, change);
+      if (this.fit(table, named)) continue;
+      this.reject(shape, change, origin);
+      // The change's node keeps its own columns only in the rows that the image has.
+      const values = named.values.filter(([column]) => present.has(fold(column)));
+      if (values.length < named.values.length) this.fit(table, { ...named, values });
     }
   }
 

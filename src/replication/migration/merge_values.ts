@@ -53,9 +53,11 @@ export class ValueMerge {
     return new Map(differing.map((column) => [column, this.decideValue(pair, column)]));
   }
 
-  private decideValue({ values, cluster, entries, isNew, uncaptured }: RowPair, column: number): Outcome {
+  private decideValue({ key, values, cluster, entries, isNew, uncaptured }: RowPair, column: number): Outcome {
     const { shape, repetition } = this.own;
     const { history, changes, hasStart } = this.trace(entries, column);
+    const isConverted = uncaptured?.includes(column) && this.own.isConverted?.(key, shape.columns[column]!);
+    if (isConverted && !history.some((value) => isIdenticalValue(value, cluster[column]!))) return "wins";
     if (changes === 0) return uncaptured?.includes(column) ? "loses" : "superseded";
     if (repetition === undefined) {
       if (history.some((value) => isSameOrConverted(value, cluster[column]!))) return "stands";

@@ -23,6 +23,7 @@ import {
   findSuspectColumns,
   readAffinities,
 } from "../../sqlite/image/export_rows.ts";
+import { exportCapturedKeys } from "../../sqlite/image/fit_image.ts";
 import { createImage } from "../../sqlite/image/image_file.ts";
 import {
   chooseCopiedTables,
@@ -169,6 +170,9 @@ function exportContents(
   // An import names its indexes itself.
   const indexes = pending.unlogged ? [] : listUnfilledIndexes(db, needed.union(new Set(redefined)), request.patterns);
   const copied = needed.union(new Set(indexes.flatMap(({ sources }) => sources)).intersection(shared));
+  for (const table of captured) {
+    if (copied.has(fold(table.name)) && origins.has(fold(table.name))) exportCapturedKeys(db, table);
+  }
   return {
     before: pending.isComplete ? undefined : before,
     after,
@@ -203,9 +207,15 @@ export function acknowledgeMigration(context: JobContext, id: number): boolean {
     writeAppliedSchema(db, decodeSchema(pending.exported.schema));
     writeMetadata(db, APPLIED_IMAGE_KEY, String(id));
     updatePendingMigration(db, () => ({ exported: undefined }));
-    // Further DDL may have moved the entries, so the next image contains them again.
-    if (pending.statements !== pending.exported.statements) return true;
-    for (const [table, end] of pending.exported.ends) deleteEntriesThrough(db, table, end);
+    // Further DDL may have moved a table's entries, so the next image contains them again.
+    const hasFurtherDdl = pending.statements !== pending.exported.statements;
+    const changed = hasFurtherDdl && listChangedTables({ before: readAppliedSchema(db), after: readLocalSchema(db) });
+    const logs = new ChangeLogMigrator(db);
+    for (const [table, end] of pending.exported.ends) {
+      const mayHaveMoved = changed && (changed.has(table) || pending.replaced.includes(table) || !logs.has(table));
+      if (!mayHaveMoved) deleteEntriesThrough(db, table, end);
+    }
+    if (hasFurtherDdl) return true;
     for (const { table } of readGaps(db)) deleteTableGaps(db, table);
     clearInitialEntries(db);
     const { captured, hasUndo, nodeId } = readInstalledState(db);

@@ -37,7 +37,12 @@ export interface OwnRow {
   readonly displaced?: readonly Values[] | undefined;
 }
 
-export interface OwnRows {
+export interface ConvertedTable extends CopiedTable {
+  /** Returns true if an uncaptured value counts as the result of a migration that the cluster has not run. */
+  readonly isConverted?: ((key: Values, column: string) => boolean) | undefined;
+}
+
+export interface OwnRows extends Pick<ConvertedTable, "isConverted"> {
   readonly shape: LogShape;
   readonly rows: readonly OwnRow[];
   /** Set if the entries may include the node's own run of the migration. */
@@ -83,7 +88,7 @@ export function readPendingRows(db: Database, late: LateWrites, table: Table, im
 }
 
 /** Empties the change log of a table that this node has migrated too, and returns the rows that differ from the copy. */
-export function takeCopiedRows(db: Database, late: LateWrites, image: CopiedTable, state: CopyState): OwnRows {
+export function takeCopiedRows(db: Database, late: LateWrites, image: ConvertedTable, state: CopyState): OwnRows {
   const { installed: { captured, nodeId, schema: { encoding } }, logs } = late.mapping;
   const [table, log] = [captured.get(fold(image.name))!, logs.get(fold(image.name))!];
   const gap = new GapRows(db, table, nodeId);
@@ -120,7 +125,7 @@ export function takeCopiedRows(db: Database, late: LateWrites, image: CopiedTabl
     lastId === undefined ? state.isCaughtUp : readKey(table, row)[0] as bigint <= lastId;
   const returned = hasGap ? readMissingRows(db, { table, image, encoding }).filter(mayHaveKnown) : undefined;
   deleteEntriesThrough(db, table.name, log.highest());
-  return { shape: log.shape, rows, repetition: state.repetition, returned };
+  return { shape: log.shape, rows, repetition: state.repetition, returned, isConverted: image.isConverted };
 }
 
 export function groupEntries(

@@ -11,7 +11,7 @@ import { readLocalSchema } from "../../schema/admin.ts";
 import { hasSameHistory } from "../../schema/reconcile.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { deleteParkedChanges, readParkedOrigins, readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
-import { deletePendingMigration } from "../../sqlite/metadata/pending_migration.ts";
+import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { BULK_ENTRIES } from "../capture/capture.ts";
 import type { JobContext, MigrationContents } from "./job_context.ts";
@@ -52,11 +52,14 @@ export class OwnWrites {
     const pending = new Set(countPending(db).map(({ table }) => fold(table)));
     const isWritten = ({ name }: CopiedTable) => gaps.has(fold(name)) || pending.has(fold(name));
     const names = this.appliedNames;
-    const isNew = ({ name }: CopiedTable) => kind === "repeated" && !(fold(name) in names) && !gaps.has(fold(name));
+    const hasMigrated = readPendingMigration(db) !== undefined;
+    const isNew = ({ name }: CopiedTable) =>
+      (kind === "repeated" || hasMigrated) && !(fold(name) in names) && !gaps.has(fold(name));
     const copied = contents.copied.filter(isWritten);
     if (kind !== "discarded") this.alignIds(former, copied, contents.patched.filter(isWritten), isNew);
     for (const image of kind === "discarded" || context.request.readOnly ? [] : copied) {
-      if (!former.captured.has(fold(image.name)) || (kind !== "repeated" && !gaps.has(fold(image.name)))) continue;
+      const isMigrated = kind === "repeated" || isNew(image) || gaps.has(fold(image.name));
+      if (!former.captured.has(fold(image.name)) || !isMigrated) continue;
       const repetition = this.describeRepetition(late, image);
       const state = { isNewTable: isNew(image), isCaughtUp: contents.before !== undefined, repetition };
       this.rows.push(takeCopiedRows(db, late, image, state));
@@ -95,7 +98,7 @@ export class OwnWrites {
     isNew: (table: CopiedTable) => boolean,
   ): void {
     const { db, events } = this.context;
-    const repeated = this.kind === "repeated"
+    const repeated = this.kind === "repeated" || copied.some(isNew)
       ? { isRecorded: !hasSameHistory(readLocalSchema(db), readAppliedSchema(db)), isNewTable: isNew }
       : undefined;
     this.ids = new IdAlignment(db, former, repeated);
@@ -123,8 +126,6 @@ export class OwnWrites {
       }
       return;
     }
-    // Whatever else this node has changed is found again, and becomes a migration of its own.
-    deletePendingMigration(db);
     events.push(["migrationRepeated", { equalInserts: ids!.joined.size, conflicts: late.losses.length }]);
   }
 }

@@ -104,7 +104,7 @@ export class MigrationReceiver {
 
   /** Returns true if the migration has taken effect. Otherwise it starts the job for that. */
   private commit({ id, packedBytes, unpackedBytes }: ImageHeader, isOwn: boolean): boolean {
-    const { db, jobs, runtime: { log } } = this.options;
+    const { db, jobs, schema, settings, runtime: { log } } = this.options;
     if (readMetadata(db, APPLIED_IMAGE_KEY) === String(id)) return !jobs.isBusy;
     if (this.objection !== undefined) {
       this.requestResync(`a migration cannot be applied, because ${this.objection}`);
@@ -114,7 +114,8 @@ export class MigrationReceiver {
         else this.objection = "the database was rolled back after this node had published it";
       });
     } else if (readPendingMigration(db)?.route !== "undecided" && this.hasRoom(COPIES_ON_DISK * unpackedBytes)) {
-      jobs.start("applyMigration", { id, packedBytes, unpackedBytes }, (objection) => {
+      const latest = settings.request.readOnly ? undefined : schema.clusterSchema;
+      jobs.start("applyMigration", { id, packedBytes, unpackedBytes, latest }, (objection) => {
         this.objection = objection;
         if (objection === undefined) log.info("applied schema change from another node", { bytes: packedBytes });
       }, unpackedBytes);

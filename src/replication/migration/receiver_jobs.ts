@@ -4,16 +4,14 @@ import { join } from "node:path";
 import type { Database } from "../../core/database_interface.ts";
 import { UnsupportedSchemaError } from "../../core/errors.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
-import {
-  type AgreedSchema,
-  readAppliedSchema,
-  readSchemaSetting,
-  writeAppliedSchema,
-} from "../../schema/cluster_schema.ts";
+import { type AgreedSchema, readAppliedSchema, writeAppliedSchema } from "../../schema/cluster_schema.ts";
+import { readLocalSchema } from "../../schema/admin.ts";
+import { planRebase, type Rebase } from "../../schema/rebase.ts";
 import { writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { countDiscard, countPending } from "../../sqlite/changelog/change_log.ts";
 import { ChangeLogMigrator } from "../../sqlite/changelog/log_migration.ts";
+import { readSchemaObjects } from "../../sqlite/ddl/schema_objects.ts";
 import { readStableIds, writeStableIds } from "../../sqlite/ddl/stable_ids.ts";
 import { writeUserVersion } from "../../sqlite/ddl/user_version.ts";
 import { BusyError, canTakeWriteLock, isStatementRejected, openDatabase } from "../../sqlite/driver/connection.ts";
@@ -22,7 +20,7 @@ import { exportTable } from "../../sqlite/image/export_rows.ts";
 import { attachImage, createImage, readImageContents } from "../../sqlite/image/image_file.ts";
 import { replaceTables, writeAffinities } from "../../sqlite/image/import_rows.ts";
 import { LocalRows } from "../../sqlite/image/local_rows.ts";
-import { listChangedTables, type SchemaStep, type TablePlan } from "../../sqlite/image/schema_step.ts";
+import { compareByName, listChangedTables, type SchemaStep, type TablePlan } from "../../sqlite/image/schema_step.ts";
 import { exportTables, listDifferingTables, planImage } from "../../sqlite/image/whole_tables.ts";
 import { readInstalledState } from "../../sqlite/install/installed_state.ts";
 import { invalidateUndo } from "../../sqlite/install/undo_install.ts";
@@ -42,7 +40,8 @@ import { BULK_ENTRIES } from "../capture/capture.ts";
 import { installInJob, type JobContext, type MigrationContents, writeInJob } from "./job_context.ts";
 import { LateWrites } from "./late_writes.ts";
 import { findUncopyable } from "./origin_jobs.ts";
-import { findOverlap } from "./overlap.ts";
+import { findOverlap, readRebaseInput } from "./overlap.ts";
+import { OwnSchema } from "./own_schema.ts";
 import { type EntryKind, OwnWrites } from "./own_writes.ts";
 import { locateImage, unpackImage } from "./packed_image.ts";
 import { writeShadowTables, writeUnlogged } from "../../sqlite/image/unlogged_state.ts";
@@ -51,8 +50,13 @@ import { isExcludedByUser } from "../../core/table_filter.ts";
 /** Keeps the tables of the last local migration that the cluster did not accept. */
 const DISCARDED_FILE = "discarded-migration.db";
 
+export interface ApplyJob extends ImageHeader {
+  /** See `findOverlap`. */
+  readonly latest?: AgreedSchema | undefined;
+}
+
 /** Applies a received image in one transaction. Returns the reason, with nothing changed, if it needs a resync. */
-export function applyMigration(context: JobContext, header: ImageHeader): string | undefined {
+export function applyMigration(context: JobContext, { latest, ...header }: ApplyJob): string | undefined {
   const { db, folder } = context;
   const paths = locateImage(folder);
   if (!canTakeWriteLock(db)) throw new BusyError("database is locked");
@@ -61,28 +65,51 @@ export function applyMigration(context: JobContext, header: ImageHeader): string
     using _image = attachImage(db, paths.unpacked);
     const contents = readImageContents<MigrationContents>(db);
     return writeInJob(context, () => {
-      const overlap = findOverlap(db, contents);
-      if (typeof overlap === "string") {
-        // No repair can end while the image blocks the stream. A resync keeps uncaptured writes as it does a migration's.
-        const keepsGaps = readGaps(db).length > 0 && readSchemaSetting(db) === "images" && !context.request.readOnly;
-        if (keepsGaps && readPendingMigration(db) === undefined) updatePendingMigration(db, () => ({ route: "image" }));
-        return overlap;
-      }
-      writeImage(context, contents, overlap.isRepeated ? "repeated" : "unmigrated", overlap.step);
+      const overlap = findOverlap(db, contents, latest);
+      if (typeof overlap === "string") return overlap;
+      if (overlap.rebase === undefined) writeImage(context, contents, "unmigrated");
+      else writeRebased(context, contents, overlap.rebase, latest !== undefined);
       for (const table of overlap.shared ?? []) markReplaced(db, table);
       writeMetadata(db, APPLIED_IMAGE_KEY, String(header.id));
     });
   } catch (error) {
-    if (error instanceof UnsupportedSchemaError || isStatementRejected(error)) return error.message;
-    throw error;
+    return explainRejection(context, error);
   } finally {
     rmSync(paths.unpacked, { force: true });
   }
 }
 
-/** @param ownStep replaces the image's step from one schema to the next */
-function writeImage(context: JobContext, contents: MigrationContents, kind: EntryKind, ownStep?: SchemaStep): void {
+/** Returns why an image does not fit, after its transaction was rolled back. Any other error is thrown again. */
+function explainRejection({ events }: JobContext, error: unknown): string {
+  if (!(error instanceof UnsupportedSchemaError || isStatementRejected(error))) throw error;
+  events.length = 0;
+  return error.message;
+}
+
+function writeRebased(context: JobContext, contents: MigrationContents, rebase: Rebase, mayPublish: boolean): void {
+  const { overruled, order, isRepeated } = rebase;
+  if (overruled.size > 0 || order === "diverged") saveDiscardedTables(context, overruled);
+  const schema = new OwnSchema(context.db, contents, rebase);
+  writeImage(context, schema.contents, isRepeated ? "repeated" : "unmigrated", schema);
+  schema.finish(mayPublish);
+}
+
+function saveDiscardedTables({ dbPath, folder, events }: JobContext, tables: ReadonlySet<string>): void {
+  const file = join(folder, DISCARDED_FILE);
+  using reader = openDatabase(dbPath);
+  exportTables(reader, `${file}.new`, tables);
+  renameDurably(`${file}.new`, file);
+  events.push(["migrationDiscarded", { tables: [...tables].join(", "), file }]);
+}
+
+function writeImage(
+  context: JobContext,
+  contents: MigrationContents,
+  kind: EntryKind,
+  ownSchema?: OwnSchema,
+): void {
   const { db, request: { patterns } } = context;
+  const ownStep = ownSchema && compareByName(ownSchema.step.before, ownSchema.step.after);
   const { step, plan, copied } = planImage(db, { ...contents, ...ownStep }, patterns);
   const kept = new Set(plan.origins.values().map(({ table }) => table));
   const emptied = [...plan.scope.difference(kept)];
@@ -91,7 +118,9 @@ function writeImage(context: JobContext, contents: MigrationContents, kind: Entr
   const local = new LocalRows(db, unreplicated.map(([name]) => name));
   const reduced = listReducedTables(db, step, plan).filter((table) => isExcludedByUser(table, patterns));
   const writes = new OwnWrites(context, contents, kind);
-  writes.take(former, step, emptied);
+  // A step that matches tables by name does not show the renames that pending writes must follow.
+  const renames = ownSchema?.step ?? (contents.before ? step : { before: readLocalSchema(db), after: contents.after });
+  writes.take(former, renames, emptied);
   const rebuilt = new Map([...plan.scope].map((name) => {
     const origin = plan.origins.get(name);
     const columns = [...origin?.columns ?? []].map(([column, oldColumn]) => [oldColumn, column] as const);
@@ -125,6 +154,7 @@ function writeImage(context: JobContext, contents: MigrationContents, kind: Entr
     late.effects.outdated.delete(index);
   }
   writes.restore(late, patched);
+  ownSchema?.restoreRows(late);
   late.finish();
   if (contents.unlogged !== undefined) writeUnlogged(db, contents.unlogged, patterns);
   new IdSequences(db).install(installed.captured.values(), installed.names);
@@ -136,8 +166,10 @@ function writeImage(context: JobContext, contents: MigrationContents, kind: Entr
   if (contents.userVersion !== undefined) writeUserVersion(db, contents.userVersion);
   const unaffected = Object.entries(readStableIds(db)).filter(([name]) => !plan.scope.has(name));
   const own = readPendingMigration(db) === undefined || kind === "discarded" ? {} : Object.fromEntries(unaffected);
-  writeStableIds(db, { ...Object.fromEntries(unaffected), ...contents.after.names, ...own });
-  writeAppliedSchema(db, contents.after);
+  if (after.version > 0) {
+    writeStableIds(db, { ...Object.fromEntries(unaffected), ...after.names, ...own });
+    writeAppliedSchema(db, after);
+  }
   const trimmed = [...local.trimmed].map((name) => plan.origins.get(name)!.table);
   const saved = [...new Set([...trimmed, ...reduced.filter((table) => !(table in contents.after.ledgers))])];
   if (saved.length > 0) saveLocalTables(context, saved, contents.after);
@@ -164,50 +196,79 @@ function saveLocalTables({ dbPath, folder, events }: JobContext, tables: readonl
 
 /** Lists the tables whose local writes, if they have any, are not left to the rest of the resync. */
 function listReplaceableTables(db: Database, kind: EntryKind): Set<string> {
-  const written = kind === "unmigrated" ? countPending(db) : [];
-  const kept = new Set([...written, ...kind === "repeated" ? [] : readGaps(db)].map(({ table }) => fold(table)));
+  const written = kind === "unmigrated" ? countPending(db) : kind === "discarded" ? readGaps(db) : [];
+  const kept = new Set(written.map(({ table }) => fold(table)));
   const all = readCapturedTables(db).tables.map(({ name }) => fold(name));
   const tables = all.filter((name) => !kept.has(name));
   return new Set(findUncopyable(db, tables) === undefined ? tables : []);
 }
 
+export interface AdoptJob {
+  readonly snapshotPath: string;
+  /**
+   * What becomes of this node's schema. With "keep", only the tables with a capture gap are replaced. "rebase" keeps the
+   * changes that fit the cluster's, and "yield" only new tables. "replace" keeps none, and "discard" also discards the
+   * pending writes.
+   */
+  readonly own: "keep" | "rebase" | "yield" | "replace" | "discard";
+}
+
 /**
  * Starts a resync by adopting a snapshot's schema. A migration may have changed the rows of any table, so they are replaced
  * in the same transaction. The resync then compares the tables that could not be replaced.
+ * @returns the tables that keep another definition than the snapshot's, or the reason why nothing was changed
  */
-export function adoptSchema(
-  context: JobContext,
-  job: { snapshotPath: string; discardsEntries: boolean; isRepeated: boolean },
-): void {
-  const { db, folder, events } = context;
-  using snapshot = openDatabase(job.snapshotPath);
+export function adoptSchema(context: JobContext, { snapshotPath, own }: AdoptJob): ReadonlySet<string> | string {
+  const { db, folder } = context;
+  using snapshot = openDatabase(snapshotPath);
   const version = schemaVersion(db);
   const pending = readPendingMigration(db);
-  const kind = job.discardsEntries ? "discarded" : job.isRepeated ? "repeated" : "unmigrated";
-  const isDiscarded = pending !== undefined && kind !== "repeated";
-  const bulky = countPending(db).filter(({ entries }) => 2 * entries >= BULK_ENTRIES).map(({ table }) => fold(table));
-  const replaced = listDifferingTables(db, snapshot).union(new Set(pending && [...pending.replaced, ...bulky]));
   const { unpacked } = locateImage(folder);
   try {
+    const rebase = own === "rebase" || own === "yield" ? planSnapshotRebase(db, snapshot, own === "yield") : undefined;
+    const kind = own === "discard" ? "discarded" : rebase?.isRepeated ? "repeated" : "unmigrated";
+    const isDiscarded = pending !== undefined && rebase === undefined;
+    const bulky = countPending(db).filter(({ entries }) => 2 * entries >= BULK_ENTRIES).map(({ table }) => fold(table));
+    const replaced = listDifferingTables(db, snapshot).union(new Set(pending && [...pending.replaced, ...bulky]));
     // A resync that starts over must not replace the saved tables with the cluster's.
-    if (isDiscarded && !pending.isDiscarded) {
-      const file = join(folder, DISCARDED_FILE);
-      exportTables(db, unpacked, replaced);
-      renameDurably(unpacked, file);
-      events.push(["migrationDiscarded", { file }]);
-    }
-    const contents = exportTables(snapshot, unpacked, replaced.union(listReplaceableTables(db, kind)));
-    const after = { ...readAppliedSchema(snapshot), objects: contents.after.objects };
+    if (isDiscarded && !pending.isDiscarded) saveDiscardedTables(context, replaced);
+    const gaps = new Set(kind === "discarded" ? [] : readGaps(db).map(({ table }) => table));
+    const others = own === "keep" ? [] : [...replaced, ...rebase?.kept ?? [], ...listReplaceableTables(db, kind)];
+    const exported = exportTables(snapshot, unpacked, gaps.union(new Set(others)));
+    const source = own === "keep" ? db : snapshot;
+    const [applied, names] = [readAppliedSchema(source), readStableIds(source)];
+    const contents = {
+      ...exported,
+      ...own === "keep" &&
+        { copied: exported.copied.filter(({ name }) => gaps.has(fold(name))), userVersion: undefined },
+      after: { ...applied, objects: readSchemaObjects(source) },
+    };
     using _image = attachImage(db, unpacked);
     writeInJob(context, () => {
       if (schemaVersion(db) !== version) throw new BusyError("the schema is changing");
       if (isDiscarded) updatePendingMigration(db, () => ({ isDiscarded: true }));
-      if (job.discardsEntries) countDiscard(db);
-      writeImage(context, { ...contents, after }, kind);
-      writeAppliedSchema(db, readAppliedSchema(snapshot));
-      writeStableIds(db, readStableIds(snapshot));
+      if (own === "discard") countDiscard(db);
+      if (rebase !== undefined) writeRebased(context, contents, rebase, true);
+      else writeImage(context, contents, kind);
+      if (applied.version === 0) return;
+      writeAppliedSchema(db, applied);
+      if (rebase === undefined) writeStableIds(db, names);
     });
+    return rebase?.kept ?? new Set();
+  } catch (error) {
+    return explainRejection(context, error);
   } finally {
     rmSync(unpacked, { force: true });
   }
+}
+
+function planSnapshotRebase(db: Database, snapshot: Database, yields: boolean): Rebase {
+  const cluster = { ...readAppliedSchema(snapshot), ...readLocalSchema(snapshot) };
+  const input = readRebaseInput(db, cluster);
+  const listTables = ({ objects }: AgreedSchema) => new Set(objects.map(({ table }) => fold(table)));
+  // The application will run a discarded migration again, so none of its tables may remain.
+  if (input.order === "diverged") return planRebase(input, listTables(cluster).union(listTables(input.own)));
+  const isDecided = (cluster.decided ?? 0) > input.base.version;
+  const isBehind = input.order === "behind" && input.base.version > 0;
+  return planRebase(input, yields || isDecided || isBehind ? listTables(cluster) : new Set());
 }

@@ -3,8 +3,9 @@ import type { Database } from "../../core/database_interface.ts";
 import { isStatementRejected, openDatabase } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
+import { tokenize } from "../catalog/sql_scanner.ts";
 import { normalizeObjects, OBJECT_TYPES, readSchemaObjects, type SchemaObject } from "./schema_objects.ts";
-import { normalizeSql, type ParsedTable, parseTable } from "./normalize.ts";
+import { normalizeSql, type ParsedTable, parseTable, type TableClause } from "./normalize.ts";
 
 export type Renames = readonly (readonly [oldName: string, newName: string])[];
 
@@ -77,6 +78,24 @@ export class ScratchDatabase implements Disposable {
     const steps = orderRenames(renames, (name) => this.has(name));
     this.execute(...steps.map(([oldName, newName]) => `ALTER TABLE ${id(oldName)} RENAME TO ${id(newName)}`));
   }
+}
+
+/** Returns a table with one more column. The column loses its constraints if inserts that omit it would violate them. */
+export function addColumn(table: SchemaObject, { name, text, tokens: [, type = ""] }: TableClause): SchemaObject {
+  using scratch = new ScratchDatabase([table]);
+  const required = `SELECT 1 FROM pragma_table_info(?) WHERE name = ? AND "notnull" AND dflt_value ISNULL`;
+  const isOptional = () => scratch.db.prepare(required).get(table.name, name) === undefined;
+  for (const clause of [text, `${id(name)} ${type}`, id(name), `${id(name)} ANY`]) {
+    if (scratch.attempt([`ALTER TABLE ${id(table.name)} ADD COLUMN ${clause}`], isOptional)) break;
+  }
+  return scratch.objects[0]!;
+}
+
+/** Returns true if an index or trigger of one version of a table suits another version, whatever rows that has. */
+export function fitsTable({ sql }: SchemaObject, from: SchemaObject, to: SchemaObject): boolean {
+  const lost = new Set(parseTable(from.sql).columns.keys()).difference(parseTable(to.sql).columns);
+  const tokens = tokenize(sql);
+  return fold(from.name) === fold(to.name) && tokens[1] !== "unique" && lost.isDisjointFrom(new Set(tokens));
 }
 
 /** Returns statements that rename several columns, which may swap names. */

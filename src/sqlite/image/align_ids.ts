@@ -111,7 +111,7 @@ export class IdAlignment {
       this.readRivals(table, image, image.chosenId === undefined ? [] : ids, BigInt(image.chosenId ?? 0));
     const ids = new Set([
       ...listCollisions({ db, installed, moves }, table, findRivals),
-      ..."updated" in image ? [] : this.listUnmanagedIds(table, image),
+      ...this.listUnmanagedIds(table, image),
     ]).difference(moves.formerIds.get(table) ?? new Set());
     if (ids.size === 0) return false;
     const key = id(table.key[0]!);
@@ -139,7 +139,7 @@ export class IdAlignment {
    */
   private listUnmanagedIds(table: Table, image: CopiedTable): bigint[] {
     const { db, repeated } = this;
-    const isNewTable = repeated?.isNewTable(image) === true;
+    const isNewTable = !("updated" in image) && repeated?.isNewTable(image) === true;
     const gap = new GapRows(db, table, this.installed.nodeId);
     const partition = isAutoincrement(table) ? this.sequences.partition : undefined;
     // A recorded migration's own rows can differ between its runs, as in their timestamps.

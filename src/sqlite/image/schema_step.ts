@@ -26,6 +26,10 @@ export function identifyByName(objects: readonly SchemaObject[]): SchemaState {
   return { objects, names: Object.fromEntries(names) };
 }
 
+export function compareByName(before: SchemaState, after: SchemaState): SchemaStep {
+  return { before: identifyByName(before.objects), after: identifyByName(after.objects) };
+}
+
 /** Lists both versions of the objects that differ. That includes a table or column that has taken the name of another. */
 export function listChangedObjects({ before, after }: SchemaStep): SchemaObject[] {
   const changed = new Set(diffObjects(normalizeObjects(before.objects), normalizeObjects(after.objects)));

@@ -13,8 +13,8 @@ export const IMAGE: readonly Mutant[] = [
     "image leaves its entries pending",
     "the origin deletes the entries that its committed image contains",
     "replication/migration/origin_jobs",
-    "of pending.exported.ends) deleteEntriesThrough(db, table, end);",
-    "of pending.exported.ends) deleteEntriesThrough(db, table, end - 1);",
+    "if (!mayHaveMoved) deleteEntriesThrough(db, table, end);",
+    "if (!mayHaveMoved) deleteEntriesThrough(db, table, end - 1);",
   ),
   mutant(
     "image deletes no rows",

@@ -1,0 +1,97 @@
+/** Carries a receiver's unpublished schema changes across an image, after which they are a migration of their own. */
+import type { Database } from "../../core/database_interface.ts";
+import type { Rebase } from "../../schema/rebase.ts";
+import { writeStableIds } from "../../sqlite/ddl/stable_ids.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { fitImage, type FittedTable, readCapturedKeys } from "../../sqlite/image/fit_image.ts";
+import type { CopiedTable } from "../../sqlite/image/image_file.ts";
+import type { SchemaStep } from "../../sqlite/image/schema_step.ts";
+import { type InstalledState, readInstalledState } from "../../sqlite/install/installed_state.ts";
+import { type CaptureGap, readGaps, recordGap } from "../../sqlite/metadata/capture_gaps.ts";
+import {
+  deletePendingMigration,
+  type PendingMigration,
+  readPendingMigration,
+  updatePendingMigration,
+} from "../../sqlite/metadata/pending_migration.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
+import { serializeKey } from "../../wire/row_key.ts";
+import type { MigrationContents } from "./job_context.ts";
+import type { LateWrites } from "./late_writes.ts";
+import type { ConvertedTable } from "./own_rows.ts";
+
+export class OwnSchema {
+  /** The manifest of the rewritten image. */
+  readonly contents: MigrationContents;
+  private readonly fitted: readonly FittedTable[];
+  private readonly pending: PendingMigration | undefined;
+  private readonly gaps: readonly CaptureGap[];
+
+  /** Rewrites the attached image. */
+  constructor(private readonly db: Database, original: MigrationContents, private readonly rebase: Rebase) {
+    [this.pending, this.gaps] = [readPendingMigration(db), readGaps(db)];
+    const installed = readInstalledState(db);
+    const isAhead = rebase.order === "ahead";
+    // A further migration may also have changed the identity of all rows in a table without a key.
+    const keyless = [...installed.captured].filter(([name, table]) => isAhead && isCounted(table) && this.hasGap(name));
+    const kept = rebase.kept.union(new Map(keyless));
+    const { contents, tables } = fitImage(db, installed, original, { ...rebase, kept });
+    this.fitted = tables;
+    const copied = contents.copied.filter(({ name }) => !isAhead || !(fold(name) in rebase.cluster.ledgers))
+      .map((image) => this.markConverted(image, installed));
+    // No entry protects the rows that were inserted without triggers.
+    const patched = contents.patched.map((patch) =>
+      this.hasGap(fold(patch.name)) ? { ...patch, hasAllKeys: false } : patch
+    );
+    this.contents = { ...contents, copied, patched, userVersion: isAhead ? undefined : contents.userVersion };
+  }
+
+  private hasGap(name: string): boolean {
+    return this.gaps.some(({ table }) => table === name);
+  }
+
+  get step(): SchemaStep {
+    return { before: this.rebase.own, after: this.rebase.target };
+  }
+
+  /** A migration that only this node has run may have converted any value of a table without triggers. */
+  private markConverted(image: CopiedTable, { schema: { encoding } }: InstalledState): ConvertedTable {
+    const { db, rebase: { order, won } } = this;
+    const name = fold(image.name);
+    if ((order !== "ahead" && won.has(name)) || !this.hasGap(name)) return image;
+    const fitted = this.fitted.find((table) => table.name === name);
+    if (order !== "ahead" && fitted === undefined) return image;
+    const written = readCapturedKeys(db, fitted?.origin.table ?? name, encoding);
+    return {
+      ...image,
+      isConverted: (key, column) =>
+        fitted?.hasSameType(column) === false || written?.has(serializeKey(key, [])) === false,
+    };
+  }
+
+  /** Call it once the node's own writes have been restored. */
+  restoreRows(late: LateWrites): void {
+    const { installed, logs } = late.mapping;
+    for (const fitted of this.fitted) {
+      const table = installed.captured.get(fitted.name)!;
+      fitted.restoreEntries(table);
+      for (const row of fitted.readMisfits(table, installed)) {
+        late.rejectRow(logs.get(fitted.name)!.shape, table.keyIndexes.map((index) => row[index]!), row);
+      }
+    }
+  }
+
+  /** Replaces the pending migration with what the cluster still lacks. */
+  finish(mayPublish: boolean): void {
+    const { db, pending, rebase: { target, kept, order } } = this;
+    const copied = new Set(this.contents.copied.map(({ name }) => fold(name)));
+    const unsent = pending?.replaced.filter((name) => name in target.names && !copied.has(name)) ?? [];
+    const replaced = [...new Set([...unsent, ...this.fitted.map(({ name }) => name)])];
+    writeStableIds(db, target.names);
+    deletePendingMigration(db);
+    if (!mayPublish || (kept.size === 0 && order !== "ahead")) return;
+    updatePendingMigration(db, () => ({ statements: pending?.statements ?? 1, replaced, route: "image" }));
+    // The columns that the image lacks may still have uncaptured values.
+    for (const gap of this.gaps) if (kept.has(gap.table) && copied.has(gap.table)) recordGap(db, gap, 1);
+  }
+}

@@ -1,0 +1,33 @@
+/** Two nodes run a random migration, and one of them a second one before it receives the image of the first. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { imagePair } from "../harness/image_pair.ts";
+import { describeDatabase } from "../harness/migrating_cluster.ts";
+import { Random } from "../harness/random.ts";
+import { INITIAL_SCHEMA, RandomMigrations } from "../harness/random_migrations.ts";
+import { forEachSeed } from "../harness/seeds.ts";
+
+test("a node that is ahead gives the cluster the schema and rows of a plain database", () =>
+  forEachSeed(6, async (seed) => {
+    await using pair = await imagePair(`${INITIAL_SCHEMA}; DROP TABLE search`);
+    const { plain, a, b } = pair;
+    const random = new Random(seed);
+    const generator = new RandomMigrations(plain, random);
+    const history: string[] = [];
+    for (const [name, nodes] of Object.entries({ second: [a, b], third: [b] })) {
+      for (const kind of nodes.includes(a) ? ["write", "step", "write", "step"] as const : ["step", "step"] as const) {
+        history.push(generator.run(kind));
+        for (const { app } of nodes) app.exec(history.at(-1)!);
+        nodes.forEach(pair.install);
+      }
+      pair.run(nodes, `INSERT INTO schema_migrations VALUES ('${name}')`);
+    }
+    // Dropping a column and creating it again can leave no trace, so the image would bring its values back.
+    if (/DROP COLUMN (c\d);[^;]*(ADD COLUMN|TO) \1/.test(history.slice(-2).join())) return;
+    const objection = pair.send(a);
+    const expected = describeDatabase(plain);
+    assert.deepEqual(describeDatabase(b.app), expected, history.join("\n"));
+    if (objection !== undefined) return assert.match(objection, /have other keys/);
+    assert.equal(pair.send(b), undefined);
+    assert.deepEqual(describeDatabase(a.app), expected, history.join("\n"));
+  }));

@@ -1,0 +1,119 @@
+/** Tests how a node's own schema changes are combined with another node's image or snapshot. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { listConflicts } from "../../../src/node/admin/conflicts.ts";
+import { countPending } from "../../../src/sqlite/changelog/change_log.ts";
+import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
+import { type ImageNode, imagePair } from "../../harness/image_pair.ts";
+
+const SHOP = `CREATE TABLE item(id INTEGER PRIMARY KEY, name TEXT, price INT); CREATE INDEX by_price ON item(price);
+  CREATE TABLE tag(name TEXT PRIMARY KEY, uses INT); INSERT INTO tag VALUES ('new', 1), ('old', 2);
+  INSERT INTO item VALUES (1, 'tea', 5), (2, 'jam', 7), (3, 'oil', 9), (4, 'rye', 2)`;
+const rebuild = (columns: string, values: string) =>
+  `CREATE TABLE new__item(id INTEGER PRIMARY KEY, ${columns}); INSERT INTO new__item SELECT id, ${values} FROM item;
+  DROP TABLE item; ALTER TABLE new__item RENAME TO item`;
+const SECOND_RELEASES = {
+  "a backfill": "ALTER TABLE item ADD COLUMN tax INT; UPDATE item SET tax = id",
+  "a rebuild": rebuild("name TEXT, price INT, tax INT", "name, price, id"),
+};
+const THIRD_RELEASES = [
+  "CREATE TABLE shelf(name TEXT PRIMARY KEY); INSERT INTO shelf VALUES ('top'); DROP TABLE tag",
+  "ALTER TABLE item ADD COLUMN code; UPDATE item SET code = -id; CREATE UNIQUE INDEX by_code ON item(code)",
+  "ALTER TABLE item DROP COLUMN tax; ALTER TABLE item ADD COLUMN tax INT; UPDATE item SET tax = id; ALTER TABLE tag RENAME TO label",
+  "ALTER TABLE item RENAME COLUMN name TO title; ALTER TABLE item RENAME TO product",
+  rebuild("name TEXT NOT NULL, price INT, tax TEXT, stock INT NOT NULL", "name, price, tax || '%', 10 * id"),
+];
+const hasDiscarded = ({ events }: ImageNode) => events.some(([code]) => code === "migrationDiscarded");
+
+for (const route of ["image", "snapshot"] as const) {
+  for (const [name, second] of Object.entries(SECOND_RELEASES)) {
+    test(`a node that is ahead keeps the writes of both sides when it receives the ${route} of ${name}`, async () => {
+      for (const third of THIRD_RELEASES) {
+        await using pair = await imagePair(SHOP);
+        const { a, b } = pair;
+        pair.run(
+          [a],
+          "UPDATE item SET name = 'chai' WHERE id = 1; DELETE FROM item WHERE id = 4; UPDATE tag SET uses = 0",
+        );
+        pair.run([b], "UPDATE item SET price = 8 WHERE id = 2; INSERT INTO item VALUES (50, 'gin', 1)");
+        pair.run([a, b], `${second}; PRAGMA user_version = 2`);
+        pair.install(b);
+        pair.run([b], `${third}; PRAGMA user_version = 3`);
+        pair.exchange(route);
+        assert.ok(!hasDiscarded(b));
+      }
+    });
+  }
+
+  test(`the ${route} of a contradicting table replaces only that table, which is saved`, async () => {
+    await using pair = await imagePair(SHOP, { journal: "DELETE" });
+    const { a, b, plain } = pair;
+    pair.run([a], "CREATE TABLE rate(code TEXT PRIMARY KEY, amount); INSERT INTO rate VALUES ('a', 1)");
+    b.app.exec("CREATE TABLE rate(code TEXT PRIMARY KEY, note, amount); INSERT INTO rate VALUES ('b', 'sale', 2)");
+    plain.exec("INSERT INTO rate VALUES ('b', 2)");
+    pair.run([b], "ALTER TABLE tag ADD COLUMN color; UPDATE tag SET color = name; CREATE TABLE shelf AS SELECT 1 AS n");
+    pair.exchange(route);
+    using saved = openDatabase(`${b.folder}/discarded-migration.db`);
+    assert.deepEqual(saved.prepare("SELECT note FROM __marmot__rows_rate").all(), [["sale"]]);
+    assert.deepEqual(b.events.map(([code]) => code), ["migrationDiscarded", "rowsDoNotFit"]);
+  });
+
+  test(`a column that a node has added survives the ${route} of a rebuild`, async () => {
+    await using pair = await imagePair(SHOP);
+    pair.run([pair.a], SECOND_RELEASES["a rebuild"]);
+    pair.run([pair.b], "ALTER TABLE item ADD COLUMN note; UPDATE item SET note = 'sale', price = 1 WHERE id = 2");
+    pair.exchange(route);
+  });
+
+  test(`the first ${route} drops only what its origin has dropped`, async () => {
+    await using pair = await imagePair(`${SHOP}; CREATE VIEW old AS SELECT 1`, { isAgreed: false });
+    const { a, b } = pair;
+    pair.run(
+      [a],
+      `DROP INDEX by_price; DROP VIEW old; ALTER TABLE item DROP COLUMN price; ALTER TABLE item ADD COLUMN stars;
+      ALTER TABLE tag RENAME TO label; PRAGMA user_version = 1`,
+    );
+    pair.run(
+      [b],
+      `ALTER TABLE item ADD COLUMN note TEXT; UPDATE item SET note = name; CREATE INDEX by_name ON item(name);
+      CREATE TABLE shelf AS SELECT 1 AS n; CREATE TRIGGER counting AFTER INSERT ON item BEGIN UPDATE shelf SET n = n + 1; END`,
+    );
+    for (const [db, table] of [[pair.plain, "label"], [b.app, "tag"]] as const) {
+      db.exec(`ALTER TABLE ${table} ADD COLUMN color; UPDATE ${table} SET color = name`);
+    }
+    pair.exchange(route);
+    assert.ok(!hasDiscarded(b));
+  });
+}
+
+test("a node that is ahead keeps the values that its migration has converted without triggers", async () => {
+  await using pair = await imagePair(SHOP);
+  const { a, b } = pair;
+  pair.run([a, b], `${SECOND_RELEASES["a rebuild"]}; PRAGMA user_version = 2`);
+  pair.run([b], "UPDATE item SET price = 100 * price; PRAGMA user_version = 3");
+  pair.exchange();
+});
+
+test("an uncaptured insert of a node that is ahead survives a patch with its ID", async () => {
+  await using pair = await imagePair(SHOP);
+  const { a, b } = pair;
+  pair.run([a, b], "PRAGMA user_version = 2");
+  pair.run([a], "INSERT INTO item(name) VALUES ('of a')");
+  pair.run([b], `${rebuild("name TEXT NOT NULL, price INT", "name, price")}; PRAGMA user_version = 3`);
+  pair.run([b], "INSERT INTO item(name) VALUES ('of b')");
+  pair.exchange();
+});
+
+test("a row that violates a further migration is logged, and updates of an added column stay pending", async () => {
+  await using pair = await imagePair(SHOP);
+  const { a, b } = pair;
+  pair.run([a, b], `${SECOND_RELEASES["a rebuild"]}; PRAGMA user_version = 2`);
+  a.app.exec("INSERT INTO item(name) VALUES ('tea')");
+  pair.run([b], "CREATE UNIQUE INDEX by_name ON item(name); ALTER TABLE item ADD COLUMN note; PRAGMA user_version = 3");
+  pair.install(b);
+  pair.run([b], "UPDATE item SET note = 'sale' WHERE id = 2");
+  pair.send(a);
+  assert.deepEqual(countPending(b.db).map(({ entries }) => entries), [1]);
+  assert.deepEqual((await listConflicts(b.dbPath, {})).map(({ kind }) => kind), ["skipped"]);
+  pair.exchange();
+});
