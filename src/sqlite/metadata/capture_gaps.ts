@@ -4,12 +4,18 @@
  * table with another node's copy.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { GAPS_TABLE, LAST_WRITES_TABLE, REPAIR_REQUESTS_TABLE } from "../catalog/internal_tables.ts";
+import { GAPS_TABLE, LAST_WRITES_TABLE, NODE_TABLE, REPAIR_REQUESTS_TABLE } from "../catalog/internal_tables.ts";
 import { type Rename, renameAll } from "../catalog/renames.ts";
 import { fold, id } from "../driver/quote.ts";
 
 /** Marks the rows of gap_rows.ts in the table of last writes. No repair request has this shard. */
 export const SETTLED_ROWS_SHARD = -1;
+
+/**
+ * Followed by a table's name, the metadata key for its largest ID before any gap. The value also names the node, so
+ * that a clone does not restore the rows of its source's gap a second time.
+ */
+export const LAST_ID_KEY_PREFIX = "last id ";
 
 export interface CaptureGap {
   /** The case-folded table name. */
@@ -91,4 +97,6 @@ export function renameRepairState(db: Database, tables: readonly Rename[]): void
     const update = db.prepare(`UPDATE OR REPLACE ${internalTable} SET table_name = ? WHERE table_name = ?`);
     renameAll(tables, fold, (from, to) => update.run(to, from));
   }
+  const move = db.prepare(`UPDATE OR REPLACE ${NODE_TABLE} SET name = ? WHERE name = ?`);
+  renameAll(tables, fold, (from, to) => move.run(LAST_ID_KEY_PREFIX + to, LAST_ID_KEY_PREFIX + from));
 }

@@ -10,15 +10,9 @@ import { GAPS_TABLE, LAST_WRITES_TABLE, NODE_TABLE, ORIGINS_TABLE, readMetadata 
 import type { Table } from "../catalog/introspect.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { fold, id } from "../driver/quote.ts";
-import { SETTLED_ROWS_SHARD } from "./capture_gaps.ts";
+import { LAST_ID_KEY_PREFIX, SETTLED_ROWS_SHARD } from "./capture_gaps.ts";
 
 type Key = readonly SqlValue[];
-
-/**
- * Followed by a table's name, the metadata key for its largest ID before any gap. The value also names the node, so
- * that a clone does not restore the rows of its source's gap a second time.
- */
-const LAST_ID_KEY_PREFIX = "last id ";
 
 /** Call this if the stored IDs are outdated, or replicated rows would count as uncaptured inserts. */
 export function forgetLastIds(db: Database): void {
