@@ -25,7 +25,7 @@ function readItems(db: DatabaseSync): unknown[] {
 }
 
 /** Starts two sidecars with the table `item`, and kills the second. */
-async function startPair() {
+async function startPair(create = CREATE) {
   const [folder, random, lines] = [await tempFolder(), new Random(1), [] as string[]];
   const scenario = {
     ...drawScenario(random, []),
@@ -40,7 +40,7 @@ async function startPair() {
   await cluster.start();
   const [server, device] = cluster.nodes as [Sidecar, Sidecar];
   const migrate = ({ app }: Sidecar, sql: string) => [plain, app].forEach((db) => migrateOnce(db, sql, sql));
-  migrate(server, CREATE);
+  migrate(server, create);
   await cluster.run(SETTLE_MS);
   device.alive!.kill();
   return {
@@ -73,5 +73,24 @@ test("a rebuild does not extend pending updates to the columns that another node
   write(device, "UPDATE item SET title = 'captured'");
   migrate(device, REBUILD);
   write(device, "UPDATE item SET title = 'uncaptured' WHERE code = 'a'");
+  await pair.assertRightAfterReturn();
+});
+
+test("a row that the origin has deleted does not return from a node that repeats its rebuild", async () => {
+  const withTextKey = (sql: string) => sql.replace(COLUMNS, "code TEXT NOT NULL PRIMARY KEY, title, state");
+  await using pair = await startPair(withTextKey(CREATE));
+  const { server, device, write, migrate } = pair;
+  write(server, "DELETE FROM item WHERE code = 'a'");
+  for (const node of [server, device]) migrate(node, withTextKey(REBUILD));
+  write(device, "INSERT INTO item(code) VALUES ('e')");
+  await pair.assertRightAfterReturn();
+});
+
+test("a row that reuses a deleted row's ID after a repeated rebuild inherits none of its values", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  write(device, "UPDATE item SET title = 'old' WHERE code = 'd'; DELETE FROM item WHERE code = 'd'");
+  for (const node of [server, device]) migrate(node, REBUILD);
+  write(device, "INSERT INTO item(code) VALUES ('e')");
   await pair.assertRightAfterReturn();
 });

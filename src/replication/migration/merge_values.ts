@@ -37,8 +37,10 @@ export class ValueMerge {
     for (const { values, cluster, entries, isNew } of own.repetition === undefined ? [] : pairs) {
       if (isNew || !this.columns.every((column) => isIdenticalValue(values[column]!, cluster[column]!))) continue;
       for (const column of this.columns) {
-        const { changes } = this.trace(entries, column);
-        if (changes > 0) this.migrationChanges[column] = Math.min(changes, this.migrationChanges[column] ?? Infinity);
+        const { changes, history, hasStart } = this.trace(entries, column);
+        // A value that is back at its start is equal without any migration.
+        if (changes === 0 || (hasStart && isIdenticalValue(history[0]!, history.at(-1)!))) continue;
+        this.migrationChanges[column] = Math.min(changes, this.migrationChanges[column] ?? Infinity);
       }
     }
   }
@@ -58,6 +60,8 @@ export class ValueMerge {
     const { history, changes, hasStart } = this.trace(entries, column);
     const isConverted = uncaptured?.includes(column) && this.own.isConverted?.(key, shape.columns[column]!);
     if (isConverted && !history.some((value) => isIdenticalValue(value, cluster[column]!))) return "wins";
+    // After a rebuild, a new row can get the ID of a deleted one, and must inherit none of its values.
+    if (uncaptured?.includes(column) && entries.some(({ op }) => op === OP_DELETE)) return "wins";
     if (changes === 0) return uncaptured?.includes(column) ? "loses" : "superseded";
     if (repetition === undefined) {
       if (history.some((value) => isSameOrConverted(value, cluster[column]!))) return "stands";
@@ -70,7 +74,7 @@ export class ValueMerge {
     const isExplained = changes <= (this.migrationChanges[column] ?? 1);
     const isBackfill = isExplained && repetition.hasWrittenAllRows && this.migrationChanges[column] !== undefined;
     // A later edit may have restored the default, from which the backfill started.
-    if (isBackfill && repetition.added.includes(column)) return "loses";
+    if (isBackfill && (repetition.added.includes(column) || shape.backfilledThrough.has(column))) return "loses";
     if (history.some((value) => isIdenticalValue(value, cluster[column]!))) return "stands";
     const isWholeRow = !isNew && !hasStart && (shape.merge === undefined || entries[0]!.op === OP_MERGED_UPDATE);
     return !isExplained || (isWholeRow && !(isBackfill && entries.length === 1)) ? "wins" : "loses";

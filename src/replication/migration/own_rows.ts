@@ -11,7 +11,12 @@ import {
 import { createProbe } from "../../sqlite/changelog/displaced_keys.ts";
 import { OP_WITHDRAWN } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { hasEntryForEveryRow, readMissingRows, readUnmatchedRows } from "../../sqlite/image/compare_rows.ts";
+import {
+  hasEntryForEveryRow,
+  readDeletedKeys,
+  readMissingRows,
+  readUnmatchedRows,
+} from "../../sqlite/image/compare_rows.ts";
 import type { CopiedTable } from "../../sqlite/image/image_file.ts";
 import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
 import { OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
@@ -69,7 +74,8 @@ interface CopyState {
 /** @param known the table's columns in the last cluster schema that this node has applied, by their folded names */
 export function describeRepetition(db: Database, table: Table, known: Readonly<Record<string, string>>): Repetition {
   const added = [...table.columns.keys()].filter((index) => !Object.hasOwn(known, fold(table.columns[index]!)));
-  return { added, hasWrittenAllRows: hasEntryForEveryRow(db, table) };
+  // Before the first migration, a cluster may have no schema.
+  return { added: Object.keys(known).length > 0 ? added : [], hasWrittenAllRows: hasEntryForEveryRow(db, table) };
 }
 
 /** Returns the rows of a table's pending entries, for a node that has not run the migration. */
@@ -101,6 +107,9 @@ export function takeCopiedRows(db: Database, late: LateWrites, image: ConvertedT
     return differing.has(name) || sampled.has(name) || op === OP_DELETE || op === OP_INSERT;
   });
   const lastId = gap.readLastId();
+  const deleted = new Set(
+    readDeletedKeys(db, { table, image, encoding }).map((key) => serializeKey(key, table.collations)),
+  );
   const isUncapturedInsert = lastId === undefined
     ? (key: Values) => state.isCaughtUp && gap.readSettled(key) === undefined
     : gap.createInsertTest();
@@ -118,7 +127,7 @@ export function takeCopiedRows(db: Database, late: LateWrites, image: ConvertedT
     const settled = hasGap ? gap.readSettled(key) ?? [] : table.columns;
     const uncaptured = [...values.keys()].filter((index) => !settled.includes(table.columns[index]!));
     const isNew = (state.isNewTable && entries[0]?.before === undefined) || hasInsert(entries) ||
-      (hasGap && isUncapturedInsert(key));
+      (hasGap && !deleted.has(name) && isUncapturedInsert(key));
     if (entries.length + uncaptured.length > 0) rows.push({ key, values, entries, isNew, uncaptured });
   }
   const mayHaveKnown = (row: Values) =>

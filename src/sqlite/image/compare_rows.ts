@@ -103,3 +103,10 @@ function fromPatchedEntries({ name, key, keyCollates }: PatchedTable, part: "del
   const isPatched = hasKeyInSql({ key: key.map(valueColumn), keyCollates }, keys);
   return `FROM main.${id(logName(name))} AS t WHERE ${IS_ENTRY} AND ${isPatched}`;
 }
+
+/** See `exportDeletedKeys`. */
+export function readDeletedKeys(db: Database, { table: { key }, image, encoding }: Comparison): SqlValue[][] {
+  if (String(image.deletedKey) !== String(key)) return [];
+  return db.prepare(`SELECT ${exactColumns(key.map(id))} FROM ${imageTable("deletes", image.name)}`).all()
+    .map((row) => readExact(row, 0, key.length, encoding));
+}

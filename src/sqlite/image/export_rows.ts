@@ -1,6 +1,7 @@
 /** Copies tables, or the rows that their change logs name, into the attached image. Values never leave SQLite. */
 import type { Database } from "../../core/database_interface.ts";
 import { isMirror } from "../../core/table_filter.ts";
+import { OP_DELETE } from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { findDroppableColumns } from "../catalog/droppable_columns.ts";
 import { COLUMNS_TABLE } from "../catalog/internal_tables.ts";
@@ -52,6 +53,18 @@ export function exportTable(db: Database, name: string): CopiedTable {
   const table = describeTable(db, name);
   copyRows(db, imageTable("rows", name), table.columns, `main.${id(name)} NOT INDEXED`);
   return table;
+}
+
+/**
+ * Lists the keys of a copied table's pending deletes, and returns their columns. Without generated IDs, a node that has
+ * rebuilt the table too would take those rows for its own inserts.
+ */
+export function exportDeletedKeys(db: Database, table: Table | undefined): readonly string[] | undefined {
+  if (table === undefined || table.assignedKey || isCounted(table)) return undefined;
+  const into = imageTable("deletes", table.name);
+  db.exec(`CREATE TABLE ${into}(${list(table.key)})`);
+  db.exec(`INSERT INTO ${into} ${selectLoggedKeysSql(table)} AND op = ${OP_DELETE}`);
+  return table.key;
 }
 
 export function readAffinities(db: Database): ImageContents["affinities"] {
