@@ -8,7 +8,7 @@
 import { join } from "node:path";
 import { errorMessage } from "../core/errors.ts";
 import type { EventCode } from "../core/events.ts";
-import { pollUntil } from "../core/retry.ts";
+import { pollUntil, retryBroker } from "../core/retry.ts";
 import { Rewind } from "../replication/lease/rewind.ts";
 import type { NodeWriteLease } from "../replication/lease/write_lease.ts";
 import { awaitsOwnMigration, readRebaseInput, UNSHARED_MIGRATION } from "../replication/migration/overlap.ts";
@@ -29,6 +29,8 @@ import {
   reinitializeStreams,
   skipToReinitializedStart,
 } from "./stream_recovery.ts";
+import { reportSplit } from "../cluster/splits.ts";
+import { LostChanges } from "./lost_changes.ts";
 import { type OwnAccepted, PublishedEntries } from "./published_entries.ts";
 import type { Condition, Problems } from "../core/problems.ts";
 import type { Replication } from "../replication/replication.ts";
@@ -109,6 +111,8 @@ export class Resync {
   /** True if the current attempt discards a pending migration together with all pending writes. */
   private discardsMigration = false;
   private readonly blocked: Condition;
+  /** Set during an attempt if this node has changes that the streams have lost. */
+  private lost: LostChanges | undefined;
   private readonly published = new PublishedEntries();
 
   constructor(private readonly options: ResyncOptions) {
@@ -202,8 +206,9 @@ export class Resync {
     using db = openDatabase(place.dbPath, { readOnly: true });
     const decision = await decideRecovery({ db, broker, runtime, signal });
     this.blockedReason = decision.kind === "wait" ? decision.reason : undefined;
-    if (decision.kind !== "begin" || this.requestedMode !== undefined || signal.aborted) return;
-    this.requestedMode = "begin";
+    if (decision.kind !== "begin" && decision.kind !== "follow") return;
+    if (this.requestedMode !== undefined || signal.aborted) return;
+    this.requestedMode = decision.kind;
     restart("streamTruncated", reason);
   }
 
@@ -236,6 +241,9 @@ export class Resync {
         return true;
       }
       this.blocked.raise(this.blockedReason);
+      if (retryDelayMs === DIVERGED_RETRY_DELAY_MS) {
+        await retryBroker(() => reportSplit(broker.registry, replication.nodeId), clock, this.options.signal);
+      }
       // A node that only has an unconfirmed migration reconnects like any other, so that it reports its stopped shards.
       if (replication.lease.isRewinding && this.mustRewind(replication)) {
         await clock.sleep(Math.min(retryDelayMs, REWIND_RETRY_DELAY_MS * ++failedRewinds), this.options.signal);
@@ -268,7 +276,10 @@ export class Resync {
     const { migrations } = replication;
     this.discardsMigration = false;
     await pollUntil(() => ["none", "image"].includes(migrations.state.local), DECISION_POLL_MS, runtime.clock, signal);
-    const minSequences = await retryDatabase(() => findRequiredSequences(db, broker));
+    const lost = this.lost = await retryDatabase(() => LostChanges.find({ ...this.options, db, broker, replication }));
+    // The decision to reinitialize has just been overtaken, so there may be no node to follow.
+    if (lost !== undefined && shouldReinitialize) return "the streams are missing changes that this node has applied";
+    const minSequences = await retryDatabase(() => lost?.findRequiredSequences() ?? findRequiredSequences(db, broker));
     const path = join(place.folder, "other-node.db");
     removeDatabase(path);
     try {
@@ -277,10 +288,11 @@ export class Resync {
       try {
         await this.options.retryDatabase(() => adoptMirrors(db, copy, replication));
         const objection = findInconsistency(copy, this.acceptsGaps(replication, copy)) ??
-          await retryDatabase(() => findCopyObjection(copy, db, minSequences, broker));
+          await retryDatabase(() => findCopyObjection(copy, lost ? undefined : db, minSequences, broker));
         if (objection !== undefined) return objection;
         const mustWait = () => awaitsOwnMigration(db, readAppliedSchema(copy), replication.engine.installed.hasUndo);
         if (await this.options.retryDatabase(mustWait)) return UNSHARED_MIGRATION;
+        await lost?.begin(copy);
         const kept = await this.adoptSchema(db, replication, copy);
         if (typeof kept === "string") return kept;
         await this.renumberInserts(db, replication, copy, kept);
@@ -306,12 +318,12 @@ export class Resync {
     copy: Database,
   ): Promise<ReadonlySet<string> | string> {
     const { place, retryDatabase } = this.options;
-    const { engine, migrations: { jobs } } = replication;
+    const { jobs } = replication.migrations;
     const choices = await retryDatabase(() => this.listAdoptions(db, replication, copy));
     let result: ReadonlySet<string> | string = new Set();
     if (choices.length === 0) return result;
     const wasInProgress = await retryDatabase(() => isResyncInProgress(db));
-    await this.begin(db, replication, readOwnAccepted(engine, copy));
+    await this.begin(db, replication, copy);
     setResyncing(place.folder, true);
     for (const own of choices) {
       this.discardsMigration = own === "discard";
@@ -355,7 +367,7 @@ export class Resync {
     const { readOnly, retryDatabase } = this.options;
     if (readOnly || engine.sentLogs.length > 1 || !engine.ids.isActive || this.mustRewind(replication)) return;
     if (new TableDiff(db, copy, engine.mapping, kept).schemaMismatch !== undefined) return;
-    await this.begin(db, replication, readOwnAccepted(engine, copy));
+    await this.begin(db, replication, copy);
     await retryDatabase(() => jobs.run("renumberForSnapshot", copy.path, 0));
     await retryDatabase(() => jobs.reloadIfNeeded());
   }
@@ -401,15 +413,18 @@ export class Resync {
       ? new Rewind(db, copy, engine.mapping, rows, new DiscardedRows(db, engine.mapping, place.folder))
       : undefined;
     const apply = (body: (work: ApplyTransaction) => void) => this.applyTransaction(replication, body);
-    await this.begin(db, replication, readOwnAccepted(engine, copy));
-    const winner = rewind === undefined ? this.findLeasedSide(replication, copy) : undefined;
+    await this.begin(db, replication, copy);
+    const winner = rewind === undefined && this.lost?.rows === undefined
+      ? this.findLeasedSide(replication, copy)
+      : undefined;
     if (winner !== undefined) await apply(() => rows.setWinner(winner));
     setResyncing(place.folder, true);
     // Resolving a table creates TEMP objects, which the rollback of a step would remove.
     for (const { shape } of engine.mapping.logs.values()) {
       await this.options.retryDatabase(() => engine.mapping.resolve(shape));
     }
-    for await (const difference of this.readSteps(db, rewind?.steps() ?? rows.differences())) {
+    const steps = rewind?.steps() ?? this.lost?.rows?.steps(engine.mapping) ?? rows.differences();
+    for await (const difference of this.readSteps(db, steps)) {
       if (difference !== undefined) await apply(difference);
       await clock.sleep(0, this.options.signal);
     }
@@ -422,6 +437,7 @@ export class Resync {
       // The resync may skip the barrier of a restore, which the debts predate.
       engine.applier.loadPayments().settle(work, "all");
       adoptSnapshotMetadata(db, copy);
+      this.lost?.finish(readOwnAccepted(engine, copy));
       if (!this.options.readOnly) inheritGaps(db, copy);
       if (readPendingMigration(db)?.isDiscarded) deletePendingMigration(db);
       // The skipped messages may have changed the rows of pending entries.
@@ -456,9 +472,11 @@ export class Resync {
   }
 
   /** Marks the resync as started, and deletes the pending entries that the cluster has or may have accepted. */
-  private async begin(db: Database, replication: Replication, accepted: OwnAccepted): Promise<void> {
+  private async begin(db: Database, replication: Replication, copy: Database): Promise<void> {
     const { published, options: { keepCopy, problems, retryDatabase } } = this;
     const { engine } = replication;
+    const inCopy = readOwnAccepted(engine, copy);
+    const accepted = this.lost?.findOwnAccepted(inCopy) ?? inCopy;
     await this.applyTransaction(replication, (work) => {
       markResyncStarted(db);
       const skipsOwn = accepted.some((last, shard) => {

@@ -2,11 +2,11 @@
  * Recovers from stream truncation, which occurs when the broker's store is restored, damaged or deleted.
  *
  * The lost changes survive in the nodes that applied them. The nodes choose one that has accepted everything the others
- * have, and it reinitializes the stream from its own state. A node that has changes which the continuing stream lacks
- * keeps its rows, stops the shard and reports an error. See docs/internals/repair.md.
+ * have, and it reinitializes the stream from its own state. If other nodes have continued on the stream, that node
+ * publishes the lost changes again instead; see lost_changes.ts and docs/internals/repair.md.
  */
 import type { Broker } from "../core/broker_interface.ts";
-import type { ChangeStream } from "../core/change_stream_interface.ts";
+import type { ChangeStream, StreamMessage } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { type ListedNode, listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -14,12 +14,14 @@ import { jsonKey, supportsKeys } from "../core/registry_client.ts";
 import { type Cursor, readAheadPositions, readPositions, resetCursor } from "../sqlite/metadata/cursors.ts";
 import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { dominates, readVersionVector, type VersionVector } from "../cluster/version_vector.ts";
+import { findRepublisher, SPLITS_KEY } from "../cluster/splits.ts";
+import type { Message } from "../wire/change.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
 
 const READ_BATCH_BYTES = 1024 * 1024;
 const REINITIALIZATIONS_KEY = jsonKey<Reinitializations>("beginnings", {});
 /** Ends the errors that need an operator. See docs/operate/recover.md. */
-const ROWS_UNCHANGED = "this node's rows are left unchanged";
+const ROWS_UNCHANGED = 'this node\'s rows are left unchanged. See "Copy back rows" in docs/operate/recover.md';
 
 /** A shard whose stream lacks messages that this node has applied. */
 interface Truncation {
@@ -45,35 +47,38 @@ interface Reinitialization {
 /** The records of each shard, oldest first. A record has no effect if its node crashed before purging the stream. */
 type Reinitializations = Readonly<Record<string, readonly Reinitialization[]>>;
 
-interface RecoveryContext {
+export interface RecoveryContext {
   readonly db: Database;
   readonly broker: Broker;
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
 }
 
-/** How this node should respond to truncation. "begin" means that it should reinitialize the streams. */
+/** How this node should respond to truncation: "begin" reinitializes the streams, and "follow" rejoins them. */
 export type RecoveryDecision =
   | { readonly kind: "nothing is lost" }
+  | { readonly kind: "follow" }
   | { readonly kind: "wait"; readonly reason: string }
   | { readonly kind: "begin"; readonly truncations: readonly Truncation[]; readonly nodes: readonly ListedNode[] };
 
 /** This node has changes that the cluster has continued without. A resync would lose them. */
 export class DivergedError extends Error {
-  constructor(stream: string) {
-    super(
-      `${stream} has continued without changes that this node has applied; ${ROWS_UNCHANGED}`,
-    );
+  constructor(stream: string, reason = "it cannot tell which rows are newer") {
+    super(`${stream} has continued without changes that this node has applied, and ${reason}; ${ROWS_UNCHANGED}`);
   }
 }
 
-async function findTruncations(db: Database, streams: readonly ChangeStream[]): Promise<Truncation[]> {
-  const ahead = readAheadPositions(db);
+/** Returns the newest message whose rows may be in the database. */
+export function readNewest(db: Database, shard: number): Cursor {
+  const cursor = readPositions(db).get(shard) ?? { sequence: 0, digest: null, time: 0 };
+  const later = readAheadPositions(db).get(shard);
+  return later !== undefined && later.sequence > cursor.sequence ? later : cursor;
+}
+
+export async function findTruncations(db: Database, streams: readonly ChangeStream[]): Promise<Truncation[]> {
   const truncations: Truncation[] = [];
   for (const [shard, cursor] of readPositions(db)) {
-    const stream = streams[shard];
-    const later = ahead.get(shard);
-    const newest = later !== undefined && later.sequence > cursor.sequence ? later : cursor;
+    const [stream, newest] = [streams[shard], readNewest(db, shard)];
     if (stream === undefined) continue;
     const { lastSequence } = await stream.state();
     const isTruncated = await isMessageLost(stream, newest) || await isMessageLost(stream, cursor);
@@ -95,11 +100,22 @@ async function isMessageLost(stream: ChangeStream, { sequence, digest, time }: C
  * them has additional changes, it stops the shard and reports an error when it returns.
  */
 export async function decideRecovery({ db, broker, runtime, signal }: RecoveryContext): Promise<RecoveryDecision> {
+  // The streams are read last, because the cursors of busy nodes keep advancing.
+  const nodes = await listNodes(broker, runtime, signal);
   const truncations = await findTruncations(db, broker.streams);
   if (truncations.length === 0) return { kind: "nothing is lost" };
   const id = readNodeId(db);
-  const nodes = await listNodes(broker, runtime, signal);
   const others = nodes.filter((node) => node.state === "runs" && node.id !== id);
+  const { nodes: split, republished } = await SPLITS_KEY.get(broker.registry);
+  const busy = findRepublisher(republished, nodes, id);
+  if (busy !== undefined) return { kind: "wait", reason: `Waiting for ${busy} to publish the lost changes again` };
+  const isFollowing = (node: ListedNode) =>
+    !split.includes(node.id) &&
+    truncations.every(({ shard, stream, lastSequence }) =>
+      !hasStopped(node, stream) && (node.cursors[shard] ?? 0) <= lastSequence
+    );
+  // A node with more lost changes can publish its own afterwards, so the order does not matter.
+  if (others.some(isFollowing)) return { kind: "follow" };
   for (const truncation of truncations) {
     const getCursor = ({ cursors: { [truncation.shard]: cursor = 0 } }: ListedNode) => cursor;
     // Check the most advanced node first, so that the reason names it.
@@ -118,19 +134,20 @@ export async function decideRecovery({ db, broker, runtime, signal }: RecoveryCo
   return { kind: "begin", truncations, nodes };
 }
 
+function hasStopped({ stops }: ListedNode, { name }: ChangeStream): boolean {
+  return stops.some((stop) => stop.startsWith(`${name}: `));
+}
+
 /** Returns the reason why a running peer prevents this node from reinitializing the stream, if it does. */
 function findPeerObjection(
   node: ListedNode,
-  { shard, stream, lastSequence, seen }: Truncation,
+  { shard, stream, seen }: Truncation,
   id: string,
 ): string | undefined {
-  const { name, accepted: { [shard]: peerVector } = {}, cursors: { [shard]: peerCursor = 0 } } = node;
+  const { name, accepted: { [shard]: peerVector } = {} } = node;
   if (peerVector === undefined) {
     // Older versions report no version vector, only that the shard has stopped.
-    if (node.stops.some((stop) => stop.startsWith(`${stream.name}: `))) return undefined;
-    return peerCursor > lastSequence
-      ? `${name} has not detected the truncation yet`
-      : `${name} has continued without them; ${ROWS_UNCHANGED}`;
+    return hasStopped(node, stream) ? undefined : `${name} has not detected the truncation yet`;
   }
   const [localDominates, peerDominates] = [dominates(seen, peerVector), dominates(peerVector, seen)];
   if (localDominates && (!peerDominates || id < node.id)) return undefined;
@@ -143,17 +160,26 @@ async function findPurgeObjection({ stream, newest, seen }: Truncation): Promise
   const { firstSequence, lastSequence: to } = await stream.state();
   const reason = `The stream has since received other changes; ${ROWS_UNCHANGED}`;
   if (to >= newest.sequence) return reason;
-  for (let from = firstSequence; from <= to;) {
-    const messages = await stream.read!({ from, to, maxBytes: READ_BATCH_BYTES });
-    if (messages.length === 0) throw new Error(`timed out reading ${stream.name}`);
-    const isUnknown = messages.some(({ data }) => {
-      const { origin, nonce, epoch, number, frame } = decodeMessage(data);
-      return frame.length > 0 && !dominates(seen, { [origin]: { nonce, epoch, number } });
-    });
-    if (isUnknown) return reason;
-    from = messages.at(-1)!.sequence + 1;
+  for await (
+    const { time, message: { origin, nonce, epoch, number, frame } } of readMessages(stream, firstSequence, to)
+  ) {
+    const isKnown = time <= newest.time && dominates(seen, { [origin]: { nonce, epoch, number } });
+    if (frame.length > 0 && !isKnown) return reason;
   }
   return undefined;
+}
+
+export async function* readMessages(
+  stream: ChangeStream,
+  from: number,
+  to: number,
+): AsyncGenerator<StreamMessage & { readonly message: Message }> {
+  while (from <= to) {
+    const messages = await stream.read!({ from, to, maxBytes: READ_BATCH_BYTES });
+    if (messages.length === 0) throw new Error(`timed out reading ${stream.name}`);
+    for (const stored of messages) yield { ...stored, message: decodeMessage(stored.data) };
+    from = messages.at(-1)!.sequence + 1;
+  }
 }
 
 interface WritableRecoveryContext extends RecoveryContext {
@@ -266,8 +292,6 @@ function readNodeId(db: Database): string {
  * @throws DivergedError if no copy can contain all of this node's changes
  */
 export async function findRequiredSequences(db: Database, broker: Broker): Promise<number[]> {
-  const [lost] = await findTruncations(db, broker.streams);
-  if (lost !== undefined) throw new Error(`${lost.stream.name} is missing changes that this node has applied`);
   const [local, records] = [readPositions(db), await REINITIALIZATIONS_KEY.get(broker.registry)];
   const ahead = readAheadPositions(db);
   return await Promise.all(broker.streams.map(async (stream, shard) => {
@@ -284,11 +308,12 @@ export async function findRequiredSequences(db: Database, broker: Broker): Promi
 
 /**
  * Returns the reason why the streams cannot be followed from a copy's cursors, or undefined if they can.
+ * @param db undefined if this node is known to have changes that the streams have lost
  * @throws DivergedError if the copy lacks changes that this node has
  */
 export async function findCopyObjection(
   copy: Database,
-  db: Database,
+  db: Database | undefined,
   minSequences: readonly number[],
   { streams }: Broker,
 ): Promise<string | undefined> {
@@ -299,7 +324,9 @@ export async function findCopyObjection(
     if ((await stream.state()).firstSequence > sequence + 1) {
       return "the source node is also behind the stream's retention window";
     }
-    if (!dominates(readVersionVector(copy, shard), readVersionVector(db, shard))) throw new DivergedError(stream.name);
+    if (db && !dominates(readVersionVector(copy, shard), readVersionVector(db, shard))) {
+      throw new DivergedError(stream.name);
+    }
   }
   const lost = await findTruncations(copy, streams);
   return lost.length > 0 ? "the source node also has changes that the streams have lost" : undefined;

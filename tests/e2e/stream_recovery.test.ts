@@ -159,7 +159,7 @@ async function assertStopsAndKeepsRows(node: TestNode, name: string): Promise<vo
   assert.deepEqual([await countNotes(node, name), await countNotes(node, "later")], [10, 10]);
 }
 
-test("a node stops and keeps its newer rows when the broker's machine is restored from a backup", async (cluster) => {
+test("a node publishes its newer rows again when the broker's machine is restored from a backup", async (cluster) => {
   const { a, b, converged } = cluster;
   await writeNotes(a, "kept");
   await converged();
@@ -179,7 +179,9 @@ test("a node stops and keeps its newer rows when the broker's machine is restore
   });
   await writeNotes(a, "newest");
   await a.start();
-  await assertStopsAndKeepsRows(b, "lost");
+  await waitForLog(b, /resync from another node completed/);
+  await converged();
+  assert.deepEqual(await Promise.all(["kept", "lost", "newest"].map((name) => countNotes(a, name))), [10, 10, 10]);
 });
 
 soakOnly(test)(

@@ -17,7 +17,7 @@ import { type TempFolder, tempFolder } from "./tmp.ts";
 
 const TIMEOUT_MS = 30_000;
 /** Recovery waits for several seconds at a time, so the nodes' clocks run faster. */
-const CLOCK_SPEED = 8;
+const CLOCK_SPEED = 20;
 
 class ExpiringStream extends MemoryStream {
   firstSequence = 1;

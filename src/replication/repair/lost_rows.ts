@@ -1,0 +1,117 @@
+/**
+ * Turns the changes that a stream has lost into pending entries. The local tables first take the values that the cluster
+ * has written since, so every remaining difference from another node's snapshot is a lost change.
+ */
+import type { Database } from "../../core/database_interface.ts";
+import { readSchema } from "../../sqlite/catalog/introspect.ts";
+import { EntryWriter } from "../../sqlite/changelog/entry_writer.ts";
+import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
+import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { readPositions } from "../../sqlite/metadata/cursors.ts";
+import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
+import { type Change, copyValue, OP_UPDATE, type SqlValue, type TableChanges } from "../../wire/change.ts";
+import { readIdOrigin } from "../../wire/id_origin.ts";
+import { ASSIGN, KEEP, RAISE } from "../../wire/patch.ts";
+import { serializeKey } from "../../wire/row_key.ts";
+import { applyChanges } from "../apply/pipeline.ts";
+import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
+import { extractKey, type TableMapping } from "../apply/table_mapping.ts";
+import { type ChunkUpdate, columnIndexes, createDelete, DiffSource, diffTable } from "./table_diff.ts";
+
+const CHUNK_ROWS = 500;
+/** The upper half of the stamp of a republished change, which a node with more lost changes must not take for newer. */
+const REPUBLISHED = 0x6c6f7374n;
+
+type Key = readonly SqlValue[];
+
+/** A row that the cluster has written since the loss. */
+interface NewerRow {
+  readonly key: Key;
+  /** True if SQLite has assigned its ID, which a lost row may have too. */
+  readonly isGenerated: boolean;
+  /** The action of each patched column by folded name, or undefined if the whole row was written. */
+  actions: Map<string, string> | undefined;
+}
+
+export class LostRows {
+  /** By folded table name and serialized key. */
+  private readonly newer = new Map<string, Map<string, NewerRow>>();
+
+  constructor(private readonly db: Database, private readonly snapshot: Database) {}
+
+  /** Call it in stream order, for the changes that this node has not applied. */
+  noteNewer(changes: TableChanges, mapping: TableMapping): void {
+    const target = mapping.resolve(changes);
+    if (target.kind !== "write") return;
+    const { table, log } = target.local;
+    const rows = this.newer.get(fold(table.name)) ?? new Map<string, NewerRow>();
+    this.newer.set(fold(table.name), rows);
+    for (const change of changes.changes) {
+      if (change.isWithdrawn || change.stamp >> 32n === REPUBLISHED) continue;
+      const key = extractKey(change, target.mapping).map(copyValue);
+      const name = serializeKey(key, log.shape.collations);
+      const row = rows.get(name) ?? { key, isGenerated: readIdOrigin(change) !== "chosen", actions: new Map() };
+      rows.set(name, row);
+      if (change.patch === undefined) row.actions = undefined;
+      for (const [index, action] of [...change.patch ?? ""].entries()) {
+        const column = fold(changes.columns[index]!);
+        if (action === ASSIGN || (action === RAISE && !row.actions?.has(column))) row.actions?.set(column, action);
+      }
+    }
+  }
+
+  /** Returns the IDs that have been generated since the loss, for each table that has been written. */
+  listGeneratedIds(): Map<string, bigint[]> {
+    return new Map(Array.from(this.newer, ([table, rows]) => {
+      return [table, [...rows.values()].filter(({ isGenerated }) => isGenerated).map(({ key }) => key[0] as bigint)];
+    }));
+  }
+
+  /** Yields the transactions. The tables must have the same schema as the snapshot's. */
+  *steps(mapping: TableMapping): Generator<ChunkUpdate> {
+    const { db, snapshot } = this;
+    const { captured, schema: { encoding } } = mapping.installed;
+    const time = readPositions(snapshot).get(0)?.time ?? 0;
+    const snapshotEncoding = readSchema(snapshot, true).encoding;
+    for (const other of readCapturedTables(snapshot).tables) {
+      const [own, log] = [captured.get(fold(other.name))!, mapping.logs.get(fold(other.name))!];
+      const [local, remote] = [new DiffSource(db, own, encoding), new DiffSource(snapshot, other, snapshotEncoding)];
+      const indexes = columnIndexes(other, own);
+      const readRemote = (keys: readonly Key[]) =>
+        remote.finder.withKeys(() => keys, () => keys.map((key) => remote.finder.read(key)))
+          .map((row) => row && indexes.map((index) => row[index]!));
+      const target = mapping.resolve(log.shape);
+      if (target.kind !== "write") throw new Error(`Cannot write to table ${own.name}: ${target.reason}`);
+      const newer = [...this.newer.get(fold(own.name))?.values() ?? []];
+      for (let start = 0; start < newer.length; start += CHUNK_ROWS) {
+        const rows = newer.slice(start, start + CHUNK_ROWS);
+        const changes = readRemote(rows.map(({ key }) => key)).map((row, i) => toChange(rows[i]!, row, own.columns));
+        while (!target.local.pending.indexNextBatch()) continue;
+        yield (work) => applyChanges(work, changes, target, { kind: "snapshot", node: UNKNOWN_ORIGIN, time });
+      }
+      const entries = new EntryWriter(db, own, encoding);
+      const logRows = (keys: readonly Key[]) => {
+        const [last, before] = [log.highest(), readRemote(keys)];
+        const wholeRows = keys.filter((key, i) => {
+          const values = before[i] && log.shape.merge && local.finder.read(key);
+          if (values === undefined) return true;
+          entries.add({ op: OP_BEFORE_IMAGE, values: before[i]! });
+          entries.add({ op: OP_MERGED_UPDATE, values });
+        });
+        recaptureRows(db, own, wholeRows, encoding);
+        entries.markStamps(last, REPUBLISHED);
+      };
+      // Deletes come first, to free their UNIQUE values.
+      for (const chunks of [diffTable(remote, local, "missing"), diffTable(local, remote, "missing or changed")]) {
+        for (const rows of chunks) yield rows.length === 0 ? undefined : () => logRows(rows.map(({ key }) => key));
+      }
+    }
+  }
+}
+
+function toChange({ key, actions }: NewerRow, values: Key | undefined, columns: readonly string[]): Change {
+  if (values === undefined) return createDelete(key);
+  const patch = actions && columns.map((column) => actions.get(fold(column)) ?? KEEP).join("");
+  return { op: OP_UPDATE, seq: 0, stamp: 0n, values, ...patch && { patch } };
+}

@@ -1,0 +1,95 @@
+/** Tests devices whose server, with the only broker, is restored from a backup of its disk. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { DiskCluster, type Machine } from "../../harness/disk_cluster.ts";
+
+const SCHEMA = `CREATE TABLE book(id INTEGER PRIMARY KEY AUTOINCREMENT, title, price, stock);
+  CREATE TABLE review(id INTEGER PRIMARY KEY AUTOINCREMENT, book REFERENCES book, text);
+  CREATE TABLE visit(page);
+  INSERT INTO book VALUES (1, 'Emma', 1, 1), (2, 'Persuasion', 1, 1), (3, 'Sanditon', 1, 1);`;
+const BOOKS = "SELECT title, price, stock FROM book ORDER BY 1";
+const REVIEWS = "SELECT title, text FROM review LEFT JOIN book ON book.id = book ORDER BY 1, 2";
+
+const addBook = (title: string) =>
+  `INSERT INTO book VALUES (NULL, '${title}', 1, 1); INSERT INTO review VALUES (NULL, last_insert_rowid(), 'good');`;
+const isSplit = ({ node }: Machine) =>
+  node!.problems.active.some(({ code, stands }) => code === "cluster_split" && stands);
+
+/** Returns a function that stops all nodes, restores the server and starts it. */
+async function backUpServer(cluster: DiskCluster): Promise<() => Promise<void>> {
+  const server = cluster.machines[0]!;
+  await server.stop();
+  const [restoreDisk, restoreBroker] = [server.takeImage(), cluster.backUpBroker()];
+  // After the restore, the server's epoch is lower than the last one that the devices have seen.
+  for (let run = 0; run < 2; run++) {
+    await server.stop();
+    await server.start();
+    await server.publish("INSERT INTO visit VALUES ('/')");
+  }
+  return async () => {
+    await cluster.expectRows("SELECT count(*) FROM visit", ["2"]);
+    for (const machine of cluster.machines) await machine.stop();
+    restoreDisk();
+    restoreBroker();
+    await server.start();
+  };
+}
+
+test("a restored server gets the lost changes from its device, under the values that it has written since", async () => {
+  await using cluster = await DiskCluster.create(SCHEMA);
+  const [server, device] = [await cluster.add({ merge: "column" }), await cluster.add()];
+  const restore = await backUpServer(cluster);
+  await server.publish(addBook("Lost"));
+  await device.publish("UPDATE book SET price = 2, stock = 2 WHERE id = 1; DELETE FROM book WHERE id = 2");
+  await restore();
+  await server.publish(`${addBook("New")} UPDATE book SET price = 3 WHERE id = 1; DELETE FROM book WHERE id = 3`);
+  device.write(`${addBook("Offline")} UPDATE book SET stock = 4 WHERE title = 'Lost'`);
+  await device.start();
+  await cluster.expectRows(BOOKS, ["Emma 3 2", "Lost 1 4", "New 1 1", "Offline 1 1"]);
+  await cluster.expectRows(REVIEWS, ["Lost good", "New good", "Offline good"]);
+  await cluster.expectRows("SELECT count(*) FROM visit", ["2"]);
+  await cluster.waitFor(() => isSplit(server), false);
+  assert.ok(device.read(BOOKS, String(device.findEvent("lost_changes_republished")!.kept)).includes("Emma 2 2"));
+  assert.equal(device.findEvent("database_rolled_back"), undefined);
+});
+
+for (const order of ["before", "after", "together with"]) {
+  test(`a device with fewer lost changes undoes nothing if it returns ${order} one with more`, async () => {
+    await using cluster = await DiskCluster.create(`PRAGMA journal_mode = WAL; ${SCHEMA}`);
+    const [server, behind, ahead] = [await cluster.add({ merge: "column" }), await cluster.add(), await cluster.add()];
+    const restore = await backUpServer(cluster);
+    await server.publish(`${addBook("Lost")} ${addBook("Sold")} DELETE FROM book WHERE id <= 3`);
+    await cluster.expectRows(BOOKS, ["Lost 1 1", "Sold 1 1"]);
+    await behind.stop();
+    await ahead.publish("DELETE FROM review; DELETE FROM book WHERE title = 'Sold'; UPDATE book SET price = 2");
+    await restore();
+    await server.publish(addBook("New"));
+    behind.write("UPDATE book SET stock = 4 WHERE title = 'Lost'");
+    for (const device of order === "before" ? [behind, ahead] : [ahead, behind]) {
+      await device.start();
+      if (order !== "together with") await cluster.waitFor(() => device.read(BOOKS).includes("New 1 1"), true);
+    }
+    await cluster.expectRows(BOOKS, ["Lost 2 4", "New 1 1"]);
+    await cluster.expectRows(REVIEWS, ["New good"]);
+  });
+}
+
+for (const cause of ["healing is off", "the server's later changes have expired"]) {
+  test(`both sides keep their rows and report the split if ${cause}`, async () => {
+    await using cluster = await DiskCluster.create(SCHEMA);
+    const [server, device] = [await cluster.add(), await cluster.add()];
+    const restore = await backUpServer(cluster);
+    await device.publish(addBook("Lost"));
+    await restore();
+    await server.publish(addBook("New"));
+    const heal = cause !== "healing is off";
+    if (heal) cluster.expireHistory();
+    await device.start({ heal });
+    const reason = heal ? /have expired/ : /--no-heal/;
+    await cluster.waitFor(() => [isSplit(server), reason.test(device.node!.status().shards[0]?.stopped ?? "")], [
+      true,
+      true,
+    ]);
+    assert.deepEqual([server.read(REVIEWS), device.read(REVIEWS)], [["New good"], ["Lost good"]]);
+  });
+}
