@@ -34,6 +34,7 @@ export const IMAGES_FEATURE = "schema-images";
 const FEATURES = [
   "keyless",
   "merge",
+  "sum",
   VERSION_5_FEATURE,
   VIRTUAL_TABLES_FEATURE,
   TRIGGERED_TABLES_FEATURE,

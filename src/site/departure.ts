@@ -14,6 +14,8 @@ import { retryBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { RunningNode } from "../node/node.ts";
 import { readStatus } from "../state/status.ts";
+import { countDebts } from "../sqlite/changelog/sum_debts.ts";
+import { withDatabase } from "../state/data_directory.ts";
 
 const FINISH_TIMEOUT_MS = 6_000;
 const PREPARE_TIMEOUT_MS = DEPARTURE_TIMEOUT_MS - FINISH_TIMEOUT_MS;
@@ -109,7 +111,8 @@ export class Departure {
     for (;; await this.runtime.clock.sleep(POLL_INTERVAL_MS, signal)) {
       // Rows that were written without triggers, as in a table rebuild, reach the streams only through a repair.
       if (sequences === undefined && !(await readStatus(own.dbPath)).unrepaired?.length) {
-        sequences = await readLastSequences(broker.streams);
+        const isPaid = withDatabase(own.dbPath, { readOnly: true }, countDebts).length === 0;
+        if (isPaid) sequences = await readLastSequences(broker.streams);
       }
       const nodes = await listNodes(broker, this.runtime, signal, true);
       const others = nodes.filter(({ id, state }) => id !== own.id && state !== "stopped");

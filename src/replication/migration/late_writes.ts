@@ -31,6 +31,7 @@ import { TableMapping } from "../apply/table_mapping.ts";
 import { DiscardedRows } from "../lease/discarded_rows.ts";
 import { createDelete, createUpsert } from "../repair/table_diff.ts";
 import type { JobContext } from "./job_context.ts";
+import type { OwnSums } from "./own_sums.ts";
 
 /** A table's pending entries, which `takeEntries` has removed from its change log. */
 export interface TakenEntries {
@@ -51,6 +52,8 @@ interface Loss {
 export class LateWrites {
   readonly effects: LocalEffects;
   readonly mapping: TableMapping;
+  /** Set for a receiver. */
+  sums: OwnSums | undefined;
   /** The conflicts between this node's rows and the image's. */
   readonly losses: Conflict[] = [];
   private readonly discarded: DiscardedRows;

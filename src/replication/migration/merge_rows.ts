@@ -107,7 +107,7 @@ class RowMerge {
 
   private updateRows(pairs: readonly RowPair[]): void {
     const merge = new ValueMerge(this.own, pairs, this.usesLease);
-    const updates = pairs.map((pair) => ({ ...pair, outcomes: merge.decideRow(pair) }));
+    const updates = pairs.map((pair) => this.addSums({ ...pair, outcomes: merge.decideRow(pair) }));
     for (const update of updates) {
       for (const column of listKept(update)) if (this.indexes[column]! < 0) update.outcomes.set(column, "loses");
     }
@@ -119,6 +119,24 @@ class RowMerge {
       }
     }
     for (const update of updates) this.recordLosses(update);
+  }
+
+  private addSums(update: Update): Update {
+    const { late, table, indexes, own: { patched, repetition } } = this;
+    const values = [...update.values];
+    for (const column of patched ?? values.keys()) {
+      const total = late.sums?.add(
+        table,
+        update.key,
+        indexes[column]!,
+        update.cluster[column]!,
+        repetition !== undefined,
+      );
+      if (total === undefined) continue;
+      values[column] = total;
+      update.outcomes.set(column, total === update.cluster[column] ? "superseded" : "stands");
+    }
+    return { ...update, values };
   }
 
   private writeColumns(row: RowPair, columns: readonly number[]): boolean {

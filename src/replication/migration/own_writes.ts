@@ -26,6 +26,7 @@ import {
   type Repetition,
   takeCopiedRows,
 } from "./own_rows.ts";
+import { OwnSums } from "./own_sums.ts";
 
 /** Whether the pending entries precede the image's migration, include another run of it, or are being rewound. */
 export type EntryKind = "unmigrated" | "repeated" | "discarded";
@@ -33,6 +34,7 @@ export type EntryKind = "unmigrated" | "repeated" | "discarded";
 export class OwnWrites {
   private readonly entries: (TakenEntries & { readonly rows?: readonly OwnRow[] | undefined })[] = [];
   private readonly rows: OwnRows[] = [];
+  private readonly sums: OwnSums;
   private readonly appliedNames: AgreedSchema["names"];
   private ids: IdAlignment | undefined;
 
@@ -41,6 +43,7 @@ export class OwnWrites {
     private readonly contents: MigrationContents,
     private readonly kind: EntryKind,
   ) {
+    this.sums = new OwnSums(context);
     this.appliedNames = readAppliedSchema(context.db).names;
   }
 
@@ -57,6 +60,7 @@ export class OwnWrites {
       (kind === "repeated" || hasMigrated) && !(fold(name) in names) && !gaps.has(fold(name));
     const copied = contents.copied.filter(isWritten);
     if (kind !== "discarded") this.alignIds(former, copied, contents.patched.filter(isWritten), isNew);
+    this.sums.take(late.mapping, (shape) => followRenames(shape, step), kind === "discarded" ? emptied : []);
     for (const image of kind === "discarded" || context.request.readOnly ? [] : copied) {
       const isMigrated = kind === "repeated" || isNew(image) || gaps.has(fold(image.name));
       if (!former.captured.has(fold(image.name)) || !isMigrated) continue;
@@ -108,6 +112,7 @@ export class OwnWrites {
   /** Applies the patches, and writes what was taken. Call it once the copied tables are filled and captured. */
   restore(late: LateWrites, patched: readonly PatchedTable[]): void {
     const { context: { db, events }, kind, ids } = this;
+    late.sums = this.sums;
     for (const table of patched) {
       new PatchMerge(db, late, table, kind === "repeated" ? this.describeRepetition(late, table) : undefined).run();
     }
@@ -116,6 +121,7 @@ export class OwnWrites {
       if (rows !== undefined && findMatchingTable(late, shape) !== undefined) mergeOwnRows(db, late, { shape, rows });
       else late.rewriteEntries({ shape, entries }, kind === "discarded");
     }
+    this.sums.finish();
     const uncaptured = this.rows.filter(({ returned }) => returned !== undefined).map(({ shape }) => shape.table);
     if (uncaptured.length > 0) events.push(["uncapturedWritesReplaced", { tables: uncaptured.join(", ") }]);
     ids?.restoreOrigins(late.mapping.installed);

@@ -15,6 +15,8 @@ import { openDatabase } from "../../../../src/sqlite/driver/connection.ts";
 import { removeIdentity } from "../../../../src/sqlite/install/node_identity.ts";
 import { ROW_POLICY } from "../../../../src/sqlite/metadata/merge_policy.ts";
 import { RestoreBarrierStore } from "../../../../src/sqlite/metadata/restore_barriers.ts";
+import { readConflicts } from "../../../../src/sqlite/metadata/conflicts.ts";
+import { restoreRow } from "../../../../src/sqlite/writer/restore_conflict_row.ts";
 import { readStatus } from "../../../../src/state/status.ts";
 import { resync, startSumming } from "../../../harness/summing.ts";
 
@@ -196,4 +198,13 @@ test("doctor names a column to which two nodes have written the same value, and 
 test("changes of different columns are not contested", async () => {
   await using cluster = await writeOnBoth("UPDATE t SET other = 1", SELL);
   assert.equal((await readStatus(cluster.b.node.db.path)).contested, undefined);
+});
+
+test("restoring the other columns of a conflict keeps the sum", async () => {
+  await using cluster = await writeOnBoth(`${SELL}, other = 'a'`, "UPDATE t SET n = n - 2, other = 'b'");
+  await cluster.settle();
+  using db = openDatabase(cluster.b.node.db.path);
+  const { loser, kind, winner } = readConflicts(db, { table: "t" })[0]!;
+  restoreRow(db, loser!, kind, winner);
+  assert.deepEqual(cluster.b.rows("SELECT n, other FROM t"), [[7, "a"]]);
 });
