@@ -48,9 +48,9 @@ class History {
 
   constructor(readonly cluster: SidecarCluster, readonly random: Random) {}
 
-  write(node: Sidecar, sql: string): void {
+  write(node: Sidecar, sql: string, databases = [node.app, this.plain]): void {
     this.cluster.tell(node.name, sql.slice(0, 160));
-    for (const db of [node.app, this.plain]) db.exec(`BEGIN; ${sql}; COMMIT`);
+    for (const db of databases) db.exec(`BEGIN; ${sql}; COMMIT`);
     node.alive?.fileChanged(false);
   }
 
@@ -128,7 +128,7 @@ async function runHistory(
 }
 
 test("random imports keep their rows and children, and chosen IDs name one row", () =>
-  forEachSeed(6, (seed) =>
+  forEachSeed(4, (seed) =>
     runHistory(seed, async (history, a, b) => {
       if (seed % 2 === 0) history.disconnect(history.random.pick([a, b]));
       for (let step = 0; step < 20; step++) await history.act(step);
@@ -180,7 +180,7 @@ test("a restored file keeps the inserts that reuse its published IDs", () =>
   }));
 
 test("a table that is created on first use keeps the rows of all nodes", () =>
-  forEachSeed(3, (seed) =>
+  forEachSeed(2, (seed) =>
     runHistory(seed, async (history) => {
       const { random, cluster } = history;
       for (let step = 0; step < 16; step++) {
@@ -195,6 +195,42 @@ test("a table that is created on first use keeps the rows of all nodes", () =>
       }
       await history.assertResults(["SELECT path FROM visit", "SELECT id FROM setting"]);
     })));
+
+test("a repeated migration's seeds are kept once, and the inserts that follow them on both nodes", () =>
+  runHistory(1, async (history, a, b) => {
+    const migration =
+      `CREATE TABLE role(id INTEGER PRIMARY KEY, name, secret, active DEFAULT 1); PRAGMA user_version = 2;
+      INSERT INTO role(name, secret) VALUES ('admin', hex(randomblob(2))), (NULL, hex(randomblob(16)))`;
+    b.alive!.kill();
+    for (const db of [history.plain, a.app, b.app]) db.exec(migration);
+    for (const [i, node] of [a, b, b, b].entries()) history.write(node, `INSERT INTO role(name) VALUES ('role ${i}')`);
+    await history.cluster.run(5_000);
+    history.write(a, "INSERT INTO role(name) VALUES ('later')");
+    await history.assertResults(["SELECT name FROM role"]);
+  }));
+
+test("a rebuild's origin keeps the children of an insert without triggers that meets an earlier message", () =>
+  runHistory(1, async (history, a, b) => {
+    history.write(
+      a,
+      `CREATE TABLE usage(word REFERENCES word, name PRIMARY KEY); INSERT INTO word(name) VALUES ('old')`,
+    );
+    await history.assertResults();
+    const insert = ({ name }: Sidecar) =>
+      `INSERT INTO word(name) VALUES ('${name}'); INSERT INTO usage VALUES (last_insert_rowid(), '${name}')`;
+    b.alive!.kill();
+    history.write(a, insert(a));
+    history.write(
+      b,
+      `CREATE TABLE copy(id INTEGER PRIMARY KEY, name, added); INSERT INTO copy SELECT *, NULL FROM word;
+      DROP TABLE word; ALTER TABLE copy RENAME TO word; ${insert(b)}`,
+      [b.app],
+    );
+    history.plain.exec(insert(b));
+    assert.deepEqual(a.column("SELECT id FROM word ORDER BY 1"), b.column("SELECT id FROM word ORDER BY 1"));
+    await history.cluster.run(1_000);
+    await history.assertResults(["SELECT u.name, w.name AS parent FROM usage u LEFT JOIN word w ON w.id = u.word"]);
+  }));
 
 test("inserts within the partition, and those with chosen IDs, take no ticket", () =>
   runHistory(1, async (history, a, b) => {

@@ -14,6 +14,7 @@ import { PublishBacklog } from "./publish_backlog.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { hashKey, shardForHash } from "../../wire/row_key.ts";
 import type { TablePlacement } from "../../core/broker_interface.ts";
+import { sortParentsFirst } from "../../sqlite/catalog/foreign_keys.ts";
 import { EntryCache } from "./entry_cache.ts";
 import { type ChangeLog, listLoggedTables } from "../../sqlite/changelog/change_log.ts";
 import { type LogHead, LogHeads } from "../../sqlite/changelog/log_heads.ts";
@@ -365,7 +366,9 @@ export class Capture {
   private addMark(mark: Mark): void {
     if (this.isFirstScan && !this.wasReset && mark.changes > MAX_BACKLOG_CHANGES && this.exceedsBacklogLimit(mark)) {
       const splitMarks: Mark[] = [];
-      for (const [table, end] of mark.ends) {
+      // A child must not be accepted while its parent, or another node's row with that ID, can still be renumbered.
+      for (const table of sortParentsFirst(this.db, [...mark.ends.keys()])) {
+        const end = mark.ends.get(table)!;
         const lowest = this.sources.get(table)!.log.lowest() ?? end;
         for (let to = lowest + MAX_BATCH_CHANGES - 1; to < end; to += MAX_BATCH_CHANGES) {
           splitMarks.push({ ends: new Map([[table, to]]), changes: MAX_BATCH_CHANGES });

@@ -83,6 +83,14 @@ export function nameRow({ name, collations }: Table, key: readonly SqlValue[]): 
   return `${fold(name)} ${serializeKey(key, collations)}`;
 }
 
+/** Orders case-folded table names so that each follows the tables that it references, except in a cycle. */
+export function sortParentsFirst(db: Database, tables: readonly string[]): string[] {
+  const [keys, unvisited] = [readForeignKeys(db), new Set(tables)];
+  const visit = (table: string): string[] =>
+    unvisited.delete(table) ? [...keys.filter(({ from }) => from === table).flatMap(({ to }) => visit(to)), table] : [];
+  return tables.flatMap(visit);
+}
+
 /** Returns true if SQLite can use an index to search the table by these columns. */
 export function hasIndexOn(db: Database, { name, columns }: Table, columnIndexes: readonly number[]): boolean {
   const terms = columnIndexes.map((index) => `t.${id(columns[index]!)}`).join(", ");

@@ -30,6 +30,8 @@ export class IdAlignment {
   /** The rows that have taken the ID of an equal row, by `nameRow`. */
   readonly joined = new Set<string>();
   private readonly moves: IdMoves;
+  /** The IDs that SQLite has generated while their table had no triggers. */
+  private readonly unmanaged = new Map<Table, readonly bigint[]>();
   private readonly sequences: IdSequences;
   /** The origins of the pending inserts' IDs, by folded table name. */
   private readonly origins = new Map<string, ReadonlyMap<bigint, IdOrigin>>();
@@ -59,7 +61,7 @@ export class IdAlignment {
         !this.joined.has(nameRow(table, one))
       );
       const origins = new Map(readPendingInserts(db, table).entries().map(([one, { origin }]) => [one, origin]));
-      for (const one of moved) origins.set(one, "generated");
+      for (const one of [...moved, ...this.unmanaged.get(table) ?? []]) origins.set(one, "generated");
       this.origins.set(fold(table.name), origins);
       return moved.length === 0 ? [] : { table: table.name, rows: moved.length };
     });
@@ -142,10 +144,7 @@ export class IdAlignment {
     const isNewTable = !("updated" in image) && repeated?.isNewTable(image) === true;
     const gap = new GapRows(db, table, this.installed.nodeId);
     const partition = isAutoincrement(table) ? this.sequences.partition : undefined;
-    // A recorded migration's own rows can differ between its runs, as in their timestamps.
-    const hasOrdinaryRows = isNewTable &&
-      ((!repeated.isRecorded && partition !== undefined) || countRows(db, imageTable("rows", image.name)) === 0);
-    const ownLastId = hasOrdinaryRows ? 0n : gap.findGap() && gap.readLastId();
+    const ownLastId = isNewTable ? this.findLastSeedId(table, image) : gap.findGap() && gap.readLastId();
     const lastId = image.lastId === undefined ? ownLastId : BigInt(image.lastId);
     if (lastId === undefined) return [];
     const rows = new Map(
@@ -163,12 +162,34 @@ export class IdAlignment {
     const hasId = (one: bigint) => vacated.has(one) || selectRow.get(one) !== undefined;
     // SQLite numbers a new table from 1. Up to half of the rows may have been deleted since.
     const limit = isNewTable && hasId(1n) ? 2 * countRows(db, `main.${id(table.name)}`) : 0;
-    return [...rows.keys()].filter((one) => {
-      if (isNewTable && (one < 1n || one > limit)) return false;
+    const ids = [...rows.keys()].filter((one) => !isNewTable || (one >= 1n && one <= limit));
+    const isGenerated = (one: bigint) => one > (ownLastId ?? one) && (isNewTable || one === 1n || hasId(one - 1n));
+    this.unmanaged.set(table, ids.filter(isGenerated));
+    return ids.filter((one) => {
       if (rivals.has(one)) return !isNewTable || !isSameRecord(rows.get(one)!, rivals.get(one)!);
-      const isForeign = one > (ownLastId ?? one) && partition !== undefined && !ownsId(one, partition);
-      return isForeign && (isNewTable || one === 1n || hasId(one - 1n));
+      return partition !== undefined && !ownsId(one, partition) && isGenerated(one);
     });
+  }
+
+  /**
+   * Returns the last row of a new table that the migration itself has inserted. Its two versions have a value in common,
+   * or differ only in timestamps and random values. Undefined if no row may move.
+   */
+  private findLastSeedId(table: Table, image: CopiedTable): bigint | undefined {
+    const [key, rows] = [id(table.key[0]!), imageTable("rows", image.name)];
+    if (!isAutoincrement(table)) return countRows(this.db, rows) === 0 ? 0n : undefined;
+    if (!this.repeated!.isRecorded) return 0n;
+    const columns = table.columns.flatMap((name, i) =>
+      id(name) === key || !image.columns.includes(name) ? [] : { name: id(name), initial: table.defaults[i] }
+    );
+    const common = columns.map(({ name, initial }) =>
+      `(r.${name} = t.${name} AND t.${name} COLLATE BINARY IS NOT (${initial}))`
+    );
+    const alike = columns.map(({ name }) => `(r.${name} IS t.${name} OR ${looksGeneratedSql(`t.${name}`)})`);
+    return this.db.prepare(
+      `SELECT ifnull(max(t.${key}), 0) FROM ${rows} AS r CROSS JOIN main.${id(table.name)} AS t USING (${key})
+      WHERE 1 IN (${common.join()}) OR 0 NOT IN (${alike.join()})`,
+    ).get()![0] as bigint;
   }
 
   private findTable({ name, columns }: CopiedTable): Table | undefined {
@@ -196,6 +217,12 @@ export class IdAlignment {
       .map((row) => lastId === undefined ? logged.get(row[index])! : row)
       .filter((row) => !this.joined.has(nameRow(table, row[index] as bigint)));
   }
+}
+
+/** Returns SQL that is true for a blob, a date, or a long number or word with digits. */
+function looksGeneratedSql(value: string): string {
+  const isToken = `length(${value}) >= 10 AND ${value} GLOB '*[0-9]*' AND ${value} NOT GLOB '*[ @]*'`;
+  return `ifnull(typeof(${value}) = 'blob' OR ${value} GLOB '[0-9]???-??-??*' OR (${isToken}), 0)`;
 }
 
 function nameRow({ name }: Table, rowId: bigint): string {
