@@ -97,7 +97,7 @@ export const EVENTS = {
     name: "rows renumbered",
     level: "warn",
     message:
-      "rows that were inserted during a migration have new IDs, because other nodes use theirs; only declared foreign keys have followed",
+      "new rows have other IDs, because other nodes use theirs; only declared foreign keys have followed, and the table __marmot__renumbered lists the changes",
   },
   uncapturedWritesReplaced: {
     code: "uncaptured_writes_replaced",
