@@ -8,6 +8,7 @@ import type { LeaseProtocol } from "./lease/lease_protocol.ts";
 import { ApplyDelayMonitor } from "./apply/delay_monitor.ts";
 import { rotateQueues, type ShardQueues } from "./apply/shard_queues.ts";
 import { AckBatcher, chooseLimits, computeNextStart, LagEstimator, OVERDUE_LIMITS } from "./apply/throttle.ts";
+import { BookkeepingLimits, MAX_POSTPONED_MESSAGES } from "./bookkeeping_limits.ts";
 import { ReplacedError, SERVING_INTERVAL_MS } from "./capture/commit_watcher.ts";
 import { type CaptureScheduler, OLDER_COPY_REASON, type SharedParts } from "./capture_scheduler.ts";
 import type { Migrations } from "./migration/migrations.ts";
@@ -23,12 +24,9 @@ const MAX_BURST_MS = 150;
 const MAX_ROUTINE_MESSAGES = 16;
 /** A change that follows a longer pause is applied at once. */
 const SERIES_MS = 100;
-/** Each request looks through the queue, so a longer one would slow it down. */
-const MAX_POSTPONED_MESSAGES = 2_000;
-/** Another node's change has to wait for the postponed acknowledgements, and deleting their entries takes the lock. */
-const MAX_POSTPONED_ACK_BYTES = 512 * 1024;
 
 export interface ApplySchedulerOptions extends SharedParts {
+  readonly folder: string;
   readonly windows: CommitWindows;
   readonly wal: WalCheckpointer;
   readonly metadataBackup: MetadataBackup;
@@ -42,8 +40,7 @@ export interface ApplySchedulerOptions extends SharedParts {
 export class ApplyScheduler {
   /** Why the last step has left the received messages waiting, if it has. */
   waitReason: CommitWaitReason | undefined;
-  /** The number of acknowledgements of each shard that wait for the application to pause, if any do. */
-  private postponed: readonly number[] | undefined;
+  private readonly limits: BookkeepingLimits;
   private readonly ackBatcher = new AckBatcher();
   private readonly lag = new LagEstimator();
   private readonly delays: ApplyDelayMonitor;
@@ -58,16 +55,19 @@ export class ApplyScheduler {
   private nextShard = 0;
 
   constructor(private readonly options: ApplySchedulerOptions) {
+    this.limits = new BookkeepingLimits(options);
+    options.engine.sentLogs.forEach((log, shard) => log.isNeeded = () => this.countPostponed(shard) > 0);
     this.delays = new ApplyDelayMonitor(options.problems);
   }
 
   /** True while acknowledgements wait for an application that has the database open. */
   get isApplicationAtWork(): boolean {
-    return this.postponed !== undefined && this.options.windows.hasConnections;
+    return this.waitReason === "application" && this.options.windows.hasConnections;
   }
 
   countPostponed(shard: number): number {
-    return this.postponed?.[shard] ?? 0;
+    const { link, engine } = this.options;
+    return Math.max(0, (link.subscribers[shard]?.postponedThrough ?? 0) - engine.applier.cursor(shard).sequence);
   }
 
   /**
@@ -95,22 +95,32 @@ export class ApplyScheduler {
   /** Runs at most one transaction. Returns 0 if it did, and otherwise the time to wait. */
   private applyNext(subscribers: readonly Subscriber[]): number {
     const { runtime: { clock }, gaps, lease, migrations } = this.options;
-    const [now, checked] = [clock.now(), this.postponed];
-    this.postponed = this.waitReason = undefined;
+    const now = clock.now();
+    this.waitReason = undefined;
     if (lease.fence.isFenced || subscribers.every(({ queue }) => queue.length === 0)) return Infinity;
     const ready = this.failures.selectQueues(subscribers, now);
     const queues = rotateQueues(ready, this.nextShard);
     if (queues.size === 0) return Infinity;
-    const isBookkeeping = this.isBookkeeping(queues, now, checked);
-    const isAwaited = () => isBookkeeping ? isTooLargeToPostpone(subscribers) : this.isAwaited(subscribers[0]!);
-    const wait = migrations.needsLease
-      ? undefined
-      : gaps.decide(isAwaited, this.describePacing(queues, now), isBookkeeping ? "bookkeeping" : undefined);
+    const isBookkeeping = this.isBookkeeping(subscribers, now);
+    const isLone = isBookkeeping && this.limits.allowsLoneWriter(now, this.rowsAppliedAt);
+    const isAwaited = () => isBookkeeping ? !isLone && this.limits.isExceeded : this.isAwaited(subscribers[0]!);
+    const kind = isLone ? "loneWriter" : isBookkeeping ? "bookkeeping" : undefined;
+    const wait = migrations.needsLease ? undefined : gaps.decide(isAwaited, this.describePacing(queues, now), kind);
     this.waitReason = wait?.reason;
-    if (wait?.reason === "application") this.postponed = ready.map(({ length }) => length);
+    if (wait?.reason === "application") this.postpone(subscribers);
     if (wait !== undefined) return wait.until - now;
     const admitted = ready.map((queue) => migrations.receiver.admit(queue));
     return this.commit(subscribers, rotateQueues(admitted, this.nextShard), isBookkeeping);
+  }
+
+  private postpone(subscribers: readonly Subscriber[]): void {
+    const { folder } = this.options;
+    for (const [shard, subscriber] of subscribers.entries()) {
+      subscriber.postpone({
+        path: `${folder}/overflow`,
+        mayWait: (delivery) => this.onlyAcknowledges(shard, delivery),
+      });
+    }
   }
 
   private commit(subscribers: readonly Subscriber[], queues: ShardQueues, isBookkeeping: boolean): number {
@@ -139,6 +149,7 @@ export class ApplyScheduler {
     metadataBackup.savePositions(engine.nodeId, engine.resumablePositions);
     const { changes, ms, isSplit } = result;
     this.ackBatcher.reset();
+    if (subscribers.every((_, shard) => this.countPostponed(shard) === 0)) this.limits.reset();
     const count = engine.applier.withdrawals;
     if (count > this.withdrawn.count) this.withdrawn = { count, cursors: engine.cursors };
     const waitedMs = windows.recordCommit(subscribers.some(({ queue }) => queue.length > 0));
@@ -163,19 +174,19 @@ export class ApplyScheduler {
     return !lease.mayPostponeApply || (waiters.size > 0 && queue.length > MAX_POSTPONED_MESSAGES);
   }
 
-  /**
-   * Returns true if the messages only acknowledge entries, and nothing in this process waits for that.
-   * @param checked the number of each shard's messages that passed the previous call. The last one stands for all.
-   */
-  private isBookkeeping(queues: ShardQueues, now: number, checked: readonly number[] = []): boolean {
+  /** Returns true if the messages only acknowledge entries, and nothing in this process waits for that. */
+  private isBookkeeping(subscribers: readonly Subscriber[], now: number): boolean {
     const { engine, commits, gaps, lease, migrations, work } = this.options;
     // Write requests announce their gaps.
     if (commits.isServingRequests(now) || gaps.hasWork) return false;
     if (gaps.waiters > 0 || work.waiters.size > 0 || !lease.reads.isEmpty || migrations.needsLease) return false;
-    return queues.entries().every(([shard, queue]) =>
-      engine.publishers[shard]!.kind === "ready" &&
-      queue.slice(Math.max(0, (checked[shard] ?? 0) - 1)).every((delivery) => this.onlyAcknowledges(shard, delivery))
-    );
+    return subscribers.every(({ queue, overflow }, shard) => {
+      if (queue.length === 0) return overflow === undefined;
+      // The last postponed message stands for the earlier ones.
+      const unchecked = queue.slice(Math.max(0, Math.min(queue.length, this.countPostponed(shard)) - 1));
+      return engine.publishers[shard]!.kind === "ready" && overflow?.mayWait !== false &&
+        unchecked.every((delivery) => this.onlyAcknowledges(shard, delivery));
+    });
   }
 
   private onlyAcknowledges(shard: number, delivery: Delivery): boolean {
@@ -224,11 +235,6 @@ export class ApplyScheduler {
     return now < this.rowsAppliedAt + SERIES_MS && commits.isServingRequests(now) && waiters.size === 0 &&
       !commits.isWriting(now);
   }
-}
-
-function isTooLargeToPostpone(subscribers: readonly Subscriber[]): boolean {
-  return subscribers.reduce((sum, { queue }) => sum + queue.length, 0) > MAX_POSTPONED_MESSAGES ||
-    subscribers.reduce((sum, { queueBytes }) => sum + queueBytes, 0) > MAX_POSTPONED_ACK_BYTES;
 }
 
 function isUnleasedChange({ message, verdict }: Delivery): boolean {

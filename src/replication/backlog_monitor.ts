@@ -63,16 +63,17 @@ export class BacklogMonitor {
     const cursors = this.cursors = engine.cursors;
     const { streams } = link.broker!;
     const getAgeMs = (shard: number) => msSince(engine.applier.cursor(shard).time);
+    const reached = cursors.map((cursor, shard) => Math.max(cursor, link.subscribers[shard]?.postponedThrough ?? 0));
     return {
-      applied: sum(cursors),
+      applied: sum(cursors) + sum(reached),
       appliedAgeMs: Math.max(...cursors.map((cursor, shard) => cursor === previous[shard] ? 0 : getAgeMs(shard))),
       incompleteBytes: streams[0]!.incompleteBytes ?? 0,
       published: sum(engine.publishers.map(({ progress }) => progress)),
       isBehind: link.subscribers.some(({ isReceiving, received }, shard) =>
         !isReceiving || engine.publishers[shard]!.kind !== "ready" ||
-        cursors[shard]! < Math.max(received, link.streamStates.get(streams[shard]!)?.lastSequence ?? 0)
+        reached[shard]! < Math.max(received, link.streamStates.get(streams[shard]!)?.lastSequence ?? 0)
       ),
-      hasPending: () => this.hasPendingEntries(),
+      hasPending: () => sum(reached) === sum(cursors) && this.hasPendingEntries(),
     };
   }
 

@@ -198,7 +198,7 @@ export class CaptureScheduler {
     this.scanned.ring();
     const splitChanges = engine.capture.takeSplitBacklogSize();
     if (splitChanges > 0) problems.recordEvent("backlogSplit", { changes: splitChanges });
-    return Infinity;
+    return this.isScanRequested ? RECHECK_MS : Infinity;
   }
 
   /** A counter that stays outside this node's partition would let IDs collide, so this waits only for short work. */

@@ -17,6 +17,7 @@ export const PATIENCE = {
   migration: { idleMs: 20_000, maxMs: 600_000 },
   /** Nothing announces the end of work without the lease, so only a pause shows it. */
   bookkeeping: { idleMs: 750, maxMs: 30_000 },
+  loneWriter: { idleMs: 750, maxMs: 600_000 },
 } as const;
 
 /** The reason for keeping a commit away from the application for more than a moment. */

@@ -141,7 +141,7 @@ export class Replication {
     wal.isInherited = options.inheritsWal === true;
     wal.onCheckpoint = () => commits.recordCheckpoint();
     const applying = { ...steps, windows, wal, metadataBackup, lease, work: options.lease };
-    const apply = new ApplyScheduler(applying);
+    const apply = new ApplyScheduler({ ...applying, folder: place.folder });
     const parts = {
       ...applying,
       apply,

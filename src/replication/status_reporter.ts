@@ -68,7 +68,12 @@ export class StatusReporter {
     const cursor = engine.resumePoint(shard).cursor.sequence;
     const state = link.streamStates.get(stream);
     // A subscriber reads only a limited distance ahead, so the stream may be longer than it has seen.
-    const end = Math.max(cursor, subscriber.received, state?.lastSequence ?? 0);
+    const end = Math.max(
+      cursor,
+      subscriber.overflow?.lastSequence ?? subscriber.received,
+      subscriber.postponedThrough,
+      state?.lastSequence ?? 0,
+    );
     const postponed = apply.countPostponed(shard);
     const next = subscriber.queue[postponed];
     const behindSeconds = next === undefined ? 0 : Math.max(0, Math.round(msSince(next.time) / 1_000));

@@ -31,6 +31,8 @@ export interface SentFrame extends SentPart {
 }
 
 export class SentLog {
+  /** Returns true while a rotation could discard the records of postponed messages. */
+  isNeeded = (): boolean => false;
   private file: number | undefined;
   private size = 0;
   private epoch = 0;
@@ -103,7 +105,7 @@ export class SentLog {
    */
   private prepareFile(epoch: number): void {
     const isNewEpoch = epoch !== this.epoch;
-    if (this.file !== undefined && !isNewEpoch && this.size < MAX_FILE_BYTES) return;
+    if (this.file !== undefined && !isNewEpoch && (this.size < MAX_FILE_BYTES || this.isNeeded())) return;
     this.close();
     if (isNewEpoch) rmSync(this.path("old"), { force: true });
     else renameSync(this.path("log"), this.path("old"));

@@ -272,6 +272,7 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   "src/files/apply.ts": ["copyFile"],
   "src/files/content.ts": ["open"],
   "src/proxy/spool.ts": ["open"],
+  "src/replication/stream/overflow.ts": ["open"],
   "src/sqlite/copy/online_copy.ts": ["open", "rename", "writeFile"],
   "src/sqlite/copy/simultaneous_copy.ts": ["open"],
   "src/sqlite/image/image_file.ts": ["writeFile"],

@@ -2,7 +2,7 @@
 import { createHash } from "node:crypto";
 import { Acceptance, type Delivery, type LastAccepted } from "../../wire/acceptance.ts";
 import { decodeMessage } from "../../wire/message_codec.ts";
-import type { ChangeStream, Subscription } from "../../core/change_stream_interface.ts";
+import type { ChangeStream, StreamMessage, Subscription } from "../../core/change_stream_interface.ts";
 import {
   BrokerUnreachableError,
   errorMessage,
@@ -15,6 +15,7 @@ import type { Condition, Problems } from "../../core/problems.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import type { Cursor } from "../../sqlite/metadata/cursors.ts";
 import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
+import { Overflow, type OverflowRule } from "./overflow.ts";
 
 /** The size limits for the apply queue and for one fetch from the subscription. */
 const MAX_QUEUE_BYTES = 4 * 1024 * 1024;
@@ -54,7 +55,12 @@ export interface SubscriberOptions {
 export class Subscriber {
   /** The messages that have not been applied yet. */
   readonly queue: Delivery[] = [];
-  queueBytes = 0;
+  /** The messages up to this sequence only acknowledge entries, and have been postponed. */
+  postponedThrough = 0;
+  overflow: Overflow | undefined;
+  /** Set from `postpone` until the next commit. */
+  private overflowRule: OverflowRule | undefined;
+  private queueBytes = 0;
   private acceptance: Acceptance;
   /** The position of the last message received. */
   private position: Cursor;
@@ -63,7 +69,7 @@ export class Subscriber {
   /** The size of that message, or undefined if it was received by an earlier process. */
   private lastMessageBytes: number | undefined;
   private isFirstAttempt = true;
-  private queueDrained = Promise.withResolvers<void>();
+  private queueChanged = Promise.withResolvers<undefined>();
   /** Raised while the shard is stopped and needs recovery or an operator. The subscriber keeps retrying. */
   readonly stopped: Condition;
   /** Raised while the queued messages cannot be applied because of an internal error. See `ShardFailures`. */
@@ -109,8 +115,19 @@ export class Subscriber {
   /** Removes the first `count` messages from the queue after they have been applied. */
   dequeue(count: number): void {
     for (const { data } of this.queue.splice(0, count)) this.queueBytes -= data.length;
-    this.queueDrained.resolve();
-    this.queueDrained = Promise.withResolvers();
+    this.overflowRule = undefined;
+    this.queueChanged.resolve(undefined);
+  }
+
+  get waitingBytes(): number {
+    return this.queueBytes + (this.overflow?.bytes ?? 0);
+  }
+
+  /** Records that all messages so far can wait, and reads on beyond a full queue to find the first that cannot. */
+  postpone(rule: OverflowRule): void {
+    this.postponedThrough = this.overflow?.lastSequence ?? this.received;
+    if (this.overflowRule === undefined) this.queueChanged.resolve(undefined);
+    this.overflowRule = rule;
   }
 
   /** Receives messages until the signal is aborted. Stream errors are reported and retried, never thrown. */
@@ -141,20 +158,44 @@ export class Subscriber {
       if (this.subscribed) this.options.onResubscribed();
       this.subscribed = this.isReceiving = true;
       this.options.wake();
-      while (!signal.aborted) {
-        await this.fetchMessages(subscription, signal);
-        while (this.isQueueFull && !signal.aborted) {
-          await untilAborted(this.queueDrained.promise, signal);
-        }
-      }
+      await this.fetchMessages(subscription, signal);
     } finally {
+      this.closeOverflow();
+      // The stream may lose the messages that were not queued.
+      this.postponedThrough = Math.min(this.postponedThrough, this.received);
       this.isReceiving = false;
       await subscription.close();
     }
   }
 
   private async fetchMessages(subscription: Subscription, signal: AbortSignal): Promise<void> {
-    const messages = await subscription.take(MAX_FETCH_BYTES, signal);
+    let fetching: Promise<StreamMessage[]> | undefined;
+    while (!signal.aborted) {
+      const { overflow, overflowRule, isQueueFull } = this;
+      const { promise: changed } = this.queueChanged = Promise.withResolvers();
+      if (!isQueueFull && overflow !== undefined) {
+        this.enqueue(overflow.take(MAX_FETCH_BYTES));
+        if (overflow.bytes === 0) this.closeOverflow();
+      } else if (isQueueFull && (overflowRule === undefined || overflow?.mayWait === false)) {
+        await untilAborted(changed, signal);
+      } else {
+        fetching ??= subscription.take(MAX_FETCH_BYTES, signal);
+        const messages = await (isQueueFull ? Promise.race([fetching, changed]) : fetching);
+        if (messages === undefined) continue;
+        fetching = undefined;
+        if (!isQueueFull) this.enqueue(messages);
+        else (this.overflow ??= new Overflow(overflowRule!, new Acceptance(this.origins))).add(messages);
+      }
+      this.options.wake();
+    }
+  }
+
+  private closeOverflow(): void {
+    this.overflow?.close();
+    this.overflow = undefined;
+  }
+
+  private enqueue(messages: readonly StreamMessage[]): void {
     for (const { sequence, time, data } of messages) {
       if (sequence !== this.position.sequence + 1) {
         throw new StreamGapError(this.options.stream.name, this.position.sequence + 1, sequence, sequence);
@@ -170,7 +211,6 @@ export class Subscriber {
       this.isNextUnreadable = false;
       this.stopped.clear();
     }
-    this.options.wake();
   }
 
   /**

@@ -6,6 +6,7 @@ import { openStore } from "../../../../src/backup/stores/open_store.ts";
 import { WATERMARK_KEY } from "../../../../src/cluster/archive_progress.ts";
 import { getPositionAfterWrites, waitUntilReached } from "../../../../src/http/position.ts";
 import { systemClock, systemRuntime } from "../../../../src/runtime/system_runtime.ts";
+import { getReachedSequence } from "../../../../src/state/status.ts";
 import { waitUntil } from "../../../harness/cluster.ts";
 import { memoryCluster } from "../../../harness/memory_cluster.ts";
 import { createRecordingLog } from "../../../harness/recording_log.ts";
@@ -77,4 +78,36 @@ test("neither the backup nor a reader's position waits for the postponed entries
   await waitUntil("the archive is past the cursor", async () => await readArchived() > Number(cursor));
   await waitUntilReached(node, `${prefix}-${Number(cursor) + 40}`, AbortSignal.timeout(30_000));
   assert.equal(node.status().shards[0]!.cursor, Number(cursor));
+});
+
+test("a lone writer's entries outlast a full queue and nine minutes, and a remote change behind them arrives", async () => {
+  await using cluster = await memoryCluster();
+  const schema = "PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF; CREATE TABLE t(id INT PRIMARY KEY, data)";
+  const [a, b] = [cluster.add(schema), cluster.add(schema)];
+  let [heldAt, skippedMs] = [Infinity, 0];
+  const clock = { now: () => Math.min(heldAt, systemClock.now()) + skippedMs, sleep: systemClock.sleep };
+  const node = await a.start({ runtime: { ...systemRuntime(createRecordingLog()), clock } });
+  await b.start();
+  using _release = { [Symbol.dispose]: () => void (heldAt = Infinity) };
+  const until = (description: string, check: () => boolean) => waitUntil(description, () => Promise.resolve(check()));
+  const count = ({ app }: typeof a, rows: string) => app.prepare(`SELECT 1 FROM ${rows}`).all().length;
+  const hasReachedEnd = () => getReachedSequence(node.status().shards[0]!) === cluster.stream.messages.length;
+  await until("both nodes can publish", () => cluster.stream.messages.length >= 2 && hasReachedEnd());
+  heldAt = systemClock.now();
+  for (let id = 1; id <= 18; id++) {
+    a.app.exec(`INSERT INTO t VALUES (${id}, randomblob(500000))`);
+    skippedMs += 30_000;
+    await until("the row is read back", () => count(b, "t") === id && hasReachedEnd());
+    assert.equal(count(a, "__marmot__t_change_log WHERE op > 0"), id);
+  }
+  assert.equal(node.status().commitWait, "application");
+  b.app.exec("UPDATE t SET data = 'remote' WHERE id = 18");
+  await until("the remote change arrives", () => {
+    // The application keeps writing.
+    a.app.exec("REPLACE INTO t VALUES (0, random())");
+    skippedMs += 10;
+    return count(a, "t WHERE data = 'remote'") === 1;
+  });
+  assert.equal(count(a, "t WHERE length(data) = 500000"), 17);
+  assert.equal(count(a, "__marmot__conflicts"), 0);
 });
