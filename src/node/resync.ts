@@ -50,7 +50,7 @@ import {
 import { writeSettledTicket } from "../sqlite/metadata/rewind_state.ts";
 import { DiscardedRows } from "../replication/lease/discarded_rows.ts";
 import { undoPendingEntries } from "../replication/lease/local_undo.ts";
-import { isLeaseInUse } from "../wire/lease_records.ts";
+import { findLastTicket, findLeasedBatch, hasWorkAfter, isLeaseInUse } from "../wire/lease_records.ts";
 import { setResyncing } from "../state/resync_marker.ts";
 import { areMirrorsEnabled, MIRROR_SETTINGS } from "../sqlite/mirror/virtual_tables.ts";
 
@@ -468,7 +468,12 @@ export class Resync {
       const { ticket = 0, use = null } = known.get(origin)?.lease ?? {};
       return lease !== undefined && (lease.ticket !== ticket || use !== null || !applier.parkedTables.isEmpty);
     });
-    return hasMissedTurn && isLeaseInUse(latest) ? "snapshot" : undefined;
+    // Without undo records, entries would yield needlessly if the missed tickets have only published migrations.
+    const pausedAfter = engine.installed.isUndoPaused ? findLastTicket(known) : undefined;
+    const hasWork = pausedAfter === undefined
+      ? isLeaseInUse(latest)
+      : hasWorkAfter(latest, pausedAfter) || findLeasedBatch(latest) > findLeasedBatch(known);
+    return hasMissedTurn && hasWork ? "snapshot" : undefined;
   }
 
   /** Marks the resync as started, and deletes the pending entries that the cluster has or may have accepted. */
