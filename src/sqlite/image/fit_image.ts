@@ -184,7 +184,8 @@ export class FittedTable {
       db.exec(`DROP TABLE IF EXISTS ${table}; CREATE TABLE ${table} AS SELECT * FROM ${this.nameScratch(part)}`);
     }
     const patch = isPatch(image) ? { key, updated: this.listUpdated(image) } : {};
-    return { ...image, ...patch, name: fold(image.name) === name ? image.name : this.local.name, columns };
+    const renamed = fold(image.name) === name ? {} : { name: this.local.name, deletedKey: undefined };
+    return { ...image, ...patch, ...renamed, columns };
   }
 
   /** The image now seems to contain the updates of the added columns, so applying it deletes their entries. */
