@@ -185,7 +185,9 @@ export class SidecarCluster implements Surroundings {
     const types = new Set(nodes.map((node) => node.column(COLUMN_TYPES_SQL).join()));
     if (types.size > 1) return [...types].map((one) => `schemas differ: ${one}`);
     const contents = nodes.map((node) => node.readContents());
-    if (contents.every((one) => isDeepStrictEqual(one, contents[0]))) return expected.listDifferences(contents[0]!);
+    if (contents.every((one) => isDeepStrictEqual(one, contents[0]))) {
+      return expected.listDifferences(contents[0]!, (row) => nodes[0]!.hasConflict(row));
+    }
     const rows = contents.map((one) => new Set([...one.values()].flat().map((row) => JSON.stringify(row))));
     const common = rows.reduce((a, b) => a.intersection(b));
     return nodes.flatMap(({ name }, i) =>

@@ -2,6 +2,7 @@
  * Holds what one SQLite file would contain after the same commits. Rows are identified by a token, because their IDs
  * depend on the node. A *round* is the time since all nodes were last found to be right.
  */
+import { COUNTER, MISSING_PARENT, PARENT } from "./schema.ts";
 
 export type Value = string | number | null;
 /** A row as the application reads it. A foreign key is replaced by its parent's token. */
@@ -15,13 +16,17 @@ export interface Cell {
   writer?: string;
   /** The values that it has had in this round. */
   former: Value[];
-  /** True if the last write had no trigger. */
+  /** True if a write of this round had no trigger. */
   isUncaptured?: boolean;
 }
 
 export class ExpectedRow {
   readonly cells = new Map<string, Cell>();
   deletion: { readonly writer: string; readonly isUncaptured: boolean } | undefined;
+  /** True if its parent was deleted concurrently. An image or a snapshot hides that delete. */
+  isLateChild = false;
+  /** True if neither an entry nor a generated ID shows that it is new. */
+  isUntraceable = false;
 
   /** @param inserter the node that has inserted it in this round */
   constructor(readonly table: string, readonly token: string, values: Values, readonly inserter?: string) {
@@ -39,7 +44,8 @@ export class ExpectedRow {
   }
 
   set(column: string, value: Value, writer: string, isUncaptured = false): void {
-    const { allowed, former } = this.cells.get(column)!;
+    const { allowed, former, isUncaptured: wasUncaptured = false } = this.cells.get(column)!;
+    isUncaptured ||= wasUncaptured;
     this.cells.set(column, { allowed: [value], former: [...former, ...allowed], writer, isUncaptured });
   }
 }
@@ -49,6 +55,11 @@ export class Expected {
   readonly rows = new Map<string, ExpectedRow>();
   /** The nodes that have rebuilt each table in this round. */
   private readonly rebuilders = new Map<string, Set<string>>();
+  /** Whether a node has applied an image or a snapshot in this round. */
+  hasImage = false;
+  hasResync = false;
+  /** True if a node has reported that it cannot count exactly. */
+  hasUncertainSum = false;
 
   add(row: ExpectedRow): void {
     this.rows.set(row.token, row);
@@ -65,35 +76,46 @@ export class Expected {
   beginRound(contents: Contents): void {
     this.rows.clear();
     this.rebuilders.clear();
+    this.hasImage = this.hasResync = this.hasUncertainSum = false;
     for (const [table, rows] of contents) {
       for (const values of rows) this.add(new ExpectedRow(table, String(values.token), values));
     }
   }
 
-  listDifferences(contents: Contents): string[] {
+  /** @param isLogged tests whether the conflict log has a row */
+  listDifferences(contents: Contents, isLogged: (row: ExpectedRow) => boolean): string[] {
     const found = Map.groupBy([...contents.values()].flat(), ({ token }) => String(token));
+    const compare = (row: ExpectedRow) =>
+      this.compareRow(row, found.get(row.token) ?? []).flatMap(([difference, isExcused]) => {
+        if (!isExcused) return difference;
+        return isLogged(row) ? [] : `not logged: ${difference}`;
+      });
     return [
       ...found.keys().filter((token) => !this.rows.has(token)).map((token) => `old row returned: ${token}`),
-      ...this.rows.values().flatMap((row) => this.compareRow(row, found.get(row.token) ?? [])),
+      ...this.rows.values().flatMap(compare),
     ];
   }
 
-  private compareRow(row: ExpectedRow, [values, duplicate]: readonly Values[]): string[] {
+  /** Only the documented losses of writes without triggers are excused. */
+  private compareRow(row: ExpectedRow, [values, duplicate]: readonly Values[]): [string, isExcused?: boolean][] {
     const { table, token, deletion, inserter } = row;
     const name = `${table} ${token}${inserter === undefined ? "" : ` (inserted by ${inserter})`}`;
-    // The documented exception: updates and deletes without triggers, in a table that two nodes have rebuilt.
-    const mayLoseUncaptured = (this.rebuilders.get(table)?.size ?? 0) > 1;
-    if (duplicate !== undefined) return [`row doubled: ${name}`];
+    // A snapshot does not show what the cluster has changed either.
+    const mayLoseUncaptured = (this.rebuilders.get(table)?.size ?? 0) > 1 || this.hasResync;
+    const mayBeOrphan = row.isLateChild && (this.hasImage || this.hasResync);
+    if (duplicate !== undefined) return [[`row doubled: ${name}`]];
     if (deletion !== undefined) {
-      const isRight = values === undefined || (deletion.isUncaptured && mayLoseUncaptured);
-      return isRight ? [] : [`delete lost: ${name}, deleted by ${deletion.writer}`];
+      if (values === undefined || mayBeOrphan) return [];
+      return [[`delete lost: ${name}, deleted by ${deletion.writer}`, deletion.isUncaptured && mayLoseUncaptured]];
     }
-    if (values === undefined) return [`row lost: ${name}`];
-    return [...row.cells].flatMap(([column, { allowed, former, writer, isUncaptured }]) => {
+    if (values === undefined) return [[`row lost: ${name}`, row.isUntraceable && this.hasResync]];
+    return [...row.cells].flatMap(([column, { allowed, former, writer, isUncaptured = false }]) => {
       const value = values[column]!;
-      if (allowed.includes(value) || (isUncaptured && mayLoseUncaptured && former.includes(value))) return [];
+      if (allowed.includes(value) || allowed.includes(MISSING_PARENT) || (mayBeOrphan && column === PARENT)) return [];
+      if (column === COUNTER && this.hasUncertainSum && (this.hasImage || this.hasResync)) return [];
       const [kind, source] = writer === undefined ? ["value changed", ""] : ["update lost", ` from ${writer}`];
-      return [`${kind}: ${name} has ${column} = ${value}, not ${allowed.map(String).join(" or ")}${source}`];
+      const difference = `${kind}: ${name} has ${column} = ${value}, not ${allowed.map(String).join(" or ")}${source}`;
+      return [[difference, isUncaptured && mayLoseUncaptured && [...former, MISSING_PARENT].includes(value)]];
     });
   }
 }

@@ -5,10 +5,10 @@ import { cloneDatabase } from "../../../../src/backup/snapshot/clone.ts";
 import type { LogFields } from "../../../../src/core/runtime_interface.ts";
 import { isHealthy, SILENT } from "../cloning.ts";
 import { createStampFunction, type Stamps } from "../file.ts";
-import { type ProcessHost, SimulatedProcess } from "../process.ts";
+import { type Job, type ProcessHost, SimulatedProcess } from "../process.ts";
 import { Violation } from "../violation.ts";
 import type { SidecarCluster } from "./cluster.ts";
-import type { Contents, Values } from "./expected.ts";
+import type { Contents, ExpectedRow, Values } from "./expected.ts";
 import { type Schema, selectSql } from "./schema.ts";
 
 const PROCESS_OPTIONS = { speed: { statement: 0.01 }, maxPayload: 1024 * 1024, frameBytes: undefined };
@@ -120,6 +120,17 @@ export class Sidecar implements ProcessHost {
       await pause(0);
     }
     counters.add("resync copies");
+    this.world.expected.hasResync = true;
+  }
+
+  observeJob({ name }: Job) {
+    this.world.expected.hasImage ||= name === "applyMigration";
+    return {};
+  }
+
+  hasConflict({ table, token }: ExpectedRow): boolean {
+    const namesRow = ["winner", "loser"].map((side) => `instr(${side}, CAST('${token}' AS BLOB))`).join(" OR ");
+    return this.column(`SELECT 1 FROM __marmot__conflicts WHERE table_name = '${table}' AND (${namesRow})`).length > 0;
   }
 
   beforeStatement(sql: string, executes: boolean): void {
@@ -144,7 +155,9 @@ export class Sidecar implements ProcessHost {
   recordLog(level: string, message: string, fields: LogFields): void {
     const describe = () => `${level} ${message} ${Object.entries(fields).map((field) => field.join("=")).join(" ")}`;
     this.world.trace(this.name, describe);
-    if (level === "error" && fields.problem === "other") {
+    if (fields.code === "sum_uncertain") this.world.expected.hasUncertainSum = true;
+    const isFalseAlarm = fields.code === "old_changes_set_aside" && !this.isOutdated;
+    if (isFalseAlarm || (level === "error" && fields.problem === "other")) {
       this.world.reportViolation(new Violation(`unexpected error: ${this.name} ${describe()}`));
     }
   }

@@ -16,6 +16,7 @@ export const HISTORY_SQL = "CREATE TABLE IF NOT EXISTS schema_migrations(version
 export const FLAG_TYPE = "INTEGER NOT NULL DEFAULT 0";
 /** The name of the only table with children, and of their foreign keys. */
 export const PARENT = "post";
+export const MISSING_PARENT = "missing";
 
 /** The column that may have `--sum`, in the table `post`. */
 export const COUNTER = "views";
@@ -60,7 +61,7 @@ export function createTableSql(table: string, columns: readonly Column[]): strin
 }
 
 export function selectSql(table: string, columns: readonly Column[]): string {
-  const parent = "coalesce((SELECT token FROM post WHERE id = t.post), iif(t.post IS NULL, NULL, 'missing'))";
+  const parent = `coalesce((SELECT token FROM post WHERE id = t.post), iif(t.post IS NULL, NULL, '${MISSING_PARENT}'))`;
   const values = columns.map(({ id, name }) => `${id === PARENT ? parent : name} AS ${id}`);
   return `SELECT ${values} FROM ${table} t ORDER BY token`;
 }

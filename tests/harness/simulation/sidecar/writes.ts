@@ -116,6 +116,7 @@ class Write {
       const filled = isKnown ? [] : releases.flatMap(({ fills }) => fills.get(id)?.(row.token) ?? []);
       row.cells.set(id, { allowed: [values[id] ?? initial, ...filled], former: [] });
     }
+    row.isUntraceable = table === "session" && !this.node.isCaptured(table);
     expected.add(row);
   }
 
@@ -202,15 +203,13 @@ class Write {
     for (const { row } of [target, ...children]) {
       const isUncaptured = !node.isCaptured(row.table);
       if (row === target.row || row.table === "comment") row.deletion = { writer: node.name, isUncaptured };
-      else {
-        row.set(PARENT, null, node.name, isUncaptured);
-        row.cells.get(PARENT)!.former.push("missing");
-      }
+      else row.set(PARENT, null, node.name, isUncaptured);
     }
   }
 }
 
 function expectDeclaredAction(child: ExpectedRow): void {
+  child.isLateChild = true;
   if (child.table === "comment") child.deletion = { writer: "ON DELETE CASCADE", isUncaptured: false };
   else child.set(PARENT, null, "ON DELETE SET NULL");
 }
