@@ -617,7 +617,7 @@ function formatConsistencyLines(report: StatusReport): string[] {
   const unresolved = conflicts?.unresolved ?? conflicts?.all ?? 0;
   if (unresolved > 0) {
     const lost = conflicts?.lost?.reduce((sum, { rows }) => sum + rows, 0) ?? 0;
-    const cause = "two nodes inserted a row with the same ID or UNIQUE value, and one of the rows was lost";
+    const cause = "a row lost its ID or UNIQUE value to another row, or did not fit a migration";
     const losses = lost === 0 ? "" : `; in ${lost} of them, ${cause}`;
     lines.push(`conflicts  ${unresolved} unresolved (run marmot conflicts to list them)${losses}`);
   }
