@@ -29,9 +29,11 @@ export class BookkeepingLimits {
   }
 
   allowsLoneWriter(now: number, rowsAppliedAt: number): boolean {
-    const { engine: { installed }, link: { subscribers, streamStates, broker } } = this.parts;
+    const { engine: { installed, applier }, link: { subscribers, streamStates, broker } } = this.parts;
     // A request for the write lease would have to wait for the whole backlog.
     if (now < rowsAppliedAt + LONE_AFTER_MS || (installed.hasUndo && !installed.isUndoPaused)) return false;
+    // Further conflict records are published only after the commit.
+    if (applier.conflictRecorder.mayHaveUnsent) return false;
     return this.hasRoom(now) && subscribers.every(({ waitingBytes }, shard) => {
       const { maxBytes = 0, maxAgeMs = Infinity } = streamStates.get(broker!.streams[shard]!) ?? {};
       return (maxBytes < 0 || waitingBytes < MAX_RETENTION_SHARE * maxBytes) &&

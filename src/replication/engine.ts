@@ -340,6 +340,8 @@ export class Engine {
     const isInFlight = this.publishers.some(({ unconfirmedFrames }) => unconfirmedFrames.length > 0);
     if (isInFlight || !this.capture.isBetweenBatches(0)) this.restartPublishers("a migration has changed the logs");
     this.capture.reset();
+    // The job may have recorded conflicts.
+    this.applier.conflictRecorder.mayHaveUnsent = true;
     this.ackWaiters.invalidate();
     this.partialInstall = undefined;
   }
