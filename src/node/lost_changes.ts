@@ -13,6 +13,7 @@ import type { LostRowsJob } from "../replication/migration/renumber_jobs.ts";
 import { LostRows } from "../replication/repair/lost_rows.ts";
 import { TableDiff } from "../replication/repair/table_diff.ts";
 import type { Replication } from "../replication/replication.ts";
+import { readMessages } from "../replication/stream/read_ahead.ts";
 import { readAppliedSchema } from "../schema/cluster_schema.ts";
 import type { MovedRow } from "../sqlite/image/move_ids.ts";
 import type { Cursor } from "../sqlite/metadata/cursors.ts";
@@ -22,7 +23,7 @@ import { writeUnsentEntries } from "../sqlite/metadata/unsent_entries.ts";
 import { concatBytes } from "../wire/bytes.ts";
 import { decodeTableChanges } from "../wire/gap_repair_codec.ts";
 import type { OwnAccepted } from "./published_entries.ts";
-import { DivergedError, findTruncations, readMessages, readNewest, type RecoveryContext } from "./stream_recovery.ts";
+import { DivergedError, findTruncations, readNewest, type RecoveryContext } from "./stream_recovery.ts";
 
 /** The time that the other nodes get to move their ID counters past the lost rows. */
 const COUNTER_DELAY_MS = 2_000;

@@ -6,7 +6,7 @@
  * publishes the lost changes again instead; see lost_changes.ts and docs/internals/repair.md.
  */
 import type { Broker } from "../core/broker_interface.ts";
-import type { ChangeStream, StreamMessage } from "../core/change_stream_interface.ts";
+import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { type ListedNode, listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -15,10 +15,8 @@ import { type Cursor, readAheadPositions, readPositions, resetCursor } from "../
 import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { dominates, readVersionVector, type VersionVector } from "../cluster/version_vector.ts";
 import { findRepublisher, SPLITS_KEY } from "../cluster/splits.ts";
-import type { Message } from "../wire/change.ts";
-import { decodeMessage } from "../wire/message_codec.ts";
+import { findLaterChanges, readMessages } from "../replication/stream/read_ahead.ts";
 
-const READ_BATCH_BYTES = 1024 * 1024;
 const REINITIALIZATIONS_KEY = jsonKey<Reinitializations>("beginnings", {});
 /** Ends the errors that need an operator. See docs/operate/recover.md. */
 const ROWS_UNCHANGED = 'this node\'s rows are left unchanged. See "Copy back rows" in docs/operate/recover.md';
@@ -169,19 +167,6 @@ async function findPurgeObjection({ stream, newest, seen }: Truncation): Promise
   return undefined;
 }
 
-export async function* readMessages(
-  stream: ChangeStream,
-  from: number,
-  to: number,
-): AsyncGenerator<StreamMessage & { readonly message: Message }> {
-  while (from <= to) {
-    const messages = await stream.read!({ from, to, maxBytes: READ_BATCH_BYTES });
-    if (messages.length === 0) throw new Error(`timed out reading ${stream.name}`);
-    for (const stored of messages) yield { ...stored, message: decodeMessage(stored.data) };
-    from = messages.at(-1)!.sequence + 1;
-  }
-}
-
 interface WritableRecoveryContext extends RecoveryContext {
   /** Runs an action in a write transaction. */
   readonly write: (action: () => void) => Promise<void>;
@@ -300,7 +285,12 @@ export async function findRequiredSequences(db: Database, broker: Broker): Promi
     const contained = ahead.get(shard)?.sequence ?? 0;
     if (cursor === undefined) return contained;
     const record = findReinitializationAfter(records[shard], cursor, (await stream.state()).lastSequence);
-    if (record === undefined) return Math.max(cursor.sequence, contained);
+    if (record === undefined) {
+      // Only a copy with this node's later messages shows that its pending entries may have been published.
+      const id = readNodeId(db);
+      const own = await findLaterChanges(stream, cursor.sequence, id, readVersionVector(db, shard)[id]?.epoch);
+      return Math.max(cursor.sequence, contained, own);
+    }
     if (!dominates(record.seen, readVersionVector(db, shard))) throw new DivergedError(stream.name);
     return record.start - 1;
   }));

@@ -9,7 +9,8 @@ import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { APPLIED_IMAGE_KEY, readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { commitsMigration, decodeChunk, type ImageChunk, type ImageHeader } from "../../wire/image_codec.ts";
-import type { LeaseEngine } from "../lease/context.ts";
+import type { LeaseEngine, LeaseLink } from "../lease/context.ts";
+import { findLaterChanges } from "../stream/read_ahead.ts";
 import type { JobSettings } from "./job_context.ts";
 import type { MigrationJobs } from "./jobs.ts";
 import { awaitsOwnMigration, UNSHARED_MIGRATION } from "./overlap.ts";
@@ -26,6 +27,8 @@ export interface ReceiverOptions {
   readonly runtime: Pick<Runtime, "clock" | "log">;
   readonly problems: Problems;
   readonly engine: LeaseEngine;
+  readonly link: LeaseLink;
+  readonly wake: () => void;
   readonly schema: SchemaReplicator;
   readonly jobs: MigrationJobs;
   /** Requests a resync. Returns the reason if that is not possible yet. */
@@ -39,6 +42,7 @@ export class MigrationReceiver {
   private nextRequestAt = -Infinity;
   /** The reason why the next migration cannot be applied to this database. */
   private objection: string | undefined;
+  private ageCheck: "due" | "running" | "done" = "due";
   private readonly blocked: Condition;
 
   constructor(private readonly options: ReceiverOptions) {
@@ -58,12 +62,36 @@ export class MigrationReceiver {
       const { nodeId, applier } = this.options.engine;
       const isOwn = delivery.message.origin === nodeId && applier.hasPendingMigration;
       const isDone = commitsMigration(delivery)
-        ? index === 0 && this.commit(chunk, isOwn)
+        ? index === 0 && (delivery.message.origin === nodeId || this.checkFileAge()) && this.commit(chunk, isOwn)
         : delivery.sequence <= this.storedSequence || this.store(chunk, isOwn);
       if (!isDone) return queue.slice(0, index);
       this.storedSequence = Math.max(this.storedSequence, delivery.sequence);
     }
     return queue;
+  }
+
+  /**
+   * A migration logs the pending entries again. In an older copy of the file, this node's later messages would then no
+   * longer acknowledge them, so such a copy must resync. Returns false while it reads ahead to find that out.
+   */
+  private checkFileAge(): boolean {
+    const { engine: { applier, mapping, nodeId, publishers }, link, runtime: { log }, wake } = this.options;
+    if (this.ageCheck !== "due") return this.ageCheck === "done";
+    if (publishers[0]!.kind !== "starting" || mapping.logs.values().every((log) => log.lowest() === undefined)) {
+      return true;
+    }
+    if (!link.isConnected) return false;
+    this.ageCheck = "running";
+    const epoch = applier.getLastAccepted(0, nodeId)?.epoch;
+    findLaterChanges(link.broker!.streams[0]!, applier.cursor(0).sequence, nodeId, epoch).then((sequence) => {
+      if (sequence > 0) this.objection = "the database is an older copy with pending changes";
+      this.ageCheck = "done";
+      wake();
+    }, (error) => {
+      log.debug("cannot read ahead; will retry", { error: String(error) });
+      this.ageCheck = "due";
+    });
+    return false;
   }
 
   private store({ offset, data, ...header }: ImageChunk, isOwn: boolean): boolean {

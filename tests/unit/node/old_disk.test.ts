@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { copyFileSync, rmSync } from "node:fs";
 import { test } from "node:test";
 import { SentLog } from "../../../src/state/sent_log.ts";
+import { decodeMessage } from "../../../src/wire/message_codec.ts";
 import { DiskCluster } from "../../harness/disk_cluster.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 
@@ -38,6 +39,27 @@ for (const directory of ["old", "current", "no"]) {
     });
   }
 }
+
+test("an old file undoes nothing if a migration precedes the messages with its pending changes", async () => {
+  await using cluster = await DiskCluster.create(`PRAGMA journal_mode = WAL; ${SCHEMA}`);
+  const [server, device] = [await cluster.add({ defaultSchema: "images" }), await cluster.add()];
+  await device.publish("INSERT INTO item VALUES ('lamp', 1)");
+  await cluster.expectRows(ROWS, ["lamp 1"]);
+  await device.stop();
+  device.write("UPDATE item SET price = 34; INSERT INTO item VALUES ('sold', 2)");
+  const restore = device.takeImage();
+  server.write(`BEGIN; CREATE TABLE new(name TEXT PRIMARY KEY, price NOT NULL); INSERT INTO new SELECT * FROM item;
+    DROP TABLE item; ALTER TABLE new RENAME TO item; COMMIT`);
+  await cluster.waitFor(() => cluster.stream.messages.some(({ data }) => decodeMessage(data).kind === "image"), true);
+  await device.start();
+  await cluster.expectRows(ROWS, ["lamp 34", "sold 2"]);
+  await device.stop();
+  await server.publish("DELETE FROM item WHERE name = 'sold'; UPDATE item SET price = 999");
+  restore();
+  await device.start();
+  device.write("INSERT INTO item VALUES ('new', 5)");
+  await cluster.expectRows(ROWS, ["lamp 999", "new 5"]);
+});
 
 test("a node without a sent log keeps its offline writes if the cluster has accepted nothing newer", async () => {
   await using cluster = await DiskCluster.create(SCHEMA);
