@@ -110,8 +110,10 @@ export function takeCopiedRows(db: Database, late: LateWrites, image: ConvertedT
   const deleted = new Set(
     readDeletedKeys(db, { table, image, encoding }).map((key) => serializeKey(key, table.collations)),
   );
+  const appended = hasGap && !state.isCaughtUp ? gap.readAppendedKeys(encoding) : new Set();
+  const mayBeNew = (key: Values) => state.isCaughtUp || appended.has(serializeKey(key, table.collations));
   const isUncapturedInsert = lastId === undefined
-    ? (key: Values) => state.isCaughtUp && gap.readSettled(key) === undefined
+    ? (key: Values) => mayBeNew(key) && gap.readSettled(key) === undefined
     : gap.createInsertTest();
   const finder = new RowFinder(db, table, encoding);
   const others = [...logged]

@@ -5,11 +5,13 @@
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { isMirror } from "../../core/table_filter.ts";
 import type { SqlValue } from "../../wire/change.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { GAPS_TABLE, LAST_WRITES_TABLE, NODE_TABLE, ORIGINS_TABLE, readMetadata } from "../catalog/internal_tables.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { fold, id } from "../driver/quote.ts";
+import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 import { LAST_ID_KEY_PREFIX, SETTLED_ROWS_SHARD } from "./capture_gaps.ts";
 
 type Key = readonly SqlValue[];
@@ -24,6 +26,7 @@ export class GapRows {
   private readonly selectGap: Statement;
   private readonly selectPeer: Statement;
   private readonly selectLargestId: Statement;
+  private readonly selectLastKey: Statement;
   private readonly upsertLastId: Statement;
   private readonly selectSettled: Statement;
   private readonly upsertSettled: Statement;
@@ -35,6 +38,9 @@ export class GapRows {
     this.selectGap = lazy(`SELECT logged, emptied FROM ${GAPS_TABLE} WHERE table_name = ?`);
     this.selectPeer = lazy(`SELECT 1 FROM ${ORIGINS_TABLE} WHERE origin <> ?`);
     this.selectLargestId = lazy(`SELECT ifnull(max(${id(table.key[0]!)}), 0) FROM main.${id(table.name)}`);
+    this.selectLastKey = lazy(
+      `SELECT ${this.hexKeySql} FROM main.${id(table.name)} ORDER BY ${table.rowid} DESC LIMIT 1`,
+    );
     this.upsertLastId = lazy(
       `INSERT INTO ${NODE_TABLE} VALUES (?1, ?2) ON CONFLICT (name) DO UPDATE SET value = ?2 WHERE value <> ?2`,
     );
@@ -63,10 +69,28 @@ export class GapRows {
     return this.selectLargestId.get()![0] as bigint;
   }
 
-  /** Stores the table's largest ID, unless it may belong to an uncaptured insert. */
+  /** Stores the table's largest ID, or else the key of its last row, unless that may be an uncaptured insert. */
   saveLastId(): void {
-    if (!this.table.assignedKey || isMirror(this.name) || (this.findGap() !== undefined && this.hasPeers())) return;
-    this.upsertLastId.run(LAST_ID_KEY_PREFIX + this.name, `${this.nodeId} ${this.readLargestId()}`);
+    const { assignedKey, rowid } = this.table;
+    const isOrdered = assignedKey || (rowid !== undefined && !isCounted(this.table));
+    if (!isOrdered || isMirror(this.name) || (this.findGap() !== undefined && this.hasPeers())) return;
+    const last = assignedKey ? ` ${this.readLargestId()}` : `:${this.selectLastKey.get()?.[0] ?? ""}`;
+    this.upsertLastId.run(LAST_ID_KEY_PREFIX + this.name, this.nodeId + last);
+  }
+
+  /** Returns the serialized keys of the rows that follow the stored one. A rebuild keeps the order of the rowids. */
+  readAppendedKeys(encoding: TextEncoding): Set<string> {
+    const { db, table: { name, key, rowid, collations } } = this;
+    const [nodeId, lastKey] = readMetadata(db, LAST_ID_KEY_PREFIX + this.name)?.split(":") ?? [];
+    if (nodeId !== this.nodeId || rowid === undefined || isCounted(this.table)) return new Set();
+    const last = `SELECT ${rowid} FROM main.${id(name)} WHERE ${this.hexKeySql} = ?1`;
+    const rows = `SELECT ${exactColumns(key.map(id))} FROM main.${id(name)} WHERE ?1 = '' OR ${rowid} > (${last})`;
+    const keys = db.prepare(rows).all(lastKey!).map((row) => readExact(row, 0, key.length, encoding));
+    return new Set(keys.map((one) => serializeKey(one, collations)));
+  }
+
+  private get hexKeySql(): string {
+    return this.table.key.map((column) => `hex(${id(column)}) || ','`).join(" || ");
   }
 
   readLastId(): bigint | undefined {

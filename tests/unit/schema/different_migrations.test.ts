@@ -117,3 +117,16 @@ test("a row that violates a further migration is logged, and updates of an added
   assert.deepEqual((await listConflicts(b.dbPath, {})).map(({ kind }) => kind), ["skipped"]);
   pair.exchange();
 });
+
+test("a snapshot keeps an uncaptured insert with a text key, but no row that the cluster has deleted", async () => {
+  await using pair = await imagePair(SHOP);
+  const { a, b } = pair;
+  pair.run(
+    [a, b],
+    `CREATE TABLE new__tag(name TEXT PRIMARY KEY, uses INT NOT NULL); INSERT INTO new__tag SELECT * FROM tag;
+    DROP TABLE tag; ALTER TABLE new__tag RENAME TO tag`,
+  );
+  pair.run([a], "DELETE FROM tag WHERE name = 'old'");
+  pair.run([b], "INSERT INTO tag VALUES ('added', 1)");
+  pair.exchange("snapshot");
+});
