@@ -64,12 +64,16 @@ export class LateChildren {
     const links = this.links.filter(({ parent }) => parent === table);
     const keys = links.length === 0 ? [] : this.trackDeletes(tx, changes, target, origin);
     // A snapshot does not show why a row is missing.
-    if (keys.length === 0 || (kind === "snapshot" && links.some(({ onUpdate }) => onUpdate === "CASCADE"))) return;
+    if (keys.length === 0 || (kind === "snapshot" && this.cascadesUpdates(table))) return;
     const mayCascade = kind !== "snapshot" || table.uniques.length === 0;
     const late = links.flatMap((link) => this.findPending(tx, link, keys)).filter(({ parentKey }) =>
       local.writer.read(parentKey) !== undefined && tx.getPendingRows(local)?.classify(parentKey) !== "insert or delete"
     );
     this.save(table, late, { time, winnerNode: node, loserNode: nodeId, mayCascade });
+  }
+
+  private cascadesUpdates(table: Table): boolean {
+    return this.links.some(({ parent, onUpdate }) => parent === table && onUpdate === "CASCADE");
   }
 
   /** Returns the keys that the changes leave deleted, and forgets the earlier deletes of rows that have returned. */
@@ -82,7 +86,7 @@ export class LateChildren {
     const hasSaved = this.deletedParents.listNames(1).length > 0;
     const isPending = ({ parent, child }: Link) => parent === local.table && this.resolve(child)?.log.lowest();
     if (!hasSaved && !(changes.some(({ op }) => op === OP_DELETE) && this.links.some(isPending))) return [];
-    const deleted = new Map<string, Row>();
+    const [deleted, vacated] = [new Map<string, Row>(), new Set<string>()];
     const forget = (name: string) => {
       deleted.delete(name);
       if (hasSaved) this.deletedParents.delete(name);
@@ -93,7 +97,10 @@ export class LateChildren {
       const isDelete = change.op === OP_DELETE;
       // A before-image may lie between the two entries.
       const isNext = previous !== undefined && [1, 2].includes(change.seq - previous.seq);
-      if (isNext && change.op === OP_UPDATE && change.patch === undefined) forget(previous.name);
+      if (isNext && change.op === OP_UPDATE && change.patch === undefined) {
+        if (this.cascadesUpdates(local.table) || vacated.has(name) || !local.writer.read(key)) forget(previous.name);
+      }
+      if (isDelete) vacated.add(name);
       const isReinserted = change.op === OP_INSERT && tx.getPendingRows(local)?.findWholeEntry(key) === undefined;
       if (isReinserted || (hasSaved && local.writer.read(key) !== undefined)) forget(name);
       // A repair range has no entry numbers, and its deletes are not the application's.

@@ -120,6 +120,11 @@ const RACES: Record<string, Race> = {
     parent: `${DELETE_PARENT} INSERT INTO invoice VALUES (1, 'new')`,
   },
   "changing a parent's key keeps its late children": { parent: "UPDATE invoice SET id = 9 WHERE id = 1" },
+  "a delete that precedes the update of a UNIQUE value is not a key change": {
+    schema: UNIQUE_CODE,
+    parent: `${DELETE_PARENT} UPDATE invoice SET code = 'x' WHERE id = 2`,
+    expected: APPLIED,
+  },
   "rebuilding the parent table keeps late children": {
     parent: `${KEYS_OFF} CREATE TABLE copy(id INTEGER PRIMARY KEY, code); INSERT INTO copy SELECT * FROM invoice;
       DELETE FROM invoice; DROP TABLE invoice; ALTER TABLE copy RENAME TO invoice`,
