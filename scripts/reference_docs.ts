@@ -54,10 +54,11 @@ const CONFIGURATION_INTRODUCTION = `Marmot reads options from these sources, in 
 1. Command-line flags.
 2. \`MARMOT_*\` environment variables. An empty variable counts as unset.
 3. The TOML file named by \`--config\`. [config.toml](../config.toml) is a template.
-4. The defaults below. \`serve\` also gives a new cluster \`--schema replicated\`.
+4. On a node that joined by invitation, the [inherited options](#change-an-option).
+5. The defaults below. \`serve\` also gives a new cluster \`--schema replicated\`.
 
 Variables and TOML keys are named after the flag: \`--db-path\` is \`MARMOT_DB_PATH\` and \`db_path\`.
-\`marmot config\` shows each effective value and its source. Options that belong to a single command are in the
+\`marmot config app.db\` shows each effective value and its source. Options that belong to a single command are in the
 [command-line reference](cli.md).
 
 ## Value formats
@@ -176,7 +177,26 @@ function renderConfigurationPage(): string {
     `## ${group}`,
     renderTable(["Option", "Default", "Description"], options.map(renderOptionRow)),
   ]);
-  return renderPage("Configuration reference", [CONFIGURATION_INTRODUCTION, ...groups]);
+  return renderPage("Configuration reference", [CONFIGURATION_INTRODUCTION, ...renderScopes(), ...groups]);
+}
+
+function renderScopes(): string[] {
+  // An invitation has its own means of connecting.
+  const listed = OPTIONS.filter(({ key, cluster, shared }) => cluster || (shared && !key.startsWith("nats")));
+  const rows = [...Map.groupBy(listed, ({ cluster }) => cluster)].map(([change, options]) => [
+    options.map(({ flag }) => `\`--${flag}\``).join(", "),
+    change === undefined ? "Node; members inherit it" : "Cluster",
+    toSentence(change ?? "restart each node with the new value"),
+  ]);
+  return [
+    "## Change an option",
+    renderTable(["Option", "Belongs to", "To change it"], [
+      ...rows,
+      ["All others, including `--store`", "Node", "Restart the node. Pass the option at every start."],
+    ]),
+    "A member that has inherited `--include` or `--exclude` follows when the first node changes or drops that option.\n" +
+    "To opt out, set your own, such as `exclude = []`. `status` and `doctor` name the tables about which nodes disagree.",
+  ];
 }
 
 function renderOptionRow(option: ConfigOption): string[] {

@@ -69,7 +69,7 @@ export async function resolveMembership(
   const plans = new ClusterPlanStore(folder);
   if (plans.isSoleMember) retireMemberFile(folder);
   const before = readMemberFile(folder);
-  const existing = before && { flags: buildMemberFlags(folder, before), undo: () => {} };
+  const existing = before && { flags: buildConnectionFlags(folder, before), undo: () => {} };
   if (config.join === undefined) {
     if (existing !== undefined) requireNoBrokerOptions(effective);
     return existing;
@@ -107,9 +107,10 @@ export async function resolveMembership(
       signal,
     );
     if (leavesCluster) setDataDirectoryAside(folder, { keep: KEY_FILE, last: basename(plans.path) }, log);
-    const undo = saveMembership(folder, invitation, { key, invitation: invitationHash, addresses, flags }, authorities);
+    const member = { key, invitation: invitationHash, addresses, flags, overridden: {} };
+    const undo = saveMembership(folder, invitation, member, authorities);
     log.info("joined the cluster", { broker: addresses[0] });
-    return { flags: buildMemberFlags(folder, readMemberFile(folder)!), undo, invitation };
+    return { flags: buildConnectionFlags(folder, readMemberFile(folder)!), undo, invitation };
   } catch (error) {
     if (existing === undefined || leavesCluster || !(error instanceof BrokerUnreachableError)) throw error;
     log.warn(UNREDEEMED_WARNING, { reason: error.message });
@@ -162,11 +163,14 @@ async function redeemInvitation(
 }
 
 /** Returns the command-line flags with which a member connects to its cluster. */
-export function buildMemberFlags(folder: string, { addresses, flags }: MemberFile): readonly string[] {
+export function buildMemberFlags(folder: string, member: MemberFile): readonly string[] {
+  return [...buildConnectionFlags(folder, member), ...member.flags];
+}
+
+function buildConnectionFlags(folder: string, { addresses }: MemberFile): readonly string[] {
   return [
     ...addresses.flatMap((address) => ["--nats-url", `marmot://${address}`]),
     ...["--nats-credentials", join(folder, KEY_FILE), "--nats-ca", join(folder, AUTHORITY_FILE)],
-    ...flags,
   ];
 }
 

@@ -58,6 +58,10 @@ export function saveSettings(
   };
   try {
     const path = join(resolveDatabasePaths(dbPath).folder, SETTINGS_FILE);
+    const previous = effective.config.store === undefined ? readPreviousStore(path) : undefined;
+    if (previous !== undefined) {
+      log.warn("this node no longer backs up, because --store is not set; pass it at every start", { previous });
+    }
     // If the write fails, commands must not use the store of an earlier start.
     rmSync(path, { force: true });
     writeFileAtomic(path, `${JSON.stringify(settings)}\n`);
@@ -65,6 +69,11 @@ export function saveSettings(
     // A full disk must not prevent the node from starting.
     log.warn("cannot save the node's settings; specify --store in backup commands", { reason: errorMessage(error) });
   }
+}
+
+function readPreviousStore(path: string): string | undefined {
+  const saved = v.safeParse(v.pipe(v.string(), v.parseJson(), settingsSchema), readIfExists(path));
+  return saved.success ? saved.output.store : undefined;
 }
 
 function selectStoreSettings({ config }: EffectiveConfig, { variables, directory }: ProcessEnvironment): SavedSettings {

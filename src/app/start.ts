@@ -6,8 +6,8 @@ import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { describeIgnoredOptions, describeOverriddenOptions } from "../config/ignored_options.ts";
 import type { Flags } from "../config/load.ts";
-import { type Config, NODE_OPTIONS, type OptionKey } from "../config/options.ts";
-import { parseStoredFlags } from "../config/stored_flags.ts";
+import { type Config, NODE_OPTIONS } from "../config/options.ts";
+import { PATTERN_OPTIONS, type PatternRole } from "../cluster/table_patterns.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { BrokerUnreachableError, ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { waitForBroker } from "../core/retry.ts";
@@ -17,6 +17,7 @@ import { type Node, type NodeOptions, startNode, type StartupOptions } from "../
 import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
 import { createFilesDatabase } from "../site/files_database.ts";
 import { withGatewayOptions } from "./gateway_options.ts";
+import { inheritOptions, selectOverridden } from "./inherited_options.ts";
 import { passOnKey, resolveMembership } from "./join_by_invitation.ts";
 import { isNewNode, requireMainName, withMainNameCheck, WrongMainNameError } from "../site/main_name.ts";
 import { prepareDatabase } from "./prepare_database.ts";
@@ -26,7 +27,7 @@ import { saveSettings } from "./saved_settings.ts";
 import { Site, type SiteSettings } from "../site/site.ts";
 import { type Auxiliary, hasFile } from "../site/auxiliary.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
-import { readInheritedFlags } from "../state/membership_file.ts";
+import { updateInheritance } from "../state/membership_file.ts";
 import { recoverFromMaintenance } from "../site/saved_database.ts";
 import { recordStartupWait } from "../state/startup.ts";
 import { describeUnmatchedPatterns } from "../doctor/pattern_check.ts";
@@ -94,8 +95,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
   let closing: Promise<void> | undefined;
   const close = async () => await (closing ??= provider?.close());
   try {
-    const effective =
-      await (joined === undefined ? inheritOptions(request) : request.reconfigure(parseStoredFlags(joined.flags)));
+    const effective = await inheritOptions(given, request.reconfigure, joined?.flags);
     const { config } = effective;
     for (const warning of describeOverriddenOptions(given, effective)) runtime.log.warn(warning);
     const admit = checksName ? ({ registry }: Broker) => requireMainName(registry, dbPath) : undefined;
@@ -114,6 +114,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       dbPath,
       auxiliaries,
       isInvited,
+      patternRole: choosePatternRole(effective),
       ...overrides,
       snapshots: await buildSnapshotPlan(effective) ?? overrides?.snapshots,
       connect: provider.connect,
@@ -126,7 +127,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     site = new Site(options, auxiliaries, { hasProxy, isMainNew, mayBeWitness, ...stopSettings });
     // A site's machines may boot before their NATS server. For other new nodes, the address is more likely to be wrong.
     const waitsForBroker = hasOwnBrokers || (request.isSite && !request.isTransient && config.natsUrl.length > 0);
-    const onStarted = () => saveSettings(dbPath, { ...effective, joinCommand: request.joinCommand }, runtime.log);
+    const onStarted = () => recordOptions(request, effective);
     const started = await startFromOptions(
       { ...options, waitsForBroker, onStarted },
       close,
@@ -161,11 +162,24 @@ function buildStopSettings(
   return { brokerFailed: failed, ephemeral: { departure, forgetAfterMs: replaceAfter } };
 }
 
-/** A member that now runs the only broker keeps its cluster's options, such as --exclude, unless it sets its own. */
-async function inheritOptions({ given, reconfigure }: StartRequest): Promise<EffectiveConfig> {
-  const flags = parseStoredFlags(readInheritedFlags(resolveDatabasePaths(requireDatabase(given)).folder));
-  const unset = Object.entries(flags).filter(([key]) => !given.origins.has(key as OptionKey));
-  return unset.length === 0 ? given : await reconfigure(Object.fromEntries(unset));
+function recordOptions({ given, joinCommand, runtime: { log } }: StartRequest, effective: EffectiveConfig): void {
+  const dbPath = requireDatabase(given);
+  saveSettings(dbPath, { ...effective, joinCommand }, log);
+  try {
+    updateInheritance(resolveDatabasePaths(dbPath).folder, { overridden: selectOverridden(given, effective) });
+  } catch (error) {
+    // A full disk must not prevent the node from starting.
+    log.warn("cannot record the inherited options", { reason: errorMessage(error) });
+  }
+}
+
+function choosePatternRole({ config, origins }: EffectiveConfig): PatternRole {
+  if (config.natsUrl.length + config.leafUrl.length === 0) return { kind: "first" };
+  return {
+    kind: "member",
+    inherited: PATTERN_OPTIONS.filter((key) => origins.get(key)?.kind === "inherited"),
+    save: (patterns) => updateInheritance(resolveDatabasePaths(config.dbPath!).folder, { patterns }),
+  };
 }
 
 /** Returns the database for `--files`. Only a joining node is expected to lack a directory. */

@@ -6,7 +6,7 @@ import { EXIT } from "../core/errors.ts";
 import { quoteShellWord } from "../core/format.ts";
 import { type CommandDefinition, defineCommand, flag, list, value } from "./command_definition.ts";
 import { BROKER_SETTINGS, SETTINGS } from "./command_settings.ts";
-import { loadContext, loadInstalledContext, loadMainContext } from "./commands/context.ts";
+import { ENVIRONMENT, loadContext, loadInstalledContext, loadMainContext } from "./commands/context.ts";
 import { exclusiveOptionsError, usageError } from "./commands/usage_errors.ts";
 import { forWholeSite } from "./commands/whole_site.ts";
 
@@ -703,7 +703,10 @@ Examples:
     async run({ template }, flags) {
       const { describeConfig, printConfig, printTemplate } = await import("../config/print.ts");
       if (template) return { text: printTemplate(), json: {} };
-      const { effective } = await loadContext(flags);
+      const { inheritOptions } = await import("../app/inherited_options.ts");
+      const { readConfig } = await import("../app/resolve_config.ts");
+      const reconfigure = (inherited: typeof flags) => readConfig({ ...inherited, ...flags }, ENVIRONMENT);
+      const effective = await inheritOptions((await loadContext(flags)).effective, reconfigure);
       return { text: printConfig(effective), json: describeConfig(effective) };
     },
   }),

@@ -53,6 +53,7 @@ import {
 import type { Problems } from "../core/problems.ts";
 import { ALL_NAMES_FEATURE, TRIGGERED_TABLES_FEATURE, VIRTUAL_TABLES_FEATURE } from "./node_report.ts";
 import { type FollowingNode, SettingsFollower, type SwitchRequest } from "./settings_follower.ts";
+import { followTablePatterns, type PatternRole } from "./table_patterns.ts";
 
 const CLUSTER_KEY = jsonKey<ClusterEntry | undefined>("cluster", undefined);
 /** Metadata key of the cluster ID in a database. */
@@ -133,6 +134,7 @@ export interface JoiningNode extends FollowingNode {
 
 /** The node options that determine what is replicated. */
 export interface MembershipOptions extends IdOptions {
+  readonly patternRole?: PatternRole | undefined;
   readonly rowidTables: boolean;
   readonly virtualTables?: boolean | undefined;
   readonly triggeredTables?: boolean | undefined;
@@ -370,6 +372,7 @@ export class Membership {
     const followSwitch = (name: keyof ClusterEntry, enable: () => void, request?: SwitchRequest) =>
       cluster[name] ? enable() : follower.followSwitch(CLUSTER_KEY, name, enable, request);
     follower.start();
+    await followTablePatterns(follower, options);
     if (await retryDatabase(() => readKeylessMode(db)) === undefined) {
       followSwitch("keyless", () => {
         this.keylessTables = true;

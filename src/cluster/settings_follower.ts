@@ -6,10 +6,12 @@ import type { Registry } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { DEFAULT_ID_BLOCK } from "../core/defaults.ts";
 import type { RegistryKey } from "../core/registry_client.ts";
+import type { TablePatterns } from "../core/table_filter.ts";
 import { type BackgroundTask, type Notifier, runTask, type TaskContext } from "../core/task_runner.ts";
 import { readSchemaSetting, SCHEMA_SETTING_KEY, writeSchemaSetting } from "../schema/cluster_schema.ts";
 import { writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { transaction } from "../sqlite/driver/connection.ts";
+import type { InstalledState } from "../sqlite/install/installed_state.ts";
 import {
   adoptAutoincrementPolicy,
   AUTOINCREMENT_KEY,
@@ -36,6 +38,8 @@ export interface FollowingNode extends PartitionHolder {
   readonly connected: Promise<void>;
   /** Notified after each installation, which may have stored a setting that a command has staged. */
   readonly installations: Notifier;
+  readonly engine: { readonly installed: InstalledState };
+  useTablePatterns(patterns: Partial<TablePatterns>): void;
   useMergePolicy(policy: MergePolicy): void;
   /** Runs a transaction that stages a setting, and schedules its installation. @throws BusyError */
   stageSetting(write: () => void): void;
@@ -48,7 +52,7 @@ interface FollowerContext extends TaskContext {
 }
 
 interface Setting<Value, Own> extends Pick<BackgroundTask, "wakeOn" | "intervalMs"> {
-  readonly key: RegistryKey<Value>;
+  readonly key: Pick<RegistryKey<unknown>, "writes">;
   readOwn(): Own;
   /** Returns the cluster's value, after storing this node's if that takes precedence. */
   agree(own: Own): Promise<Value>;
@@ -69,7 +73,7 @@ export interface SwitchRequest {
 
 /** Follows the settings until the signal is aborted. */
 export class SettingsFollower {
-  constructor(private readonly registry: Registry, private readonly context: FollowerContext) {}
+  constructor(readonly registry: Registry, readonly context: FollowerContext) {}
 
   start(): void {
     this.followSchemaSetting();
@@ -168,7 +172,7 @@ export class SettingsFollower {
     });
   }
 
-  private follow<Value, Own>(name: string, setting: Setting<Value, Own>): void {
+  follow<Value, Own>(name: string, setting: Setting<Value, Own>): void {
     const { key, wakeOn = [], intervalMs, readOwn, agree, adopt } = setting;
     const { registry, context } = this;
     const done = new AbortController();

@@ -5,6 +5,7 @@ import { parseServerUrl } from "./value_parsers.ts";
 export type Origin =
   | { readonly kind: "file"; readonly path: string; readonly line: number; readonly column: number }
   | { readonly kind: "variable"; readonly name: string }
+  | { readonly kind: "inherited"; readonly name: string }
   | { readonly kind: "flag"; readonly name: string };
 
 export interface EffectiveConfig {
@@ -16,6 +17,7 @@ export interface EffectiveConfig {
 /** Describes a source, for example "default", "--shards", "MARMOT_SHARDS" or "marmot.toml line 3". */
 export function describeOrigin(origin: Origin | undefined): string {
   if (origin === undefined) return "default";
+  if (origin.kind === "inherited") return "inherited from the cluster";
   return origin.kind === "file" ? `${origin.path} line ${origin.line}` : origin.name;
 }
 

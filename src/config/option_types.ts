@@ -19,7 +19,12 @@ export type OptionMetadata = {
   readonly unset?: string;
   /** The node receives the value, and the library accepts it. The name of a duration gets the suffix "Ms" there. */
   readonly node?: true;
-  /** The value must be the same on all nodes, so `marmot join-command` includes it. */
+  /**
+   * The option belongs to the cluster, which stores its value, and this says how to change that. Any other option belongs
+   * to the node, which takes it from its configuration at each start.
+   */
+  readonly cluster?: string;
+  /** A member inherits the value unless it sets its own, and `marmot join-command` includes it. */
   readonly shared?: true;
   /** The value is never printed. */
   readonly secret?: true;

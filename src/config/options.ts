@@ -74,6 +74,9 @@ const OUTPUT = "Monitoring, logging and configuration";
 /** The library accepts the options of these groups, unless its caller provides the broker. */
 export const CLUSTER_GROUPS: readonly string[] = [STREAMS, EXTERNAL, EMBEDDED, SNAPSHOTS];
 
+const FIXED = "start a new cluster from a backup";
+const UPDATE_STREAMS = "start a node with the new value and --update-streams";
+
 export const configSchema = v.object({
   dbPath: option(string("FILE"), {
     group: DATABASE,
@@ -151,6 +154,7 @@ export const configSchema = v.object({
   }),
   schema: option(optionalChoice("WHERE", ["replicated", "local"]), {
     group: TABLES,
+    cluster: "run `marmot schema`",
     node: true,
     help: "whether schema changes are sent to all nodes (replicated) or each node runs its own migrations (local)",
     unset: "the first node's setting, or local until the database has a migration history",
@@ -158,6 +162,7 @@ export const configSchema = v.object({
   }),
   merge: option(optionalChoice("MODE", ["column", "row"]), {
     group: TABLES,
+    cluster: "run `marmot merge --by`",
     node: true,
     help: "whether an update replicates only the columns that it changes (column) or replaces the whole row (row)",
     unset: "the first node's setting, or column for a new cluster",
@@ -165,6 +170,7 @@ export const configSchema = v.object({
   }),
   ids: option(optionalChoice("MODE", ["automatic", "manual"]), {
     group: TABLES,
+    cluster: "run `marmot ids --manual` or `marmot doctor --fix`",
     node: true,
     help:
       "whether Marmot adds AUTOINCREMENT to tables whose IDs could collide (automatic) or leaves that to you (manual)",
@@ -179,6 +185,7 @@ export const configSchema = v.object({
   }),
   virtualTables: option(boolean(), {
     group: TABLES,
+    cluster: "start any node with it; it cannot be turned off",
     node: true,
     help: "replicate FTS3, FTS4, FTS5 and R-tree tables that have their own content; permanent for the whole cluster",
   }),
@@ -211,12 +218,14 @@ export const configSchema = v.object({
   }),
   shards: option(wholeNumber(1, MAX_SHARDS, DEFAULT_SHARDS), {
     group: STREAMS,
+    cluster: FIXED,
     node: true,
     shared: true,
     help: "number of streams that rows are distributed over; with 1, transactions are atomic on all nodes",
   }),
   idBlock: option(evenNumber(MIN_ID_BLOCK, MAX_ID_BLOCK), {
     group: STREAMS,
+    cluster: FIXED,
     node: true,
     shared: true,
     help:
@@ -226,12 +235,13 @@ export const configSchema = v.object({
   }),
   replicas: option(wholeNumber(1, MAX_REPLICAS, DEFAULT_REPLICAS), {
     group: STREAMS,
+    cluster: UPDATE_STREAMS,
     shared: true,
     help: "number of NATS servers that store each stream",
   }),
   streamPrefix: option(
     matching("NAME", /^[\w-]{1,32}$/, "1 to 32 letters, digits, dashes or underscores", DEFAULT_STREAM_PREFIX),
-    { group: STREAMS, shared: true, help: "prefix of the stream names: NAME-1, NAME-2 and so on" },
+    { group: STREAMS, cluster: FIXED, shared: true, help: "prefix of the stream names: NAME-1, NAME-2 and so on" },
   ),
   subjectPrefix: option(
     matching(
@@ -240,15 +250,17 @@ export const configSchema = v.object({
       "dot-separated words of letters, digits, dashes and underscores",
       DEFAULT_SUBJECT_PREFIX,
     ),
-    { group: STREAMS, shared: true, help: "prefix of the subject names: NAME-1, NAME-2 and so on" },
+    { group: STREAMS, cluster: FIXED, shared: true, help: "prefix of the subject names: NAME-1, NAME-2 and so on" },
   ),
   retentionAge: option(duration(MIN_RETENTION_AGE, MAX_RETENTION_AGE, formatDuration(DEFAULT_RETENTION_AGE_MS)), {
     group: STREAMS,
+    cluster: UPDATE_STREAMS,
     shared: true,
     help: "how long streams keep changes; a node that is offline for longer needs a resync",
   }),
   retentionBytes: option(size(MIN_RETENTION_BYTES, MAX_RETENTION_BYTES, formatSize(DEFAULT_RETENTION_BYTES)), {
     group: STREAMS,
+    cluster: UPDATE_STREAMS,
     shared: true,
     help:
       "total size limit, divided equally among the streams (at least 1MiB each); a full stream drops its oldest changes",

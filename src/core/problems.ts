@@ -36,6 +36,8 @@ export type ProblemCode =
   | "unlisted_database"
   /** Write requests have run on this node, but none has changed a replicated row. */
   | "unused_database"
+  /** Only some nodes replicate a table, because their --include or --exclude differ. */
+  | "differing_patterns"
   /** Several nodes change the same rows outside any request. */
   | "duplicate_jobs"
   /** One of the brokers has been unreachable for some time, while the others have a quorum. */

@@ -172,6 +172,7 @@ function observe(
     incomplete_tables: listIncomplete(report).map(({ table, reason }) => ({ table, detail: reason })),
     broker_offline: listProblems(report, "broker_offline"),
     unlisted_database: listProblems(report, "unlisted_database"),
+    differing_patterns: listProblems(report, "differing_patterns"),
     unused_database: listProblems(report, "unused_database"),
     apply_delay: report.problems?.some(({ code }) => code === "apply_delay") ? [{}] : [],
     lost_records: lost.map(({ table, rows }) => ({ table, rows, detail: formatCount(rows, "record") })),

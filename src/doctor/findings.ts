@@ -152,6 +152,12 @@ const ADVICE = {
     consequence: "If a pattern is mistyped, Marmot replicates other tables than you intended.",
     remedy: () => "Correct the pattern on every node, unless the application creates the table later.",
   },
+  differing_patterns: {
+    severity: "warning",
+    title: (count) => `${formatCount(count, "table")} that only some nodes replicate`,
+    consequence: "The rows of such a table differ between nodes, and verification does not compare them.",
+    remedy: () => "Unless that is intended, start every node with the same --include and --exclude.",
+  },
   uncompared_tables: {
     severity: "warning",
     title: (count) => `${tables(count)} formerly excluded or renamed, and not yet compared with all nodes`,

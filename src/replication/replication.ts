@@ -4,6 +4,7 @@ import type { Broker } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import type { TablePatterns } from "../core/table_filter.ts";
 import { Notifier } from "../core/task_runner.ts";
 import { SchemaReplicator } from "../schema/replicator.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
@@ -206,8 +207,7 @@ export class Replication {
 
   private createMigrations(shared: SharedParts): Migrations {
     const { options, engine, schema, inCommitWindow, captureScheduler: capture } = this;
-    const { place: { dbPath, folder }, nodeSettings: { include, exclude, fixedColumns, rowidTables, readOnly } } =
-      options;
+    const { place: { dbPath, folder } } = options;
     return new Migrations({
       ...options,
       ...shared,
@@ -216,7 +216,14 @@ export class Replication {
         if (this.postponesCapture()) throw new PostponedError("leased work is running");
         return inCommitWindow(action);
       },
-      settings: { dbPath, folder, request: { patterns: { include, exclude, fixedColumns }, rowidTables, readOnly } },
+      settings: {
+        dbPath,
+        folder,
+        get request() {
+          const { include, exclude, fixedColumns, rowidTables, readOnly } = options.nodeSettings;
+          return { patterns: { include, exclude, fixedColumns }, rowidTables, readOnly };
+        },
+      },
       resync: (reason) => options.leftBehind(reason, false),
       reload: () => {
         engine.forgetLogs();
@@ -295,6 +302,12 @@ export class Replication {
     this.inCommitWindow(write);
     this.captureScheduler.requestScan();
     this.alarm.ring();
+  }
+
+  /** Changes the node's own settings, so that its later sessions have the patterns too. */
+  useTablePatterns(patterns: Partial<TablePatterns>): void {
+    Object.assign(this.options.nodeSettings, patterns);
+    this.captureScheduler.reinstallWith({});
   }
 
   useMergePolicy(policy: MergePolicy): void {

@@ -30,7 +30,7 @@ const MAX_NAME_BYTES = 80;
 export interface Auxiliary extends SiteDatabase {
   /** The path as the user has given it, which may be a symbolic link. */
   readonly givenPath?: string | undefined;
-  readonly overrides?: Partial<NodeOptions>;
+  readonly overrides?: Partial<NodeOptions> & { readonly patternRole?: undefined };
   /** The names of the directories whose files it holds. */
   readonly directories?: readonly string[];
   /** Creates the file if neither the cluster nor the backup has it. By default, the application creates it. */

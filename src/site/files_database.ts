@@ -22,6 +22,7 @@ const FLUSH_TIMEOUT_MS = 2_000;
 const OVERRIDES: Auxiliary["overrides"] = {
   include: [],
   exclude: [CHANGED_PATHS_TABLE],
+  patternRole: undefined,
   fixedColumns: ["*"],
   schema: "local",
   merge: undefined,

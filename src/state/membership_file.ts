@@ -1,6 +1,7 @@
 /** Reads and writes member.json, which records how a node joined its cluster with an invitation. */
 import { rmSync } from "node:fs";
 import { join } from "node:path";
+import type { TablePatterns } from "../core/table_filter.ts";
 import { renameDurably, writeFileAtomic } from "../runtime/atomic_file.ts";
 import { readIfExists } from "../runtime/files.ts";
 
@@ -19,7 +20,16 @@ export interface MemberFile {
   readonly authority?: string;
   /** Command-line flags for the node, other than those for connecting to the broker. */
   readonly flags: readonly string[];
+  /** The values to which the first node has changed some of those flags. */
+  readonly patterns?: Partial<TablePatterns>;
+  /**
+   * Up to version 0.9, which omits this, the flags outranked variables and the configuration file. These values of the
+   * node stay overridden until they change, so that an upgrade changes no setting.
+   */
+  readonly overridden?: Readonly<Record<string, unknown>>;
 }
+
+type Inheritance = Pick<MemberFile, "flags" | "patterns" | "overridden">;
 
 /** Reads member.json from the data directory. Returns undefined if the file does not exist. */
 export function readMemberFile(folder: string): MemberFile | undefined {
@@ -41,9 +51,19 @@ export function retireMemberFile(folder: string): void {
   renameDurably(memberPath(folder), formerMemberPath(folder));
 }
 
-/** Returns the flags that a former member keeps. One that an older version retired has been running without them. */
-export function readInheritedFlags(folder: string): readonly string[] {
-  return JSON.parse(readIfExists(formerMemberPath(folder)) ?? "{}").inherited ?? [];
+/** A former member keeps its flags. One that an older version retired has been running without them. */
+export function readInheritance(folder: string, ignoresMembership: boolean): Inheritance {
+  const member = ignoresMembership ? undefined : readMemberFile(folder);
+  if (member !== undefined) return member;
+  const { inherited = [], patterns } = JSON.parse(readIfExists(formerMemberPath(folder)) ?? "{}");
+  return { flags: inherited, patterns, overridden: {} };
+}
+
+/** Does nothing unless the node is a member. Call it under the node's lock. */
+export function updateInheritance(folder: string, change: Partial<Inheritance>): void {
+  const member = readMemberFile(folder);
+  const next = member && { ...member, ...change };
+  if (JSON.stringify(next) !== JSON.stringify(member)) writeMemberFile(folder, next);
 }
 
 /** Returns the SHA-256 hash of the secret of a former member's last invitation. */

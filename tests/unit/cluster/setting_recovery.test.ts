@@ -30,7 +30,7 @@ const SETTINGS: Record<string, string | object> = {
   "merge": MERGE,
   "autoincrement": { all: true, reverted: ["plain"] },
   "lanes": { block: 16 },
-  "cluster": { keyless: true },
+  "cluster": { keyless: true, deleteActions: true },
 };
 /** The other keys hold state that a new cluster does not need or derives again. */
 const STATE_KEYS = [
@@ -58,6 +58,7 @@ const STATE_KEYS = [
   "snapshots",
   "store-writers",
   "vanished",
+  "table-patterns",
   "verify",
   "verify-request",
   "write-lease.heartbeat",
