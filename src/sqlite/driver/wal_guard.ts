@@ -8,7 +8,7 @@
  * 2. A deleted WAL. If a user deletes the -wal file and copies a backup over the database, a checkpoint would write pages
  *    of the old database into the backup. SQLite also checkpoints when the last connection closes.
  */
-import { closeSync, existsSync, fsyncSync, openSync, readSync } from "node:fs";
+import { closeSync, existsSync, fstatSync, fsyncSync, openSync, readSync } from "node:fs";
 import process from "node:process";
 import { DatabaseSync, type StatementSync } from "node:sqlite";
 import type { WalGuard } from "../../core/database_interface.ts";
@@ -38,6 +38,7 @@ interface Reader {
   readonly read: StatementSync;
   /** SQLite takes no locks on the WAL file, so closing this descriptor releases none. */
   readonly walDescriptor: number;
+  readonly walInode: bigint;
 }
 
 export class ReaderWalGuard implements WalGuard {
@@ -74,7 +75,9 @@ export class ReaderWalGuard implements WalGuard {
   }
 
   isWalDeleted(): boolean {
-    return this.reader !== undefined && statQuickly(this.reader.walDescriptor)!.nlink === 0n;
+    const { reader, path } = this;
+    if (reader === undefined || statQuickly(`${path}-wal`)?.ino === reader.walInode) return false;
+    return fstatSync(reader.walDescriptor).nlink === 0;
   }
 
   syncWal(): void {
@@ -106,7 +109,8 @@ export class ReaderWalGuard implements WalGuard {
     try {
       const read = db.prepare("PRAGMA main.data_version");
       read.get();
-      return this.reader = { db, read, walDescriptor: openSync(`${path}-wal`, "r") };
+      const walDescriptor = openSync(`${path}-wal`, "r");
+      return this.reader = { db, read, walDescriptor, walInode: fstatSync(walDescriptor, { bigint: true }).ino };
     } catch (error) {
       db.close();
       throw error;
