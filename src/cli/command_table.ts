@@ -516,7 +516,8 @@ Examples:
     options: {
       by: value("column|row", "merge by column or by row, in the table or in the whole cluster"),
       max: value("COLUMN", "let the larger of two concurrent values win in this column of the table"),
-      reset: flag("make the table follow the cluster's mode, without --max columns"),
+      sum: value("COLUMN", "add up concurrent changes of this integer column of the table"),
+      reset: flag("make the table follow the cluster's mode, without --max or --sum columns"),
     },
     notes: `
 By column, concurrent updates of different columns both survive, and an update does not bring back a deleted row. By row,
@@ -527,20 +528,21 @@ Examples:
   marmot merge app.db --by column          switch the cluster to column merge
   marmot merge app.db orders --by row      replace whole rows in one table
   marmot merge app.db counter --max last   keep the larger of two concurrent values
+  marmot merge app.db posts --sum views    add up concurrent increments and decrements
 `,
     operand: "optional",
-    parse({ options: { by, max, reset }, operand: table }) {
+    parse({ options: { by, max, sum, reset }, operand: table }) {
       if (by !== undefined && !isOneOf(by, ["column", "row"])) {
         throw usageError(`Cannot merge by ${JSON.stringify(by)}: use --by column or --by row.`);
       }
-      if (listGiven({ by, max, reset }).length > 1) {
-        throw usageError("Cannot combine --by, --max and --reset: use only one of them.");
+      if (listGiven({ by, max, sum, reset }).length > 1) {
+        throw usageError("Cannot combine --by, --max, --sum and --reset: use only one of them.");
       }
-      if (table === undefined && (max !== undefined || reset)) {
-        const example = reset ? "--reset" : `--max ${quoteShellWord(max!)}`;
+      if (table === undefined && ((max ?? sum) !== undefined || reset)) {
+        const example = reset ? "--reset" : `${max === undefined ? "--sum" : "--max"} ${quoteShellWord(max ?? sum!)}`;
         throw usageError(`Cannot use ${example} without a table: use \`marmot merge TABLE ${example}\`.`);
       }
-      return { table, by, max, reset } as const;
+      return { table, by, max, sum, reset } as const;
     },
     run: async (request, flags) =>
       (await import("./commands/merge.ts")).merge(await loadInstalledContext(flags), request),

@@ -15,7 +15,7 @@ import { marmotCommand } from "../harness/runtime.ts";
 const test = isolatedClusterTests({
   args: ["--merge", "row"],
   prepare: `PRAGMA journal_mode = WAL;
-    CREATE TABLE account(id INTEGER PRIMARY KEY, email UNIQUE, password, seen, Last);
+    CREATE TABLE account(id INTEGER PRIMARY KEY, email UNIQUE, password TEXT, seen, Last);
     INSERT INTO account VALUES (1, 'one', 'old', 0, 0), (2, 'two', 'old', 0, 0)`,
 });
 
@@ -41,6 +41,9 @@ async function assertRejectsOlderNode({ path: dbPath, args }: TestNode): Promise
     merge(context, { ...request, by: "column" }),
     /Cannot merge by column: .* older version/,
   );
+  const sum = (column: string) => merge(context, { ...request, by: undefined, table: "account", sum: column });
+  await assert.rejects(sum("seen"), /Cannot use --sum: .* older version/);
+  await assert.rejects(sum("password"), /--sum for account\.password: its type cannot store integers/);
   const { json } = await merge(context, { ...request, by: undefined });
   assert.equal("merge" in json && json.merge, "row");
 }

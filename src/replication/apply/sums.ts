@@ -16,6 +16,7 @@ import type { PendingRows } from "./pending_rows.ts";
 import type { ChangeOrigin } from "./precedence.ts";
 import { type ColumnMapping, extractKey, type LocalTable, type TableMapping } from "./table_mapping.ts";
 import { OP_WITHDRAWN } from "../../sqlite/changelog/update_classifier.ts";
+import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 
 type Key = readonly SqlValue[];
 
@@ -39,9 +40,11 @@ export class Sums {
   readonly accounts: AccountStore;
   /** When another node last changed each cell with an account, and when it last did so without raising it. */
   readonly activity = new Map<string, { readonly changedAt: number; readonly assignedAt: number }>();
+  private readonly restores: RestoreBarrierStore;
 
   constructor(db: Database, private readonly clock: Clock) {
     this.accounts = new AccountStore(db);
+    this.restores = new RestoreBarrierStore(db);
   }
 
   /**
@@ -55,11 +58,13 @@ export class Sums {
     apply: (summedRows: ReadonlySet<string>) => void,
   ): void {
     const { local, local: { log, writer }, pending } = table;
+    const isRestored = () =>
+      this.restores.localRestores.some(({ tables }) => Object.hasOwn(tables, fold(local.table.name)));
     const cells = this.findCells(table, changes).map((cell) => {
       const { account: { key, stream }, column } = cell;
       const [before, next] = [readCount(local, key, column), advance(cell)];
-      // A row from a restore or repair is meant to override concurrent values.
-      const overrides = log.readStoredOp(pending?.findWholeEntry(key) ?? 0) === OP_UPDATE;
+      // A row from a cluster restore is meant to override concurrent values.
+      const overrides = log.readStoredOp(pending?.findWholeEntry(key) ?? 0) === OP_UPDATE && isRestored();
       const isCounted = kind !== "own" && !overrides && before !== "unknown";
       return { ...cell, before, next, effect: isCounted ? subtractCounts(next, stream) : undefined };
     });

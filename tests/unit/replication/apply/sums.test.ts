@@ -208,3 +208,11 @@ test("restoring the other columns of a conflict keeps the sum", async () => {
   restoreRow(db, loser!, kind, winner);
   assert.deepEqual(cluster.b.rows("SELECT n, other FROM t"), [[7, "a"]]);
 });
+
+test("a row that Marmot has logged again hides no change", async () => {
+  await using cluster = await startSumming(SCHEMA);
+  for (const member of cluster.members) cluster.run(member, SELL);
+  const { db, installed } = cluster.b.node;
+  recaptureRows(db, installed.captured.get("t")!, [[1n]], "UTF-8");
+  await cluster.expectOracle();
+});
