@@ -12,6 +12,7 @@ import { fold, id } from "../driver/quote.ts";
 import type { InstalledState } from "../install/installed_state.ts";
 import { invalidateUndo } from "../install/undo_install.ts";
 import { readPositions } from "../metadata/cursors.ts";
+import { DeletedParents } from "../metadata/deleted_parents.ts";
 import { GapRows } from "../metadata/gap_rows.ts";
 import { chooseCounter } from "../metadata/id_blocks.ts";
 import { larger } from "../metadata/id_origins.ts";
@@ -111,6 +112,7 @@ export class IdMoves {
     if (this.formerIds.size === 0) return;
     if (hasUndo) invalidateUndo(db, written);
     new ChangeFeedTable(db).recordTables([...written]);
+    new DeletedParents(db).renumberChildren(this.formerIds);
     const time = Math.trunc(readPositions(db).get(0)?.time ?? 0);
     db.exec(`CREATE TABLE IF NOT EXISTS main.${RECORD_TABLE}(time, node, table_name, old_id, new_id);
       DELETE FROM ${RECORD_TABLE} WHERE time < ${time - RECORD_RETENTION_MS}`);

@@ -4,6 +4,8 @@ import type { Database, Statement } from "../../core/database_interface.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import { OP_DELETE, type SqlValue, type TableShape } from "../../wire/change.ts";
 import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
+import { nameRow } from "../catalog/foreign_keys.ts";
+import type { Table } from "../catalog/introspect.ts";
 import { NODE_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { LIMIT } from "../driver/quote.ts";
 
@@ -46,6 +48,19 @@ export class DeletedParents {
   write(name: string, shape: TableShape, key: readonly SqlValue[], parent: DeletedParent): void {
     const frame = encodeFrame([{ ...shape, changes: [{ op: OP_DELETE, seq: 0, stamp: 0n, values: key }] }]);
     writeMetadata(this.db, KEY_PREFIX + name, JSON.stringify({ ...parent, frame: bytesToHex(frame) }));
+  }
+
+  /** @param formerIds for each table, the former ID of each moved row by its present one */
+  renumberChildren(formerIds: ReadonlyMap<Table, ReadonlyMap<bigint, bigint>>): void {
+    const [names, moves] = [this.listNames(), new Map<string, string>()];
+    for (const [table, ids] of names.length === 0 ? [] : formerIds) {
+      for (const [to, from] of ids) moves.set(nameRow(table, [from]), nameRow(table, [to]));
+    }
+    for (const name of names) {
+      const parent: DeletedParent = JSON.parse(readMetadata(this.db, KEY_PREFIX + name)!);
+      const [late, earlier] = [parent.late, parent.earlier].map((rows) => rows.map((row) => moves.get(row) ?? row));
+      writeMetadata(this.db, KEY_PREFIX + name, JSON.stringify({ ...parent, late, earlier }));
+    }
   }
 
   delete(name: string): void {

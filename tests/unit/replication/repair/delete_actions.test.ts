@@ -189,16 +189,21 @@ test("changes only as many rows as the conflict log holds, and another node can 
   assert.deepEqual(dump(b!), before);
 });
 
-test("a new cluster has the setting", async () => {
+test("a new cluster has the setting, and reaches late children whose IDs collide", async () => {
   await using cluster = await memoryCluster();
   const [a, b] = [cluster.add(SHOP), cluster.add(SHOP)];
-  await a.start();
+  const addMails = (invoice: number) => `INSERT INTO mail(invoice) VALUES ${Array(300).fill(`(${invoice})`).join()}`;
+  const node = await a.start();
   await b.start();
   await b.stop();
-  a.app.exec(DELETE_PARENT);
-  b.app.exec(ADD_CHILDREN);
+  for (const sql of [DELETE_PARENT, addMails(2)]) {
+    a.app.exec(sql);
+    await node.settled();
+  }
+  b.app.exec(addMails(1));
   await b.start();
-  await waitUntil("the reference is cleared", () => Promise.resolve(a.value("SELECT invoice FROM mail") === null));
+  const isCleared = () => Promise.resolve(a.value("SELECT count(*) = 600 AND count(invoice) = 300 FROM mail") === 1);
+  await waitUntil("the references are cleared", isCleared);
 });
 
 /** The oracle is one file that runs all inserts and then all deletes, which is an order that every node could have seen. */
