@@ -51,6 +51,8 @@ export interface LinkOptions {
   readonly held: (() => void)[];
   readonly counters: Counters;
   readonly maxPayload: number;
+  /** Whether the streams have the optional method `read`. */
+  readonly readsRanges?: boolean | undefined;
   /** Marks a point at which the process can be killed. Throws if it is. */
   readonly crashPoint: () => void;
   readonly isDead: () => boolean;
@@ -287,8 +289,12 @@ export class Link implements Broker {
 
 class LinkStream implements ChangeStream {
   readonly name: string;
+  readonly read?: NonNullable<ChangeStream["read"]>;
+
   constructor(private readonly link: Link, private readonly stream: ClusterStream) {
     this.name = stream.name;
+    if (!link.options.readsRanges) return;
+    this.read = ({ from, to }) => link.request(() => stream.from(from).slice(0, to - from + 1));
   }
 
   get maxPayload(): number {

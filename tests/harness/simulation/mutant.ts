@@ -1,5 +1,6 @@
 /** Defines a mutant: an edit to a copy of src/ that injects a bug, to verify that the simulation detects it. */
 import type { Focus } from "./focus.ts";
+import type { Feature } from "./sidecar/scenario.ts";
 
 export interface Mutant {
   readonly name: string;
@@ -13,6 +14,8 @@ export interface Mutant {
   readonly focus?: Focus;
   /** The flag of the only histories that exercise the rule. */
   readonly mode?: "--lease" | "--site" | "--sidecar";
+  /** The features that every sidecar history of the search has. */
+  readonly features?: readonly Feature[];
   /** The unit test, such as "unit/replication/stream/publish", that must detect the mutant because random histories rarely do. */
   readonly test?: string;
 }

@@ -79,7 +79,7 @@ export async function testMutant(mutant: Mutant, firstSeed: number, maxSeeds: nu
 
 async function findFirstFailure(
   folder: string,
-  { name, focus, mode }: Mutant,
+  { name, focus, mode, features }: Mutant,
   firstSeed: number,
   maxSeeds: number,
 ): Promise<{ seed: number; failure: string } | undefined> {
@@ -89,6 +89,7 @@ async function findFirstFailure(
   const knownSeed = readKnownSeeds()[name];
   if (knownSeed !== undefined) args.push("--seed", `${knownSeed}`);
   if (mode !== undefined) args.push(mode);
+  if (features !== undefined) args.push("--with", features.join());
   if (focus !== undefined) args.push("--focus", focus);
   const { code, output } = await runRuntime(args, folder);
   if (code === 0) return undefined;

@@ -72,6 +72,7 @@ export interface ProcessOptions {
   readonly network: NetworkFaults;
   readonly speed: Speed;
   readonly maxPayload: number;
+  readonly readsRanges?: boolean;
   readonly frameBytes: number | undefined;
 }
 
@@ -338,7 +339,7 @@ export class SimulatedProcess {
   }
 
   private async connect(): Promise<Broker> {
-    const { node, network, maxPayload } = this.options;
+    const { node, network, maxPayload, readsRanges } = this.options;
     const { world } = node;
     const controller = new AbortController();
     await this.sleep(network.latency, controller.signal);
@@ -354,6 +355,7 @@ export class SimulatedProcess {
       held: node.heldPublishes,
       counters: world.counters,
       maxPayload,
+      readsRanges,
       crashPoint: () => this.crashPoint(),
       isDead: () => this.dead,
     });

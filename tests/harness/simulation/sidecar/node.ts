@@ -11,7 +11,12 @@ import type { SidecarCluster } from "./cluster.ts";
 import type { Contents, ExpectedRow, Values } from "./expected.ts";
 import { type Schema, selectSql } from "./schema.ts";
 
-const PROCESS_OPTIONS = { speed: { statement: 0.01 }, maxPayload: 1024 * 1024, frameBytes: undefined };
+const PROCESS_OPTIONS = {
+  speed: { statement: 0.01 },
+  maxPayload: 1024 * 1024,
+  frameBytes: undefined,
+  readsRanges: true,
+};
 const DONOR_POLL_MS = 500;
 
 export class Sidecar implements ProcessHost {

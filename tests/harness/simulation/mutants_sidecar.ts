@@ -1,0 +1,52 @@
+/** Breaks the rules by which a sidecar's committed values survive. The nodes still converge. */
+import { type Mutant, mutant } from "./mutant.ts";
+
+export const SIDECAR: readonly Mutant[] = [
+  mutant(
+    "sidecar update yields to an unchanged value",
+    "a pending update stands if the image has the value that it started from",
+    "replication/migration/merge_values",
+    'isSameOrConverted(value, cluster[column]!))) return "stands";',
+    'isSameOrConverted(value, cluster[column]!))) return "loses";',
+  ),
+  {
+    ...mutant(
+      "sidecar inserts share an ID",
+      "two rows with the same generated ID both survive",
+      "wire/id_origin",
+      '(a === "generated" || b === "generated")',
+      "false",
+    ),
+    features: ["bulk"],
+  },
+  {
+    ...mutant(
+      "sidecar debt not paid",
+      "a node adds the changes that a sum lacks",
+      "replication/apply/sum_payments",
+      "(count ?? 0n) + amount;",
+      "count ?? 0n;",
+    ),
+    features: ["sum"],
+  },
+  {
+    ...mutant(
+      "sidecar late child kept",
+      "ON DELETE actions reach a child that was added concurrently",
+      "replication/apply/late_children",
+      '["CASCADE", "SET NULL"].includes(onDelete)',
+      "false",
+    ),
+    features: ["orphan"],
+  },
+  {
+    ...mutant(
+      "sidecar republishes an old file",
+      "a resync discards the entries that the cluster may have accepted",
+      "node/published_entries",
+      "doubtful.set(log, end.seq);",
+      "continue;",
+    ),
+    features: ["restore"],
+  },
+];
