@@ -73,6 +73,15 @@ export class Expected {
     this.rebuilders.set(table, (this.rebuilders.get(table) ?? new Set<string>()).add(node));
   }
 
+  /** The run of a migration that counts may have preceded the inserts of the other nodes. */
+  allowUnfilled(columns: readonly string[], runner: string): void {
+    for (const { cells, inserter = runner } of this.rows.values()) {
+      for (const cell of inserter === runner ? [] : columns.flatMap((column) => cells.get(column) ?? [])) {
+        if (cell.writer === undefined) cell.allowed.push(...cell.former);
+      }
+    }
+  }
+
   beginRound(contents: Contents): void {
     this.rows.clear();
     this.rebuilders.clear();

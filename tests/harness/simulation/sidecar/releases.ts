@@ -74,9 +74,8 @@ class ReleaseBuilder {
   private declare(table: string, added: Column, fill = (_token: string) => added.initial): void {
     this.setColumns(table, [...this.release.schema[table]!, added]);
     this.release.fills.set(added.id, fill);
-    for (const { cells, token, inserter = this.node.name } of this.cluster.expected.list(table)) {
-      const allowed = inserter === this.node.name ? [fill(token)] : [fill(token), added.initial];
-      cells.set(added.id, { allowed, former: [added.initial] });
+    for (const { cells, token } of this.cluster.expected.list(table)) {
+      cells.set(added.id, { allowed: [fill(token)], former: [added.initial] });
     }
   }
 
@@ -201,12 +200,13 @@ export function contradict({ world: cluster }: Sidecar, random: Random, step: nu
 
 function runMissingReleases(node: Sidecar): void {
   const { world: cluster, app } = node;
-  for (const { name, statements, rebuilt, runners } of cluster.releases.slice(node.version + 1)) {
+  for (const { name, statements, rebuilt, runners, fills } of cluster.releases.slice(node.version + 1)) {
     cluster.tell(node.name, runners.size > 0 ? `repeats ${name}` : `migrates to ${name}: ${statements.join("; ")}`);
     cluster.counters.add(runners.size > 0 ? "migrations repeated" : "migrations");
     const body = [HISTORY_SQL, ...statements, `INSERT INTO schema_migrations VALUES ('${name}')`].join(";");
     app.exec(`PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE; ${body}; COMMIT; PRAGMA foreign_keys = ON`);
     runners.add(node);
+    cluster.expected.allowUnfilled([...fills.keys()], node.name);
     for (const table of rebuilt) cluster.expected.recordRebuild(table, node.name);
     node.alive?.fileChanged(false);
   }
