@@ -24,8 +24,8 @@ export class StepTimer {
     const intervalMs = apply.waitReason === "application" ? RECHECK_MS : commits.getPollIntervalMs(since);
     // Aligned polls keep their timer across steps, and share a wake-up with other tasks.
     const pollMs = timeUntilTick(clock.now(), intervalMs);
-    this.until = pollMs < ms ? clock.now() + ms : undefined;
-    this.timer.ringAfter(Math.min(ms, pollMs), since);
+    this.until = Math.ceil(pollMs) < Math.floor(ms) ? clock.now() + ms : undefined;
+    this.timer.ringAfter(this.until === undefined ? ms : pollMs, since);
   }
 
   cancel(): void {

@@ -117,6 +117,7 @@ export class CommitWatcher {
   /** True after a write to the main database file, which may be a checkpoint or a copy over the file. */
   private needsValidation = false;
   private isOwnCheckpoint = false;
+  private validatedAt = -Infinity;
   private isRewritten = false;
   private readonly applicationLoad = new LoadDetector();
   private readonly ownLoad = new LoadDetector();
@@ -144,14 +145,15 @@ export class CommitWatcher {
     this.versionAtFileCheck = this.lastDataVersion;
     if (this.file.isRewritten()) [this.needsValidation, this.isOwnCheckpoint] = [true, false];
     else if (this.needsValidation && !this.isWriting(now)) {
-      this.needsValidation = false;
+      if (this.isOwnCheckpoint && now < this.validatedAt + IDLE_AFTER_MS) return false;
+      [this.needsValidation, this.validatedAt] = [false, now];
       this.isRewritten = true;
       return this.file.isNoLongerWal();
     }
     return false;
   }
 
-  /** A copy over the file could coincide with this connection's checkpoint, but that is worth no step of its own. */
+  /** A copy over the file could coincide with this connection's checkpoint, but rarely, so that validation can wait. */
   recordCheckpoint(): void {
     if (this.needsValidation && !this.isOwnCheckpoint) return;
     if (this.file.isRewritten()) this.needsValidation = this.isOwnCheckpoint = true;
@@ -342,7 +344,8 @@ export class CommitWatcher {
 
   /** Returns how long to wait for a file event before calling `mayHaveChanged`, in milliseconds. */
   getPollIntervalMs(now: number): number {
-    const isActive = now - this.lastCommits.external < IDLE_AFTER_MS;
+    // Only a WAL with pages can harm a file that replaces the database.
+    const isActive = now - this.lastCommits.external < IDLE_AFTER_MS && this.transactions?.countWalPages?.()?.[0] !== 0;
     const lacksEvents = this.missedEvents > MAX_MISSED_EVENTS;
     return lacksEvents || isActive ? POLL_INTERVAL_MS : Infinity;
   }
