@@ -375,7 +375,8 @@ Works on a running node and on a database that Marmot has never used. For the la
 errors; warnings do not affect it.
 
 Without --fix, the database is not changed. --fix adds AUTOINCREMENT wherever IDs can collide, and makes all nodes do
-so for future and rebuilt tables. Applications can keep running.
+so for future and rebuilt tables. It also removes the triggers that marmot lock has left on a node without a proxy.
+Applications can keep running.
 
 Examples:
   marmot doctor app.db
