@@ -553,11 +553,7 @@ class Installation {
       this.renameColumns(table.name, rebuilt?.columns ?? detectRenamedColumns(this.db, table, this.schema.encoding));
     }
     const recreated = hasLog ? this.migrateColumns(table, insertTrigger?.sql, since) : [];
-    const { fallback, updates } = this.chooseTriggerOptions(table);
-    const expected = [
-      ...(hasDerivedKey(table) ? buildKeylessTriggers : buildCaptureTriggers)(table, fallback, updates),
-      ...buildSumTriggers(table, fallback, resolveTablePolicy(this.mergePolicy, table, this.names).sum),
-    ];
+    const { expected, updates } = this.buildTriggers(table);
     const isUpToDate = captureTriggers.length === expected.length &&
       captureTriggers.every((t, i) => t.name === expected[i]!.name && t.sql === expected[i]!.sql);
     const isMisordered = this.misorderedTables.has(fold(table.name)) ||
@@ -577,17 +573,11 @@ class Installation {
     // Rows that are logged again below are certain to be published with the added columns.
     const hasBackfill = added.length > 0 || this.names.getBackfillLimits(table.name).size > 0;
     const backfilledThrough = hasBackfill ? this.logs.highest(table.name) : undefined;
-    const merge = chooseMergeRules(
-      this.db,
-      this.mergePolicy,
-      table,
-      this.names,
-      known?.shape?.merge,
-      updates === "patch",
-    );
-    recaptureReclassifiedRows(this.db, table, this.schema.encoding, known?.shape?.merge, merge);
+    const [{ encoding }, formerMerge] = [this.schema, known?.shape?.merge];
+    const merge = chooseMergeRules(this.db, this.mergePolicy, table, this.names, formerMerge, updates === "patch");
+    recaptureReclassifiedRows(this.db, table, encoding, formerMerge, merge);
     const hasOtherColumns = added.length > 0 || known?.shape?.columns.length !== table.columns.length;
-    if (hasLog && hasOtherColumns) recaptureResentBlobs(this.db, table, this.schema.encoding, merge, added);
+    if (hasLog && hasOtherColumns) recaptureResentBlobs(this.db, table, encoding, merge, added);
     if (isMisordered) {
       recaptureMisorderedPatches(this.db, table, this.schema.encoding, merge, since);
       this.logs.recaptureStaleRows(table, since, merge && "stale");
@@ -615,11 +605,25 @@ class Installation {
     if (previous !== null && migrateRowIdentity(this.db, table, this.names, { previous, added, since })) {
       this.openGap(table.name, "the columns that identify its rows have changed");
     }
+    this.prepareForRebuild(table);
+    if (backfilledThrough !== undefined) this.names.recordBackfill(table.name, added, backfilledThrough);
+    if (!isFirstInstall) this.markInitialEntries(table.name, isNew && hadNoTriggers, added, since);
+  }
+
+  private buildTriggers(table: Table): { expected: ReturnType<typeof buildCaptureTriggers>; updates: UpdateCapture } {
+    const { fallback, updates } = this.chooseTriggerOptions(table);
+    const expected = [
+      ...(hasDerivedKey(table) ? buildKeylessTriggers : buildCaptureTriggers)(table, fallback, updates),
+      ...buildSumTriggers(table, fallback, resolveTablePolicy(this.mergePolicy, table, this.names).sum),
+    ];
+    return { expected, updates };
+  }
+
+  /** Saves what reveals renamed columns and uncaptured inserts after a later rebuild. */
+  private prepareForRebuild(table: Table): void {
     updateSample(this.db, table, this.schema.encoding);
     const gapRows = new GapRows(this.db, table, this.nodeId);
     if (this.hasSchemaChanged || gapRows.readLastId() === undefined) gapRows.saveLastId();
-    if (backfilledThrough !== undefined) this.names.recordBackfill(table.name, added, backfilledThrough);
-    if (!isFirstInstall) this.markInitialEntries(table.name, isNew && hadNoTriggers, added, since);
   }
 
   /** Logs the rows again that pending entries would displace under the UNIQUE constraints that the table has gained. */

@@ -51,7 +51,7 @@ export const APPLY: readonly Mutant[] = [
     "acknowledgement ignores the stamp",
     "an entry is acknowledged only if both its number and its stamp match",
     "sqlite/changelog/change_log",
-    "return seqs.filter((seq, index) => storedStamps.get(seq) === stamps[index]);",
+    "return seqs.filter((seq, index) => isSameStamp(storedStamps.get(seq), stamps[index]!));",
     "return seqs.filter((seq) => storedStamps.has(seq));",
   ),
   mutant(
