@@ -19,6 +19,7 @@ const SCHEMA = `CREATE TABLE invoice(id INTEGER PRIMARY KEY, name, note, previou
   CREATE TABLE detail(id INTEGER PRIMARY KEY, invoice INT UNIQUE REFERENCES invoice ON DELETE CASCADE, name);
   CREATE TABLE label(invoice TEXT REFERENCES invoice ON DELETE CASCADE, name, PRIMARY KEY (invoice, name));
   CREATE TABLE word(id INTEGER PRIMARY KEY, name UNIQUE);
+  CREATE TABLE usage(word REFERENCES word, name PRIMARY KEY);
   CREATE TABLE feed(id INTEGER PRIMARY KEY, source);
   CREATE VIRTUAL TABLE search USING fts5(name);
   CREATE TRIGGER added AFTER INSERT ON invoice BEGIN INSERT INTO search(rowid, name) VALUES (NEW.id, NEW.name); END;
@@ -106,15 +107,17 @@ class History {
 async function runHistory(
   seed: number,
   body: (history: History, a: Sidecar, b: Sidecar) => Promise<void>,
+  hasHistory = true,
 ): Promise<void> {
   using _randomness = seedGlobalRandomness(seed);
-  const scenario = { ...drawScenario(new Random(seed), []), hasHistory: true };
+  const scenario = { ...drawScenario(new Random(seed), []), hasHistory };
   const trace = process.env.TEST_TRACE ? console.log : undefined;
   const cluster = new SidecarCluster(new Random(seed), scenario, createHistoryFolder(), trace);
   const history = new History(cluster, new Random(seed));
   try {
     await cluster.start();
     history.write(cluster.nodes[0]!, SCHEMA);
+    for (const node of hasHistory ? [] : cluster.nodes.slice(1)) history.write(node, SCHEMA, [node.app]);
     await cluster.run(3_000);
     await cluster.endRound();
     await body(history, cluster.nodes[0]!, cluster.nodes[1]!);
@@ -209,28 +212,27 @@ test("a repeated migration's seeds are kept once, and the inserts that follow th
     await history.assertResults(["SELECT name FROM role"]);
   }));
 
-test("a rebuild's origin keeps the children of an insert without triggers that meets an earlier message", () =>
+test("a cluster's first migration keeps the children of an insert without triggers that meets an earlier message", () =>
   runHistory(1, async (history, a, b) => {
     history.write(
       a,
-      `CREATE TABLE usage(word REFERENCES word, name PRIMARY KEY); INSERT INTO word(name) VALUES ('old')`,
+      "INSERT INTO word(name) VALUES ('old')",
     );
     await history.assertResults();
     const insert = ({ name }: Sidecar) =>
       `INSERT INTO word(name) VALUES ('${name}'); INSERT INTO usage VALUES (last_insert_rowid(), '${name}')`;
-    b.alive!.kill();
     history.write(a, insert(a));
     history.write(
       b,
       `CREATE TABLE copy(id INTEGER PRIMARY KEY, name, added); INSERT INTO copy SELECT *, NULL FROM word;
-      DROP TABLE word; ALTER TABLE copy RENAME TO word; ${insert(b)}`,
+      DROP TABLE word; ALTER TABLE copy RENAME TO word; PRAGMA user_version = 1; ${insert(b)}`,
       [b.app],
     );
     history.plain.exec(insert(b));
     assert.deepEqual(a.column("SELECT id FROM word ORDER BY 1"), b.column("SELECT id FROM word ORDER BY 1"));
     await history.cluster.run(1_000);
     await history.assertResults(["SELECT u.name, w.name AS parent FROM usage u LEFT JOIN word w ON w.id = u.word"]);
-  }));
+  }, false));
 
 test("inserts within the partition, and those with chosen IDs, take no ticket", () =>
   runHistory(1, async (history, a, b) => {

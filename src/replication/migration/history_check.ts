@@ -31,6 +31,7 @@ export class HistoryCheck {
   private setting: SchemaSetting | undefined;
   private checkedMark: string | undefined;
   private checkedScans = -1;
+  private checkedVersion = -1;
 
   /** @param write runs a write transaction that may start a pending migration */
   constructor(private readonly options: HistoryCheckOptions, private readonly write: (change: () => void) => void) {
@@ -61,7 +62,9 @@ export class HistoryCheck {
     if (this.setting === undefined || (expected !== this.setting && !(expected === "auto" && schema.usesImages))) {
       this.loadSetting();
     }
-    if (!this.isActive || scans === this.checkedScans) return;
+    // Apply follows an installation before the next scan does, and must know whether a migration is pending.
+    const { version } = this.options.engine.installed;
+    if (!this.isActive || (scans === this.checkedScans && version === this.checkedVersion)) return;
     const mark = this.readMark();
     if (mark === undefined) return;
     if (mark !== this.checkedMark) {
@@ -77,7 +80,7 @@ export class HistoryCheck {
       }
       schema.requestCheck();
     }
-    [this.checkedMark, this.checkedScans] = [mark, scans];
+    [this.checkedMark, this.checkedScans, this.checkedVersion] = [mark, scans, version];
   }
 
   private get isActive(): boolean {
