@@ -13,6 +13,7 @@ import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
 import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import { markResyncStarted } from "../../sqlite/metadata/resync_state.ts";
 import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
+import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { copyValue, type Message, OP_INSERT, type TableChanges } from "../../wire/change.ts";
 import { readIdOrigin, unmarkStamp } from "../../wire/id_origin.ts";
 import { decodeFrame } from "../../wire/message_codec.ts";
@@ -137,6 +138,7 @@ function renumber(context: JobContext, body: (installed: InstalledState, moves: 
     const moves = new IdMoves(db, installed);
     body(installed, moves);
     moves.finish();
+    if (moves.written.size > 0) new ChangeFeedTable(db).recordTables([...moves.written]);
     adjustCounters();
     for (const [{ name }, { size }] of moves.formerIds) {
       context.events.push(["rowsRenumbered", { table: name, rows: size }]);

@@ -19,7 +19,6 @@ import { larger } from "../metadata/id_origins.ts";
 import { IdSequences, isAutoincrement, raiseHighestId, readNextIds } from "../metadata/id_partitions.ts";
 import { MANAGED_ID_LIMIT } from "../metadata/id_triggers.ts";
 import { readPendingMigration } from "../metadata/pending_migration.ts";
-import { ChangeFeedTable } from "../writer/change_feed_table.ts";
 import { hasKeyInSql } from "./image_file.ts";
 import { LocalEffects, rebuildIndexes } from "./local_effects.ts";
 
@@ -40,7 +39,8 @@ export class IdMoves {
   /** For each table, the first ID of each moved row by its present one. */
   readonly formerIds = new Map<Table, Map<bigint, bigint>>();
   private readonly foreignKeys: readonly ForeignKey[];
-  private readonly written = new Set<Table>();
+  /** The captured tables whose rows or entries have changed. */
+  readonly written = new Set<Table>();
 
   constructor(private readonly db: Database, private readonly installed: InstalledState) {
     this.foreignKeys = readForeignKeys(db);
@@ -111,7 +111,6 @@ export class IdMoves {
     const { db, installed: { hasUndo, nodeId }, written } = this;
     if (this.formerIds.size === 0) return;
     if (hasUndo) invalidateUndo(db, written);
-    new ChangeFeedTable(db).recordTables([...written]);
     new DeletedParents(db).renumberChildren(this.formerIds);
     const time = Math.trunc(readPositions(db).get(0)?.time ?? 0);
     db.exec(`CREATE TABLE IF NOT EXISTS main.${RECORD_TABLE}(time, node, table_name, old_id, new_id);
