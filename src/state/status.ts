@@ -500,11 +500,8 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
     );
   }
   const total = report.pending.reduce((sum, { entries }) => sum + entries, 0);
-  lines.push(
-    `pending    ${total}${
-      total === 0 ? "" : ` (${report.pending.map(({ table, entries }) => `${table} ${entries}`).join(", ")})`
-    }`,
-  );
+  const tables = report.pending.map(({ table, entries }) => `${table} ${entries}`).join(", ");
+  lines.push(`pending    ${total}${total === 0 ? "" : ` (${tables})`}`);
   if (report.commitWait) lines.push(`commit     waits for ${COMMIT_WAITS[report.commitWait]}`);
   if (report.files !== undefined) lines.push(`uploads    ${describeBacklog(report.files)}`);
   if (report.position) lines.push(`position   ${report.position}`);
