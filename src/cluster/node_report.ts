@@ -29,6 +29,7 @@ export const SURVIVOR_FEATURE = "shrink-survivor";
 export const MAINTENANCE_FEATURE = "maintenance";
 export const LEAVING_FEATURE = "leaving";
 export const LEAVING_SHRINK_FEATURE = "leaving-shrink";
+export const ID_ORIGINS_FEATURE = "id-origins";
 export const IMAGES_FEATURE = "schema-images";
 /** These names are checked before a feature is used in the whole cluster. */
 const FEATURES = [
@@ -47,6 +48,7 @@ const FEATURES = [
   LEAVING_SHRINK_FEATURE,
   MAINTENANCE_FEATURE,
   IMAGES_FEATURE,
+  ID_ORIGINS_FEATURE,
 ];
 /** Limits the size of a report. Changes to further tables stay parked on nodes that never had them. */
 const MAX_DROPPED_TABLES = 100;

@@ -4,7 +4,8 @@
  */
 import { raiseFloors } from "../cluster/id_allocator.ts";
 import { readLastSequences } from "../cluster/membership.ts";
-import { readNodeReports } from "../cluster/node_directory.ts";
+import { listNodes, readNodeReports } from "../cluster/node_directory.ts";
+import { ID_ORIGINS_FEATURE, listNodesWithout } from "../cluster/node_report.ts";
 import { findRepublisher, type Republication, SPLITS_KEY } from "../cluster/splits.ts";
 import { dominates, readVersionVector, type VersionVector } from "../cluster/version_vector.ts";
 import type { Database } from "../core/database_interface.ts";
@@ -25,8 +26,8 @@ import { decodeTableChanges } from "../wire/gap_repair_codec.ts";
 import type { OwnAccepted } from "./published_entries.ts";
 import { DivergedError, findTruncations, readNewest, type RecoveryContext } from "./stream_recovery.ts";
 
-/** The time that the other nodes get to move their ID counters past the lost rows. */
-const COUNTER_DELAY_MS = 2_000;
+/** The time that the other nodes get to commit their cursors, and to move their ID counters past the lost rows. */
+const PEER_DELAY_MS = 2_000;
 /** Keeps the registry entry below the size limit of a message. */
 const MAX_RECORDED_MOVES = 10_000;
 
@@ -81,20 +82,27 @@ export class LostChanges {
         throw this.diverged("some of its tables are incomplete");
       }
       await raiseFloors(broker.registry, engine.ids.floor());
-      await runtime.clock.sleep(COUNTER_DELAY_MS, signal);
     }
-    return await readLastSequences(broker.streams);
+    const sequences = await readLastSequences(broker.streams);
+    // A busy node postpones the commit of its cursor unless it is asked.
+    await listNodes(broker, runtime, signal, true);
+    await runtime.clock.sleep(PEER_DELAY_MS, signal);
+    return sequences;
   }
 
   /** Begins the resync. @throws with the rows unchanged if the lost changes cannot be published again */
   async begin(copy: Database): Promise<void> {
-    const { db, replication: { engine }, problems, keepCopy, retryDatabase } = this.context;
+    const { db, broker, replication: { engine }, problems, keepCopy, retryDatabase } = this.context;
     if (this.covering === undefined) await this.examine(copy);
     // After an interruption, the tables may already have the cluster's rows under the reused IDs.
     if (await retryDatabase(() => isResyncInProgress(db))) return;
     const generated = this.rows?.listGeneratedIds() ?? new Map<string, bigint[]>();
     const job = { snapshotPath: copy.path, moved: this.records.at(-1)?.moved ?? [], generated };
     if (this.covering !== undefined) return void await this.renumber(job);
+    const old = listNodesWithout(ID_ORIGINS_FEATURE, await readNodeReports(broker.registry));
+    const hasOrigins = broker.streams.length === 1 && old.length === 0;
+    const ambiguous = await retryDatabase(() => this.rows!.findAmbiguousTable(engine.mapping, hasOrigins));
+    if (ambiguous !== undefined) throw this.diverged(`both sides have used the same IDs in ${ambiguous}`);
     await this.claim(copy, job.moved);
     problems.recordEvent("lostChangesRepublished", { kept: await keepCopy(db) });
     for (const table of generated.keys().filter((name) => engine.mapping.logs.get(name)!.sumColumns.length > 0)) {
@@ -126,11 +134,12 @@ export class LostChanges {
     const first = await this.requireNewerMessages(shard, cursor);
     const fragments = new Map<string, Uint8Array[]>();
     for await (const { sequence, time, message } of readMessages(stream, first, end.sequence)) {
-      const { origin, epoch, number, part, frame, continues } = message;
+      const { origin, nonce, epoch, number, part, frame, continues } = message;
       if (sequence <= cursor.sequence && time <= cursor.time) {
-        const isUnknownEpoch = epoch > (this.history.seen[shard]![origin]?.epoch ?? 0);
+        // An unknown older message means that this node is the restored one, or that a clock went back.
+        const isKnown = dominates(this.history.seen[shard]!, { [origin]: { nonce, epoch, number } });
         const isLast = sequence === Math.min(cursor.sequence, end.sequence);
-        if (isUnknownEpoch || (isLast && time < cursor.time)) throw this.diverged("they are newer than the stream's");
+        if (!isKnown || (isLast && time < cursor.time)) throw this.diverged("their order is unknown");
         continue;
       }
       if (message.kind === "image") throw this.diverged("the cluster has been migrated since");

@@ -18,8 +18,8 @@ import { findRepublisher, SPLITS_KEY } from "../cluster/splits.ts";
 import { findLaterChanges, readMessages } from "../replication/stream/read_ahead.ts";
 
 const REINITIALIZATIONS_KEY = jsonKey<Reinitializations>("beginnings", {});
-/** Ends the errors that need an operator. See docs/operate/recover.md. */
-const ROWS_UNCHANGED = 'this node\'s rows are left unchanged. See "Copy back rows" in docs/operate/recover.md';
+/** Ends the errors that need an operator. */
+const ROWS_UNCHANGED = "this node's rows are left unchanged (see docs/operate/recover.md)";
 
 /** A shard whose stream lacks messages that this node has applied. */
 interface Truncation {

@@ -1,8 +1,10 @@
 /** Tests joining by invitation, in which a remote node connects through the TLS gateway with its own key. */
 import assert from "node:assert/strict";
-import { mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { connect as connectPlain } from "node:net";
 import process from "node:process";
+import { DatabaseSync } from "node:sqlite";
+import { setTimeout as sleep } from "node:timers/promises";
 import { connect, nkeyAuthenticator, nkeys } from "@nats-io/transport-node";
 import { requestMembership } from "../../src/broker/gateway/client.ts";
 import { encodeInvitation, parseInvitation } from "../../src/broker/gateway/invitation.ts";
@@ -95,6 +97,20 @@ test("joins with an invitation and restarts without one", async (cluster) => {
   rmSync(path);
   await using other = await startRemoteNode(path, "--join", invitation);
   assert.equal(await other.app.value("SELECT count(*) FROM page"), ROWS + 3);
+});
+
+test("a downloaded file appears with its own ID partition, and empty tables are replaced", async (cluster) => {
+  const invitation = await createInvitation(cluster, "--uses", "2");
+  const [path, blank] = [createDatabasePath(cluster, "early"), createDatabasePath(cluster, "blank")];
+  await using _ = await startProgram([...marmotCommand(), "--db-path", path, "--join", invitation]);
+  for (const signal = AbortSignal.timeout(60_000); !existsSync(path);) await sleep(1, undefined, { signal });
+  using early = new DatabaseSync(path, { timeout: 10_000 });
+  const insert = "INSERT INTO page(body) VALUES ('new') RETURNING id";
+  assert.notEqual(early.prepare(insert).get()!.id, await cluster.a.app.value(insert));
+  using migrated = new DatabaseSync(blank);
+  migrated.exec("CREATE TABLE page(id INTEGER PRIMARY KEY, body)");
+  await using other = await startRemoteNode(blank, "--join", invitation);
+  await waitUntil("it has all rows", async () => await other.app.value("SELECT count(*) FROM page") === ROWS + 2);
 });
 
 test(

@@ -286,7 +286,7 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   "src/state/commit_request.ts": ["writeFile"],
   "src/state/data_directory.ts": ["open", "writeFile"],
   "src/state/metadata_backup.ts": ["open"],
-  "src/state/sent_log.ts": ["open", "rename"],
+  "src/state/sent_log.ts": ["open", "rename", "writeFile"],
 };
 
 test("durable files are written through atomic_file.ts, which syncs them", () => {

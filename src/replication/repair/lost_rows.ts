@@ -9,9 +9,9 @@ import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../../sqlite/changelog/update
 import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
-import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
-import { type Change, copyValue, OP_UPDATE, type SqlValue, type TableChanges } from "../../wire/change.ts";
-import { readIdOrigin } from "../../wire/id_origin.ts";
+import { isAutoincrement, readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
+import { type Change, copyValue, OP_INSERT, OP_UPDATE, type SqlValue, type TableChanges } from "../../wire/change.ts";
+import { type IdOrigin, readIdOrigin } from "../../wire/id_origin.ts";
 import { ASSIGN, KEEP, RAISE } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { applyChanges } from "../apply/pipeline.ts";
@@ -28,8 +28,8 @@ type Key = readonly SqlValue[];
 /** A row that the cluster has written since the loss. */
 interface NewerRow {
   readonly key: Key;
-  /** True if SQLite has assigned its ID, which a lost row may have too. */
-  readonly isGenerated: boolean;
+  /** Set if it was inserted. A lost row may have the same ID. */
+  readonly origin: IdOrigin | undefined;
   /** The action of each patched column by folded name, or undefined if the whole row was written. */
   actions: Map<string, string> | undefined;
 }
@@ -51,7 +51,8 @@ export class LostRows {
       if (change.isWithdrawn || change.stamp >> 32n === REPUBLISHED) continue;
       const key = extractKey(change, target.mapping).map(copyValue);
       const name = serializeKey(key, log.shape.collations);
-      const row = rows.get(name) ?? { key, isGenerated: readIdOrigin(change) !== "chosen", actions: new Map() };
+      const origin = change.op === OP_INSERT ? readIdOrigin(change) : undefined;
+      const row = rows.get(name) ?? { key, origin, actions: new Map() };
       rows.set(name, row);
       if (change.patch === undefined) row.actions = undefined;
       for (const [index, action] of [...change.patch ?? ""].entries()) {
@@ -64,8 +65,24 @@ export class LostRows {
   /** Returns the IDs that have been generated since the loss, for each table that has been written. */
   listGeneratedIds(): Map<string, bigint[]> {
     return new Map(Array.from(this.newer, ([table, rows]) => {
-      return [table, [...rows.values()].filter(({ isGenerated }) => isGenerated).map(({ key }) => key[0] as bigint)];
+      return [
+        table,
+        [...rows.values()].filter(({ origin = "chosen" }) => origin !== "chosen").map(({ key }) => key[0] as bigint),
+      ];
     }));
+  }
+
+  /**
+   * Returns a table in which an insert has the ID of a local row, and may either replace it or be another record.
+   * @param hasOrigins true if all inserts into AUTOINCREMENT tables say who has assigned their IDs
+   */
+  findAmbiguousTable({ installed: { captured, schema } }: TableMapping, hasOrigins: boolean): string | undefined {
+    return this.newer.entries().find(([name, rows]) => {
+      const table = captured.get(name)!;
+      if (!table.assignedKey || (hasOrigins && isAutoincrement(table))) return false;
+      const { finder } = new DiffSource(this.db, table, schema.encoding);
+      return rows.values().some(({ origin, key }) => origin === "chosen" && finder.read(key) !== undefined);
+    })?.[0];
   }
 
   /** Yields the transactions. The tables must have the same schema as the snapshot's. */

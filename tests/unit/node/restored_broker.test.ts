@@ -1,7 +1,9 @@
 /** Tests devices whose server, with the only broker, is restored from a backup of its disk. */
 import assert from "node:assert/strict";
+import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { DiskCluster, type Machine } from "../../harness/disk_cluster.ts";
+import { Random } from "../../harness/random.ts";
 
 const SCHEMA = `CREATE TABLE book(id INTEGER PRIMARY KEY AUTOINCREMENT, title, price, stock);
   CREATE TABLE review(id INTEGER PRIMARY KEY AUTOINCREMENT, book REFERENCES book, text);
@@ -53,6 +55,38 @@ test("a restored server gets the lost changes from its device, under the values 
   assert.equal(device.findEvent("database_rolled_back"), undefined);
 });
 
+test("generated writes around a restore give the same rows as on one file", async () => {
+  await using cluster = await DiskCluster.create(`PRAGMA journal_mode = WAL; ${SCHEMA}`);
+  using oracle = new DatabaseSync(":memory:");
+  oracle.exec(SCHEMA);
+  const [server, device] = [await cluster.add({ merge: "column" }), await cluster.add()];
+  const random = new Random(1);
+  let value = 1;
+  const write = (machine: Machine, count: number) => {
+    const titles = machine.read("SELECT title FROM book");
+    const statements = Array.from({ length: count }, () => {
+      const [where, title] = [`WHERE title = '${random.pick(titles)}'`, `Book ${++value}`];
+      const remove = `DELETE FROM review WHERE book = (SELECT id FROM book ${where}); DELETE FROM book ${where}`;
+      const updates = ["price", "stock"].map((column) => `UPDATE book SET ${column} = ${value} ${where}`);
+      return random.pick([addBook(title), addBook(title), remove, ...updates]);
+    });
+    oracle.exec(statements.join(";"));
+    return machine.publish(`BEGIN IMMEDIATE; ${statements.join(";")}; COMMIT`);
+  };
+  const expectOracle = async () => {
+    for (const sql of [BOOKS, REVIEWS]) {
+      await cluster.expectRows(sql, oracle.prepare(sql).all().map((row) => Object.values(row).join(" ")));
+    }
+  };
+  await write(server, 200);
+  const restore = await backUpServer(cluster);
+  for (const machine of [server, device, server]) await write(machine, 80).then(expectOracle);
+  await restore();
+  for (let round = 0; round < 2; round++) await write(server, 80);
+  await device.start();
+  await expectOracle();
+});
+
 for (const order of ["before", "after", "together with"]) {
   test(`a device with fewer lost changes undoes nothing if it returns ${order} one with more`, async () => {
     await using cluster = await DiskCluster.create(`PRAGMA journal_mode = WAL; ${SCHEMA}`);
@@ -74,22 +108,17 @@ for (const order of ["before", "after", "together with"]) {
   });
 }
 
-for (const cause of ["healing is off", "the server's later changes have expired"]) {
-  test(`both sides keep their rows and report the split if ${cause}`, async () => {
-    await using cluster = await DiskCluster.create(SCHEMA);
-    const [server, device] = [await cluster.add(), await cluster.add()];
+for (const cause of ["--no-heal", "later changes have expired", "the same IDs"]) {
+  test(`both sides keep their rows and report the split: ${cause}`, async () => {
+    await using cluster = await DiskCluster.create(SCHEMA.replaceAll(" AUTOINCREMENT", ""));
+    const [server, device] = [await cluster.add({ ids: "manual" }), await cluster.add()];
     const restore = await backUpServer(cluster);
     await device.publish(addBook("Lost"));
     await restore();
     await server.publish(addBook("New"));
-    const heal = cause !== "healing is off";
-    if (heal) cluster.expireHistory();
-    await device.start({ heal });
-    const reason = heal ? /have expired/ : /--no-heal/;
-    await cluster.waitFor(() => [isSplit(server), reason.test(device.node!.status().shards[0]?.stopped ?? "")], [
-      true,
-      true,
-    ]);
+    if (cause === "later changes have expired") cluster.expireHistory();
+    await device.start({ heal: cause !== "--no-heal" });
+    await cluster.waitFor(() => isSplit(server) && device.node!.status().shards[0]?.stopped?.includes(cause), true);
     assert.deepEqual([server.read(REVIEWS), device.read(REVIEWS)], [["New good"], ["Lost good"]]);
   });
 }
