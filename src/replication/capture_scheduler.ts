@@ -184,10 +184,14 @@ export class CaptureScheduler {
     const start = runtime.clock.now();
     const mirrorDelayMs = this.mirrors.catchUp(start);
     if (mirrorDelayMs !== undefined) return mirrorDelayMs;
-    const scan = engine.scan();
+    let scan = engine.scan();
     if (scan.kind === "schema changed" || this.hasNewSettings) {
       if (!engine.capture.areLogsIntact()) throw new ReplacedError(OLDER_COPY_REASON);
-      return this.installAfterMigration(now);
+      const pause = this.installAfterMigration(now);
+      if (this.hold !== undefined || !this.options.schema.series.isChurn) return pause;
+      // The schema may have changed again by the next call.
+      scan = engine.scan();
+      if (scan.kind === "schema changed") return pause;
     }
     this.hold = undefined;
     this.isScanRequested = !engine.ids.checkCounters((write) => this.adjustCounters(write));

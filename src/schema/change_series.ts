@@ -4,6 +4,7 @@
  */
 import type { SchemaObject } from "../sqlite/ddl/schema_objects.ts";
 import { fold } from "../sqlite/driver/quote.ts";
+import type { TableCopy } from "../sqlite/install/migration_state.ts";
 
 /** A pause of this length ends a series. */
 const MAX_PAUSE_MS = 5_000;
@@ -15,6 +16,9 @@ export class ChangeSeries {
   private initialTables: ReadonlySet<string> = new Set();
   /** Those of them that have existed at every step. */
   private lastingTables: ReadonlySet<string> = new Set();
+  private tables: ReadonlySet<string> = new Set();
+  /** The tables that were dropped last, unless the series has made progress since. */
+  private dropped: ReadonlySet<string> = new Set();
   private lastingState = "";
   private mostObjects = 0;
   private idleSteps = 0;
@@ -26,8 +30,17 @@ export class ChangeSeries {
     return this.idleSteps >= IDLE_STEPS && this.lastStepAt >= this.progressAt + IDLE_MS;
   }
 
-  isScratchTable(name: string): boolean {
-    return this.isChurn && !this.initialTables.has(name);
+  /** A later migration may have no DDL, and therefore no step. */
+  expire(now: number): void {
+    if (now >= this.lastStepAt + MAX_PAUSE_MS) this.idleSteps = 0;
+  }
+
+  /** Returns true if a scratch table only looks like a step of a rebuild. */
+  explainsCopy({ table, staging, phase }: TableCopy): boolean {
+    if (!this.isChurn) return false;
+    return phase === "dropped"
+      ? !this.initialTables.has(table)
+      : this.lastingTables.has(table) && this.dropped.has(staging);
   }
 
   /** @param installed the folded names of the tables at the last installation */
@@ -36,11 +49,14 @@ export class ChangeSeries {
       this.initialTables = this.lastingTables = new Set(installed);
       this.mostObjects = -1;
     }
-    this.lastingTables = this.lastingTables.intersection(new Set(objects.map(({ table }) => fold(table))));
+    const tables = new Set(objects.map(({ table }) => fold(table)));
+    if (!this.tables.isSubsetOf(tables)) this.dropped = this.tables.difference(tables);
+    [this.tables, this.lastingTables] = [tables, this.lastingTables.intersection(tables)];
     const lasting = objects.filter(({ table }) => this.lastingTables.has(fold(table))).map(({ sql }) => sql);
     const state = JSON.stringify([history, lasting.sort()]);
-    if (state !== this.lastingState || objects.length > this.mostObjects) [this.progressAt, this.idleSteps] = [now, 0];
-    else this.idleSteps++;
+    if (state !== this.lastingState || objects.length > this.mostObjects) {
+      [this.progressAt, this.idleSteps, this.dropped] = [now, 0, new Set()];
+    } else this.idleSteps++;
     [this.lastingState, this.mostObjects, this.lastStepAt] = [state, Math.max(this.mostObjects, objects.length), now];
   }
 }

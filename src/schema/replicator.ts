@@ -299,6 +299,7 @@ export class SchemaReplicator {
    * @throws transient errors, such as a locked database or a full disk
    */
   step(now: number, isWritten: boolean): number {
+    this.series.expire(now);
     if (now >= this.nextFetchAt) this.fetchClusterSchema(now);
     if (!this.isReplicated || this.agreed === undefined) {
       return this.registry === undefined ? Infinity : REGISTRY_POLL_INTERVAL_MS;

@@ -95,16 +95,17 @@ export class MigrationHold {
     return this.state = state;
   }
 
-  private seriesEnd({ hasRenamedColumn }: MigrationState): number {
+  private seriesEnd({ hasRenamedColumn, hasMoreTables }: MigrationState): number {
     const { lastStepAt, since } = this;
     if (hasRenamedColumn || this.isUrgent) return -Infinity;
-    if (this.series.isChurn) return since + TRAFFIC_QUIET_MS;
+    // A scratch table that is dropped before its installation need not be replicated.
+    if (this.series.isChurn) return since + (hasMoreTables ? STEP_QUIET_MS : 0);
     if (this.otherCommits >= TRAFFIC_COMMITS) return Math.min(lastStepAt + TRAFFIC_QUIET_MS, since + MAX_TRAFFIC_MS);
     return Math.min(lastStepAt + (this.steps > 1 ? SERIES_QUIET_MS : STEP_QUIET_MS), since + MAX_SERIES_MS);
   }
 
   private copyEnd({ copies }: MigrationState): number {
-    if (copies.every(({ table, phase }) => phase === "dropped" && this.series.isScratchTable(table))) return -Infinity;
+    if (copies.every((copy) => this.series.explainsCopy(copy))) return -Infinity;
     // The staging table is usually dropped right after the rows have been copied back.
     const quietMs = copies.every(({ phase }) => phase === "copied back") ? STEP_QUIET_MS : COPY_QUIET_MS;
     return Math.min(this.lastCopyPhaseAt + quietMs, this.since + MAX_COPY_MS);

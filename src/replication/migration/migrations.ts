@@ -289,9 +289,10 @@ export class Migrations implements LeaseMigrations {
       const isImpossible = !isSupported || this.isOnStandby || (schema.isOutdated && schema.hasMismatch) ||
         (!isDecided && hasUnmergedObjects(db));
       const reason = isImpossible || isDecided ? undefined : findUncopyable(db, pending.replaced);
-      if (isImpossible || reason !== undefined || (route === "undecided" && !this.mayHaveEffect(pending))) {
+      const mayBeEmpty = route === "undecided" || (route === "image" && !isDecided && schema.series.isChurn);
+      if (isImpossible || reason !== undefined || (mayBeEmpty && !this.mayHaveEffect(pending))) {
         this.write(() => abandonImage(db));
-        if (route === "image only") this.jobs.requestReload();
+        if (route === "image only" || pending.replaced.length > 0) this.jobs.requestReload();
         this.isDeclined = true;
         if (reason !== undefined) log.warn("cannot copy the tables of a migration to other nodes", { reason });
         return;
@@ -313,8 +314,8 @@ export class Migrations implements LeaseMigrations {
    * `doctor --fix` adds on all nodes at once.
    */
   private mayHaveEffect({ statements, replaced, isComplete }: PendingMigration): boolean {
-    const { db, lease, schema } = this.options;
-    if (isComplete || replaced.length > 0) return true;
+    const { db, engine, lease, schema } = this.options;
+    if (isComplete || replaced.some((table) => engine.installed.captured.has(table))) return true;
     if (lease.mayHaveUnconfirmed && (statements > 1 || (statements === 0 && !schema.hasLocalChanges))) return true;
     const [base, local] = [readAppliedSchema(db), readLocalSchema(db)];
     const strip = ({ objects, names }: SchemaState) => {

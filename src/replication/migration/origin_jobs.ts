@@ -73,8 +73,13 @@ export function findUncopyable(db: Database, replaced: readonly string[]): strin
 export function abandonImage(db: Database): void {
   const { route, replaced } = readPendingMigration(db)!;
   deletePendingMigration(db);
-  if (route !== "image only") return;
   const logs = new ChangeLogMigrator(db);
+  // Other nodes would park the rows of a table that has come and gone.
+  const known = { ...readAppliedSchema(db).names, ...readLocalSchema(db).names };
+  for (const table of replaced.filter((name) => !(name in known) && !isMirror(name) && logs.has(name))) {
+    deleteEntriesThrough(db, table, logs.highest(table));
+  }
+  if (route !== "image only") return;
   for (const { name: table } of readCapturedTables(db).tables) {
     if (logs.isEmpty(table) && !replaced.includes(fold(table))) continue;
     deleteEntriesThrough(db, table, logs.highest(table));

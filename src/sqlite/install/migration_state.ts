@@ -1,6 +1,6 @@
 /** Reads the progress of an application's migration, relative to the schema that was installed last. */
 import type { Database } from "../../core/database_interface.ts";
-import { hasStagingName, LEGACY_NAME_REASON } from "../../core/table_filter.ts";
+import { hasStagingName, isMirror, LEGACY_NAME_REASON } from "../../core/table_filter.ts";
 import { schemaVersion } from "../catalog/introspect.ts";
 import { parseTriggerName } from "../changelog/triggers.ts";
 import { listStoredTables, readMigrationHistories } from "../ddl/migration_tables.ts";
@@ -14,6 +14,7 @@ const COPY_AFFIX = /^[_\d]*(backup|bak|copy|new|old|temp|tmp)[_\d]*$/;
 /** A captured table that is being rebuilt through a staging table, in several transactions. */
 export interface TableCopy {
   readonly table: string;
+  readonly staging: string;
   readonly phase: "started" | "copied out" | "dropped" | "recreated" | "copied back";
 }
 
@@ -24,13 +25,17 @@ export interface MigrationState {
   readonly history: string;
   readonly needsReinstall: boolean;
   readonly hasRenamedColumn: boolean;
+  /** True if tables were created, and none was dropped. */
+  readonly hasMoreTables: boolean;
   readonly copies: readonly TableCopy[];
 }
 
 /** Must be called inside a transaction, so that all fields describe the same snapshot. */
 export function readMigrationState(db: Database, installed: InstalledState): MigrationState {
   const tables = listStoredTables(db);
-  const copies = findCopies(db, installed, new Set(tables));
+  const skipped = new Set(installed.schema.skipped.map(({ name }) => fold(name)));
+  const created = tables.filter((name) => !installed.schema.tables.has(name) && !skipped.has(name));
+  const copies = findCopies(db, installed, new Set(tables), created);
   // A write to an application's table is no migration step, even if version 0.7 takes the table for history.
   const waiting = installed.excluded.filter(({ reason }) => reason === LEGACY_NAME_REASON).map(({ name }) =>
     fold(name)
@@ -45,13 +50,18 @@ export function readMigrationState(db: Database, installed: InstalledState): Mig
     history: JSON.stringify([history, readUserVersion(db)]),
     needsReinstall: needsReinstall(db, installed),
     hasRenamedColumn: hasRenamedColumn(db),
+    hasMoreTables: created.length > 0 &&
+      installed.captured.keys().every((name) => isMirror(name) || tables.includes(name)),
     copies,
   };
 }
 
-function findCopies(db: Database, { schema, captured }: InstalledState, tables: ReadonlySet<string>): TableCopy[] {
-  const skipped = new Set(schema.skipped.map(({ name }) => fold(name)));
-  const created = [...tables].filter((name) => !schema.tables.has(name) && !skipped.has(name));
+function findCopies(
+  db: Database,
+  { captured }: InstalledState,
+  tables: ReadonlySet<string>,
+  created: readonly string[],
+): TableCopy[] {
   if (created.length === 0) return [];
   const triggered = new Set(
     db.prepare("SELECT name, tbl_name FROM main.sqlite_schema WHERE type = 'trigger'").all()
@@ -63,9 +73,9 @@ function findCopies(db: Database, { schema, captured }: InstalledState, tables: 
     const staging = created.find((name) => isNamedAsCopy(name, table)) ??
       (triggered.has(table) ? undefined : created.find((name) => !triggered.has(name) && hasRows(name)));
     if (staging === undefined) return [];
-    if (triggered.has(table)) return [{ table, phase: hasRows(staging) ? "copied out" : "started" }];
-    if (!tables.has(table)) return [{ table, phase: "dropped" }];
-    return [{ table, phase: hasRows(table) || !hasRows(staging) ? "copied back" : "recreated" }];
+    if (triggered.has(table)) return [{ table, staging, phase: hasRows(staging) ? "copied out" : "started" }];
+    if (!tables.has(table)) return [{ table, staging, phase: "dropped" }];
+    return [{ table, staging, phase: hasRows(table) || !hasRows(staging) ? "copied back" : "recreated" }];
   });
 }
 

@@ -109,3 +109,13 @@ test("stops holding for tables that come and go, but holds for a migration among
   assert.deepEqual([1, 2, 3, 4].map((n) => commitAt(500 * n, replace(n))), [250, 750, 0, 0]);
   assert.equal(commitAt(2_100, "ALTER TABLE note ADD COLUMN a"), 750);
 });
+
+test("does not keep mistaking a scratch table for a copy", async () => {
+  await using pair = await corePair(SCHEMA);
+  const { commitAt } = startHold(pair.a);
+  const create = "CREATE TABLE tmp_note AS SELECT * FROM note";
+  assert.equal(commitAt(0, create), 5_000);
+  commitAt(900, "DROP TABLE tmp_note");
+  assert.equal(commitAt(1_000, create), 0);
+  assert.equal(commitAt(1_100, "DROP TABLE note"), 5_000);
+});
