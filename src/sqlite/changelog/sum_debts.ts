@@ -39,6 +39,7 @@ export class AccountStore {
   private readonly selectPage: Statement;
   private readonly upsert: Statement;
   private readonly remove: Statement;
+  private readonly writer = new ByteWriter(Infinity);
 
   constructor(db: Database) {
     const lazy = (sql: string) => new LazyStatement(db, () => sql);
@@ -59,7 +60,8 @@ export class AccountStore {
   }
 
   write({ cell, key, stream, debt, through }: Account): void {
-    const writer = new ByteWriter(Infinity);
+    const { writer } = this;
+    writer.clear();
     for (const value of key) writeValue(writer, value);
     // A debt can exceed 64 bits.
     this.upsert.run(...cell, stream, String(debt), BigInt(through), writer.written);
