@@ -164,15 +164,18 @@ function writeImage(
   new ChangeFeedTable(db).recordTables(written);
 
   if (contents.userVersion !== undefined) writeUserVersion(db, contents.userVersion);
-  const unaffected = Object.entries(readStableIds(db)).filter(([name]) => !plan.scope.has(name));
-  const own = readPendingMigration(db) === undefined || kind === "discarded" ? {} : Object.fromEntries(unaffected);
-  if (after.version > 0) {
-    writeStableIds(db, { ...Object.fromEntries(unaffected), ...after.names, ...own });
-    writeAppliedSchema(db, after);
-  }
+  if (after.version > 0) storeClusterSchema(db, after, plan, kind);
   const trimmed = [...local.trimmed].map((name) => plan.origins.get(name)!.table);
   const saved = [...new Set([...trimmed, ...reduced.filter((table) => !(table in contents.after.ledgers))])];
   if (saved.length > 0) saveLocalTables(context, saved, contents.after);
+}
+
+/** A pending migration keeps its IDs for the tables that the image has not affected. */
+function storeClusterSchema(db: Database, after: AgreedSchema, { scope }: TablePlan, kind: EntryKind): void {
+  const unaffected = Object.fromEntries(Object.entries(readStableIds(db)).filter(([name]) => !scope.has(name)));
+  const own = readPendingMigration(db) === undefined || kind === "discarded" ? {} : unaffected;
+  writeStableIds(db, { ...unaffected, ...after.names, ...own });
+  writeAppliedSchema(db, after);
 }
 
 /** Lists the tables with rows that are about to be dropped or to lose a column. That may be an unrecognized rename. */
