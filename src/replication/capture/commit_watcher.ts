@@ -344,8 +344,7 @@ export class CommitWatcher {
 
   /** Returns how long to wait for a file event before calling `mayHaveChanged`, in milliseconds. */
   getPollIntervalMs(now: number): number {
-    // Only a WAL with pages can harm a file that replaces the database.
-    const isActive = now - this.lastCommits.external < IDLE_AFTER_MS && this.transactions?.countWalPages?.()?.[0] !== 0;
+    const isActive = now - this.lastCommits.external < IDLE_AFTER_MS;
     const lacksEvents = this.missedEvents > MAX_MISSED_EVENTS;
     return lacksEvents || isActive ? POLL_INTERVAL_MS : Infinity;
   }
