@@ -38,10 +38,10 @@ export class Housekeeping {
    * @param idleMs the time until capture or apply needs another step
    * @returns the time until the next step is due, in milliseconds
    */
-  step(now: number, idleMs: number, isBusy: boolean): number {
+  step(now: number, idleMs: number): number {
     const { engine, commits, gaps, apply, metadataBackup, wal } = this.options;
     const isServing = commits.isServingRequests(now);
-    const intervalMs = isServing ? commits.getServingIntervalMs(now) : isBusy ? BUSY_INTERVAL_MS : 0;
+    const intervalMs = isServing ? commits.getServingIntervalMs(now) : idleMs > 0 ? 0 : BUSY_INTERVAL_MS;
     this.dueAt = Math.min(this.dueAt, now + intervalMs);
     if (now < this.dueAt) return Math.min(idleMs, this.dueAt - now);
     this.dueAt = isServing ? now + intervalMs : Infinity;

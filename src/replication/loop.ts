@@ -86,17 +86,14 @@ function replicate(parts: LoopParts, now: number): number {
     return Math.min(scanDelayMs, commits.isServingRequests(now) ? SERVING_INTERVAL_MS : Infinity);
   }
 
-  // New rows normally fit in one message, and a further step to find nothing more would be wasted.
+  // A request's rows normally fit in one message, and a further step to find nothing more would delay it.
   let publishDelayMs = capture.publish(lease.isPublishUrgent);
-  const hasPublished = publishDelayMs === 0;
-  if (hasPublished && (lease.isPublishUrgent || capture.hasSentAll)) {
-    publishDelayMs = capture.publish(lease.isPublishUrgent);
-  }
+  if (publishDelayMs === 0 && lease.isPublishUrgent) publishDelayMs = capture.publish(true);
 
   const pause = Math.min(scanDelayMs, publishDelayMs, apply.step(link.subscribers));
   if (lease.fence.isFenced) return 0;
 
-  if (migrations.allows("maintain")) return housekeeping.step(now, pause, hasPublished || pause <= 0);
+  if (migrations.allows("maintain")) return housekeeping.step(now, pause);
   housekeeping.reportSuccess(now);
   return Math.min(pause, MIGRATION_POLL_MS);
 }
