@@ -54,7 +54,8 @@ export class FileImport {
   constructor(private readonly db: Database, path: string, prefersImage: boolean) {
     db.prepare("ATTACH ? AS source").run(path);
     const [present, wanted] = [readObjects(db, "main"), this.wanted = readObjects(db, "source")];
-    const define = ({ type, sql }: SchemaObject) => prefersImage ? sql : normalizeSql(type, sql);
+    const define = (object: SchemaObject) =>
+      prefersImage ? object.sql : `${objectKey(object)} ${normalizeSql(object.type, object.sql)}`;
     const common = new Set(present.map(define)).intersection(new Set(wanted.map(define)));
     this.obsolete = present.filter((object) => !common.has(define(object)));
     const added = wanted.filter((object) => !common.has(define(object)));

@@ -75,3 +75,13 @@ test("hidden rowids count only in the tables that a virtual table indexes", asyn
   }
   assert.deepEqual([...new FileImport(db, source.path, false).changed.keys()], ["viewed", "triggered"]);
 });
+
+test("tables with the same columns are told apart by name", async () => {
+  await using folder = await tempFolder();
+  using db = openDatabase(folder.file("a.db"));
+  using source = openDatabase(folder.file("b.db"));
+  db.exec("CREATE TABLE kept(a); CREATE TABLE altered(a, b); CREATE TABLE added(a)");
+  source.exec("CREATE TABLE kept(a); CREATE TABLE altered(a); CREATE TABLE dropped(a)");
+  transaction(db, "IMMEDIATE", () => new FileImport(db, source.path, false).apply());
+  assert.deepEqual(dump(db.path), dump(source.path));
+});
