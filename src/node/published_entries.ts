@@ -19,6 +19,7 @@ const listEpochs = (accepted: OwnAccepted): number[] => accepted.map((last) => l
 export class PublishedEntries {
   /** Later entries were written under this process, so no other copy of the file has them. */
   private endsAtOpen: readonly LogEnd[] = [];
+  private previousLogs: Engine["sentLogs"] = [];
 
   /**
    * Call it before a session publishes.
@@ -29,13 +30,16 @@ export class PublishedEntries {
     const { nodeId: node, applier, mapping, sentLogs } = engine;
     const epochs = listEpochs(sentLogs.map((_, shard) => applier.getLastAccepted(shard, node)));
     const hasPublished = readSentLimits(db, node, epochs) === undefined;
-    if (isSameFile && !hasPublished) return;
+    // An older copy also reaches later epochs by reading the messages of its original.
+    const hasNewEpoch = hasPublished && this.previousLogs.some(({ hasMarker }) => hasMarker);
+    if (isSameFile && !hasNewEpoch) return void (this.previousLogs = sentLogs);
     const ends = [...mapping.logs].filter(([, log]) => log.lowest() !== undefined).map(([table, log]) => {
       const seq = log.highest();
       return { table, seq, stamp: String(log.readStamp(seq) ?? "") };
     });
     this.endsAtOpen = ends;
     if (hasPublished) write(() => writeUnsentEntries(db, { node, epochs, ends }));
+    this.previousLogs = sentLogs;
   }
 
   /** Deletes the entries of the accepted batches that the sent logs list. */

@@ -33,6 +33,8 @@ export interface SentFrame extends SentPart {
 export class SentLog {
   /** Returns true while a rotation could discard the records of postponed messages. */
   isNeeded = (): boolean => false;
+  /** True once this session has begun an epoch. */
+  hasMarker = false;
   private file: number | undefined;
   private size = 0;
   private epoch = 0;
@@ -56,6 +58,7 @@ export class SentLog {
 
   /** Records that an epoch is about to follow the message `after`. As in `append`, an error only makes `covers` fail. */
   recordMarker(epoch: number, after: LastAccepted | undefined): void {
+    this.hasMarker = true;
     const text = `${epoch} ${after?.epoch ?? 0} ${after?.number ?? 0}\n`;
     try {
       writeFileSync(this.path("epoch"), text, { mode: PRIVATE_FILE_MODE });

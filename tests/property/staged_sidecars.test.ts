@@ -7,6 +7,7 @@ import { Random } from "../harness/random.ts";
 import { NO_FAULTS } from "../harness/simulation/link.ts";
 import { SidecarCluster } from "../harness/simulation/sidecar/cluster.ts";
 import type { Sidecar } from "../harness/simulation/sidecar/node.ts";
+import { restoreDisk, saveDisk } from "../harness/simulation/sidecar/old_disks.ts";
 import { drawScenario } from "../harness/simulation/sidecar/scenario.ts";
 import { tempFolder } from "../harness/tmp.ts";
 import { migrateOnce } from "../harness/upgrading_cluster.ts";
@@ -48,8 +49,6 @@ async function startPair(create = CREATE) {
     device,
     migrate,
     write: ({ app }: Sidecar, sql: string) => [plain, app].forEach((db) => db.exec(sql)),
-    wait: () => cluster.run(SETTLE_MS),
-    expire: () => cluster.stream.purge(Infinity),
     /** Lets the server publish first. */
     async assertRightAfterReturn() {
       for (const node of cluster.nodes) {
@@ -91,6 +90,19 @@ test("a row that reuses a deleted row's ID after a repeated rebuild inherits non
   const { server, device, write, migrate } = pair;
   write(device, "UPDATE item SET title = 'old' WHERE code = 'd'; DELETE FROM item WHERE code = 'd'");
   for (const node of [server, device]) migrate(node, REBUILD);
+  write(device, "INSERT INTO item(code) VALUES ('e')");
+  await pair.assertRightAfterReturn();
+});
+
+test("an old file keeps the writes since its start, although it reads its former messages before it resyncs", async () => {
+  await using pair = await startPair();
+  const { device, write, migrate } = pair;
+  migrate(device, "ALTER TABLE item ADD COLUMN label; UPDATE item SET label = upper(code)");
+  saveDisk(device);
+  await pair.assertRightAfterReturn();
+  restoreDisk(device, "old");
+  device.start();
+  while (!device.alive!.started) await device.world.run(1);
   write(device, "INSERT INTO item(code) VALUES ('e')");
   await pair.assertRightAfterReturn();
 });
