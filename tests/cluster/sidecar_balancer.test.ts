@@ -33,7 +33,7 @@ function install({ folder }: Machine, name: string): void {
   writeFileSync(join(folder, "token"), TOKEN, { mode: 0o600 });
 }
 
-test("visitors stay on a node that is in sync, and share one node while none is", async (context) => {
+test("visitors stay on a node that is in sync, and share the last such node while none is", async (context) => {
   if (!await haveProgram(context, ["haproxy", "-v"])) return;
   if (!await Machines.isSupported()) return context.skip("network namespaces are not available");
   await using stack = new AsyncDisposableStack();
@@ -57,22 +57,22 @@ test("visitors stay on a node that is in sync, and share one node while none is"
       return expected.test([...names].sort().join(""));
     }, { timeoutMs: 120_000 });
   const partition = (action: string) =>
-    c.run(...[a, b].map(({ address }) => `ip route ${action} blackhole ${address}`));
+    b.run(...[a, c].map(({ address }) => `ip route ${action} blackhole ${address}`));
 
   await expectNodes(/^aabbcc$/);
   await expectNodes(/^(.)\1{5}$/, "-b cookies -c cookies");
-  await expectNodes(/^c{6}$/, "-b marmot_node=c");
+  await expectNodes(/^b{6}$/, "-b marmot_node=b");
   await partition("add");
-  await expectNodes(/^aaabbb$/, "-b marmot_node=c");
+  await expectNodes(/^aaaccc$/, "-b marmot_node=b");
   await first.stop();
-  await expectNodes(/^b{6}$/, "-b marmot_node=c");
+  await expectNodes(/^c{6}$/, "-b marmot_node=b");
   const isFallback = async () => {
     const response = await balancer.run("curl -fis --noproxy '*' 127.0.0.1:8080");
     confirmed++;
     return !/set-cookie/i.test(response);
   };
   await waitUntil("the balancer finds no node in sync", isFallback);
-  await expectNodes(/^b{6}$/, "-b marmot_node=c");
+  await expectNodes(/^c{6}$/, "-b marmot_node=b");
   await partition("del");
   stack.use(await a.spawn(COMMAND));
   await expectNodes(/^aabbcc$/);
