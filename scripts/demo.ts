@@ -1,7 +1,9 @@
 /**
- * Demonstrates Marmot in one terminal. The sample site in examples/ runs on three nodes while visitors open issues on
- * all of them. The first node is killed and restarted, and every node ends up with every confirmed issue. An upload
- * and its search result survive too.
+ * Demonstrates Marmot in one terminal. First, three sidecars replicate a database. Every copy accepts writes, even
+ * while its Marmot is down, and the copies end up equal.
+ *
+ * Then the sample site in examples/ runs on three nodes while visitors open issues on all of them. The first node is
+ * killed and restarted, and every node ends up with every confirmed issue. An upload and its search result survive too.
  *
  *     deno task demo
  *
@@ -11,6 +13,7 @@
 import { mkdir } from "node:fs/promises";
 import { join } from "node:path";
 import process, { env } from "node:process";
+import { DatabaseSync } from "node:sqlite";
 import { errorMessage } from "../src/core/errors.ts";
 import { freePort } from "../tests/harness/nats.ts";
 import { type Program, runProgram, startProgram } from "../tests/harness/process.ts";
@@ -22,6 +25,7 @@ import { ensureNatsServer } from "./nats_server.ts";
 /** The timeout is generous to allow for slow machines. */
 const PATIENCE = { timeoutMs: 300_000 };
 const ATTACHMENT = "The hinge is loose.\n";
+const BUSY_TIMEOUT_MS = 30_000;
 const EXIT_INTERRUPTED = 130;
 
 interface Site {
@@ -43,6 +47,79 @@ async function start(command: readonly string[]): Promise<Program> {
   const program = await startProgram(command);
   programs.push(program);
   return program;
+}
+
+async function runMarmot(...args: string[]): Promise<string> {
+  const { code, stdout, stderr } = await runProgram([...marmotCommand(), ...args], PATIENCE);
+  if (code !== 0) throw new Error(stderr);
+  return stdout.trim();
+}
+
+async function waitForBrokers(firstNode: Program): Promise<void> {
+  log("The three brokers are forming a cluster…");
+  await firstNode.waitFor("broker cluster formed", PATIENCE);
+}
+
+function copyOf(number: number): string {
+  return folder.file(`copy${number}.db`);
+}
+
+/** Runs a statement on a sidecar's copy, as any application would. Returns the values of its result. */
+function query(number: number, sql: string, ...parameters: string[]): unknown[] {
+  const db = new DatabaseSync(copyOf(number), { timeout: BUSY_TIMEOUT_MS });
+  try {
+    return db.prepare(sql).all(...parameters).flatMap(Object.values);
+  } finally {
+    db.close();
+  }
+}
+
+async function startSidecar(number: number, flags: readonly string[]): Promise<Program> {
+  const sidecar = await start([...marmotCommand(), "--db-path", copyOf(number), "--wal", ...flags]);
+  await sidecar.waitFor(" connected broker=", PATIENCE);
+  log(`Sidecar ${number} replicates copy${number}.db`);
+  return sidecar;
+}
+
+/** Inserts the first title into copy 1, the second into copy 2, and so on. */
+function insertBooks(titles: readonly string[]): void {
+  for (const [index, title] of titles.entries()) {
+    query(index + 1, "INSERT INTO books(title) VALUES (?)", title);
+    log(`  Inserted "${title}" into copy ${index + 1}`);
+  }
+}
+
+/** Waits until the copies have exchanged their writes. Throws unless each has exactly these titles. */
+async function showCopies(titles: readonly string[]): Promise<void> {
+  const wait = ["--nodes", "all", "--timeout", `${PATIENCE.timeoutMs}ms`];
+  await Promise.all([1, 2, 3].map((number) => runMarmot("wait", copyOf(number), ...wait)));
+  for (const number of [1, 2, 3]) {
+    const found = query(number, "SELECT title FROM books ORDER BY title").join(", ");
+    log(`  Copy ${number} has ${found}`);
+    if (found !== titles.toSorted().join(", ")) throw new Error(`Copy ${number} does not have the inserted rows.`);
+  }
+}
+
+async function showSidecars(flags: readonly string[]): Promise<void> {
+  const [before, during] = [["Emma", "Ulysses", "Walden"], ["Beloved", "Dracula", "Ivanhoe"]];
+  query(1, "CREATE TABLE books(id INTEGER PRIMARY KEY, title TEXT)");
+  const firstFlags = [...flags, "--listen", await freeAddress(), "--broker-addr", await freeAddress()];
+  const first = await startSidecar(1, firstFlags);
+  const invitation = await runMarmot("invite", copyOf(1), "--uses", "2");
+  for (const number of [2, 3]) {
+    await startSidecar(number, [...flags, "--join", invitation, "--broker-addr", await freeAddress()]);
+  }
+  await waitForBrokers(first);
+  insertBooks(before);
+  await showCopies(before);
+  await first.kill();
+  log("KILLED sidecar 1 with SIGKILL. Every copy still accepts writes.");
+  insertBooks(during);
+  log("Restarting sidecar 1.");
+  await startSidecar(1, firstFlags);
+  await showCopies([...before, ...during]);
+  log("The copies are equal, and have every row.");
+  await Promise.all(programs.map((program) => program.stop()));
 }
 
 async function describeSite(number: number, flags: readonly string[]): Promise<Site> {
@@ -73,22 +150,21 @@ async function startNode({ command }: Site): Promise<Program> {
 }
 
 /** Starts the first node and joins two more. Returns all sites, and the process of the first. */
-async function startCluster(): Promise<{ readonly sites: readonly Site[]; readonly firstNode: Program }> {
-  const flags = ["--nats-server", (await ensureNatsServer(env.MARMOT_NATS_SERVER, print)).path];
+async function startCluster(
+  flags: readonly string[],
+): Promise<{ readonly sites: readonly Site[]; readonly firstNode: Program }> {
   const first = await describeSite(1, [...flags, "--create", "--listen", await freeAddress()]);
   const firstNode = await startNode(first);
   log(`Node 1 serves the issue tracker at http://${first.address}`);
-  const invitation = await runProgram([...marmotCommand(), "invite", first.database, "--uses", "2"], PATIENCE);
-  if (invitation.code !== 0) throw new Error(invitation.stderr);
+  const invitation = await runMarmot("invite", first.database, "--uses", "2");
   const sites = [first];
   for (const number of [2, 3]) {
-    const site = await describeSite(number, [...flags, "--join", invitation.stdout.trim()]);
+    const site = await describeSite(number, [...flags, "--join", invitation]);
     await startNode(site);
     sites.push(site);
     log(`Node ${number} has joined, and serves it at http://${site.address}`);
   }
-  log("The three brokers are forming a cluster…");
-  await firstNode.waitFor("broker cluster formed", PATIENCE);
+  await waitForBrokers(firstNode);
   return { sites, firstNode };
 }
 
@@ -112,11 +188,11 @@ async function findAndDownload({ address }: Site, issue: string): Promise<void> 
 }
 
 /** @throws Error unless all three nodes have every confirmed issue. */
-async function runDemo(): Promise<void> {
+async function showSite(flags: readonly string[]): Promise<void> {
   await runProgram(["python3", "--version"]).catch((cause: unknown) => {
     throw new Error("Cannot run the sample site: python3 is not in PATH. Install Python 3.", { cause });
   });
-  const { sites, firstNode } = await startCluster();
+  const { sites, firstNode } = await startCluster(flags);
   const visitors = await start([...python("visitors.py"), ...sites.map(({ address }) => address)]);
   const showProgress = async (...nodes: number[]) => {
     const counts = await waitForConfirmations(visitors, nodes.map((number) => number - 1));
@@ -153,10 +229,14 @@ async function shutDown(code: number): Promise<void> {
 }
 
 for (const signal of ["SIGINT", "SIGTERM"] as const) process.on(signal, () => void shutDown(EXIT_INTERRUPTED));
-print(`Starting three nodes, each with its own database, in ${folder.path}. Press Ctrl-C to stop and clean up.\n`);
+print(`The demo keeps its files in ${folder.path}. Press Ctrl-C to stop and clean up.`);
 try {
-  await runDemo();
-  print("\nThe demo is complete. docs/start/site.md shows how to do this by hand.");
+  const flags = ["--nats-server", (await ensureNatsServer(env.MARMOT_NATS_SERVER, print)).path];
+  print("\n1. The sidecar: three copies of a database, each of which accepts writes.\n");
+  await showSidecars(flags);
+  print("\n2. A site: a web application on three nodes, whose writes cannot conflict.\n");
+  await showSite(flags);
+  print("\nThe demo is complete. docs/start/replicate.md and docs/start/site.md show how to do this by hand.");
   await shutDown(0);
 } catch (error) {
   // Errors during shutdown are expected and not worth reporting.

@@ -23,7 +23,7 @@ test("the demo joins a node, and leaves no files or processes behind when interr
   if (!await haveProgram(context, PYTHON)) return;
   await using folder = await tempFolder();
   await using demo = await startDemo(folder);
-  await demo.waitFor("Node 2 has joined");
+  await demo.waitFor("Sidecar 2 replicates");
   demo.signal("SIGINT");
   assert.deepEqual(await demo.exited, { code: SIGINT_EXIT_CODE, signal: null }, demo.output);
   assert.deepEqual(readdirSync(folder.path), []);
