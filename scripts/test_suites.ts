@@ -13,6 +13,7 @@ type Names = readonly string[];
 const FAST: Names = [
   "unit/",
   "e2e/essentials",
+  "e2e/habits",
   "project/code_rules",
   "project/flag_names",
   "project/json_reference",

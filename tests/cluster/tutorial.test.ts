@@ -6,7 +6,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test, type TestContext } from "node:test";
 import { EXIT } from "../../src/core/errors.ts";
 import { waitUntil } from "../harness/cluster.ts";
-import { blocksOf, matchesShown, readDocument } from "../harness/documents.ts";
+import { blocksOf, matchesShown, readDocument, readSection } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
 import type { Program } from "../harness/process.ts";
 import { PROJECT } from "../harness/runtime.ts";
@@ -74,39 +74,21 @@ async function checkReports(machine: Machine): Promise<void> {
   });
 }
 
-test("the README's commands replicate two copies, show a conflict, migrate and start afresh", async (context) => {
+test("the README's commands replicate two copies", async (context) => {
   if (!await canRun(context) || !await haveProgram(context, ["sqlite3", "--version"])) return;
   await using machines = await startMachines(1);
   const machine = machines.all[0]!;
-  const page = readPage(/^## Replicate a database$(.*?)^## /ms.exec(readDocument("README.md"))![1]!);
+  const page = readPage(readSection("README.md", "Replicate a database"));
   assert.match(page.next()[0]!, / task build$/);
   const [first, second, [sql, ...writes]] = [page.next(), page.next(), page.next()];
-  const start = (...lines: string[]) => startNode(machine, lines);
-  const expectOutput = async (lines: string[], shown = page.output()) => {
-    const output = await machine.run(sql!, ...lines);
-    assert.ok(matchesShown(output, shown), output);
-  };
-  await using a = await start(...first);
-  await using b = await start(...second);
-  await expectOutput(writes);
-  // A reader is slow enough for the writes to a.db to arrive before the next step.
-  await machine.run("marmot wait a.db --nodes all");
-  await b.stop();
-  await machine.run(sql!, ...page.next(), "marmot wait a.db");
-  await using restarted = await start(second.at(-1)!);
-  await expectOutput(page.next());
-  await expectOutput(page.next());
-  await restarted.stop();
-  await a.stop();
-  await expectOutput(page.next());
-  await using _a = await start(first.at(-1)!);
-  await using _b = await start(second.at(-1)!);
-  await expectOutput(writes, "Emma\nSanditon\nUlysses\nUlysses");
+  await using _a = await startNode(machine, first);
+  await using _b = await startNode(machine, second);
+  assert.equal(await machine.run(sql!, ...writes), page.output());
   assert.deepEqual([page.commands, page.outputs], [[], []]);
 });
 
 test(
-  "the replication tutorial keeps both machines' rows, shows a conflict and cleans up",
+  "the replication tutorial keeps both machines' rows, shows a conflict, migrates and starts afresh",
   async (context) => {
     if (!await canRun(context) || !await haveProgram(context, ["sqlite3", "--version"])) return;
     await using machines = await startMachines(2);
@@ -115,7 +97,8 @@ test(
     assert.deepEqual((await first.run(...page.next())).match(/^(WARNING|ERROR).*/gm), [
       "WARNING: No continuous backup",
     ]);
-    await using a = await startNode(first, page.next());
+    const starting = page.next();
+    await using a = await startNode(first, starting);
     await sendInvitation(first, second, page.next());
     const [joining, [sql = "", ...write]] = [page.next(), page.next()];
     await using b = await startNode(second, joining);
@@ -127,13 +110,22 @@ test(
     await using restarted = await startNode(second, joining);
     const conflicts = await second.run(...page.next());
     assert.ok(matchesShown(conflicts, page.output()), conflicts);
+    await first.run(sql, ...page.next());
+    assert.equal(await second.run(sql, ...page.next()), page.output());
     await restarted.stop();
     await a.stop();
     const cleanup = page.next();
     for (const machine of machines.all) {
       await machine.run(...cleanup);
       assert.deepEqual(machine.query("SELECT body FROM notes ORDER BY id"), ["second", "hello", "hello"]);
+      assert.deepEqual(machine.query("SELECT sql FROM sqlite_schema WHERE name <> 'sqlite_sequence'"), [
+        "CREATE TABLE notes(id INTEGER PRIMARY KEY, body TEXT, stars DEFAULT 5)",
+      ]);
     }
+    await using _a = await startNode(first, starting);
+    await using _b = await startNode(second, joining);
+    for (const machine of machines.all) await machine.run(sql, ...write);
+    assert.deepEqual(first.query("SELECT body FROM notes ORDER BY id"), ["second", ...Array(4).fill("hello")]);
     assert.deepEqual([page.commands, page.outputs], [[], []]);
   },
 );
@@ -160,14 +152,15 @@ test(
   },
 );
 
-test("the README's commands put an existing site on further machines", async (context) => {
+test("the README's command serves an existing site, and the guide's put it on further machines", async (context) => {
   if (!await canRun(context)) return;
   // A third machine would only repeat the second's command, and then form a broker cluster, as the tutorial does.
   await using machines = await startMachines(2);
   const [first, second] = machines.all as [Machine, Machine];
-  const [, chapter = ""] = /^## Put a site on three machines$(.*?)^## /ms.exec(readDocument("README.md")) ?? [];
+  const chapter = readSection("docs/site/data.md", "Put a site on three machines");
   const page = readPage(chapter.replaceAll("10.0.0.2", second.address).replaceAll("10.0.0.3", first.address));
   const run = page.next();
+  assert.deepEqual(readPage(readSection("README.md", "Run a site")).commands, [run]);
   await (await startSite(first, [run[0]!.split(" -- ")[1]!])).stop();
   await using _first = await startSite(first, run);
   const [invite] = page.next();
