@@ -677,7 +677,8 @@ Examples:
 Marmot must be running on the database. Rows and tables that the file lacks are deleted. The previous contents are
 saved in the data directory, and the command prints how to return to them.
 
-A site pauses as for \`marmot lock --maintenance\`. With plain replication, the file must have the cluster's schema.
+A site pauses as for \`marmot lock --maintenance\`. Beside the sidecar, a file with other definitions needs a
+replicated schema and one shard.
 
 Examples:
   marmot import app.db new.db --dry-run    count the rows that differ

@@ -225,7 +225,7 @@ export const configSchema = v.object({
   }),
   idBlock: option(evenNumber(MIN_ID_BLOCK, MAX_ID_BLOCK), {
     group: STREAMS,
-    cluster: FIXED,
+    cluster: "run `marmot ids --block`; it can only grow",
     node: true,
     shared: true,
     help:

@@ -1,6 +1,6 @@
 /**
  * Chooses what a starting node does with its database file. The manual has the same rules as a table, in
- * docs/start/how-it-works.md#what-happens-at-a-start.
+ * docs/reference/starts.md.
  */
 
 /** What a node can find out on its own disk. */

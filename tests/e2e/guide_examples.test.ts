@@ -114,7 +114,7 @@ test("the examples in the guides print what the pages show", async (context) => 
   await examples.follow("plain/rules", "Show and set the policy");
   await examples.follow("plain/rules", "Keep the larger value");
   await examples.follow("plain/rules", "Add up a counter");
-  await examples.follow("reference/local-schemas", "Use local schemas");
+  await examples.follow("plain/local-schemas", "Use local schemas");
   // The next command uses the last report of a node that does not respond in time, which must include its migration.
   await waitUntil("both nodes have reported the same schema", async () => {
     const { nodes } = JSON.parse(await examples.run("a", "marmot schema app.db --json"));
