@@ -114,7 +114,7 @@ test("reports persistent subscription failures while the broker is reachable, an
   await settle();
   assert.equal(subscriber.failing.reason, undefined);
   assert.equal(
-    reported.indexOf("Cannot receive from the stream (retrying): Error: maximum consumers limit reached"),
+    reported.indexOf("Cannot receive from the stream (retrying): maximum consumers limit reached"),
     24,
   );
   assert.equal(log.entries.filter(({ level }) => level === "warn").length, 1);
