@@ -139,7 +139,7 @@ export class SiteMaintenance implements Maintenance {
       await this.retry(() => this.update("ended"), signal);
       throw pauseError(
         `an application that Marmot cannot stop is using ${users.join(", ")}, and could lose writes. ` +
-          "Stop it first, or start it with `marmot run`",
+          "Stop it first, or start it and its node with one `marmot run`",
       );
     }
     if (isPaused) return;
