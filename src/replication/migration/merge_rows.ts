@@ -27,11 +27,18 @@ export function findMatchingTable(late: LateWrites, shape: TableShape): Table | 
     : undefined;
 }
 
+/** Returns a table without a key that has only gained columns, unless this node's migration may have rewritten it. */
+function findWidenedTable(late: LateWrites, { shape, returned, repetition }: OwnRows): Table | undefined {
+  const table = late.mapping.installed.captured.get(fold(shape.table));
+  if (!isCounted(shape) || returned !== undefined || repetition?.hasWrittenAllRows) return undefined;
+  return shape.columns.every((column) => table?.columns.includes(column)) ? table : undefined;
+}
+
 export function mergeOwnRows(db: Database, late: LateWrites, own: OwnRows): void {
   const { shape, rows, returned = [] } = own;
   for (const winner of returned) late.recordLoss(shape, { kind: "update/delete", winner, isUncaptured: true });
   if (rows.length === 0) return;
-  const table = findMatchingTable(late, shape);
+  const table = findMatchingTable(late, shape) ?? findWidenedTable(late, own);
   if (table === undefined) return rows.forEach(({ key, values }) => late.rejectRow(shape, key, values));
   late.effects.write(table.name, "captured", () => new RowMerge(db, late, table, own).run());
   refillVirtualTables(db, ({ mirror }) => mirror === shape.table);
@@ -51,8 +58,11 @@ class RowMerge {
     private readonly table: Table,
     private readonly own: OwnRows,
   ) {
-    this.finder = new RowFinder(db, table, late.mapping.installed.schema.encoding);
     this.indexes = own.shape.columns.map((column) => table.columns.map(fold).indexOf(fold(column)));
+    // The key of a widened table has more columns than this node's rows.
+    const keyIndexes = own.shape.key.map((index) => this.indexes[index]!);
+    const key = keyIndexes.map((index) => table.columns[index]!);
+    this.finder = new RowFinder(db, { ...table, key, keyIndexes }, late.mapping.installed.schema.encoding);
     this.usesLease = late.mapping.installed.hasUndo;
     this.mayBeConfirmed = this.usesLease && own.patched !== undefined && own.repetition === undefined;
   }

@@ -130,3 +130,14 @@ test("a snapshot keeps an uncaptured insert with a text key, but no row that the
   pair.run([b], "INSERT INTO tag VALUES ('added', 1)");
   pair.exchange("snapshot");
 });
+
+test("a node that is a migration behind keeps its writes in a keyless table that gains a column", async () => {
+  for (const route of ["image", "snapshot"] as const) {
+    await using pair = await imagePair("CREATE TABLE link(y, x); INSERT INTO link VALUES (1, 2), (3, 4), (5, 6)");
+    const { a, b } = pair;
+    pair.run([b], "INSERT INTO link VALUES (1, 2), (7, 8); DELETE FROM link WHERE y = 3");
+    pair.run([a, b], "INSERT INTO link VALUES ('seed', 0); PRAGMA user_version = 2");
+    pair.run([a], "ALTER TABLE link ADD COLUMN rank DEFAULT 1; PRAGMA user_version = 3");
+    pair.exchange(route);
+  }
+});
