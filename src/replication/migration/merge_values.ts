@@ -75,7 +75,7 @@ export class ValueMerge {
     const isBackfill = isExplained && repetition.hasWrittenAllRows && this.migrationChanges[column] !== undefined;
     // A later edit may have restored the default, from which the backfill started.
     if (isBackfill && (repetition.added.includes(column) || shape.backfilledThrough.has(column))) return "loses";
-    if (history.some((value) => isIdenticalValue(value, cluster[column]!))) return "stands";
+    if (history.some((value) => isSameOrConverted(value, cluster[column]!))) return "stands";
     const isWholeRow = !isNew && !hasStart && (shape.merge === undefined || entries[0]!.op === OP_MERGED_UPDATE);
     return !isExplained || (isWholeRow && !(isBackfill && entries.length === 1)) ? "wins" : "loses";
   }

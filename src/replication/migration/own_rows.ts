@@ -1,6 +1,7 @@
 /** Collects the rows that a receiver has written in a table that an image is about to replace. */
 import type { Database } from "../../core/database_interface.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
+import { listStoredColumns } from "../../sqlite/catalog/keyless_tables.ts";
 import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
 import {
   type ChangeLog,
@@ -102,8 +103,10 @@ export function takeCopiedRows(db: Database, late: LateWrites, image: ConvertedT
   const unmatched = readUnmatchedRows(db, "local", { table, image, encoding });
   const differing = new Map(unmatched.map((values) => [nameKey(table, values), values]));
   const sampled = new Set<string>();
+  // A column that the image has renamed is compared with NULL, so a row can seem equal without being so.
+  const limit = listStoredColumns(table).every((column) => image.columns.includes(column)) ? SAMPLED_ROWS : Infinity;
   const logged = groupEntries(table, log, ({ op }, name) => {
-    if (sampled.size < SAMPLED_ROWS && !differing.has(name)) sampled.add(name);
+    if (sampled.size < limit && !differing.has(name)) sampled.add(name);
     return differing.has(name) || sampled.has(name) || op === OP_DELETE || op === OP_INSERT;
   });
   const lastId = gap.readLastId();

@@ -66,7 +66,9 @@ export class OwnWrites {
       if (!former.captured.has(fold(image.name)) || !isMigrated) continue;
       const repetition = this.describeRepetition(late, image);
       const state = { isNewTable: isNew(image), isCaughtUp: contents.before !== undefined, repetition };
-      this.rows.push(takeCopiedRows(db, late, image, state));
+      const own = takeCopiedRows(db, late, image, state);
+      const shape = followRenames(own.shape, step);
+      this.rows.push(shape.table === own.shape.table ? { ...own, shape } : own);
     }
     // A table that the node's own migration has dropped is in neither schema, but its log remains.
     const orphaned = [...pending].filter((name) => !former.captured.has(name));

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { listConflicts } from "../../../src/node/admin/conflicts.ts";
+import { SAMPLED_ROWS } from "../../../src/replication/migration/own_rows.ts";
 import { countPending } from "../../../src/sqlite/changelog/change_log.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { type ImageNode, imagePair } from "../../harness/image_pair.ts";
@@ -139,5 +140,22 @@ test("a node that is a migration behind keeps its writes in a keyless table that
     pair.run([a, b], "INSERT INTO link VALUES ('seed', 0); PRAGMA user_version = 2");
     pair.run([a], "ALTER TABLE link ADD COLUMN rank DEFAULT 1; PRAGMA user_version = 3");
     pair.exchange(route);
+  }
+});
+
+test("a node that is a migration behind keeps its writes in a column that gets another name or type", async () => {
+  const releases = ["ALTER TABLE item RENAME price TO cost", rebuild("name TEXT, price TEXT, tax", "name, price, tax")];
+  for (const route of ["image", "snapshot"] as const) {
+    for (const third of releases) {
+      await using pair = await imagePair(`${SHOP}${", (NULL, 'egg', 3)".repeat(SAMPLED_ROWS)}`);
+      const { a, b } = pair;
+      pair.run(
+        [b],
+        "UPDATE item SET price = iif(id = 2, 8, NULL) WHERE id > 1; INSERT INTO item VALUES (500, 'gin', 1)",
+      );
+      pair.run([a, b], "ALTER TABLE item ADD COLUMN tax; PRAGMA user_version = 2");
+      pair.run([a], `${third}; PRAGMA user_version = 3`);
+      pair.exchange(route);
+    }
   }
 });
