@@ -24,6 +24,8 @@ interface Trace {
   counter?: bigint;
   /** The highest ID that this node has inserted. */
   last?: { readonly id: bigint; readonly origin: IdOrigin };
+  /** True if `last` ends a run of chosen IDs with a gap, such as a fixture. Setting the counter ends the run. */
+  isSparseLoad?: boolean;
   /** Each origin applies from its entry until the next one's. */
   runs: (readonly [seq: number, origin: IdOrigin])[];
   /** The last entry with a generated ID outside the partition. */
@@ -116,6 +118,7 @@ export class IdOrigins {
       counter: chooseCounter(highest, this.blocks, false),
       // A table that was emptied and created again starts with lower IDs.
       last: trace.counter !== undefined && (trace.last?.id ?? 0n) <= highest ? trace.last : undefined,
+      isSparseLoad: undefined,
       runs: trace.runs.slice(Math.max(0, trace.runs.findLastIndex(([seq]) => seq <= oldestSeq))),
       chosenId: larger(trace.chosenId, this.chosenId),
     };
@@ -170,16 +173,21 @@ function classifyInsert(trace: Trace, seq: number, rowId: bigint, maySkipIds: bo
   const nextBlock = nextIdInPartition(((counter + 1n) / size + 1n) * size, blocks);
   const skipped = rowId - (rowId < nextBlock ? counter + 1n : nextBlock);
   if (skipped === 0n) return "generated";
-  if (!maySkipIds) return "chosen";
+  if (!maySkipIds || (trace.isSparseLoad && rowId - last!.id <= size / 2n)) return "chosen";
   // An upsert that updates a row leaves an entry, but one that does nothing leaves no trace.
   const isPlausible = skipped < blocks.block / 2 + seq - trace.seq;
   return isPlausible && (last?.origin ?? "generated") === "generated" ? "generated" : "uncertain";
 }
 
 function recordInsert(trace: Trace, seq: number, rowId: bigint, origin: IdOrigin): void {
+  const entries = seq - trace.seq;
   trace.seq = seq;
   if (trace.runs.at(-1)?.[1] !== origin) trace.runs.push([seq, origin]);
-  if (trace.last === undefined || rowId > trace.last.id) trace.last = { id: rowId, origin };
+  if (trace.last === undefined || rowId > trace.last.id) {
+    const followsGap = trace.last?.origin === "chosen" && rowId - trace.last.id > entries;
+    trace.isSparseLoad = origin === "chosen" && (trace.isSparseLoad || followsGap);
+    trace.last = { id: rowId, origin };
+  }
   if (trace.counter !== undefined) trace.counter = larger(trace.counter, rowId);
   if (origin === "chosen") trace.chosenId = larger(trace.chosenId, rowId);
   if (origin === "generated" && !ownsId(rowId, trace.blocks)) trace.foreignSeq = seq;
