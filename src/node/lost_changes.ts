@@ -39,6 +39,13 @@ interface LostChangesContext extends RecoveryContext {
   readonly retryDatabase: <T>(action: () => T) => Promise<T>;
 }
 
+/** Another node publishes lost changes first, which usually takes seconds. */
+export class RepublicationBusyError extends Error {
+  constructor(node = "another node") {
+    super(`${node} is publishing the lost changes again`);
+  }
+}
+
 /** Identifies the messages that a node has applied. */
 type History = Pick<Republication, "time" | "seen">;
 
@@ -76,7 +83,7 @@ export class LostChanges {
     if (this.covering === undefined) {
       if (readOnly) throw new Error("a read-only replica cannot publish the changes that the streams have lost");
       const busy = findRepublisher(this.records, await readNodeReports(broker.registry), engine.nodeId);
-      if (busy !== undefined) throw new Error(`${busy} is publishing the lost changes again`);
+      if (busy !== undefined) throw new RepublicationBusyError(busy);
       const isResuming = this.records.some(({ by }) => by === engine.nodeId);
       if (lease.isRewinding || (!isResuming && await retryDatabase(() => findInconsistency(db)) !== undefined)) {
         throw this.diverged("some of its tables are incomplete");
@@ -171,13 +178,15 @@ export class LostChanges {
     const { history, records, context: { broker: { registry, streams }, replication: { nodeId: by } } } = this;
     const at = Math.max(...streams.map((_, shard) => readNewest(copy, shard).time));
     const own = { ...history, by, at, moved: moved.slice(0, MAX_RECORDED_MOVES), isDone: false };
+    const isOther = (record: Republication) => record.by !== by || record.isDone;
     const isNew = (record: Republication) => record.at > history.time && !records.some(({ by }) => by === record.by);
-    await SPLITS_KEY.update(registry, ({ nodes, republished }) => {
-      const others = republished.filter((record) => record.by !== by || record.isDone);
-      if (others.some(isNew)) throw new Error("another node is publishing the lost changes again");
+    const stored = await SPLITS_KEY.update(registry, ({ nodes, republished }) => {
+      const others = republished.filter(isOther);
+      if (others.some(isNew)) return undefined;
       const earlier = others.map((record) => ({ ...record, moved: [] }));
       return { nodes: [...new Set([...nodes, by])], republished: [...earlier, own] };
     });
+    if (stored.republished.filter(isOther).some(isNew)) throw new RepublicationBusyError();
   }
 
   private async renumber(job: LostRowsJob): Promise<readonly MovedRow[]> {

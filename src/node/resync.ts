@@ -30,7 +30,7 @@ import {
   skipToReinitializedStart,
 } from "./stream_recovery.ts";
 import { reportSplit } from "../cluster/splits.ts";
-import { LostChanges } from "./lost_changes.ts";
+import { LostChanges, RepublicationBusyError } from "./lost_changes.ts";
 import { type OwnAccepted, PublishedEntries } from "./published_entries.ts";
 import type { Condition, Problems } from "../core/problems.ts";
 import type { Replication } from "../replication/replication.ts";
@@ -234,6 +234,7 @@ export class Resync {
       this.blockedReason = await attempt.catch((error) => {
         this.options.signal.throwIfAborted();
         if (error instanceof DivergedError) retryDelayMs = DIVERGED_RETRY_DELAY_MS;
+        if (error instanceof RepublicationBusyError) retryDelayMs = RECONNECT_GRACE_MS;
         return errorMessage(error);
       });
       if (this.blockedReason === undefined) {

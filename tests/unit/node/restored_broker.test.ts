@@ -122,3 +122,27 @@ for (const cause of ["--no-heal", "later changes have expired", "the same IDs"])
     assert.deepEqual([server.read(REVIEWS), device.read(REVIEWS)], [["New good"], ["Lost good"]]);
   });
 }
+
+test("a device that loses the race to publish the lost changes does not blame the broker", async () => {
+  await using cluster = await DiskCluster.create(`PRAGMA journal_mode = WAL; ${SCHEMA}`);
+  const [server, ...devices] = [await cluster.add(), await cluster.add(), await cluster.add()];
+  const restore = await backUpServer(cluster);
+  await server.publish(addBook("Lost"));
+  await cluster.expectRows(REVIEWS, ["Lost good"]);
+  await restore();
+  await server.publish(addBook("New"));
+  // The NATS registry reports an error in the callback as a failure of the broker.
+  const { change } = cluster.registry;
+  const errors: unknown[] = [];
+  cluster.registry.change = async (key, update) => {
+    try {
+      return await change!(key, update);
+    } catch (error) {
+      errors.push(error);
+      throw error;
+    }
+  };
+  await Promise.all(devices.map((device) => device.start()));
+  await cluster.expectRows(REVIEWS, ["Lost good", "New good"]);
+  assert.deepEqual(errors, []);
+});
