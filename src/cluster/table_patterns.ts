@@ -77,7 +77,7 @@ export async function followTablePatterns(
         const others = peers.filter((peer) => isExcludedByUser(table.name, peer) !== isExcluded);
         if (others.length === 0 || recordsMigrations(table.name, table)) return [];
         const reason = `this node ${isExcluded ? "excludes" : "replicates"} ${table.name}, unlike ` +
-          `${others.map(({ name }) => name).join(", ")}. Compare include and exclude in \`marmot config\``;
+          `${others.map(({ name }) => name).join(", ")}. Compare their --include and --exclude options`;
         return [{ table: table.name, reason, code: "differing_patterns" as const }];
       });
       problems?.setTableProblems(DISAGREEMENT, tables);
