@@ -212,6 +212,8 @@ class RowMerge {
   /** In a table without a key, a write sets the number of equal rows. Without an entry, it can only have added some. */
   private writeCopies(own: OwnRow, cluster: Values | undefined): boolean {
     const { late, own: { shape } } = this;
+    // After two rebuilds, the cluster may have the deleted row with other values.
+    if (own.values === undefined && cluster === undefined && !own.isNew) return this.own.returned === undefined;
     const missing = Number(own.values?.[0] ?? 0) - Number(cluster?.[0] ?? 0);
     if (missing === 0 || (own.entries.length === 0 && missing < 0)) return true;
     if (own.entries.length === 0 && !own.isNew) return false;

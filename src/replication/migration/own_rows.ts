@@ -21,6 +21,7 @@ import {
 import type { CopiedTable } from "../../sqlite/image/image_file.ts";
 import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
 import { OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { LateWrites } from "./late_writes.ts";
 
@@ -137,7 +138,12 @@ export function takeCopiedRows(db: Database, late: LateWrites, image: ConvertedT
   }
   const mayHaveKnown = (row: Values) =>
     lastId === undefined ? state.isCaughtUp : readKey(table, row)[0] as bigint <= lastId;
-  const returned = hasGap ? readMissingRows(db, { table, image, encoding }).filter(mayHaveKnown) : undefined;
+  const isUnknown = (row: Values) => !logged.has(nameKey(table, row)) && !differing.has(nameKey(table, row));
+  const readMissing = () =>
+    isCounted(table)
+      ? readUnmatchedRows(db, "image", { table, image, encoding }).filter(isUnknown)
+      : readMissingRows(db, { table, image, encoding });
+  const returned = hasGap ? readMissing().filter(mayHaveKnown) : undefined;
   deleteEntriesThrough(db, table.name, log.highest());
   return { shape: log.shape, rows, repetition: state.repetition, returned, isConverted: image.isConverted };
 }
