@@ -131,10 +131,11 @@ export interface Broker {
   /** Returns the server name of this node's embedded broker. */
   server?(): string | undefined;
   /**
-   * Calls `listener` immediately with the connection state, and again whenever the state changes.
+   * Calls `listener` immediately with the connection state, and again whenever the state changes. With `logsLoss`,
+   * the listener logs a lost connection instead of the client.
    * @returns a function that unsubscribes
    */
-  onConnection(listener: (connected: boolean) => void): () => void;
+  onConnection(listener: (connected: boolean) => void, options?: { readonly logsLoss: boolean }): () => void;
   /**
    * Calls `listener` with a reason that names the missing servers when the broker cannot store messages, and with
    * undefined when it recovers. Only brokers that track their servers implement this method.

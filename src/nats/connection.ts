@@ -52,7 +52,8 @@ export class NatsLink {
   readonly leaderChanges: LeaderChanges;
   #connected = true;
   #closed = false;
-  readonly #listeners = new Set<(connected: boolean) => void>();
+  /** The value is true for a listener that logs the loss of the connection itself. */
+  readonly #listeners = new Map<(connected: boolean) => void, boolean>();
   readonly #rejectionListeners = new Set<(rejection: PermissionViolationError | MarmotError) => void>();
   readonly #pendingRejects = new Set<(reason: Error) => void>();
   #maxPayload: number;
@@ -92,8 +93,8 @@ export class NatsLink {
   }
 
   /** Calls `listener` whenever the connection state changes. Returns a function that unsubscribes. */
-  onChange(listener: (connected: boolean) => void): () => void {
-    this.#listeners.add(listener);
+  onChange(listener: (connected: boolean) => void, { logsLoss = false } = {}): () => void {
+    this.#listeners.set(listener, logsLoss);
     return () => this.#listeners.delete(listener);
   }
 
@@ -151,7 +152,7 @@ export class NatsLink {
       for (const reject of this.#pendingRejects) reject(lost);
       this.#pendingRejects.clear();
     }
-    for (const listener of [...this.#listeners]) listener(this.connected);
+    for (const listener of [...this.#listeners.keys()]) listener(this.connected);
   }
 
   async #watchStatus(): Promise<void> {
@@ -161,7 +162,8 @@ export class NatsLink {
       if (this.#closed) return;
       if (status.type === "disconnect" && this.#connected) {
         this.#setConnected(false);
-        this.log.info("broker connection lost; reconnecting", { server });
+        const isLogged = [...this.#listeners.values()].includes(true);
+        if (!isLogged) this.log.info("broker connection lost; reconnecting", { server });
       } else if (status.type === "reconnect" && !this.#connected) {
         logThrottle = new LogThrottle(ERROR_LOG_INTERVAL_MS);
         this.#rejection = undefined;

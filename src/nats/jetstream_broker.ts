@@ -66,7 +66,7 @@ export async function connectBroker(given: BrokerOptions, log: Log): Promise<Nat
       openDatabase,
       mainDatabase: main,
       description: link.description,
-      onConnection: (listener) => watchConnection(link, listener),
+      onConnection: (listener, options) => watchConnection(link, listener, options),
       address: () => link.connection.getServer(),
       setServers: (addresses) => link.connection.setServers([...addresses]),
       reconnect: () => link.connection.reconnect(),
@@ -134,8 +134,8 @@ function buildAuxiliaryPrefixes({ streamPrefix, subjectPrefix }: StreamsOptions,
   return { streamPrefix: streamPrefix + suffix, subjectPrefix: subjectPrefix + suffix };
 }
 
-function watchConnection(link: NatsLink, listener: (connected: boolean) => void): () => void {
-  const unsubscribe = link.onChange(listener);
+function watchConnection(link: NatsLink, ...[listener, options]: Parameters<Broker["onConnection"]>): () => void {
+  const unsubscribe = link.onChange(listener, options);
   listener(link.connected);
   return unsubscribe;
 }

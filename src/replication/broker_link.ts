@@ -65,11 +65,11 @@ export class BrokerLink {
     const unsubscribe = broker.onConnection((isConnected) => {
       if (isConnected) this.unreachable.clear();
       else this.unreachable.raise("the connection was lost", { broker: broker.description });
-      if (isConnected && !this.isConnected) log.info("broker connection established", { broker: broker.description });
       this.isConnected = isConnected;
       for (const publisher of isConnected ? [] : engine.publishers) publisher.interrupt("the connection was lost");
       wake();
-    });
+    }, { logsLoss: true });
+    if (this.isConnected) log.info("broker connection established", { broker: broker.description });
     signal.addEventListener("abort", unsubscribe, { once: true });
     this.tasks.push(monitorStreamSizes(broker.streams, this.streamStates, runtime, problems, signal));
     this.tasks.push(new BacklogMonitor(this, engine, runtime, problems, this.options.isMigrating).run(signal));

@@ -77,7 +77,10 @@ test("a site starts, joins and restarts with a stalled broker and a fraction of 
     await b.program.waitFor("cannot join yet");
   });
   await b.program.waitFor("joined the cluster");
-  await throttle.stall(await findBroker(a), () => b.program.waitFor(/waiting for a broker|broker connection lost/));
+  await throttle.stall(
+    await findBroker(a),
+    () => b.program.waitFor(/waiting for a broker|broker (connection lost|unreachable)/),
+  );
   await b.expect("started", started);
   const joined = await b.write("joined");
   assertOneBrokerStart(a);

@@ -169,7 +169,7 @@ isolatedClusterTests({ nodes: 1, prepare: PREPARE })(
     starting.catch(() => {/* Awaited below. */});
     await waitUntil("the node has reached the broker", () => Promise.resolve(node.log.includes("to add another node")));
     cluster.server!.freeze();
-    await node.marmot!.waitFor("broker connection lost");
+    await node.marmot!.waitFor(/broker (connection lost|unreachable)/);
     cluster.server!.thaw();
     await starting;
   },
@@ -184,6 +184,10 @@ embeddedTest("restarts a killed embedded broker without losing rows", async (clu
     process.kill(await waitForBrokerPid(cluster), "SIGKILL");
     await marmot.waitFor("embedded broker restarted", { from });
     await marmot.waitFor("broker connection restored", { from });
+    assert.deepEqual(marmot.output.slice(from).match(/(?<=(INFO|WARN) +)broker (unreachable|connection \w+)/g), [
+      "broker unreachable",
+      "broker connection restored",
+    ]);
     process.kill(await waitForBrokerPid(cluster), "SIGKILL");
   });
 });

@@ -40,7 +40,7 @@ test("sends and receives large transactions over a slow link without reconnectin
   await cluster.settled({ nodes: [cluster.a] });
   await remote.start();
   await cluster.converged();
-  assert.doesNotMatch(remote.log, /broker connection lost/);
+  assert.doesNotMatch(remote.log, /broker (connection lost|unreachable)/);
 });
 
 test("a transaction crosses a link that drops out before it is complete, in both directions", async (context) => {
