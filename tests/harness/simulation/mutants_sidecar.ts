@@ -6,8 +6,8 @@ export const SIDECAR: readonly Mutant[] = [
     "sidecar update yields to an unchanged value",
     "a pending update stands if the image has the value that it started from",
     "replication/migration/merge_values",
-    'isSameOrConverted(value, cluster[column]!))) return "stands";',
-    'isSameOrConverted(value, cluster[column]!))) return "loses";',
+    'undefined) {\n      if (history.some((value) => isSameOrConverted(value, cluster[column]!))) return "stands";',
+    'undefined) {\n      if (history.some((value) => isSameOrConverted(value, cluster[column]!))) return "loses";',
   ),
   {
     ...mutant(
