@@ -112,6 +112,18 @@ export const EVENTS = {
     level: "error",
     message: "writes that a migration had not seen do not fit its result; `marmot conflicts` lists their rows",
   },
+  uniqueIndexDropped: {
+    code: "unique_index_dropped",
+    name: "UNIQUE index dropped",
+    level: "error",
+    message: "the cluster's rows violate a UNIQUE index that only some nodes had; fix the rows and create it again",
+  },
+  columnValuesUncertain: {
+    code: "column_values_uncertain",
+    name: "replaced columns may have old values",
+    level: "warn",
+    message: "if this node's migration has replaced these columns, old values may return; the file has its own values",
+  },
   sumUncertain: {
     code: "sum_uncertain",
     name: "sums may be inexact",
@@ -167,7 +179,8 @@ export const EVENTS = {
     code: "lost_changes_republished",
     name: "changes that the broker had lost were published again",
     level: "warn",
-    message: "the cluster had continued without changes that this node has; kept a copy and publishing them again",
+    message: "the cluster had continued without changes that this node has; kept a copy and publishing them again. " +
+      "Changes that were pending in the restored backup may have been applied twice; compare with the copy",
   },
   uncapturedWritesLost: {
     code: "uncaptured_writes_lost",

@@ -50,6 +50,7 @@ export type { Node, NodeOptions } from "./options.ts";
 import { forgetCleanup, wasCleaned } from "../state/cleanup_record.ts";
 import { setResyncing } from "../state/resync_marker.ts";
 import { describeTables } from "../state/start_facts.ts";
+import { recordStart } from "./stream_recovery.ts";
 import { keepCopy } from "./replace_file.ts";
 import { UnfamiliarFile } from "./unfamiliar_file.ts";
 import { describeReset } from "../state/start_messages.ts";
@@ -400,7 +401,8 @@ export class RunningNode implements Node {
   private async resume(broker: Broker): Promise<void> {
     const session = this.active!;
     const { db, replication } = session;
-    const needsResync = this.canResync(broker) && await session.whileOpen((db) => this.resync.isDue(db));
+    const needsResync = this.canResync(broker) &&
+      await session.whileOpen((db) => this.resync.isDue(db, replication, broker));
     if (needsResync === undefined) return;
     replication.schema.connect(broker.registry);
     if (!needsResync) return replication.connect(broker);
@@ -532,6 +534,9 @@ export class RunningNode implements Node {
     // The file may have been replaced by one with a different node ID during the request.
     if (id !== this.id) return await this.replaceLease(connection);
     connection.watchLease(this.fail);
+    if (!this.options.readOnly) {
+      recordStart(connection.broker).catch((error) => this.log.debug("cannot record start", { error: String(error) }));
+    }
     await this.resume(connection.broker);
   }
 

@@ -8,13 +8,30 @@ import type { ApplyTransaction } from "../replication/apply/transaction.ts";
 import type { Engine } from "../replication/engine.ts";
 import type { ChangeLog } from "../sqlite/changelog/change_log.ts";
 import { deleteAccounts } from "../sqlite/changelog/sum_debts.ts";
+import { OP_WITHDRAWN } from "../sqlite/changelog/update_classifier.ts";
+import { fold } from "../sqlite/driver/quote.ts";
 import { type LogEnd, readSentLimits, writeUnsentEntries } from "../sqlite/metadata/unsent_entries.ts";
+import type { SentFrame, SentLog } from "../state/sent_log.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
+import { readFrameSeqs } from "../wire/message_codec.ts";
 
 /** The last message that the cluster has accepted from this node, by shard. */
 export type OwnAccepted = readonly (LastAccepted | undefined)[];
 
 const listEpochs = (accepted: OwnAccepted): number[] => accepted.map((last) => last?.epoch ?? 0);
+
+function readBatches(sentLog: SentLog, accepted: LastAccepted | undefined): SentFrame[] {
+  const parts = sentLog.readAccepted(accepted);
+  return parts.slice(0, parts.findLastIndex(({ last }) => last) + 1);
+}
+
+/** Returns true if a later epoch has passed an entry that is still pending, as it does after giving it a new stamp. */
+function hasPassedEntry({ nodeId, applier, mapping, sentLogs }: Engine, [accepted]: OwnAccepted): boolean {
+  if (sentLogs.length > 1 || accepted?.epoch === applier.getLastAccepted(0, nodeId)?.epoch) return false;
+  return readBatches(sentLogs[0]!, accepted).flatMap(({ frame }) => readFrameSeqs(frame)).some(({ table, seqs }) =>
+    mapping.logs.get(fold(table))?.readEntries(0, seqs.at(-1) ?? 0).some(({ op }) => op < OP_WITHDRAWN)
+  );
+}
 
 export class PublishedEntries {
   /** Later entries were written under this process, so no other copy of the file has them. */
@@ -45,8 +62,7 @@ export class PublishedEntries {
   /** Deletes the entries of the accepted batches that the sent logs list. */
   acknowledge({ sentLogs, mapping }: Engine, accepted: OwnAccepted, work: ApplyTransaction): void {
     for (const [shard, sentLog] of sentLogs.entries()) {
-      const parts = sentLog.readAccepted(accepted[shard]);
-      for (const { frame } of parts.slice(0, parts.findLastIndex(({ last }) => last) + 1)) {
+      for (const { frame } of readBatches(sentLog, accepted[shard])) {
         for (const [log, { seqs }] of new LocalEntries(mapping, frame).logs) {
           work.sums.skip(mapping, log, seqs);
           work.discardEntries(log, seqs);
@@ -60,7 +76,9 @@ export class PublishedEntries {
     const { nodeId, applier, mapping, sentLogs } = engine;
     const doubtful = new Map<ChangeLog, number>();
     const isKnown = sentLogs.every((log, shard) => log.covers(applier.getLastAccepted(shard, nodeId), accepted[shard]));
-    const ends = isKnown ? [] : readSentLimits(db, nodeId, listEpochs(accepted)) ?? this.endsAtOpen;
+    const ends = isKnown && !hasPassedEntry(engine, accepted)
+      ? []
+      : readSentLimits(db, nodeId, listEpochs(accepted)) ?? this.endsAtOpen;
     for (const [name, log] of mapping.logs) {
       const end = ends.find(({ seq, stamp }) => String(log.readStamp(seq)) === stamp) ??
         ends.find(({ table }) => table === name);

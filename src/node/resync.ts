@@ -26,10 +26,12 @@ import {
   DivergedError,
   findCopyObjection,
   findRequiredSequences,
+  listOwnRepublications,
   reinitializeStreams,
   skipToReinitializedStart,
 } from "./stream_recovery.ts";
-import { reportSplit } from "../cluster/splits.ts";
+import { readNodeReports } from "../cluster/node_directory.ts";
+import { findRepublisher, reportSplit } from "../cluster/splits.ts";
 import { LostChanges, RepublicationBusyError } from "./lost_changes.ts";
 import { type OwnAccepted, PublishedEntries } from "./published_entries.ts";
 import type { Condition, Problems } from "../core/problems.ts";
@@ -113,6 +115,8 @@ export class Resync {
   private readonly blocked: Condition;
   /** Set during an attempt if this node has changes that the streams have lost. */
   private lost: LostChanges | undefined;
+  /** True while the node must not publish, because another has recovered some of its pending entries. */
+  private hasRecoveredEntries = false;
   private readonly published = new PublishedEntries();
 
   constructor(private readonly options: ResyncOptions) {
@@ -212,9 +216,13 @@ export class Resync {
     restart("streamTruncated", reason);
   }
 
-  /** Returns true if recovery has been requested or an earlier resync was interrupted. */
-  async isDue(db: Database): Promise<boolean> {
-    return this.requestedMode !== undefined || await this.options.retryDatabase(() => isResyncInProgress(db));
+  /** Returns true if recovery has been requested or must precede publishing, or an earlier resync was interrupted. */
+  async isDue(db: Database, { engine }: Replication, broker: Broker): Promise<boolean> {
+    const { retryDatabase, runtime: { clock }, signal } = this.options;
+    if (this.requestedMode !== undefined) return true;
+    this.hasRecoveredEntries = await retryDatabase(() => engine.mapping.logs.values().some((log) => log.lowest())) &&
+      (await retryBroker(() => retryDatabase(() => listOwnRepublications(db, broker)), clock, signal)).length > 0;
+    return this.hasRecoveredEntries || await retryDatabase(() => isResyncInProgress(db));
   }
 
   /**
@@ -250,7 +258,8 @@ export class Resync {
         await clock.sleep(Math.min(retryDelayMs, REWIND_RETRY_DELAY_MS * ++failedRewinds), this.options.signal);
         continue;
       }
-      if (!await this.options.retryDatabase(() => isResyncInProgress(db))) {
+      const mustRetry = this.hasRecoveredEntries && retryDelayMs !== DIVERGED_RETRY_DELAY_MS;
+      if (!mustRetry && !await this.options.retryDatabase(() => isResyncInProgress(db))) {
         this.notBefore = clock.now() + retryDelayMs;
         return false;
       }
@@ -274,7 +283,10 @@ export class Resync {
     if (await retryDatabase(() => skipToReinitializedStart({ db, broker, write }))) {
       return void problems.recordEvent("streamResumed", {});
     }
-    const { migrations } = replication;
+    const { migrations, engine } = replication;
+    const records = await retryDatabase(() => listOwnRepublications(db, broker));
+    const busy = records.length > 0 && findRepublisher(records, await readNodeReports(broker.registry), engine.nodeId);
+    if (busy) throw new RepublicationBusyError(busy);
     this.discardsMigration = false;
     await pollUntil(() => ["none", "image"].includes(migrations.state.local), DECISION_POLL_MS, runtime.clock, signal);
     const lost = this.lost = await retryDatabase(() => LostChanges.find({ ...this.options, db, broker, replication }));
@@ -293,6 +305,11 @@ export class Resync {
         if (objection !== undefined) return objection;
         const mustWait = () => awaitsOwnMigration(db, readAppliedSchema(copy), replication.engine.installed.hasUndo);
         if (await this.options.retryDatabase(mustWait)) return UNSHARED_MIGRATION;
+        if (lost !== undefined && records.some(({ isDone }) => isDone)) {
+          // The lost rows are about to be renumbered, after which the sent log no longer matches their entries.
+          const accepted = lost.findOwnAccepted(readOwnAccepted(engine, copy));
+          await this.applyTransaction(replication, (work) => this.published.acknowledge(engine, accepted, work));
+        }
         await lost?.begin(copy);
         const kept = await this.adoptSchema(db, replication, copy);
         if (typeof kept === "string") return kept;
@@ -489,8 +506,8 @@ export class Resync {
         const known = engine.applier.getLastAccepted(shard, engine.nodeId);
         return known?.epoch !== last?.epoch || known?.number !== last?.number;
       });
-      for (const table of skipsOwn ? work.sums.listUnsettledTables(engine.mapping) : []) {
-        problems.recordEvent("sumUncertain", { table, reason: "a resync skips this node's own messages" });
+      for (const [table, { sumColumns }] of skipsOwn ? engine.mapping.logs : []) {
+        if (sumColumns.length > 0) problems.recordEvent("sumUncertain", { table, reason: "resync skips own messages" });
       }
       published.acknowledge(engine, accepted, work);
     });

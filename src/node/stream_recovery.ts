@@ -14,10 +14,13 @@ import { jsonKey, supportsKeys } from "../core/registry_client.ts";
 import { type Cursor, readAheadPositions, readPositions, resetCursor } from "../sqlite/metadata/cursors.ts";
 import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { dominates, readVersionVector, type VersionVector } from "../cluster/version_vector.ts";
-import { findRepublisher, SPLITS_KEY } from "../cluster/splits.ts";
+import { findRepublisher, type Republication, SPLITS_KEY } from "../cluster/splits.ts";
 import { findLaterChanges, readMessages } from "../replication/stream/read_ahead.ts";
 
 const REINITIALIZATIONS_KEY = jsonKey<Reinitializations>("beginnings", {});
+/** For each start of a node, the last sequence of each stream and the broker's time. */
+const STARTS_KEY = jsonKey<readonly (readonly [sequence: number, time: number])[][]>("starts", []);
+const MAX_STARTS = 200;
 /** Ends the errors that need an operator. */
 const ROWS_UNCHANGED = "this node's rows are left unchanged (see docs/operate/recover.md)";
 
@@ -91,6 +94,29 @@ async function isMessageLost(stream: ChangeStream, { sequence, digest, time }: C
   if (sequence < firstSequence || digest === null) return false;
   const stored = await stream.identity(sequence);
   return stored !== undefined && (stored.digest !== digest || stored.time !== time);
+}
+
+export async function recordStart({ streams, registry }: Broker): Promise<void> {
+  const states = await Promise.all(streams.map((stream) => stream.state()));
+  if (!supportsKeys(registry) || states.some(({ time }) => time === undefined)) return;
+  const ends = states.map(({ lastSequence, time }) => [lastSequence, time!] as const);
+  await STARTS_KEY.update(registry, (all) => [...all, ends].slice(-MAX_STARTS));
+}
+
+/** Returns true if the position has expired, and a node has found the stream shorter at a later time. */
+async function wasTruncated({ streams, registry }: Broker, shard: number, cursor: Cursor): Promise<boolean> {
+  if (cursor.digest === null || (await streams[shard]!.state()).firstSequence <= cursor.sequence) return false;
+  const starts = await STARTS_KEY.get(registry);
+  return starts.some(({ [shard]: end }) => end !== undefined && end[0] < cursor.sequence && end[1] > cursor.time);
+}
+
+/** Lists the republications that include messages of this node which it has not read back. */
+export async function listOwnRepublications(db: Database, { streams, registry }: Broker): Promise<Republication[]> {
+  const [id, time] = [readNodeId(db), Math.max(...streams.map((_, shard) => readNewest(db, shard).time))];
+  return (await SPLITS_KEY.get(registry)).republished.filter((record) =>
+    record.at > time && record.time >= time &&
+    record.seen.some(({ [id]: own }, shard) => own && !dominates(readVersionVector(db, shard), { [id]: own }))
+  );
 }
 
 /**
@@ -286,6 +312,7 @@ export async function findRequiredSequences(db: Database, broker: Broker): Promi
     if (cursor === undefined) return contained;
     const record = findReinitializationAfter(records[shard], cursor, (await stream.state()).lastSequence);
     if (record === undefined) {
+      if (await wasTruncated(broker, shard, cursor)) throw new DivergedError(stream.name);
       // Only a copy with this node's later messages shows that its pending entries may have been published.
       const id = readNodeId(db);
       const own = await findLaterChanges(stream, cursor.sequence, id, readVersionVector(db, shard)[id]?.epoch);

@@ -575,6 +575,7 @@ export class Engine {
       clock,
       random: this.options.random,
       onOverflow: (table) => this.options.problems.recordEvent("sumUncertain", { table, reason: "integer overflow" }),
+      onLostDebts: (table) => this.options.problems.recordEvent("sumUncertain", { table, reason: "file rolled back" }),
       maxLockMs,
       digest: computeMessageDigest,
       changeFeed: this.changeFeed,

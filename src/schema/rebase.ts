@@ -3,6 +3,7 @@
  * both have changed. See docs/internals/migrations.md#different-migrations.
  */
 import { omitAddedKeyword } from "../sqlite/catalog/autoincrement.ts";
+import { tokenize } from "../sqlite/catalog/sql_scanner.ts";
 import { hasAllMigrations } from "../sqlite/ddl/migration_tables.ts";
 import { parseTable } from "../sqlite/ddl/normalize.ts";
 import { normalizeObjects, objectKey, type SchemaObject } from "../sqlite/ddl/schema_objects.ts";
@@ -34,6 +35,8 @@ export interface Rebase extends RebaseInput {
   readonly won: ReadonlySet<string>;
   /** The tables in which the node loses a change. */
   readonly overruled: ReadonlySet<string>;
+  /** The loser's UNIQUE indexes, which the target lacks. They stay if the combined rows satisfy them. */
+  readonly uniques: readonly SchemaObject[];
   /** True if both sides may have run the same migration, so that some pending entries repeat it. */
   readonly isRepeated: boolean;
 }
@@ -83,13 +86,15 @@ export function planRebase(input: RebaseInput, migrated: ReadonlySet<string>): R
     ? !isFirst &&
       !listChangedTables(compareByName(base, own)).isSubsetOf(listChangedTables(compareByName(cluster, own)))
     : !hasSameHistory(cluster, base);
-  return { ...input, own, target, kept, won, overruled: order === "ahead" ? new Set() : overruled, isRepeated };
+  if (order === "ahead") overruled.clear();
+  return { ...input, own, target, kept, won, overruled, uniques: target.uniques, isRepeated };
 }
 
 /** Has the winner's version of some tables, and the loser's version of all others. */
 class CombinedSchema implements SchemaState {
   private readonly byKey = new Map<string, SchemaObject>();
   readonly names: Record<string, TableIds> = {};
+  readonly uniques: SchemaObject[] = [];
 
   constructor(winner: SchemaState, private readonly loser: SchemaState, won: ReadonlySet<string>) {
     for (const side of [loser, winner]) {
@@ -105,7 +110,7 @@ class CombinedSchema implements SchemaState {
   }
 
   /** Adds the loser's columns, indexes and triggers that the winner has never had. Returns false unless all of them fit. */
-  extend(name: string, loserName: string, base: SchemaState, former: ReadonlySet<string>): boolean {
+  extend(name: string, loserName: string, base: AgreedSchema, former: ReadonlySet<string>): boolean {
     const objects = this.loser.objects.filter(({ table }) => fold(table) === loserName);
     const source = objects.find(isStoredTable);
     let table = this.byKey.get(`table ${name}`)!;
@@ -124,8 +129,10 @@ class CombinedSchema implements SchemaState {
     this.names[name] = { ...this.names[name]!, columns: ids };
     const known = former.union(new Set([...base.objects.map(objectKey), ...this.byKey.keys()]));
     for (const object of objects.filter((one) => one !== source && !known.has(objectKey(one)))) {
-      if (fitsTable(object, source, table)) this.byKey.set(objectKey(object), object);
-      else fits = false;
+      const isUnique = tokenize(object.sql)[1] === "unique";
+      if (!fitsTable(object, source, table) || (isUnique && base.version > 0)) fits = false;
+      else if (isUnique) this.uniques.push(object);
+      else this.byKey.set(objectKey(object), object);
     }
     return fits;
   }

@@ -24,7 +24,7 @@ class ExpiringStream extends MemoryStream {
   override clock = () => Date.now();
 
   override async state() {
-    return { ...await super.state(), firstSequence: this.firstSequence };
+    return { ...await super.state(), firstSequence: this.firstSequence, time: this.clock() };
   }
 
   override subscribe(sequence: number) {

@@ -22,9 +22,10 @@ test("a node that is ahead gives the cluster the schema and rows of a plain data
       }
       pair.run(nodes, `INSERT INTO schema_migrations VALUES ('${name}')`);
     }
-    // Dropping a column and creating it again can leave no trace, so the image would bring its values back.
-    if (/DROP COLUMN (c\d);[^;]*(ADD COLUMN|TO) \1/.test(history.slice(-2).join())) return;
     const objection = pair.send(a);
+    // The image can bring back the values of a column that was dropped and created again, but not silently.
+    const isReused = /DROP COLUMN (c\d);[^;]*(ADD COLUMN|TO) \1/.test(history.slice(-2).join());
+    if (isReused && b.events.some(([code]) => code === "columnValuesUncertain")) return;
     const expected = describeDatabase(plain);
     assert.deepEqual(describeDatabase(b.app), expected, history.join("\n"));
     if (objection !== undefined) return assert.match(objection, /have other keys/);

@@ -59,6 +59,8 @@ export interface ApplierOptions {
   readonly onNotApplied: NotAppliedListener;
   /** Called if the total of a `--sum` column does not fit in 64 bits. */
   readonly onOverflow: (table: string) => void;
+  /** Called once for each table with sums in which a rollback has undone this node's changes, and with them its debts. */
+  readonly onLostDebts?: (table: string) => void;
   /** Called after a commit that added entries. Undefined for a copy that only replays messages, which adds none. */
   readonly onLogged: ((hasYielded: boolean) => void) | undefined;
   /** Returns a priority if pending entries must yield to another node's message. */
@@ -119,7 +121,7 @@ export class Applier {
 
   constructor(private readonly options: ApplierOptions, private mapping: TableMapping) {
     this.cursors = new CursorStore(options.db);
-    this.sums = new Sums(options.db, options.clock);
+    this.sums = new Sums(options.db, options.clock, options.onLostDebts);
     this.overtaken = new OvertakenWrites(options.db);
     this.uncaptured = new UncapturedWrites(options.db, mapping, options.onLogged !== undefined);
     this.parkedTables = new ParkedTables(

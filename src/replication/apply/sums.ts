@@ -41,8 +41,9 @@ export class Sums {
   /** When another node last changed each cell with an account, and when it last did so without raising it. */
   readonly activity = new Map<string, { readonly changedAt: number; readonly assignedAt: number }>();
   private readonly restores: RestoreBarrierStore;
+  private readonly replayedTables = new Set<string>();
 
-  constructor(db: Database, private readonly clock: Clock) {
+  constructor(db: Database, private readonly clock: Clock, private readonly onLostDebts?: (table: string) => void) {
     this.accounts = new AccountStore(db);
     this.restores = new RestoreBarrierStore(db);
   }
@@ -58,6 +59,10 @@ export class Sums {
     apply: (summedRows: ReadonlySet<string>) => void,
   ): void {
     const { local, local: { log, writer }, pending } = table;
+    if (kind === "replayed" && log.sumColumns.length > 0 && !this.replayedTables.has(local.table.name)) {
+      this.replayedTables.add(local.table.name);
+      this.onLostDebts?.(local.table.name);
+    }
     const isRestored = () =>
       this.restores.localRestores.some(({ tables }) => Object.hasOwn(tables, fold(local.table.name)));
     const cells = this.findCells(table, changes).map((cell) => {
@@ -102,13 +107,6 @@ export class Sums {
   skip(mapping: TableMapping, log: ChangeLog, seqs: readonly number[]): void {
     const target = log.sumColumns.length > 0 ? mapping.resolve(log.shape) : undefined;
     if (target?.kind === "write") this.acknowledge(target, seqs.flatMap((seq) => [...log.read(seq - 1, seq, 1)]));
-  }
-
-  /** Lists the tables whose sums depend on what this node's last messages have done. */
-  listUnsettledTables({ logs }: TableMapping): string[] {
-    const pending = [...logs].filter(([, log]) => log.sumColumns.length > 0 && log.lowest() !== undefined);
-    const owing = this.accounts.list().filter(({ debt }) => debt !== 0n);
-    return [...new Set([...pending.map(([name]) => name), ...owing.map(({ cell }) => cell[1])])];
   }
 
   /** Opens accounts for pending changes that are about to be parked, while their entries still show the old values. */

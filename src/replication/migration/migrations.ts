@@ -104,7 +104,7 @@ export class Migrations implements LeaseMigrations {
     const jobs = this.jobs = new MigrationJobs({ ...options, reload });
     const receiver = this.receiver = new MigrationReceiver({ ...options, jobs });
     this.sender = new MigrationSender({ ...options, jobs, receiver });
-    this.renumbering = new Renumbering({ ...options, jobs });
+    this.renumbering = new Renumbering({ ...options, jobs, isAllowed: () => receiver.allowsRenumbering() });
     this.idTurn = new IdTurn(options);
     options.engine.mayPublish = (isAnnounced) => this.idTurn.mayPublish(isAnnounced);
   }

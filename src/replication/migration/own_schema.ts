@@ -2,8 +2,10 @@
 import type { Database } from "../../core/database_interface.ts";
 import type { Rebase } from "../../schema/rebase.ts";
 import { writeStableIds } from "../../sqlite/ddl/stable_ids.ts";
+import { isStatementRejected } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { fitImage, type FittedTable, readCapturedKeys } from "../../sqlite/image/fit_image.ts";
+import { findSuspectColumns } from "../../sqlite/image/export_rows.ts";
+import { fitImage, type FittedTable, hasOtherValues, readCapturedKeys } from "../../sqlite/image/fit_image.ts";
 import type { CopiedTable } from "../../sqlite/image/image_file.ts";
 import type { SchemaStep } from "../../sqlite/image/schema_step.ts";
 import { type InstalledState, readInstalledState } from "../../sqlite/install/installed_state.ts";
@@ -16,7 +18,7 @@ import {
 } from "../../sqlite/metadata/pending_migration.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { serializeKey } from "../../wire/row_key.ts";
-import type { MigrationContents } from "./job_context.ts";
+import { installInJob, type JobContext, type MigrationContents } from "./job_context.ts";
 import type { LateWrites } from "./late_writes.ts";
 import type { ConvertedTable } from "./own_rows.ts";
 
@@ -69,6 +71,40 @@ export class OwnSchema {
     };
   }
 
+  /** Lists the columns that the image would change, although a further migration may have put others in their place. */
+  listReusedColumns(): [table: string, column: string][] {
+    const { db, contents: { copied, patched }, rebase: { order, cluster } } = this;
+    const { captured } = readInstalledState(db);
+    return (order === "ahead" ? [...copied, ...patched] : []).flatMap((image) => {
+      const [name, table] = [fold(image.name), captured.get(fold(image.name))];
+      if (table === undefined) return [];
+      const known = Object.keys(cluster.names[name]?.columns ?? {});
+      const positions = table.columns.map((column) => known.indexOf(fold(column)));
+      const added = table.columns.filter((_, i) => known.length > 0 && positions[i]! < 0);
+      // ADD COLUMN appends, so such a column has either moved, or is at the end with only defaults in unwritten rows.
+      const moved = table.columns.filter((_, i) => positions.slice(0, i).some((earlier) => earlier > positions[i]!));
+      const last = isCounted(table) ? table.columns.slice(-1) : [];
+      return [...new Set([...moved, ...last, ...findSuspectColumns(db, table, added)])]
+        .filter((column) => !added.includes(column) && hasOtherValues(db, table, image, column))
+        .map((column): [string, string] => [name, column]);
+    });
+  }
+
+  /** Call it once the tables have their final rows. An index never removes one. */
+  restoreUniqueIndexes(context: JobContext): void {
+    const apply = () => {
+      for (const { sql } of this.rebase.uniques) {
+        try {
+          this.db.exec(sql);
+        } catch (error) {
+          if (!isStatementRejected(error)) throw error;
+          context.events.push(["uniqueIndexDropped", { sql, reason: error.message }]);
+        }
+      }
+    };
+    if (this.rebase.uniques.length > 0) installInJob(context, { change: { apply, rebuilt: new Map() } });
+  }
+
   /** Call it once the node's own writes have been restored. */
   restoreRows(late: LateWrites): void {
     const { installed, logs } = late.mapping;
@@ -83,13 +119,13 @@ export class OwnSchema {
 
   /** Replaces the pending migration with what the cluster still lacks. */
   finish(mayPublish: boolean): void {
-    const { db, pending, rebase: { target, kept, order } } = this;
+    const { db, pending, rebase: { target, kept, order, uniques } } = this;
     const copied = new Set(this.contents.copied.map(({ name }) => fold(name)));
     const unsent = pending?.replaced.filter((name) => name in target.names && !copied.has(name)) ?? [];
     const replaced = [...new Set([...unsent, ...this.fitted.map(({ name }) => name)])];
     writeStableIds(db, target.names);
     deletePendingMigration(db);
-    if (!mayPublish || (kept.size === 0 && order !== "ahead")) return;
+    if (!mayPublish || (kept.size + uniques.length === 0 && order !== "ahead")) return;
     updatePendingMigration(db, () => ({ statements: pending?.statements ?? 1, replaced, route: "image" }));
     // The columns that the image lacks may still have uncaptured values.
     for (const gap of this.gaps) if (kept.has(gap.table) && copied.has(gap.table)) recordGap(db, gap, 1);

@@ -94,6 +94,13 @@ export class MigrationReceiver {
     return false;
   }
 
+  /** Renumbering also gives pending entries new stamps. Returns false until it is known that no resync is needed. */
+  allowsRenumbering(): boolean {
+    if (!this.checkFileAge()) return false;
+    if (this.objection !== undefined) this.requestResync(`rows cannot be renumbered, because ${this.objection}`);
+    return this.objection === undefined;
+  }
+
   private store({ offset, data, ...header }: ImageChunk, isOwn: boolean): boolean {
     const { settings, runtime: { clock } } = this.options;
     if (!isOwn) {

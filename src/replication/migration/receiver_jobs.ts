@@ -90,7 +90,13 @@ function writeRebased(context: JobContext, contents: MigrationContents, rebase: 
   const { overruled, order, isRepeated } = rebase;
   if (overruled.size > 0 || order === "diverged") saveDiscardedTables(context, overruled);
   const schema = new OwnSchema(context.db, contents, rebase);
+  const reused = schema.listReusedColumns();
+  if (reused.length > 0) {
+    const file = saveTables(context, "own", [...new Set(reused.map(([table]) => table))], contents.after);
+    context.events.push(["columnValuesUncertain", { columns: reused.map((one) => one.join(".")).join(", "), file }]);
+  }
   writeImage(context, schema.contents, isRepeated ? "repeated" : "unmigrated", schema);
+  schema.restoreUniqueIndexes(context);
   schema.finish(mayPublish);
 }
 
@@ -108,7 +114,7 @@ function writeImage(
   kind: EntryKind,
   ownSchema?: OwnSchema,
 ): void {
-  const { db, request: { patterns } } = context;
+  const { db, events, request: { patterns } } = context;
   const ownStep = ownSchema && compareByName(ownSchema.step.before, ownSchema.step.after);
   const { step, plan, copied } = planImage(db, { ...contents, ...ownStep }, patterns);
   const kept = new Set(plan.origins.values().map(({ table }) => table));
@@ -167,7 +173,8 @@ function writeImage(
   if (after.version > 0) storeClusterSchema(db, after, plan, kind);
   const trimmed = [...local.trimmed].map((name) => plan.origins.get(name)!.table);
   const saved = [...new Set([...trimmed, ...reduced.filter((table) => !(table in contents.after.ledgers))])];
-  if (saved.length > 0) saveLocalTables(context, saved, contents.after);
+  if (saved.length === 0) return;
+  events.push(["localRowsSetAside", { tables: saved.join(", "), file: saveTables(context, "local", saved, after) }]);
 }
 
 /** A pending migration keeps its IDs for the tables that the image has not affected. */
@@ -187,14 +194,14 @@ function listReducedTables(db: Database, { before }: SchemaStep, { scope, origin
 }
 
 /** Saves the former rows of tables, which another connection still sees until the job commits. */
-function saveLocalTables({ dbPath, folder, events }: JobContext, tables: readonly string[], after: AgreedSchema): void {
-  const file = join(folder, `local-tables-${after.version}.db`);
+function saveTables({ dbPath, folder }: JobContext, kind: string, tables: string[], after: AgreedSchema): string {
+  const file = join(folder, `${kind}-tables-${after.version}.db`);
   using reader = openDatabase(dbPath);
   createImage(reader, `${file}.new`, () => {
     return { after, copied: tables.map((name) => exportTable(reader, name)), patched: [], affinities: [] };
   });
   renameDurably(`${file}.new`, file);
-  events.push(["localRowsSetAside", { tables: tables.join(", "), file }]);
+  return file;
 }
 
 /** Lists the tables whose local writes, if they have any, are not left to the rest of the resync. */
@@ -257,7 +264,7 @@ export function adoptSchema(context: JobContext, { snapshotPath, own }: AdoptJob
       writeAppliedSchema(db, applied);
       if (rebase === undefined) writeStableIds(db, names);
     });
-    return rebase?.kept ?? new Set();
+    return new Set(rebase && [...rebase.kept, ...rebase.uniques.map(({ table }) => fold(table))]);
   } catch (error) {
     return explainRejection(context, error);
   } finally {

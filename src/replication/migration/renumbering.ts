@@ -13,6 +13,7 @@ export interface RenumberingOptions {
   readonly engine: LeaseEngine;
   readonly link: LeaseLink;
   readonly jobs: MigrationJobs;
+  readonly isAllowed: () => boolean;
   readonly wake: () => void;
 }
 
@@ -33,6 +34,7 @@ export class Renumbering implements CollisionHandler {
     if (engine.publishers.length === 1) engine.applier.collisions = this;
     const queue = link.subscribers[0]?.queue ?? [];
     if (next === undefined || next !== queue[0] || this.examined.has(next)) return false;
+    if (!this.options.isAllowed()) return true;
     // A job reads whole change logs, so one for each message would take quadratic time.
     const later = assembleBatches(queue.slice(1));
     const inFlight = this.listStampsInFlight(next);

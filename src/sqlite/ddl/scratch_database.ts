@@ -91,11 +91,10 @@ export function addColumn(table: SchemaObject, { name, text, tokens: [, type = "
   return scratch.objects[0]!;
 }
 
-/** Returns true if an index or trigger of one version of a table suits another version, whatever rows that has. */
+/** Returns true if an index or trigger of one version of a table suits the columns of another version. */
 export function fitsTable({ sql }: SchemaObject, from: SchemaObject, to: SchemaObject): boolean {
   const lost = new Set(parseTable(from.sql).columns.keys()).difference(parseTable(to.sql).columns);
-  const tokens = tokenize(sql);
-  return fold(from.name) === fold(to.name) && tokens[1] !== "unique" && lost.isDisjointFrom(new Set(tokens));
+  return fold(from.name) === fold(to.name) && lost.isDisjointFrom(new Set(tokenize(sql)));
 }
 
 /** Returns statements that rename several columns, which may swap names. */

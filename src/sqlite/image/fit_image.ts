@@ -74,6 +74,17 @@ export function fitImage<T extends ImageContents>(
   return { contents: { ...contents, copied, patched, shadows, affinities }, tables };
 }
 
+/** Returns true if the image has another value in a column than the local row. Without a key, any row counts. */
+export function hasOtherValues(db: Database, table: Table, image: CopiedTable, column: string): boolean {
+  const [key, value, local] = [isCounted(table) ? [] : table.key, id(column), `main.${id(table.name)}`];
+  const parts = isPatch(image) && image.updated.includes(column) ? ["rows", "updates"] as const : ["rows"] as const;
+  const filter = key.length === 0
+    ? `EXCEPT SELECT ${value} FROM ${local}`
+    : `JOIN ${local} AS t USING (${list(key)}) WHERE t.${value} IS NOT i.${value}`;
+  return [...key, column].every((one) => image.columns.includes(one)) &&
+    parts.some((part) => db.prepare(`SELECT i.${value} FROM ${imageTable(part, image.name)} AS i ${filter}`).get());
+}
+
 function isPatch(image: CopiedTable): image is PatchedTable {
   return "updated" in image;
 }

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { copyFileSync, rmSync } from "node:fs";
 import { test } from "node:test";
+import { MERGE_POLICY_KEY } from "../../../src/sqlite/metadata/merge_policy.ts";
 import { SentLog } from "../../../src/state/sent_log.ts";
 import { decodeMessage } from "../../../src/wire/message_codec.ts";
 import { DiskCluster } from "../../harness/disk_cluster.ts";
@@ -103,3 +104,50 @@ test("a sent log covers only an unbroken run of messages from the file's positio
   assert.ok(!log.covers(at(2, 7), at(2, 8)), "the log is older than the stream");
   assert.ok(!log.covers(at(2, 7), at(3, 1)), "another copy has begun an epoch");
 });
+
+for (const restored of ["disk", "file"]) {
+  test(`an old ${restored} does not publish a renumbered insert again`, async () => {
+    await using cluster = await DiskCluster.create("CREATE TABLE note(id INTEGER PRIMARY KEY AUTOINCREMENT, text)");
+    const [server, device] = [await cluster.add(), await cluster.add()];
+    const notes = "SELECT DISTINCT text FROM note ORDER BY 1";
+    const insertMany = (text: string) =>
+      `WITH n(i) AS (VALUES (1) UNION SELECT i + 1 FROM n LIMIT 1500)
+      INSERT INTO note(text) SELECT '${text}' FROM n`;
+    await device.publish("INSERT INTO note(text) VALUES ('first')");
+    await device.stop();
+    device.write(insertMany("deleted"));
+    const restore = device.takeImage();
+    await server.publish(insertMany("rival"));
+    await device.start();
+    await cluster.expectRows(notes, ["deleted", "first", "rival"]);
+    assert.ok(device.findEvent("rows_renumbered"));
+    await device.stop();
+    await server.publish("DELETE FROM note WHERE text = 'deleted'");
+    restore(restored === "file" ? "app.db" : "");
+    await device.start();
+    device.write("INSERT INTO note(text) VALUES ('new')");
+    await cluster.expectRows(notes, ["first", "new", "rival"]);
+  });
+}
+
+for (const history of ["complete", "expired"]) {
+  test(`an old disk reports that it may have lost debts if the history is ${history}`, async () => {
+    await using cluster = await DiskCluster.create("CREATE TABLE stock(name TEXT PRIMARY KEY, n INTEGER)");
+    const policy = { mode: "column", tables: [{ table: "stock", mode: "column", max: [], sum: ["n"] }] } as const;
+    await MERGE_POLICY_KEY.update(cluster.registry, () => policy);
+    const [, device] = [await cluster.add(), await cluster.add()];
+    await device.publish("INSERT INTO stock VALUES ('lamp', 1)");
+    await device.stop();
+    const restore = device.takeImage();
+    await device.start();
+    await device.publish("UPDATE stock SET n = n + 1");
+    await cluster.expectRows("SELECT n FROM stock", ["2"]);
+    await device.stop();
+    assert.equal(device.findEvent("sum_uncertain"), undefined);
+    if (history === "expired") cluster.expireHistory();
+    restore();
+    await device.start();
+    await cluster.expectRows("SELECT n FROM stock", ["2"]);
+    assert.equal(device.findEvent("sum_uncertain")?.table, "stock");
+  });
+}

@@ -146,3 +146,48 @@ test("a device that loses the race to publish the lost changes does not blame th
   await cluster.expectRows(REVIEWS, ["Lost good", "New good"]);
   assert.deepEqual(errors, []);
 });
+
+for (const restored of ["disk", "file"]) {
+  test(`a ${restored} from before the backup does not repeat entries that another device has recovered`, async () => {
+    await using cluster = await DiskCluster.create(`PRAGMA journal_mode = WAL; ${SCHEMA}`);
+    const [server, writer, witness] = [
+      await cluster.add({ merge: "column" }),
+      await cluster.add(),
+      await cluster.add(),
+    ];
+    await writer.publish("DELETE FROM book WHERE id > 1");
+    await writer.stop();
+    writer.write("UPDATE book SET price = 2");
+    const restoreWriter = writer.takeImage();
+    const restore = await backUpServer(cluster);
+    await writer.start();
+    await cluster.expectRows(BOOKS, ["Emma 2 1"]);
+    await witness.publish("UPDATE book SET price = 3");
+    await restore();
+    await server.publish(addBook("New"));
+    await witness.start();
+    await cluster.expectRows(BOOKS, ["Emma 3 1", "New 1 1"]);
+    restoreWriter(restored === "file" ? "app.db" : "");
+    await writer.start();
+    writer.write("UPDATE book SET stock = 4 WHERE id = 1");
+    await cluster.expectRows(BOOKS, ["Emma 3 4", "New 1 1"]);
+  });
+}
+
+test("a device that returns after expiry keeps the changes that the server has lost, and reports the split", async () => {
+  await using cluster = await DiskCluster.create(`PRAGMA journal_mode = WAL; ${SCHEMA}`);
+  const [server, device] = [await cluster.add(), await cluster.add()];
+  await device.publish(addBook("Old"));
+  const restore = await backUpServer(cluster);
+  await restore();
+  // The server's epoch and the stream pass those that the device knows.
+  for (let price = 2; price <= 5; price++) {
+    await server.stop();
+    await server.start();
+    await server.publish(`UPDATE book SET price = ${price}`);
+  }
+  cluster.expireHistory();
+  await device.start();
+  await cluster.waitFor(() => isSplit(server), true);
+  assert.deepEqual(device.read("SELECT count(*) FROM visit"), ["2"]);
+});

@@ -5,6 +5,7 @@ import { listConflicts } from "../../../src/node/admin/conflicts.ts";
 import { SAMPLED_ROWS } from "../../../src/replication/migration/own_rows.ts";
 import { countPending } from "../../../src/sqlite/changelog/change_log.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
+import { updatePendingMigration } from "../../../src/sqlite/metadata/pending_migration.ts";
 import { type ImageNode, imagePair } from "../../harness/image_pair.ts";
 
 const SHOP = `CREATE TABLE item(id INTEGER PRIMARY KEY, name TEXT, price INT); CREATE INDEX by_price ON item(price);
@@ -159,3 +160,31 @@ test("a node that is a migration behind keeps its writes in a column that gets a
     }
   }
 });
+
+for (const route of ["image", "snapshot"] as const) {
+  for (const name of ["gin", "tea"]) {
+    test(`the first ${route} keeps another node's UNIQUE index unless the row ${name} violates it`, async () => {
+      for (const isAhead of [false, true]) {
+        await using pair = await imagePair(SHOP, { isAgreed: false, journal: isAhead ? "WAL" : "DELETE" });
+        const { a, b, plain } = pair;
+        const [indexed, other] = isAhead ? [a, b] : [b, a];
+        const index = "CREATE UNIQUE INDEX by_name ON item(name)";
+        for (const db of name === "gin" ? [indexed.app, plain] : [indexed.app]) db.exec(index);
+        pair.run([other], `INSERT INTO item VALUES (9, '${name}', 1)`);
+        pair.run([other], "ALTER TABLE item ADD COLUMN stars; PRAGMA user_version = 1");
+        if (isAhead) updatePendingMigration(b.db, () => ({}));
+        pair.exchange(route);
+        assert.deepEqual(b.events.map(([code]) => code), name === "gin" ? [] : ["uniqueIndexDropped"]);
+      }
+    });
+  }
+
+  test(`a node that is ahead reports that the ${route} fills a column that it has added again`, async () => {
+    await using pair = await imagePair(SHOP);
+    const { a, b } = pair;
+    pair.run([a, b], `${SECOND_RELEASES["a backfill"]}; PRAGMA user_version = 2`);
+    pair.run([b], "ALTER TABLE item DROP COLUMN tax; ALTER TABLE item ADD COLUMN tax INT; PRAGMA user_version = 3");
+    pair.send(a, route);
+    assert.equal(b.events.find(([code]) => code === "columnValuesUncertain")?.[1].columns, "item.tax");
+  });
+}
