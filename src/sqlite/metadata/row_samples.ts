@@ -3,7 +3,14 @@
  * renames, so a removed column is matched to the added column that now holds its sampled values.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { OP_UPDATE, SqlText, type SqlValue, type TableChanges, type TableShape } from "../../wire/change.ts";
+import {
+  isIdenticalValue,
+  OP_UPDATE,
+  SqlText,
+  type SqlValue,
+  type TableChanges,
+  type TableShape,
+} from "../../wire/change.ts";
 import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
 import type { ColumnRename } from "../changelog/log_migration.ts";
@@ -14,6 +21,8 @@ import { TableReader } from "../catalog/table_reader.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { listStoredColumns } from "../catalog/keyless_tables.ts";
+
+type ValuePair = readonly [then: SqlValue, now: SqlValue];
 
 const SAMPLE_ROWS = 20;
 /** Larger non-key values are sampled as NULL. They would enlarge the file, and the other columns are sufficient. */
@@ -78,23 +87,34 @@ export function detectRenamedColumns(db: Database, table: Table, encoding: TextE
   if (removed.length === 0 || added.length === 0) return [];
   const rows = readCurrentRows(db, table, sample, added, encoding);
   const renamed: ColumnRename[] = [];
+  const isFree = (name: string) => !renamed.some((names) => names.includes(name));
+  const pairValues = (oldName: string, newName: string): ValuePair[] =>
+    rows.map(([before, after]) => [before[sample.columns.indexOf(oldName)]!, after[added.indexOf(newName)]!]);
   for (const oldName of removed) {
-    const index = sample.columns.indexOf(oldName);
-    const found = added.filter((newName, i) =>
-      !renamed.some(([, taken]) => taken === newName) &&
-      valuesMatch(rows.map(([before, after]) => [before[index]!, after[i]!]))
-    );
+    const found = added.filter((newName) => isFree(newName) && valuesMatch(pairValues(oldName, newName)));
     // The rename is ambiguous if several added columns hold the same values.
     if (found.length === 1) renamed.push([oldName, found[0]!]);
   }
+  // Samples are not refreshed, so most values may have been edited. A column in the same place needs less evidence.
+  for (const oldName of removed.filter(isFree)) {
+    const newName = added.filter(isFree).find((name) => name === table.columns[sample.columns.indexOf(oldName)]);
+    if (newName !== undefined && keepsUniqueText(pairValues(oldName, newName))) renamed.push([oldName, newName]);
+  }
   return renamed;
+}
+
+/** Returns true if one of several rows has kept a text that no other has. Numbers and defaults can be equal by chance. */
+function keepsUniqueText(pairs: readonly ValuePair[]): boolean {
+  const countRows = (text: SqlText) => pairs.filter((pair) => pair.some((one) => isIdenticalValue(one, text))).length;
+  return pairs.length > 1 &&
+    pairs.some(([then, now]) => then instanceof SqlText && isIdenticalValue(then, now) && countRows(then) === 1);
 }
 
 /**
  * Returns true if most non-NULL sampled values appear in the new column. At least two distinct values must match, so
  * that a constant column does not count.
  */
-function valuesMatch(pairs: readonly (readonly [then: SqlValue, now: SqlValue])[]): boolean {
+function valuesMatch(pairs: readonly ValuePair[]): boolean {
   const canonicalPairs = pairs.filter(([oldValue]) => oldValue !== null).map((pair) =>
     pair.map((value) => canonicalKey([value], []))
   );

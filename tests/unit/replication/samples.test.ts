@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { corePair } from "../../harness/core_pair.ts";
+import { imagePair } from "../../harness/image_pair.ts";
 
 test("identifies a renamed column by its values, even if many empty tables precede its table", async () => {
   const empty = Array.from({ length: 30 }, (_, i) => `CREATE TABLE empty_${i}(id INTEGER PRIMARY KEY);`).join("");
@@ -28,4 +29,30 @@ test("keeps the sample small for large rows", async () => {
   a.node.engine.updateSamples();
   const [[bytes]] = a.rows("SELECT length(rows) FROM __marmot__samples") as [[number]];
   assert.ok(bytes < 1_000, `${bytes}`);
+});
+
+test("identifies a column that is renamed in place, although most of its sampled values have changed", async () => {
+  await using pair = await imagePair(
+    "CREATE TABLE t(id INTEGER PRIMARY KEY, name NOT NULL); INSERT INTO t(name) VALUES ('one'), ('two'), ('three')",
+  );
+  pair.run([pair.b], "INSERT INTO t VALUES (50, 'of b')");
+  pair.run(
+    [pair.a],
+    `UPDATE t SET name = 'edited' WHERE id < 3; CREATE TABLE new_t(id INTEGER PRIMARY KEY, title NOT NULL);
+    INSERT INTO new_t SELECT * FROM t; DROP TABLE t; ALTER TABLE new_t RENAME TO t`,
+  );
+  pair.exchange();
+});
+
+test("does not take a replaced column for a renamed one because of an equal number or default", async () => {
+  for (const value of ["id", "'draft'"]) {
+    await using pair = await imagePair(
+      "CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t(v) VALUES (1), ('draft'), ('sent')",
+    );
+    pair.run([pair.b], "INSERT INTO t VALUES (50, 'of b')");
+    pair.a.app.exec(`CREATE TABLE new_t(id INTEGER PRIMARY KEY, w); INSERT INTO new_t SELECT id, ${value} FROM t;
+      DROP TABLE t; ALTER TABLE new_t RENAME TO t`);
+    pair.send(pair.a);
+    assert.equal(pair.b.app.prepare("SELECT 1 FROM t WHERE w = 'of b'").get(), undefined);
+  }
 });
