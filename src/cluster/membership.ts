@@ -26,7 +26,7 @@ import { chooseSchemaSetting } from "./initial_schema.ts";
 import { ContentDigestReader, type TableDigests } from "../sqlite/copy/content_digest.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
 import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
-import { type InstalledState, isPartlyInstalled } from "../sqlite/install/installed_state.ts";
+import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
 import { getExclusionReason, LEGACY_NAME_REASON, type TablePatterns } from "../core/table_filter.ts";
 import { waitForBroker } from "../core/retry.ts";
 import { jsonKey, supportsKeys } from "../core/registry_client.ts";
@@ -126,8 +126,7 @@ export interface JoiningNode extends FollowingNode {
   replicateAllNames(): void;
   /** Stops capturing tables without a primary key and discards their entries. Nothing may have been published. */
   discardKeylessTables(): void;
-  readonly engine: {
-    readonly installed: InstalledState;
+  readonly engine: FollowingNode["engine"] & {
     requestMirrors(setting: MirrorSetting): void;
   };
 }

@@ -8,7 +8,12 @@ import { DEFAULT_ID_BLOCK } from "../core/defaults.ts";
 import type { RegistryKey } from "../core/registry_client.ts";
 import type { TablePatterns } from "../core/table_filter.ts";
 import { type BackgroundTask, type Notifier, runTask, type TaskContext } from "../core/task_runner.ts";
-import { readSchemaSetting, SCHEMA_SETTING_KEY, writeSchemaSetting } from "../schema/cluster_schema.ts";
+import {
+  hasUnnoticedMigration,
+  readSchemaSetting,
+  SCHEMA_SETTING_KEY,
+  writeSchemaSetting,
+} from "../schema/cluster_schema.ts";
 import { writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { transaction } from "../sqlite/driver/connection.ts";
 import type { InstalledState } from "../sqlite/install/installed_state.ts";
@@ -38,7 +43,7 @@ export interface FollowingNode extends PartitionHolder {
   readonly connected: Promise<void>;
   /** Notified after each installation, which may have stored a setting that a command has staged. */
   readonly installations: Notifier;
-  readonly engine: { readonly installed: InstalledState };
+  readonly engine: { readonly installed: InstalledState; readonly isReadOnly: boolean; checkTracking(): void };
   useTablePatterns(patterns: Partial<TablePatterns>): void;
   useMergePolicy(policy: MergePolicy): void;
   /** Runs a transaction that stages a setting, and schedules its installation. @throws BusyError */
@@ -127,8 +132,10 @@ export class SettingsFollower {
       adopt(setting, own) {
         const { schema, idBlock = DEFAULT_ID_BLOCK } = readSettings(db);
         const isAhead = setting === "auto" && own === "images";
-        if (!isAhead && (setting !== own || (setting === "local" && schema === "replicated"))) {
+        const switchesItself = setting === "images" && !node.engine.isReadOnly && hasUnnoticedMigration(db);
+        if (!isAhead && !switchesItself && (setting !== own || (setting === "local" && schema === "replicated"))) {
           node.inCommitWindow(() => writeSchemaSetting(db, setting));
+          if (own === "auto") node.engine.checkTracking();
         }
         const block = node.ids.partition?.block ?? idBlock;
         if (block !== idBlock) node.inCommitWindow(() => writeMetadata(db, ID_BLOCK_METADATA_KEY, String(block)));

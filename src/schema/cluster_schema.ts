@@ -10,7 +10,7 @@ import { APPLIED_SCHEMA_KEY } from "../sqlite/metadata/pending_migration.ts";
 import { SCHEMA_MODE_METADATA_KEY, SCHEMA_SETTING_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
 import type { FormerSchema } from "../sqlite/metadata/schema_history_sync.ts";
 import { readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
-import type { MigrationHistories } from "../sqlite/ddl/migration_tables.ts";
+import { hasMigrationTool, type MigrationHistories } from "../sqlite/ddl/migration_tables.ts";
 import type { SchemaState } from "../sqlite/ddl/three_way_merge.ts";
 
 export const SCHEMA_KEY: RegistryKey<AgreedSchema> = new RegistryKey("schema", decodeSchema, encodeSchema);
@@ -41,6 +41,11 @@ export function toSchemaMode(setting: SchemaSetting): SchemaMode {
 /** Returns the database's copy of the setting. It changes from "auto" to "images" before the registry does. */
 export function readSchemaSetting(db: Database): SchemaSetting {
   return decodeSetting(readMetadata(db, SCHEMA_SETTING_METADATA_KEY) ?? readMetadata(db, SCHEMA_MODE_METADATA_KEY));
+}
+
+/** Returns true between the application's first migration and the check that makes it pending, which ends "auto". */
+export function hasUnnoticedMigration(db: Database): boolean {
+  return readSchemaSetting(db) === "auto" && hasMigrationTool(db);
 }
 
 export function writeSchemaSetting(db: Database, setting: SchemaSetting): void {

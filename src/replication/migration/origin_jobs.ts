@@ -150,9 +150,8 @@ function exportContents(
   const histories = haveSameMigrations(local.ledgers, base.ledgers) ? [] : Object.keys(local.ledgers);
   const rewritten = selectRewritten(pending, captured);
   const unexplained = pending.replaced.filter((name) => !rewritten.has(name));
-  const replaced = new Set(
-    pending.isComplete ? shared : [...unexplained, ...readGaps(db).map(({ table }) => table), ...histories],
-  );
+  const gaps = readGaps(db).map(({ table }) => table);
+  const replaced = new Set(pending.isComplete ? shared : [...unexplained, ...gaps, ...histories]);
   // Dropping a column and adding it again takes two statements.
   const mayHideColumns = pending.statements >= countNeededStatements({ before, after }) + 2;
   const patches = captured.flatMap((table) => {
@@ -177,7 +176,10 @@ function exportContents(
   const indexes = pending.unlogged ? [] : listUnfilledIndexes(db, needed.union(new Set(redefined)), request.patterns);
   const copied = needed.union(new Set(indexes.flatMap(({ sources }) => sources)).intersection(shared));
   for (const table of captured) {
-    if (copied.has(fold(table.name)) && origins.has(fold(table.name))) exportCapturedKeys(db, table);
+    const name = fold(table.name);
+    // No schema precedes a cluster's first image, but a new table has neither explained rows nor a gap.
+    const isOld = base.version > 0 ? origins.has(name) : !unexplained.includes(name) || gaps.includes(name);
+    if (copied.has(name) && isOld) exportCapturedKeys(db, table);
   }
   return {
     before: pending.isComplete ? undefined : before,

@@ -1,7 +1,7 @@
 /** Decides how another node's image relates to this node's own migration. See docs/internals/migrations.md. */
 import type { Database } from "../../core/database_interface.ts";
 import { readLocalSchema } from "../../schema/admin.ts";
-import { type AgreedSchema, readAppliedSchema } from "../../schema/cluster_schema.ts";
+import { type AgreedSchema, hasUnnoticedMigration, readAppliedSchema } from "../../schema/cluster_schema.ts";
 import { findRetainedTables, hasSameHistory, omitTables } from "../../schema/reconcile.ts";
 import { compareHistories, planRebase, type Rebase, type RebaseInput } from "../../schema/rebase.ts";
 import type { SchemaState } from "../../sqlite/ddl/three_way_merge.ts";
@@ -92,7 +92,7 @@ export function readRebaseInput(db: Database, cluster: AgreedSchema): RebaseInpu
     ...omitTables(local, findRetainedTables(local, base)),
     formerly: readFormerSchema(db),
   };
-  const hasBase = base.version > 0 || readPendingMigration(db) !== undefined;
+  const hasBase = base.version > 0 || readPendingMigration(db) !== undefined || hasUnnoticedMigration(db);
   return { base, own, cluster, order: hasBase ? compareHistories(base, own, cluster) : "unchanged" };
 }
 
