@@ -14,6 +14,7 @@ import { ownsId } from "../metadata/id_blocks.ts";
 import { IdOrigins, larger } from "../metadata/id_origins.ts";
 import { IdSequences, isAutoincrement } from "../metadata/id_partitions.ts";
 import { readUnmatchedRows } from "./compare_rows.ts";
+import type { FittedImage } from "./fit_image.ts";
 import { type CopiedTable, imageTable } from "./image_file.ts";
 import { IdMoves, type Move } from "./move_ids.ts";
 import { countRows } from "./row_difference.ts";
@@ -82,7 +83,7 @@ export class IdAlignment {
    * of equal rows, so any other number is taken for ordinary writes.
    * @returns true if it has moved a row
    */
-  private joinEqualRows(image: CopiedTable, isNewTable: boolean): boolean {
+  private joinEqualRows(image: FittedImage, isNewTable: boolean): boolean {
     const { db, installed: { schema: { encoding } } } = this;
     const table = this.findTable(image);
     const inserted = table === undefined ? [] : this.readInserted(table, image, isNewTable);
@@ -90,7 +91,9 @@ export class IdAlignment {
     const [key, index] = [id(table.key[0]!), table.keyIndexes[0]!];
     const isUnknown = `${key} NOT IN (SELECT ${key} FROM main.${id(table.name)}) AND ` +
       `${key} NOT IN (SELECT ${id(valueColumn(table.key[0]!))} FROM main.${id(logName(table.name))} WHERE ${IS_ENTRY})`;
-    const describe = (row: readonly SqlValue[]) => serializeKey(row.with(index, null), []);
+    const { added = [] } = image;
+    const isCompared = table.columns.map((column, i) => i !== index && !added.includes(column));
+    const describe = (row: readonly SqlValue[]) => serializeKey(row.filter((_, i) => isCompared[i]), []);
     const unknown = Map.groupBy(readUnmatchedRows(db, "image", { table, image, encoding }, isUnknown), describe);
     const moves = [...Map.groupBy(inserted, describe)].flatMap(([values, rows]) => {
       const equal = unknown.get(values) ?? [];
@@ -98,6 +101,11 @@ export class IdAlignment {
     });
     this.moves.move(table, moves);
     for (const [, to] of moves) this.joined.add(nameRow(table, to));
+    if (added.length > 0 && moves.length > 0) {
+      const own = `SELECT ${added.map(id)} FROM main.${id(table.name)} AS t WHERE t.${key} = i.${key}`;
+      db.exec(`UPDATE ${imageTable("rows", image.name)} AS i SET (${added.map(id)}) = (${own})
+        WHERE ${key} IN (${moves.map(([, to]) => to)})`);
+    }
     // An insert with REPLACE may have had a published ID, which a patch leaves on the other nodes.
     const vacated = moves.filter(([from, to]) => this.moves.formerIds.get(table)!.get(to) === from);
     if ("updated" in image) recaptureRows(db, table, vacated.map(([from]) => [from]), encoding);

@@ -47,6 +47,11 @@ export function readCapturedKeys(db: Database, table: string, encoding: TextEnco
   return new Set(rows.map((row) => serializeKey(readExact(row, 0, key.length, encoding), [])));
 }
 
+export interface FittedImage extends CopiedTable {
+  /** The columns that only the receiver has. */
+  readonly added?: readonly string[];
+}
+
 const list = (columns: readonly string[]) => columns.map(id).join();
 
 /** @throws UnsupportedSchemaError if the rows of a table cannot be matched with the receiver's */
@@ -188,7 +193,7 @@ export class FittedTable {
     this.db.exec(`CREATE TABLE ${this.nameScratch(part)} AS SELECT ${values} FROM ${rows} AS i`);
   }
 
-  replaceImage(): CopiedTable {
+  replaceImage(): FittedImage {
     const { db, name, image, columns, local: { key } } = this;
     for (const part of isPatch(image) ? ["rows", "deletes", "updates"] as const : ["rows"] as const) {
       const table = imageTable(part, name);
@@ -196,7 +201,7 @@ export class FittedTable {
     }
     const patch = isPatch(image) ? { key, updated: this.listUpdated(image) } : {};
     const renamed = fold(image.name) === name ? {} : { name: this.local.name, deletedKey: undefined };
-    return { ...image, ...patch, ...renamed, columns };
+    return { ...image, ...patch, ...renamed, columns, added: this.added };
   }
 
   /** The image now seems to contain the updates of the added columns, so applying it deletes their entries. */

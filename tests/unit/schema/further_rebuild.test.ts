@@ -1,0 +1,20 @@
+/** Tests a receiver that has repeated an image's migration, and has then rebuilt a table in a further one. */
+import { test } from "node:test";
+import { imagePair } from "../../harness/image_pair.ts";
+
+const COLUMNS = "id INTEGER PRIMARY KEY, name TEXT, price INT";
+const SHOP = `CREATE TABLE item(${COLUMNS}); INSERT INTO item VALUES (1, 'tea', 5), (2, 'jam', 7), (3, 'oil', 9)`;
+const REBUILD = `CREATE TABLE new(${COLUMNS}, code); INSERT INTO new SELECT *, upper(name) FROM item; DROP TABLE item;
+  ALTER TABLE new RENAME TO item; PRAGMA user_version = 3`;
+
+for (const route of ["image", "snapshot"] as const) {
+  test(`a seeded row that has gained a column is joined with the ${route}'s, and keeps its value`, async () => {
+    await using pair = await imagePair(SHOP);
+    const { a, b } = pair;
+    pair.run([a], "INSERT INTO item VALUES (10, 'seed', 1)");
+    b.app.exec("INSERT INTO item VALUES (20, 'seed', 1)");
+    pair.run([a, b], "PRAGMA user_version = 2");
+    pair.run([b], REBUILD);
+    pair.exchange(route);
+  });
+}
