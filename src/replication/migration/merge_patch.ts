@@ -19,6 +19,7 @@ import {
   describeLoggedRow,
   groupEntries,
   type OwnRow,
+  readUncapturedRows,
   type Repetition,
   SAMPLED_ROWS,
   type Values,
@@ -46,6 +47,12 @@ export class PatchMerge {
   }
 
   run(): void {
+    const uncaptured = readUncapturedRows(this.db, this.late, this.patch);
+    this.mergeEntries();
+    if (uncaptured !== undefined) mergeOwnRows(this.db, this.late, uncaptured);
+  }
+
+  private mergeEntries(): void {
     const { db, patch, finder } = this;
     if (this.log.lowest() === undefined) {
       return this.writeUncaptured(() => {

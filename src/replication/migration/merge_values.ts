@@ -55,13 +55,14 @@ export class ValueMerge {
     return new Map(differing.map((column) => [column, this.decideValue(pair, column)]));
   }
 
-  private decideValue({ key, values, cluster, entries, isNew, uncaptured }: RowPair, column: number): Outcome {
+  private decideValue({ key, values, cluster, entries, isNew, uncaptured, former }: RowPair, column: number): Outcome {
     const { shape, repetition } = this.own;
     const { history, changes, hasStart } = this.trace(entries, column);
     const isConverted = uncaptured?.includes(column) && this.own.isConverted?.(key, shape.columns[column]!);
     if (isConverted && !history.some((value) => isIdenticalValue(value, cluster[column]!))) return "wins";
     // After a rebuild, a new row can get the ID of a deleted one, and must inherit none of its values.
     if (uncaptured?.includes(column) && entries.some(({ op }) => op === OP_DELETE)) return "wins";
+    if (uncaptured?.includes(column) && former && isIdenticalValue(former[column]!, cluster[column]!)) return "wins";
     if (changes === 0) return uncaptured?.includes(column) ? "loses" : "superseded";
     if (repetition === undefined) {
       if (history.some((value) => isSameOrConverted(value, cluster[column]!))) return "stands";

@@ -16,14 +16,15 @@ import {
   hasEntryForEveryRow,
   readDeletedKeys,
   readMissingRows,
+  readOverwrittenRows,
   readUnmatchedRows,
 } from "../../sqlite/image/compare_rows.ts";
-import type { CopiedTable } from "../../sqlite/image/image_file.ts";
+import type { CopiedTable, PatchedTable } from "../../sqlite/image/image_file.ts";
 import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
-import { OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { isIdenticalValue, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { serializeKey } from "../../wire/row_key.ts";
-import type { LateWrites } from "./late_writes.ts";
+import { type LateWrites, listWritten } from "./late_writes.ts";
 
 export type Values = readonly SqlValue[];
 
@@ -40,6 +41,8 @@ export interface OwnRow {
   readonly isNew: boolean;
   /** The columns that may have been written without triggers. */
   readonly uncaptured?: readonly number[];
+  /** The row before those writes, if an entry for other columns shows it. */
+  readonly former?: Values | undefined;
   /** The image's rows that this node lacks and whose UNIQUE values the row has. REPLACE logs no delete. */
   readonly displaced?: readonly Values[] | undefined;
 }
@@ -146,6 +149,27 @@ export function takeCopiedRows(db: Database, late: LateWrites, image: ConvertedT
   const returned = hasGap ? readMissing().filter(mayHaveKnown) : undefined;
   deleteEntriesThrough(db, table.name, log.highest());
   return { shape: log.shape, rows, repetition: state.repetition, returned, isConverted: image.isConverted };
+}
+
+/** Returns the values that a patch is about to overwrite, and that may have been written without triggers. */
+export function readUncapturedRows(db: Database, late: LateWrites, patch: PatchedTable): OwnRows | undefined {
+  const { installed: { captured, nodeId, schema: { encoding } }, logs } = late.mapping;
+  const [table, log] = [captured.get(fold(patch.name))!, logs.get(fold(patch.name))!];
+  const gap = new GapRows(db, table, nodeId);
+  if (gap.findGap() === undefined) return undefined;
+  const differing = new Map(readOverwrittenRows(db, table, patch, encoding).map((row) => [nameKey(table, row), row]));
+  const logged = groupEntries(table, log, (_, name) => differing.has(name));
+  const patched = [...table.columns.keys()].filter((column) => !log.sumColumns.includes(column));
+  const rows = [...differing].flatMap(([name, values]) => {
+    const [key, entries] = [readKey(table, values), logged.get(name) ?? []];
+    const [settled, former] = [gap.readSettled(key) ?? [], entries[0]?.values];
+    const isExplained = (column: number) =>
+      settled.includes(table.columns[column]!) || entries.some((entry) => listWritten(entry).includes(column)) ||
+      (former !== undefined && isIdenticalValue(former[column]!, values[column]!));
+    const uncaptured = patched.filter((column) => !isExplained(column));
+    return uncaptured.length === 0 ? [] : { key, values, entries: [], isNew: false, uncaptured, former };
+  });
+  return { shape: log.shape, rows, patched };
 }
 
 export function groupEntries(

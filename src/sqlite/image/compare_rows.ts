@@ -61,6 +61,23 @@ export function readMissingRows(db: Database, { table, image, encoding }: Compar
     .all().map((row) => readExact(row, 0, values.length, encoding));
 }
 
+/** Returns the local rows in which a patch would change a value. */
+export function readOverwrittenRows(
+  db: Database,
+  table: Table,
+  patch: PatchedTable,
+  encoding: TextEncoding,
+): SqlValue[][] {
+  const qualify = (row: string, columns: readonly string[]) => columns.map((column) => `${row}.${id(column)}`);
+  const isSameRow = patch.key.map((column, i) => `t.${id(column)}${patch.keyCollates[i]} = +i.${id(column)}`);
+  const read = (part: "rows" | "updates", columns: readonly string[]) =>
+    db.prepare(`SELECT ${exactColumns(qualify("t", table.columns))}
+      FROM ${imageTable(part, patch.name)} AS i CROSS JOIN main.${id(table.name)} AS t ON ${isSameRow.join(" AND ")}
+      WHERE ${differsSql(qualify("t", columns), qualify("i", columns))}`).all();
+  return [...read("rows", patch.columns), ...read("updates", [...patch.key, ...patch.updated])]
+    .map((row) => readExact(row, 0, table.columns.length, encoding));
+}
+
 export function hasEntryForEveryRow(db: Database, table: Table): boolean {
   const unlogged = `SELECT 1 FROM main.${id(table.name)} AS t WHERE ${
     lacksKeyInSql(table, selectLoggedKeysSql(table))

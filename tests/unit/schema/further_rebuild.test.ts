@@ -1,5 +1,7 @@
 /** Tests a receiver that has repeated an image's migration, and has then rebuilt a table in a further one. */
+import assert from "node:assert/strict";
 import { test } from "node:test";
+import { listConflicts } from "../../../src/node/admin/conflicts.ts";
 import { imagePair } from "../../harness/image_pair.ts";
 
 const COLUMNS = "id INTEGER PRIMARY KEY, name TEXT, price INT";
@@ -18,3 +20,22 @@ for (const route of ["image", "snapshot"] as const) {
     pair.exchange(route);
   });
 }
+
+test("a patch does not undo a write after the rebuild because it has that column for another row", async () => {
+  await using pair = await imagePair(SHOP);
+  const { a, b } = pair;
+  pair.run([a], "UPDATE item SET price = 6 WHERE id = 1");
+  pair.run([a, b], "UPDATE item SET name = name || 's'; PRAGMA user_version = 2");
+  pair.run([b], `${REBUILD}; UPDATE item SET price = 8 WHERE id = 2`);
+  pair.exchange();
+});
+
+test("a write after the rebuild is logged if nothing shows whether the patch has changed that value", async () => {
+  await using pair = await imagePair(SHOP);
+  const { a, b } = pair;
+  pair.run([a], "UPDATE item SET price = 6 WHERE id = 1");
+  pair.run([a, b], "PRAGMA user_version = 2");
+  b.app.exec(`${REBUILD}; UPDATE item SET price = 8 WHERE id = 1`);
+  pair.send(a);
+  assert.deepEqual((await listConflicts(b.dbPath, {})).map(({ kind }) => kind), ["update/update"]);
+});
