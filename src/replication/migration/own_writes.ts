@@ -4,7 +4,7 @@ import { findTableOrigins } from "../../sqlite/ddl/stable_ids.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { IdAlignment } from "../../sqlite/image/align_ids.ts";
 import type { CopiedTable, PatchedTable } from "../../sqlite/image/image_file.ts";
-import type { SchemaStep } from "../../sqlite/image/schema_step.ts";
+import { compareByName, listChangedTables, type SchemaStep } from "../../sqlite/image/schema_step.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { type AgreedSchema, readAppliedSchema } from "../../schema/cluster_schema.ts";
 import { readLocalSchema } from "../../schema/admin.ts";
@@ -36,6 +36,8 @@ export class OwnWrites {
   private readonly rows: OwnRows[] = [];
   private readonly sums: OwnSums;
   private readonly appliedNames: AgreedSchema["names"];
+  /** True if this node has only created tables, and has recorded no migration. */
+  private readonly isFirstUse: boolean;
   private ids: IdAlignment | undefined;
 
   constructor(
@@ -44,7 +46,16 @@ export class OwnWrites {
     private readonly kind: EntryKind,
   ) {
     this.sums = new OwnSums(context);
-    this.appliedNames = readAppliedSchema(context.db).names;
+    const [applied, local] = [readAppliedSchema(context.db), kind === "repeated" && readLocalSchema(context.db)];
+    this.appliedNames = applied.names;
+    this.isFirstUse = local && hasSameHistory(local, applied) &&
+      listChangedTables(compareByName(applied, local)).values().every((name) => !(name in applied.names));
+  }
+
+  /** Creating a table on first use does not explain the changes of another table's counters. */
+  private mayRepeat({ mapping: { logs } }: LateWrites, { name }: CopiedTable): boolean {
+    const hasCounters = fold(name) in this.appliedNames && (logs.get(fold(name))?.sumColumns.length ?? 0) > 0;
+    return this.kind === "repeated" && !(this.isFirstUse && hasCounters);
   }
 
   /** @param emptied the tables that are about to be dropped or copied, by their present names */
@@ -62,7 +73,7 @@ export class OwnWrites {
     if (kind !== "discarded") this.alignIds(former, copied, contents.patched.filter(isWritten), isNew);
     this.sums.take(late.mapping, (shape) => followRenames(shape, step), kind === "discarded" ? emptied : []);
     for (const image of kind === "discarded" || context.request.readOnly ? [] : copied) {
-      const isMigrated = kind === "repeated" || isNew(image) || gaps.has(fold(image.name));
+      const isMigrated = this.mayRepeat(late, image) || isNew(image) || gaps.has(fold(image.name));
       if (!former.captured.has(fold(image.name)) || !isMigrated) continue;
       const repetition = this.describeRepetition(late, image);
       const state = { isNewTable: isNew(image), isCaughtUp: contents.before !== undefined, repetition };
@@ -116,7 +127,8 @@ export class OwnWrites {
     const { context: { db, events }, kind, ids } = this;
     late.sums = this.sums;
     for (const table of patched) {
-      new PatchMerge(db, late, table, kind === "repeated" ? this.describeRepetition(late, table) : undefined).run();
+      const repetition = this.mayRepeat(late, table) ? this.describeRepetition(late, table) : undefined;
+      new PatchMerge(db, late, table, repetition).run();
     }
     for (const rows of this.rows) mergeOwnRows(db, late, rows);
     for (const { shape, entries, rows } of this.entries) {
