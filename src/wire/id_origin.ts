@@ -4,12 +4,12 @@
  */
 import { type Change, OP_INSERT } from "./change.ts";
 
-/** SQLite has "generated" the ID, or the application has "chosen" it. After a large gap, it is "uncertain". */
-export type IdOrigin = "generated" | "uncertain" | "chosen";
+/** SQLite has "generated" the ID, or the application has "chosen" it. For the others, see docs/internals/ids.md. */
+export type IdOrigin = "generated" | "initial" | "uncertain" | "chosen";
 
 const MARK_BITS = 20n;
 const MARK_MASK = (1n << MARK_BITS) - 1n;
-const MARKS = { chosen: 0n, generated: 0x6964fn, uncertain: 0x6964en };
+const MARKS = { chosen: 0n, generated: 0x6964fn, uncertain: 0x6964en, initial: 0x6964dn };
 
 export function markStamp(stamp: bigint, origin: IdOrigin): bigint {
   return unmarkStamp(stamp) | MARKS[origin];
@@ -27,10 +27,11 @@ export function isSameStamp(stored: bigint | undefined, sent: bigint): boolean {
 
 export function readIdOrigin({ op, stamp }: Change): IdOrigin {
   const mark = op === OP_INSERT ? stamp & MARK_MASK : MARKS.chosen;
+  if (mark === MARKS.initial) return "initial";
   return mark === MARKS.generated ? "generated" : mark === MARKS.uncertain ? "uncertain" : "chosen";
 }
 
 /** Returns true if two inserts with the same ID are different records. */
 export function areSeparateInserts(a: IdOrigin, b: IdOrigin): boolean {
-  return a !== "chosen" && b !== "chosen" && (a === "generated" || b === "generated");
+  return a !== "chosen" && b !== "chosen" && (a !== "uncertain" || b !== "uncertain");
 }

@@ -199,6 +199,59 @@ test("a table that is created on first use keeps the rows of all nodes", () =>
       await history.assertResults(["SELECT path FROM visit", "SELECT id FROM setting"]);
     })));
 
+const FIRST_USE = `CREATE TABLE IF NOT EXISTS hit(id INTEGER PRIMARY KEY, visit REFERENCES visit);
+  CREATE TABLE IF NOT EXISTS visit(id INTEGER PRIMARY KEY, path);
+  CREATE TABLE IF NOT EXISTS role(id INTEGER PRIMARY KEY, name);
+  INSERT OR IGNORE INTO role VALUES (1, 'admin'), (2, 'guest')`;
+const FIRST_USE_RESULTS = ["SELECT path FROM hit FULL JOIN visit ON visit.id = visit", "SELECT * FROM role"];
+
+function visitSql(name: string, count = 1): string {
+  return `${FIRST_USE}; INSERT INTO visit(path) SELECT '${name} ' || i FROM ${series(count)};
+    INSERT INTO hit(visit) SELECT id FROM visit WHERE path GLOB '${name} *'`;
+}
+
+for (const timing of ["at once", "in turn", "offline"]) {
+  test(`local schemas keep the rows of tables that are created ${timing}, and equal seeds once`, () =>
+    runHistory(1, async (history, a, b) => {
+      if (timing === "offline") history.disconnect(b);
+      for (const node of history.cluster.nodes) {
+        history.write(node, visitSql(node.name));
+        if (timing === "at once") continue;
+        await history.cluster.run(5_000);
+        if (timing === "in turn" && node === a) history.write(a, "UPDATE role SET name = 'edited' WHERE id = 1");
+        await history.cluster.run(1_000);
+      }
+      await history.assertResults(FIRST_USE_RESULTS);
+    }, false));
+}
+
+test("local schemas keep the rows of new tables through outages and crashes", () =>
+  forEachSeed(2, (seed) =>
+    runHistory(seed, async (history) => {
+      const { random, cluster, cluster: { nodes } } = history;
+      for (const [step, node] of [...Array.from({ length: 6 }, () => random.pick(nodes)), ...nodes].entries()) {
+        if (random.below(6) === 0) history.disconnect(node);
+        if (random.below(6) === 0 && node.alive) node.alive.killCountdown = 1 + random.below(1_000);
+        history.write(node, visitSql(`${step}`, random.pick([1, 1, 1, 200])));
+        await cluster.run(random.pick([0, 50, 250, 600, 3_000]));
+        random.pick(nodes).recover();
+      }
+      await history.assertResults(FIRST_USE_RESULTS);
+    }, false)));
+
+test("local schemas publish a new table's rows while another table is parked", () =>
+  runHistory(1, async (history, a, b) => {
+    const { cluster } = history;
+    const create = "CREATE TABLE IF NOT EXISTS other(name PRIMARY KEY); REPLACE INTO other VALUES (1)";
+    history.write(a, `${create}; ${FIRST_USE}`);
+    await cluster.run(5_000);
+    history.write(b, visitSql("b", 100));
+    await cluster.run(10_000);
+    assert.equal(a.column("SELECT id FROM visit").length, 100);
+    for (const node of cluster.nodes) history.write(node, `${create}; ${FIRST_USE}`);
+    await history.assertResults(FIRST_USE_RESULTS);
+  }, false));
+
 test("a repeated migration's seeds are kept once, and the inserts that follow them on both nodes", () =>
   runHistory(1, async (history, a, b) => {
     const migration =

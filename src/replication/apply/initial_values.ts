@@ -30,6 +30,7 @@ import type { ApplyTransaction, TransactionRunner } from "./transaction.ts";
 const MAX_ENTRIES_PER_ROW = 16;
 
 export class InitialValues {
+  readonly mayCollide: boolean;
   /** The tables that remain to be compared, or undefined if the database has no record. */
   private remaining: TableComparison[] | undefined;
 
@@ -41,6 +42,7 @@ export class InitialValues {
     getStreamTime: () => number,
   ) {
     const tables = [...readInitialEntries(db)];
+    this.mayCollide = tables.some(([, { mayCollide }]) => mayCollide);
     if (tables.length === 0) return;
     this.remaining = tables.map(([name, entries]) => new TableComparison(name, entries, store, mapping, getStreamTime));
   }

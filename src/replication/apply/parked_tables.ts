@@ -49,6 +49,8 @@ export class ParkedTables {
   private readonly conflicts = new Map<string, ParkedConflicts>();
   /** True if changes were parked since the last retry. They may correct a row that blocks their table. */
   hasNewChanges = false;
+  /** True if the node runs the job that `awaitsRenumbering` asks for. */
+  canRenumber = false;
 
   /**
    * Loads the parked tables from the database.
@@ -102,6 +104,10 @@ export class ParkedTables {
   /** True until `applyReady` has compared a migration's initial values with the parked changes. See initial_values.ts. */
   get holdsPublishing(): boolean {
     return this.initialValues.isPending;
+  }
+
+  get awaitsRenumbering(): boolean {
+    return this.canRenumber && this.initialValues.mayCollide;
   }
 
   has(table: string): boolean {
@@ -177,6 +183,7 @@ export class ParkedTables {
    * @returns true if the caller should call again because more changes may be ready
    */
   applyReady(runTransaction: TransactionRunner): boolean {
+    if (this.awaitsRenumbering) return false;
     if (this.initialValues.isPending) return this.initialValues.step(runTransaction);
     for (const name of this.store.tables.keys()) {
       const batches = this.store.readOldest(name, MAX_BATCHES_PER_TRANSACTION);

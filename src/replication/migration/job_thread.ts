@@ -8,7 +8,7 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { disableAutoCheckpoint, disableCheckConstraints, prepareCheckpoint } from "../../sqlite/driver/pragmas.ts";
-import { renumberForMessages, renumberForSnapshot, renumberLostRows } from "./renumber_jobs.ts";
+import { renumberForMessages, renumberForParked, renumberForSnapshot, renumberLostRows } from "./renumber_jobs.ts";
 import type { JobContext, JobSettings } from "./job_context.ts";
 import { acknowledgeMigration, exportMigration, installMigration } from "./origin_jobs.ts";
 import { adoptSchema, applyMigration } from "./receiver_jobs.ts";
@@ -23,6 +23,7 @@ const JOBS = {
   applyMigration,
   adoptSchema,
   renumberForMessages,
+  renumberForParked,
   renumberForSnapshot,
   renumberLostRows,
 };

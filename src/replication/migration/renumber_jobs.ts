@@ -1,22 +1,32 @@
-/** The jobs that move pending inserts out of the way of the queued messages, or of a snapshot's rows. */
+/** The jobs that move pending inserts out of the way of queued or parked changes, or of a snapshot's rows. */
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
+import { takeCollidingTables } from "../../sqlite/changelog/initial_entries.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { fold, id } from "../../sqlite/driver/quote.ts";
 import { IdMoves, type MovedRow } from "../../sqlite/image/move_ids.ts";
-import { createRecordTest, listCollisions, readRivals, type Rival } from "../../sqlite/image/separate_rows.ts";
+import {
+  createRecordTest,
+  listCollisions,
+  type PendingInsert,
+  readPendingInserts,
+  readRivals,
+  type Rival,
+} from "../../sqlite/image/separate_rows.ts";
 import { type InstalledState, readInstalledState } from "../../sqlite/install/installed_state.ts";
 import { CursorStore } from "../../sqlite/metadata/cursors.ts";
 import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
 import { larger, readChosenId } from "../../sqlite/metadata/id_origins.ts";
 import { IdSequences, isAutoincrement, raiseHighestId, readHighestIds } from "../../sqlite/metadata/id_partitions.ts";
 import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
+import { ParkedChangeStore } from "../../sqlite/metadata/parked_changes.ts";
 import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import { markResyncStarted } from "../../sqlite/metadata/resync_state.ts";
 import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
 import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
-import { copyValue, type Message, OP_INSERT, type TableChanges } from "../../wire/change.ts";
+import { copyValue, type Message, OP_DELETE, OP_INSERT, type TableChanges } from "../../wire/change.ts";
 import { readIdOrigin, unmarkStamp } from "../../wire/id_origin.ts";
 import { decodeFrame } from "../../wire/message_codec.ts";
+import { serializeKey } from "../../wire/row_key.ts";
 import { type JobContext, writeInJob } from "./job_context.ts";
 
 export interface MessagesJob {
@@ -27,43 +37,71 @@ export interface MessagesJob {
   readonly inFlight: ReadonlySet<bigint>;
 }
 
+type TableRivals = { readonly rivals: Map<bigint, Rival>; readonly own: ReadonlyMap<bigint, PendingInsert> };
+
 export function renumberForMessages(context: JobContext, { next, laterFrames, inFlight }: MessagesJob): void {
+  renumberFor(context, inFlight, function* () {
+    for (const { payload } of new CursorStore(context.db).readBatchFrames(0, next)) yield* decodeFrame(payload);
+    for (const frame of laterFrames) yield* decodeFrame(frame);
+  });
+}
+
+/** The node has published nothing since it created the tables, so none of their entries is in flight. */
+export function renumberForParked(context: JobContext): void {
+  renumberFor(context, new Set(), function* () {
+    const store = new ParkedChangeStore(context.db);
+    for (const name of takeCollidingTables(context.db)) {
+      for (const { tables } of store.iterateAfter(0n, name)) yield* tables;
+    }
+  });
+}
+
+function renumberFor(context: JobContext, inFlight: ReadonlySet<bigint>, read: () => Iterable<TableChanges>): void {
   const { db } = context;
   renumber(context, (installed, moves) => {
-    const rivals = new Map<Table, Map<bigint, Rival>>();
-    const collect = (frame: Uint8Array) => decodeFrame(frame).forEach((rows) => addRivals(rivals, installed, rows));
-    for (const { payload } of new CursorStore(db).readBatchFrames(0, next)) collect(payload);
-    laterFrames.forEach(collect);
-    for (const [table, rows] of rivals.entries().filter(([table]) => moves.canMove(table))) {
-      const highest = rows.keys().reduce(larger, 0n);
-      const colliding = new Set(listCollisions({ db, installed, moves }, table, () => rows, inFlight));
+    const all = new Map<Table, TableRivals>();
+    for (const rows of read()) {
+      const table = installed.captured.get(fold(installed.names.resolveTable(rows.table)?.name ?? rows.table));
+      if (table === undefined || !isAutoincrement(table) || !moves.canMove(table)) continue;
+      if (!all.has(table)) all.set(table, { rivals: new Map(), own: readPendingInserts(db, table) });
+      addRivals(all.get(table)!, table, rows);
+    }
+    const separate = ([table, { rivals }]: [Table, TableRivals]) => {
+      const highest = rivals.keys().reduce(larger, 0n);
+      const colliding = new Set(listCollisions({ db, installed, moves }, table, () => rivals, inFlight));
       const gap = new GapRows(db, table, installed.nodeId);
       if (readPendingMigration(db) !== undefined && gap.findGap() !== undefined) {
         const [isUncaptured, finder] = [gap.createInsertTest(), new RowFinder(db, table, installed.schema.encoding)];
-        for (const [rowId, { origin, stamp }] of rows) {
+        for (const [rowId, { origin, stamp }] of rivals) {
           const isOwn = inFlight.has(unmarkStamp(stamp!));
           if (origin === "generated" && !isOwn && isUncaptured([rowId]) && finder.read([rowId])) colliding.add(rowId);
         }
       }
       raiseHighestId(db, fold(table.name), highest);
-      moves.moveToUnusedIds(table, [...colliding], highest);
-    }
+      return moves.moveToUnusedIds(table, [...colliding], highest);
+    };
+    // Children look like equal seeds until their parents have moved.
+    const seeded = [...all].filter(([, { rivals }]) => rivals.values().some(({ versions }) => versions !== undefined));
+    for (let tables = [...all]; tables.filter(separate).length > 0;) tables = seeded;
   });
 }
 
-function addRivals(all: Map<Table, Map<bigint, Rival>>, { captured, names }: InstalledState, rows: TableChanges): void {
-  const table = captured.get(fold(names.resolveTable(rows.table)?.name ?? rows.table));
-  if (table === undefined || !isAutoincrement(table)) return;
-  const rivals = all.get(table) ?? new Map<bigint, Rival>();
-  all.set(table, rivals);
+function addRivals({ rivals, own }: TableRivals, table: Table, rows: TableChanges): void {
   // Only UNIQUE values are compared, and the rows of a large batch need not all be in memory.
   const isUnique = (column: string) => table.uniques.some(({ terms }) => terms.some(({ sql }) => sql === id(column)));
-  const indexes = table.columns.map((column) => isUnique(column) ? rows.columns.indexOf(column) : -1);
-  for (const change of rows.changes.filter(({ op }) => op === OP_INSERT)) {
+  const uniqueIndexes = table.columns.map((column) => isUnique(column) ? rows.columns.indexOf(column) : -1);
+  const indexes = table.columns.map((column) => rows.columns.indexOf(column));
+  for (const change of rows.changes.filter(({ op }) => op !== OP_DELETE)) {
     const rowId = change.values[rows.key[0]!];
-    if (typeof rowId !== "bigint" || rowId >= MANAGED_ID_LIMIT || rivals.has(rowId)) continue;
-    const values = indexes.map((index) => copyValue(change.values[index] ?? null));
-    rivals.set(rowId, { origin: readIdOrigin(change), stamp: change.stamp, values });
+    if (typeof rowId !== "bigint" || rowId >= MANAGED_ID_LIMIT) continue;
+    if (change.op === OP_INSERT && !rivals.has(rowId)) {
+      const mayBeSeed = own.has(rowId) && [own.get(rowId)!.origin, readIdOrigin(change)].includes("initial");
+      // Seeds cannot be compared after a further migration.
+      const origin = mayBeSeed && indexes.includes(-1) ? "chosen" : readIdOrigin(change);
+      const values = uniqueIndexes.map((index) => copyValue(change.values[index] ?? null));
+      rivals.set(rowId, { origin, stamp: change.stamp, values, versions: mayBeSeed ? new Set() : undefined });
+    }
+    rivals.get(rowId)?.versions?.add(serializeKey(indexes.map((index) => change.values[index] ?? null), []));
   }
 }
 

@@ -32,6 +32,11 @@ export class Renumbering implements CollisionHandler {
   step(): boolean {
     const { next, options: { db, engine, link, jobs } } = this;
     if (engine.publishers.length === 1) engine.applier.collisions = this;
+    engine.applier.parkedTables.canRenumber = true;
+    if (engine.applier.parkedTables.awaitsRenumbering) {
+      jobs.start("renumberForParked", undefined, () => db.walGuard?.syncWal());
+      return true;
+    }
     const queue = link.subscribers[0]?.queue ?? [];
     if (next === undefined || next !== queue[0] || this.examined.has(next)) return false;
     if (!this.options.isAllowed()) return true;

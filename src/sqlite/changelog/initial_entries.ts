@@ -18,6 +18,8 @@ export interface InitialEntries {
   readonly seedsThrough: number;
   /** The case-folded names of the added columns. */
   readonly columns: readonly string[];
+  /** True until a job has moved the rows whose IDs parked inserts have too. */
+  readonly mayCollide?: boolean | undefined;
 }
 
 /** Adds to the table's record, unless the table has no parked changes. */
@@ -30,12 +32,20 @@ export function recordInitialEntries(db: Database, table: string, entries: Initi
     through: entries.through,
     seedsThrough: entries.seedsThrough || (earlier?.seedsThrough ?? 0),
     columns: [...earlier?.columns ?? [], ...entries.columns],
+    mayCollide: entries.mayCollide || earlier?.mayCollide,
   });
   writeMetadata(db, METADATA_KEY, JSON.stringify([...all]));
 }
 
 export function readInitialEntries(db: Database): Map<string, InitialEntries> {
   return new Map(JSON.parse(readMetadata(db, METADATA_KEY) ?? "[]"));
+}
+
+/** Returns the tables that have `mayCollide`, and clears it. */
+export function takeCollidingTables(db: Database): string[] {
+  const all = [...readInitialEntries(db)];
+  writeMetadata(db, METADATA_KEY, JSON.stringify(all.map(([name, one]) => [name, { ...one, mayCollide: false }])));
+  return all.filter(([, { mayCollide }]) => mayCollide).map(([name]) => name);
 }
 
 export function clearInitialEntries(db: Database): void {

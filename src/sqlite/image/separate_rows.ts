@@ -21,6 +21,8 @@ export interface Rival {
   readonly values: readonly SqlValue[];
   /** Without the stamp of its entry, an equal row is taken for the same insert. */
   readonly stamp?: bigint | undefined;
+  /** If either row may be a seed, the serialized versions of this one. An equal row is the same record. */
+  readonly versions?: Set<string> | undefined;
 }
 
 export interface PendingInsert {
@@ -109,6 +111,7 @@ export function createRecordTest(table: Table, moves: IdMoves): (values: readonl
     const isEqualIn = (column: number) =>
       serializeKey([values[column]!], []) === serializeKey([rival.values[column]!], []);
     if (rival.stamp === undefined && values.keys().every(isEqualIn)) return true;
+    if (rival.versions?.has(serializeKey(values, []))) return true;
     return uniques.some((columns) => columns.every((column) => values[column] !== null && isEqualIn(column)));
   };
 }

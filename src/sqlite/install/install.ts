@@ -24,6 +24,9 @@ import {
 import { advanceCaptureGeneration, readEffectiveFilter, writeTableFilter } from "../metadata/backup_metadata.ts";
 import { deleteTableGaps, hasRows, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
 import { GapRows } from "../metadata/gap_rows.ts";
+import { OP_INSERT, OP_UPDATE } from "../../wire/change.ts";
+import { hasInitialIds } from "./first_use.ts";
+import { readChosenId, recordInitialIds } from "../metadata/id_origins.ts";
 import type { IdSequences } from "../metadata/id_partitions.ts";
 import { endLegacyNames, usesLegacyNames } from "../catalog/name_rules.ts";
 import { objectKey, readSchemaObjects } from "../ddl/schema_objects.ts";
@@ -660,6 +663,7 @@ class Installation {
       through,
       seedsThrough: isNew ? through : 0,
       columns: added.map(fold),
+      mayCollide: isNew && readChosenId(this.db, table) !== undefined,
     });
   }
 
@@ -689,7 +693,10 @@ class Installation {
       if (hasRows(this.db, table.name)) this.openGap(table.name, "its rows were written on a read-only replica");
       return;
     }
-    const rows = this.logs.logRows(table);
+    const blocks = isFirstInstall || this.request.shards > 1 ? undefined : this.request.ids?.readPartition();
+    const isInitial = blocks !== undefined && hasInitialIds(this.db, table, this.schema, this.names);
+    const rows = this.logs.logRows(table, "", isInitial ? OP_INSERT : OP_UPDATE);
+    if (isInitial) recordInitialIds(this.db, table, blocks, this.logs.highest(table.name));
     this.addNote(isFirstInstall ? "backfillQueued" : "tableAdded", table.name, `${rows} rows`);
     // Other nodes' changes to an excluded name were skipped even while this node had no such table.
     if (getExclusionReason(table.name, this.previousPatterns, table) !== undefined) {

@@ -5,7 +5,7 @@
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { OP_INSERT } from "../../wire/change.ts";
 import type { IdOrigin } from "../../wire/id_origin.ts";
-import { NODE_TABLE, readMetadata } from "../catalog/internal_tables.ts";
+import { NODE_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
@@ -36,6 +36,18 @@ interface Trace {
 
 function parseTrace(text: string): Trace {
   return JSON.parse(text, (key, value) => ["counter", "id", "chosenId"].includes(key) ? BigInt(value) : value);
+}
+
+function formatTrace(trace: Trace): string {
+  return JSON.stringify(trace, (_, value) => typeof value === "bigint" ? String(value) : value);
+}
+
+/** Starts the trace of a new table, whose rows have just been logged as inserts. */
+export function recordInitialIds(db: Database, { name, key }: Table, blocks: IdBlocks, seq: number): void {
+  const highest = db.prepare(`SELECT max(${id(key[0]!)}) FROM main.${id(name)}`).get()![0] as bigint;
+  const foreignSeq = highest < blocks.block && ownsId(1n, blocks) ? 0 : seq;
+  const trace: Trace = { seq, blocks, runs: [[0, "initial"]], foreignSeq, chosenId: 0n };
+  writeMetadata(db, KEY_PREFIX + fold(name), formatTrace(trace));
 }
 
 /** Returns the ID above which no row is known to have a chosen one, or undefined if the table has no ID blocks. */
@@ -122,7 +134,7 @@ export class IdOrigins {
       runs: trace.runs.slice(Math.max(0, trace.runs.findLastIndex(([seq]) => seq <= oldestSeq))),
       chosenId: larger(trace.chosenId, this.chosenId),
     };
-    const text = JSON.stringify(saved, (_, value) => typeof value === "bigint" ? String(value) : value);
+    const text = formatTrace(saved);
     if (text !== stored) this.upsert.run(this.key, text);
     this.traces.set(text, saved);
   }

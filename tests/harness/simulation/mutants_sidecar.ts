@@ -14,7 +14,7 @@ export const SIDECAR: readonly Mutant[] = [
       "sidecar inserts share an ID",
       "two rows with the same generated ID both survive",
       "wire/id_origin",
-      '(a === "generated" || b === "generated")',
+      '(a !== "uncertain" || b !== "uncertain")',
       "false",
     ),
     features: ["bulk"],
