@@ -106,3 +106,14 @@ test("an old file keeps the writes since its start, although it reads its former
   write(device, "INSERT INTO item(code) VALUES ('e')");
   await pair.assertRightAfterReturn();
 });
+
+test("the ID that a repeated migration's row gives up deletes no row of another node", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  for (const node of [server, device]) migrate(node, "INSERT INTO item(code) VALUES ('seed')");
+  await server.world.run(SETTLE_MS);
+  const numbers = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300)";
+  write(server, `${numbers} INSERT INTO item(code) SELECT i FROM n`);
+  assert.ok(server.column("SELECT id FROM item").includes(device.column("SELECT max(id) FROM item")[0]));
+  await pair.assertRightAfterReturn();
+});

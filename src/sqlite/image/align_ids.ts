@@ -99,6 +99,7 @@ export class IdAlignment {
       const equal = unknown.get(values) ?? [];
       return equal.length !== rows.length ? [] : rows.map((row, i) => [row[index], equal[i]![index]] as Move);
     });
+    const pending = readPendingInserts(db, table);
     this.moves.move(table, moves);
     for (const [, to] of moves) this.joined.add(nameRow(table, to));
     if (added.length > 0 && moves.length > 0) {
@@ -106,8 +107,11 @@ export class IdAlignment {
       db.exec(`UPDATE ${imageTable("rows", image.name)} AS i SET (${added.map(id)}) = (${own})
         WHERE ${key} IN (${moves.map(([, to]) => to)})`);
     }
-    // An insert with REPLACE may have had a published ID, which a patch leaves on the other nodes.
-    const vacated = moves.filter(([from, to]) => this.moves.formerIds.get(table)!.get(to) === from);
+    // An insert with REPLACE may have had a published ID, which a patch leaves on the other nodes. A generated ID
+    // was never published, and deleting it could remove another node's row.
+    const vacated = moves.filter(([from, to]) =>
+      pending.get(from)?.origin !== "generated" && this.moves.formerIds.get(table)!.get(to) === from
+    );
     if ("updated" in image) recaptureRows(db, table, vacated.map(([from]) => [from]), encoding);
     return moves.length > 0;
   }
