@@ -117,10 +117,12 @@ export function takeCopiedRows(db: Database, late: LateWrites, image: ConvertedT
   const deleted = new Set(
     readDeletedKeys(db, { table, image, encoding }).map((key) => serializeKey(key, table.collations)),
   );
-  const appended = hasGap && !state.isCaughtUp ? gap.readAppendedKeys(encoding) : new Set();
-  const mayBeNew = (key: Values) => state.isCaughtUp || appended.has(serializeKey(key, table.collations));
+  const { last, appended } = gap.readAppendedKeys(encoding);
+  // REPLACE moves a row behind the new ones, and a further migration may have changed keys.
+  const isOrdered = last !== undefined && !differing.has(last) && image.isConverted === undefined;
+  const mayBeNew = (name: string) => appended.has(name) || (state.isCaughtUp && !isOrdered && name !== last);
   const isUncapturedInsert = lastId === undefined
-    ? (key: Values) => mayBeNew(key) && gap.readSettled(key) === undefined
+    ? (key: Values) => mayBeNew(serializeKey(key, table.collations)) && gap.readSettled(key) === undefined
     : gap.createInsertTest();
   const finder = new RowFinder(db, table, encoding);
   const others = [...logged]

@@ -78,15 +78,16 @@ export class GapRows {
     this.upsertLastId.run(LAST_ID_KEY_PREFIX + this.name, this.nodeId + last);
   }
 
-  /** Returns the serialized keys of the rows that follow the stored one. A rebuild keeps the order of the rowids. */
-  readAppendedKeys(encoding: TextEncoding): Set<string> {
+  /** Returns the serialized keys of the stored row and those after it. A rebuild keeps the order of the rowids. */
+  readAppendedKeys(encoding: TextEncoding): { last?: string | undefined; appended: Set<string> } {
     const { db, table: { name, key, rowid, collations } } = this;
     const [nodeId, lastKey] = readMetadata(db, LAST_ID_KEY_PREFIX + this.name)?.split(":") ?? [];
-    if (nodeId !== this.nodeId || rowid === undefined || isCounted(this.table)) return new Set();
+    if (nodeId !== this.nodeId || rowid === undefined || isCounted(this.table)) return { appended: new Set() };
     const last = `SELECT ${rowid} FROM main.${id(name)} WHERE ${this.hexKeySql} = ?1`;
-    const rows = `SELECT ${exactColumns(key.map(id))} FROM main.${id(name)} WHERE ?1 = '' OR ${rowid} > (${last})`;
-    const keys = db.prepare(rows).all(lastKey!).map((row) => readExact(row, 0, key.length, encoding));
-    return new Set(keys.map((one) => serializeKey(one, collations)));
+    const rows = `SELECT ${exactColumns(key.map(id))} FROM main.${id(name)} WHERE ?1 = '' OR ${rowid} >= (${last})`;
+    const keys = db.prepare(`${rows} ORDER BY ${rowid}`).all(lastKey!)
+      .map((row) => serializeKey(readExact(row, 0, key.length, encoding), collations));
+    return { last: lastKey === "" ? undefined : keys.shift(), appended: new Set(keys) };
   }
 
   private get hexKeySql(): string {

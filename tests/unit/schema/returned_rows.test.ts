@@ -22,3 +22,19 @@ for (const [name, route, sql] of CASES) {
     assert.deepEqual(deletes.map(({ winner }) => winner.row?.x), [2]);
   });
 }
+
+test("the origin's delete without triggers is not taken for an insert of a node that repeats its rebuild", async () => {
+  for (const deleted of ["a", "c"]) {
+    await using pair = await imagePair(
+      "CREATE TABLE tag(name TEXT PRIMARY KEY); INSERT INTO tag VALUES ('a'), ('b'), ('c')",
+    );
+    pair.run(
+      [pair.a, pair.b],
+      `CREATE TABLE new(name TEXT PRIMARY KEY, uses); INSERT INTO new SELECT name, 0 FROM tag; DROP TABLE tag;
+      ALTER TABLE new RENAME TO tag; PRAGMA user_version = 2`,
+    );
+    pair.run([pair.a], `DELETE FROM tag WHERE name = '${deleted}'`);
+    pair.run([pair.b], "INSERT INTO tag VALUES ('added', 1)");
+    pair.exchange();
+  }
+});
