@@ -172,15 +172,15 @@ export const EVENTS = {
     code: "old_changes_set_aside",
     name: "pending changes of an older copy were set aside",
     level: "warn",
-    message: "the database is an older copy whose pending changes may already have been published; kept a copy and " +
-      "taking the cluster's rows. Writes between the restore and Marmot's start are only in that copy",
+    message: "pending changes may already have been published, because the database is an older copy or a power " +
+      "failure has cut off the record of sent changes; kept a copy and taking the cluster's rows. " +
+      "Unpublished writes from before Marmot's start are only in that copy",
   },
   lostChangesRepublished: {
     code: "lost_changes_republished",
     name: "changes that the broker had lost were published again",
     level: "warn",
-    message: "the cluster had continued without changes that this node has; kept a copy and publishing them again. " +
-      "Changes that were pending in the restored backup may have been applied twice; compare with the copy",
+    message: "the cluster had continued without changes that this node has; kept a copy and publishing them again",
   },
   uncapturedWritesLost: {
     code: "uncaptured_writes_lost",

@@ -21,10 +21,11 @@ import type { Cursor } from "../sqlite/metadata/cursors.ts";
 import { findInconsistency, isResyncInProgress } from "../sqlite/metadata/resync_state.ts";
 import { readSettledTicket, writeSettledTicket } from "../sqlite/metadata/rewind_state.ts";
 import { writeUnsentEntries } from "../sqlite/metadata/unsent_entries.ts";
+import { identifyChange } from "../state/applied_log.ts";
 import { concatBytes } from "../wire/bytes.ts";
 import { decodeTableChanges } from "../wire/gap_repair_codec.ts";
 import type { OwnAccepted } from "./published_entries.ts";
-import { DivergedError, findTruncations, readNewest, type RecoveryContext } from "./stream_recovery.ts";
+import { DivergedError, findTruncations, listRepeaters, readNewest, type RecoveryContext } from "./stream_recovery.ts";
 
 /** The time that the other nodes get to commit their cursors, and to move their ID counters past the lost rows. */
 const PEER_DELAY_MS = 2_000;
@@ -139,6 +140,9 @@ export class LostChanges {
     const { broker, replication: { engine }, retryDatabase } = this.context;
     const [stream, cursor, end] = [broker.streams[shard]!, engine.applier.cursor(shard), readNewest(copy, shard)];
     const first = await this.requireNewerMessages(shard, cursor);
+    const applied = engine.appliedLogs[shard]!.read(cursor);
+    const repeaters = await listRepeaters(broker, shard, cursor.time, this.history.seen[shard]!);
+    let lastShared = first - 1;
     const fragments = new Map<string, Uint8Array[]>();
     for await (const { sequence, time, message } of readMessages(stream, first, end.sequence)) {
       const { origin, nonce, epoch, number, part, frame, continues } = message;
@@ -147,6 +151,7 @@ export class LostChanges {
         const isKnown = dominates(this.history.seen[shard]!, { [origin]: { nonce, epoch, number } });
         const isLast = sequence === Math.min(cursor.sequence, end.sequence);
         if (!isKnown || (isLast && time < cursor.time)) throw this.diverged("their order is unknown");
+        lastShared = sequence;
         continue;
       }
       if (message.kind === "image") throw this.diverged("the cluster has been migrated since");
@@ -158,7 +163,12 @@ export class LostChanges {
       }
       if (continues || earlier === undefined) continue;
       for (const changes of decodeTableChanges(message, concatBytes([...earlier, frame]))) {
-        await retryDatabase(() => this.rows!.noteNewer(changes, engine.mapping));
+        // The entries that were pending in the backup are published twice, and are older than the lost changes.
+        const newer = changes.changes.filter((change) => !applied.ids.has(identifyChange(change)));
+        if (newer.length > 0 && applied.completeAfter > lastShared && repeaters.includes(origin)) {
+          throw this.diverged("the restored node may have repeated older changes");
+        }
+        await retryDatabase(() => this.rows!.noteNewer({ ...changes, changes: newer }, engine.mapping));
       }
     }
   }

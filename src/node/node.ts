@@ -535,7 +535,8 @@ export class RunningNode implements Node {
     if (id !== this.id) return await this.replaceLease(connection);
     connection.watchLease(this.fail);
     if (!this.options.readOnly) {
-      recordStart(connection.broker).catch((error) => this.log.debug("cannot record start", { error: String(error) }));
+      recordStart(connection.broker, this.resync.published.pendingAfter)
+        .catch((error) => this.log.debug("cannot record start", { error: String(error) }));
     }
     await this.resume(connection.broker);
   }

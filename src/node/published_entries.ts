@@ -2,6 +2,7 @@
  * Finds the pending entries that the cluster has or may have accepted, for a resync that skips their messages.
  * Publishing them again would undo later changes on every node. See docs/internals/repair.md.
  */
+import type { VersionVector } from "../cluster/version_vector.ts";
 import type { Database } from "../core/database_interface.ts";
 import { LocalEntries } from "../replication/apply/acknowledgements.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
@@ -34,6 +35,8 @@ function hasPassedEntry({ nodeId, applier, mapping, sentLogs }: Engine, [accepte
 }
 
 export class PublishedEntries {
+  /** If entries were pending at the start, this node's last message that its file had applied, by shard. */
+  pendingAfter: readonly VersionVector[] = [];
   /** Later entries were written under this process, so no other copy of the file has them. */
   private endsAtOpen: readonly LogEnd[] = [];
   private previousLogs: Engine["sentLogs"] = [];
@@ -55,6 +58,10 @@ export class PublishedEntries {
       return { table, seq, stamp: String(log.readStamp(seq) ?? "") };
     });
     this.endsAtOpen = ends;
+    this.pendingAfter = ends.length === 0 ? [] : sentLogs.map((_, shard) => {
+      const { nonce = "", epoch = 0, number = 0 } = applier.getLastAccepted(shard, node) ?? {};
+      return { [node]: { nonce, epoch, number } };
+    });
     if (hasPublished) write(() => writeUnsentEntries(db, { node, epochs, ends }));
     this.previousLogs = sentLogs;
   }

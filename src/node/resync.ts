@@ -117,7 +117,7 @@ export class Resync {
   private lost: LostChanges | undefined;
   /** True while the node must not publish, because another has recovered some of its pending entries. */
   private hasRecoveredEntries = false;
-  private readonly published = new PublishedEntries();
+  readonly published = new PublishedEntries();
 
   constructor(private readonly options: ResyncOptions) {
     const message = "resync required but not yet possible; will retry";

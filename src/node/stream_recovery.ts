@@ -18,8 +18,8 @@ import { findRepublisher, type Republication, SPLITS_KEY } from "../cluster/spli
 import { findLaterChanges, readMessages } from "../replication/stream/read_ahead.ts";
 
 const REINITIALIZATIONS_KEY = jsonKey<Reinitializations>("beginnings", {});
-/** For each start of a node, the last sequence of each stream and the broker's time. */
-const STARTS_KEY = jsonKey<readonly (readonly [sequence: number, time: number])[][]>("starts", []);
+/** For each start of a node, the last sequence of each stream, the broker's time and `pendingAfter`. */
+const STARTS_KEY = jsonKey<readonly (readonly [sequence: number, time: number, own?: VersionVector])[][]>("starts", []);
 const MAX_STARTS = 200;
 /** Ends the errors that need an operator. */
 const ROWS_UNCHANGED = "this node's rows are left unchanged (see docs/operate/recover.md)";
@@ -96,11 +96,27 @@ async function isMessageLost(stream: ChangeStream, { sequence, digest, time }: C
   return stored !== undefined && (stored.digest !== digest || stored.time !== time);
 }
 
-export async function recordStart({ streams, registry }: Broker): Promise<void> {
+export async function recordStart(
+  { streams, registry }: Broker,
+  pendingAfter: readonly VersionVector[],
+): Promise<void> {
   const states = await Promise.all(streams.map((stream) => stream.state()));
   if (!supportsKeys(registry) || states.some(({ time }) => time === undefined)) return;
-  const ends = states.map(({ lastSequence, time }) => [lastSequence, time!] as const);
+  const ends = states.map(({ lastSequence, time }, shard) => [lastSequence, time!, pendingAfter[shard] ?? {}] as const);
   await STARTS_KEY.update(registry, (all) => [...all, ends].slice(-MAX_STARTS));
+}
+
+/** Lists the nodes that have started after `time` with pending entries, on a file that lacks their messages in `seen`. */
+export async function listRepeaters(
+  broker: Broker,
+  shard: number,
+  time: number,
+  seen: VersionVector,
+): Promise<string[]> {
+  return (await STARTS_KEY.get(broker.registry)).flatMap(({ [shard]: start }) => {
+    const own = start?.[2] ?? {};
+    return Object.keys(own).filter((id) => start![1] > time && id in seen && !dominates(own, { [id]: seen[id]! }));
+  });
 }
 
 /** Returns true if the position has expired, and a node has found the stream shorter at a later time. */

@@ -23,6 +23,7 @@ import type { Verification, VerificationPlan } from "./repair/verification.ts";
 import type { Database, Statement } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Clock, Log, Random } from "../core/runtime_interface.ts";
+import { AppliedLog } from "../state/applied_log.ts";
 import { SentLog } from "../state/sent_log.ts";
 import type { ConflictKind } from "../sqlite/metadata/conflicts.ts";
 import type { ParkedTable } from "../sqlite/metadata/parked_changes.ts";
@@ -114,6 +115,7 @@ export class Engine {
   readonly changeFeed: ChangeFeedTable;
   /** The logs of sent messages, indexed by shard. */
   readonly sentLogs: readonly SentLog[];
+  readonly appliedLogs: readonly AppliedLog[];
   /** Indexed by shard. Empty until `connect` is called. */
   publishers: readonly Publisher[] = [];
   /** Created by the first installation, if the option `mayRepairForeignKeys` is set. */
@@ -153,6 +155,7 @@ export class Engine {
     this.sentLogs = folder === undefined
       ? []
       : Array.from({ length: shards }, (_, shard) => new SentLog(folder, shard));
+    this.appliedLogs = this.sentLogs.map((_, shard) => new AppliedLog(folder!, shard));
     this.ids = new IdSequences(options.db, (overrun) => reportOverrun(problems, options.db.path, overrun));
     this.changeFeed = new ChangeFeedTable(options.db);
     this.basis = new BatchBasis(this, options.maySendVersion7);
@@ -550,6 +553,7 @@ export class Engine {
 
   close(): void {
     for (const log of this.sentLogs) log.close();
+    for (const log of [...this.sentLogs, ...this.appliedLogs]) log.sync.flush();
     this.changeFeed.close();
   }
 
@@ -578,6 +582,7 @@ export class Engine {
       onLostDebts: (table) => this.options.problems.recordEvent("sumUncertain", { table, reason: "file rolled back" }),
       maxLockMs,
       digest: computeMessageDigest,
+      appliedLogs: this.appliedLogs,
       changeFeed: this.changeFeed,
       restores: this.restoreBarrier.restores,
       onAcknowledged: (table, lowest) => {

@@ -17,8 +17,12 @@ import {
 import { open, rename } from "node:fs/promises";
 import { dirname, resolve } from "node:path";
 import process from "node:process";
+import { clearTimeout, setTimeout } from "node:timers";
 import { errorCode } from "../core/errors.ts";
 import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "./files.ts";
+
+/** Only Windows needs write access to sync a file. */
+const SYNC_FLAGS = process.platform === "win32" ? "r+" : "r";
 
 /**
  * Writes a file that by default only its owner can read. Readers see either the old or the new content, even if several
@@ -141,14 +145,43 @@ export function renameSynced(from: string, to: string): Promise<void> {
   return syncDirectorySoon(dirname(to));
 }
 
+const SYNC_DELAY_MS = 1_000;
+
+/** Syncs the files of one directory in the background. Their readers must detect lost writes, so errors are ignored. */
+export class DeferredSync {
+  private timer: ReturnType<typeof setTimeout> | undefined;
+  private readonly paths: readonly string[];
+
+  constructor(files: readonly string[]) {
+    this.paths = [...files, dirname(files[0]!)];
+  }
+
+  request(): void {
+    this.timer ??= setTimeout(() => {
+      this.timer = undefined;
+      void Promise.allSettled(this.paths.map(async (path) => {
+        await using file = await open(path, SYNC_FLAGS);
+        await file.sync();
+      }));
+    }, SYNC_DELAY_MS).unref();
+  }
+
+  /** Performs a requested sync before it returns. */
+  flush(): void {
+    if (this.timer === undefined) return;
+    clearTimeout(this.timer);
+    this.timer = undefined;
+    void Promise.allSettled(this.paths.map((path) => Promise.try(syncFile, path)));
+  }
+}
+
 /** Windows and some file systems cannot sync a directory, and a directory may be writable without being readable. */
 function isDirectorySyncUnsupported(error: unknown): boolean {
   return process.platform === "win32" || ["EINVAL", "EACCES"].includes(errorCode(error) ?? "");
 }
 
 function syncFile(path: string): void {
-  // Only Windows needs write access for this.
-  const file = openSync(path, process.platform === "win32" ? "r+" : "r");
+  const file = openSync(path, SYNC_FLAGS);
   try {
     fsyncSync(file);
   } finally {

@@ -5,6 +5,7 @@
  */
 import { closeSync, openSync, renameSync, rmSync, writeFileSync, writeSync } from "node:fs";
 import { join } from "node:path";
+import { DeferredSync } from "../runtime/atomic_file.ts";
 import { PRIVATE_FILE_MODE, readBytesIfExists, readIfExists } from "../runtime/files.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
 import { entriesOnly } from "../wire/message_codec.ts";
@@ -35,11 +36,14 @@ export class SentLog {
   isNeeded = (): boolean => false;
   /** True once this session has begun an epoch. */
   hasMarker = false;
+  readonly sync: DeferredSync;
   private file: number | undefined;
   private size = 0;
   private epoch = 0;
 
-  constructor(private readonly folder: string, private readonly shard: number) {}
+  constructor(private readonly folder: string, private readonly shard: number) {
+    this.sync = new DeferredSync([this.path("old"), this.path("log"), this.path("epoch")]);
+  }
 
   /**
    * Records a part before it is sent. Errors are ignored because a full disk must not block publishing. `covers`
@@ -51,6 +55,7 @@ export class SentLog {
       const record = encodeRecord(part, entriesOnly(frame));
       writeSync(this.file!, record, 0, record.length, null);
       this.size += record.length;
+      this.sync.request();
     } catch {
       this.close();
     }
@@ -62,6 +67,7 @@ export class SentLog {
     const text = `${epoch} ${after?.epoch ?? 0} ${after?.number ?? 0}\n`;
     try {
       writeFileSync(this.path("epoch"), text, { mode: PRIVATE_FILE_MODE });
+      this.sync.request();
     } catch {
       this.close();
     }

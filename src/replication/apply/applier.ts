@@ -27,6 +27,7 @@ import { RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
+import { type AppliedLog, identifyChange } from "../../state/applied_log.ts";
 import { lostEntries } from "../../state/lost_entries.ts";
 import { selectDroppedValues, type TableMapping } from "./table_mapping.ts";
 import { ApplyTransaction, RowCounters, ShardProgress } from "./transaction.ts";
@@ -50,6 +51,7 @@ export interface ApplierOptions {
   /** Computes the message digest that is stored with a cursor. */
   readonly digest: (data: Uint8Array) => string;
   readonly changeFeed: ChangeFeedTable;
+  readonly appliedLogs?: readonly AppliedLog[];
   /** The cluster restores that were known when the messages were selected. */
   readonly restores: RestoreBarrierStore;
   /** Called after a commit that deleted entries of a table. `lowest` is its oldest remaining entry, if any. */
@@ -341,6 +343,7 @@ export class Applier {
     for (const item of items) {
       switch (item.kind) {
         case "rows":
+          (tx.changeIds[shard] ??= []).push(new BigInt64Array(item.changes.changes.map(identifyChange)));
           this.applyTable(item.changes, localEntries, shard, delivery, tx);
           break;
         case "conflicts":
@@ -510,7 +513,11 @@ export class Applier {
   }
 
   /** Updates the in-memory state after a commit. */
-  private recordCommit({ shards, acknowledged, split, rowCounters, updates }: ApplyTransaction): void {
+  private recordCommit({ shards, acknowledged, split, rowCounters, updates, changeIds }: ApplyTransaction): void {
+    for (const [shard, { cursor }] of this.shards.entries()) {
+      if (!shards.has(shard) && split?.shard !== shard) continue;
+      this.options.appliedLogs?.[shard]?.append(cursor, shards.get(shard)?.cursor ?? cursor, changeIds[shard] ?? []);
+    }
     if (updates.hasWithdrawn) this.preparer.discardMatches();
     if (updates.hasWithdrawn || updates.hasYielded) this.withdrawals++;
     if (updates.hasNewEntries) this.options.onLogged?.(updates.hasYielded);

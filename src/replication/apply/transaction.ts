@@ -75,6 +75,8 @@ export class ApplyTransaction {
   /** The names of the tables to which changes were applied. */
   readonly writtenTables = new Set<string>();
   readonly events: ControlEvent[] = [];
+  /** The IDs of the received changes, by shard. */
+  readonly changeIds: BigInt64Array[][] = [];
   /**
    * Keeps later messages out of the transaction. Set by a verification request, because tables are read at its stream
    * position, and by a withdrawal, because later messages were matched against the entries before it.

@@ -1,5 +1,6 @@
 /** Tests devices whose server, with the only broker, is restored from a backup of its disk. */
 import assert from "node:assert/strict";
+import { readFileSync, writeFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { DiskCluster, type Machine } from "../../harness/disk_cluster.ts";
@@ -18,9 +19,10 @@ const isSplit = ({ node }: Machine) =>
   node!.problems.active.some(({ code, stands }) => code === "cluster_split" && stands);
 
 /** Returns a function that stops all nodes, restores the server and starts it. */
-async function backUpServer(cluster: DiskCluster): Promise<() => Promise<void>> {
+async function backUpServer(cluster: DiskCluster, pending = ""): Promise<(beforeStart?: string) => Promise<void>> {
   const server = cluster.machines[0]!;
   await server.stop();
+  server.write(pending);
   const [restoreDisk, restoreBroker] = [server.takeImage(), cluster.backUpBroker()];
   // After the restore, the server's epoch is lower than the last one that the devices have seen.
   for (let run = 0; run < 2; run++) {
@@ -28,11 +30,12 @@ async function backUpServer(cluster: DiskCluster): Promise<() => Promise<void>> 
     await server.start();
     await server.publish("INSERT INTO visit VALUES ('/')");
   }
-  return async () => {
+  return async (beforeStart = "") => {
     await cluster.expectRows("SELECT count(*) FROM visit", ["2"]);
     for (const machine of cluster.machines) await machine.stop();
     restoreDisk();
     restoreBroker();
+    server.write(beforeStart);
     await server.start();
   };
 }
@@ -62,7 +65,7 @@ test("generated writes around a restore give the same rows as on one file", asyn
   const [server, device] = [await cluster.add({ merge: "column" }), await cluster.add()];
   const random = new Random(1);
   let value = 1;
-  const write = (machine: Machine, count: number) => {
+  const generate = (machine: Machine, count: number) => {
     const titles = machine.read("SELECT title FROM book");
     const statements = Array.from({ length: count }, () => {
       const [where, title] = [`WHERE title = '${random.pick(titles)}'`, `Book ${++value}`];
@@ -71,21 +74,59 @@ test("generated writes around a restore give the same rows as on one file", asyn
       return random.pick([addBook(title), addBook(title), remove, ...updates]);
     });
     oracle.exec(statements.join(";"));
-    return machine.publish(`BEGIN IMMEDIATE; ${statements.join(";")}; COMMIT`);
+    return `BEGIN IMMEDIATE; ${statements.join(";")}; COMMIT`;
   };
+  const write = (machine: Machine, count: number) => machine.publish(generate(machine, count));
   const expectOracle = async () => {
     for (const sql of [BOOKS, REVIEWS]) {
       await cluster.expectRows(sql, oracle.prepare(sql).all().map((row) => Object.values(row).join(" ")));
     }
   };
   await write(server, 200);
-  const restore = await backUpServer(cluster);
+  const restore = await backUpServer(cluster, generate(server, 80));
   for (const machine of [server, device, server]) await write(machine, 80).then(expectOracle);
   await restore();
   for (let round = 0; round < 2; round++) await write(server, 80);
   await device.start();
   await expectOracle();
 });
+
+for (const merge of ["column", "row"] as const) {
+  test(`changes that were pending in the backup undo nothing, and writes before the start stay: ${merge}`, async () => {
+    await using cluster = await DiskCluster.create(SCHEMA);
+    const [, device] = [await cluster.add({ merge }), await cluster.add()];
+    const pending = `DELETE FROM book WHERE id > 1; ${addBook("Edited")} ${addBook("Sold")} UPDATE book SET price = 2`;
+    const restore = await backUpServer(cluster, pending);
+    await cluster.expectRows(BOOKS, ["Edited 2 1", "Emma 2 1", "Sold 2 1"]);
+    await device.publish(`DELETE FROM review WHERE book = (SELECT id FROM book WHERE title = 'Sold');
+      DELETE FROM book WHERE title = 'Sold'; UPDATE book SET price = 3; INSERT INTO book VALUES (2, 'Back', 1, 1)`);
+    await restore(addBook("New"));
+    await device.start();
+    await cluster.expectRows(BOOKS, ["Back 1 1", "Edited 3 1", "Emma 3 1", "New 1 1"]);
+    await cluster.expectRows(REVIEWS, ["Edited good", "New good"]);
+  });
+}
+
+for (const hasPending of [true, false]) {
+  test(`a device with a damaged applied log ${hasPending ? "stops at" : "rejoins without"} pending changes`, async () => {
+    await using cluster = await DiskCluster.create(SCHEMA);
+    const [server, device] = [await cluster.add(), await cluster.add()];
+    await server.publish("DELETE FROM book WHERE id > 1");
+    const restore = await backUpServer(cluster, hasPending ? "UPDATE book SET price = 2" : "");
+    await device.publish("UPDATE book SET price = 3");
+    await restore();
+    await server.publish(addBook("New"));
+    const path = `${device.path}-marmot/applied-0.log`;
+    writeFileSync(path, readFileSync(path, "utf8").replaceAll("=;", ""));
+    await device.start();
+    if (!hasPending) return await cluster.expectRows(BOOKS, ["Emma 3 1", "New 1 1"]);
+    await cluster.waitFor(
+      () => isSplit(server) && device.node!.status().shards[0]?.stopped?.includes("repeated"),
+      true,
+    );
+    assert.deepEqual(device.read(BOOKS), ["Emma 3 1"]);
+  });
+}
 
 for (const order of ["before", "after", "together with"]) {
   test(`a device with fewer lost changes undoes nothing if it returns ${order} one with more`, async () => {

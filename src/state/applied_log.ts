@@ -1,0 +1,63 @@
+/**
+ * Records which changes a node has applied, so that it recognizes those that a restored node publishes a second time.
+ * Each transaction adds a line: the sequence and time of the old cursor, the time of the new one, and the change IDs.
+ */
+import { Buffer } from "node:buffer";
+import { appendFileSync, renameSync, statSync } from "node:fs";
+import { join } from "node:path";
+import { DeferredSync } from "../runtime/atomic_file.ts";
+import { PRIVATE_FILE_MODE, readIfExists } from "../runtime/files.ts";
+import type { Cursor } from "../sqlite/metadata/cursors.ts";
+import { type Change, OP_INSERT } from "../wire/change.ts";
+import { unmarkStamp } from "../wire/id_origin.ts";
+
+/** The file is rotated at this size. The previous file is kept until the next rotation. */
+const MAX_FILE_BYTES = 8 * 1024 * 1024;
+/** A line that a power failure has cut off lacks the semicolon. */
+const LINE = /^(\d+) ([\d.]+) ([\d.]+) ([\w+/=]*);/gm;
+
+export function identifyChange({ op, seq, stamp }: Change): bigint {
+  return (op === OP_INSERT ? unmarkStamp(stamp) : stamp) ^ BigInt(seq);
+}
+
+export class AppliedLog {
+  readonly sync: DeferredSync;
+  private readonly paths: readonly [old: string, current: string];
+  private size: number | undefined;
+
+  constructor(folder: string, shard: number) {
+    this.paths = [join(folder, `applied-${shard}.old`), join(folder, `applied-${shard}.log`)];
+    this.sync = new DeferredSync(this.paths);
+  }
+
+  /** A full disk or a huge transaction leaves a gap, which `read` notices. */
+  append(from: Cursor, to: Cursor, ids: readonly BigInt64Array[]): void {
+    if (ids.reduce((sum, { byteLength }) => sum + byteLength, 0) > MAX_FILE_BYTES) return;
+    const encoded = Buffer.concat(ids.map(({ buffer }) => new Uint8Array(buffer))).toString("base64");
+    const [line, [old, current]] = [`\n${from.sequence} ${from.time} ${to.time} ${encoded};`, this.paths];
+    try {
+      appendFileSync(current, line, { mode: PRIVATE_FILE_MODE });
+      this.sync.request();
+      this.size = this.size === undefined ? statSync(current).size : this.size + line.length;
+      if (this.size < MAX_FILE_BYTES) return;
+      renameSync(current, old);
+      this.size = 0;
+    } catch {
+      this.size = undefined;
+    }
+  }
+
+  /** Returns the changes up to the cursor, and the sequence after which none is missing. */
+  read(cursor: Cursor): { ids: ReadonlySet<bigint>; completeAfter: number } {
+    const ids = new Set<bigint>();
+    let { sequence: completeAfter, time } = cursor;
+    const lines = this.paths.flatMap((path) => [...(readIfExists(path) ?? "").matchAll(LINE)]);
+    for (const [, sequence, from, to, encoded] of lines.reverse()) {
+      // The database may be older than this file.
+      if (Number(to) > cursor.time) continue;
+      if (Number(from) <= time && time <= Number(to)) [completeAfter, time] = [Number(sequence), Number(from)];
+      for (const id of new BigInt64Array(Uint8Array.from(Buffer.from(encoded!, "base64")).buffer)) ids.add(id);
+    }
+    return { ids, completeAfter };
+  }
+}
