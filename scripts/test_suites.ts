@@ -254,6 +254,8 @@ const RUNS_ALONE: Names = [
   "applications/django_deferred",
   // This needs the broker's default port to stay in use, and the nodes of other tests take and release that port.
   "broker/server_start",
+  // Six sites with their brokers need both cores to hand over within the time that Marmot allows a departure.
+  "cluster/machine_replacement",
 ];
 
 /** Every name above, so that a test can detect names that no longer exist. */
