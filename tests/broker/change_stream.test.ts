@@ -81,7 +81,7 @@ test("reads back each message's sequence, data and time, and deduplicates by mes
   const startedAt = Date.now();
   const { time = 0, ...state } = await stream.state();
   assert.ok(time >= startedAt && time <= Date.now());
-  assert.deepEqual(state, { firstSequence: 1, lastSequence: 0, bytes: 0, maxBytes: 2 ** 30 });
+  assert.deepEqual(state, { firstSequence: 1, lastSequence: 0, bytes: 0, maxBytes: 2 ** 30, maxAgeMs: 86_400_000 });
   const before = Date.now();
   assert.equal(await stream.publish(data(1), "a"), 1);
   assert.equal(await stream.publish(data(1), "a"), 1);
