@@ -54,6 +54,8 @@ export interface DatabaseSessionContext extends
 }
 
 export class DatabaseSession {
+  /** True if the node had already reached a later position than this file has. */
+  isOlderCopy = false;
   state: DatabaseSessionState = "opening";
   /** Set by `install`. */
   replication!: Replication;
@@ -122,13 +124,13 @@ export class DatabaseSession {
     // A node that has rejoined a restored stream has a lower cursor, but at a later message.
     const isLater =
       replication.engine.applier.cursor(0).time > (previous?.replication.engine.applier.cursor(0).time ?? Infinity);
-    const isOlderCopy = !isLater && await this.retry(() => isDatabaseRolledBack(last, db));
-    if (isOlderCopy) problems.recordEvent("databaseRolledBack", { db: place.dbPath });
+    this.isOlderCopy = !isLater && await this.retry(() => isDatabaseRolledBack(last, db));
+    if (this.isOlderCopy) problems.recordEvent("databaseRolledBack", { db: place.dbPath });
     setResyncing(
       place.folder,
       replication.engine.applier.isPartiallyApplied && await this.retry(() => isResyncInProgress(db)),
     );
-    await this.retry(() => replication.lease.open(isOlderCopy));
+    await this.retry(() => replication.lease.open(this.isOlderCopy));
   }
 
   /** Runs the replication loop until the session or the node stops. */

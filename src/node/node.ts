@@ -325,7 +325,7 @@ export class RunningNode implements Node {
 
   private async activate(session: DatabaseSession): Promise<void> {
     await session.install(this.active);
-    await this.withDatabaseRetry(() => this.resync.noteOpened(session.db, session.replication));
+    await this.withDatabaseRetry(() => this.resync.noteOpened(session.db, session.replication, session.isOlderCopy));
     this.active = session;
     this.id = session.replication.nodeId;
     void session.run().catch((error) => this.failWith(error));

@@ -7,10 +7,13 @@ import type { Database } from "../core/database_interface.ts";
 import { LocalEntries } from "../replication/apply/acknowledgements.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
 import type { Engine } from "../replication/engine.ts";
+import type { Replication } from "../replication/replication.ts";
 import type { ChangeLog } from "../sqlite/changelog/change_log.ts";
 import { deleteAccounts } from "../sqlite/changelog/sum_debts.ts";
 import { OP_WITHDRAWN } from "../sqlite/changelog/update_classifier.ts";
 import { fold } from "../sqlite/driver/quote.ts";
+import { listStrayEntries } from "../sqlite/image/stray_entries.ts";
+import { type CaptureGap, readGaps } from "../sqlite/metadata/capture_gaps.ts";
 import { type LogEnd, readSentLimits, writeUnsentEntries } from "../sqlite/metadata/unsent_entries.ts";
 import type { SentFrame, SentLog } from "../state/sent_log.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
@@ -34,19 +37,25 @@ function hasPassedEntry({ nodeId, applier, mapping, sentLogs }: Engine, [accepte
   );
 }
 
+function hasRecordOf({ nodeId, applier, sentLogs }: Engine, accepted: OwnAccepted): boolean {
+  return sentLogs.every((log, shard) => log.covers(applier.getLastAccepted(shard, nodeId), accepted[shard]));
+}
+
 export class PublishedEntries {
+  private isOlderCopy = false;
   /** If entries were pending at the start, this node's last message that its file had applied, by shard. */
   pendingAfter: readonly VersionVector[] = [];
   /** Later entries were written under this process, so no other copy of the file has them. */
   private endsAtOpen: readonly LogEnd[] = [];
+  /** The same for the inserts without triggers, by the ID of their gap. Clear it once they are set aside. */
+  gapEnds = new Map<string, string | undefined>();
   private previousLogs: Engine["sentLogs"] = [];
 
   /**
    * Call it before a session publishes.
    * @param isSameFile true if the previous session has ended only to let the resync run
-   * @param write runs a write transaction
    */
-  noteOpened(db: Database, engine: Engine, isSameFile: boolean, write: (action: () => void) => void): void {
+  noteOpened(db: Database, { engine, inCommitWindow }: Replication, isSameFile: boolean, isOlderCopy: boolean): void {
     const { nodeId: node, applier, mapping, sentLogs } = engine;
     const epochs = listEpochs(sentLogs.map((_, shard) => applier.getLastAccepted(shard, node)));
     const hasPublished = readSentLimits(db, node, epochs) === undefined;
@@ -58,11 +67,15 @@ export class PublishedEntries {
       return { table, seq, stamp: String(log.readStamp(seq) ?? "") };
     });
     this.endsAtOpen = ends;
+    this.isOlderCopy = isOlderCopy;
+    this.gapEnds = new Map(
+      readGaps(db).map(({ id, table }) => [id, engine.applier.uncaptured.getRows(table)?.readEnd()]),
+    );
     this.pendingAfter = ends.length === 0 ? [] : sentLogs.map((_, shard) => {
       const { nonce = "", epoch = 0, number = 0 } = applier.getLastAccepted(shard, node) ?? {};
       return { [node]: { nonce, epoch, number } };
     });
-    if (hasPublished) write(() => writeUnsentEntries(db, { node, epochs, ends }));
+    if (hasPublished) inCommitWindow(() => writeUnsentEntries(db, { node, epochs, ends }));
     this.previousLogs = sentLogs;
   }
 
@@ -80,9 +93,9 @@ export class PublishedEntries {
 
   /** Returns the newest entry of each log that may be in an accepted message of which this node has no record. */
   findDoubtful(db: Database, engine: Engine, accepted: OwnAccepted): Map<ChangeLog, number> {
-    const { nodeId, applier, mapping, sentLogs } = engine;
+    const { nodeId, mapping } = engine;
     const doubtful = new Map<ChangeLog, number>();
-    const isKnown = sentLogs.every((log, shard) => log.covers(applier.getLastAccepted(shard, nodeId), accepted[shard]));
+    const isKnown = hasRecordOf(engine, accepted) && this.findDoubtfulGaps(db, engine, accepted).length === 0;
     const ends = isKnown && !hasPassedEntry(engine, accepted)
       ? []
       : readSentLimits(db, nodeId, listEpochs(accepted)) ?? this.endsAtOpen;
@@ -94,10 +107,30 @@ export class PublishedEntries {
     return doubtful;
   }
 
+  /** Lists the gaps whose inserts may be in an image of the file's original, which needs a ticket. */
+  findDoubtfulGaps(db: Database, engine: Engine, accepted: OwnAccepted): CaptureGap[] {
+    const [known, latest] = [engine.applier.getLastAccepted(0, engine.nodeId)?.lease, accepted[0]?.lease];
+    const skipsTicket = latest && (latest.ticket > (known?.ticket ?? 0) || (known?.use != null && latest.use === null));
+    const isDoubtful = skipsTicket && (this.isOlderCopy || !hasRecordOf(engine, accepted));
+    return isDoubtful ? readGaps(db).filter(({ id }) => this.gapEnds.has(id)) : [];
+  }
+
+  /** Returns the later entries that must be set aside too, by folded table name. */
+  findStray(db: Database, engine: Engine, accepted: OwnAccepted, snapshot: Database): [string, number[]][] {
+    const [ends, gaps] = [this.findDoubtful(db, engine, accepted), this.findDoubtfulGaps(db, engine, accepted)];
+    return Array.from(engine.mapping.logs, ([name, log]) => {
+      const gap = gaps.some(({ table }) => table === name) ? engine.applier.uncaptured.getRows(name) : undefined;
+      return [name, gap || ends.has(log) ? listStrayEntries(snapshot, log, ends.get(log) ?? 0, gap) : []];
+    });
+  }
+
   /** Deletes the doubtful entries. If the resync is interrupted, the next one keeps all that remain. */
   discardDoubtful(db: Database, engine: Engine, accepted: OwnAccepted, work: ApplyTransaction): void {
     for (const [log, end] of this.findDoubtful(db, engine, accepted)) {
       work.discardEntries(log, Array.from(log.readEntries(0, end), ({ seq }) => seq));
+    }
+    for (const { id, table } of this.findDoubtfulGaps(db, engine, accepted)) {
+      engine.applier.uncaptured.getRows(table)?.saveEnd(this.gapEnds.get(id));
     }
     // The debts of an older copy may have been paid too.
     deleteAccounts(db);

@@ -125,9 +125,9 @@ export class Resync {
   }
 
   /** Call it before a session publishes. @throws if the database is locked */
-  noteOpened(db: Database, { engine, inCommitWindow }: Replication): void {
+  noteOpened(db: Database, replication: Replication, isOlderCopy: boolean): void {
     try {
-      this.published.noteOpened(db, engine, this.requestedMode !== undefined, inCommitWindow);
+      this.published.noteOpened(db, replication, this.requestedMode !== undefined, isOlderCopy);
     } catch (error) {
       // A node must start on a full disk. Without the record, a resync is only more cautious.
       if (!["full", "input/output"].includes(sqliteProblem(error))) throw error;
@@ -514,10 +514,17 @@ export class Resync {
     // A rewind moves all entries to the conflict log.
     if (replication.lease.isRewinding && this.mustRewind(replication)) return;
     const doubtful = await retryDatabase(() => published.findDoubtful(db, engine, accepted));
-    if (doubtful.size === 0) return;
-    const tables = Array.from(doubtful.keys(), ({ shape }) => shape.table).join(", ");
+    const gaps = await retryDatabase(() => published.findDoubtfulGaps(db, engine, accepted));
+    if (doubtful.size + gaps.length === 0) return;
+    const shapes = Array.from(doubtful.keys(), ({ shape }) => shape);
+    const tables = [...new Set([...shapes, ...gaps].map(({ table }) => table))].join(", ");
+    const stray = this.lost ? [] : await retryDatabase(() => published.findStray(db, engine, accepted, copy));
     problems.recordEvent("oldChangesSetAside", { tables, kept: await keepCopy(db) });
-    await this.applyTransaction(replication, (work) => published.discardDoubtful(db, engine, accepted, work));
+    await this.applyTransaction(replication, (work) => {
+      published.discardDoubtful(db, engine, accepted, work);
+      for (const [name, seqs] of stray) if (seqs.length > 0) work.discardEntries(engine.mapping.logs.get(name)!, seqs);
+    });
+    published.gapEnds.clear();
   }
 }
 

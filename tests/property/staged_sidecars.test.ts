@@ -117,3 +117,19 @@ test("the ID that a repeated migration's row gives up deletes no row of another 
   assert.ok(server.column("SELECT id FROM item").includes(device.column("SELECT max(id) FROM item")[0]));
   await pair.assertRightAfterReturn();
 });
+
+for (const directory of ["old", "current", "no"] as const) {
+  test(`an old file with ${directory} data directory does not repeat its uncaptured inserts`, async () => {
+    await using pair = await startPair();
+    const { server, device, write, migrate } = pair;
+    write(device, "UPDATE item SET title = 'pending'");
+    migrate(device, REBUILD);
+    write(device, "INSERT INTO item(code) VALUES ('e')");
+    saveDisk(device);
+    await pair.assertRightAfterReturn();
+    write(server, "DELETE FROM item WHERE code = 'e'");
+    await pair.assertRightAfterReturn();
+    restoreDisk(device, directory);
+    await pair.assertRightAfterReturn();
+  });
+}

@@ -71,11 +71,20 @@ export class GapRows {
 
   /** Stores the table's largest ID, or else the key of its last row, unless that may be an uncaptured insert. */
   saveLastId(): void {
+    if (this.findGap() === undefined || !this.hasPeers()) this.saveEnd(this.readEnd());
+  }
+
+  /** Returns what `saveLastId` would store, or undefined if the rows have no order. */
+  readEnd(): string | undefined {
     const { assignedKey, rowid } = this.table;
     const isOrdered = assignedKey || (rowid !== undefined && !isCounted(this.table));
-    if (!isOrdered || isMirror(this.name) || (this.findGap() !== undefined && this.hasPeers())) return;
-    const last = assignedKey ? ` ${this.readLargestId()}` : `:${this.selectLastKey.get()?.[0] ?? ""}`;
-    this.upsertLastId.run(LAST_ID_KEY_PREFIX + this.name, this.nodeId + last);
+    if (!isOrdered || isMirror(this.name)) return undefined;
+    return assignedKey ? ` ${this.readLargestId()}` : `:${this.selectLastKey.get()?.[0] ?? ""}`;
+  }
+
+  /** The rows up to `end` no longer count as uncaptured inserts. */
+  saveEnd(end: string | undefined): void {
+    if (end !== undefined) this.upsertLastId.run(LAST_ID_KEY_PREFIX + this.name, this.nodeId + end);
   }
 
   /** Returns the serialized keys of the stored row and those after it. A rebuild keeps the order of the rowids. */

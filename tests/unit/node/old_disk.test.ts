@@ -151,3 +151,30 @@ for (const history of ["complete", "expired"]) {
     assert.equal(device.findEvent("sum_uncertain")?.table, "stock");
   });
 }
+
+test("an old file's edits of its pending inserts reach no other record", async () => {
+  await using cluster = await DiskCluster.create(`
+    CREATE TABLE note(id INTEGER PRIMARY KEY AUTOINCREMENT, text, state DEFAULT 'new');
+    CREATE TABLE task(id INTEGER PRIMARY KEY AUTOINCREMENT, text, state DEFAULT 'new')`);
+  const [server, device] = [await cluster.add(), await cluster.add()];
+  const rows = "SELECT text, state FROM note UNION SELECT text, state FROM task ORDER BY 1";
+  const insertMany = (text: string) =>
+    `WITH n(i) AS (VALUES (1) UNION SELECT i + 1 FROM n LIMIT 1500) INSERT INTO note(text) SELECT '${text}' FROM n`;
+  await device.publish("INSERT INTO note(text) VALUES ('first')");
+  await device.stop();
+  device.write(`${insertMany("moved")}; INSERT INTO task(text) VALUES ('unmoved')`);
+  const restore = device.takeImage();
+  await server.publish(insertMany("rival"));
+  await device.start();
+  await cluster.expectRows(rows, ["first new", "moved new", "rival new", "unmoved new"]);
+  await device.stop();
+  await server.publish("UPDATE task SET state = 'seen'");
+  const rivals = server.read("SELECT id FROM note WHERE text = 'rival'");
+  cluster.expireHistory();
+  restore();
+  await device.start();
+  device.write(`UPDATE note SET state = 'edited' WHERE text = 'moved' AND id IN (${rivals});
+    UPDATE task SET state = 'edited'`);
+  await cluster.expectRows(rows, ["first new", "moved new", "rival new", "unmoved edited"]);
+  assert.ok(device.read(rows, String(device.findEvent("old_changes_set_aside")!.kept)).includes("moved edited"));
+});
