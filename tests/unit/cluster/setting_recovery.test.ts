@@ -34,6 +34,8 @@ const SETTINGS: Record<string, string | object> = {
 };
 /** The other keys hold state that a new cluster does not need or derives again. */
 const STATE_KEYS = [
+  "splits",
+  "starts",
   "access",
   "archive-watermark",
   "archived",
