@@ -502,9 +502,9 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   const total = report.pending.reduce((sum, { entries }) => sum + entries, 0);
   const tables = report.pending.map(({ table, entries }) => `${table} ${entries}`).join(", ");
   lines.push(`pending    ${total}${total === 0 ? "" : ` (${tables})`}`);
-  if (report.commitWait) lines.push(`commit     waits for ${COMMIT_WAITS[report.commitWait]}`);
   if (report.files !== undefined) lines.push(`uploads    ${describeBacklog(report.files)}`);
   if (report.position) lines.push(`position   ${report.position}`);
+  if (report.commitWait) lines.push(`commit     waits for ${COMMIT_WAITS[report.commitWait]}`);
   for (const table of report.unrepaired ?? []) lines.push(`repairing  ${table}: ${UNREPAIRED_REASON}`);
   if (report.migration) lines.push(`migration  ${describeMigration(report.migration)}`);
   if (report.lease && !main) lines.push(`lease      ${describeLease(report.lease, report.node)}`);
