@@ -1,5 +1,6 @@
 /** Tells the reference model what a migration's job has done with the pending entries. It never reads an image. */
 import { logName } from "../../../src/sqlite/changelog/triggers.ts";
+import { id } from "../../../src/sqlite/driver/quote.ts";
 import { checkNoEcho } from "./checks.ts";
 import type { SimulatedNode } from "./node.ts";
 
@@ -24,6 +25,10 @@ export class JobObserver {
   private recordReplacedEntries(deleteSql: string): void {
     const { file, discardableStamps } = this.node;
     for (const { table, stamp } of file.pending()) if (deleteSql.includes(logName(table))) discardableStamps.add(stamp);
+    // A resync copies a rebuilt table with local schemas too. Its entries carry the name of their log.
+    for (const { table, stamp } of file.migratingPending()) {
+      if (deleteSql.includes(id(table))) discardableStamps.add(stamp);
+    }
   }
 
   /** It does the same with the entries that overlap a patch. The sidecar's histories check the values that result. */
