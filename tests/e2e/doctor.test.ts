@@ -38,6 +38,7 @@ test("doctor fails until collisions are prevented, lost records resolved and orp
   assert.equal((await marmot(a, "conflicts", "--dismiss", "all")).stdout, "Dismissed 1 conflict.\n");
   await marmot(a, "verify");
   await waitForStatus("b shows no error", /^doctor +1 warning;/m);
+  for (const node of [a, b]) assert.doesNotMatch((await marmot(node, "status")).stdout, /^contested/m);
   const { code, stdout } = await marmot(b, "doctor", "--json");
   assert.deepEqual([code, JSON.parse(stdout).errors], [0, 0]);
 });

@@ -121,6 +121,8 @@ export class RowLookup {
     const { local: { table, log }, pending } = this;
     const hasOneColumn = table.columns.length === table.key.length + 1 && !isCounted(table);
     if (op === OP_DELETE || isWithdrawn || (patch === undefined && !hasOneColumn)) return [];
+    // Two records that have been assigned the same ID share no value.
+    if (op === OP_INSERT && table.assignedKey) return [];
     const patched = pending?.findPatchedColumns(key);
     const { carried } = patch === undefined ? this.mapping : this.mapPatch(patch);
     return [...toCells(carried, values)].filter(([column]) =>
