@@ -31,7 +31,7 @@ export interface Expected {
 
 /** Lists the versions that have a fixture. */
 export async function fixtureVersions(): Promise<string[]> {
-  return (await readdir(FIXTURES_FOLDER)).sort();
+  return (await readdir(FIXTURES_FOLDER)).sort(new Intl.Collator("en", { numeric: true }).compare);
 }
 
 export async function readExpected(version: string): Promise<Expected> {

@@ -6,7 +6,9 @@ import { runProgram } from "../process.ts";
 import { PROJECT } from "../runtime.ts";
 
 export const FIXTURES = join(PROJECT, "tests", "compatibility", "fixtures");
-export const RELEASES = existsSync(FIXTURES) ? readdirSync(FIXTURES).sort() : [];
+export const RELEASES = existsSync(FIXTURES)
+  ? readdirSync(FIXTURES).sort(new Intl.Collator("en", { numeric: true }).compare)
+  : [];
 export const SELECT_NOTES = "SELECT id, quote(body) AS body FROM note ORDER BY id";
 
 /** What the release reported about a backup store, and the rows at the snapshot and at the end of the archive. */
