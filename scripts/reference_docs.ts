@@ -30,10 +30,12 @@ warning, so the node and all commands can share them.`;
 const JSON_FLAG = "--json";
 
 /** The commands whose examples are the only description of an operand or value. Other examples repeat the options. */
-const COMMANDS_WITH_EXAMPLES: readonly string[] = ["cluster", "completion"];
+const COMMANDS_WITH_EXAMPLES: readonly string[] = ["completion"];
 
 /** These pages say everything that a command's help notes do, so the reference links to them instead. */
 const COMMAND_GUIDES: Readonly<Record<string, string>> = {
+  cluster: "[Resize the broker cluster](../operate/machines.md#resize-the-broker-cluster) and " +
+    "[taking over](../operate/recover.md#recover-from-the-loss-of-two-brokers)",
   conflicts: "[Work through conflicts](../plain/rules.md#work-through-conflicts)",
   doctor: "[Check a database](../operate/monitor.md#check-a-database)",
   forget: "[Revoking access](../operate/security.md#revoking-access) and " +
@@ -64,7 +66,7 @@ Variables and TOML keys are named after the flag: \`--db-path\` is \`MARMOT_DB_P
 ## Value formats
 
 - **Booleans:** \`--wal\` turns an option on and \`--no-wal\` turns it off. Variables accept \`true\`, \`false\`, \`1\` and \`0\`.
-- **Lists:** repeat the flag, separate values with commas in a variable, or use a TOML array. A comma does not
+- **Lists**, marked with \`...\`: repeat the flag, separate values with commas in a variable, or use a TOML array. A comma does not
   separate table patterns in a flag or a TOML string. The log and \`marmot doctor\` name a pattern that matches no table.
 - **Durations:** a whole number followed by \`ms\`, \`s\`, \`m\`, \`h\` or \`d\`.
 - **Sizes:** a number of bytes, or a whole number with a unit such as \`512MB\` or \`4GiB\`.
@@ -78,15 +80,9 @@ const EVENTS_INTRODUCTION =
   `An event is something that happens once on a node, such as a resync. A condition that lasts is a
 [problem](json.md#problems) instead. A node logs each event, and counts it until the node stops.
 
-Match an event by its code. Its name is a longer identifier, and the only one that version 0.3 and older report. Codes
-and names [never change](../operate/upgrade.md#compatibility), but log messages may be reworded.`;
-
-const EVENT_PLACES = [
-  ["Log", "The field `code`", "Not logged"],
-  ["`marmot status --json`, `status.json` and `/state`", "`events[].code`", "`events[].event`"],
-  ["The [library](library.md)'s `node.status()` and `readStatus()`", "`events[].code`", "`events[].event`"],
-  ["[Metrics](http.md)", "`marmot_events_by_code_total{code}`", "`marmot_events_total{event}`"],
-];
+Match an event by its code, which [never changes](../operate/upgrade.md#compatibility), because messages may be
+reworded. The code is in the log's field \`code\`, the [status](json.md#status) and the [metrics](http.md). The last two
+also have a longer, equally stable name as \`event\`; \`src/core/events.ts\` lists these.`;
 
 /** Returns the content of each generated file by its path in the repository. */
 export function generateReferenceDocs(): Record<string, string> {
@@ -103,7 +99,6 @@ function renderCliPage(): string {
   const commands = program.commands.toSorted((a, b) => a.name() < b.name() ? -1 : 1);
   const configFlags = new Set(OPTIONS.map(({ flag }) => `--${flag}`));
   const globalOptions = program.options.filter(({ hidden, long = "" }) => !hidden && !configFlags.has(long));
-  const notes = commands.map((command) => COMMANDS[command.name()]!.notes?.trim() ?? "");
   const withoutJson = commands.filter(({ options }) => !options.some(({ long }) => long === JSON_FLAG))
     .map((command) => `\`${command.name()}\``);
   const exitCodes = Object.entries(EXIT).map(([name, code]) => [
@@ -116,12 +111,9 @@ function renderCliPage(): string {
     CLI_INTRODUCTION,
     `All commands except ${withoutJson.join(", ").replace(/, (?!.*,)/, " and ")} accept \`${JSON_FLAG}\`, which ` +
     "prints one [JSON document](json.md) on standard output.",
-    renderFlagTable(globalOptions),
+    renderFlagList(globalOptions),
     "## Commands",
-    // Related commands share their notes, which are printed only once.
-    ...commands.flatMap((command, index) =>
-      renderCommand(command, notes[index] === notes[index - 1] ? "" : notes[index]!)
-    ),
+    ...commands.flatMap((command, index) => renderCommand(command, commands.slice(0, index))),
     "## Configuration options by command",
     SETTINGS_INTRODUCTION,
     renderSettingsTable(),
@@ -141,9 +133,17 @@ function renderSettingsTable(): string {
   return renderTable(["Commands", "Options"], rows);
 }
 
-/** Renders a command's section, without the usage and options that the introduction gives for all commands. */
-function renderCommand(command: Command, notes: string): string[] {
-  const options = command.options.filter(({ long }) => long !== JSON_FLAG);
+function renderOwnFlags(command: Command): string {
+  return renderFlagList(command.options.filter(({ long }) => long !== JSON_FLAG));
+}
+
+/** Renders a command's section, without the usage and options that the introduction or an earlier command has. */
+function renderCommand(command: Command, earlier: readonly Command[]): string[] {
+  const flags = renderOwnFlags(command);
+  const twin = earlier.find((other) => renderOwnFlags(other) === flags)?.name();
+  const options = twin === undefined ? flags : `It has the options of [\`${twin}\`](#marmot-${twin}).`;
+  const ownNotes = COMMANDS[command.name()]!.notes ?? "";
+  const notes = earlier.some((other) => COMMANDS[other.name()]!.notes === ownNotes) ? "" : ownNotes.trim();
   const paragraphs = notes.split("\n\n").filter((paragraph) => paragraph !== "")
     // The configuration reference describes these options.
     .filter((paragraph) => !paragraph.startsWith("Options for"))
@@ -155,7 +155,7 @@ function renderCommand(command: Command, notes: string): string[] {
     ...command.usage() === DEFAULT_COMMAND_USAGE
       ? []
       : [renderCodeBlock(`marmot ${command.name()} ${command.usage()}`)],
-    ...options.length > 0 ? [renderFlagTable(options)] : [],
+    ...flags === "" ? [] : [options],
     ...guide === undefined ? paragraphs.map(renderHelpParagraph) : [`See ${guide}.`],
   ];
 }
@@ -167,9 +167,9 @@ function renderHelpParagraph(paragraph: string): string {
   return `${heading}\n\n${renderCodeBlock(lines.join("\n"))}`;
 }
 
-function renderFlagTable(options: readonly Option[]): string {
-  const rows = options.map(({ flags, description }) => [`\`${flags.replace(/[<>]/g, "")}\``, toSentence(description)]);
-  return renderTable(["Option", "Description"], rows);
+function renderFlagList(options: readonly Option[]): string {
+  return options.map(({ flags, description }) => `- \`${flags.replace(/[<>]/g, "")}\`: ${toSentence(description)}`)
+    .join("\n");
 }
 
 function renderConfigurationPage(): string {
@@ -200,7 +200,7 @@ function renderScopes(): string[] {
 }
 
 function renderOptionRow(option: ConfigOption): string[] {
-  const flag = `--${option.flag} ${option.placeholder ?? ""}`.trimEnd();
+  const flag = `--${option.flag} ${option.placeholder ?? ""}`.trimEnd() + (option.kind === "list" ? "..." : "");
   const names = option.noFlag ? [option.variable, option.tomlKey] : [flag];
   const hasDefault = option.default !== undefined && option.kind !== "list";
   const usual = hasDefault ? `\`${option.default}\`` : option.unset ?? "";
@@ -208,24 +208,13 @@ function renderOptionRow(option: ConfigOption): string[] {
   return [
     names.map((name) => `\`${name}\``).join("<br>") + (option.noFile ? " (no TOML key)" : ""),
     forServe === undefined ? usual : `${usual}; \`${forServe}\` with \`serve\``,
-    toSentence(option.kind === "list" && !option.noFlag ? `${option.help}; may be repeated` : option.help),
+    toSentence(option.help),
   ];
 }
 
 function renderEventsPage(): string {
-  // Some names contain backticks.
-  const rows = Object.values(EVENTS).map(({ code, level, message, name }) => [
-    `\`${code}\``,
-    level,
-    toSentence(message),
-    name.includes("`") ? `\`\` ${name} \`\`` : `\`${name}\``,
-  ]);
-  return renderPage("Events", [
-    EVENTS_INTRODUCTION,
-    renderTable(["Where", "Code", "Name"], EVENT_PLACES),
-    "## List of events",
-    renderTable(["Code", "Log level", "Meaning", "Name"], rows),
-  ]);
+  const rows = Object.values(EVENTS).map(({ code, level, message }) => [`\`${code}\``, level, toSentence(message)]);
+  return renderPage("Events", [EVENTS_INTRODUCTION, renderTable(["Code", "Log level", "Meaning"], rows)]);
 }
 
 function renderPage(title: string, blocks: readonly string[]): string {
