@@ -331,7 +331,7 @@ async function waitForInitialSync(
 
 /**
  * Runs the application and then publishes its final changes. A site stops if its node fails, so that its service manager
- * notices. With plain replication, the application continues on its local database.
+ * notices. Beside the sidecar, the application continues on its local database.
  */
 async function runWithApplication(
   application: Application,

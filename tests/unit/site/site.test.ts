@@ -14,7 +14,7 @@ import { findSequence, includesPosition, joinPositions, matchPosition } from "..
 import { UnlistedDatabases } from "../../../src/state/unlisted_databases.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 
-test("serve, run and plain replication accept several databases", () => {
+test("serve, run and the sidecar accept several databases", () => {
   for (const command of [["serve"], ["run"], []]) {
     const { flags, request } = parseArguments([...command, "app.db", "queue.db", "--wal", "data/cache"]);
     assert.deepEqual([flags.dbPath, (request as { databases: string[] }).databases], ["app.db", [
