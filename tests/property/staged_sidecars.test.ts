@@ -133,3 +133,60 @@ for (const directory of ["old", "current", "no"] as const) {
     await pair.assertRightAfterReturn();
   });
 }
+
+const insertMany = (prefix: string) =>
+  `WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300) INSERT INTO item(code) SELECT '${prefix}' || i FROM n`;
+const addColumn = (name: string) => `ALTER TABLE item ADD COLUMN ${name}; UPDATE item SET ${name} = upper(code)`;
+
+/** Lets a node install its triggers, without a broker. */
+async function startOffline(node: Sidecar) {
+  node.isOffline = true;
+  node.start();
+  await node.world.run(SETTLE_MS);
+}
+
+for (const carrier of ["message", "image"]) {
+  test(`deleting a row that was inserted without triggers spares the row with its ID in another node's ${carrier}`, async () => {
+    await using pair = await startPair();
+    const { server, device, write, migrate } = pair;
+    for (const node of carrier === "image" ? [server, device] : [device]) {
+      migrate(node, REBUILD.replace("upper(code)", "NULL"));
+    }
+    write(device, insertMany("device"));
+    write(server, insertMany("server"));
+    await startOffline(device);
+    write(device, "DELETE FROM item WHERE code LIKE 'device%'");
+    await pair.assertRightAfterReturn();
+  });
+}
+
+test("on a node that is ahead, the values of a new column follow their renumbered rows", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  for (const node of [server, device]) migrate(node, addColumn("label"));
+  write(device, insertMany("device"));
+  migrate(device, addColumn("caption"));
+  write(server, insertMany("server"));
+  await pair.assertRightAfterReturn();
+});
+
+test("a node that is two migrations ahead does not take its backfill for an edit", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  const series = [`${addColumn("label")}; UPDATE item SET title = 'first' WHERE code = 'a'`, addColumn("caption")];
+  for (const sql of series) {
+    await server.world.run(SETTLE_MS);
+    for (const node of [server, device]) migrate(node, sql);
+  }
+  write(server, "UPDATE item SET caption = 'edited' WHERE code = 'a'");
+  migrate(device, "CREATE INDEX by_state ON item(state)");
+  await pair.assertRightAfterReturn();
+});
+
+test("clearing a column that a repeated migration has just filled is an edit", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  for (const node of [server, device]) migrate(node, addColumn("label"));
+  write(device, "UPDATE item SET label = NULL WHERE code = 'b'");
+  await pair.assertRightAfterReturn();
+});

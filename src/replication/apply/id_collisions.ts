@@ -35,10 +35,11 @@ export function hasCollision(
     const origin = readIdOrigin(change);
     if (origin === "chosen") return false;
     const key = extractKey(change, mapping);
-    if (isUncaptured?.(key) && local.writer.read(key) !== undefined) return true;
-    if (tx.getPendingRows(local)?.findWholeEntry(key) === undefined) return false;
-    return local.pending.listEntries(key).some((seq) =>
-      local.log.readStoredOp(seq) === OP_INSERT && areSeparateInserts(origins.find(seq), origin)
-    );
+    const hasEntry = tx.getPendingRows(local)?.findWholeEntry(key) !== undefined;
+    if (isUncaptured?.(key) && (hasEntry || local.writer.read(key) !== undefined)) return true;
+    return hasEntry &&
+      local.pending.listEntries(key).some((seq) =>
+        local.log.readStoredOp(seq) === OP_INSERT && areSeparateInserts(origins.find(seq), origin)
+      );
   });
 }

@@ -63,6 +63,7 @@ export class ValueMerge {
     // After a rebuild, a new row can get the ID of a deleted one, and must inherit none of its values.
     if (uncaptured?.includes(column) && entries.some(({ op }) => op === OP_DELETE)) return "wins";
     if (uncaptured?.includes(column) && former && isIdenticalValue(former[column]!, cluster[column]!)) return "wins";
+    if (changes === 0 && !isNew && this.hasClearedBackfill(entries, column)) return "wins";
     if (changes === 0) return uncaptured?.includes(column) ? "loses" : "superseded";
     if (repetition === undefined) {
       if (history.some((value) => isSameOrConverted(value, cluster[column]!))) return "stands";
@@ -81,6 +82,13 @@ export class ValueMerge {
     return !isExplained || (isWholeRow && !(isBackfill && entries.length === 1)) ? "wins" : "loses";
   }
 
+  /** If a filled column is back at its default, older triggers show only that the row has one more update than others. */
+  private hasClearedBackfill(entries: readonly ClassifiedEntry[], column: number): boolean {
+    const { shape, repetition } = this.own;
+    const updates = entries.filter((entry) => !isLogged(shape, entry, column) && writesOnlyAdded(shape, entry));
+    return repetition?.hasWrittenAllRows === true && updates.length > (this.migrationChanges[column] ?? Infinity);
+  }
+
   private trace(entries: readonly ClassifiedEntry[], column: number): Trace {
     const { shape, repetition } = this.own;
     const history: SqlValue[] = [];
@@ -96,7 +104,7 @@ export class ValueMerge {
       else {
         // All entries of older triggers show an added column's last value. Only one that changes nothing else has
         // certainly written it.
-        if (listWritten(entry).every((other) => !isLogged(shape, entry, other))) unloggedChanges++;
+        if (writesOnlyAdded(shape, entry)) unloggedChanges++;
         changes = Math.max(1, unloggedChanges);
       }
       if (history.length === 0) hasStart = old !== undefined;
@@ -108,6 +116,10 @@ export class ValueMerge {
 
 function isLogged({ backfilledThrough }: LogShape, { seq }: ClassifiedEntry, column: number): boolean {
   return seq > (backfilledThrough.get(column) ?? 0);
+}
+
+function writesOnlyAdded(shape: LogShape, entry: ClassifiedEntry): boolean {
+  return listWritten(entry).every((column) => !isLogged(shape, entry, column));
 }
 
 /** A column's new type turns 5 into '5' or 5.0, which is no change of the value. */

@@ -117,8 +117,10 @@ export function exportMigration(context: JobContext, id: number): { header: Imag
     createImage(db, paths.unpacked, () => {
       requireInstalled(db);
       const pending = readPendingMigration(db)!;
-      const ends = [...readPendingMarks(db).ends].map(([table, seq]) => [fold(table), Number(seq)] as const);
-      const contents = exportContents(context, pending, new Map(ends));
+      const ends = [...readPendingMarks(db).ends].map(([table, seq]) =>
+        [fold(table), Number(seq), new ChangeLogMigrator(db).readStamp(table, Number(seq))] as const
+      );
+      const contents = exportContents(context, pending, new Set(ends.map(([table]) => table)));
       exported = { id, statements: pending.statements, ends, schema: encodeSchema(contents.after) };
       return {
         ...contents,
@@ -134,7 +136,7 @@ export function exportMigration(context: JobContext, id: number): { header: Imag
 function exportContents(
   { db, request }: JobContext,
   pending: PendingMigration,
-  ends: ReadonlyMap<string, number>,
+  logged: ReadonlySet<string>,
 ): MigrationContents {
   const [base, local] = [readAppliedSchema(db), readLocalSchema(db)];
   const proposal = buildProposal(local, base, { formerly: readFormerSchema(db) });
@@ -162,7 +164,7 @@ function exportContents(
     );
     const suspects = mayHideColumns && !isMirror(name) ? findSuspectColumns(db, table, added) : [];
     suspects.push(...rewritten.get(name)?.filter((column) => !suspects.includes(column)) ?? []);
-    if (!ends.has(name) && suspects.length === 0) return [];
+    if (!logged.has(name) && suspects.length === 0) return [];
     if (!canPatch(db, table)) replaced.add(name);
     return { name, table, added, suspects };
   });
@@ -219,18 +221,18 @@ export function acknowledgeMigration(context: JobContext, id: number): boolean {
     writeAppliedSchema(db, decodeSchema(pending.exported.schema));
     writeMetadata(db, APPLIED_IMAGE_KEY, String(id));
     updatePendingMigration(db, () => ({ exported: undefined }));
-    // Further DDL may have moved a table's entries, so the next image contains them again.
     const hasFurtherDdl = pending.statements !== pending.exported.statements;
-    const changed = hasFurtherDdl && listChangedTables({ before: readAppliedSchema(db), after: readLocalSchema(db) });
     const logs = new ChangeLogMigrator(db);
-    for (const [table, end] of pending.exported.ends) {
-      const mayHaveMoved = changed && (changed.has(table) || pending.replaced.includes(table) || !logs.has(table));
-      if (!mayHaveMoved) deleteEntriesThrough(db, table, end);
+    const { captured, hasUndo, nodeId } = readInstalledState(db);
+    for (const [table, end, stamp] of pending.exported.ends) {
+      // Further DDL may have renamed or replaced the log. Entries that are not found go into the next image again.
+      const hasEnd = ({ name }: Table) => stamp !== undefined && logs.readStamp(name, end) === stamp;
+      const present = hasFurtherDdl ? captured.values().find(hasEnd)?.name : table;
+      if (present !== undefined) deleteEntriesThrough(db, present, end);
     }
     if (hasFurtherDdl) return true;
     for (const { table } of readGaps(db)) deleteTableGaps(db, table);
     clearInitialEntries(db);
-    const { captured, hasUndo, nodeId } = readInstalledState(db);
     for (const table of captured.values()) new GapRows(db, table, nodeId).saveLastId();
     if (hasUndo) invalidateUndo(db, captured.values());
     deletePendingMigration(db);

@@ -90,6 +90,14 @@ export class OwnSchema {
     });
   }
 
+  /** Call it once the local rows have their final IDs, and before their entries are taken. */
+  matchRows(installed: InstalledState, hasMovedRows: boolean): void {
+    for (const table of this.fitted) {
+      if (hasMovedRows) table.convertAgain(this.rebase.target);
+      table.takeEntries(installed);
+    }
+  }
+
   /** Call it once the tables have their final rows. An index never removes one. */
   restoreUniqueIndexes(context: JobContext): void {
     const apply = () => {

@@ -26,6 +26,7 @@ import {
   type Repetition,
   takeCopiedRows,
 } from "./own_rows.ts";
+import type { OwnSchema } from "./own_schema.ts";
 import { OwnSums } from "./own_sums.ts";
 
 /** Whether the pending entries precede the image's migration, include another run of it, or are being rewound. */
@@ -59,7 +60,7 @@ export class OwnWrites {
   }
 
   /** @param emptied the tables that are about to be dropped or copied, by their present names */
-  take(former: InstalledState, step: SchemaStep, emptied: readonly string[]): void {
+  take(former: InstalledState, step: SchemaStep, emptied: readonly string[], ownSchema: OwnSchema | undefined): void {
     const { context, context: { db }, contents, kind } = this;
     const late = new LateWrites(context, former);
     const gaps = new Set(readGaps(db).map(({ table }) => table));
@@ -71,6 +72,7 @@ export class OwnWrites {
       (kind === "repeated" || hasMigrated) && !(fold(name) in names) && !gaps.has(fold(name));
     const copied = contents.copied.filter(isWritten);
     if (kind !== "discarded") this.alignIds(former, copied, contents.patched.filter(isWritten), isNew);
+    ownSchema?.matchRows(former, this.ids?.hasMovedRows === true);
     this.sums.take(late.mapping, (shape) => followRenames(shape, step), kind === "discarded" ? emptied : []);
     for (const image of kind === "discarded" || context.request.readOnly ? [] : copied) {
       const isMigrated = this.mayRepeat(late, image) || isNew(image) || gaps.has(fold(image.name));

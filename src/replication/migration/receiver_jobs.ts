@@ -126,7 +126,7 @@ function writeImage(
   const writes = new OwnWrites(context, contents, kind);
   // A step that matches tables by name does not show the renames that pending writes must follow.
   const renames = ownSchema?.step ?? (contents.before ? step : { before: readLocalSchema(db), after: contents.after });
-  writes.take(former, renames, emptied);
+  writes.take(former, renames, emptied, ownSchema);
   const rebuilt = new Map([...plan.scope].map((name) => {
     const origin = plan.origins.get(name);
     const columns = [...origin?.columns ?? []].map(([column, oldColumn]) => [oldColumn, column] as const);

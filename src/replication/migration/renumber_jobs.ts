@@ -8,6 +8,7 @@ import {
   createRecordTest,
   listCollisions,
   type PendingInsert,
+  readDeletedInserts,
   readPendingInserts,
   readRivals,
   type Rival,
@@ -72,9 +73,10 @@ function renumberFor(context: JobContext, inFlight: ReadonlySet<bigint>, read: (
       const gap = new GapRows(db, table, installed.nodeId);
       if (readPendingMigration(db) !== undefined && gap.findGap() !== undefined) {
         const [isUncaptured, finder] = [gap.createInsertTest(), new RowFinder(db, table, installed.schema.encoding)];
+        const deleted = readDeletedInserts(db, table, gap);
         for (const [rowId, { origin, stamp }] of rivals) {
-          const isOwn = inFlight.has(unmarkStamp(stamp!));
-          if (origin === "generated" && !isOwn && isUncaptured([rowId]) && finder.read([rowId])) colliding.add(rowId);
+          if (origin !== "generated" || inFlight.has(unmarkStamp(stamp!))) continue;
+          if (deleted.has(rowId) || (isUncaptured([rowId]) && finder.read([rowId]))) colliding.add(rowId);
         }
       }
       raiseHighestId(db, fold(table.name), highest);

@@ -81,6 +81,10 @@ export class ChangeLogMigrator {
     return Number(this.db.prepare(`SELECT max(seq) FROM ${id(logName(table))}`).get()![0] ?? 0);
   }
 
+  readStamp(table: string, seq: number): string | undefined {
+    return this.db.prepare(`SELECT stamp FROM ${id(logName(table))} WHERE seq = ${seq}`).get()?.[0]?.toString();
+  }
+
   drop(table: string): void {
     this.db.exec(`DROP TABLE ${id(logName(table))}`);
   }

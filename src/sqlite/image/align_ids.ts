@@ -18,7 +18,14 @@ import type { FittedImage } from "./fit_image.ts";
 import { type CopiedTable, imageTable } from "./image_file.ts";
 import { IdMoves, type Move } from "./move_ids.ts";
 import { countRows } from "./row_difference.ts";
-import { createRecordTest, listCollisions, readPendingInserts, readRivals, type Rival } from "./separate_rows.ts";
+import {
+  createRecordTest,
+  listCollisions,
+  readDeletedInserts,
+  readPendingInserts,
+  readRivals,
+  type Rival,
+} from "./separate_rows.ts";
 
 /** Describes a receiver that has run the image's migration too. */
 export interface RepeatedRun {
@@ -44,6 +51,10 @@ export class IdAlignment {
   ) {
     this.moves = new IdMoves(db, installed);
     this.sequences = new IdSequences(db);
+  }
+
+  get hasMovedRows(): boolean {
+    return this.moves.formerIds.size > 0;
   }
 
   /** Returns how many rows of each table have taken an unused ID. */
@@ -102,11 +113,6 @@ export class IdAlignment {
     const pending = readPendingInserts(db, table);
     this.moves.move(table, moves);
     for (const [, to] of moves) this.joined.add(nameRow(table, to));
-    if (added.length > 0 && moves.length > 0) {
-      const own = `SELECT ${added.map(id)} FROM main.${id(table.name)} AS t WHERE t.${key} = i.${key}`;
-      db.exec(`UPDATE ${imageTable("rows", image.name)} AS i SET (${added.map(id)}) = (${own})
-        WHERE ${key} IN (${moves.map(([, to]) => to)})`);
-    }
     // An insert with REPLACE may have had a published ID, which a patch leaves on the other nodes. A generated ID
     // was never published, and deleting it could remove another node's row.
     const vacated = moves.filter(([from, to]) =>
@@ -126,6 +132,7 @@ export class IdAlignment {
     const ids = new Set([
       ...listCollisions({ db, installed, moves }, table, findRivals),
       ...this.listUnmanagedIds(table, image),
+      ...findRivals([...readDeletedInserts(db, table, new GapRows(db, table, installed.nodeId))]).keys(),
     ]).difference(moves.formerIds.get(table) ?? new Set());
     if (ids.size === 0) return false;
     const key = id(table.key[0]!);

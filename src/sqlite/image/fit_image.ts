@@ -53,6 +53,8 @@ export interface FittedImage extends CopiedTable {
 }
 
 const list = (columns: readonly string[]) => columns.map(id).join();
+const logged = (column: string) => id(valueColumn(column));
+const former = (column: string) => id(`former_${column}`);
 
 /** @throws UnsupportedSchemaError if the rows of a table cannot be matched with the receiver's */
 export function fitImage<T extends ImageContents>(
@@ -127,8 +129,24 @@ export class FittedTable {
     return `image.${id(`marmot_${part}_${this.name}`)}`;
   }
 
-  /** Passes the rows through a table with the new constraints. A row that violates them keeps its local version. */
   convert(target: SchemaState): void {
+    const { db, local, image } = this;
+    db.exec(`CREATE TABLE ${this.nameScratch("source")} AS SELECT * FROM ${imageTable("rows", image.name)}`);
+    this.convertRows(target);
+    if (!isPatch(image)) return;
+    this.renameColumns("deletes", local.key);
+    this.renameColumns("updates", [...local.key, ...this.listUpdated(image)]);
+  }
+
+  /** Call it after local rows have been renumbered, because the image's rows then match other ones. */
+  convertAgain(target: SchemaState): void {
+    this.db.exec(`DROP TABLE ${this.nameScratch("wanted")}; DROP TABLE ${this.nameScratch("rows")}`);
+    this.convertRows(target);
+    this.replaceImage();
+  }
+
+  /** Passes the rows through a table with the new constraints. A row that violates them keeps its local version. */
+  private convertRows(target: SchemaState): void {
     const { db, name, local, image } = this;
     for (const { sql } of target.objects.filter(({ table }) => fold(table) === name)) {
       const inImage = sql.replace(/^CREATE (TABLE|UNIQUE INDEX) /, "$&image.");
@@ -155,11 +173,6 @@ export class FittedTable {
     const localRows = `SELECT ${listValues(true)} FROM ${pairs} WHERE t.marmot_found`;
     if (!isCounted(local)) db.exec(`INSERT OR IGNORE INTO ${checked}(${columns}) ${localRows}`);
     db.exec(`CREATE TABLE ${this.nameScratch("rows")} AS SELECT ${columns} FROM ${checked}; DROP TABLE ${checked}`);
-    if (isPatch(image)) {
-      this.renameColumns("deletes", local.key);
-      this.renameColumns("updates", [...local.key, ...this.listUpdated(image)]);
-    }
-    this.saveEntries();
   }
 
   /** Returns SQL that joins each row of the image (`i`) with the local row (`t`) that has its key. */
@@ -172,7 +185,7 @@ export class FittedTable {
       id(local.name)
     } ${grouping})`;
     const isSameRow = key.map((column) => `t.${id(column)} IS +${this.findSource(column)}`).join(" AND ");
-    const pairs = `${imageTable("rows", image.name)} AS i LEFT JOIN ${rows} AS t ON ${isSameRow}`;
+    const pairs = `${this.nameScratch("source")} AS i LEFT JOIN ${rows} AS t ON ${isSameRow}`;
     // Without a key, converting a column changes the identity of every row.
     const isConverted = () =>
       isCounted(local) && readGaps(this.db).some(({ table }) => table === fold(local.name)) &&
@@ -204,25 +217,41 @@ export class FittedTable {
     return { ...image, ...patch, ...renamed, columns, added: this.added };
   }
 
-  /** The image now seems to contain the updates of the added columns, so applying it deletes their entries. */
-  private saveEntries(): void {
-    const log = `main.${id(logName(this.local.name))}`;
-    const values = (row: string) => this.added.map((column) => `${row}.${id(valueColumn(column))}`);
-    const isWritten = this.added.length > 0 ? differsSql(values("b"), values("e")) : "0";
-    this.db.exec(
-      `CREATE TABLE ${this.nameScratch("entries")} AS SELECT pair.* FROM ${log} AS b, ${log} AS e, ${log} AS pair
-      WHERE b.op = ${OP_BEFORE_IMAGE} AND e.seq = b.seq + 1 AND ${isWritten} AND pair.seq IN (b.seq, e.seq)`,
-    );
+  /** Takes the updates of the added columns out of the change log, because the image now seems to contain them. */
+  takeEntries({ names }: InstalledState): void {
+    const { db, local: { name, columns, key } } = this;
+    if (this.added.length === 0 || isCounted(this.local)) return;
+    const log = `main.${id(logName(name))}`;
+    const backfills = names.getBackfillLimits(fold(name));
+    const isLogged = (column: string) => `e.seq > ${backfills.get(fold(column)) ?? 0}`;
+    const differs = (column: string) => differsSql([`b.${logged(column)}`], [`e.${logged(column)}`]);
+    const writesAnother = `1 IN (${columns.map((column) => `${isLogged(column)} AND ${differs(column)}`)})`;
+    // Every entry of older triggers shows the column's last value. Keep only the changes that `ValueMerge` counts.
+    const values = this.added.map((column) => {
+      const rank = `row_number() OVER (PARTITION BY ${key.map((one) => `e.${logged(one)}`)}
+        ORDER BY ${isLogged(column)}, ${writesAnother})`;
+      const isChange = `${isLogged(column)} OR NOT ${writesAnother} OR ${rank} = 1`;
+      return `iif(${isChange}, b.${logged(column)}, e.${logged(column)}) AS ${former(column)}`;
+    });
+    db.exec(`CREATE TABLE ${this.nameScratch("entries")} AS SELECT ${["e.*", ...values]} FROM ${log} AS b, ${log} AS e
+      WHERE b.op = ${OP_BEFORE_IMAGE} AND e.seq = b.seq + 1 AND 1 IN (${this.added.map(differs)})`);
+    db.exec(`UPDATE ${log} AS b SET ${this.added.map((column) => `${logged(column)} = e.${logged(column)}`)}
+      FROM ${this.nameScratch("entries")} AS e WHERE b.seq = e.seq - 1`);
   }
 
   /** Logs those updates again, so that they survive if another node publishes the same columns first. */
   restoreEntries({ name, columns, key }: Table): void {
-    if (String(key) !== String(this.local.key) || isCounted(this.local)) return;
-    const [log, logged] = [`main.${id(logName(name))}`, (column: string) => id(valueColumn(column))];
-    const values = columns.map((column) => this.added.includes(column) ? `e.${logged(column)}` : `t.${id(column)}`);
+    const { db, added, local } = this;
+    if (String(key) !== String(local.key) || isCounted(local) || added.length === 0) return;
+    const values = columns.map((column) =>
+      added.includes(column) ? `iif(marmot_is_after, e.${logged(column)}, e.${former(column)})` : `t.${id(column)}`
+    );
     const isSameRow = key.map((column) => `t.${id(column)} = +e.${logged(column)}`).join(" AND ");
-    this.db.exec(`INSERT INTO ${log}(op, ${columns.map(logged)}) SELECT e.op, ${values}
-      FROM ${this.nameScratch("entries")} AS e CROSS JOIN main.${id(name)} AS t ON ${isSameRow} ORDER BY e.seq`);
+    const isChange = differsSql(added.map((one) => `e.${former(one)}`), added.map((one) => `e.${logged(one)}`));
+    db.exec(`INSERT INTO main.${id(logName(name))}(op, ${columns.map(logged)})
+      SELECT iif(marmot_is_after, e.op, ${OP_BEFORE_IMAGE}), ${values}
+      FROM ${this.nameScratch("entries")} AS e CROSS JOIN main.${id(name)} AS t ON ${isSameRow}
+      CROSS JOIN (SELECT 0 AS marmot_is_after UNION SELECT 1) WHERE ${isChange} ORDER BY e.seq, marmot_is_after`);
   }
 
   /** Returns the cluster's rows that violate the constraints of the resulting table. */

@@ -11,6 +11,7 @@ import { IS_ENTRY, logName, valueColumn } from "../changelog/triggers.ts";
 import { fold, id } from "../driver/quote.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 import type { InstalledState } from "../install/installed_state.ts";
+import type { GapRows } from "../metadata/gap_rows.ts";
 import { IdOrigins } from "../metadata/id_origins.ts";
 import { IdSequences, isAutoincrement } from "../metadata/id_partitions.ts";
 import type { IdMoves } from "./move_ids.ts";
@@ -43,6 +44,14 @@ export function readPendingInserts(db: Database, table: Table): Map<bigint, Pend
     if (origin !== "chosen" && !inserts.has(rowId)) inserts.set(rowId, { origin, stamp });
   }
   return inserts;
+}
+
+/** Returns the IDs of the rows that were inserted without triggers, and whose delete is pending. */
+export function readDeletedInserts(db: Database, table: Table, gap: GapRows): Set<bigint> {
+  if (gap.findGap() === undefined) return new Set();
+  const logged = `SELECT ${id(valueColumn(table.key[0]!))} FROM main.${id(logName(table.name))} WHERE op =`;
+  const keys = db.prepare(`${logged} ${OP_DELETE} EXCEPT ${logged} ${OP_INSERT}`).all() as [bigint][];
+  return new Set(keys.filter(gap.createInsertTest()).flat());
 }
 
 /** A table in an image or a snapshot. */

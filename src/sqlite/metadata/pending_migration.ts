@@ -55,7 +55,7 @@ export interface UnloggedChanges {
 export interface ExportedState {
   readonly id: number;
   readonly statements: number;
-  readonly ends: readonly (readonly [table: string, seq: number])[];
+  readonly ends: readonly (readonly [table: string, seq: number, stamp?: string])[];
   /** The encoded cluster schema that the image commits. */
   readonly schema: string;
 }
