@@ -44,6 +44,8 @@ export type ProblemCode =
   | "broker_offline"
   /** Another node has changes that the streams have lost. This node still replicates. */
   | "cluster_split"
+  /** A kept copy may have writes that the cluster lacks. The node replicates, but fails its check. */
+  | "changes_set_aside"
   /** Snapshots or archived changes cannot be written to the store. */
   | "backup_failing"
   /** The node is connected, but its attempts to publish or subscribe keep failing, as on a leaf node without its hub. */

@@ -170,6 +170,7 @@ function observe(
     contested_columns: report.contested?.map((column) => describeContested(column, report.db)) ?? [],
     incomplete_site: listProblems(report, "incomplete_site"),
     incomplete_tables: listIncomplete(report).map(({ table, reason }) => ({ table, detail: reason })),
+    changes_set_aside: listProblems(report, "changes_set_aside"),
     broker_offline: listProblems(report, "broker_offline"),
     unlisted_database: listProblems(report, "unlisted_database"),
     differing_patterns: listProblems(report, "differing_patterns"),

@@ -54,6 +54,12 @@ const ADVICE = {
       "or a node skipped a change while a migration replaced the table's key.",
     remedy: (command) => `Restore or dismiss each lost row: ${command("conflicts")}`,
   },
+  changes_set_aside: {
+    severity: "error",
+    title: () => "Some writes may be only in a kept copy",
+    consequence: "After a restore or a power failure, the node could not tell whether it had already published them.",
+    remedy: () => "Compare the copy with the database, and repeat the missing writes.",
+  },
   incomplete_tables: {
     severity: "error",
     title: (count) => `${tables(count)} with changes that have not reached all nodes`,

@@ -3,18 +3,27 @@
  * Publishing them again would undo later changes on every node. See docs/internals/repair.md.
  */
 import type { VersionVector } from "../cluster/version_vector.ts";
+import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { LocalEntries } from "../replication/apply/acknowledgements.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
 import type { Engine } from "../replication/engine.ts";
 import type { Replication } from "../replication/replication.ts";
+import { findLaterChanges } from "../replication/stream/read_ahead.ts";
 import type { ChangeLog } from "../sqlite/changelog/change_log.ts";
 import { deleteAccounts } from "../sqlite/changelog/sum_debts.ts";
 import { OP_WITHDRAWN } from "../sqlite/changelog/update_classifier.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { listStrayEntries } from "../sqlite/image/stray_entries.ts";
 import { type CaptureGap, readGaps } from "../sqlite/metadata/capture_gaps.ts";
-import { type LogEnd, readSentLimits, writeUnsentEntries } from "../sqlite/metadata/unsent_entries.ts";
+import {
+  type LogEnd,
+  type OldChanges,
+  readOldChanges,
+  readSentLimits,
+  writeOldChanges,
+  writeUnsentEntries,
+} from "../sqlite/metadata/unsent_entries.ts";
 import type { SentFrame, SentLog } from "../state/sent_log.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
 import { readFrameSeqs } from "../wire/message_codec.ts";
@@ -41,6 +50,13 @@ function hasRecordOf({ nodeId, applier, sentLogs }: Engine, accepted: OwnAccepte
   return sentLogs.every((log, shard) => log.covers(applier.getLastAccepted(shard, nodeId), accepted[shard]));
 }
 
+/** Returns true if the stream shows that a node has published no changes after `sequence`. */
+async function isSilentAfter(stream: ChangeStream, sequence: number, node: string): Promise<boolean> {
+  if (stream.read === undefined || await findLaterChanges(stream, sequence, node) > 0) return false;
+  const { firstSequence, lastSequence } = await stream.state();
+  return firstSequence <= sequence + 1 && sequence <= lastSequence;
+}
+
 export class PublishedEntries {
   private isOlderCopy = false;
   /** If entries were pending at the start, this node's last message that its file had applied, by shard. */
@@ -57,7 +73,10 @@ export class PublishedEntries {
    */
   noteOpened(db: Database, { engine, inCommitWindow }: Replication, isSameFile: boolean, isOlderCopy: boolean): void {
     const { nodeId: node, applier, mapping, sentLogs } = engine;
-    const epochs = listEpochs(sentLogs.map((_, shard) => applier.getLastAccepted(shard, node)));
+    // The data directory of an older copy knows of later epochs.
+    const epochs = sentLogs.map((log, shard) =>
+      Math.max(...listEpochs([applier.getLastAccepted(shard, node), isOlderCopy ? log.read().at(-1) : undefined]))
+    );
     const hasPublished = readSentLimits(db, node, epochs) === undefined;
     // An older copy also reaches later epochs by reading the messages of its original.
     const hasNewEpoch = hasPublished && this.previousLogs.some(({ hasMarker }) => hasMarker);
@@ -77,6 +96,21 @@ export class PublishedEntries {
     });
     if (hasPublished) inCommitWindow(() => writeUnsentEntries(db, { node, epochs, ends }));
     this.previousLogs = sentLogs;
+  }
+
+  /**
+   * Adopts the ends from an interrupted resync, and returns the record for this one. Only the streams can tell a restart
+   * from the restore of a backup that was taken during that resync.
+   */
+  async resume(stored: OldChanges | null, node: string, streams: readonly ChangeStream[]): Promise<OldChanges> {
+    const sequences = await Promise.all(streams.map(async (stream) => (await stream.state()).lastSequence));
+    const isValid = (stream: ChangeStream, shard: number) => isSilentAfter(stream, stored!.sequences[shard]!, node);
+    if (stored?.node === node && !(await Promise.all(streams.map(isValid))).includes(false)) {
+      this.endsAtOpen = stored.ends;
+      this.gapEnds = new Map(stored.gapEnds.map(([id, end]) => [id, end ?? undefined]));
+      this.isOlderCopy ||= stored.isOlderCopy;
+    }
+    return { node, sequences, ends: this.endsAtOpen, gapEnds: [...this.gapEnds], isOlderCopy: this.isOlderCopy };
   }
 
   /** Deletes the entries of the accepted batches that the sent logs list. */
@@ -134,6 +168,8 @@ export class PublishedEntries {
     }
     // The debts of an older copy may have been paid too.
     deleteAccounts(db);
+    const stored = readOldChanges(db);
+    writeOldChanges(db, stored && { ...stored, ends: [], gapEnds: [] });
     writeUnsentEntries(db, { node: engine.nodeId, epochs: listEpochs(accepted), ends: [] });
   }
 }

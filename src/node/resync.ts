@@ -50,10 +50,12 @@ import {
   markResyncStarted,
 } from "../sqlite/metadata/resync_state.ts";
 import { writeSettledTicket } from "../sqlite/metadata/rewind_state.ts";
+import { readOldChanges, writeOldChanges } from "../sqlite/metadata/unsent_entries.ts";
 import { DiscardedRows } from "../replication/lease/discarded_rows.ts";
 import { undoPendingEntries } from "../replication/lease/local_undo.ts";
 import { findLastTicket, findLeasedBatch, hasWorkAfter, isLeaseInUse } from "../wire/lease_records.ts";
 import { setResyncing } from "../state/resync_marker.ts";
+import { recordSetAside } from "../state/set_aside.ts";
 import { areMirrorsEnabled, MIRROR_SETTINGS } from "../sqlite/mirror/virtual_tables.ts";
 
 /** The delay after a failed attempt if the tables have already been partly resynced. */
@@ -284,6 +286,12 @@ export class Resync {
       return void problems.recordEvent("streamResumed", {});
     }
     const { migrations, engine } = replication;
+    const old = await this.published.resume(
+      await retryDatabase(() => readOldChanges(db)),
+      engine.nodeId,
+      broker.streams,
+    );
+    await retryDatabase(() => replication.inCommitWindow(() => writeOldChanges(db, old)));
     const records = await retryDatabase(() => listOwnRepublications(db, broker));
     const busy = records.length > 0 && findRepublisher(records, await readNodeReports(broker.registry), engine.nodeId);
     if (busy) throw new RepublicationBusyError(busy);
@@ -455,6 +463,7 @@ export class Resync {
       // The resync may skip the barrier of a restore, which the debts predate.
       engine.applier.loadPayments().settle(work, "all");
       adoptSnapshotMetadata(db, copy);
+      writeOldChanges(db, null);
       this.lost?.finish(readOwnAccepted(engine, copy));
       if (!this.options.readOnly) inheritGaps(db, copy);
       if (readPendingMigration(db)?.isDiscarded) deletePendingMigration(db);
@@ -496,7 +505,7 @@ export class Resync {
 
   /** Marks the resync as started, and deletes the pending entries that the cluster has or may have accepted. */
   private async begin(db: Database, replication: Replication, copy: Database): Promise<void> {
-    const { published, options: { keepCopy, problems, retryDatabase } } = this;
+    const { published, options: { keepCopy, place, problems, retryDatabase } } = this;
     const { engine } = replication;
     const inCopy = readOwnAccepted(engine, copy);
     const accepted = this.lost?.findOwnAccepted(inCopy) ?? inCopy;
@@ -519,7 +528,9 @@ export class Resync {
     const shapes = Array.from(doubtful.keys(), ({ shape }) => shape);
     const tables = [...new Set([...shapes, ...gaps].map(({ table }) => table))].join(", ");
     const stray = this.lost ? [] : await retryDatabase(() => published.findStray(db, engine, accepted, copy));
-    problems.recordEvent("oldChangesSetAside", { tables, kept: await keepCopy(db) });
+    const kept = await keepCopy(db);
+    recordSetAside(place.folder, kept);
+    problems.recordEvent("oldChangesSetAside", { tables, kept });
     await this.applyTransaction(replication, (work) => {
       published.discardDoubtful(db, engine, accepted, work);
       for (const [name, seqs] of stray) if (seqs.length > 0) work.discardEntries(engine.mapping.logs.get(name)!, seqs);

@@ -67,7 +67,7 @@ function findFaults(report: StatusReport): Fault[] {
   const { problems = [], silentMs = 0 } = report;
   const silence = describeSilence(silentMs);
   if (silence !== undefined) return [{ reason: silence, ageMs: silentMs }];
-  const blocking = problems.filter(({ stands }) => stands);
+  const blocking = problems.filter(({ stands, code }) => stands || code === "changes_set_aside");
   const faults = blocking.map((problem): Fault => ({
     reason: formatProblem(problem),
     ageMs: msSince(problem.since),

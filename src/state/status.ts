@@ -43,6 +43,7 @@ import { type LastVerified, readVerifyFile } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { isAlone } from "./alone_marker.ts";
 import { readBackupFile } from "./backup_file.ts";
+import { listSetAside } from "./set_aside.ts";
 import { readStartupStep } from "./startup.ts";
 import { type ContestedColumn, readContestedColumns } from "../sqlite/metadata/contested_columns.ts";
 import { includeDebts } from "../sqlite/changelog/sum_debts.ts";
@@ -340,7 +341,7 @@ function buildReport<T>(
     diskFull: findFullDisk(place),
     ...proxy && { proxy },
     verified: readVerifyFile(place).last,
-    problems: isCurrent ? last.problems ?? [] : [],
+    problems: isCurrent ? [...last.problems ?? [], ...listSetAside(place.folder)] : [],
     events: last?.events ?? [],
     rows: last?.rows ?? [],
     locks: last?.locks ?? { waits: 0, ms: 0 },

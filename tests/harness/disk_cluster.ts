@@ -54,7 +54,9 @@ export class Machine {
     class ResyncingNode extends RunningNode {
       protected override canResync = () => options.heal !== false;
       protected override fetchPeerCopy = (_: Broker, to: string) =>
-        cloneDatabase({ ...system, from: donor!.path, to, signal: AbortSignal.timeout(TIMEOUT_MS) });
+        donor!.node === undefined
+          ? Promise.reject(new Error("no other node is running"))
+          : cloneDatabase({ ...system, from: donor!.path, to, signal: AbortSignal.timeout(TIMEOUT_MS) });
     }
     const place = findDatabase(this.path, false);
     createDataDirectory(place);
@@ -146,11 +148,11 @@ export class DiskCluster {
 
   private readonly isAtEnd = (cursor: number) => cursor === this.stream.messages.length;
 
-  async waitFor<T>(read: () => T, expected: T): Promise<void> {
-    for (const deadline = Date.now() + TIMEOUT_MS; !isDeepStrictEqual(read(), expected); await sleep(20)) {
+  async waitFor<T>(read: () => T | Promise<T>, expected: T): Promise<void> {
+    for (const deadline = Date.now() + TIMEOUT_MS; !isDeepStrictEqual(await read(), expected); await sleep(20)) {
       if (Date.now() < deadline) continue;
       const logs = this.machines.flatMap(({ log }) => log.entries.filter(({ level }) => level !== "debug").slice(-8));
-      throw new Error([{ expected }, { actual: read() }, ...logs].map((line) => JSON.stringify(line)).join("\n"));
+      throw new Error([{ expected }, { actual: await read() }, ...logs].map((line) => JSON.stringify(line)).join("\n"));
     }
   }
 

@@ -3,6 +3,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 
 const UNSENT_KEY = "unsent";
+const OLD_CHANGES_KEY = "old changes";
 
 /** The end of a change log that has pending entries. The stamp finds the log again after a rename. */
 export interface LogEnd {
@@ -28,4 +29,19 @@ export function readSentLimits(db: Database, node: string, epochs: readonly numb
 
 export function writeUnsentEntries(db: Database, unsent: UnsentEntries): void {
   writeMetadata(db, UNSENT_KEY, JSON.stringify(unsent));
+}
+
+/** What was pending when a file was opened. No message of `node` up to `sequences` has a later change. Stored as JSON. */
+export interface OldChanges extends Omit<UnsentEntries, "epochs"> {
+  readonly sequences: readonly number[];
+  readonly gapEnds: readonly (readonly [id: string, end: string | null | undefined])[];
+  readonly isOlderCopy: boolean;
+}
+
+export function readOldChanges(db: Database): OldChanges | null {
+  return JSON.parse(readMetadata(db, OLD_CHANGES_KEY) ?? "null");
+}
+
+export function writeOldChanges(db: Database, changes: OldChanges | null): void {
+  writeMetadata(db, OLD_CHANGES_KEY, JSON.stringify(changes));
 }

@@ -59,6 +59,7 @@ export interface ProcessHost {
   readonly heldLock?: unknown;
   getInitialMergePolicy?(): MergePolicy | undefined;
   beforeRewind?(): void;
+  keepCopy?(): string;
   observeJob?(job: Job): JobHooks;
   fetchPeerCopy(to: string): Promise<void>;
   beforeStatement(sql: string, executes: boolean): void;
@@ -106,7 +107,7 @@ class InstrumentedNode extends RunningNode {
 
   /** A real copy would take real time. */
   protected override keepCopy(): Promise<string> {
-    return Promise.resolve("a copy");
+    return Promise.resolve(this.process.options.node.keepCopy?.() ?? "a copy");
   }
 
   protected override open(): Database {

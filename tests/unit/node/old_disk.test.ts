@@ -1,7 +1,11 @@
 /** Tests nodes that start from an older copy of their database. */
 import assert from "node:assert/strict";
-import { copyFileSync, rmSync } from "node:fs";
+import { copyFileSync, rmSync, utimesSync } from "node:fs";
 import { test } from "node:test";
+import { addFindings, DEFAULT_SETTINGS } from "../../../src/doctor/examine.ts";
+import { systemClock } from "../../../src/runtime/system_runtime.ts";
+import { checkHealth } from "../../../src/state/health_check.ts";
+import { readStatus } from "../../../src/state/status.ts";
 import { MERGE_POLICY_KEY } from "../../../src/sqlite/metadata/merge_policy.ts";
 import { SentLog } from "../../../src/state/sent_log.ts";
 import { decodeMessage } from "../../../src/wire/message_codec.ts";
@@ -36,7 +40,20 @@ for (const directory of ["old", "current", "no"]) {
       await cluster.expectRows(ROWS, ["/ 3", "lamp 999", "new 5"]);
       const event = device.findEvent("old_changes_set_aside");
       assert.equal(event !== undefined, history === "expired");
-      if (event !== undefined) assert.ok(device.read(ROWS, String(event.kept)).includes("sold 2"));
+      if (event === undefined) return;
+      assert.ok(device.read(ROWS, String(event.kept)).includes("sold 2"));
+      if (directory !== "old") return;
+      await device.stop();
+      await device.start();
+      const check = () => checkHealth(device.path, systemClock, new AbortController().signal);
+      utimesSync(String(event.kept), 0, 0);
+      await cluster.waitFor(async () => (await check()).failure?.includes(String(event.kept)), true);
+      assert.match(
+        JSON.stringify(addFindings(await readStatus(device.path), DEFAULT_SETTINGS).doctor),
+        /changes_set_aside/,
+      );
+      rmSync(String(event.kept));
+      await cluster.waitFor(async () => (await check()).failure, undefined);
     });
   }
 }
@@ -178,3 +195,36 @@ test("an old file's edits of its pending inserts reach no other record", async (
   await cluster.expectRows(rows, ["first new", "moved new", "rival new", "unmoved edited"]);
   assert.ok(device.read(rows, String(device.findEvent("old_changes_set_aside")!.kept)).includes("moved edited"));
 });
+
+for (const isRestoredAgain of [false, true]) {
+  const outcome = isRestoredAgain ? "undoes nothing when it is restored" : "keeps the writes since the restore";
+  test(`a disk with an interrupted resync ${outcome}`, async () => {
+    await using cluster = await DiskCluster.create(SCHEMA);
+    const [server, device] = [await cluster.add(), await cluster.add()];
+    await device.publish("INSERT INTO item VALUES ('lamp', 1)");
+    await device.stop();
+    device.write("INSERT INTO item VALUES ('sold', 2)");
+    const restore = device.takeImage();
+    await device.start();
+    await cluster.expectRows(ROWS, ["lamp 1", "sold 2"]);
+    await device.stop();
+    await server.publish("DELETE FROM item WHERE name = 'sold'");
+    cluster.expireHistory();
+    await server.stop();
+    restore();
+    await device.start();
+    await cluster.waitFor(() => device.read("SELECT 1 FROM __marmot__node WHERE name = 'old changes'").length, 1);
+    await device.stop();
+    device.write("INSERT INTO item VALUES ('new', 5)");
+    const restoreAgain = device.takeImage();
+    for (const machine of cluster.machines) await machine.start();
+    await cluster.expectRows(ROWS, ["lamp 1", "new 5"]);
+    if (!isRestoredAgain) return;
+    await device.stop();
+    await server.publish("DELETE FROM item WHERE name = 'new'");
+    restoreAgain();
+    await device.start();
+    device.write("INSERT INTO visit VALUES ('/')");
+    await cluster.expectRows(ROWS, ["/ 1", "lamp 1"]);
+  });
+}

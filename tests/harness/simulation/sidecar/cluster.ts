@@ -161,7 +161,7 @@ export class SidecarCluster implements Surroundings {
     this.expected.beginRound(nodes[0]!.readContents());
     this.settledReleases = this.releases.length;
     this.hasManualDdl = false;
-    for (const node of nodes) node.isOutdated = false;
+    for (const node of nodes) node.restored = undefined;
     Object.assign(this.network, this.scenario.faults);
   }
 
@@ -186,7 +186,11 @@ export class SidecarCluster implements Surroundings {
     if (types.size > 1) return [...types].map((one) => `schemas differ: ${one}`);
     const contents = nodes.map((node) => node.readContents());
     if (contents.every((one) => isDeepStrictEqual(one, contents[0]))) {
-      return expected.listDifferences(contents[0]!, (row) => nodes[0]!.hasConflict(row));
+      return expected.listDifferences(
+        contents[0]!,
+        (row) => nodes[0]!.hasConflict(row),
+        (row) => nodes.flatMap(({ restored }) => restored?.listCopies(row) ?? []),
+      );
     }
     const rows = contents.map((one) => new Set([...one.values()].flat().map((row) => JSON.stringify(row))));
     const common = rows.reduce((a, b) => a.intersection(b));

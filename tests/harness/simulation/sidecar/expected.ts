@@ -43,6 +43,15 @@ export class ExpectedRow {
     return cell.allowed.includes(seen[column]!) && (cell.writer === undefined || !cell.former.includes(seen[column]!));
   }
 
+  /** Returns true if a copy has the expected value, or without `column`, the row's insert or delete. */
+  isKeptIn(copy: Contents, column?: string): boolean {
+    const values = copy.get(this.table)?.find(({ token }) => token === this.token);
+    if (values === undefined) return this.deletion !== undefined;
+    if (column === undefined) return this.deletion === undefined && this.inserter !== undefined;
+    const { allowed, writer } = this.cells.get(column)!;
+    return writer !== undefined && allowed.includes(values[column]!);
+  }
+
   set(column: string, value: Value, writer: string, isUncaptured = false): void {
     const { allowed, former, isUncaptured: wasUncaptured = false } = this.cells.get(column)!;
     isUncaptured ||= wasUncaptured;
@@ -91,11 +100,21 @@ export class Expected {
     }
   }
 
-  /** @param isLogged tests whether the conflict log has a row */
-  listDifferences(contents: Contents, isLogged: (row: ExpectedRow) => boolean): string[] {
+  /**
+   * @param isLogged tests whether the conflict log has a row
+   * @param listCopies returns the reported copies to which a row's changes may have been set aside
+   */
+  listDifferences(
+    contents: Contents,
+    isLogged: (row: ExpectedRow) => boolean,
+    listCopies: (row: ExpectedRow) => Contents[],
+  ): string[] {
     const found = Map.groupBy([...contents.values()].flat(), ({ token }) => String(token));
     const compare = (row: ExpectedRow) =>
-      this.compareRow(row, found.get(row.token) ?? []).flatMap(([difference, isExcused]) => {
+      this.compareRow(row, found.get(row.token) ?? []).flatMap(([difference, isExcused, column]) => {
+        if ((found.get(row.token)?.length ?? 0) < 2 && listCopies(row).some((copy) => row.isKeptIn(copy, column))) {
+          return [];
+        }
         if (!isExcused) return difference;
         return isLogged(row) ? [] : `not logged: ${difference}`;
       });
@@ -106,7 +125,10 @@ export class Expected {
   }
 
   /** Only the documented losses of writes without triggers are excused. */
-  private compareRow(row: ExpectedRow, [values, duplicate]: readonly Values[]): [string, isExcused?: boolean][] {
+  private compareRow(
+    row: ExpectedRow,
+    [values, duplicate]: readonly Values[],
+  ): [string, isExcused?: boolean, column?: string][] {
     const { table, token, deletion, inserter } = row;
     const name = `${table} ${token}${inserter === undefined ? "" : ` (inserted by ${inserter})`}`;
     // A snapshot does not show what the cluster has changed either.
@@ -124,7 +146,7 @@ export class Expected {
       if (column === COUNTER && this.hasUncertainSum && (this.hasImage || this.hasResync)) return [];
       const [kind, source] = writer === undefined ? ["value changed", ""] : ["update lost", ` from ${writer}`];
       const difference = `${kind}: ${name} has ${column} = ${value}, not ${allowed.map(String).join(" or ")}${source}`;
-      return [[difference, isUncaptured && mayLoseUncaptured && [...former, MISSING_PARENT].includes(value)]];
+      return [[difference, isUncaptured && mayLoseUncaptured && [...former, MISSING_PARENT].includes(value), column]];
     });
   }
 }

@@ -9,6 +9,7 @@ import { type Job, type ProcessHost, SimulatedProcess } from "../process.ts";
 import { Violation } from "../violation.ts";
 import type { SidecarCluster } from "./cluster.ts";
 import type { Contents, ExpectedRow, Values } from "./expected.ts";
+import type { RestoredFile } from "./old_disks.ts";
 import { type Schema, selectSql } from "./schema.ts";
 
 const PROCESS_OPTIONS = {
@@ -22,8 +23,8 @@ const DONOR_POLL_MS = 500;
 export class Sidecar implements ProcessHost {
   app!: DatabaseSync;
   isOffline = false;
-  /** True if the node has got back an older file in this round. */
-  isOutdated = false;
+  /** Set if the node has got back an older file in this round. */
+  restored: RestoredFile | undefined;
   readonly heldPublishes: (() => void)[] = [];
   /** Runs once, when Marmot has begun this many more transactions. */
   interruption: { countdown: number; run(): void } | undefined;
@@ -51,6 +52,10 @@ export class Sidecar implements ProcessHost {
     return this.process?.dead ? undefined : this.process;
   }
 
+  get isOutdated(): boolean {
+    return this.restored !== undefined;
+  }
+
   get reachesBroker(): boolean {
     return !this.isOffline;
   }
@@ -68,6 +73,7 @@ export class Sidecar implements ProcessHost {
   start(): void {
     if (this.alive !== undefined) return;
     if (this.world.hasStarted) this.world.tell(this.name, "starts");
+    this.restored?.noteStart();
     mkdirSync(`${this.path}-marmot`, { recursive: true });
     this.process = new SimulatedProcess({ ...PROCESS_OPTIONS, node: this, network: this.world.network });
   }
@@ -105,6 +111,7 @@ export class Sidecar implements ProcessHost {
     const { process, world: { time, nodes, random, counters } } = this;
     const pause = (ms: number) => new Promise<void>((resolve) => time.after(ms, () => process!.dead || resolve()));
     const isDonor = (node: Sidecar) => node !== this && !this.isOffline && !node.isOffline && isHealthy(node);
+    this.restored?.noteResync();
     const { signal } = process!.running["shutdown"];
     do {
       await pause(DONOR_POLL_MS);
@@ -126,6 +133,10 @@ export class Sidecar implements ProcessHost {
     }
     counters.add("resync copies");
     this.world.expected.hasResync = true;
+  }
+
+  keepCopy(): string {
+    return this.restored?.keepCopy() ?? "a copy";
   }
 
   observeJob({ name }: Job) {

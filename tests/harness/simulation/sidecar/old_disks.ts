@@ -1,8 +1,54 @@
 /** Saves a running node's files, as a snapshot of its disk does, and puts them back later. */
-import { copyFileSync, cpSync, existsSync, renameSync, rmSync } from "node:fs";
+import { copyFileSync, cpSync, existsSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { listSetAside } from "../../../../src/state/set_aside.ts";
+import type { Contents, ExpectedRow } from "./expected.ts";
 import type { Sidecar } from "./node.ts";
 
 const locateCopy = ({ path }: Sidecar) => `${path}.saved`;
+
+/** The tokens of the rows whose inserts may be pending in a node's saved file. */
+const savedInserts = new WeakMap<Sidecar, readonly string[]>();
+
+/**
+ * Tracks the writes that a restored node may leave in a kept copy: edits of the old file's pending inserts, whose IDs may
+ * have changed since, and writes from before a start that the node cannot tell from another restore.
+ */
+export class RestoredFile {
+  private readonly doubtful: Set<string>;
+  private readonly copies = new Map<string, Contents>();
+  /** The end of the stream when the node last asked for a snapshot. */
+  private resyncedAt = -Infinity;
+
+  constructor(private readonly node: Sidecar, readonly inserts: readonly string[]) {
+    this.doubtful = new Set(inserts);
+  }
+
+  noteResync(): void {
+    this.resyncedAt = this.node.world.stream.end;
+  }
+
+  noteStart(): void {
+    const { name, world: { stream, expected } } = this.node;
+    if (stream.state().firstSequence <= this.resyncedAt + 1) return;
+    for (const { token, inserter, deletion, cells } of expected.rows.values()) {
+      const writers = [inserter, deletion?.writer, ...cells.values().map(({ writer }) => writer)];
+      if (writers.includes(name)) this.doubtful.add(token);
+    }
+  }
+
+  keepCopy(): string {
+    const path = `${this.node.path}-marmot/kept-${this.node.world.time.events}.db`;
+    writeFileSync(path, "");
+    this.copies.set(path, this.node.readContents());
+    return path;
+  }
+
+  /** Returns the copies that the node's status reports, if the row is in doubt. */
+  listCopies({ token }: ExpectedRow): Contents[] {
+    const problems = this.doubtful.has(token) ? listSetAside(`${this.node.path}-marmot`) : [];
+    return [...this.copies].flatMap(([path, copy]) => problems.some(({ reason }) => reason.includes(path)) ? copy : []);
+  }
+}
 
 export function hasSavedDisk(node: Sidecar): boolean {
   return existsSync(locateCopy(node));
@@ -11,6 +57,8 @@ export function hasSavedDisk(node: Sidecar): boolean {
 export function saveDisk(node: Sidecar): void {
   const [{ path, world }, copy] = [node, locateCopy(node)];
   world.tell(node.name, "has its disk saved");
+  const inserts = world.expected.rows.values().filter(({ inserter }) => inserter === node.name);
+  savedInserts.set(node, [...inserts.map(({ token }) => token), ...node.restored?.inserts ?? []]);
   for (const suffix of world.scenario.wal ? ["", "-wal"] : [""]) copyFileSync(path + suffix, copy + suffix);
   cpSync(`${path}-marmot`, `${copy}-marmot`, { recursive: true });
 }
@@ -27,6 +75,6 @@ export function restoreDisk(node: Sidecar, directory: "old" | "current" | "no"):
   else rmSync(`${copy}-marmot`, { recursive: true });
   // The killed process's lease has expired.
   world.broker.leases.clear();
-  node.isOutdated = true;
+  node.restored = new RestoredFile(node, savedInserts.get(node)!);
   node.open();
 }
