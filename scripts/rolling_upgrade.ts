@@ -4,7 +4,8 @@
  * confirmed request, that the release's snapshot and the continued archive restore, and that the cluster can then switch
  * to `serve` and gain a database and an upload directory.
  * It repeats this with two plain clusters, whose schemas are local and replicated, and which get the proxy with that
- * switch. Every cluster must keep its settings.
+ * switch. The replicated one first upgrades and downgrades two nodes, and then rebuilds a table while each node is down.
+ * Every cluster must keep its settings.
  * If the release has `--files`, a whole site is upgraded and migrated first, which needs the sqlite3 shell.
  *
  *     deno task test:upgrade RELEASE [site|proxy|local|replicated]...
@@ -42,7 +43,9 @@ const KINDS = ["site", "proxy", "local", "replicated"] as const;
  */
 const SCHEMA = `PRAGMA journal_mode = WAL; CREATE TABLE note(id INTEGER PRIMARY KEY AUTOINCREMENT, body TEXT);
   CREATE TABLE issue(id TEXT PRIMARY KEY, number INTEGER UNIQUE); CREATE TABLE tag(id INTEGER PRIMARY KEY);
-  CREATE TABLE setting(name TEXT NOT NULL PRIMARY KEY); PRAGMA user_version = 1`;
+  CREATE TABLE setting(name TEXT NOT NULL PRIMARY KEY); PRAGMA user_version = 1;
+  CREATE TABLE item(name TEXT NOT NULL PRIMARY KEY, price INT, edits INT);
+  INSERT INTO item VALUES ('edited', 1, 0), ('untouched', 1, 0)`;
 const ALL_NOTES = "SELECT * FROM note ORDER BY id";
 
 class Workload {
@@ -91,10 +94,45 @@ async function migrate(nodes: readonly VersionedNode[], origin: VersionedNode, w
   }
 }
 
+/** Converts every price while a stopped node edits another column. Returns a query that finds a row if both survive. */
+async function rebuildBesideEdit(origin: VersionedNode, stopped: VersionedNode): Promise<string> {
+  const version = Number(origin.query("PRAGMA user_version")[0]!.user_version) + 1;
+  const { price, edits } = origin.query("SELECT * FROM item WHERE name = 'edited'")[0]!;
+  stopped.exec("UPDATE item SET edits = edits + 1 WHERE name = 'edited'");
+  origin.exec(`BEGIN IMMEDIATE;
+    CREATE TABLE rebuilt(name TEXT NOT NULL PRIMARY KEY, price INT DEFAULT ${version}, edits INT);
+    INSERT INTO rebuilt SELECT name, price * 10, edits FROM item;
+    DROP TABLE item; ALTER TABLE rebuilt RENAME TO item; PRAGMA user_version = ${version}; COMMIT`);
+  await origin.run(["wait", "--timeout", "2m"]);
+  return `SELECT count(*) FROM item HAVING sum(price = ${price} * 10) = 2 AND sum(edits) = ${edits} + 1`;
+}
+
+/** The release must resume from what the new version has written, also after a crash. */
+async function abandonUpgrade(
+  nodes: readonly VersionedNode[],
+  workload: Workload,
+  release: readonly string[],
+): Promise<void> {
+  for (const command of [marmotCommand(), release]) {
+    for (const node of nodes.slice(0, 2)) {
+      workload.writeToEachNode();
+      await (node === nodes[1] ? node.kill() : node.stop());
+      workload.writeToEachNode();
+      node.command = command;
+      await node.start();
+      await untilBrokersCurrent(nodes);
+    }
+    await migrate(nodes, nodes[0]!, workload);
+  }
+  await nodes[0]!.run(["verify"]);
+  console.log(`Upgraded and downgraded two nodes; ${workload.committed.length} rows committed so far.`);
+}
+
 async function upgradeUnderWrites(
   nodes: readonly VersionedNode[],
   workload: Workload,
   sites: IssueSites | undefined,
+  rebuilds: boolean,
 ): Promise<void> {
   // A holder that is killed also undoes the pending writes that had no lease.
   const timer = setInterval(() => sites ?? workload.writeToEachNode(), WRITE_INTERVAL_MS);
@@ -102,12 +140,15 @@ async function upgradeUnderWrites(
     for (const node of nodes) {
       // The new version must also resume from what a crashed release has left.
       await (node === nodes[1] ? node.kill() : node.stop());
+      // The first rebuild runs on the release, and the second on an upgraded node beside one that is not.
+      const isRebuilt = rebuilds && await rebuildBesideEdit(nodes.find((other) => other !== node)!, node);
       node.command = marmotCommand();
       await node.start(...sites?.flagsOf(node) ?? []);
       await untilBrokersCurrent(nodes);
       await sites?.untilConfirmed(nodes);
       workload.writeToEachNode();
       await workload.untilReplicated();
+      if (isRebuilt) await Promise.all(nodes.map((one) => one.untilRow(isRebuilt)));
       // The second node migrates before its own upgrade, after it, and after that of all nodes.
       if (sites === undefined) await migrate(nodes, nodes[1]!, workload);
       // Verification exchanges its own messages, which must also work between versions.
@@ -200,7 +241,8 @@ async function upgradeCluster(release: readonly string[], kind: keyof typeof FIR
   await a.run(["snapshot"]);
   const { snapshots } = await a.json<{ snapshots: { id: string }[] }>(["snapshots"]);
   const settings = await readKeptSettings(nodes, "tag");
-  await upgradeUnderWrites(nodes, workload, released);
+  if (kind === "replicated") await abandonUpgrade(nodes, workload, release);
+  await upgradeUnderWrites(nodes, workload, released, kind === "replicated");
   assert.deepEqual(await readKeptSettings(nodes, "tag"), settings);
   await workload.untilReplicated();
   assert.deepEqual(listNotes(a).sort(), workload.committed.toSorted());

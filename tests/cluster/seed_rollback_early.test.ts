@@ -40,7 +40,7 @@ test("a restored seed node that knows only one peer runs standalone, and the clu
   // Only the standalone broker stored a's row, so the other nodes never receive it.
   await waitForLog(
     a,
-    /marmot-changes-1 is missing changes that this node has applied.*this node's rows are left unchanged/,
+    /shard stopped.*has continued without changes that this node has applied.*this node's rows are left unchanged/,
   );
   assert.equal(await a.app.value("SELECT count(*) FROM note WHERE id = 'a'"), 1);
   await b.app.run("INSERT INTO note VALUES ('b2', 'of the cluster')");

@@ -1,7 +1,7 @@
 /** The current source reads the backups, data directories, registry and messages that a release wrote. */
 import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
-import { existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
+import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { AddressBook } from "../../src/broker/gateway/address_book.ts";
 import { ClusterPlanStore, parseTopology } from "../../src/broker/server/cluster_topology.ts";
@@ -19,7 +19,7 @@ import {
   storeFlags,
 } from "../harness/compatibility/fixtures.ts";
 import { redirectInvitation } from "../harness/compatibility/join_protocol.ts";
-import { queryDatabase, VersionedNode } from "../harness/compatibility/node.ts";
+import { moveGateway, queryDatabase, VersionedNode } from "../harness/compatibility/node.ts";
 import type { SamplesByFormat } from "../harness/compatibility/samples.ts";
 import { RETENTION_FLAGS } from "../harness/compatibility/scenarios.ts";
 import { runProgram } from "../harness/process.ts";
@@ -37,15 +37,6 @@ function assertContains(actual: unknown, expected: unknown, path = "$"): void {
   assert.ok(typeof actual === "object" && actual !== null, path);
   for (const key of Object.getOwnPropertyNames(expected)) {
     assertContains(Reflect.get(actual, key), Reflect.get(expected, key), `${path}.${key}`);
-  }
-}
-
-/** The port in the fixture may be in use, so the seed node's gateway gets a free one. */
-function moveGateway(seed: VersionedNode, member: VersionedNode): void {
-  const { port } = seed.readJson<{ listen: { port: number } }>("door/door.json")!.listen;
-  const memberFiles = ["member.json", "gateways.json"].map((name) => `${member.directory}/${name}`);
-  for (const path of [`${seed.directory}/door/door.json`, ...memberFiles.filter((path) => existsSync(path))]) {
-    writeFileSync(path, readFileSync(path, "utf8").replaceAll(`:${port}`, `:${seed.gatewayPort}`));
   }
 }
 

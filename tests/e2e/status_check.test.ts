@@ -90,7 +90,7 @@ soakOnly(test)("status counts every table rebuild and every ID collision", async
   }
   const { stdout } = await runProgram([...marmotCommand(), "status", "--db-path", a.path]);
   assert.match(stdout, /^event +capture resumed for table \(count 2,/m);
-  assert.match(stdout, /^conflicts {2}1 .*two nodes inserted a row with the same ID/m);
+  assert.match(stdout, /^conflicts {2}1 .*in 1 of them, a row lost its ID/m);
   await waitUntil(
     "the ID collision is logged",
     () => Promise.resolve(/the same ID; one row was overwritten/.test(a.log + b.log)),

@@ -1,6 +1,6 @@
 /** Drives a node of any Marmot version through its command line and database file, without relying on log text. */
 import assert from "node:assert/strict";
-import { existsSync, readFileSync, statSync } from "node:fs";
+import { existsSync, readFileSync, statSync, writeFileSync } from "node:fs";
 import { join, resolve } from "node:path";
 import { execPath } from "node:process";
 import { DatabaseSync } from "node:sqlite";
@@ -116,6 +116,15 @@ export class VersionedNode implements AsyncDisposable {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.stop();
+  }
+}
+
+/** The port in a fixture may be in use, so the seed node's gateway gets a free one. */
+export function moveGateway(seed: VersionedNode, member: VersionedNode): void {
+  const { port } = seed.readJson<{ listen: { port: number } }>("door/door.json")!.listen;
+  const memberFiles = ["member.json", "gateways.json"].map((name) => `${member.directory}/${name}`);
+  for (const path of [`${seed.directory}/door/door.json`, ...memberFiles.filter((path) => existsSync(path))]) {
+    writeFileSync(path, readFileSync(path, "utf8").replaceAll(`:${port}`, `:${seed.gatewayPort}`));
   }
 }
 
