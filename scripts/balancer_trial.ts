@@ -33,9 +33,11 @@ const QUERIES = {
 };
 
 const [name, setup = ""] = argv.slice(2);
-if ((name !== "wiki" && name !== "forum") || !["single", "roundrobin", "guide"].includes(setup)) {
-  throw new Error("Usage: balancer_trial.ts wiki|forum single|roundrobin|guide");
+const setups = ["single", "roundrobin", "guide", ...name === "forum" ? ["sum"] : []];
+if ((name !== "wiki" && name !== "forum") || !setups.includes(setup)) {
+  throw new Error("Usage: balancer_trial.ts wiki|forum single|roundrobin|guide, or balancer_trial.ts forum sum");
 }
+const followsGuide = setup === "guide" || setup === "sum";
 const pins = applicationFile("balanced/packages.txt");
 const packages = await installOnce("balanced", [pins], console.error, async (target) => {
   await runInstaller([PYTHON, "-m", "pip", "install", "--quiet", "--no-deps", "--target", target, "-r", pins]);
@@ -66,9 +68,9 @@ async function startMarmot(node: Machine, flags = ""): Promise<Program> {
   writeFileSync(join(node.folder, "shop.toml"), config.replaceAll("/srv/shop", node.folder));
   writeFileSync(join(node.folder, "token"), token, { mode: 0o600 });
   const options = `--config shop.toml ${flags}`;
-  const command = setup === "guide" ? `run --restart ${options} -- ${application}` : options;
+  const command = followsGuide ? `run --restart ${options} -- ${application}` : options;
   const marmot = await spawn(node, `marmot ${command}`);
-  await marmot.waitFor(setup === "guide" ? "Booting worker" : " connected broker=", { timeoutMs: START_TIMEOUT_MS });
+  await marmot.waitFor(followsGuide ? "Booting worker" : " connected broker=", { timeoutMs: START_TIMEOUT_MS });
   return marmot;
 }
 
@@ -88,7 +90,7 @@ async function startBalancer(): Promise<void> {
   const shipped = readFileSync(`${PROJECT}packaging/haproxy-sidecar.cfg`, "utf8").replaceAll("10.0.0.", "10.77.0.");
   const servers = nodes.map(({ address }) => `server ${address} ${address}:3000 check\n`).join("");
   const plain = `${shipped.split("frontend site")[0]}listen site\nbind :8080\nbalance roundrobin\n${servers}`;
-  writeFileSync(join(balancer.folder, "haproxy.cfg"), setup === "guide" ? shipped : plain);
+  writeFileSync(join(balancer.folder, "haproxy.cfg"), followsGuide ? shipped : plain);
   await spawn(balancer, `export MARMOT_TOKEN=${token}`, `${haproxy.program} -f haproxy.cfg`);
   await balancer.run("curl --fail --retry 10 --retry-connrefused 127.0.0.1:8080");
 }
@@ -113,8 +115,11 @@ async function injectFaults(last: Program): Promise<void> {
 await waitForSuccess(await spawn(a, `${PYTHON} -B -m ${name}_site`));
 a.query("PRAGMA journal_mode = WAL");
 const last = setup === "single" ? undefined : await startCluster();
-if (setup !== "guide") {
+if (!followsGuide) {
   await Promise.all(nodes.map(async (node) => (await spawn(node, application)).waitFor("Booting worker")));
+}
+if (setup === "sum") {
+  for (const table of ["forums", "topics", "users"]) await a.run(`marmot merge app.db ${table} --sum post_count`);
 }
 await startBalancer();
 const visitors = await spawn(balancer, `${PYTHON} -uB -m visitors ${name} http://127.0.0.1:8080 ${POSTS}`);

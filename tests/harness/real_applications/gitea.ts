@@ -24,7 +24,7 @@ export const GITEA_SCENARIOS: readonly Scenario[] = [
   {
     name: "gitea-serve",
     application: "Gitea",
-    setup: "`serve`",
+    setup: "Site",
     supported: true,
     isServed: true,
     run: (context) => runWithProxy(context, installGitea),
@@ -39,7 +39,7 @@ export const GITEA_SCENARIOS: readonly Scenario[] = [
   {
     name: "gitea-no-proxy",
     application: "Gitea",
-    setup: "No proxy",
+    setup: "Sidecar",
     supported: false,
     warnings: { contended_unique: ["issue"], lost_records: ["issue"] },
     run: (context) => runWithoutProxy(context, installWithoutProxy),
