@@ -110,6 +110,9 @@ class RowMerge {
     if (!row.isNew || this.mayBeConfirmed) {
       return late.recordLoss(shape, { kind: "update/delete", loser: values, isUncaptured: row.entries.length === 0 });
     }
+    if (row.mayHaveReturned) {
+      late.recordLoss(shape, { kind: "update/delete", winner: values, isOwnWinner: true, isUncaptured: true });
+    }
     const named = pick(shape, values, [...values.keys()]);
     if (this.write(row, { op: "insert", where: [], values: named })) return;
     if (!late.insert(shape.table, named)) late.rejectRow(shape, row.key, values);

@@ -99,8 +99,10 @@ export class ValueMerge {
       const old = before !== undefined ? before[column] : op === OP_INSERT ? undefined : previous;
       previous = values[column]!;
       if (old !== undefined && isIdenticalValue(old, previous)) continue;
-      if (isLogged(shape, entry, column)) changes++;
-      else if (old === undefined && repetition === undefined) continue;
+      if (isLogged(shape, entry, column)) {
+        // An added column's value is logged again when an entry of older triggers is acknowledged without it.
+        if (unloggedChanges === 0 || !isIdenticalValue(history.at(-1)!, previous)) changes++;
+      } else if (old === undefined && repetition === undefined) continue;
       else {
         // All entries of older triggers show an added column's last value. Only one that changes nothing else has
         // certainly written it.

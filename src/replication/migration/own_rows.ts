@@ -39,6 +39,8 @@ export interface OwnRow {
   readonly entries: readonly ClassifiedEntry[];
   /** True if this node has inserted it. */
   readonly isNew: boolean;
+  /** True if the origin may instead have deleted it without triggers. */
+  readonly mayHaveReturned?: boolean;
   /** The columns that may have been written without triggers. */
   readonly uncaptured?: readonly number[];
   /** The row before those writes, if an entry for other columns shows it. */
@@ -137,9 +139,10 @@ export function takeCopiedRows(db: Database, late: LateWrites, image: ConvertedT
     const [key, entries] = [readKey(table, values), logged.get(name) ?? []];
     const settled = hasGap ? gap.readSettled(key) ?? [] : table.columns;
     const uncaptured = [...values.keys()].filter((index) => !settled.includes(table.columns[index]!));
-    const isNew = (state.isNewTable && entries[0]?.before === undefined) || hasInsert(entries) ||
-      (hasGap && !deleted.has(name) && isUncapturedInsert(key));
-    if (entries.length + uncaptured.length > 0) rows.push({ key, values, entries, isNew, uncaptured });
+    const isLoggedInsert = (state.isNewTable && entries[0]?.before === undefined) || hasInsert(entries);
+    const isNew = isLoggedInsert || (hasGap && !deleted.has(name) && isUncapturedInsert(key));
+    const mayHaveReturned = !isLoggedInsert && lastId === undefined && !appended.has(name);
+    if (entries.length + uncaptured.length > 0) rows.push({ key, values, entries, isNew, mayHaveReturned, uncaptured });
   }
   const mayHaveKnown = (row: Values) =>
     lastId === undefined ? state.isCaughtUp : readKey(table, row)[0] as bigint <= lastId;
