@@ -190,3 +190,11 @@ test("clearing a column that a repeated migration has just filled is an edit", a
   write(device, "UPDATE item SET label = NULL WHERE code = 'b'");
   await pair.assertRightAfterReturn();
 });
+
+test("a repeated migration's row is kept once if the cluster has renamed a column since", async () => {
+  await using pair = await startPair();
+  const { server, device, migrate } = pair;
+  for (const node of [server, device]) migrate(node, "INSERT INTO item(title) VALUES ('seed')");
+  migrate(server, "ALTER TABLE item RENAME COLUMN title TO caption");
+  await pair.assertRightAfterReturn();
+});

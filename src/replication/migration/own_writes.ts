@@ -1,4 +1,5 @@
 /** Carries a receiver's unpublished writes across an image: it takes them out first, and writes them again afterwards. */
+import type { Table } from "../../sqlite/catalog/introspect.ts";
 import { countPending, type LogShape } from "../../sqlite/changelog/change_log.ts";
 import { findTableOrigins } from "../../sqlite/ddl/stable_ids.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -71,7 +72,7 @@ export class OwnWrites {
     const isNew = ({ name }: CopiedTable) =>
       (kind === "repeated" || hasMigrated) && !(fold(name) in names) && !gaps.has(fold(name));
     const copied = contents.copied.filter(isWritten);
-    if (kind !== "discarded") this.alignIds(former, copied, contents.patched.filter(isWritten), isNew);
+    if (kind !== "discarded") this.alignIds(former, step, copied, contents.patched.filter(isWritten), isNew);
     ownSchema?.matchRows(former, this.ids?.hasMovedRows === true);
     this.sums.take(late.mapping, (shape) => followRenames(shape, step), kind === "discarded" ? emptied : []);
     for (const image of kind === "discarded" || context.request.readOnly ? [] : copied) {
@@ -112,13 +113,15 @@ export class OwnWrites {
 
   private alignIds(
     former: InstalledState,
+    step: SchemaStep,
     copied: readonly CopiedTable[],
     patched: readonly PatchedTable[],
     isNew: (table: CopiedTable) => boolean,
   ): void {
     const { db, events } = this.context;
+    const renameColumns = ({ name, columns }: Table) => followRenames({ table: name, columns }, step).columns;
     const repeated = this.kind === "repeated" || copied.some(isNew)
-      ? { isRecorded: !hasSameHistory(readLocalSchema(db), readAppliedSchema(db)), isNewTable: isNew }
+      ? { isRecorded: !hasSameHistory(readLocalSchema(db), readAppliedSchema(db)), isNewTable: isNew, renameColumns }
       : undefined;
     this.ids = new IdAlignment(db, former, repeated);
     for (const moved of this.ids.align([...copied, ...patched])) events.push(["rowsRenumbered", moved]);
@@ -152,7 +155,7 @@ export class OwnWrites {
   }
 }
 
-function followRenames(shape: LogShape, { before, after }: SchemaStep): LogShape {
+function followRenames<T extends Pick<LogShape, "table" | "columns">>(shape: T, { before, after }: SchemaStep): T {
   const found = findTableOrigins(before.names, after.names, {}).entries().find(([, { table }]) =>
     table === fold(shape.table)
   );

@@ -32,6 +32,8 @@ export interface RepeatedRun {
   /** True if a migration history lists it. Otherwise, the application may have created a table on first use. */
   readonly isRecorded: boolean;
   readonly isNewTable: (image: CopiedTable) => boolean;
+  /** Returns the image's names for a table's columns. Its origin may have run further migrations. */
+  readonly renameColumns: (table: Table) => readonly string[];
 }
 
 export class IdAlignment {
@@ -105,7 +107,8 @@ export class IdAlignment {
     const { added = [] } = image;
     const isCompared = table.columns.map((column, i) => i !== index && !added.includes(column));
     const describe = (row: readonly SqlValue[]) => serializeKey(row.filter((_, i) => isCompared[i]), []);
-    const unknown = Map.groupBy(readUnmatchedRows(db, "image", { table, image, encoding }, isUnknown), describe);
+    const comparison = { table, image, encoding, renamed: this.repeated!.renameColumns(table) };
+    const unknown = Map.groupBy(readUnmatchedRows(db, "image", comparison, isUnknown), describe);
     const moves = [...Map.groupBy(inserted, describe)].flatMap(([values, rows]) => {
       const equal = unknown.get(values) ?? [];
       return equal.length !== rows.length ? [] : rows.map((row, i) => [row[index], equal[i]![index]] as Move);

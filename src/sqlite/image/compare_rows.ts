@@ -22,6 +22,8 @@ interface Comparison {
   readonly table: Table;
   readonly image: CopiedTable;
   readonly encoding: TextEncoding;
+  /** The image's names for the local table's columns, if they may differ. */
+  readonly renamed?: readonly string[] | undefined;
 }
 
 /**
@@ -32,19 +34,19 @@ interface Comparison {
 export function readUnmatchedRows(
   db: Database,
   side: "local" | "image",
-  { table, image, encoding }: Comparison,
+  { table, image, encoding, renamed = table.columns }: Comparison,
   where = "1",
 ): SqlValue[][] {
-  const select = (source: string, present: readonly string[], condition: string) => {
-    const values = table.columns.map((column, i) => {
+  const select = (source: string, columns: readonly string[], present: readonly string[], condition: string) => {
+    const values = columns.map((column, i) => {
       if (column === COUNT_COLUMN) return `count(*) AS c${i}`;
       return `${present.map(fold).includes(fold(column)) ? `+${id(column)}` : "NULL"} COLLATE BINARY AS c${i}`;
     });
     const grouping = isCounted(table) ? `GROUP BY ${table.keyIndexes.map((index) => index + 1).join()}` : "";
     return `SELECT ${values.join()} FROM ${source} WHERE ${condition} ${grouping}`;
   };
-  const local = select(`main.${id(table.name)}`, table.columns, side === "local" ? where : "1");
-  const other = select(imageTable("rows", image.name), image.columns, side === "image" ? where : "1");
+  const local = select(`main.${id(table.name)}`, table.columns, table.columns, side === "local" ? where : "1");
+  const other = select(imageTable("rows", image.name), renamed, image.columns, side === "image" ? where : "1");
   const rows = side === "local" ? `${local} EXCEPT ${other}` : `${other} EXCEPT ${local}`;
   return db.prepare(`SELECT ${exactColumns(table.columns.map((_, i) => `c${i}`))} FROM (${rows})`).all()
     .map((row) => readExact(row, 0, table.columns.length, encoding));

@@ -6,15 +6,15 @@ export const IMAGE: readonly Mutant[] = [
     "image lacks pending rows",
     "an image has the rows of every table with pending entries",
     "replication/migration/origin_jobs",
-    "if (!ends.has(name) && suspects.length === 0) return [];",
+    "if (!logged.has(name) && suspects.length === 0) return [];",
     "if (suspects.length === 0) return [];",
   ),
   mutant(
     "image leaves its entries pending",
     "the origin deletes the entries that its committed image contains",
     "replication/migration/origin_jobs",
-    "if (!mayHaveMoved) deleteEntriesThrough(db, table, end);",
-    "if (!mayHaveMoved) deleteEntriesThrough(db, table, end - 1);",
+    "deleteEntriesThrough(db, present, end);",
+    "deleteEntriesThrough(db, present, end - 1);",
   ),
   mutant(
     "image deletes no rows",

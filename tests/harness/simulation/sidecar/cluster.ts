@@ -154,8 +154,11 @@ export class SidecarCluster implements Surroundings {
         continue;
       }
       const differences = this.listDifferences();
-      if (differences.length === 0) break;
-      if (time.now - busyAt >= QUIET_MS) throw new Violation(differences.slice(0, MAX_LISTED_DIFFERENCES).join("\n"));
+      const isQuiet = time.now - busyAt >= QUIET_MS;
+      // An ON DELETE action is delayed, and may still reach an orphan that the comparison has excused.
+      const hasOrphan = nodes[0]!.column("PRAGMA foreign_key_check").length > 0;
+      if (differences.length === 0 && (isQuiet || !hasOrphan)) break;
+      if (isQuiet) throw new Violation(differences.slice(0, MAX_LISTED_DIFFERENCES).join("\n"));
     }
     if (this.hasStarted) this.tell("all", "nodes are right");
     this.expected.beginRound(nodes[0]!.readContents());

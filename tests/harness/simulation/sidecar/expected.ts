@@ -64,6 +64,8 @@ export class Expected {
   readonly rows = new Map<string, ExpectedRow>();
   /** The nodes that have rebuilt each table in this round. */
   private readonly rebuilders = new Map<string, Set<string>>();
+  /** The columns that several nodes have added and filled in this round. */
+  readonly filledTwice = new Set<string>();
   /** Whether a node has applied an image or a snapshot in this round. */
   hasImage = false;
   hasResync = false;
@@ -94,6 +96,7 @@ export class Expected {
   beginRound(contents: Contents): void {
     this.rows.clear();
     this.rebuilders.clear();
+    this.filledTwice.clear();
     this.hasImage = this.hasResync = this.hasUncertainSum = false;
     for (const [table, rows] of contents) {
       for (const values of rows) this.add(new ExpectedRow(table, String(values.token), values));
@@ -133,7 +136,8 @@ export class Expected {
     const name = `${table} ${token}${inserter === undefined ? "" : ` (inserted by ${inserter})`}`;
     // A snapshot does not show what the cluster has changed either.
     const mayLoseUncaptured = (this.rebuilders.get(table)?.size ?? 0) > 1 || this.hasResync;
-    const mayBeOrphan = row.isLateChild && (this.hasImage || this.hasResync);
+    // A parent that a snapshot lacks may have lost a UNIQUE conflict, which causes only SET NULL.
+    const mayBeOrphan = row.isLateChild && (this.hasImage || (this.hasResync && deletion !== undefined));
     if (duplicate !== undefined) return [[`row doubled: ${name}`]];
     if (deletion !== undefined) {
       if (values === undefined || mayBeOrphan) return [];
@@ -146,7 +150,8 @@ export class Expected {
       if (column === COUNTER && this.hasUncertainSum && (this.hasImage || this.hasResync)) return [];
       const [kind, source] = writer === undefined ? ["value changed", ""] : ["update lost", ` from ${writer}`];
       const difference = `${kind}: ${name} has ${column} = ${value}, not ${allowed.map(String).join(" or ")}${source}`;
-      return [[difference, isUncaptured && mayLoseUncaptured && [...former, MISSING_PARENT].includes(value), column]];
+      const mayLose = isUncaptured && (mayLoseUncaptured || this.filledTwice.has(column));
+      return [[difference, mayLose && [...former, MISSING_PARENT].includes(value), column]];
     });
   }
 }

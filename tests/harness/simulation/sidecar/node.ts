@@ -119,18 +119,24 @@ export class Sidecar implements ProcessHost {
     } while (!nodes.some(isDonor));
     const donor = random.pick(nodes.filter(isDonor));
     let releaseTime = time.hold();
+    let isReleased = false;
     const sleep = async (ms: number) => {
       releaseTime();
       await new Promise<void>((resolve) => time.after(ms, resolve));
       releaseTime = time.hold();
-      if (process!.dead || !isDonor(donor)) throw new Error("the transfer was interrupted");
+      // A donor that is migrating or has stalled leaves the request to another.
+      isReleased = !isHealthy(donor) || donor.alive!.running.status().migration !== undefined;
+      if (process!.dead || !isDonor(donor) || isReleased) throw new Error("the transfer was interrupted");
     };
     try {
       await cloneDatabase({ from: donor.path, to, log: SILENT, signal, clock: { now: () => time.now, sleep } });
+    } catch (error) {
+      if (!isReleased) throw error;
     } finally {
       releaseTime();
       await pause(0);
     }
+    if (isReleased) return this.fetchPeerCopy(to);
     counters.add("resync copies");
     this.world.expected.hasResync = true;
   }
@@ -140,7 +146,7 @@ export class Sidecar implements ProcessHost {
   }
 
   observeJob({ name }: Job) {
-    this.world.expected.hasImage ||= name === "applyMigration";
+    this.world.expected.hasImage ||= name === "applyMigration" || name === "adoptSchema";
     return {};
   }
 

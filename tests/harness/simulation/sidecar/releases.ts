@@ -123,7 +123,7 @@ class ReleaseBuilder {
     const row = this.random.pick(rows);
     const text = this.release.schema[table]!.find(({ id }) => id === "text")!;
     this.release.statements.push(`UPDATE ${table} SET ${text.name} = '${name}' WHERE token = '${row.token}'`);
-    row.set("text", name, this.node.name);
+    row.set("text", name, this.node.name, this.release.rebuilt.includes(table) || !this.node.isCaptured(table));
   }
 
   private insertRow(name: string): void {
@@ -205,6 +205,7 @@ function runMissingReleases(node: Sidecar): void {
     cluster.counters.add(runners.size > 0 ? "migrations repeated" : "migrations");
     const body = [HISTORY_SQL, ...statements, `INSERT INTO schema_migrations VALUES ('${name}')`].join(";");
     app.exec(`PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE; ${body}; COMMIT; PRAGMA foreign_keys = ON`);
+    for (const column of runners.size > 0 ? fills.keys() : []) cluster.expected.filledTwice.add(column);
     runners.add(node);
     cluster.expected.allowUnfilled([...fills.keys()], node.name);
     for (const table of rebuilt) cluster.expected.recordRebuild(table, node.name);
