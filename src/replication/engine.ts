@@ -552,8 +552,10 @@ export class Engine {
   }
 
   close(): void {
-    for (const log of this.sentLogs) log.close();
-    for (const log of [...this.sentLogs, ...this.appliedLogs]) log.sync.flush();
+    for (const log of [...this.sentLogs, ...this.appliedLogs]) {
+      log.close();
+      log.sync.flush();
+    }
     this.changeFeed.close();
   }
 

@@ -147,32 +147,28 @@ export function renameSynced(from: string, to: string): Promise<void> {
 
 const SYNC_DELAY_MS = 1_000;
 
-/** Syncs the files of one directory in the background. Their readers must detect lost writes, so errors are ignored. */
+/** Syncs files and directories in the background. Their readers must detect lost writes, so errors are ignored. */
 export class DeferredSync {
   private timer: ReturnType<typeof setTimeout> | undefined;
-  private readonly paths: readonly string[];
+  private readonly paths = new Set<string>();
 
-  constructor(files: readonly string[]) {
-    this.paths = [...files, dirname(files[0]!)];
+  request(...paths: readonly string[]): void {
+    for (const path of paths) this.paths.add(path);
+    this.timer ??= setTimeout(() => this.flush(syncInBackground), SYNC_DELAY_MS).unref();
   }
 
-  request(): void {
-    this.timer ??= setTimeout(() => {
-      this.timer = undefined;
-      void Promise.allSettled(this.paths.map(async (path) => {
-        await using file = await open(path, SYNC_FLAGS);
-        await file.sync();
-      }));
-    }, SYNC_DELAY_MS).unref();
-  }
-
-  /** Performs a requested sync before it returns. */
-  flush(): void {
-    if (this.timer === undefined) return;
+  /** Performs the requested syncs, by default before it returns. */
+  flush(sync: (path: string) => unknown = syncFile): void {
     clearTimeout(this.timer);
     this.timer = undefined;
-    void Promise.allSettled(this.paths.map((path) => Promise.try(syncFile, path)));
+    void Promise.allSettled([...this.paths].map((path) => Promise.try(sync, path)));
+    this.paths.clear();
   }
+}
+
+async function syncInBackground(path: string): Promise<void> {
+  await using file = await open(path, SYNC_FLAGS);
+  await file.sync();
 }
 
 /** Windows and some file systems cannot sync a directory, and a directory may be writable without being readable. */

@@ -3,7 +3,7 @@
  * Each transaction adds a line: the sequence and time of the old cursor, the time of the new one, and the change IDs.
  */
 import { Buffer } from "node:buffer";
-import { appendFileSync, renameSync, statSync } from "node:fs";
+import { closeSync, fstatSync, openSync, renameSync, writeSync } from "node:fs";
 import { join } from "node:path";
 import { DeferredSync } from "../runtime/atomic_file.ts";
 import { PRIVATE_FILE_MODE, readIfExists } from "../runtime/files.ts";
@@ -21,13 +21,13 @@ export function identifyChange({ op, seq, stamp }: Change): bigint {
 }
 
 export class AppliedLog {
-  readonly sync: DeferredSync;
+  readonly sync: DeferredSync = new DeferredSync();
   private readonly paths: readonly [old: string, current: string];
-  private size: number | undefined;
+  private file: number | undefined;
+  private size = 0;
 
-  constructor(folder: string, shard: number) {
+  constructor(private readonly folder: string, shard: number) {
     this.paths = [join(folder, `applied-${shard}.old`), join(folder, `applied-${shard}.log`)];
-    this.sync = new DeferredSync(this.paths);
   }
 
   /** A full disk or a huge transaction leaves a gap, which `read` notices. */
@@ -36,15 +36,25 @@ export class AppliedLog {
     const encoded = Buffer.concat(ids.map(({ buffer }) => new Uint8Array(buffer))).toString("base64");
     const [line, [old, current]] = [`\n${from.sequence} ${from.time} ${to.time} ${encoded};`, this.paths];
     try {
-      appendFileSync(current, line, { mode: PRIVATE_FILE_MODE });
-      this.sync.request();
-      this.size = this.size === undefined ? statSync(current).size : this.size + line.length;
+      if (this.file === undefined) {
+        this.file = openSync(current, "a", PRIVATE_FILE_MODE);
+        this.size = fstatSync(this.file).size;
+        this.sync.request(this.folder);
+      }
+      this.size += writeSync(this.file, Buffer.from(line, "latin1"));
+      this.sync.request(current);
       if (this.size < MAX_FILE_BYTES) return;
+      this.close();
       renameSync(current, old);
-      this.size = 0;
+      this.sync.request(old, this.folder);
     } catch {
-      this.size = undefined;
+      this.close();
     }
+  }
+
+  close(): void {
+    if (this.file !== undefined) closeSync(this.file);
+    this.file = undefined;
   }
 
   /** Returns the changes up to the cursor, and the sequence after which none is missing. */

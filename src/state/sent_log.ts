@@ -36,14 +36,12 @@ export class SentLog {
   isNeeded = (): boolean => false;
   /** True once this session has begun an epoch. */
   hasMarker = false;
-  readonly sync: DeferredSync;
+  readonly sync: DeferredSync = new DeferredSync();
   private file: number | undefined;
   private size = 0;
   private epoch = 0;
 
-  constructor(private readonly folder: string, private readonly shard: number) {
-    this.sync = new DeferredSync([this.path("old"), this.path("log"), this.path("epoch")]);
-  }
+  constructor(private readonly folder: string, private readonly shard: number) {}
 
   /**
    * Records a part before it is sent. Errors are ignored because a full disk must not block publishing. `covers`
@@ -55,7 +53,7 @@ export class SentLog {
       const record = encodeRecord(part, entriesOnly(frame));
       writeSync(this.file!, record, 0, record.length, null);
       this.size += record.length;
-      this.sync.request();
+      this.sync.request(this.path("log"));
     } catch {
       this.close();
     }
@@ -67,7 +65,7 @@ export class SentLog {
     const text = `${epoch} ${after?.epoch ?? 0} ${after?.number ?? 0}\n`;
     try {
       writeFileSync(this.path("epoch"), text, { mode: PRIVATE_FILE_MODE });
-      this.sync.request();
+      this.sync.request(this.path("epoch"), this.folder);
     } catch {
       this.close();
     }
@@ -120,6 +118,7 @@ export class SentLog {
     else renameSync(this.path("log"), this.path("old"));
     this.file = openSync(this.path("log"), "w", PRIVATE_FILE_MODE);
     [this.size, this.epoch] = [0, epoch];
+    this.sync.request(this.path("old"), this.folder);
   }
 
   private path(kind: "log" | "old" | "epoch"): string {

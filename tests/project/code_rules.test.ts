@@ -283,7 +283,7 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   "src/channel/socket.ts": ["open"],
   "src/cli/commands/diagnose.ts": ["writeFile"],
   "src/replication/migration/packed_image.ts": ["open"],
-  "src/state/applied_log.ts": ["appendFile", "rename"],
+  "src/state/applied_log.ts": ["open", "rename"],
   "src/state/commit_request.ts": ["writeFile"],
   "src/state/data_directory.ts": ["open", "writeFile"],
   "src/state/metadata_backup.ts": ["open"],

@@ -26,6 +26,9 @@ import { IdOrigins, pruneIdOrigins } from "./id_origins.ts";
 import { type IdOverrun, OverrunFinder } from "./id_overruns.ts";
 import { buildIdTriggers, MANAGED_ID_LIMIT, SHARED_TABLES_SQL } from "./id_triggers.ts";
 
+const RAISE_HIGHEST_SQL = `INSERT INTO ${IDS_TABLE} VALUES (?, ?)
+  ON CONFLICT (name) DO UPDATE SET highest = excluded.highest WHERE excluded.highest > highest`;
+
 const PARTITION_KEY = "lane";
 /** The metadata key that names the partition's holder while the counters are set for leased work. */
 const LEASED_KEY = "consecutive ids";
@@ -83,9 +86,7 @@ export function readHighestIds(db: Database): HighestIds {
 }
 
 export function raiseHighestId(db: Database, table: string, highest: bigint): void {
-  db.prepare(
-    `INSERT INTO ${IDS_TABLE} VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET highest = excluded.highest WHERE excluded.highest > highest`,
-  ).run(table, highest);
+  db.prepare(RAISE_HIGHEST_SQL).run(table, highest);
 }
 
 /** Returns true if the name belongs to a trigger that keeps IDs within the partition. */
@@ -124,6 +125,7 @@ export class IdSequences {
   private readonly sequences: LazyStatement;
   private readonly tableSequences: LazyStatement;
   private readonly highest: LazyStatement;
+  private readonly raiseHighest: LazyStatement;
   private readonly setCounter: LazyStatement;
 
   constructor(private readonly db: Database, private readonly onOverrun?: (overrun: IdOverrun) => void) {
@@ -132,6 +134,7 @@ export class IdSequences {
     this.sequences = new LazyStatement(db, () => `${select} ORDER BY rowid`);
     this.tableSequences = new LazyStatement(db, () => `${select} WHERE name = ? ORDER BY rowid`);
     this.highest = new LazyStatement(db, () => `SELECT highest FROM ${IDS_TABLE} WHERE name = ?`);
+    this.raiseHighest = new LazyStatement(db, () => RAISE_HIGHEST_SQL);
     this.setCounter = new LazyStatement(db, () => "UPDATE main.sqlite_sequence SET seq = ? WHERE rowid = ?");
   }
 
@@ -371,7 +374,7 @@ export class IdSequences {
       if (rescan || counters.length !== 1 || !this.isCounterValid(counters[0]!.seq, managed)) {
         this.advanceCounter(managed, counters, rescan || hasDecreased);
       } else if (managed.highestSeen === before) managed.settled = { seq: counters[0]!.seq, highest: before };
-      if (managed.highestSeen > before) raiseHighestId(this.db, name, managed.highestSeen);
+      if (managed.highestSeen > before) this.raiseHighest.run(name, managed.highestSeen);
       managed.origins!.save(managed.highestSeen);
     }
   }
