@@ -121,9 +121,6 @@ interface ClusterEntry {
 
 /** The operations that joining needs from the local node. */
 export interface JoiningNode extends FollowingNode {
-  /** Starts replicating tables without a primary key. */
-  replicateKeylessTables(): void;
-  replicateAllNames(): void;
   /** Stops capturing tables without a primary key and discards their entries. Nothing may have been published. */
   discardKeylessTables(): void;
   readonly engine: FollowingNode["engine"] & {
@@ -375,7 +372,7 @@ export class Membership {
     if (await retryDatabase(() => readKeylessMode(db)) === undefined) {
       followSwitch("keyless", () => {
         this.keylessTables = true;
-        node.replicateKeylessTables();
+        node.reinstallWith({ keylessTables: true });
       });
     }
     for (const setting of MIRROR_SETTINGS) {
@@ -389,7 +386,7 @@ export class Membership {
       followSwitch(setting, enable, isRequested ? { ...MIRROR_REQUESTS[setting], isNeeded } : undefined);
     }
     if (await retryDatabase(() => usesLegacyNames(db))) {
-      followSwitch("allNames", () => node.replicateAllNames(), {
+      followSwitch("allNames", () => node.reinstallWith({ allNames: true }), {
         feature: ALL_NAMES_FEATURE,
         subject: "tables that version 0.7 excludes by name",
         isNeeded: () => node.engine.installed.excluded.some(({ reason }) => reason === LEGACY_NAME_REASON),

@@ -45,7 +45,7 @@ export interface FollowingNode extends PartitionHolder {
   readonly installations: Notifier;
   readonly engine: { readonly installed: InstalledState; readonly isReadOnly: boolean; checkTracking(): void };
   useTablePatterns(patterns: Partial<TablePatterns>): void;
-  useMergePolicy(policy: MergePolicy): void;
+  reinstallWith(settings: { mergePolicy?: MergePolicy; keylessTables?: true; allNames?: true }): void;
   /** Runs a transaction that stages a setting, and schedules its installation. @throws BusyError */
   stageSetting(write: () => void): void;
 }
@@ -155,7 +155,8 @@ export class SettingsFollower {
       adopt(policy, own) {
         if (policy === undefined || isSamePolicy(policy, own)) return;
         log.info("adopting the cluster's merge policy", { merge: policy.mode, exceptions: policy.tables.length });
-        node.useMergePolicy(adopted = policy);
+        adopted = policy;
+        node.reinstallWith({ mergePolicy: policy });
       },
     });
   }

@@ -19,6 +19,8 @@ export interface StreamState {
   readonly maxAgeMs?: number | undefined;
   /** The broker's time when it read the state, in milliseconds since 1970. Absent if the broker does not report it. */
   readonly time?: number | undefined;
+  /** A broker that is cut off goes on answering for a while, with an outdated end. */
+  readonly lacksMajority?: true;
 }
 
 /** A broker's copy of a stream. "behind" catches up automatically, and "away" means offline. */

@@ -72,7 +72,11 @@ export class JetStreamChangeStream implements ChangeStream {
   }
 
   async state(): Promise<StreamState> {
-    const { state, config, ts } = await this.#fetchInfo();
+    const info = await this.#fetchInfo();
+    const { state, config, ts } = info;
+    const replicas = this.#listReplicas(info);
+    const present = replicas.filter(({ state }) => state !== "away");
+    const hasMajority = present.some(({ isLeader }) => isLeader) && 2 * present.length > replicas.length;
     this.#maxMessageBytes = computeMaxMessageBytes(config);
     this.#backpressure.limitBytes = config.max_bytes > 0 ? config.max_bytes * MAX_UNREAD_FRACTION : Infinity;
     return {
@@ -83,11 +87,15 @@ export class JetStreamChangeStream implements ChangeStream {
       maxBytes: config.max_bytes > 0 ? config.max_bytes : -1,
       maxAgeMs: config.max_age > 0 ? config.max_age / 1e6 : Infinity,
       time: ts === undefined ? undefined : Date.parse(ts),
+      ...!hasMajority && { lacksMajority: true },
     };
   }
 
   async replicas(): Promise<readonly StreamReplica[]> {
-    const { cluster, config } = await this.#fetchInfo();
+    return this.#listReplicas(await this.#fetchInfo());
+  }
+
+  #listReplicas({ cluster, config }: StreamInfo): readonly StreamReplica[] {
     const { leader, replicas = [] } = cluster ?? {};
     if (config.num_replicas <= 1) {
       return [{ server: leader || (this.link.connection.info?.server_name ?? ""), state: "current", isLeader: true }];

@@ -10,6 +10,7 @@ import type { Database } from "../core/database_interface.ts";
 import { DEFAULT_CONFLICT_BYTES, DEFAULT_CONFLICT_LIMIT } from "../core/defaults.ts";
 import { errorMessage } from "../core/errors.ts";
 import { pollUntil } from "../core/retry.ts";
+import { DDL_BATCH_STATEMENTS } from "../replication/engine.ts";
 import { Replication, type ReplicationOptions } from "../replication/replication.ts";
 import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { BATCH_PAUSE_MS, retryDatabase } from "../sqlite/driver/retry.ts";
@@ -110,7 +111,7 @@ export class DatabaseSession {
           ...mirrors,
         });
       }
-      const isComplete = membership.allowsBatches(db) ? replication.installBatch() : replication.install();
+      const isComplete = replication.install(membership.allowsBatches(db) ? DDL_BATCH_STATEMENTS : Infinity);
       membership.storeInitialDigests(db);
       return isComplete;
     };

@@ -440,7 +440,7 @@ export class RunningNode implements Node {
     return this.replication.waitUntilAcknowledged(signal);
   }
 
-  inSync: Node["inSync"] = (signal) => waitUntilInSync(this.replication, this.options.runtime.clock, signal);
+  inSync: Node["inSync"] = (signal) => waitUntilInSync(this.replication, signal);
 
   withWriteLease: Node["withWriteLease"] = (action, options) =>
     withWriteLease(this.writeLease, action, options?.signal);

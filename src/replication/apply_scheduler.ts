@@ -1,6 +1,7 @@
 /** Decides when received messages are applied, and how long each transaction may hold the write lock. */
 import type { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
 import type { CommitWaitReason } from "../state/commit_request.ts";
+import type { NodePlace } from "../state/data_directory.ts";
 import type { MetadataBackup } from "../state/metadata_backup.ts";
 import type { Delivery } from "../wire/acceptance.ts";
 import type { CommitWindows } from "./apply/commit_windows.ts";
@@ -11,6 +12,7 @@ import { AckBatcher, chooseLimits, computeNextStart, LagEstimator, OVERDUE_LIMIT
 import { BookkeepingLimits, MAX_POSTPONED_MESSAGES } from "./bookkeeping_limits.ts";
 import { ReplacedError, SERVING_INTERVAL_MS } from "./capture/commit_watcher.ts";
 import { type CaptureScheduler, OLDER_COPY_REASON, type SharedParts } from "./capture_scheduler.ts";
+import type { NodeWriteLease } from "./lease/write_lease.ts";
 import type { Migrations } from "./migration/migrations.ts";
 import { ShardFailures } from "./step_errors.ts";
 import type { Subscriber } from "./stream/subscriber.ts";
@@ -26,15 +28,14 @@ const MAX_ROUTINE_MESSAGES = 16;
 const SERIES_MS = 100;
 
 export interface ApplySchedulerOptions extends SharedParts {
-  readonly folder: string;
+  readonly place: NodePlace;
   readonly windows: CommitWindows;
   readonly wal: WalCheckpointer;
   readonly metadataBackup: MetadataBackup;
-  readonly capture: Pick<CaptureScheduler, "requestScan" | "publishOverdueChanges" | "hasSentAll">;
-  readonly lease: Pick<LeaseProtocol, "isApplyUrgent" | "mayPostponeApply" | "fence" | "reads" | "confirmations">;
-  readonly migrations: Pick<Migrations, "receiver" | "needsLease">;
-  /** The local work that waits for the write lease. */
-  readonly work: { readonly waiters: ReadonlySet<unknown> };
+  readonly capture: CaptureScheduler;
+  readonly lease: LeaseProtocol;
+  readonly migrations: Migrations;
+  readonly work: Pick<NodeWriteLease, "waiters" | "running">;
 }
 
 export class ApplyScheduler {
@@ -114,12 +115,9 @@ export class ApplyScheduler {
   }
 
   private postpone(subscribers: readonly Subscriber[]): void {
-    const { folder } = this.options;
+    const path = `${this.options.place.folder}/overflow`;
     for (const [shard, subscriber] of subscribers.entries()) {
-      subscriber.postpone({
-        path: `${folder}/overflow`,
-        mayWait: (delivery) => this.onlyAcknowledges(shard, delivery),
-      });
+      subscriber.postpone({ path, mayWait: (delivery) => this.onlyAcknowledges(shard, delivery) });
     }
   }
 

@@ -1,5 +1,4 @@
 /** Decides when to scan the change logs, install a changed schema and publish captured changes. */
-import { Alarm, untilAborted } from "../core/async.ts";
 import type { Database } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -64,7 +63,6 @@ export class CaptureScheduler {
   scans = 0;
   scansWithChanges = 0;
   private isScanRequested = true;
-  private readonly scanned = new Alarm();
   private hold: MigrationHold | undefined;
   /** False from a commit of another connection until the database is confirmed to be the same file. */
   private isFileChecked = true;
@@ -138,27 +136,6 @@ export class CaptureScheduler {
     return true;
   }
 
-  /** Resolves when capture has seen all changes committed before the call. */
-  async waitForScan(signal: AbortSignal): Promise<void> {
-    const scanned = this.scanned.next();
-    this.requestScan();
-    this.options.wake();
-    await untilAborted(scanned, signal);
-  }
-
-  /** Resolves when all changes committed before the call have been read back from the stream. */
-  async waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
-    this.options.gaps.waiters++;
-    try {
-      for (let isAcknowledged = false; !isAcknowledged;) {
-        await this.waitForScan(signal);
-        isAcknowledged = await this.options.engine.waitForScannedChanges(signal);
-      }
-    } finally {
-      this.options.gaps.waiters--;
-    }
-  }
-
   /**
    * Scans the change logs if another connection has committed. Returns the time until the next call is due, in milliseconds.
    * @throws ReplacedError if the database file was replaced
@@ -199,7 +176,6 @@ export class CaptureScheduler {
     this.workSinceScanMs = 0;
     this.scans++;
     if (scan.changes > 0) this.scansWithChanges++;
-    this.scanned.ring();
     const splitChanges = engine.capture.takeSplitBacklogSize();
     if (splitChanges > 0) problems.recordEvent("backlogSplit", { changes: splitChanges });
     return this.isScanRequested ? RECHECK_MS : Infinity;

@@ -4,7 +4,6 @@
  */
 import { mayCopyMigrations } from "../sqlite/metadata/pending_migration.ts";
 import { findMigratingNode } from "../wire/lease_records.ts";
-import { AckWaiters } from "./ack_waiters.ts";
 import { InstallLogger, reportOverrun } from "./event_logging.ts";
 import type { RowCounters } from "./apply/transaction.ts";
 import { Applier, type ApplyResult } from "./apply/applier.ts";
@@ -136,7 +135,8 @@ export class Engine {
   private readonly repairContext: RepairContext;
   private readonly repair: RepairCoordinator;
   private readonly installLogger: InstallLogger;
-  private readonly ackWaiters = new AckWaiters();
+  /** By table, a number below which no entry is pending. The map is replaced when such numbers lose their meaning. */
+  private oldestPending = new Map<string, number>();
   readonly basis: BatchBasis;
   private readonly restoreBarrier: RestoreBarrier;
   /** True while a batch is being applied in several transactions. */
@@ -317,7 +317,7 @@ export class Engine {
     this.capture.loadSchema(mapping.logs, this.options.getPlacements(installed), installed.version);
     if (moved.size > 0) {
       this.restartPublishers("a table was renamed or dropped");
-      this.ackWaiters.invalidate();
+      this.oldestPending = new Map();
     }
     this.checkTracking();
     this.unloaded = undefined;
@@ -345,7 +345,7 @@ export class Engine {
     this.capture.reset();
     // The job may have recorded conflicts.
     this.applier.conflictRecorder.mayHaveUnsent = true;
-    this.ackWaiters.invalidate();
+    this.oldestPending = new Map();
     this.partialInstall = undefined;
   }
 
@@ -402,12 +402,18 @@ export class Engine {
   }
 
   /**
-   * Resolves with true when all changes found by the last scan have been read back from the stream, or with false if a
-   * table was renamed or dropped first. In that case, scan and wait again.
+   * Returns a function that reports on the changes found by the last scan, without reading the database. They are
+   * "unknown" once a table was renamed, dropped or rewritten. In that case, scan and track them again.
    */
-  waitForScannedChanges(signal: AbortSignal): Promise<boolean> {
-    const pending = [...this.mapping.logs].filter(([, log]) => log.lowest() !== undefined);
-    return this.ackWaiters.wait(pending.map(([table]) => [table, this.capture.getScannedSeq(table)] as const), signal);
+  trackScannedChanges(): () => "pending" | "acknowledged" | "unknown" {
+    const { oldestPending, capture, mapping: { logs } } = this;
+    for (const [table, log] of logs) oldestPending.set(table, log.lowest() ?? Infinity);
+    let ends = [...logs.keys()].map((table) => [table, capture.getScannedSeq(table)] as const);
+    return () => {
+      ends = ends.filter(([table, seq]) => oldestPending.get(table)! <= seq);
+      if (ends.length === 0) return "acknowledged";
+      return oldestPending === this.oldestPending ? "pending" : "unknown";
+    };
   }
 
   /**
@@ -589,7 +595,7 @@ export class Engine {
       restores: this.restoreBarrier.restores,
       onAcknowledged: (table, lowest) => {
         this.capture.discardAcknowledgedMarks(table, lowest);
-        this.ackWaiters.onAcknowledged(table, lowest);
+        this.oldestPending.set(table, lowest ?? Infinity);
       },
       findPriority: (delivery) => this.findPriority(delivery),
       onLogged: this.options.isReplaying ? undefined : (hasYielded) => {

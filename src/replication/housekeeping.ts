@@ -1,22 +1,17 @@
 /** Runs the loop's work that can wait briefly: repairs, reports and checkpoints. */
 import { ParkedRetry } from "./apply/parked_retry.ts";
-import type { ApplyScheduler, ApplySchedulerOptions } from "./apply_scheduler.ts";
-import type { SharedParts } from "./capture_scheduler.ts";
 import { ConflictLogger } from "./event_logging.ts";
 import type { ReplicaResync } from "./replica_resync.ts";
-import type { StatusReporter } from "./status_reporter.ts";
-import type { StepErrorHandler } from "./step_errors.ts";
+import type { StatusReporter, StatusReporterOptions } from "./status_reporter.ts";
 
 /** Sample rows identify renamed columns after a rebuild. Tables with too few are sampled again at this interval. */
 const SAMPLE_INTERVAL_MS = 60_000;
 /** The interval while there are changes to publish or apply continuously. */
 const BUSY_INTERVAL_MS = 20;
 
-export interface HousekeepingOptions extends SharedParts, Pick<ApplySchedulerOptions, "wal" | "metadataBackup"> {
-  readonly apply: ApplyScheduler;
+export interface HousekeepingOptions extends StatusReporterOptions {
   readonly replicaResync: ReplicaResync;
   readonly reporter: StatusReporter;
-  readonly stepErrors: StepErrorHandler;
 }
 
 export class Housekeeping {

@@ -4,14 +4,10 @@
  * long. Every part returns the milliseconds until it is due again, and the loop sleeps until then or until an event.
  */
 import type { Alarm } from "../core/async.ts";
-import type { ApplyScheduler } from "./apply_scheduler.ts";
 import { ReplacedError, SERVING_INTERVAL_MS } from "./capture/commit_watcher.ts";
-import type { CaptureScheduler } from "./capture_scheduler.ts";
 import { RECHECK_MS } from "./commit_decision.ts";
 import type { Housekeeping, HousekeepingOptions } from "./housekeeping.ts";
-import type { LeaseProtocol } from "./lease/lease_protocol.ts";
-import { isCommand, type NodeWriteLease } from "./lease/write_lease.ts";
-import type { Migrations } from "./migration/migrations.ts";
+import { isCommand } from "./lease/write_lease.ts";
 import { StepTimer } from "./step_timer.ts";
 import { PostponedError } from "./work_gaps.ts";
 
@@ -23,15 +19,10 @@ import { PostponedError } from "./work_gaps.ts";
  */
 const MAX_WORK_WITHOUT_POLL_MS = 50;
 const POLL_TURNS = 64;
-export const MIGRATION_POLL_MS = 100;
+const MIGRATION_POLL_MS = 100;
 
 export interface LoopParts extends HousekeepingOptions {
-  readonly capture: CaptureScheduler;
-  readonly apply: ApplyScheduler;
-  readonly migrations: Migrations;
   readonly housekeeping: Housekeeping;
-  readonly lease: LeaseProtocol;
-  readonly work: Pick<NodeWriteLease, "waiters" | "running">;
   readonly afterStep: () => void;
 }
 

@@ -1,5 +1,5 @@
 /** Connects the parts that replicate one open database, and offers their operations. loop.ts runs them. */
-import { Alarm } from "../core/async.ts";
+import { Alarm, untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
@@ -15,23 +15,22 @@ import { deleteParkedChanges } from "../sqlite/metadata/parked_changes.ts";
 import { takeCommitRequest } from "../state/commit_request.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { MetadataBackup } from "../state/metadata_backup.ts";
-import { type NodeStatus, readStatusFile, StatusFile } from "../state/status.ts";
+import { type NodeStatus, readStatusFile } from "../state/status.ts";
 import { CommitWindows } from "./apply/commit_windows.ts";
 import { ApplyScheduler } from "./apply_scheduler.ts";
 import { BrokerLink } from "./broker_link.ts";
 import { CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { TablePlacements } from "./capture/table_placement.ts";
 import { CaptureScheduler, type SharedParts } from "./capture_scheduler.ts";
-import { DDL_BATCH_STATEMENTS, Engine } from "./engine.ts";
+import { Engine, type InstallSettings } from "./engine.ts";
 import type { ReplicationSettings } from "./settings.ts";
 import { Housekeeping } from "./housekeeping.ts";
 import { LeaseProtocol, type LeaseProtocolOptions } from "./lease/lease_protocol.ts";
-import { type LoopParts, MIGRATION_POLL_MS, runLoop } from "./loop.ts";
+import { type LoopParts, runLoop } from "./loop.ts";
 import { Migrations } from "./migration/migrations.ts";
 import { StatusReporter } from "./status_reporter.ts";
 import { StepErrorHandler } from "./step_errors.ts";
 import { discardKeylessCapture } from "../sqlite/install/discard_keyless.ts";
-import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 import type { EventCode } from "../core/events.ts";
 import { ReplicaResync } from "./replica_resync.ts";
 import { PostponedError, WorkGaps } from "./work_gaps.ts";
@@ -79,12 +78,12 @@ export class Replication {
   readonly inCommitWindow: CommitWindows["run"];
   readonly captureScheduler: CaptureScheduler;
   private readonly parts: LoopParts;
-  private readonly metadataBackup: MetadataBackup;
   readonly installations: Notifier = new Notifier();
   private readonly connection = Promise.withResolvers<void>();
   readonly connected: Promise<void> = this.connection.promise;
   private readonly ended = new AbortController();
   private readonly alarm = new Alarm();
+  private readonly stepped = new Alarm();
   private running: Promise<void> | undefined;
   private lastActivity: readonly unknown[] = [];
 
@@ -94,6 +93,7 @@ export class Replication {
     const readOnly = options.nodeSettings.readOnly === true;
     const { signal } = this.ended;
     const wake = () => this.alarm.ring();
+    for (const alarm of [this.alarm, this.stepped]) signal.addEventListener("abort", () => alarm.ring());
     const placements = new TablePlacements(shards, problems, (tables) => this.holdTables(tables));
     const commits = new CommitWatcher(db);
     const windows = new CommitWindows(db, runtime, {
@@ -137,19 +137,16 @@ export class Replication {
     const migrations = this.migrations = this.createMigrations(shared);
     const steps = { ...shared, capture, migrations, stepErrors: new StepErrorHandler(problems) };
     const lease = this.lease = new LeaseProtocol({ ...options, ...steps, isReadOnly: readOnly });
-    const metadataBackup = this.metadataBackup = new MetadataBackup(db, place, runtime);
+    const metadataBackup = new MetadataBackup(db, place, runtime);
     const wal = new WalCheckpointer(db, runtime);
     wal.isInherited = options.inheritsWal === true;
     wal.onCheckpoint = () => commits.recordCheckpoint();
-    const applying = { ...steps, windows, wal, metadataBackup, lease, work: options.lease };
-    const apply = new ApplyScheduler({ ...applying, folder: place.folder });
-    const parts = {
-      ...applying,
-      apply,
-      reporter: new StatusReporter({ ...applying, apply, file: new StatusFile(place, problems) }),
-      replicaResync: new ReplicaResync(problems, (reason) => leftBehind(reason, false, "replicaResyncStarted")),
-    };
-    this.parts = { ...parts, housekeeping: new Housekeeping(parts), afterStep: () => this.reportActivity() };
+    const applying = { ...steps, place, windows, wal, metadataBackup, lease, work: options.lease };
+    const replicaResync = new ReplicaResync(problems, (reason) => leftBehind(reason, false, "replicaResyncStarted"));
+    const parts = { ...applying, replicaResync, apply: new ApplyScheduler(applying) };
+    const reporter = new StatusReporter(parts);
+    const housekeeping = new Housekeeping({ ...parts, reporter });
+    this.parts = { ...parts, reporter, housekeeping, afterStep: () => this.announceStep() };
   }
 
   private holdTables(tables: ReadonlySet<string>): void {
@@ -247,13 +244,8 @@ export class Replication {
   }
 
   /** Updates the change logs and triggers and loads the schema. See `Engine.install`. */
-  install(): boolean {
-    return this.captureScheduler.install();
-  }
-
-  /** Runs one short transaction of `install`. Returns false if more batches are needed. */
-  installBatch(): boolean {
-    return this.captureScheduler.install(undefined, DDL_BATCH_STATEMENTS);
+  install(maxStatements?: number): boolean {
+    return this.captureScheduler.install(undefined, maxStatements);
   }
 
   useIdPartition(...args: Parameters<Engine["useIdPartition"]>): void {
@@ -261,14 +253,8 @@ export class Replication {
     this.inCommitWindow(() => this.engine.useIdPartition(...args));
   }
 
-  /** Schedules an installation that captures the tables without a primary key. */
-  replicateKeylessTables(): void {
-    this.captureScheduler.reinstallWith({ keylessTables: true });
-  }
-
-  /** Schedules an installation that captures the tables that version 0.7 excludes by name. */
-  replicateAllNames(): void {
-    this.captureScheduler.reinstallWith({ allNames: true });
+  reinstallWith(settings: InstallSettings): void {
+    this.captureScheduler.reinstallWith(settings);
   }
 
   /** Stops capturing the tables without a primary key and discards their entries. Call it before `connect`. */
@@ -310,10 +296,6 @@ export class Replication {
     this.captureScheduler.reinstallWith({});
   }
 
-  useMergePolicy(policy: MergePolicy): void {
-    this.captureScheduler.reinstallWith({ mergePolicy: policy });
-  }
-
   /** Starts publishing to and subscribing to the broker's streams. */
   connect(broker: Broker): void {
     if (this.ended.signal.aborted) return;
@@ -326,23 +308,29 @@ export class Replication {
 
   /** Runs the loop until the signal is aborted, `close` is called or the database is replaced. */
   run(signal: AbortSignal): Promise<void> {
-    const { ended } = this;
+    const { ended, parts } = this;
     signal.addEventListener("abort", () => ended.abort(signal.reason), { once: true });
-    ended.signal.addEventListener("abort", () => this.alarm.ring(), { once: true });
-    return this.running = this.loop(this.ended.signal);
+    const watching = parts.commits.watchFile(parts.runtime, parts.wake, ended.signal);
+    return this.running = runLoop(parts, this.alarm, ended.signal).catch((error) => {
+      if (error instanceof ReplacedError) return this.options.replaced(error.message);
+      if (ended.signal.aborted) return;
+      ended.abort(error);
+      throw error;
+    }).finally(() => watching);
   }
 
   async close(): Promise<void> {
-    if (!this.ended.signal.aborted && this.parts.commits.hasOrphanedWal()) this.parts.wal.discardOldWal();
+    const { commits, wal, metadataBackup, reporter } = this.parts;
+    if (!this.ended.signal.aborted && commits.hasOrphanedWal()) wal.discardOldWal();
     this.ended.abort(new Error("closed"));
     this.lease.close();
     await this.running?.catch(() => {});
     await this.link.finished();
     await this.migrations.jobs.idle;
     this.engine.close();
-    this.metadataBackup.update(this.engine.installed.version, this.parts.commits.lastCommits.own, true);
+    metadataBackup.update(this.engine.installed.version, commits.lastCommits.own, true);
     this.link.isConnected = false;
-    this.parts.reporter.writeFinal();
+    reporter.writeFinal();
     this.options.problems.clearAll();
   }
 
@@ -350,15 +338,41 @@ export class Replication {
   async drain(signal: AbortSignal): Promise<void> {
     this.captureScheduler.isStopping = true;
     if (this.running !== undefined && this.link.isConnected && !this.ended.signal.aborted) {
-      await Promise.all([this.waitUntilAcknowledged(signal), this.lease.waitUntilReleased(signal)]);
+      await Promise.all([this.waitUntilAcknowledged(signal), this.waitUntil(() => !this.lease.willRelease, signal)]);
     }
+  }
+
+  /** Checks a condition now and after each step of the loop. Rejects if replication ends first. */
+  async waitUntil(condition: () => boolean, signal: AbortSignal): Promise<void> {
+    for (;;) {
+      this.ended.signal.throwIfAborted();
+      if (condition()) return;
+      await untilAborted(this.stepped.next(), signal);
+    }
+  }
+
+  /** Resolves when capture has seen all changes committed before the call. */
+  waitForScan(signal: AbortSignal): Promise<void> {
+    const { scans } = this.captureScheduler;
+    this.captureScheduler.requestScan();
+    this.alarm.ring();
+    return this.waitUntil(() => this.captureScheduler.scans > scans, signal);
   }
 
   /** Resolves when all changes committed before the call have been read back from the stream. */
   async waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
-    const stop = AbortSignal.any([signal, this.ended.signal]);
-    await this.captureScheduler.waitUntilAcknowledged(stop);
-    while (this.migrations.isPublishing) await this.options.runtime.clock.sleep(MIGRATION_POLL_MS, stop);
+    this.parts.gaps.waiters++;
+    try {
+      for (let isAcknowledged = false; !isAcknowledged;) {
+        await this.waitForScan(signal);
+        const getState = this.engine.trackScannedChanges();
+        await this.waitUntil(() => getState() !== "pending", signal);
+        isAcknowledged = getState() === "acknowledged";
+      }
+    } finally {
+      this.parts.gaps.waiters--;
+    }
+    await this.waitUntil(() => !this.migrations.isPublishing, signal);
   }
 
   /**
@@ -378,19 +392,8 @@ export class Replication {
     return this.parts.reporter.status();
   }
 
-  private async loop(signal: AbortSignal): Promise<void> {
-    const watching = this.parts.commits.watchFile(this.options.runtime, this.parts.wake, signal);
-    try {
-      await runLoop(this.parts, this.alarm, signal);
-    } catch (error) {
-      if (error instanceof ReplacedError) this.options.replaced(error.message);
-      else if (!signal.aborted) throw error;
-    } finally {
-      await watching;
-    }
-  }
-
-  private reportActivity(): void {
+  private announceStep(): void {
+    this.stepped.ring();
     const { parts: { commits, apply }, engine: { cursors, installed }, link, lastActivity } = this;
     const { external, own } = commits.lastCommits;
     const reached = cursors.map((cursor, shard) => cursor + apply.countPostponed(shard));

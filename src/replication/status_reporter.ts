@@ -1,28 +1,20 @@
 /** Assembles the status of a running node and writes it to the status file. */
-import { msSince, type Problems } from "../core/problems.ts";
-import type { NodeStatus, ShardStatus, StatusFile } from "../state/status.ts";
-import type { CommitWindows } from "./apply/commit_windows.ts";
-import type { ApplyScheduler } from "./apply_scheduler.ts";
-import type { BrokerLink } from "./broker_link.ts";
-import type { Engine } from "./engine.ts";
-import type { LeaseProtocol } from "./lease/lease_protocol.ts";
-import type { Migrations } from "./migration/migrations.ts";
+import { msSince } from "../core/problems.ts";
+import { type NodeStatus, type ShardStatus, StatusFile } from "../state/status.ts";
+import type { ApplyScheduler, ApplySchedulerOptions } from "./apply_scheduler.ts";
 import type { StepErrorHandler } from "./step_errors.ts";
 
-export interface StatusReporterOptions {
-  readonly file: StatusFile;
-  readonly problems: Problems;
-  readonly engine: Engine;
-  readonly link: BrokerLink;
-  readonly lease: LeaseProtocol;
-  readonly migrations: Migrations;
-  readonly windows: CommitWindows;
-  readonly apply: Pick<ApplyScheduler, "countPostponed" | "waitReason">;
+export interface StatusReporterOptions extends ApplySchedulerOptions {
+  readonly apply: ApplyScheduler;
   readonly stepErrors: StepErrorHandler;
 }
 
 export class StatusReporter {
-  constructor(private readonly options: StatusReporterOptions) {}
+  private readonly file: StatusFile;
+
+  constructor(private readonly options: StatusReporterOptions) {
+    this.file = new StatusFile(options.place, options.problems);
+  }
 
   status(): NodeStatus {
     const { engine, link, windows, apply, stepErrors: { locks }, problems: { active, events } } = this.options;
@@ -48,7 +40,7 @@ export class StatusReporter {
 
   /** Updates the status file if an update is due. */
   write(now: number): void {
-    this.options.file.write(now, () => {
+    this.file.write(now, () => {
       this.options.problems.logLastingOutages(now);
       return this.status();
     });
@@ -56,7 +48,7 @@ export class StatusReporter {
 
   /** Writes the last status of this run, regardless of the update interval. */
   writeFinal(): void {
-    this.options.file.write(Infinity, () => ({ ...this.status(), ended: true }));
+    this.file.write(Infinity, () => ({ ...this.status(), ended: true }));
   }
 
   private shardStatus(shard: number): ShardStatus {

@@ -5,7 +5,6 @@
  * It consults two views of the stream. The received view confirms writes and shows other nodes at once. Only the
  * applied view admits work, because work must see the earlier holders' rows.
  */
-import { Alarm, untilAborted } from "../../core/async.ts";
 import { assertInvariant } from "../../core/errors.ts";
 import {
   type LeaseHolder,
@@ -80,7 +79,6 @@ export class LeaseProtocol implements LeaseSession {
   private readonly offers: Offers;
   private readonly liveness: HolderLiveness;
   private readonly faults: WriteFaults;
-  private readonly stepped = new Alarm();
   /** The open tickets in the received view, as of the last step. */
   private queue: readonly OpenTicket[] = [];
   private isInUse = false;
@@ -156,14 +154,11 @@ export class LeaseProtocol implements LeaseSession {
     for (const listener of lease.behindListeners) listener();
   }
 
-  /** Resolves once this node has no ticket, so that other nodes need not revoke it. Call `NodeWriteLease.stop` first. */
-  async waitUntilReleased(signal: AbortSignal): Promise<void> {
+  /** After `NodeWriteLease.stop`, true while this node is about to release a ticket that others would have to revoke. */
+  get willRelease(): boolean {
     const { engine, lease } = this.options;
-    const hasTicket = () => this.intent?.use ?? engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.use;
-    this.wake();
-    while (hasTicket() && lease.running.size === lease.ending.size) {
-      await untilAborted(this.stepped.next(), signal);
-    }
+    const use = this.intent?.use ?? engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.use;
+    return use != null && lease.running.size === lease.ending.size;
   }
 
   get cluster(): string {
@@ -303,7 +298,6 @@ export class LeaseProtocol implements LeaseSession {
     this.isInUse ||= isLeaseInUse(this.received);
     this.countWritesOutside();
     this.offers.connect();
-    this.stepped.ring();
     const isIdle = !this.isInUse && lease.waiters.size === 0 && this.confirmations.isEmpty && !this.obstacles.isBlocked;
     if (isIdle && !this.followsMigration) return this.consecutiveIds.step(now, undefined);
     this.queue = listOpenTickets(this.received);

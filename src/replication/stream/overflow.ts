@@ -24,7 +24,7 @@ export class Overflow {
   private end = 0;
 
   /** @param acceptance a copy of the state at the end of the queue */
-  constructor(private readonly rule: OverflowRule, private readonly acceptance: Acceptance) {
+  constructor(private readonly rule: OverflowRule, readonly acceptance: Acceptance) {
     this.file = openSync(rule.path, "w+", PRIVATE_FILE_MODE);
     rmSync(rule.path);
   }

@@ -120,7 +120,8 @@ const ACTIONS: Readonly<Record<string, Action>> = {
   switch({ random, scenario, counters }, { alive }) {
     if (!alive?.started) return;
     counters.add("merge policy switches");
-    alive.running["active"]!.replication.useMergePolicy(buildPolicy(scenario, random.pick(["row", "column"] as const)));
+    const mergePolicy = buildPolicy(scenario, random.pick(["row", "column"] as const));
+    alive.running["active"]!.replication.reinstallWith({ mergePolicy });
   },
   request: ({ leases }) => leases.startRequests(),
   travel: rollBackFile,

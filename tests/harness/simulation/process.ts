@@ -202,7 +202,8 @@ export class SimulatedProcess {
     for (const db of this.connections) close(db);
     const replication = this.running["active"]?.replication;
     for (const log of replication?.engine.sentLogs ?? []) log.close();
-    replication?.["metadataBackup"]["close"]();
+    for (const log of replication?.engine.appliedLogs ?? []) log.close();
+    replication?.["parts"].metadataBackup["close"]();
     this.unlock();
   }
 

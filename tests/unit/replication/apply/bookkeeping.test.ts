@@ -100,6 +100,8 @@ test("a lone writer's entries outlast a full queue and nine minutes, and a remot
     await until("the row is read back", () => count(b, "t") === id && hasReachedEnd());
     assert.equal(count(a, "__marmot__t_change_log WHERE op > 0"), id);
   }
+  skippedMs += 100;
+  await node.inSync(AbortSignal.timeout(30_000));
   assert.equal(node.status().commitWait, "application");
   b.app.exec("UPDATE t SET data = 'remote' WHERE id = 18");
   await until("the remote change arrives", () => {
