@@ -139,7 +139,7 @@ export class IdOrigins {
     this.traces.set(text, saved);
   }
 
-  private readThrough(seq: number): Trace {
+  readThrough(seq: number): Trace {
     return this.trace !== undefined && this.trace.seq >= seq ? this.trace : this.advance().trace;
   }
 

@@ -22,7 +22,7 @@ import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
 import { reconcileTriggers } from "../catalog/trigger_writer.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 import { chooseCounter, type IdBlocks, isConsecutive, isReserve, nextIdInPartition } from "./id_blocks.ts";
-import { IdOrigins, pruneIdOrigins } from "./id_origins.ts";
+import { IdOrigins, larger, pruneIdOrigins } from "./id_origins.ts";
 import { type IdOverrun, OverrunFinder } from "./id_overruns.ts";
 import { buildIdTriggers, MANAGED_ID_LIMIT, SHARED_TABLES_SQL } from "./id_triggers.ts";
 
@@ -245,15 +245,17 @@ export class IdSequences {
     if (this.tables.size === 0) return;
     const managed = this.tables.get(fold(this.names?.resolveTable(table)?.name ?? table));
     if (managed === undefined) return;
+    let chosenId = 0n;
     for (const change of changes) {
       const rowId = change.values[change.op === OP_DELETE ? 0 : key[0]!];
       if (typeof rowId !== "bigint") continue;
-      if (change.op === OP_INSERT && readIdOrigin(change) === "chosen") managed.origins?.observeChosenId(rowId);
+      if (change.op === OP_INSERT && readIdOrigin(change) === "chosen") chosenId = larger(chosenId, rowId);
       if (rowId > managed.highestSeen && rowId < MANAGED_ID_LIMIT) {
         managed.highestSeen = rowId;
         this.unsettled.add(managed);
       }
     }
+    managed.origins?.observeChosenId(chosenId);
   }
 
   /**
@@ -287,6 +289,8 @@ export class IdSequences {
     });
     if (allValid) return true;
     try {
+      // Otherwise the application would wait while `save` reads its new entries.
+      for (const { origins } of this.unsettled) origins!.readThrough(Infinity);
       runWrite(() => transaction(this.db, "IMMEDIATE", () => this.adjustCounters(new Set())));
       return true;
     } catch (error) {
