@@ -69,6 +69,8 @@ export class EmbeddedBroker implements LocalBroker {
   readonly #plans: ClusterPlanStore;
   readonly #gatewayStore: GatewayStore;
   #running: RunningServer | undefined;
+  /** The broker that a restart has stopped. It remains in `#running` until its successor runs. */
+  #replaced: RunningServer | undefined;
   #starting: Promise<void> | undefined;
   #gateway: Gateway | undefined;
   #registry: Registry | undefined;
@@ -130,14 +132,16 @@ export class EmbeddedBroker implements LocalBroker {
     const running = this.#running;
     this.#running = undefined;
     this.changes.notify();
+    await this.#gateway?.updateTarget();
     await running?.stop();
   }
 
   async restartAsSeed(whileStopped?: () => Promise<void>): Promise<void> {
-    const previous = this.#running!;
+    const previous = this.#replaced = this.#running!;
     // Clients may depend on the seed's address.
     const address = this.isSeed ? parseServerAddress(previous.server) : undefined;
     const started = performance.now();
+    await this.#gateway?.updateTarget();
     await previous.stop();
     try {
       await whileStopped?.();
@@ -195,6 +199,7 @@ export class EmbeddedBroker implements LocalBroker {
       if (this.serving === running) this.quorumStatus.update(reason);
     });
     if (this.isSeed) this.#portReservation ??= await reservePort(parseServerAddress(running.server).port);
+    await this.#gateway?.updateTarget();
     await this.openGateway();
     this.changes.notify();
   }
@@ -262,11 +267,15 @@ export class EmbeddedBroker implements LocalBroker {
     const { cluster, leaf } = this.options.server;
     return {
       address: async () => {
+        const isRunning = () => this.#running !== this.#replaced;
+        // A seed forms its cluster with a second broker.
+        const isForming = this.isSeed && this.#plans.read()?.ready === false;
+        const hasRoutes = isForming || (isRunning() && this.#running?.refreshRoutes !== undefined);
+        const routes = hasRoutes ? (await this.#plans.ports()).routes : undefined;
         // A static cluster or a hub may have recorded revocations while this node was down.
         const isStale = (cluster ?? leaf) !== undefined && this.#gateway?.revocations.hasSynced !== true;
-        const server = isStale ? undefined : this.serving?.server;
-        const { routes } = await this.#plans.ports();
-        return { clients: server && parseServerAddress(server), tls: server?.tls, routes };
+        const server = isStale || !isRunning() ? undefined : this.serving?.server;
+        return { clients: server && parseServerAddress(server), tls: server?.tls, name: server?.name, routes };
       },
       reload: async () => {
         this.changes.notify();

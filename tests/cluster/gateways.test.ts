@@ -4,7 +4,9 @@ import { test } from "node:test";
 import { createGatewayCertificates } from "../../src/broker/gateway/certificate_authority.ts";
 import { probeGateway } from "../../src/broker/gateway/client.ts";
 import { startTlsProxy } from "../../src/broker/gateway/tls_proxy.ts";
-import { freePort } from "../harness/nats.ts";
+import { GATEWAY_SERVER_NAME } from "../../src/nats/address.ts";
+import { connectTransport } from "../../src/nats/transport.ts";
+import { freePort, startNatsServer } from "../harness/nats.ts";
 
 const host = "127.0.0.1";
 
@@ -23,4 +25,19 @@ test("verifies each gateway's certificate against a bundle of several CAs", asyn
   const verified = await Promise.all(gateways.map(({ address }) => probeGateway(address, authorities)));
   for (const { tunnel } of gateways) await tunnel.close();
   assert.deepEqual(verified, [true, true, true]);
+});
+
+test("a gateway forwards no login to another broker on its broker's port", async () => {
+  await using stack = new AsyncDisposableStack();
+  const { url } = stack.use(await startNatsServer({ jetstream: false }));
+  const direct = stack.adopt(await connectTransport({ servers: url }), (connection) => connection.close());
+  const logIn = async (name: string) => {
+    const settings = { ...await createGatewayCertificates(), listen: { host, port: await freePort() } };
+    const target = { clients: { host, port: Number(new URL(url).port) }, routes: undefined, name };
+    stack.adopt(await startTlsProxy(settings, target, () => Promise.resolve("")), (gateway) => gateway.close());
+    const tls = { handshakeFirst: true, ca: settings.authority, servername: GATEWAY_SERVER_NAME };
+    await (await connectTransport({ servers: `${host}:${settings.listen.port}`, tls })).close();
+  };
+  await logIn(direct.info!.server_name);
+  await assert.rejects(logIn("stopped"));
 });

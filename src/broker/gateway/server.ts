@@ -88,6 +88,14 @@ export class Gateway {
     await this.proxy?.close();
   }
 
+  /** Call it before the broker stops, because another process may take its ports, and after it has started. */
+  async updateTarget(): Promise<void> {
+    const address = await this.backend.address();
+    const target = JSON.stringify(address);
+    if (target !== this.target) this.proxy?.setTarget(address);
+    this.target = target;
+  }
+
   private async reloadIfChanged(): Promise<void> {
     if (this.store.version !== this.loadedVersion) await this.reloadBroker();
   }
@@ -110,21 +118,18 @@ export class Gateway {
     const settings = this.store.settings();
     if (settings === undefined) return;
     const configuredAddress = formatHostPort(settings.listen);
-    const address = await this.backend.address();
-    const target = JSON.stringify(address);
     if (this.boundAddress !== undefined && configuredAddress === formatHostPort(this.boundAddress)) {
-      if (target !== this.target) this.proxy?.setTarget(address);
-      this.target = target;
-      return;
+      return await this.updateTarget();
     }
     await this.proxy?.close();
     this.proxy = undefined;
+    const address = await this.backend.address();
     this.proxy = await startTlsProxy(settings, address, (request) => this.respond(request)).catch((error) => {
       this.store.recordListenFailure(settings.listen, errorMessage(error));
       throw error;
     });
     this.store.clearListenFailure();
-    [this.boundAddress, this.target, this.lastFailure] = [settings.listen, target, ""];
+    [this.boundAddress, this.target, this.lastFailure] = [settings.listen, JSON.stringify(address), ""];
     this.log.info("gateway listening for remote nodes", { listen: configuredAddress });
     this.opening.resolve();
   }

@@ -24,8 +24,10 @@ export interface ProxyTarget {
   readonly clients: HostPort | undefined;
   /** The TLS options, if the broker also requires TLS from local clients. */
   readonly tls?: NatsTls | undefined;
-  /** The address for routes from other brokers. It has no listener unless the broker is clustered. */
-  readonly routes: HostPort;
+  /** The address for routes from other brokers, or undefined while no clustered broker runs. */
+  readonly routes: HostPort | undefined;
+  /** The broker's server name. Another broker can take its port after a crash. */
+  readonly name?: string | undefined;
 }
 
 interface ProxyWorkerData extends Omit<GatewaySettings, "authority"> {
@@ -124,6 +126,7 @@ function tunnel(
   const serve = (node: Duplex, protocol: string | undefined) => {
     if (protocol === joinProtocol) return serveJoinRequest(node);
     if (protocol === routeProtocol) {
+      if (target.routes === undefined) return void node.destroy();
       const { host, port } = target.routes;
       return void tls.connectPlain(host, port).then((broker) => forward(node, broker), () => node.destroy());
     }
@@ -133,7 +136,7 @@ function tunnel(
     const upstream: Socket = connect(address.port, address.host, () => upstream.setNoDelay(true));
     upstream.on("error", () => node.destroy());
     node.on("close", () => upstream.destroy());
-    forwardClient(upstream, node, target.tls, forward);
+    forwardClient(upstream, node, target, forward);
   };
 
   const protocols = [joinProtocol, routeProtocol];
@@ -152,7 +155,7 @@ function tunnel(
  * Rewrites the broker's INFO message and then joins both connections. The broker is unaware of the gateway's TLS, so
  * `tls_required` is set. `connect_urls` is removed, because remote nodes cannot reach those addresses.
  */
-function greet(upstream: Socket, node: Duplex, tls: NatsTls | undefined, forward: typeof splice): void {
+function greet(upstream: Socket, node: Duplex, { tls, name }: ProxyTarget, forward: typeof splice): void {
   const upgradeToTls = ({ caFile = "", ...names }: NatsTls) => {
     const { connect } = process.getBuiltinModule("node:tls");
     const ca = process.getBuiltinModule("node:fs").readFileSync(caFile);
@@ -169,6 +172,7 @@ function greet(upstream: Socket, node: Duplex, tls: NatsTls | undefined, forward
     // Another process may have taken the port of a stopped broker.
     if (!text.startsWith("INFO {")) return void upstream.destroy();
     const { connect_urls: _, ...info } = JSON.parse(text.slice("INFO ".length));
+    if (name !== undefined && info.server_name !== name) return void upstream.destroy();
     node.write(`INFO ${JSON.stringify({ ...info, tls_required: true })}`);
     node.write(buffered.subarray(end));
     try {
