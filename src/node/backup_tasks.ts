@@ -34,7 +34,8 @@ const FAILING_TIMEOUT_MS = 6_000;
 /** A longer wait is logged, because a supervisor may kill the node before it can log the outcome. */
 const SILENT_WAIT_MS = 6_000;
 const UNFINISHED_MESSAGE = "stopping although the backup may lack the latest changes; keep this node's disk until a " +
-  "node with --store has run again";
+  "node with --store has run again with a quorum. If the other brokers are gone for good, first run " +
+  "`marmot cluster take-over` here (see docs/operate/recover.md)";
 
 interface BackupContext extends Pick<SnapshotContext, "dbPath" | "runtime" | "problems" | "signal" | "status"> {
   readonly place: NodePlace;
