@@ -60,7 +60,8 @@ const CONFIGURATION_INTRODUCTION = `Marmot reads options from these sources, in 
 5. The defaults below. \`serve\` also gives a new cluster \`--schema replicated\`.
 
 Variables and TOML keys are named after the flag: \`--db-path\` is \`MARMOT_DB_PATH\` and \`db_path\`.
-\`marmot config app.db\` shows each effective value and its source. Options that belong to a single command are in the
+\`marmot config app.db\` shows each effective value and its source, including the running node's options and the
+cluster's modes. Options that belong to a single command are in the
 [command-line reference](cli.md).
 
 ## Value formats

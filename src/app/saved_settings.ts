@@ -1,5 +1,5 @@
 /**
- * Saves a node's store settings in its data directory, so that commands on its database need not repeat them. The file
+ * Saves a node's settings in its data directory, so that commands on its database need not repeat them. The file
  * contains the paths of secrets, but never their values.
  */
 import { existsSync, rmSync } from "node:fs";
@@ -9,6 +9,7 @@ import * as v from "valibot";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { readToml } from "../config/load.ts";
 import { type OptionKey, OPTIONS } from "../config/options.ts";
+import { listOwnOptions } from "../config/print.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { hasPassword } from "../core/redaction.ts";
 import type { Log } from "../core/runtime_interface.ts";
@@ -28,6 +29,7 @@ const PROFILE_VARIABLES = ["AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENT
 const optionalText = v.optional(v.string());
 const settingsSchema = v.object({
   joinCommand: optionalText,
+  options: v.optional(v.record(v.string(), v.object({ value: v.optional(v.unknown()), source: v.string() }))),
   store: optionalText,
   storeKeyId: optionalText,
   storeSecretFile: optionalText,
@@ -54,6 +56,7 @@ export function saveSettings(
   const settings: SavedSettings = {
     ...selectStoreSettings(effective, environment),
     joinCommand: effective.joinCommand,
+    options: listOwnOptions(effective),
     secretFiles: Object.fromEntries(secretFiles),
   };
   try {
@@ -111,6 +114,10 @@ function resolveSftpFiles(store: string, directory: string): string {
 /** Returns the command with which another machine joins the node's site, unless the node replicates a plain database. */
 export function readJoinCommand(dbPath: string): string | undefined {
   return readSettings(dbPath).joinCommand;
+}
+
+export function readNodeOptions(dbPath: string): NonNullable<SavedSettings["options"]> {
+  return readSettings(dbPath).options ?? {};
 }
 
 /** Returns true if a store is configured, or if the database's node has one. */

@@ -710,7 +710,9 @@ Examples:
       const { inheritOptions } = await import("../app/inherited_options.ts");
       const { readConfig } = await import("../app/resolve_config.ts");
       const reconfigure = (inherited: typeof flags) => readConfig({ ...inherited, ...flags }, ENVIRONMENT);
-      const effective = await inheritOptions((await loadContext(flags)).effective, reconfigure);
+      const { addOptionsInEffect } = await import("../app/options_in_effect.ts");
+      const { effective: given, runtime } = await loadContext(flags);
+      const effective = addOptionsInEffect(await inheritOptions(given, reconfigure), runtime.log);
       return { text: printConfig(effective), json: describeConfig(effective) };
     },
   }),

@@ -5,7 +5,7 @@ import { parseServerUrl } from "./value_parsers.ts";
 export type Origin =
   | { readonly kind: "file"; readonly path: string; readonly line: number; readonly column: number }
   | { readonly kind: "variable"; readonly name: string }
-  | { readonly kind: "inherited"; readonly name: string }
+  | { readonly kind: "inherited" | "in effect"; readonly name: string }
   | { readonly kind: "flag"; readonly name: string };
 
 export interface EffectiveConfig {

@@ -1,4 +1,5 @@
 /** Formats the effective configuration and the configuration template. */
+import { unescape } from "node:querystring";
 import { stringify as stringifyToml } from "smol-toml";
 import { hasPassword } from "../core/redaction.ts";
 import { type ConfigOption, OPTIONS } from "./options.ts";
@@ -7,7 +8,10 @@ import { formatDuration, formatSize, parseServerUrl } from "./value_parsers.ts";
 
 /** Formats the configuration as a loadable file without secrets. Comments give the source of each value. */
 export function printConfig(effective: EffectiveConfig): string {
-  const lines = ["# Effective Marmot configuration, with the source of each value"];
+  const lines = [
+    "# Effective Marmot configuration, with the source of each value",
+    "# Existing streams keep their replicas and retention unless a node starts with --update-streams.",
+  ];
   let group = "";
   for (const option of OPTIONS) {
     if (option.group !== group) lines.push("", `# ${option.group}`);
@@ -37,6 +41,19 @@ export function repeatFlags({ config, origins }: EffectiveConfig): string[] {
     const shown = option.url && Array.isArray(value) && value.some(hasCredentials) ? removeCredentials(value) : value;
     return [shown].flat().map(String).filter((one) => !hasPassword(one)).map((one) => `--${flag}=${one}`);
   });
+}
+
+/** Returns the options that a starting node has set itself, without secrets. A command's arguments may contain some. */
+export function listOwnOptions(
+  { config, origins }: EffectiveConfig,
+): Record<string, { value: unknown; source: string }> {
+  return Object.fromEntries(OPTIONS.flatMap(({ key, secret, url }) => {
+    const [given, origin] = [config[key], origins.get(key)];
+    if (origin === undefined || origin.kind === "inherited") return [];
+    const value = url && Array.isArray(given) && given.some(hasCredentials) ? removeCredentials(given) : given;
+    const isHidden = secret || key === "command" || hasPassword(unescape(String(value)));
+    return [[key, { value: isHidden ? "(hidden)" : value, source: `running node: ${describeOrigin(origin)}` }]];
+  }));
 }
 
 function removeCredentials(urls: readonly string[]): string[] {
