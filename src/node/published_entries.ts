@@ -50,6 +50,11 @@ function hasRecordOf({ nodeId, applier, sentLogs }: Engine, accepted: OwnAccepte
   return sentLogs.every((log, shard) => log.covers(applier.getLastAccepted(shard, nodeId), accepted[shard]));
 }
 
+function skipsTicket({ nodeId, applier }: Engine, accepted: OwnAccepted): boolean {
+  const [known, latest] = [applier.getLastAccepted(0, nodeId)?.lease, accepted[0]?.lease];
+  return latest !== undefined && (latest.ticket > (known?.ticket ?? 0) || (known?.use != null && latest.use === null));
+}
+
 /** Returns true if the stream shows that a node has published no changes after `sequence`. */
 async function isSilentAfter(stream: ChangeStream, sequence: number, node: string): Promise<boolean> {
   if (stream.read === undefined || await findLaterChanges(stream, sequence, node) > 0) return false;
@@ -130,7 +135,9 @@ export class PublishedEntries {
     const { nodeId, mapping } = engine;
     const doubtful = new Map<ChangeLog, number>();
     const isKnown = hasRecordOf(engine, accepted) && this.findDoubtfulGaps(db, engine, accepted).length === 0;
-    const ends = isKnown && !hasPassedEntry(engine, accepted)
+    // A sidecar takes a ticket to publish an image, whose entries the sent log does not list.
+    const maySkipImage = this.isOlderCopy && !engine.installed.hasUndo && skipsTicket(engine, accepted);
+    const ends = isKnown && !maySkipImage && !hasPassedEntry(engine, accepted)
       ? []
       : readSentLimits(db, nodeId, listEpochs(accepted)) ?? this.endsAtOpen;
     for (const [name, log] of mapping.logs) {
@@ -143,9 +150,7 @@ export class PublishedEntries {
 
   /** Lists the gaps whose inserts may be in an image of the file's original, which needs a ticket. */
   findDoubtfulGaps(db: Database, engine: Engine, accepted: OwnAccepted): CaptureGap[] {
-    const [known, latest] = [engine.applier.getLastAccepted(0, engine.nodeId)?.lease, accepted[0]?.lease];
-    const skipsTicket = latest && (latest.ticket > (known?.ticket ?? 0) || (known?.use != null && latest.use === null));
-    const isDoubtful = skipsTicket && (this.isOlderCopy || !hasRecordOf(engine, accepted));
+    const isDoubtful = skipsTicket(engine, accepted) && (this.isOlderCopy || !hasRecordOf(engine, accepted));
     return isDoubtful ? readGaps(db).filter(({ id }) => this.gapEnds.has(id)) : [];
   }
 

@@ -198,3 +198,16 @@ test("a repeated migration's row is kept once if the cluster has renamed a colum
   migrate(server, "ALTER TABLE item RENAME COLUMN title TO caption");
   await pair.assertRightAfterReturn();
 });
+
+test("an old file does not repeat the entries that its image has published", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  migrate(device, "ALTER TABLE item ADD COLUMN label");
+  write(device, "INSERT INTO item(code) VALUES ('e')");
+  saveDisk(device);
+  await pair.assertRightAfterReturn();
+  write(server, "DELETE FROM item WHERE code = 'e'");
+  await pair.assertRightAfterReturn();
+  restoreDisk(device, "current");
+  await pair.assertRightAfterReturn();
+});
