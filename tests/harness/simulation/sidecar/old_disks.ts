@@ -39,7 +39,7 @@ export class RestoredFile {
   keepCopy(): string {
     const path = `${this.node.path}-marmot/kept-${this.node.world.time.events}.db`;
     writeFileSync(path, "");
-    this.copies.set(path, this.node.readContents());
+    if (this.doubtful.size > 0) this.copies.set(path, this.node.readContents());
     return path;
   }
 
