@@ -267,11 +267,12 @@ export class EmbeddedBroker implements LocalBroker {
     const { cluster, leaf } = this.options.server;
     return {
       address: async () => {
+        const ports = await this.#plans.ports();
         const isRunning = () => this.#running !== this.#replaced;
         // A seed forms its cluster with a second broker.
         const isForming = this.isSeed && this.#plans.read()?.ready === false;
         const hasRoutes = isForming || (isRunning() && this.#running?.refreshRoutes !== undefined);
-        const routes = hasRoutes ? (await this.#plans.ports()).routes : undefined;
+        const routes = hasRoutes ? ports.routes : undefined;
         // A static cluster or a hub may have recorded revocations while this node was down.
         const isStale = (cluster ?? leaf) !== undefined && this.#gateway?.revocations.hasSynced !== true;
         const server = isStale || !isRunning() ? undefined : this.serving?.server;
