@@ -211,3 +211,15 @@ test("an old file does not repeat the entries that its image has published", asy
   restoreDisk(device, "current");
   await pair.assertRightAfterReturn();
 });
+
+test("a cleared value is logged if another node repeats a backfill of only some rows", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  for (const node of [server, device]) migrate(node, `${addColumn("label")} WHERE code < 'd'`);
+  write(server, "UPDATE item SET label = NULL WHERE code = 'b'");
+  for (const node of [server, device]) {
+    node.recover();
+    await node.world.run(SETTLE_MS);
+  }
+  assert.deepEqual(server.column("SELECT kind FROM __marmot__conflicts WHERE table_name = 'item'"), ["update/update"]);
+});

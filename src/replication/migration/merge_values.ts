@@ -76,8 +76,12 @@ export class ValueMerge {
     const isExplained = changes <= (this.migrationChanges[column] ?? 1);
     const isBackfill = isExplained && repetition.hasWrittenAllRows && this.migrationChanges[column] !== undefined;
     // A later edit may have restored the default, from which the backfill started.
-    if (isBackfill && (repetition.added.includes(column) || shape.backfilledThrough.has(column))) return "loses";
-    if (history.some((value) => isSameOrConverted(value, cluster[column]!))) return "stands";
+    const isAdded = repetition.added.includes(column) || shape.backfilledThrough.has(column);
+    if (isBackfill && isAdded) return "loses";
+    if (history.some((value) => isSameOrConverted(value, cluster[column]!))) {
+      // If the migration has filled only some rows, either node may have edited this one.
+      return isAdded && isExplained && this.migrationChanges[column] !== undefined ? "wins" : "stands";
+    }
     const isWholeRow = !isNew && !hasStart && (shape.merge === undefined || entries[0]!.op === OP_MERGED_UPDATE);
     return !isExplained || (isWholeRow && !(isBackfill && entries.length === 1)) ? "wins" : "loses";
   }
