@@ -223,3 +223,15 @@ test("a cleared value is logged if another node repeats a backfill of only some 
   }
   assert.deepEqual(server.column("SELECT kind FROM __marmot__conflicts WHERE table_name = 'item'"), ["update/update"]);
 });
+
+test("an edit after a repeated data migration survives the image of an earlier one", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  for (const sql of ["CREATE UNIQUE INDEX by_state ON item(state)", "UPDATE item SET title = 'set' WHERE code = 'a'"]) {
+    for (const node of [server, device]) migrate(node, sql);
+    await server.world.run(SETTLE_MS);
+  }
+  write(device, "UPDATE item SET title = 'edited' WHERE code = 'a'");
+  migrate(device, "CREATE INDEX by_title ON item(title)");
+  await pair.assertRightAfterReturn();
+});

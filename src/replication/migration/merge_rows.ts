@@ -123,6 +123,7 @@ class RowMerge {
     const updates = pairs.map((pair) => this.addSums({ ...pair, outcomes: merge.decideRow(pair) }));
     for (const update of updates) {
       for (const column of listKept(update)) if (this.indexes[column]! < 0) update.outcomes.set(column, "loses");
+      if (this.own.repetition?.isAhead) this.writeIntermediateValues(merge, update);
     }
     const rejected = updates.filter((update) => !this.writeColumns(update, listKept(update)));
     for (const update of rejected.length > 1 && this.writeTogether(rejected) ? [] : rejected) {
@@ -132,6 +133,17 @@ class RowMerge {
       }
     }
     for (const update of updates) this.recordLosses(update);
+  }
+
+  /** The image of a further migration may have one of these values, which shows that the last one is an edit. */
+  private writeIntermediateValues(merge: ValueMerge, update: Update): void {
+    const { columns, merge: rules } = this.own.shape;
+    for (const column of listKept(update)) {
+      if (rules === undefined || [...rules.whole, ...rules.max].includes(fold(columns[column]!))) continue;
+      for (const value of merge.listIntermediateValues(update, column)) {
+        this.writeColumns({ ...update, values: update.values.with(column, value) }, [column]);
+      }
+    }
   }
 
   private addSums(update: Update): Update {

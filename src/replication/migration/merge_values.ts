@@ -55,6 +55,13 @@ export class ValueMerge {
     return new Map(differing.map((column) => [column, this.decideValue(pair, column)]));
   }
 
+  /** Lists the values that a column has had between the image's and its last one. */
+  listIntermediateValues({ entries, cluster }: RowPair, column: number): SqlValue[] {
+    const { history } = this.trace(entries, column);
+    const steps = history.filter((value, i) => i === 0 || !isIdenticalValue(value, history[i - 1]!));
+    return steps.slice(steps.findIndex((value) => isSameOrConverted(value, cluster[column]!)) + 1, -1);
+  }
+
   private decideValue({ key, values, cluster, entries, isNew, uncaptured, former }: RowPair, column: number): Outcome {
     const { shape, repetition } = this.own;
     const { history, changes, hasStart } = this.trace(entries, column);

@@ -69,6 +69,8 @@ export interface Repetition {
   /** The columns that the cluster's table did not have before. */
   readonly added: readonly number[];
   readonly hasWrittenAllRows: boolean;
+  /** True if the node has also run migrations that the image lacks. */
+  readonly isAhead?: boolean;
 }
 
 interface CopyState {

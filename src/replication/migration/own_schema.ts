@@ -30,7 +30,7 @@ export class OwnSchema {
   private readonly gaps: readonly CaptureGap[];
 
   /** Rewrites the attached image. */
-  constructor(private readonly db: Database, original: MigrationContents, private readonly rebase: Rebase) {
+  constructor(private readonly db: Database, original: MigrationContents, readonly rebase: Rebase) {
     [this.pending, this.gaps] = [readPendingMigration(db), readGaps(db)];
     const installed = readInstalledState(db);
     const isAhead = rebase.order === "ahead";

@@ -46,6 +46,7 @@ export class OwnWrites {
     private readonly context: JobContext,
     private readonly contents: MigrationContents,
     private readonly kind: EntryKind,
+    private readonly ownSchema: OwnSchema | undefined,
   ) {
     this.sums = new OwnSums(context);
     const [applied, local] = [readAppliedSchema(context.db), kind === "repeated" && readLocalSchema(context.db)];
@@ -61,7 +62,7 @@ export class OwnWrites {
   }
 
   /** @param emptied the tables that are about to be dropped or copied, by their present names */
-  take(former: InstalledState, step: SchemaStep, emptied: readonly string[], ownSchema: OwnSchema | undefined): void {
+  take(former: InstalledState, step: SchemaStep, emptied: readonly string[]): void {
     const { context, context: { db }, contents, kind } = this;
     const late = new LateWrites(context, former);
     const gaps = new Set(readGaps(db).map(({ table }) => table));
@@ -73,7 +74,7 @@ export class OwnWrites {
       (kind === "repeated" || hasMigrated) && !(fold(name) in names) && !gaps.has(fold(name));
     const copied = contents.copied.filter(isWritten);
     if (kind !== "discarded") this.alignIds(former, step, copied, contents.patched.filter(isWritten), isNew);
-    ownSchema?.matchRows(former, this.ids?.hasMovedRows === true);
+    this.ownSchema?.matchRows(former, this.ids?.hasMovedRows === true);
     this.sums.take(late.mapping, (shape) => followRenames(shape, step), kind === "discarded" ? emptied : []);
     for (const image of kind === "discarded" || context.request.readOnly ? [] : copied) {
       const isMigrated = this.mayRepeat(late, image) || isNew(image) || gaps.has(fold(image.name));
@@ -108,7 +109,8 @@ export class OwnWrites {
 
   private describeRepetition(late: LateWrites, { name }: CopiedTable): Repetition {
     const table = late.mapping.installed.captured.get(fold(name))!;
-    return describeRepetition(this.context.db, table, this.appliedNames[fold(name)]?.columns ?? {});
+    const repetition = describeRepetition(this.context.db, table, this.appliedNames[fold(name)]?.columns ?? {});
+    return { ...repetition, isAhead: this.ownSchema?.rebase.order === "ahead" };
   }
 
   private alignIds(

@@ -123,10 +123,10 @@ function writeImage(
   const unreplicated = [...plan.origins].filter(([, { table }]) => !former.captured.has(table));
   const local = new LocalRows(db, unreplicated.map(([name]) => name));
   const reduced = listReducedTables(db, step, plan).filter((table) => isExcludedByUser(table, patterns));
-  const writes = new OwnWrites(context, contents, kind);
+  const writes = new OwnWrites(context, contents, kind, ownSchema);
   // A step that matches tables by name does not show the renames that pending writes must follow.
   const renames = ownSchema?.step ?? (contents.before ? step : { before: readLocalSchema(db), after: contents.after });
-  writes.take(former, renames, emptied, ownSchema);
+  writes.take(former, renames, emptied);
   const rebuilt = new Map([...plan.scope].map((name) => {
     const origin = plan.origins.get(name);
     const columns = [...origin?.columns ?? []].map(([column, oldColumn]) => [oldColumn, column] as const);
