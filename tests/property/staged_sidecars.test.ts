@@ -235,3 +235,15 @@ test("an edit after a repeated data migration survives the image of an earlier o
   migrate(device, "CREATE INDEX by_title ON item(title)");
   await pair.assertRightAfterReturn();
 });
+
+test("a pending update does not republish the row that has taken its row's UNIQUE value", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  write(device, "UPDATE item SET title = 'pending' WHERE code = 'a'");
+  write(server, "UPDATE item SET code = 'z' WHERE code = 'a'; UPDATE item SET code = 'a' WHERE code = 'b'");
+  await server.world.run(SETTLE_MS);
+  migrate(server, addColumn("label"));
+  await server.world.run(SETTLE_MS);
+  write(server, "UPDATE item SET state = 'later' WHERE code = 'a'");
+  await pair.assertRightAfterReturn();
+});

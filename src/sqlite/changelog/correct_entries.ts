@@ -31,7 +31,9 @@ export function correctEntries(
   const finder = new RowFinder(db, table, encoding);
   // The rows that the entries would leave different from the table's. `published` is undefined after a delete.
   const stale = new Map<string, { key: Values; row: Values | undefined; published: Values | undefined }>();
+  const patches: number[] = [];
   for (const entry of log.readEntries(0, log.highest()).filter(({ op }) => op < OP_WITHDRAWN)) {
+    if (entry.classification?.kind === "patch") patches.push(entry.seq);
     const key = table.keyIndexes.map((index) => entry.values[index]!);
     const [name, row] = [serializeKey(key, table.collations), finder.read(key)];
     const published = applyEntry(stale.get(name)?.published ?? row ?? entry.values, entry);
@@ -49,7 +51,7 @@ export function correctEntries(
       writer.add({ op: OP_MERGED_UPDATE, values: row });
     } else recaptureRows(db, table, [key], encoding);
   }
-  new ChangeLogMigrator(db).recaptureDisplacedRows(table, table.uniques);
+  new ChangeLogMigrator(db).recaptureDisplacedRows(table, table.uniques, patches);
   recaptureRows(db, table, displaced, encoding);
 }
 

@@ -10,7 +10,7 @@ import { IS_ENTRY, logName, valueColumn } from "./triggers.ts";
 import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
 import { rowValueSql } from "../catalog/keyless_tables.ts";
 import { recaptureLoggedCopies } from "./recapture_copies.ts";
-import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "./update_classifier.ts";
+import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE, OP_WITHDRAWN_PATCH } from "./update_classifier.ts";
 
 /** The old and new name of a column or table. */
 export type ColumnRename = readonly [oldName: string, newName: string];
@@ -247,8 +247,9 @@ export class ChangeLogMigrator {
    * Logs rows again that older entries would displace under a newly added UNIQUE constraint. Entries are published with
    * the current constraints, so on other nodes they would delete rows with which they legitimately coexisted here.
    * @param added The new constraints. Those that are not plain are left to `findDisplacedKeys`.
+   * @param patches The entries that are known to be published as patches, which displace nothing.
    */
-  recaptureDisplacedRows(table: Table, added: readonly UniqueConstraint[]): void {
+  recaptureDisplacedRows(table: Table, added: readonly UniqueConstraint[], patches: readonly number[] = []): void {
     // Without COLLATE BINARY, DISTINCT would need the columns' collations, which may be application-defined.
     const values = table.columns.map((column) => `${rowValueSql(column)} COLLATE BINARY`).join(", ");
     const names = table.columns.map((column) => id(valueColumn(column))).join(", ");
@@ -261,11 +262,11 @@ export class ChangeLogMigrator {
       );
       const log = id(logName(table.name));
       // CROSS JOIN makes SQLite scan the entries and find the rows through the constraint's index.
-      this.db.exec(
+      this.db.prepare(
         `INSERT INTO ${log}(op, ${names}) SELECT DISTINCT ${OP_UPDATE}, ${values} FROM ${log} AS e CROSS JOIN ` +
-          `main.${id(table.name)} AS t WHERE e.${IS_ENTRY} AND e.op <> ${OP_DELETE} AND ${sameValue.join(" AND ")} ` +
-          `AND NOT (${sameRow})`,
-      );
+          `main.${id(table.name)} AS t WHERE e.${IS_ENTRY} AND e.op NOT IN (${OP_DELETE}, ${OP_WITHDRAWN_PATCH}) ` +
+          `AND e.seq NOT IN (SELECT value FROM json_each(?)) AND ${sameValue.join(" AND ")} AND NOT (${sameRow})`,
+      ).run(JSON.stringify(patches));
     }
   }
 
