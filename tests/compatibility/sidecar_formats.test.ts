@@ -12,7 +12,7 @@ import { parseTopology } from "../../src/broker/server/cluster_topology.ts";
 import { findRepublisher, SPLITS_KEY } from "../../src/cluster/splits.ts";
 import { listVanished } from "../../src/cluster/vanished_nodes.ts";
 import { readVersionVector } from "../../src/cluster/version_vector.ts";
-import type { Broker } from "../../src/core/broker_interface.ts";
+import type { Broker, Registry } from "../../src/core/broker_interface.ts";
 import { listRepeaters } from "../../src/node/stream_recovery.ts";
 import { recoverLink } from "../../src/site/database_links.ts";
 import { readMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
@@ -98,7 +98,7 @@ test("reads the registry's vanished nodes, splits, starts and request to shrink"
   const store = new MemoryKeyValueStore();
   const entries: Record<string, string> = JSON.parse(readFileSync(folder.file("registry.json"), "utf8"));
   for (const [key, text] of Object.entries(entries)) store.values.set(key, text);
-  const registry = createMemoryRegistry(store);
+  const registry = createMemoryRegistry(store) as Registry;
   const vanished = await listVanished(registry, []);
   const { nodes, republished } = await SPLITS_KEY.get(registry);
   assert.equal(findRepublisher(republished, vanished, "another"), "example-host:/srv/app/b.db");
