@@ -21,6 +21,7 @@ export const JETSTREAM = {
   notEnabled: 10076,
   streamOffline: 10118,
   accountStreamBytes: 10122,
+  duplicateInProcess: 10158,
   wrongLastSequenceUnknown: 10164,
   ttlDisabled: 10166,
   tooManyRequests: 10167,
@@ -185,7 +186,10 @@ export function wrapIfPermanent(action: string, error: unknown): unknown {
 export function wrapStreamError(action: string, error: unknown): MarmotError {
   const wrapped = wrapIfPermanent(action, error);
   if (wrapped instanceof MarmotError) return wrapped;
-  return new BrokerUnreachableError(`Cannot ${action}: ${errorMessage(error)}`, { cause: error });
+  const reason = jetStreamCode(error) === JETSTREAM.duplicateInProcess
+    ? "an earlier attempt still waits for a majority of the brokers. Check that they are running"
+    : errorMessage(error);
+  return new BrokerUnreachableError(`Cannot ${action}: ${reason}`, { cause: error });
 }
 
 /** Returns the cause and remedy of a permanent error, or undefined if a retry may succeed. */
