@@ -30,6 +30,8 @@ export type Values = readonly SqlValue[];
 
 /** This many rows that equal the cluster's are kept, because their entries show what the migration does to a row. */
 export const SAMPLED_ROWS = 100;
+/** Without generated IDs, a snapshot's new rows look like those that this node has deleted, which come first. */
+const MAX_DOUBTFUL_ROWS = 100;
 
 /** A row that this node may have written. */
 export interface OwnRow {
@@ -146,8 +148,10 @@ export function takeCopiedRows(db: Database, late: LateWrites, image: ConvertedT
     const mayHaveReturned = !isLoggedInsert && lastId === undefined && !appended.has(name);
     if (entries.length + uncaptured.length > 0) rows.push({ key, values, entries, isNew, mayHaveReturned, uncaptured });
   }
-  const mayHaveKnown = (row: Values) =>
-    lastId === undefined ? state.isCaughtUp : readKey(table, row)[0] as bigint <= lastId;
+  const mayHaveKnown = (row: Values, index: number) =>
+    lastId === undefined
+      ? state.isCaughtUp || (!isCounted(table) && index < MAX_DOUBTFUL_ROWS)
+      : readKey(table, row)[0] as bigint <= lastId;
   const isUnknown = (row: Values) => !logged.has(nameKey(table, row)) && !differing.has(nameKey(table, row));
   const readMissing = () =>
     isCounted(table)

@@ -38,3 +38,11 @@ test("the origin's delete without triggers is not taken for an insert of a node 
     pair.exchange();
   }
 });
+
+test("a resync logs a row with a text key that was deleted without triggers", async () => {
+  await using pair = await imagePair("CREATE TABLE link(x TEXT PRIMARY KEY); INSERT INTO link VALUES (1), (2)");
+  for (const { app } of [pair.a, pair.b]) app.exec(rebuild("y").replace("new(x,", "new(x TEXT PRIMARY KEY,"));
+  pair.b.app.exec(DELETE);
+  assert.equal(pair.send(pair.a, "snapshot"), undefined);
+  assert.deepEqual((await listConflicts(pair.b.dbPath, {})).map(({ winner }) => winner.row?.x), ["2"]);
+});

@@ -150,7 +150,10 @@ export class Expected {
       if (column === COUNTER && this.hasUncertainSum && (this.hasImage || this.hasResync)) return [];
       const [kind, source] = writer === undefined ? ["value changed", ""] : ["update lost", ` from ${writer}`];
       const difference = `${kind}: ${name} has ${column} = ${value}, not ${allowed.map(String).join(" or ")}${source}`;
-      const mayLose = isUncaptured && (mayLoseUncaptured || this.filledTwice.has(column));
+      // A row that has arrived after its writer's run of a migration may be filled by the other node's, concurrently.
+      const isLateRow = writer !== undefined && (inserter ?? writer) !== writer && former.includes(null);
+      const mayLose = (isUncaptured && mayLoseUncaptured) ||
+        (this.filledTwice.has(column) && (isUncaptured || isLateRow));
       return [[difference, mayLose && [...former, MISSING_PARENT].includes(value), column]];
     });
   }
