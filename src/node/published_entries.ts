@@ -38,9 +38,14 @@ function readBatches(sentLog: SentLog, accepted: LastAccepted | undefined): Sent
   return parts.slice(0, parts.findLastIndex(({ last }) => last) + 1);
 }
 
-/** Returns true if a later epoch has passed an entry that is still pending, as it does after giving it a new stamp. */
-function hasPassedEntry({ nodeId, applier, mapping, sentLogs }: Engine, [accepted]: OwnAccepted): boolean {
-  if (sentLogs.length > 1 || accepted?.epoch === applier.getLastAccepted(0, nodeId)?.epoch) return false;
+/** Returns true if a later batch has passed an entry that is still pending, as it does after giving it a new stamp. */
+function hasPassedEntry(
+  { nodeId, applier, mapping, sentLogs }: Engine,
+  [accepted]: OwnAccepted,
+  isOlderCopy: boolean,
+): boolean {
+  const isSameEpoch = accepted?.epoch === applier.getLastAccepted(0, nodeId)?.epoch;
+  if (sentLogs.length > 1 || (isSameEpoch && !isOlderCopy)) return false;
   return readBatches(sentLogs[0]!, accepted).flatMap(({ frame }) => readFrameSeqs(frame)).some(({ table, seqs }) =>
     mapping.logs.get(fold(table))?.readEntries(0, seqs.at(-1) ?? 0).some(({ op }) => op < OP_WITHDRAWN)
   );
@@ -137,7 +142,7 @@ export class PublishedEntries {
     const isKnown = hasRecordOf(engine, accepted) && this.findDoubtfulGaps(db, engine, accepted).length === 0;
     // A sidecar takes a ticket to publish an image, whose entries the sent log does not list.
     const maySkipImage = this.isOlderCopy && !engine.installed.hasUndo && skipsTicket(engine, accepted);
-    const ends = isKnown && !maySkipImage && !hasPassedEntry(engine, accepted)
+    const ends = isKnown && !maySkipImage && !hasPassedEntry(engine, accepted, this.isOlderCopy)
       ? []
       : readSentLimits(db, nodeId, listEpochs(accepted)) ?? this.endsAtOpen;
     for (const [name, log] of mapping.logs) {

@@ -13,7 +13,7 @@ import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
 import { readNextIds } from "../../sqlite/metadata/id_partitions.ts";
 import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
-import { type Change, isIdenticalValue, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
+import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
 import type { ConflictRecorder, LostInsert, LostUpdates } from "./conflict_recorder.ts";
 import type { ControlEvent } from "./control_messages.ts";
 import type { PendingUpdates } from "./pending_updates.ts";
@@ -65,8 +65,10 @@ export class UncapturedWrites {
       tx.events.push({ kind: "table filled" });
     }
     for (const seq of rows.hasPeers() ? seqs : []) {
-      for (const { values, classification } of log.readEntries(seq - 1, seq)) {
-        if (classification?.kind !== "patch") rows.settle(log.shape.key.map((column) => values[column]!));
+      for (const { op, values, classification } of log.readEntries(seq - 1, seq)) {
+        const key = log.shape.key.map((column) => values[column]!);
+        if (op === OP_DELETE && rows.releaseLastId(key)) continue;
+        if (classification?.kind !== "patch") rows.settle(key);
       }
     }
   }

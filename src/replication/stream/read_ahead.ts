@@ -19,15 +19,16 @@ export async function* readMessages(
 }
 
 /**
- * Returns the sequence of the last changes that a node has published in a later epoch than its file knows, or 0. They
- * show that the file is an older copy. A stream with a gap after the cursor is not read.
+ * Returns the sequence of the last changes that a node has published from a later epoch or cursor than its file has, or
+ * 0. They show that the file is an older copy. A stream with a gap after the cursor is not read.
  */
 export async function findLaterChanges(stream: ChangeStream, cursor: number, node: string, epoch = 0): Promise<number> {
   const { firstSequence, lastSequence } = await stream.state();
   if (stream.read === undefined || firstSequence > cursor + 1) return 0;
   let found = 0;
   for await (const { sequence, message } of readMessages(stream, cursor + 1, lastSequence)) {
-    if (message.origin === node && message.epoch > epoch && message.frame.length > 0) found = sequence;
+    const isLater = message.epoch > epoch || message.base > cursor;
+    if (message.origin === node && isLater && message.frame.length > 0) found = sequence;
   }
   return found;
 }

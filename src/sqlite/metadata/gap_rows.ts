@@ -87,6 +87,13 @@ export class GapRows {
     if (end !== undefined) this.upsertLastId.run(LAST_ID_KEY_PREFIX + this.name, this.nodeId + end);
   }
 
+  /** After a further rebuild, SQLite reuses the ID of a deleted last row. Returns false for any other key. */
+  releaseLastId([rowId]: Key): boolean {
+    if (typeof rowId !== "bigint" || rowId !== this.readLastId()) return false;
+    this.saveEnd(` ${rowId - 1n}`);
+    return true;
+  }
+
   /** Returns the serialized keys of the stored row and those after it. A rebuild keeps the order of the rowids. */
   readAppendedKeys(encoding: TextEncoding): { last?: string | undefined; appended: Set<string> } {
     const { db, table: { name, key, rowid, collations } } = this;
