@@ -135,7 +135,7 @@ for (const directory of ["old", "current", "no"] as const) {
 }
 
 const insertMany = (prefix: string) =>
-  `WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300) INSERT INTO item(code) SELECT '${prefix}' || i FROM n`;
+  `WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 270) INSERT INTO item(code) SELECT '${prefix}' || i FROM n`;
 const addColumn = (name: string) => `ALTER TABLE item ADD COLUMN ${name}; UPDATE item SET ${name} = upper(code)`;
 
 /** Lets a node install its triggers, without a broker. */
@@ -247,3 +247,24 @@ test("a pending update does not republish the row that has taken its row's UNIQU
   write(server, "UPDATE item SET state = 'later' WHERE code = 'a'");
   await pair.assertRightAfterReturn();
 });
+
+for (const directory of ["old", "current", "no"] as const) {
+  test(`an old file with ${directory} data directory does not renumber its published rows again`, async () => {
+    await using pair = await startPair();
+    const { server, device, write } = pair;
+    await pair.assertRightAfterReturn();
+    // The pause after one turn lets the server's row arrive before the next.
+    write(device, insertMany("first"));
+    device.alive!.fileChanged(false);
+    await server.world.run(50);
+    write(device, insertMany("second"));
+    device.alive!.fileChanged(false);
+    saveDisk(device);
+    write(server, "INSERT INTO item(code) VALUES ('e')");
+    server.alive!.fileChanged(false);
+    await pair.assertRightAfterReturn();
+    assert.equal(device.column("SELECT 1 FROM __marmot__renumbered").length, 1);
+    restoreDisk(device, directory);
+    await pair.assertRightAfterReturn();
+  });
+}
