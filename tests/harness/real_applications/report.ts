@@ -19,23 +19,22 @@ export function readSavedResults(): ScenarioResult[] {
 export function renderCompatibility(page: string, results: readonly ScenarioResult[]): string {
   if (!BLOCK.test(page)) throw new Error("Cannot generate the table: the page has no <!-- results --> block.");
   const commits = [...new Set(results.map(({ commit }) => commit))];
-  const parts = [
-    `With supported setups (one run each, on commit ${commits.join(", ")}):`,
-    renderTable(results.filter(({ supported }) => supported)),
-    "Without them, the same checks find damage:",
-    renderTable(results.filter(({ supported }) => !supported)),
-  ];
+  const parts = [`One run each, on commit ${commits.join(", ")}:`, renderTable(results)];
   return page.replace(BLOCK, () => `<!-- results -->\n\n${parts.join("\n\n")}\n\n<!-- end -->`);
 }
 
 function renderTable(results: readonly ScenarioResult[]): string {
   const header = ["Application", "Setup", "Confirmed writes", "Lost", "Other effects"];
-  const rows = results.map(({ application, version, setup, confirmed, lost, anomalies, sideEffects }) => [
+  const rows = results.map(({ application, version, setup, confirmed, lost, anomalies, sideEffects, doctorErrors }) => [
     `[${application}](../site/recipes.md#${application.toLowerCase()}) ${version}`,
     setup,
     String(confirmed),
     String(lost.length),
-    describeAnomalies({ ...anomalies, ...sideEffects }).join(", ") || "None found",
+    [
+      ...describeAnomalies({ ...anomalies, ...sideEffects }),
+      ...doctorErrors.map((kind) => `\`doctor\` reports \`${kind}\``),
+    ]
+      .join(", ") || "None found",
   ]);
   // The columns are padded as `deno fmt` would pad them.
   const widths = header.map((_, column) => Math.max(...[header, ...rows].map((row) => row[column]!.length)));
