@@ -12,33 +12,18 @@ import type { Measurement, Report } from "./bench/results.ts";
 import type { Run, Scenario } from "./bench/run.ts";
 import { APPLICATION } from "./bench/scenarios/application.ts";
 import { BUSY_SITE } from "./bench/scenarios/busy_site.ts";
-import { BACKLOG, CATCH_UP } from "./bench/scenarios/catch_up.ts";
+import { CATCH_UP } from "./bench/scenarios/catch_up.ts";
 import { DEFAULT_CLUSTER } from "./bench/scenarios/cluster.ts";
 import { CONNECT } from "./bench/scenarios/connect.ts";
-import { PAGES, SCALING, SIDECAR_SCALING } from "./bench/scenarios/pages.ts";
-import { FAILOVER } from "./bench/scenarios/failover.ts";
-import { IDLE } from "./bench/scenarios/idle.ts";
-import { KEYLESS } from "./bench/scenarios/keyless.ts";
+import { SCALING } from "./bench/scenarios/scaling.ts";
 import { LATENCY } from "./bench/scenarios/latency.ts";
-import { ONE_ACTIVE_TABLE } from "./bench/scenarios/many_tables.ts";
-import { ROUND_TRIPS, TRAFFIC } from "./bench/scenarios/network.ts";
-import { NODE_COST } from "./bench/scenarios/node_cost.ts";
-import { COUNTING_READER, OVERLAPPING_READERS, READERS_RESTART } from "./bench/scenarios/readers.ts";
-import { PROXY_READS, PROXY_WRITES } from "./bench/scenarios/proxy.ts";
-import { PROXY_COST } from "./bench/scenarios/proxy_cost.ts";
-import { RECOVERY } from "./bench/scenarios/recovery.ts";
+import { OVERLAPPING_READERS } from "./bench/scenarios/readers.ts";
+import { PROXY_WRITES } from "./bench/scenarios/proxy.ts";
 import { measureWriteFactor, SITE } from "./bench/scenarios/site.ts";
-import { SERVE } from "./bench/scenarios/serve.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
-import { STORE_SPACE } from "./bench/scenarios/store_space.ts";
 import { SUSTAINED } from "./bench/scenarios/sustained.ts";
-import { PENDING_CHANGES, TABLE_SIZE } from "./bench/scenarios/tables.ts";
 import { TOGETHER } from "./bench/scenarios/together.ts";
-import { UPLOADS } from "./bench/scenarios/uploads.ts";
-import { MERGE } from "./bench/scenarios/merge.ts";
-import { MIGRATIONS } from "./bench/scenarios/migrations.ts";
-import { WRITES } from "./bench/scenarios/writes.ts";
-import { ZERO_BLOBS } from "./bench/scenarios/zero_blobs.ts";
+import { INSERT } from "./bench/scenarios/writes.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 import {
   createBunSystem,
@@ -51,44 +36,19 @@ import {
 import { describeEnvironment } from "./bench/environment.ts";
 import { renderCostTable, renderSpeedTable } from "./bench/tables.ts";
 
+/** The scenarios of docs/reference/benchmarks.md, which are repeated for each release. */
+const PUBLISHED_SCENARIOS: readonly Scenario[] = [BUSY_SITE, DEFAULT_CLUSTER, SCALING, CONNECT, SITE, SNAPSHOTS];
+/** The others serve --check, or measure the controllers in docs/internals/pacing.md and the lease. */
 const SCENARIOS: readonly Scenario[] = [
-  ...WRITES,
-  MERGE,
-  ZERO_BLOBS,
-  KEYLESS,
+  ...PUBLISHED_SCENARIOS,
+  INSERT,
   LATENCY,
-  PROXY_COST,
-  PROXY_READS,
   PROXY_WRITES,
-  PAGES,
-  SCALING,
-  SIDECAR_SCALING,
-  SITE,
-  SERVE,
-  NODE_COST,
-  UPLOADS,
-  MIGRATIONS,
-  BUSY_SITE,
   OVERLAPPING_READERS,
-  READERS_RESTART,
-  COUNTING_READER,
   CATCH_UP,
-  BACKLOG,
   TOGETHER,
   SUSTAINED,
   APPLICATION,
-  TABLE_SIZE,
-  PENDING_CHANGES,
-  IDLE,
-  CONNECT,
-  ONE_ACTIVE_TABLE,
-  DEFAULT_CLUSTER,
-  RECOVERY,
-  FAILOVER,
-  ROUND_TRIPS,
-  TRAFFIC,
-  SNAPSHOTS,
-  STORE_SPACE,
 ];
 
 /** The scenarios that --check runs. */
@@ -115,7 +75,6 @@ async function main(): Promise<void> {
     quick: values.quick,
     large: values.large,
     litestream: await findLitestream(values.litestream),
-    leaseDeno: values["lease-deno"],
     log,
   };
   const out = values.out ?? fileURLToPath(new URL("../dist/bench/", import.meta.url));
@@ -162,7 +121,7 @@ async function compareWithStoredBaseline(record: boolean): Promise<void> {
 /** Compares a write on the default cluster with the minimal lease. Repeats a round only if it was too slow. */
 async function checkProxiedWrites(system: System): Promise<void> {
   for (let round = 0; round < CHECK_ROUNDS; round++) {
-    const factor = await measureWriteFactor(system, "forwarding");
+    const factor = await measureWriteFactor(system);
     log(`site: ${system.name}: a write takes ${factor.toFixed(1)} times as long as with the minimal lease`);
     if (factor <= MAX_WRITE_FACTOR) return;
   }
@@ -191,15 +150,11 @@ async function selectSystems(options: SystemOptions): Promise<System[]> {
   return systems;
 }
 
-/**
- * Selects scenarios by exact name, or by substring if a word is not a name. Without words, selects all of them.
- * `scaling` includes its part for the sidecar, which is saved separately.
- */
+/** Selects scenarios by exact name, or by substring if a word is not a name. Without words, selects the published ones. */
 function selectScenarios(words: readonly string[]): readonly Scenario[] {
-  if (words.length === 0) return SCENARIOS;
+  if (words.length === 0) return PUBLISHED_SCENARIOS;
   const isScenarioName = (word: string) => SCENARIOS.some(({ name }) => name === word);
   const found = SCENARIOS.filter(({ name }) => {
-    if (name === SIDECAR_SCALING.name && words.includes(SCALING.name)) return true;
     return words.some((word) => isScenarioName(word) ? name === word : name.includes(word));
   });
   if (found.length > 0) return found;

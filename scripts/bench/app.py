@@ -22,7 +22,6 @@ BUSY_DELAYS_S = [ms / 1000 for ms in (1, 2, 5, 10, 15, 20, 25, 25, 25, 50, 50, 1
 PR_SET_TIMERSLACK = 29
 PR_TIMERSLACK_NS = 1
 SYNC_BYTES = 4096
-FILL_PER_TRANSACTION = 10_000
 WORDS = "the quick brown fox jumps over a lazy dog and runs through green fields under wide blue skies".split()
 TEXT_CHARS = 1_000_000
 NOISE_BYTES = 16_000_000
@@ -137,37 +136,9 @@ class App:
 
     def build_workload(self, request):
         """Returns the SQL statement and the parameter rows for a workload."""
-        kind, first, count, size = request["kind"], request["first"], request["count"], request["size"]
-        table = request["table"]
-        values = self.source.values
-        id_range = range(first, first + count)
-        if kind == "insert":
-            rows = [(i, i * 7919, *values(i, size), i / 8) for i in id_range]
-            if zeros := request["zeros"]:
-                rows = [(*row[:3], row[3][:-zeros] + bytes(zeros), row[4]) for row in rows]
-            return f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?)", rows
-        ids = list(id_range)
-        if request["among"] is not None:
-            ids = random.Random(first).choices(range(first, first + request["among"]), k=count)
-        elif request["shuffled"]:
-            random.Random(first).shuffle(ids)
-        if kind == "delete":
-            return f"DELETE FROM {table} WHERE id = ?", [(i,) for i in ids]
-        # Use different values in each pass, because SQLite skips the write if a row is unchanged.
-        turn = request["turn"]
-        return f"UPDATE {table} SET number = ?, name = ? WHERE id = ?", [
-            (i * 7919 + turn, values(i + turn, size)[0], i) for i in ids
-        ]
-
-    def fill(self, request):
-        """Inserts rows as fast as possible, without measuring."""
-        first, count = request["first"], request["count"]
-        for start in range(first, first + count, FILL_PER_TRANSACTION):
-            part = min(FILL_PER_TRANSACTION, first + count - start)
-            sql, rows = self.build_workload({**request, "kind": "insert", "first": start, "count": part})
-            self.db.execute("BEGIN IMMEDIATE")
-            self.db.executemany(sql, rows)
-            self.db.execute("COMMIT")
+        first, count, size = request["first"], request["count"], request["size"]
+        rows = [(i, i * 7919, *self.source.values(i, size), i / 8) for i in range(first, first + count)]
+        return f"INSERT INTO {request['table']} VALUES (?, ?, ?, ?, ?)", rows
 
     def write(self, request):
         """Writes at full speed, `per` rows per transaction. The last transaction also writes the mark, if given."""
@@ -265,16 +236,6 @@ class App:
                 db.execute("COMMIT")
 
         threading.Thread(target=read, daemon=True).start()
-
-    def start_counting(self, request):
-        """Counts a table's rows again and again in a background thread, until the process exits."""
-
-        def count():
-            db = sqlite3.connect(self.path, timeout=BUSY_TIMEOUT_S, isolation_level=None)
-            while True:
-                db.execute(f"SELECT count(*) FROM {request['table']}").fetchall()
-
-        threading.Thread(target=count, daemon=True).start()
 
     def watch(self, request):
         """Polls a value until it is at least `until`. Returns each new value with the time it was first observed."""

@@ -4,25 +4,14 @@ import { PythonProgram } from "../../tests/harness/python_program.ts";
 
 const PROGRAM = fileURLToPath(new URL("./app.py", import.meta.url));
 
-export type WriteKind = "insert" | "update" | "delete";
-
 /** Describes the rows to write. It is sent to app.py as JSON. */
 export interface Workload {
-  readonly kind: WriteKind;
   /** The ID of the first row. */
   readonly first: number;
   readonly count: number;
   /** The combined size of a row's text and blob, in bytes. */
   readonly size: number;
-  /** For inserts, the number of zero bytes in which the blob ends. */
-  readonly zeros: number;
   readonly table: string;
-  /** For updates, the number of rows to choose from at random. If null, each row is updated once. */
-  readonly among: number | null;
-  /** For updates and deletes, visits keys in random order, so a transaction touches about one page per row. */
-  readonly shuffled: boolean;
-  /** For updates, varies the values so that they differ from the inserted values and from those of other passes. */
-  readonly turn: number;
 }
 
 /** A distribution of durations, in nanoseconds. */
@@ -98,11 +87,6 @@ export class Application implements AsyncDisposable {
     return await this.#request("rows", { sql }) as unknown[][];
   }
 
-  /** Inserts rows without measuring. */
-  async fill(workload: Omit<Workload, "kind">): Promise<void> {
-    await this.#request("fill", { ...workload });
-  }
-
   /** Writes at full speed, `per` rows per transaction. The last one also inserts `mark`, if given, into `mark`. */
   async write(workload: Workload, per: number, mark: number | null = null): Promise<WriteResult> {
     return await this.#request("write", { ...workload, per, mark }) as WriteResult;
@@ -138,11 +122,6 @@ export class Application implements AsyncDisposable {
   /** Starts running read transactions back to back until the application is disposed. */
   async startReading(table: string, seed: number): Promise<void> {
     await this.#request("start_reading", { table, seed });
-  }
-
-  /** Starts running `SELECT count(*)` in a loop until the application is disposed. */
-  async startCounting(table: string): Promise<void> {
-    await this.#request("start_counting", { table });
   }
 
   /** Polls a numeric query every `pause` seconds until its value is at least `until`, or `seconds` have passed. */

@@ -1,6 +1,6 @@
 """Runs the workers of a read-heavy site on each of the given databases, and prints their totals as JSON.
 
-Usage: busy_site.py STYLE SECONDS DATABASE...
+Usage: busy_site.py SECONDS DATABASE...
 """
 import json
 import random
@@ -24,36 +24,32 @@ def connect(path):
     return closing(sqlite3.connect(path, timeout=5, isolation_level=None))
 
 
-def show_page(db, style, chance):
-    if style == "transactions":
-        db.execute("BEGIN")
-    rows = db.execute("SELECT * FROM article LIMIT 20")
-    if style != "cursors":
-        rows.fetchall()
+def show_page(db, chance):
+    db.execute("BEGIN")
+    db.execute("SELECT * FROM article LIMIT 20").fetchall()
     time.sleep(chance.uniform(*RENDER_SECONDS))
-    rows.fetchall()
     db.commit()
 
 
-def add_reply(db, style, chance, node):
+def add_reply(db, chance, node):
     article = chance.randint(1, POPULAR_ARTICLES)
-    db.execute("BEGIN" if style == "transactions" else "BEGIN IMMEDIATE")
+    db.execute("BEGIN")
     db.execute("SELECT id FROM article WHERE id = ?", (article,)).fetchall()
     db.execute("INSERT INTO reply(node, written_at) VALUES (?, ?)", (node, time.monotonic()))
     db.execute("UPDATE article SET replies = replies + 1 WHERE id = ?", (article,))
     db.commit()
 
 
-def serve(path, node, worker, style, end):
+def serve(path, node, worker, end):
     chance, totals = random.Random(node * WORKERS_PER_NODE + worker), Counter()
     with connect(path) as db:
         while time.monotonic() < end:
             if chance.random() >= WRITE_SHARE:
-                show_page(db, style, chance)
+                show_page(db, chance)
                 totals["pages"] += 1
             else:
                 try:
-                    add_reply(db, style, chance, node)
+                    add_reply(db, chance, node)
                     totals["written"] += 1
                 except sqlite3.OperationalError as error:
                     if "locked" not in str(error):
@@ -83,13 +79,13 @@ def count_replies(path):
         return db.execute("SELECT sum(replies) FROM article").fetchone()[0]
 
 
-def main(style, seconds, *paths):
+def main(seconds, *paths):
     before, start = count_replies(paths[0]), time.monotonic()
     end = start + float(seconds)
     with ProcessPoolExecutor(len(paths) * (WORKERS_PER_NODE + 1)) as pool:
         watchers = [pool.submit(watch, paths[node - 1], node, path, start, end) for node, path in enumerate(paths)]
         workers = [
-            pool.submit(serve, path, node, worker, style, end)
+            pool.submit(serve, path, node, worker, end)
             for node, path in enumerate(paths)
             for worker in range(WORKERS_PER_NODE)
         ]

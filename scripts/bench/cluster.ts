@@ -108,14 +108,10 @@ export interface ClusterOptions {
   readonly system: System;
   /** Defaults to 2. */
   readonly nodes?: number;
-  /** Defaults to 1. */
-  readonly shards?: number;
   /** Additional flags for each node. */
   readonly flags?: readonly string[];
   /** Defaults to SCHEMA. */
   readonly schema?: string;
-  /** Runs on each database before replication starts, so its writes are not replicated. */
-  readonly prepare?: (app: Application) => Promise<void>;
 }
 
 /** Nodes that replicate to each other, and the directory that holds their files. */
@@ -125,7 +121,6 @@ export class NodeGroup implements AsyncDisposable {
   constructor(
     readonly system: System,
     readonly nodes: readonly Node[],
-    readonly shards: number,
     private readonly folder: TempFolder,
   ) {}
 
@@ -173,8 +168,8 @@ export class NodeGroup implements AsyncDisposable {
 
 /** Nodes that share one external broker. */
 export class Cluster extends NodeGroup {
-  constructor(system: System, nodes: readonly Node[], readonly broker: Broker, shards: number, folder: TempFolder) {
-    super(system, nodes, shards, folder);
+  constructor(system: System, nodes: readonly Node[], readonly broker: Broker, folder: TempFolder) {
+    super(system, nodes, folder);
   }
 
   protected override async stopBrokers(): Promise<void> {
@@ -184,19 +179,18 @@ export class Cluster extends NodeGroup {
 
 /** Creates the databases and starts the broker, but does not start replication. */
 export async function createCluster(options: ClusterOptions): Promise<Cluster> {
-  const { system, nodes: count = 2, shards = 1, schema } = options;
+  const { system, nodes: count = 2, schema } = options;
   const folder = await tempFolder();
   await mkdir(folder.file("jetstream"));
   const broker = await startBroker(folder.file("jetstream"));
   const nodes: Node[] = [];
-  const cluster = new Cluster(system, nodes, broker, shards, folder);
+  const cluster = new Cluster(system, nodes, broker, folder);
   try {
     for (let number = 1; number <= count; number++) {
       const name = String.fromCharCode("a".charCodeAt(0) + number - 1);
       const path = folder.file(`${name}.db`);
       const database = await Database.create(path, schema);
-      await options.prepare?.(database.app);
-      const command = await system.command({ database: path, number, brokerUrl: broker.server.url, shards });
+      const command = await system.command({ database: path, number, brokerUrl: broker.server.url });
       nodes.push(new Node(database, await Application.start(path), name, [...command, ...options.flags ?? []]));
     }
   } catch (error) {

@@ -2,8 +2,6 @@
 
 export const CLUSTER_VARIANTS = {
   idle: "Idle",
-  paced: "30 rows a second",
-  pacedWithReaders: "30 rows a second, with readers",
-  bulk: "Transactions of 100, with readers",
-  single: "Single rows, with readers",
+  bulk: "Transactions of 100",
+  single: "Single rows",
 } as const;

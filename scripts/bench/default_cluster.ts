@@ -20,16 +20,19 @@ export async function startDefaultCluster(
   if (program === undefined) throw new Error(`Cannot measure ${system.name}: it has no embedded broker.`);
   const folder = await tempFolder();
   const nodes: Node[] = [];
-  const group = new NodeGroup(system, nodes, 1, folder);
+  const group = new NodeGroup(system, nodes, folder);
   const seedAddress = `127.0.0.1:${await freePort()}`;
   try {
     for (const name of NODE_NAMES) {
       await mkdir(folder.file(name));
       const path = folder.file(name, "my.db");
       const [seed] = nodes;
-      const flags = seed === undefined
-        ? ["--broker-addr", seedAddress]
-        : ["--broker-addr", `127.0.0.1:${await freePort()}`, "--join", await invite(program, seed, seedAddress)];
+      const flags = seed === undefined ? ["--broker-addr", seedAddress] : [
+        "--broker-addr",
+        `127.0.0.1:${await freePort()}`,
+        "--join",
+        await invite(program, seed.database.path, seedAddress),
+      ];
       const database = await Database.create(path, schema);
       const node = new Node(database, await Application.start(path), name, [...program, "--db-path", path, ...flags]);
       node.flags = getFlags(nodes.length);
@@ -46,8 +49,8 @@ export async function startDefaultCluster(
   return group;
 }
 
-async function invite(program: readonly string[], { database }: Node, address: string): Promise<string> {
-  const command = [...program, "invite", database.path, "--address", address, "--broker-addr", address];
+export async function invite(program: readonly string[], path: string, address: string): Promise<string> {
+  const command = [...program, "invite", path, "--address", address, "--broker-addr", address];
   const { code, stdout, stderr } = await runProgram(command, WAIT);
   if (code !== 0) throw new Error(`Cannot create an invitation: ${stderr}`);
   return stdout.trim();

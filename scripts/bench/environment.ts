@@ -22,7 +22,7 @@ export interface BenchmarkEnvironment {
     readonly kernel: string;
   };
   readonly versions: Readonly<Record<string, string>>;
-  /** The Git commit of this project, followed by "+" if there are uncommitted changes. */
+  /** The Git commit of this project, followed by "+" if there are uncommitted changes outside the manual. */
   readonly commit: string;
 }
 
@@ -54,6 +54,10 @@ async function commit(): Promise<string> {
   const options = { cwd: fileURLToPath(new URL("../../", import.meta.url)) };
   const head = await run("git", ["rev-parse", "--short", "HEAD"], options).catch(() => undefined);
   if (head === undefined) return "unknown";
-  const changed = await run("git", ["status", "--porcelain", "--untracked-files=no"], options);
+  const changed = await run(
+    "git",
+    ["status", "--porcelain", "--untracked-files=no", "--", ":!docs", ":!README.md"],
+    options,
+  );
   return head.stdout.trim() + (changed.stdout === "" ? "" : "+");
 }

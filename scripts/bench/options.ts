@@ -4,19 +4,18 @@ import { errorMessage } from "../../src/core/errors.ts";
 import { MAX_WRITE_FACTOR } from "./check.ts";
 import type { Scenario } from "./run.ts";
 
-export const ROUNDS = 5;
+export const ROUNDS = 3;
 export const QUICK_ROUNDS = 2;
 export const CHECK_ROUNDS = 3;
 
 const USAGE = `Usage: deno task bench [options]
 
 Runs applications, nodes and brokers on this machine. Prints tables, including the range across rounds and unrelated CPU
-load, and writes the results as JSON. Needs Linux and Python 3, and fetches nats-server if necessary. The proxy's
-scenarios also need HAProxy and wrk, and "site" needs wrk and dqlite-demo. "pages" and "scaling" install their
-applications from PyPI, npm and Debian, and "scaling" needs root. "node-cost" needs wrk and Gunicorn.
+load, and writes the results as JSON. Needs Linux and Python 3, and fetches nats-server if necessary. "site" also
+needs wrk and dqlite-demo. "scaling" needs root, and installs Wagtail from PyPI.
 
 Options (those marked with ... can be repeated):
-  --scenario NAME...         run this scenario, or those whose names contain NAME (default: all)
+  --scenario NAME...         run this scenario, or those whose names contain NAME (default: the first six)
   --quick                    use a reduced workload
   --large                    add the sizes that take hours
   --rounds N                 number of rounds (default: ${ROUNDS}, or ${QUICK_ROUNDS} with --quick)
@@ -25,7 +24,6 @@ Options (those marked with ... can be repeated):
   --checkout NAME=FOLDER...  also measure another checkout in each round
   --peer NAME=PATH...        also measure a Go predecessor in each round
   --litestream PATH          use this Litestream instead of the one on PATH
-  --lease-deno PATH          run the minimal lease of the site scenario on this Deno, to match --program
   --out FOLDER               write the results here (default: dist/bench)
   --save                     also replace the results in docs/benchmarks/ and regenerate the documentation
   --document                 only regenerate the benchmark page and the README's summary
@@ -58,7 +56,6 @@ export function parseOptions() {
         checkout: { type: "string", multiple: true },
         peer: { type: "string", multiple: true },
         litestream: { type: "string" },
-        "lease-deno": { type: "string" },
         out: { type: "string" },
         save: { type: "boolean", default: false },
         document: { type: "boolean", default: false },

@@ -5,7 +5,7 @@ import { join } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
-import { renderHeadline, SCALING_COLUMNS } from "./headline.ts";
+import { renderHeadline } from "./headline.ts";
 import { CLUSTER_VARIANTS } from "./cluster_variants.ts";
 import type { FigureName, Report } from "./results.ts";
 import { type Column, figureColumn, markdownTable, rateColumn, spreadColumn } from "./tables.ts";
@@ -18,9 +18,9 @@ export const DOCUMENTS = ["docs/reference/benchmarks.md", "README.md"];
 const BLOCK = /<!-- (headline|runs|table [\w-]+) -->\n.*?<!-- end -->/gs;
 const NOT_MEASURED = "Not measured yet.\n";
 
-/** A table on the benchmark page. It has one row for each result of its scenarios. */
+/** A table on the benchmark page. It has one row for each result of its scenario. */
 interface Table {
-  readonly scenarios: readonly string[];
+  readonly scenario: string;
   /** The heading of the first column, which names the result. */
   readonly heading: string;
   /** Selects the results to show. Defaults to all. */
@@ -34,184 +34,78 @@ function figures(headings: Readonly<Partial<Record<FigureName, string>>>): Colum
 
 /** The tables by the name in their `<!-- table NAME -->` marker. */
 const TABLES: Readonly<Record<string, Table>> = {
+  "busy-site": {
+    scenario: "busy-site",
+    heading: "Journal",
+    columns: [
+      figureColumn("Median latency", "visibleP50"),
+      spreadColumn("p99 latency", "visibleP99"),
+      ...figures({
+        busy: "Failed writes",
+        oneFileBusy: "On one file",
+        lostIncrements: "Lost increments",
+        pageShare: "Pages ÷ one file",
+      }),
+    ],
+  },
+  "cluster-throughput": {
+    scenario: "cluster",
+    variants: [CLUSTER_VARIANTS.bulk, CLUSTER_VARIANTS.single],
+    heading: "Rows per second",
+    columns: [
+      figureColumn("Bare SQLite", "bare"),
+      rateColumn("While replicating", "replicated", "replicatedRatio"),
+      spreadColumn("Until all nodes have them", "endToEnd"),
+      figureColumn("Last row's latency", "lag"),
+    ],
+  },
   "cluster-idle": {
-    scenarios: ["cluster"],
+    scenario: "cluster",
     variants: [CLUSTER_VARIANTS.idle],
     heading: "Load",
     columns: figures({ idleCpu: "Share of one core", resident: "Memory" }),
   },
-  "cluster-latency": {
-    scenarios: ["cluster"],
-    variants: [CLUSTER_VARIANTS.paced, CLUSTER_VARIANTS.pacedWithReaders],
-    heading: "Load",
-    columns: figures({
-      visibleP50: "Median latency",
-      visibleP99: "p99 latency",
-      cpuPerRow: "CPU per row",
-    }),
-  },
-  "cluster-throughput": {
-    scenarios: ["cluster"],
-    variants: [CLUSTER_VARIANTS.bulk, CLUSTER_VARIANTS.single],
-    heading: "Inserts",
-    columns: [
-      figureColumn("Bare SQLite", "bare"),
-      rateColumn("While replicating", "replicated", "replicatedRatio"),
-      ...figures({ endToEnd: "Until all nodes have them", lag: "Last row's latency" }),
-    ],
-  },
   scaling: {
-    scenarios: ["scaling"],
-    heading: "Site",
-    columns: [spreadColumn("Application alone", "alonePageRate"), ...SCALING_COLUMNS],
-  },
-  "scaling-sidecar": {
-    scenarios: ["scaling-sidecar"],
-    heading: "Beside the sidecar",
-    columns: [spreadColumn("Application alone", "alonePageRate"), ...SCALING_COLUMNS],
-  },
-  "busy-site": {
-    scenarios: ["busy-site"],
-    heading: "Requests",
-    columns: figures({
-      visibleP50: "Median latency",
-      visibleP99: "p99 latency",
-      busy: "Failed writes",
-      oneFileBusy: "On one file",
-      lostIncrements: "Lost increments",
-      pageShare: "Pages ÷ one file",
-    }),
-  },
-  pages: {
-    scenarios: ["pages"],
-    heading: "CPU per page",
-    columns: figures({
-      alonePageCpu: "Application alone",
-      pageCpu: "On a node",
-      marmotPageCpu: "Of which Marmot",
-      pageFactor: "Node ÷ alone",
-    }),
-  },
-  site: {
-    scenarios: ["site"],
-    heading: "Deployment",
+    scenario: "scaling",
+    heading: "Wagtail",
     columns: [
-      rateColumn("Write, one client", "consecutiveP50", "writeFactor"),
-      rateColumn("Writes, 48 clients", "siteRate", "siteRateShare"),
-      rateColumn("Writes, 100 ms handlers", "slowRate", "slowRateShare"),
-      ...figures({
-        besideLoginsP50: "Write beside slow posts",
-        readP50: "Read of 8 KB",
-        resumed: "Pause after the leader's crash",
-      }),
+      spreadColumn("Alone", "alonePageRate"),
+      spreadColumn("Three nodes ÷ alone", "threeNodes"),
+      figureColumn("Each node ÷ alone", "nodeShare"),
     ],
-  },
-  "proxy-cost": {
-    scenarios: ["proxy-cost"],
-    heading: "CPU per read",
-    columns: figures({
-      minimalReadCpu: "Minimal proxy",
-      readCpu: "Marmot",
-      readFactor: "Marmot ÷ minimal",
-      cookieReadFactor: "Ratio with a position cookie",
-      busyReadFactor: "Ratio beside writes",
-    }),
-  },
-  "node-cost": {
-    scenarios: ["node-cost"],
-    heading: "A node",
-    columns: figures({
-      saturatedReads: "Saturated reads ÷ one file",
-      idleCpu: "Idle CPU",
-      resident: "Idle memory",
-      joinPeak: "Peak memory, join",
-      loadPeak: "Peak memory, overall",
-    }),
-  },
-  readers: {
-    scenarios: ["readers"],
-    heading: "Load",
-    columns: figures({
-      visibleP50: "Median latency",
-      visibleP99: "p99 latency",
-      busy: "Failed writes",
-    }),
   },
   connect: {
-    scenarios: ["connect"],
-    heading: "Tables",
-    columns: figures({ bareConnect: "Bare SQLite", connect: "With Marmot", connectFactor: "Marmot ÷ bare" }),
-  },
-  snapshots: {
-    scenarios: ["snapshots"],
-    heading: "Database",
-    columns: figures({
-      snapshot: "Snapshot time",
-      restored: "Restore time",
-      joined: "Join time",
-      snapshotMemory: "Snapshot memory",
-      commitP99: "Commit p99",
-    }),
-  },
-  "store-space": {
-    scenarios: ["store-space"],
-    heading: "Schedule",
-    columns: figures({ storeSpace: "Store ÷ database", history: "Shortest history" }),
-  },
-  "upload-speed": {
-    scenarios: ["uploads"],
-    heading: "Speed",
-    columns: figures({
-      uploadFloor: "Brokers alone",
-      holderUploadShare: "Upload on the holder ÷ brokers alone",
-      besideHolderUpload: "Write slowdown, on the holder",
-      uploadRate: "Forwarded upload",
-      uploadShare: "Forwarded ÷ brokers alone",
-      besideUpload: "Write slowdown, forwarded",
-      importTime: "Import time",
-    }),
-  },
-  "upload-space": {
-    scenarios: ["uploads"],
-    heading: "Space",
-    columns: figures({
-      uploadDisk: "Disk ÷ file size",
-      appendDisk: "Disk ÷ appended size",
-      renameDisk: "Disk for a rename",
-      snapshotsDisk: "Store ÷ file size",
-      joinMemory: "Memory in a join",
-      rollbackMemory: "Memory in a rollback",
-    }),
-  },
-  migrations: {
-    scenarios: ["migrations"],
-    heading: "Operation",
+    scenario: "connect",
+    heading: "Mode",
     columns: [
-      figureColumn("Bare SQLite", "bareMigration"),
-      rateColumn("Until all nodes have it", "migrated", "migratedFactor"),
-      ...figures({ longestWrite: "Longest write", longestRead: "Longest read", visitorErrors: "Failed requests" }),
-      ...figures({ migrationMemory: "Peak memory", diskGrowth: "Peak disk growth" }),
+      ...figures({ bareConnect: "Bare SQLite", connect: "With Marmot" }),
+      spreadColumn("Marmot ÷ bare", "connectFactor"),
     ],
   },
-  traffic: {
-    scenarios: ["traffic"],
-    heading: "Cluster",
-    columns: figures({
-      idleEdgeTraffic: "Idle edge node",
-      idleBrokerTraffic: "Idle broker node",
-      updateTraffic: "Small update",
-    }),
+  site: {
+    scenario: "site",
+    heading: "Deployment",
+    columns: [
+      spreadColumn("Write, one client", "consecutiveP50"),
+      spreadColumn("Writes, 48 clients", "siteRate"),
+      figureColumn("Read", "readP50"),
+      spreadColumn("Pause after a crash", "resumed"),
+    ],
   },
-  failover: {
-    scenarios: ["failover"],
-    heading: "Event",
-    columns: figures({ pause: "Pause in writes", pauseMax: "Longest pause", failedRequests: "Most failed requests" }),
+  snapshots: {
+    scenario: "snapshots",
+    heading: "Database",
+    columns: [
+      spreadColumn("Snapshot", "snapshot"),
+      spreadColumn("Restore", "restored"),
+      ...figures({ joined: "Join", snapshotMemory: "Snapshot memory", commitP99: "Commit p99" }),
+    ],
   },
 };
 
 /** Stores a scenario's report in docs/benchmarks/, unless no table shows that scenario. */
 export async function saveReport(report: Report): Promise<void> {
-  if (!Object.values(TABLES).some(({ scenarios }) => scenarios.includes(report.scenario))) return;
+  if (!Object.values(TABLES).some(({ scenario }) => scenario === report.scenario)) return;
   await mkdir(FOLDER, { recursive: true });
   await writeFile(join(FOLDER, `${report.scenario}.json`), `${JSON.stringify(report)}\n`);
 }
@@ -246,14 +140,13 @@ function renderBlock(name: string, reports: readonly Report[]): string | undefin
   return renderTable(table, reports);
 }
 
-function renderTable({ scenarios, variants, heading, columns }: Table, reports: readonly Report[]): string | undefined {
-  const results = scenarios.flatMap((name) => reports.find(({ scenario }) => scenario === name)?.results ?? [])
+function renderTable({ scenario, variants, heading, columns }: Table, reports: readonly Report[]): string | undefined {
+  const results = (reports.find((report) => report.scenario === scenario)?.results ?? [])
     .filter(({ variant }) => variants?.includes(variant) ?? true);
   if (results.length === 0) return undefined;
   const hasSeveralSystems = new Set(results.map(({ system }) => system)).size > 1;
   const rows = results.map((result) => {
     const label = [
-      ...(scenarios.length > 1 ? [result.scenario] : []),
       result.variant,
       ...(hasSeveralSystems ? [shortenSystem(result.system)] : []),
       ...(result.failures.length > 0 ? [`${result.failures.length} rounds failed`] : []),
@@ -265,24 +158,31 @@ function renderTable({ scenarios, variants, heading, columns }: Table, reports: 
 
 /** The page's method names the runtimes once. */
 function shortenSystem(system: string): string {
-  if (system.startsWith("Marmot, Deno")) return "source";
-  return system.startsWith("Marmot, dist/marmot on") ? "executable" : system;
+  return system.startsWith("Marmot") ? "Marmot" : system;
 }
 
-/** Describes each machine, followed by the commit and options of every scenario that was measured on it. */
+/** Describes the build, options and machine, once for all scenarios that share them. */
 function renderRuns(reports: readonly Report[]): string {
-  return [...Map.groupBy(reports, describeMachine)].map(([machine, measured]) => {
-    const runs = Map.groupBy(measured, ({ commit, rounds, quick }) => {
-      return `${commit} | \`${quick ? "--quick " : ""}--rounds ${rounds}\``;
-    });
-    const rows = [...runs].map(([run, group]) => [group.map(({ scenario }) => `\`${scenario}\``).join(", "), run]);
-    return `${machine}\n\n${markdownTable(["Scenarios", "Commit", "Options"], rows)}`;
+  const runs = Map.groupBy(reports, (report) => {
+    const options = `${report.quick ? "--quick " : ""}--rounds ${report.rounds}`;
+    return `${describeBuild(report)} (commit ${report.commit}) with \`${options}\`, on ${describeMachine(report)}`;
+  });
+  return [...runs].map(([run, group]) => {
+    const names = runs.size === 1 ? "all scenarios" : group.map(({ scenario }) => `\`${scenario}\``).join(", ");
+    return `The figures of ${names} are for ${run}.\n`;
   }).join("\n");
+}
+
+/** The executable can have an older runtime than the Deno that runs the benchmark. */
+function describeBuild({ versions, results }: Report): string {
+  const system = results.find(({ system }) => system.startsWith("Marmot"))?.system ?? "";
+  const runtime = /(?:Deno|Bun) [\d.]+/.exec(system)?.[0];
+  return `the ${system.includes(" on ") ? "executable" : "source"} of Marmot ${versions.marmot} on ${runtime}`;
 }
 
 function describeMachine({ machine, versions }: Report): string {
   const [kernel] = machine.kernel.split("-");
-  return `Measured on ${machine.cores} cores of ${machine.processor} with ${machine.memoryGB} GB of memory and Linux ` +
-    `${kernel}, using Deno ${versions.deno}, nats-server ${versions["nats-server"]}, and Python ${versions.python} ` +
-    `with SQLite ${versions["SQLite of Python"]}:`;
+  return `${machine.cores} cores of ${machine.processor} with ${machine.memoryGB} GB of memory and Linux ` +
+    `${kernel}, using nats-server ${versions["nats-server"]}, and Python ${versions.python} ` +
+    `with SQLite ${versions["SQLite of Python"]}`;
 }

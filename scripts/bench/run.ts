@@ -1,6 +1,6 @@
 /** Defines the scenario interface and the measurement steps that scenarios share. */
 import { setTimeout as sleep } from "node:timers/promises";
-import type { Application, LatencyDistribution, Workload, WriteResult } from "./application.ts";
+import type { LatencyDistribution, Workload, WriteResult } from "./application.ts";
 import { Database, type Node, type NodeGroup, TABLE } from "./cluster.ts";
 import { tempFolder } from "../../tests/harness/tmp.ts";
 import type { Litestream } from "./litestream.ts";
@@ -44,8 +44,6 @@ export interface Run {
   readonly large: boolean;
   /** Undefined if Litestream is not installed. */
   readonly litestream?: Litestream | undefined;
-  /** The Deno executable that runs the minimal lease. Defaults to this process's. */
-  readonly leaseDeno?: string | undefined;
   log(line: string): void;
 }
 
@@ -102,33 +100,21 @@ export function toMilliseconds({ p50, p99, max }: LatencyDistribution): { p50: n
 
 export function createWorkload(count: number, overrides: Partial<Workload> = {}): Workload {
   return {
-    kind: "insert",
     first: FIRST_ID,
     count,
     size: ROW_BYTES,
-    zeros: 0,
     table: TABLE,
-    among: null,
-    shuffled: false,
-    turn: 1,
     ...overrides,
   };
-}
-
-/** Inserts the rows that an update or delete workload needs. */
-export async function prepareRows(app: Application, workload: Workload): Promise<void> {
-  if (workload.kind !== "insert") await app.fill(workload);
 }
 
 /** Runs the workload on a new database without Marmot and returns its timings. */
 export async function writeBare(
   workload: Workload,
   rowsPerTransaction: number,
-  fill?: (app: Application) => Promise<void>,
 ): Promise<WriteResult> {
   await using folder = await tempFolder();
   await using database = await Database.create(folder.file("bare.db"));
-  await (fill ?? ((app) => prepareRows(app, workload)))(database.app);
   return await database.app.write(workload, rowsPerTransaction, 1);
 }
 
@@ -171,9 +157,8 @@ export async function writeReplicated(
   const visible = await Promise.all(others.map(async (node, index) => {
     const atMark = watched[index]?.seen.at(-1)?.[1];
     if (!watched[index]?.reached || atMark === undefined) throw new Error(`Timed out replicating rows to ${node.name}`);
-    const compared = await waitForChecksum(node, checksum);
-    // With one shard, the mark arrives last and is polled more often. With several, rows can arrive after the mark.
-    return cluster.shards === 1 ? atMark : compared;
+    await waitForChecksum(node, checksum);
+    return atMark;
   }));
   return { written, visible, wal };
 }

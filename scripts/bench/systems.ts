@@ -18,7 +18,6 @@ export interface NodeOptions {
   /** The node number, starting at 1. */
   readonly number: number;
   readonly brokerUrl: string;
-  readonly shards: number;
 }
 
 export interface System {
@@ -41,8 +40,7 @@ function createMarmotSystem(name: string, program: readonly string[]): System {
     workloadFraction: 1,
     hasChangeLogs: true,
     program,
-    command: ({ database, brokerUrl, shards }) =>
-      Promise.resolve([...program, "--db-path", database, "--nats-url", brokerUrl, "--shards", String(shards)]),
+    command: ({ database, brokerUrl }) => Promise.resolve([...program, "--db-path", database, "--nats-url", brokerUrl]),
   };
 }
 
@@ -105,7 +103,7 @@ export async function createPeerSystem(text: string): Promise<System> {
 }
 
 /** Returns a TOML configuration for version 0.8 of the Go predecessor and for its fork. */
-function peerConfiguration({ database, number, brokerUrl, shards }: NodeOptions): string {
+function peerConfiguration({ database, number, brokerUrl }: NodeOptions): string {
   return [
     `db_path = ${JSON.stringify(database)}`,
     `node_id = ${number}`,
@@ -113,7 +111,7 @@ function peerConfiguration({ database, number, brokerUrl, shards }: NodeOptions)
     "[snapshot]",
     "enabled = false",
     "[replication_log]",
-    `shards = ${shards}`,
+    "shards = 1",
     `max_entries = ${PEER_STREAM_ENTRIES}`,
     "replicas = 1",
     "compress = true",

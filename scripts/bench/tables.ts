@@ -38,9 +38,7 @@ export function spreadColumn(heading: string, name: FigureName): Column {
 }
 
 /** Formats the median of a figure for the documentation. Returns undefined if the figure was not measured. */
-export function roundedFigure({ system, figures }: Result, name: FigureName): string | undefined {
-  // dqlite's demo server rejects concurrent writes, so that rate says nothing about dqlite.
-  if (system === "dqlite" && name === "siteRate") return undefined;
+export function roundedFigure({ figures }: Result, name: FigureName): string | undefined {
   const values = figures[name];
   return values === undefined ? undefined : rounded(median(values), FIGURES[name].unit);
 }

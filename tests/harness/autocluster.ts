@@ -5,7 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { App } from "./app.ts";
 import { type Cluster, type ClusterOptions, TestNode, waitForLog, waitUntil } from "./cluster.ts";
 import { freePort, natsServerFlags } from "./nats.ts";
-import { runProgram, startProgram } from "./process.ts";
+import { runProgram } from "./process.ts";
 import { marmotCommand } from "./runtime.ts";
 import { isCopyable } from "./tmp.ts";
 
@@ -25,27 +25,6 @@ export async function joinNode(cluster: Cluster, name: string, host: TestNode = 
   const node = new TestNode(name, path, await App.start(path), args, false);
   cluster.nodes.push(node);
   await node.start("--join", invitation);
-  return node;
-}
-
-/** Like `joinNode`, but starts the application only after Marmot has created the database file. */
-export async function joinNodeBeforeApp(cluster: Cluster, name: string, timeoutMs: number): Promise<TestNode> {
-  const { path, args, invitation } = await inviteNode(cluster, name, cluster.a);
-  const marmot = await startProgram([...marmotCommand(), "--db-path", path, ...args, "--join", invitation]);
-  const databaseExists = async () => {
-    const exit = await Promise.race([marmot.exited, Promise.resolve()]);
-    if (exit !== undefined) assert.fail(`Marmot exited unexpectedly with ${JSON.stringify(exit)}\n${marmot.output}`);
-    return existsSync(path);
-  };
-  try {
-    await waitUntil("the database file exists", databaseExists, { timeoutMs });
-  } catch (error) {
-    await marmot.kill();
-    throw error;
-  }
-  const node = new TestNode(name, path, await App.start(path), args, false);
-  node.marmot = marmot;
-  cluster.nodes.push(node);
   return node;
 }
 

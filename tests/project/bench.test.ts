@@ -9,7 +9,7 @@ import { test } from "node:test";
 import { createBaseline, findRegressions } from "../../scripts/bench/check.ts";
 import { DOCUMENTS, loadReports, renderBlocks } from "../../scripts/bench/report.ts";
 import { Measurement } from "../../scripts/bench/results.ts";
-import { measureMixedRates } from "../../scripts/bench/scenarios/pages.ts";
+import { measureMixedRates } from "../../scripts/bench/scenarios/scaling.ts";
 import {
   figureColumn,
   rateColumn,
@@ -68,8 +68,8 @@ test("documentation columns show medians rounded to two digits", () => {
   assert.equal(figureColumn("", "lag").renderCell(result), "");
   assert.equal(spreadColumn("", "replicated").renderCell(result), "22,000 (15,000–25,000)");
   assert.equal(spreadColumn("", "replicated").renderCell(createMeasurement(0.3)), "15,000");
-  const scaling = { ...result, figures: { oneNode: [0.8, 3.9, 4] } };
-  assert.equal(spreadColumn("", "oneNode").renderCell(scaling), "3.9 times (0.80–4.0)");
+  const scaling = { ...result, figures: { threeNodes: [0.8, 3.9, 4] } };
+  assert.equal(spreadColumn("", "threeNodes").renderCell(scaling), "3.9 times (0.80–4.0)");
 });
 
 test("a scaling measurement continues until its slower side has served enough requests", async () => {

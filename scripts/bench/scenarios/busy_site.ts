@@ -10,7 +10,6 @@ import type { System } from "../systems.ts";
 
 const WORKERS_SCRIPT = fileURLToPath(new URL("../busy_site.py", import.meta.url));
 const JOURNALS = { WAL: "WAL", DELETE: "Rollback journal" };
-const STYLES = ["autocommit", "cursors", "transactions"];
 const TABLES = `
   CREATE TABLE article(id INTEGER PRIMARY KEY, body TEXT, replies INTEGER NOT NULL DEFAULT 0);
   CREATE TABLE reply(id INTEGER PRIMARY KEY AUTOINCREMENT, node INTEGER, written_at REAL);
@@ -33,34 +32,34 @@ export const BUSY_SITE: Scenario = {
   async measure(run) {
     const results: Measurement[] = [];
     for (const [mode, title] of Object.entries(JOURNALS)) {
-      for (const system of run.systems) results.push(...await measureJournal(run, system, mode, title));
+      for (const system of run.systems) results.push(await measureJournal(run, system, mode, title));
     }
     return results;
   },
 };
 
-async function measureJournal(run: Run, system: System, mode: string, title: string): Promise<Measurement[]> {
+async function measureJournal(run: Run, system: System, mode: string, title: string): Promise<Measurement> {
   const schema = `${SCHEMA} ${TABLES} PRAGMA journal_mode = ${mode};`;
   await using cluster = await startDefaultCluster(system, schema);
   await using folder = await tempFolder();
   await using bare = await Database.create(folder.file("bare.db"), schema);
   const paths = cluster.nodes.map(({ database }) => database.path);
-  const results = new Map(
-    STYLES.map((style) => [style, new Measurement("busy-site", system.name, `${title}, ${style}`, 0)]),
-  );
+  const result = new Measurement("busy-site", system.name, title, 0);
   for (let round = 1; round <= run.rounds; round++) {
-    for (const [style, result] of results) {
-      await measureRound(run, round, result, async () => {
-        const oneFile = await runWorkers(run, style, paths.map(() => bare.path));
-        return addFigures(result, await runWorkers(run, style, paths), oneFile);
-      });
-    }
+    await measureRound(run, round, result, async () => {
+      // The workers mostly sleep, so both sides can run at once, under the same conditions.
+      const [site, oneFile] = await Promise.all([
+        runWorkers(run, paths),
+        runWorkers(run, paths.map(() => bare.path)),
+      ]);
+      return addFigures(result, site, oneFile);
+    });
   }
-  return [...results.values()];
+  return result;
 }
 
-async function runWorkers({ quick }: Run, style: string, paths: readonly string[]): Promise<Totals> {
-  const command = ["python3", WORKERS_SCRIPT, style, quick ? "8" : "20", ...paths];
+async function runWorkers({ quick }: Run, paths: readonly string[]): Promise<Totals> {
+  const command = ["python3", WORKERS_SCRIPT, quick ? "8" : "20", ...paths];
   const { code, stdout, stderr } = await runProgram(command, { timeoutMs: TIMEOUT_MS });
   if (code !== 0) throw new Error(`The site's workers failed: ${stderr}`);
   return JSON.parse(stdout);

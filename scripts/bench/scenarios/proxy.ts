@@ -1,6 +1,4 @@
-/** Measures reads and writes through --proxy, next to HAProxy and to the application alone. Needs haproxy and wrk. */
-import { writeFile } from "node:fs/promises";
-import { dirname, join } from "node:path";
+/** Measures writes through --proxy on nodes that take turns, next to the application alone. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { waitUntil } from "../../../tests/harness/cluster.ts";
 import { freePort } from "../../../tests/harness/nats.ts";
@@ -11,32 +9,15 @@ import { SlowLink } from "../../../tests/harness/slow_link.ts";
 import { measurePublishLatency } from "../broker.ts";
 import { type Cluster, createCluster, type Node, SCHEMA, TABLE_COUNT } from "../cluster.ts";
 import { Measurement, median } from "../results.ts";
-import { createWorkload, measureSystems, type Scenario } from "../run.ts";
-import { runWrk } from "../site/clients.ts";
+import { measureSystems, type Scenario } from "../run.ts";
 import type { System } from "../systems.ts";
 
-const PAGE_BYTES = 8_192;
-const READ_CLIENTS = 32;
 const WRITE_CLIENTS = 48;
 const SINGLE_WRITES = 200;
 const ROUND_TRIP_MS = 100;
 const DELAYED_WRITES = 5;
-/** More than a node can apply, so that the load lasts for the whole measurement. */
-const BULK_ROWS_PER_SECOND = 400_000;
-const BULK_TRANSACTION_ROWS = 10_000;
 const MS_PER_SECOND = 1_000;
 const ISSUE_SCHEMA = `${SCHEMA} CREATE TABLE issue(number INTEGER PRIMARY KEY, title TEXT);`;
-
-export const PROXY_READS: Scenario = {
-  name: "proxy-reads",
-  about: "An 8 KB page from a static server: directly, through single-threaded HAProxy and through --proxy.",
-  measure: (run) =>
-    measureSystems(
-      run,
-      (system) => new Measurement("proxy-reads", system.name, "8 KB pages", 0),
-      (result, system) => measureReads(result, system, run.quick ? 2 : 3),
-    ),
-};
 
 export const PROXY_WRITES: Scenario = {
   name: "proxy-writes",
@@ -70,63 +51,6 @@ function waitUntilServing(port: number): Promise<void> {
     `port ${port} serves`,
     () => request(port, "GET /").then(({ status }) => status === 200, () => false),
   );
-}
-
-async function startHaproxy(folder: string, port: number, rule: string) {
-  const path = join(folder, `haproxy-${port}.cfg`);
-  const timeouts = ["connect", "client", "server"].map((name) => `timeout ${name} 30s`);
-  const lines = [
-    "global",
-    "nbthread 1",
-    "maxconn 500",
-    "listen site",
-    "mode http",
-    ...timeouts,
-    `bind 127.0.0.1:${port}`,
-  ];
-  await writeFile(path, `${[...lines, rule].join("\n")}\n`);
-  const haproxy = await startProgram(["haproxy", "-db", "-f", path]);
-  await waitUntilServing(port);
-  return haproxy;
-}
-
-async function measureReads(result: Measurement, system: System, seconds: number): Promise<string> {
-  await using cluster = await createCluster({ system, schema: ISSUE_SCHEMA });
-  const folder = dirname(cluster.node(0).database.path);
-  const [server, balancer, page] = [await freePort(), await freePort(), join(folder, "page.html")];
-  await writeFile(page, "x".repeat(PAGE_BYTES));
-  await using _server = await startHaproxy(folder, server, `http-request return content-type text/html file ${page}`);
-  await using _balancer = await startHaproxy(folder, balancer, `server page 127.0.0.1:${server}`);
-  const [, proxy = 0] = await startProxies(cluster, [server, server]);
-  await runWrk(proxy, READ_CLIENTS, seconds);
-  const [direct, viaHaproxy, viaProxy] = [
-    await runWrk(server, 1, 1),
-    await runWrk(balancer, 1, 1),
-    await runWrk(proxy, 1, 1),
-  ];
-  const haproxyRate = (await runWrk(balancer, READ_CLIENTS, seconds)).rate;
-  const readRate = (await runWrk(proxy, READ_CLIENTS, seconds)).rate;
-  // The rows are published from a backlog, so that the application that wrote them does not compete for the cores.
-  const writer = cluster.node(0);
-  await writer.stop();
-  await writer.app.write(createWorkload(BULK_ROWS_PER_SECOND * (seconds + 1)), BULK_TRANSACTION_ROWS, 1);
-  await writer.start(TABLE_COUNT + 1);
-  const reader = cluster.node(1).reader;
-  await waitUntil("the load arrives", async () => (await reader.rows("SELECT 1 FROM rows LIMIT 1")).length > 0);
-  const [loaded, haproxyLoaded] = [await runWrk(proxy, 1, seconds), await runWrk(balancer, 1, 1)];
-  if ((await reader.rows("SELECT 1 FROM mark")).length > 0) throw new Error("The bulk load ended too early");
-  const figures = {
-    addedP50: viaProxy.p50 - direct.p50,
-    haproxyAddedP50: viaHaproxy.p50 - direct.p50,
-    loadedP99: loaded.p99,
-    haproxyLoadedP99: haproxyLoaded.p99,
-    readRate,
-    haproxyShare: readRate / haproxyRate,
-  };
-  result.add(figures);
-  return `${figures.addedP50.toFixed(2)} ms added, ${readRate.toFixed(0)} of HAProxy's ${
-    haproxyRate.toFixed(0)
-  } requests/s`;
 }
 
 /** Returns the duration of the request in milliseconds. */

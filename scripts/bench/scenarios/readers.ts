@@ -8,12 +8,9 @@ import type { System } from "../systems.ts";
 const READERS = 3;
 const ROWS = 2_000;
 const QUICK_ROWS = 1_000;
-/** About three seconds of writes, which is longer than Marmot takes to detect that the readers do not write. */
-const RESTART_ROWS = 300;
 const PAUSE_S = 0.01;
 const POLL_INTERVAL_S = 0.0005;
 const BACKLOG_ROWS = 500_000;
-const QUICK_BACKLOG_ROWS = 200_000;
 const BACKLOG_ROWS_PER_TRANSACTION = 100;
 /** The local writer averages five transactions per second. Each works for 5 ms between its read and its write. */
 const LOCAL_PAUSE_S = 0.2;
@@ -51,48 +48,6 @@ export const OVERLAPPING_READERS: Scenario = {
     }
     return results;
   },
-};
-
-export const READERS_RESTART: Scenario = {
-  name: "readers-restart",
-  about: "Latency in the first seconds after a restart of the receiver, which has the overlapping readers throughout.",
-  measure: (run) =>
-    measureSystems(
-      run,
-      ({ name }) => new Measurement("readers-restart", name, "Readers only", RESTART_ROWS),
-      async (result, system) => {
-        await using cluster = await startCluster({ system });
-        const receiver = cluster.node(1);
-        await using _readers = await startReaders(receiver);
-        await measureDelays(cluster, RESTART_ROWS);
-        const visibleP99 = quantile(await measureDelays(cluster, RESTART_ROWS), 0.99);
-        await receiver.stop();
-        await receiver.spawn();
-        // The first row also waits for the process to start.
-        const [start] = await measureDelays(cluster, 1);
-        const restartedP99 = quantile(await measureDelays(cluster, RESTART_ROWS), 0.99);
-        result.add({ visibleP99, start: start!, restartedP99 });
-        return `p99 ${visibleP99.toFixed(0)} ms before and ${restartedP99.toFixed(0)} ms after the restart`;
-      },
-    ),
-};
-
-export const COUNTING_READER: Scenario = {
-  name: "counting-reader",
-  about: "A node restarts and applies a backlog, with and without a reader that loops on SELECT count(*).",
-  measure: (run) =>
-    measureSystems(
-      run,
-      ({ name }) => new Measurement("counting-reader", name, "catch-up", run.quick ? QUICK_BACKLOG_ROWS : BACKLOG_ROWS),
-      async (result, system) => {
-        await using cluster = await startCluster({ system });
-        const quiet = await measureCatchUp(cluster, result.rows);
-        await using reader = await Application.start(cluster.node(1).database.path);
-        const catchUp = await measureCatchUp(cluster, result.rows, () => reader.startCounting(TABLE));
-        result.add({ catchUp, catchUpShare: catchUp / quiet });
-        return `${catchUp.toFixed(0)} rows/s, ${quiet.toFixed(0)} rows/s without the reader`;
-      },
-    ),
 };
 
 async function measureRound(result: Measurement, system: System, { begin, flags = [] }: Variant): Promise<string> {
@@ -145,20 +100,15 @@ export async function measureDelays(cluster: NodeGroup, rows: number, pauseS = P
 }
 
 /** Returns the rows per second from the restart of the receiver until it has applied a backlog. */
-async function measureCatchUp(
-  cluster: Cluster,
-  rows = BACKLOG_ROWS,
-  beforeRestart?: () => Promise<void>,
-): Promise<number> {
+async function measureCatchUp(cluster: Cluster): Promise<number> {
   const [{ app }, receiver, first] = [cluster.node(0), cluster.node(1), await nextId(cluster)];
   await receiver.stop();
-  await app.write(createWorkload(rows, { first }), BACKLOG_ROWS_PER_TRANSACTION);
+  await app.write(createWorkload(BACKLOG_ROWS, { first }), BACKLOG_ROWS_PER_TRANSACTION);
   await cluster.waitUntilDrained();
-  await beforeRestart?.();
   const restartedAt = await app.now();
   await receiver.spawn();
-  const last = first + rows - 1;
+  const last = first + BACKLOG_ROWS - 1;
   const { reached, seen } = await receiver.reader.watch(`SELECT max(id) FROM ${TABLE}`, last, PAUSE_S, TIMEOUT_S);
   if (!reached) throw new Error(`${receiver.name} did not catch up in time`);
-  return rate(rows, seen.at(-1)![1] - restartedAt);
+  return rate(BACKLOG_ROWS, seen.at(-1)![1] - restartedAt);
 }

@@ -3,17 +3,17 @@ import { copyFile, mkdir, open, rm, stat } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { basename, dirname, join } from "node:path";
 import { readFreeBytes } from "../../../src/broker/server/disk_space.ts";
-import { type Cluster, startCluster } from "../../../tests/harness/cluster.ts";
-import { joinNodeBeforeApp } from "../../../tests/harness/autocluster.ts";
+import { freePort } from "../../../tests/harness/nats.ts";
 import { startProgram } from "../../../tests/harness/process.ts";
-import { marmotCommand } from "../../../tests/harness/runtime.ts";
+import { type TempFolder, tempFolder } from "../../../tests/harness/tmp.ts";
 import { Application, type LatencyDistribution } from "../application.ts";
-import { SCHEMA, TABLE } from "../cluster.ts";
+import { Database, SCHEMA, TABLE } from "../cluster.ts";
+import { invite } from "../default_cluster.ts";
 import type { Litestream } from "../litestream.ts";
 import { readMemoryUsage } from "../processes.ts";
 import { Measurement } from "../results.ts";
 import { createWorkload, measureSystems, NS_PER_MS, type Run, type Scenario } from "../run.ts";
-import { createDenoSystem } from "../systems.ts";
+import type { System } from "../systems.ts";
 
 const GB = 1e9;
 const MS_PER_SECOND = 1_000;
@@ -34,7 +34,7 @@ const LITESTREAM_FIRST_ID = 2_000_000_000;
 const STEP_TIMEOUT_MS = 3_600_000;
 const MEMORY_POLL_MS = 50;
 const QUICK_SIZES = [0.1];
-const SIZES = [1];
+const SIZES = [0.25];
 const LARGE_SIZES = [1, 5, 20];
 /** Peak disk usage as a multiple of the database size. Litestream adds two copies, so it skips the largest size. */
 const DISK_USAGE_FACTOR = 3.5;
@@ -48,7 +48,6 @@ export const SNAPSHOTS: Scenario = {
   measure: async (run) => {
     const { litestream, log } = run;
     if (litestream === undefined) log("Skipping Litestream: not found in PATH. Use --litestream PATH.");
-    const systems = [await createDenoSystem()];
     const results: Measurement[] = [];
     const free = await readFreeBytes(tmpdir());
     for (const size of chooseSizes(run)) {
@@ -63,7 +62,7 @@ export const SNAPSHOTS: Scenario = {
         ? undefined
         : litestream && { litestream, result: createResult(litestream) };
       results.push(
-        ...await measureSystems({ ...run, systems }, createResult, (result) => measureRound(result, comparison)),
+        ...await measureSystems(run, createResult, (result, system) => measureRound(result, system, comparison)),
       );
       if (comparison !== undefined) results.push(comparison.result);
     }
@@ -80,14 +79,16 @@ interface LitestreamComparison {
   readonly result: Measurement;
 }
 
-async function measureRound(result: Measurement, comparison: LitestreamComparison | undefined): Promise<string> {
-  await using cluster = await startCluster({
-    nodes: 1,
-    broker: "embedded",
-    prepare: SCHEMA + buildInsertSql(result.rows),
-    prepareMs: STEP_TIMEOUT_MS,
-  });
-  const { a, folder } = cluster;
+async function measureRound(
+  result: Measurement,
+  { name, program }: System,
+  comparison: LitestreamComparison | undefined,
+): Promise<string> {
+  if (program === undefined) throw new Error(`Cannot measure ${name}: it has no snapshot command.`);
+  await using resources = new AsyncDisposableStack();
+  const folder = resources.use(await tempFolder());
+  const a = resources.use(await Database.create(folder.file("a.db"), SCHEMA + buildInsertSql(result.rows)));
+  const address = await startNode(resources, [...program, "--db-path", a.path]);
   const [copy, store, restored] = ["copy.db", "store", "restored.db"].map((name) => folder.file(name)) as [
     string,
     string,
@@ -99,14 +100,17 @@ async function measureRound(result: Measurement, comparison: LitestreamCompariso
   const { commits, ...snapshot } = await whileWriting(
     a.path,
     MARMOT_FIRST_ID,
-    () => measureCommand(...marmotCommand(), "snapshot", "--db-path", a.path, "--store", store),
+    () => measureCommand(...program, "snapshot", "--db-path", a.path, "--store", store),
   );
-  const restore = await measureCommand(...marmotCommand(), "restore", "--store", store, "--to", restored);
+  const restore = await measureCommand(...program, "restore", "--store", store, "--to", restored);
   await rm(store, { recursive: true });
   const litestreamSummary = comparison === undefined ? "" : await measureLitestream(comparison, restored, folder);
   await rm(restored);
-  const joining = await measureSeconds(() => joinNodeBeforeApp(cluster, "b", STEP_TIMEOUT_MS));
-  await cluster.settled({ timeoutMs: STEP_TIMEOUT_MS });
+  const joinFlags = ["--db-path", folder.file("b.db"), "--join", await invite(program, a.path, address)];
+  const joining = await measureSeconds(() => startNode(resources, [...program, ...joinFlags]));
+  const joined = resources.use(await Application.start(folder.file("b.db")));
+  const count = `SELECT count(*) FROM ${TABLE} WHERE id < ${MARMOT_FIRST_ID}`;
+  if ((await joined.rows(count))[0]?.[0] !== result.rows) throw new Error("The new node lacks rows");
   result.add({
     fileSize: (await stat(a.path)).size / GB,
     copied,
@@ -120,6 +124,15 @@ async function measureRound(result: Measurement, comparison: LitestreamCompariso
     `restore ${restore.seconds.toFixed(1)} s, join ${joining.toFixed(1)} s${litestreamSummary}`;
 }
 
+/** Waits until the node replicates, and returns its broker's address. */
+async function startNode(resources: AsyncDisposableStack, command: readonly string[]): Promise<string> {
+  const address = `127.0.0.1:${await freePort()}`;
+  const node = await startProgram([...command, "--broker-addr", address]);
+  resources.defer(async () => void await node.stop());
+  await node.waitFor(" connected broker=", { timeoutMs: STEP_TIMEOUT_MS });
+  return address;
+}
+
 /**
  * Measures a Litestream snapshot and restore.
  * @param path A database that is otherwise unused, because Litestream adds tables to it.
@@ -127,7 +140,7 @@ async function measureRound(result: Measurement, comparison: LitestreamCompariso
 async function measureLitestream(
   { litestream: { program, name }, result }: LitestreamComparison,
   path: string,
-  folder: Cluster["folder"],
+  folder: TempFolder,
 ): Promise<string> {
   const [replica, restored] = [folder.file("litestream"), folder.file("litestream.db")];
   const fileSize = (await stat(path)).size / GB;

@@ -1,11 +1,10 @@
 /**
  * A web application that does almost nothing, so that a measurement shows the cost of replication. GET returns a page.
- * POST waits for `?pause=MS` and then inserts the next issue, except on /login. Arguments: DATABASE PORT.
+ * POST inserts the next issue. Arguments: DATABASE PORT.
  */
 import { createServer } from "node:http";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
-import { setTimeout as sleep } from "node:timers/promises";
 
 const PAGE = "x".repeat(8_192);
 const [path = "", port] = process.argv.slice(2);
@@ -16,10 +15,8 @@ const selectLast = db.prepare("SELECT max(number) AS number FROM issue");
 
 createServer((request, response) => {
   if (request.method === "GET") return void response.end(`${selectLast.get()!.number}${PAGE}`);
-  request.resume().on("end", async () => {
-    const { pathname, searchParams } = new URL(request.url!, "http://localhost");
-    if (searchParams.has("pause")) await sleep(Number(searchParams.get("pause")));
-    if (pathname !== "/login") insert.run();
+  request.resume().on("end", () => {
+    insert.run();
     response.end("done");
   });
 }).listen(Number(port), "127.0.0.1", () => process.stdout.write("listening\n"));

@@ -8,8 +8,6 @@ import { median } from "../results.ts";
 
 const TIMEOUT_MS = 40_000;
 const SETTLE_MS = 500;
-const MS_PER_SECOND = 1_000;
-const MS_PER_UNIT: Readonly<Record<string, number>> = { us: 0.001, ms: 1, s: MS_PER_SECOND };
 /** dqlite's server reports a failure with status 200 and a body that starts like this. */
 const ERROR_PREFIX = "Error";
 
@@ -36,37 +34,12 @@ export async function waitUntilWritable(site: Site): Promise<void> {
 }
 
 /** Returns the median duration of one client's requests, which go to the nodes in turn. */
-export async function measureLatency(site: Site, count: number, pauseMs = 0): Promise<number> {
+export async function measureLatency(site: Site, count: number): Promise<number> {
   const durations: number[] = [];
   while (durations.length < count) {
-    if (pauseMs > 0) await sleep(pauseMs);
     durations.push(await timeRequest(site, durations.length));
   }
   return median(durations);
-}
-
-/** Returns the requests per second on a slow path. Unlike wrk, it counts the requests that are running at the end. */
-export async function repeatRequests(site: Site, clients: number, path: string, stop: AbortSignal): Promise<number> {
-  const rates = await Promise.all(Array.from({ length: clients }, async (_, client) => {
-    const start = performance.now();
-    let count = 0;
-    for (; !stop.aborted; count++) await timeRequest(site, client, path);
-    return count * MS_PER_SECOND / (performance.now() - start);
-  }));
-  return rates.reduce((sum, rate) => sum + rate);
-}
-
-/** Sends GET requests. Returns their number, their rate per second, and the latencies in milliseconds. */
-export async function runWrk(port: number, clients: number, seconds: number, fields: readonly string[] = []) {
-  const options = ["--latency", "-t1", `-c${clients}`, `-d${seconds}s`, ...fields.flatMap((field) => ["-H", field])];
-  const { stdout, stderr } = await runProgram(["wrk", ...options, `http://127.0.0.1:${port}/`]);
-  const rate = Number(/Requests\/sec:\s+([\d.]+)/.exec(stdout)?.[1]);
-  if (!(rate > 0) || /Non-2xx|Socket errors/.test(stdout)) throw new Error(`Requests failed:\n${stdout}${stderr}`);
-  const [p50 = NaN, p99 = NaN] = [50, 99].map((percent) => {
-    const [, value, unit = ""] = new RegExp(` ${percent}%\\s+([\\d.]+)(\\w+)`).exec(stdout) ?? [];
-    return Number(value) * MS_PER_UNIT[unit]!;
-  });
-  return { requests: Number(/(\d+) requests in/.exec(stdout)?.[1]), rate, p50, p99 };
 }
 
 /** Returns the successful writes per second of clients that are divided among the nodes. */
@@ -88,7 +61,7 @@ export async function measureWriteRate({ ports, method }: Site, clients: number,
     if (Number.isNaN(rate) || stdout.includes("Non-2xx")) throw new Error(`Requests failed:\n${stdout}${stderr}`);
     return rate;
   }));
-  // wrk leaves requests running, and dqlite rejects a write beside another one.
+  // wrk leaves requests running.
   await sleep(SETTLE_MS);
   await waitUntilWritable({ ports, method });
   return rates.reduce((sum, rate) => sum + rate);

@@ -1,4 +1,4 @@
-/** Starts the deployments that the `site` scenario compares. Each adds its processes and files to `resources`. */
+/** Starts the deployments that the `site` scenario and --check compare. Each adds its processes and files to `resources`. */
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { errorCode } from "../../../src/core/errors.ts";
@@ -14,11 +14,10 @@ import type { System } from "../systems.ts";
 import { type Site, waitUntilWritable } from "./clients.ts";
 
 const NODES = 3;
-const SITE_SCHEMA =
-  `${SCHEMA} CREATE TABLE issue(id INTEGER PRIMARY KEY AUTOINCREMENT, number INTEGER NOT NULL UNIQUE, title TEXT);`;
-
-export const MODES = ["turns", "forwarding"] as const;
-export type Mode = typeof MODES[number];
+/** The table that application.ts uses. */
+export const ISSUE_TABLE =
+  "CREATE TABLE issue(id INTEGER PRIMARY KEY AUTOINCREMENT, number INTEGER NOT NULL UNIQUE, title TEXT);";
+const SITE_SCHEMA = `${SCHEMA} ${ISSUE_TABLE}`;
 
 export interface Deployment extends Site {
   /** Rejects unless all nodes come to have the same rows. */
@@ -33,12 +32,12 @@ export async function startOneMachine(resources: AsyncDisposableStack): Promise<
   return { ports: [port], method: "POST" };
 }
 
-export async function startMarmot(resources: AsyncDisposableStack, system: System, mode: Mode): Promise<Deployment> {
+export async function startMarmot(resources: AsyncDisposableStack, system: System): Promise<Deployment> {
   const [ports, targets] = [await findPorts(), await findPorts()];
   const getFlags = (index: number) => [
     `--proxy=127.0.0.1:${ports[index]}`,
     `--proxy-target=http://127.0.0.1:${targets[index]}`,
-    ...mode === "forwarding" ? ["--proxy-forward"] : [],
+    "--proxy-forward",
   ];
   const { nodes } = resources.use(await startDefaultCluster(system, SITE_SCHEMA, getFlags));
   const databases = nodes.map(({ database }) => database);
@@ -58,18 +57,13 @@ export async function startMarmot(resources: AsyncDisposableStack, system: Syste
   return { ports, method: "POST", verify: () => verifyIssues(databases), killFirstNode };
 }
 
-/** @param deno runs the lease's nodes. The applications run on this process's runtime, as in the other deployments. */
-export async function startMinimalLease(
-  resources: AsyncDisposableStack,
-  mode: Mode,
-  deno?: string,
-): Promise<Deployment> {
-  const [{ servers }, ports] = [await startBrokerCluster(resources), await findPorts()];
+export async function startMinimalLease(resources: AsyncDisposableStack): Promise<Deployment> {
+  const [servers, ports] = [await startBrokerCluster(resources), await findPorts()];
   const databases: Database[] = [];
   for (const [index, { url }] of servers.entries()) {
     const [database, target] = [await createDatabase(resources), await freePort()];
-    const args = [mode, index, database.path, url, STREAM, ports[index]!, target];
-    await startScript(resources, "minimal_lease.ts", args, deno);
+    const args = [index, database.path, url, STREAM, ports[index]!, target];
+    await startScript(resources, "minimal_lease.ts", args);
     await startScript(resources, "application.ts", [database.path, target]);
     databases.push(database);
   }
@@ -102,11 +96,14 @@ async function startScript(
   resources: AsyncDisposableStack,
   name: string,
   args: readonly (string | number)[],
-  deno: string = process.execPath,
 ): Promise<void> {
+  await resources.use(await startProgram(buildScriptCommand(name, args))).waitFor("listening");
+}
+
+export function buildScriptCommand(name: string, args: readonly (string | number)[]): string[] {
   const script = fileURLToPath(new URL(name, import.meta.url));
-  const command = [deno, "run", "--quiet", "--allow-all", "--no-lock", "--node-modules-dir=manual", script];
-  await resources.use(await startProgram([...command, ...args.map(String)])).waitFor("listening");
+  const options = ["--quiet", "--allow-all", "--no-lock", "--node-modules-dir=manual"];
+  return [process.execPath, "run", ...options, script, ...args.map(String)];
 }
 
 function verifyIssues(databases: readonly Database[]): Promise<void> {

@@ -1,7 +1,7 @@
 /**
  * One node of a write lease that does the least possible work: ordered messages, one read of a change log and one commit
  * per node. It has no TLS, fencing or conflict handling, and does not pass on the content of requests and responses.
- * With forwarding, node 0 keeps the lease. Arguments: turns|forwarding NODE DATABASE BROKER STREAM PORT APPLICATION_PORT.
+ * Node 0 keeps the lease, and the others forward to it. Arguments: NODE DATABASE BROKER STREAM PORT APPLICATION_PORT.
  */
 import { Agent, createServer, request } from "node:http";
 import process from "node:process";
@@ -9,16 +9,14 @@ import { DatabaseSync, type SQLOutputValue } from "node:sqlite";
 import { jetstream, type JsMsg } from "@nats-io/jetstream";
 import { connectTransport } from "../../../src/nats/transport.ts";
 
-/** Without rows, a message requests the lease. With rows, it releases it. */
 interface LeaseMessage {
   readonly origin: string;
-  readonly rows?: readonly Record<string, SQLOutputValue>[];
+  readonly rows: readonly Record<string, SQLOutputValue>[];
 }
 
 const FORWARD_SUBJECT = "holder";
 const FORWARD_TIMEOUT_MS = 20_000;
-const [mode, node = "", path = "", broker = "", stream = "", port, applicationPort] = process.argv.slice(2);
-const isForwarding = mode === "forwarding";
+const [node = "", path = "", broker = "", stream = "", port, applicationPort] = process.argv.slice(2);
 
 const db = new DatabaseSync(path);
 db.exec(`
@@ -33,7 +31,6 @@ const insert = db.prepare("INSERT INTO issue VALUES (:id, :number, :title)");
 
 const agent = new Agent({ keepAlive: true });
 const connection = await connectTransport({ servers: broker });
-const tickets: string[] = [];
 /** The functions that respond to the requests of the next turn, and to those of the current one. */
 const waiting: (() => void)[] = [];
 let admitted: (() => void)[] | undefined;
@@ -45,8 +42,7 @@ function publish(message: LeaseMessage): void {
 function enqueue(...responders: (() => void)[]): void {
   if (waiting.push(...responders) === 0 || admitted !== undefined) return;
   admitted = [];
-  if (isForwarding) void runTurn();
-  else publish({ origin: node });
+  void runTurn();
 }
 
 function callApplication(): Promise<void> {
@@ -61,22 +57,17 @@ async function runTurn(): Promise<void> {
 }
 
 function receive(message: JsMsg): void {
-  const [{ origin, rows }, holder] = [message.json<LeaseMessage>(), tickets[0]];
-  if (rows === undefined) tickets.push(origin);
-  else {
-    tickets.shift();
-    db.exec("BEGIN IMMEDIATE");
-    if (origin !== node) rows.forEach((row) => insert.run(row));
-    clearLog.run();
-    moveCursor.run(message.seq);
-    db.exec("COMMIT");
-    if (origin === node) {
-      admitted!.forEach((respond) => respond());
-      admitted = undefined;
-      enqueue();
-    }
+  const { origin, rows } = message.json<LeaseMessage>();
+  db.exec("BEGIN IMMEDIATE");
+  if (origin !== node) rows.forEach((row) => insert.run(row));
+  clearLog.run();
+  moveCursor.run(message.seq);
+  db.exec("COMMIT");
+  if (origin === node) {
+    admitted!.forEach((respond) => respond());
+    admitted = undefined;
+    enqueue();
   }
-  if (tickets[0] === node && holder !== node) void runTurn();
 }
 
 await (await jetstream(connection).consumers.get(stream)).consume({ callback: receive });
@@ -84,6 +75,6 @@ if (node === "0") connection.subscribe(FORWARD_SUBJECT, { callback: (_, message)
 createServer((incoming, response) => {
   incoming.resume();
   const respond = () => void response.end("done");
-  if (!isForwarding || node === "0") enqueue(respond);
+  if (node === "0") enqueue(respond);
   else void connection.request(FORWARD_SUBJECT, "x", { timeout: FORWARD_TIMEOUT_MS }).then(respond);
 }).listen(Number(port), "127.0.0.1", () => process.stdout.write("listening\n"));

@@ -1,122 +1,68 @@
-/** Runs an application under `marmot serve` or beside a sidecar, on nodes that join by invitation and form the default cluster. */
-import { join } from "node:path";
-import process from "node:process";
-import { DatabaseSync } from "node:sqlite";
+/** Runs an application beside sidecars or under `marmot serve`, on three nodes that form the default cluster. */
+import { mkdirSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
 import { freePort } from "../../../tests/harness/nats.ts";
-import { type Program, runProgram, startProgram } from "../../../tests/harness/process.ts";
+import { type Program, startProgram } from "../../../tests/harness/process.ts";
 import { tempFolder } from "../../../tests/harness/tmp.ts";
+import { invite } from "../default_cluster.ts";
 import type { System } from "../systems.ts";
-import { type Site, waitUntilWritable } from "./clients.ts";
+import { waitUntilWritable } from "./clients.ts";
 
-const STORAGE_APPLICATION = fileURLToPath(new URL("storage_application.ts", import.meta.url));
-export const SCHEMA = "PRAGMA journal_mode = WAL; CREATE TABLE item(id INTEGER PRIMARY KEY AUTOINCREMENT)";
-const BROKER_NODES = 3;
+const NODES = 3;
 /** The nodes reconnect to their own brokers within this time, which can delay a request. */
 const SWITCH_MS = 6_000;
-export const WAIT = { timeoutMs: 1_200_000 };
+const WAIT = { timeoutMs: 180_000 };
 
-/** One `marmot serve` process, with its broker and its application. */
-export class ServedNode {
-  process!: Program;
+export const MODES = ["Sidecar", "Site"] as const;
+export type Mode = typeof MODES[number];
 
-  constructor(
-    readonly folder: string,
-    readonly port: number,
-    readonly applicationPort: number,
-    private readonly command: readonly string[],
-  ) {}
-
-  async start(...flags: string[]): Promise<void> {
-    const command = this.command.toSpliced(this.command.indexOf("--"), 0, ...flags);
-    this.process = await startProgram(command, { cwd: this.folder });
-    await this.process.waitFor(" connected ", WAIT);
-  }
+export interface WebApplication {
+  /** Returns the command that serves `app.db` of the working directory, and accepts POST /issue. */
+  command(port: number): string[];
+  createDatabase(path: string): void;
 }
 
-interface SiteOptions {
-  readonly nodes: number;
-  /** Uses `marmot run` without a proxy, so that visitors reach the application directly and write without the lease. */
-  readonly isSidecar?: boolean;
-  readonly databases?: readonly string[];
-  readonly flags?: readonly string[];
-  /** Returns the command of an application that accepts POST /issue. The default is storage_application.ts. */
-  application?(port: number, folder: string): readonly string[];
-  /** Fills the first node's directory before it starts. */
-  prepare?(folder: string): void;
+/** A port, the process that serves it together with its descendants, and their database. */
+export interface Server {
+  readonly port: number;
+  readonly pid: number;
+  readonly database: string;
 }
 
-export class ServedSite implements Site, AsyncDisposable {
-  readonly method = "POST";
-  readonly nodes: ServedNode[] = [];
-  private readonly resources = new AsyncDisposableStack();
-
-  constructor(private readonly program: readonly string[], private readonly options: SiteOptions) {}
-
-  get ports(): number[] {
-    return this.nodes.map(({ port }) => port);
-  }
-
-  /** Adds nodes until there are `count`. Resolves once all of them accept writes. */
-  async grow(count: number): Promise<void> {
-    while (this.nodes.length < count) await this.addNode();
-    if (count >= BROKER_NODES) {
-      await this.nodes[0]!.process.waitFor("cluster formed", WAIT);
-      await sleep(SWITCH_MS);
-    }
-    await waitUntilWritable(this);
-  }
-
-  private async addNode(): Promise<void> {
-    const { databases = ["app.db"], flags = [], application = buildStorageCommand, prepare, isSidecar } = this.options;
-    const folder = this.resources.use(await tempFolder()).path;
-    const [port, target, broker] = [await freePort(), await freePort(), await freePort()];
-    const proxy = isSidecar ? [] : [`--proxy=127.0.0.1:${port}`, `--proxy-target=http://127.0.0.1:${target}`];
-    const node = new ServedNode(folder, isSidecar ? target : port, target, [
-      ...[...this.program, isSidecar ? "run" : "serve", ...databases, ...flags, `--broker-addr=127.0.0.1:${broker}`],
-      ...[...proxy, "--"],
-      ...application(target, folder),
-    ]);
-    this.resources.defer(async () => void await node.process?.stop());
-    if (this.nodes.length === 0) {
-      for (const database of databases) {
-        using db = new DatabaseSync(join(folder, database));
-        db.exec(SCHEMA);
-      }
-      prepare?.(folder);
-      await node.start();
-    } else {
-      await node.start("--join", await this.invite());
-    }
-    this.nodes.push(node);
-  }
-
-  private async invite(): Promise<string> {
-    const command = [...this.program, "invite", join(this.nodes[0]!.folder, "app.db")];
-    const { code, stdout, stderr } = await runProgram(command, WAIT);
-    if (code !== 0) throw new Error(`Cannot create an invitation: ${stderr}`);
-    return stdout.trim();
-  }
-
-  [Symbol.asyncDispose](): Promise<void> {
-    return this.resources.disposeAsync();
-  }
-}
-
-function buildStorageCommand(port: number): string[] {
-  return [process.execPath, "run", "--quiet", "--allow-all", "--no-config", STORAGE_APPLICATION, String(port)];
-}
-
-/** Starts the first node and invites the others. */
-export async function startSite({ name, program }: System, options: SiteOptions): Promise<ServedSite> {
+/** Starts the first node and invites the others. Resolves once all of them accept writes. */
+export async function startNodes(
+  resources: AsyncDisposableStack,
+  { name, program }: System,
+  mode: Mode,
+  application: WebApplication,
+): Promise<Server[]> {
   if (program === undefined) throw new Error(`Cannot measure ${name}: it has no serve command.`);
-  const site = new ServedSite(program, options);
-  try {
-    await site.grow(options.nodes);
-  } catch (error) {
-    await site[Symbol.asyncDispose]();
-    throw error;
+  const nodes: (Server & { readonly marmot: Program; readonly broker: string })[] = [];
+  while (nodes.length < NODES) {
+    const folder = resources.use(await tempFolder());
+    const database = folder.file("app.db");
+    const [proxy, target, broker] = [await freePort(), await freePort(), `127.0.0.1:${await freePort()}`];
+    const args = mode === "Sidecar" ? ["run", "app.db", "--wal"] : [
+      "serve",
+      "app.db",
+      "--files=uploads",
+      `--proxy=127.0.0.1:${proxy}`,
+      `--proxy-target=http://127.0.0.1:${target}`,
+    ];
+    if (nodes[0] === undefined) {
+      application.createDatabase(database);
+      mkdirSync(folder.file("uploads"));
+    } else {
+      args.push("--join", await invite(program, nodes[0].database, nodes[0].broker));
+    }
+    const command = [...program, ...args, `--broker-addr=${broker}`, "--", ...application.command(target)];
+    const marmot = await startProgram(command, { cwd: folder.path });
+    resources.defer(async () => void await marmot.stop());
+    await marmot.waitFor(" connected ", WAIT);
+    nodes.push({ port: mode === "Sidecar" ? target : proxy, pid: marmot.pid, database, marmot, broker });
   }
-  return site;
+  await nodes[0]!.marmot.waitFor("cluster formed", WAIT);
+  await sleep(SWITCH_MS);
+  await waitUntilWritable({ ports: nodes.map(({ port }) => port), method: "POST" });
+  return nodes;
 }

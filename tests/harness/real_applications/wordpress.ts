@@ -37,7 +37,7 @@ interface Media {
 }
 
 /** Copies WordPress and configures it to send no requests. */
-export async function copyWordPress(installed: PhpInstallation, home: string): Promise<void> {
+async function copyWordPress(installed: PhpInstallation, home: string): Promise<void> {
   await cp(installed.home, home, { recursive: true });
   await copyFile(applicationFile("wordpress/wp-config.php"), join(home, "wp-config.php"));
   await mkdir(join(home, "wp-content/mu-plugins"));
