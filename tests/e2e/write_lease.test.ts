@@ -239,15 +239,17 @@ test("a holder that is cut off rewinds, fails the waits for its writes, and keep
   await waitUntil("the log has arrived", async () => (await listConflicts(other.path, {})).length === 4);
   const conflicts = await listConflicts(other.path, {});
   assert.deepEqual(conflicts.map(({ kind, loser }) => `${kind} ${loser.row!.title}`).sort(), [
-    "insert/insert unconfirmed",
     "rewound a",
     "rewound b",
     "rewound c",
+    "rewound unconfirmed",
   ]);
   const overflow = JSON.parse(readFileSync(`${isolated.path}-marmot/rewound.jsonl`, "utf8"));
   assert.deepEqual(overflow.row, { number: 10, title: "taken" });
   await restoreConflict(other.path, conflicts.find(({ loser }) => loser.row!.title === "a")!.id);
   await waitForIssues(cluster.members, "1 taken,2 later,7 a");
+  const reused = conflicts.find(({ loser }) => loser.row!.title === "unconfirmed")!;
+  await assert.rejects(restoreConflict(other.path, reused.id), /Cannot restore the row/, "another record has its key");
 });
 
 test("two revoked nodes undo their writes without a snapshot, although the third node is lost", async () => {

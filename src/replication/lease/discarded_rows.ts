@@ -84,9 +84,9 @@ export class DiscardedRows {
       const [winner, loser] = [winners[index], losers[index]];
       if (loser === undefined ? winner === undefined : isEqual(loser, winner)) return [];
       // Restoring such a row must not overwrite the cluster's, which is another record.
-      const kind = isInserted && winner && loser ? "insert/insert" : "rewound";
+      const sides = { winner: isInserted && loser ? undefined : toChanges(winner), loser: toChanges(loser) };
       const nodes = { winnerNode: UNKNOWN_ORIGIN, loserNode: installed.nodeId };
-      return [{ id, time, table: table.name, kind, ...nodes, winner: toChanges(winner), loser: toChanges(loser) }];
+      return [{ id, time, table: table.name, kind: "rewound", ...nodes, ...sides }];
     });
     this.store(conflicts);
   }
