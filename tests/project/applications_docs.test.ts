@@ -37,8 +37,7 @@ test("the saved run supports the README's claim about Gitea in both modes", () =
   const [site, sidecar] = ["gitea-serve", "gitea-no-proxy"].map((name) => results.find((saved) => saved.name === name));
   assert.ok(site !== undefined && site.confirmed >= 500);
   assert.ok(sidecar !== undefined && sidecar.lost.length > 0);
-  // The page explains this failure, which concerns only unconfirmed writes.
-  assert.deepEqual(results.flatMap(listFailures), ["marmot doctor reports lost_records"]);
+  for (const result of results) assert.deepEqual(listFailures(result), [], result.name);
 });
 
 test("a write is lost once if any node lacks any of its facts", () => {
