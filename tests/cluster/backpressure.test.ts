@@ -80,6 +80,18 @@ async function assertForwardsUnchanged(open: () => Promise<readonly [Duplex, Dup
   }
 }
 
+/** Starts a node's broker in a cluster whose other member has its gateway at `port`. */
+async function startWithPeer(node: Awaited<ReturnType<typeof joinNode>>, port: number, authority: string) {
+  const plans = new ClusterPlanStore(node.folder);
+  const self = await loadOrCreatePublicKey(getBrokerFiles(node.folder).credentials);
+  const members = [self, "peer"].map((key) => ({ key, name: key, addresses: [`${host}:${port}`], authority }));
+  plans.write({ id: "test", digest: hashSecret(SECRET), members, users: [], ready: true });
+  plans.writeSecret(SECRET);
+  await node.start();
+  await node.marmot!.waitFor(/Waiting for the/);
+  return plans;
+}
+
 test("the gateway forwards a route unchanged to a slow reader", async ({ a }) => {
   await a.marmot!.waitFor(/ connected broker=/);
   const invited = await runProgram([
@@ -91,18 +103,26 @@ test("the gateway forwards a route unchanged to a slow reader", async ({ a }) =>
   ]);
   assert.equal(invited.code, 0, invited.stderr);
   const { listen, authority } = new GatewayStore(a.folder).settings()!;
-  // A standalone broker does not listen on its route port.
-  const { routes } = await new ClusterPlanStore(a.folder).ports();
+  await a.stop();
+  // The gateway forwards routes only to a clustered broker. It follows the stored ports, which that broker no longer has.
+  const { routes } = await (await startWithPeer(a, await freePort(), authority)).choosePorts();
   const broker = createServer().listen(routes.port, routes.host);
   try {
     await once(broker, "listening");
     const options = { ...listen, authority, servername: GATEWAY_SERVER_NAME, protocols: [ROUTE_PROTOCOL] };
+    broker.once("connection", (socket) => prepare(socket).end(MARKER));
+    const readGreeting = async () => {
+      for await (const greeting of await createTlsAdapter().connect(options)) return String(greeting);
+    };
+    // A gateway that is still starting refuses or resets the connection.
+    await waitUntil("the gateway uses the new port", async () => await readGreeting().catch(String) === MARKER);
     await assertForwardsUnchanged(async () => {
       const [peer, [socket]] = await Promise.all([createTlsAdapter().connect(options), once(broker, "connection")]);
       return [peer, prepare(socket)];
     });
   } finally {
     broker.close();
+    await a.stop();
   }
 });
 
@@ -116,14 +136,7 @@ test("the route proxy forwards a route unchanged to a slow reader", async ({ a }
     stream.once("readable", () => String(stream.read()) === MARKER ? accepted.resolve(stream) : stream.destroy());
   });
   try {
-    const plans = new ClusterPlanStore(a.folder);
-    const self = await loadOrCreatePublicKey(getBrokerFiles(a.folder).credentials);
-    const { authority } = certificates;
-    const members = [self, "peer"].map((key) => ({ key, name: key, addresses: [`${host}:${port}`], authority }));
-    plans.write({ id: "test", digest: hashSecret(SECRET), members, users: [], ready: true });
-    plans.writeSecret(SECRET);
-    await a.start();
-    await a.marmot!.waitFor(/Waiting for the/);
+    const plans = await startWithPeer(a, port, certificates.authority);
     const configuration = readFileSync(getBrokerFiles(plans.path).configuration, "utf8");
     const proxyPort = Number(/routes: .*:(\d+)"/.exec(configuration)![1]);
     await assertForwardsUnchanged(async () => {
