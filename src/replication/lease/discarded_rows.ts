@@ -5,12 +5,14 @@ import { SHORT_ID_LENGTH } from "../../core/format.ts";
 import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { type Conflict, ConflictStore } from "../../sqlite/metadata/conflicts.ts";
+import type { Conflict } from "../../sqlite/metadata/conflicts.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
-import { OP_INSERT, OP_UPDATE, type SqlValue, type TableChanges, toDisplayValue } from "../../wire/change.ts";
+import { OP_INSERT, type SqlValue, toDisplayValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
+import { assertNoSilentLoss, describeLoss, Losers } from "../apply/losers.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
 import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
+import type { ApplyTransaction } from "../apply/transaction.ts";
 import { isEqual } from "../repair/table_diff.ts";
 import { appendDurably } from "../../runtime/atomic_file.ts";
 
@@ -32,14 +34,16 @@ export class DiscardedRows {
   /** The IDs of the discarded rows in the conflict log, and of those in the overflow file. */
   readonly logged = new Set<string>();
   readonly overflowed = new Set<string>();
-  private readonly conflicts: ConflictStore;
+  private readonly losers: Losers;
+  /** The IDs of the rows that `list` has returned and `record` has not examined yet. */
+  private readonly unexamined = new Set<string>();
 
   constructor(
     private readonly db: Database,
     private readonly mapping: TableMapping,
     private readonly folder: string,
   ) {
-    this.conflicts = new ConflictStore(db);
+    this.losers = new Losers(db);
   }
 
   /** Lists a log's entries, and their rows in chunks for `record`. */
@@ -57,6 +61,7 @@ export class DiscardedRows {
       seqs.push(seq);
     }
     const all = [...rows.values()];
+    for (const { id } of all) this.unexamined.add(id);
     const chunks: ChangedRow[][] = [];
     for (let start = 0; start < all.length; start += CHUNK_ROWS) chunks.push(all.slice(start, start + CHUNK_ROWS));
     return { seqs, chunks };
@@ -74,31 +79,33 @@ export class DiscardedRows {
     const finder = new RowFinder(db, table, installed.schema.encoding);
     const losers = finder.withKeys(() => keys, () => keys.map((key) => finder.read(key)));
     const winners = readRestored(keys);
-    const { columns, key, fingerprint, affinities } = shape;
-    const toChanges = (values: readonly SqlValue[] | undefined): TableChanges | undefined => {
-      const changes = values && [{ op: OP_UPDATE, seq: 0, stamp: 0n, values } as const];
-      return changes && { table: table.name, columns, key, fingerprint, affinities, changes };
-    };
     const time = readPositions(db).get(0)!.time;
     const conflicts = rows.flatMap(({ id, isInserted }, index): Conflict[] => {
       const [winner, loser] = [winners[index], losers[index]];
       if (loser === undefined ? winner === undefined : isEqual(loser, winner)) return [];
       // Restoring such a row must not overwrite the cluster's, which is another record.
-      const sides = { winner: isInserted && loser ? undefined : toChanges(winner), loser: toChanges(loser) };
+      const sides = { winner: isInserted && loser ? undefined : winner, loser };
       const nodes = { winnerNode: UNKNOWN_ORIGIN, loserNode: installed.nodeId };
-      return [{ id, time, table: table.name, kind: "rewound", ...nodes, ...sides }];
+      return [describeLoss({ ...shape, table: table.name }, { id, time, kind: "rewound", ...nodes, ...sides })];
     });
     this.store(conflicts);
+    for (const { id } of rows) this.unexamined.delete(id);
+  }
+
+  /** Deletes listed entries, whose rows must have been recorded. */
+  deleteEntries(tx: ApplyTransaction, log: ChangeLog, seqs: readonly number[]): void {
+    assertNoSilentLoss(this.unexamined.size === 0);
+    const table = this.mapping.installed.captured.get(fold(log.shape.table));
+    if (table !== undefined) tx.sums.discard(log, table, seqs);
+    log.delete(seqs);
   }
 
   store(conflicts: readonly Conflict[]): void {
-    let { entries, bytes } = this.conflicts.getRemainingCapacity();
+    this.losers.begin();
     const lines: string[] = [];
     for (const conflict of conflicts) {
-      const size = entries-- > 0 ? this.conflicts.record(conflict, bytes) : undefined;
-      bytes -= size ?? 0;
-      if (size === undefined && !this.overflowed.has(conflict.id)) lines.push(formatLine(conflict));
-      if (size !== undefined) this.logged.add(conflict.id);
+      if (this.losers.add(conflict)) this.logged.add(conflict.id);
+      else if (!this.overflowed.has(conflict.id)) lines.push(formatLine(conflict));
     }
     if (lines.length === 0) return;
     appendDurably(join(this.folder, OVERFLOW_FILE), lines.join(""));

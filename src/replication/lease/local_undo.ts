@@ -76,8 +76,7 @@ function restoreTable(
     const changed = chunk.map((row) => ({ ...row, isInserted: false }));
     discarded.record(log, changed, (keys) => keys.map((key) => oldRows.get(undo!.nameKey(key))!.values));
   }
-  tx.sums.discard(log, target.local.table, seqs);
-  log.delete(seqs);
+  discarded.deleteEntries(tx, log, seqs);
   const rows = [...oldRows.values()];
   // Delete first, to free the UNIQUE values of the deleted rows.
   const deletes = rows.flatMap(({ key, values }) => values === undefined ? [createDelete(key)] : []);

@@ -58,9 +58,7 @@ export class Rewind {
       for (let start = 0; start < seqs.length; start += CHUNK_SIZE) {
         yield (tx) => {
           countDiscard(this.db);
-          const table = this.mapping.installed.captured.get(name);
-          if (table !== undefined) tx.sums.discard(log, table, seqs.slice(start, start + CHUNK_SIZE));
-          log.delete(seqs.slice(start, start + CHUNK_SIZE));
+          this.discarded.deleteEntries(tx, log, seqs.slice(start, start + CHUNK_SIZE));
         };
       }
     }
