@@ -1,6 +1,7 @@
 /** Chooses and performs the actions of a sidecar history. */
 import type { Random } from "../../random.ts";
 import type { SidecarCluster } from "./cluster.ts";
+import { writeConflicts } from "./conflicts.ts";
 import type { Sidecar } from "./node.ts";
 import { hasSavedDisk, restoreDisk, saveDisk } from "./old_disks.ts";
 import { contradict, deployRelease, upgrade } from "./releases.ts";
@@ -29,6 +30,9 @@ const ACTIONS: readonly (readonly [weight: number, action: Action, feature?: Fea
 ];
 const LOTS = ACTIONS.flatMap((entry) => Array<typeof entry>(entry[0]).fill(entry));
 
+const contend: Action = ({ world }, random, step) => writeConflicts(world, random, step, random.pick([2, 4, 8]));
+const CONFLICTS: readonly Action[] = [contend, contend, contend, contend, splitAndReturn];
+
 /** Most histories begin with an outage, because few writes are concurrent without one. */
 export async function performAction(cluster: SidecarCluster, random: Random, step: number): Promise<void> {
   const node = random.pick(cluster.nodes);
@@ -36,6 +40,7 @@ export async function performAction(cluster: SidecarCluster, random: Random, ste
   const pauseMs = random.pick(PAUSES_MS);
   if (step === 1 && random.below(4) > 0) await random.pick([disconnect, stop])(node);
   else if (step === cluster.scenario.releaseStep) (cluster.has("contradict") ? contradict : deploy)(node, random, step);
+  else if (cluster.has("conflict") && random.below(5) < 2) await random.pick(CONFLICTS)(node, random, step);
   else if (feature === undefined || cluster.has(feature)) await action(node, random, step);
   else return;
   await cluster.run(pauseMs);
@@ -58,6 +63,15 @@ async function stop({ alive, world, name }: Sidecar): Promise<void> {
   world.tell(name, "stops");
   alive.stop().catch((error) => world.reportViolation(error));
   await world.run(300);
+}
+
+/** The other nodes stop, take conflicting writes, and return together. */
+async function splitAndReturn(survivor: Sidecar, random: Random, step: number): Promise<void> {
+  const { world } = survivor;
+  for (const node of world.nodes) if (node !== survivor) await stop(node);
+  await writeConflicts(world, random, step, 16);
+  if (world.has("resync") && random.below(2) === 0) await expireStream(survivor);
+  for (const node of world.nodes) node.recover();
 }
 
 function crash({ alive, world, name }: Sidecar, random: Random): void {

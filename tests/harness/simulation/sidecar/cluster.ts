@@ -13,6 +13,7 @@ import { Violation } from "../violation.ts";
 import { settled, VirtualTime } from "../virtual_time.ts";
 import { formatForTrace, type Trace } from "../world.ts";
 import { Expected } from "./expected.ts";
+import { Ledger } from "./ledger.ts";
 import { Sidecar } from "./node.ts";
 import { Release } from "./releases.ts";
 import type { Feature, SidecarScenario } from "./scenario.ts";
@@ -45,6 +46,7 @@ export class SidecarCluster implements Surroundings {
   readonly network: NetworkFaults;
   readonly nodes: Sidecar[] = [];
   readonly expected = new Expected();
+  readonly ledger: Ledger = new Ledger(this);
   readonly releases = [new Release("initial", FIRST_SCHEMA, [])];
   /** The number of releases at the start of the round. */
   settledReleases = 1;
@@ -161,7 +163,9 @@ export class SidecarCluster implements Surroundings {
       if (isQuiet) throw new Violation(differences.slice(0, MAX_LISTED_DIFFERENCES).join("\n"));
     }
     if (this.hasStarted) this.tell("all", "nodes are right");
-    this.expected.beginRound(nodes[0]!.readContents());
+    const contents = nodes[0]!.readContents();
+    this.expected.beginRound(contents);
+    this.ledger.beginRound(contents);
     this.settledReleases = this.releases.length;
     this.hasManualDdl = false;
     for (const node of nodes) node.restored = undefined;
@@ -189,11 +193,13 @@ export class SidecarCluster implements Surroundings {
     if (types.size > 1) return [...types].map((one) => `schemas differ: ${one}`);
     const contents = nodes.map((node) => node.readContents());
     if (contents.every((one) => isDeepStrictEqual(one, contents[0]))) {
-      return expected.listDifferences(
+      const differences = expected.listDifferences(
         contents[0]!,
         (row) => nodes[0]!.hasConflict(row),
         (row) => nodes.flatMap(({ restored }) => restored?.listCopies(row) ?? []),
       );
+      if (!this.has("conflict") && !this.has("ambiguous")) return differences;
+      return [...differences, ...this.ledger.listSilentLosses(contents[0]!)];
     }
     const rows = contents.map((one) => new Set([...one.values()].flat().map((row) => JSON.stringify(row))));
     const common = rows.reduce((a, b) => a.intersection(b));

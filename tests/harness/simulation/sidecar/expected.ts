@@ -2,7 +2,7 @@
  * Holds what one SQLite file would contain after the same commits. Rows are identified by a token, because their IDs
  * depend on the node. A *round* is the time since all nodes were last found to be right.
  */
-import { COUNTER, MISSING_PARENT, PARENT } from "./schema.ts";
+import { CONTESTED_SLUGS, COUNTER, MISSING_PARENT, PARENT } from "./schema.ts";
 
 export type Value = string | number | null;
 /** A row as the application reads it. A foreign key is replaced by its parent's token. */
@@ -66,6 +66,8 @@ export class Expected {
   private readonly rebuilders = new Map<string, Set<string>>();
   /** The columns that several nodes have added and filled in this round. */
   readonly filledTwice = new Set<string>();
+  /** The tokens of the rows that a conflicting write has changed in this round. */
+  private readonly contested = new Set<string>();
   /** Whether a node has applied an image or a snapshot in this round. */
   hasImage = false;
   hasResync = false;
@@ -78,6 +80,22 @@ export class Expected {
 
   list(table: string): ExpectedRow[] {
     return [...this.rows.values()].filter((row) => row.table === table);
+  }
+
+  /** Gives up the exact expectation for a row until the round ends. */
+  contest(table: string, values: Values): void {
+    const token = String(values.token);
+    if (!this.rows.has(token)) this.add(new ExpectedRow(table, token, values, "a conflicting write"));
+    this.contested.add(token);
+  }
+
+  /** A conflicting write also reaches the row whose UNIQUE value it takes, and the children of the rows that it removes. */
+  isContested({ token, cells }: ExpectedRow): boolean {
+    if (this.contested.size === 0) return false;
+    const listValues = (column: string) => [...cells.get(column)?.allowed ?? [], ...cells.get(column)?.former ?? []];
+    const parents = listValues(PARENT).flatMap((parent) => this.rows.get(String(parent)) ?? []);
+    return this.contested.has(token) || listValues("slug").some((slug) => CONTESTED_SLUGS.includes(String(slug))) ||
+      parents.some((parent) => this.isContested(parent));
   }
 
   recordRebuild(table: string, node: string): void {
@@ -97,6 +115,7 @@ export class Expected {
     this.rows.clear();
     this.rebuilders.clear();
     this.filledTwice.clear();
+    this.contested.clear();
     this.hasImage = this.hasResync = this.hasUncertainSum = false;
     for (const [table, rows] of contents) {
       for (const values of rows) this.add(new ExpectedRow(table, String(values.token), values));
@@ -139,6 +158,7 @@ export class Expected {
     // A parent that a snapshot lacks may have lost a UNIQUE conflict, which causes only SET NULL.
     const mayBeOrphan = row.isLateChild && (this.hasImage || (this.hasResync && deletion !== undefined));
     if (duplicate !== undefined) return [[`row doubled: ${name}`]];
+    if (this.isContested(row)) return [];
     if (deletion !== undefined) {
       if (values === undefined || mayBeOrphan) return [];
       return [[`delete lost: ${name}, deleted by ${deletion.writer}`, deletion.isUncaptured && mayLoseUncaptured]];

@@ -1,8 +1,9 @@
 /** Simulates a machine with an application, its database and a sidecar with default options. */
-import { mkdirSync } from "node:fs";
+import { mkdirSync, writeFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { cloneDatabase } from "../../../../src/backup/snapshot/clone.ts";
 import type { LogFields } from "../../../../src/core/runtime_interface.ts";
+import { listSetAside } from "../../../../src/state/set_aside.ts";
 import { isHealthy, SILENT } from "../cloning.ts";
 import { createStampFunction, type Stamps } from "../file.ts";
 import { type Job, type ProcessHost, SimulatedProcess } from "../process.ts";
@@ -142,7 +143,17 @@ export class Sidecar implements ProcessHost {
   }
 
   keepCopy(): string {
-    return this.restored?.keepCopy() ?? "a copy";
+    const path = `${this.path}-marmot/kept-${this.world.time.events}.db`;
+    writeFileSync(path, "");
+    this.restored?.recordCopy(path);
+    this.world.ledger.recordCopy(this, path);
+    return path;
+  }
+
+  /** Returns true if `marmot status` names a kept copy. */
+  namesCopy(path: string): boolean {
+    const problems = [...this.alive?.running.status().problems ?? [], ...listSetAside(`${this.path}-marmot`)];
+    return problems.some(({ reason }) => reason.includes(path));
   }
 
   observeJob({ name }: Job) {

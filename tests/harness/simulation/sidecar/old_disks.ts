@@ -1,6 +1,5 @@
 /** Saves a running node's files, as a snapshot of its disk does, and puts them back later. */
-import { copyFileSync, cpSync, existsSync, renameSync, rmSync, writeFileSync } from "node:fs";
-import { listSetAside } from "../../../../src/state/set_aside.ts";
+import { copyFileSync, cpSync, existsSync, renameSync, rmSync } from "node:fs";
 import type { Contents, ExpectedRow } from "./expected.ts";
 import type { Sidecar } from "./node.ts";
 
@@ -36,17 +35,14 @@ export class RestoredFile {
     }
   }
 
-  keepCopy(): string {
-    const path = `${this.node.path}-marmot/kept-${this.node.world.time.events}.db`;
-    writeFileSync(path, "");
+  recordCopy(path: string): void {
     if (this.doubtful.size > 0) this.copies.set(path, this.node.readContents());
-    return path;
   }
 
   /** Returns the copies that the node's status reports, if the row is in doubt. */
   listCopies({ token }: ExpectedRow): Contents[] {
-    const problems = this.doubtful.has(token) ? listSetAside(`${this.node.path}-marmot`) : [];
-    return [...this.copies].flatMap(([path, copy]) => problems.some(({ reason }) => reason.includes(path)) ? copy : []);
+    if (!this.doubtful.has(token)) return [];
+    return [...this.copies].flatMap(([path, copy]) => this.node.namesCopy(path) ? copy : []);
   }
 }
 

@@ -204,7 +204,8 @@ function runMissingReleases(node: Sidecar): void {
     cluster.tell(node.name, runners.size > 0 ? `repeats ${name}` : `migrates to ${name}: ${statements.join("; ")}`);
     cluster.counters.add(runners.size > 0 ? "migrations repeated" : "migrations");
     const body = [HISTORY_SQL, ...statements, `INSERT INTO schema_migrations VALUES ('${name}')`].join(";");
-    app.exec(`PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE; ${body}; COMMIT; PRAGMA foreign_keys = ON`);
+    const sql = `PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE; ${body}; COMMIT; PRAGMA foreign_keys = ON`;
+    cluster.ledger.observe(node, () => app.exec(sql));
     for (const column of runners.size > 0 ? fills.keys() : []) cluster.expected.filledTwice.add(column);
     runners.add(node);
     cluster.expected.allowUnfilled([...fills.keys()], node.name);

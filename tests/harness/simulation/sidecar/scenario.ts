@@ -33,8 +33,10 @@ const FEATURE_SHARES = {
   contradict: 0.15,
   /** A node gets back an older file. */
   restore: 0.2,
-  /** A known limit: writes to a new column that cannot be told from a repeated backfill. See `resemblesBackfill`. */
+  /** Writes to a new column that cannot be told from a repeated backfill. See `resemblesBackfill`. */
   ambiguous: 0,
+  /** Nodes write the same values, rows and UNIQUE values at once. */
+  conflict: 0,
 };
 
 export type Feature = keyof typeof FEATURE_SHARES;
@@ -59,5 +61,7 @@ export function drawScenario(random: Random, without: readonly string[], require
   const features = known.filter((name) =>
     (random.next() < FEATURE_SHARES[name] || required.includes(name)) && !without.includes(name)
   );
+  // Some conflicts need a third node.
+  if (features.includes("conflict")) settings.nodes = random.pick([2, 3, 3]);
   return { ...settings, features, faults: features.includes("lossy") ? LOSSY : NO_FAULTS };
 }

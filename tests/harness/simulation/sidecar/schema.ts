@@ -18,6 +18,9 @@ export const FLAG_TYPE = "INTEGER NOT NULL DEFAULT 0";
 export const PARENT = "post";
 export const MISSING_PARENT = "missing";
 
+/** The UNIQUE values for which conflicting writes compete. */
+export const CONTESTED_SLUGS = ["red", "green", "blue"];
+
 /** The column that may have `--sum`, in the table `post`. */
 export const COUNTER = "views";
 /** Matches the columns that were added by hand. No release knows them. */

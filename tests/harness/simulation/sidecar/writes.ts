@@ -50,14 +50,16 @@ class Write {
     const { node, cluster } = this;
     cluster.tell(node.name, node.isCaptured(table) ? sql : `${sql} -- without triggers`);
     cluster.counters.add("writes");
-    node.app.exec(sql);
+    cluster.ledger.observe(node, () => node.app.exec(sql));
   }
 
   /** Each run of a migration inserts its own row, and only equal rows become one. Those are left alone for a round. */
   private listVisible(table: string): VisibleRow[] {
+    const { expected } = this.cluster;
     return this.node.read(table, this.schema).filter(({ text }) => text !== ARCHIVED).flatMap((seen) => {
-      const row = this.cluster.expected.rows.get(String(seen.token));
-      return row === undefined || row.deletion !== undefined || row.inserter === MIGRATION ? [] : [{ row, seen }];
+      const row = expected.rows.get(String(seen.token));
+      if (row === undefined || expected.isContested(row)) return [];
+      return row.deletion !== undefined || row.inserter === MIGRATION ? [] : [{ row, seen }];
     });
   }
 
@@ -129,7 +131,10 @@ class Write {
       const value = this.drawValue(one, target.seen[one.id]);
       return value !== undefined && this.isWritable(target, one.id) ? [[one, value] as const] : [];
     });
-    if (this.resemblesBackfill(table, changes) && !this.cluster.has("ambiguous")) return;
+    if (this.resemblesBackfill(table, changes)) {
+      if (!this.cluster.has("ambiguous")) return;
+      this.cluster.expected.contest(table, target.seen);
+    }
     if (changes.length > 0) this.assign(target.row, changes);
   }
 
@@ -214,17 +219,23 @@ function expectDeclaredAction(child: ExpectedRow): void {
   else child.set(PARENT, null, "ON DELETE SET NULL");
 }
 
-/** Commits a transaction, unless Marmot has a lock. */
 export function write(node: Sidecar, random: Random, name: string): void {
+  transact(node, () => {
+    for (const letter of random.pick(["a", "abc", "abcde"])) {
+      new Write(node, new Random(random.below(2 ** 31)), name + letter).perform();
+    }
+  });
+}
+
+/** Commits a transaction, unless Marmot has a lock. */
+export function transact(node: Sidecar, work: () => void): void {
   try {
     node.app.exec("BEGIN EXCLUSIVE");
   } catch (error) {
     if (String(error).includes("locked")) return;
     throw error;
   }
-  for (const letter of random.pick(["a", "abc", "abcde"])) {
-    new Write(node, new Random(random.below(2 ** 31)), name + letter).perform();
-  }
+  work();
   node.app.exec("COMMIT");
   node.alive?.fileChanged(false);
 }
