@@ -82,7 +82,12 @@ export class Ledger {
   /** @param contents the rows on which all nodes agree */
   listSilentLosses(contents: Contents): string[] {
     const present = listFacts(contents);
-    const lost = [...this.written].filter(([name]) => !present.has(name) && !this.replaced.has(name));
+    // A node that lacks a row's parent has still seen the row's reference to it.
+    const isReplaced = (fact: Fact) =>
+      [fact.value, MISSING_PARENT].some((value) => this.replaced.has(nameFact({ ...fact, value })));
+    const lost = [...this.written].filter(([name, fact]) =>
+      !present.has(name) && fact.value !== MISSING_PARENT && !isReplaced(fact)
+    );
     if (lost.length === 0) return [];
     const logged = [...this.readConflicts()].flatMap(([name, rows]) => this.earlierConflicts.has(name) ? [] : rows);
     const copies = this.copies.filter(({ node, path }) => node.namesCopy(path));
@@ -139,7 +144,7 @@ function listFacts(contents: Contents): Map<string, Fact> {
   for (const [table, rows] of contents) {
     for (const values of rows) {
       for (const [column, value] of Object.entries(values)) {
-        if (column === "id" || column === COUNTER || value === MISSING_PARENT) continue;
+        if (column === "id" || column === COUNTER) continue;
         const fact = { table, token: String(values.token), column, value };
         facts.set(nameFact(fact), fact);
       }
