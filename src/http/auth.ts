@@ -31,8 +31,7 @@ export class AccessControl {
       return "cross-site requests are not allowed";
     }
     if (this.token !== undefined) {
-      const given = this.readToken(request);
-      return given !== undefined && constantTimeEquals(given, this.token) ? undefined : TOKEN_REQUIRED_MESSAGE;
+      return this.readTokens(request).some((given) => this.isToken(given)) ? undefined : TOKEN_REQUIRED_MESSAGE;
     }
     const allowedHosts = LOOPBACK_HOSTS.map((name) => `${name.includes(":") ? `[${name}]` : name}:${this.listen.port}`);
     // Browsers omit the default port.
@@ -42,23 +41,31 @@ export class AccessControl {
       : "the Host header must be a loopback address with this server's port";
   }
 
-  /** Returns a Set-Cookie value if the URL contains a token, so that a browser needs the token in the URL only once. */
+  /** Returns a Set-Cookie value if the URL contains the token, so that a browser needs the token in the URL only once. */
   buildCookie(request: IncomingMessage): string | undefined {
-    const given = readQueryToken(request);
+    const given = readQueryTokens(request).find((given) => this.isToken(given));
     return given === undefined
       ? undefined
       : `${COOKIE_NAME}=${encodeURIComponent(given)}; HttpOnly; SameSite=Strict; Path=/`;
   }
 
-  private readToken(request: IncomingMessage): string | undefined {
+  private isToken(given: string): boolean {
+    return this.token !== undefined && constantTimeEquals(given, this.token);
+  }
+
+  private readTokens(request: IncomingMessage): string[] {
     const bearer = /^Bearer (.+)$/i.exec(request.headers.authorization ?? "")?.[1];
     const cookie = new RegExp(`(?:^|; )${COOKIE_NAME}=([^;]*)`).exec(request.headers.cookie ?? "")?.[1];
-    return bearer ?? readQueryToken(request) ?? (cookie === undefined ? undefined : unescape(cookie));
+    if (bearer !== undefined) return [bearer];
+    const inQuery = readQueryTokens(request);
+    return inQuery.length > 0 || cookie === undefined ? inQuery : [unescape(cookie)];
   }
 }
 
-function readQueryToken({ url = "/" }: IncomingMessage): string | undefined {
-  return URL.parse(url, "http://marmot")?.searchParams.get("token") ?? undefined;
+/** Returns both readings of a `+`, which is literal in a pasted Base64 token, but a space in an encoded form. */
+function readQueryTokens({ url = "/" }: IncomingMessage): string[] {
+  const readings = [url.replaceAll("+", "%2B"), url];
+  return readings.flatMap((reading) => URL.parse(reading, "http://marmot")?.searchParams.get("token") ?? []);
 }
 
 /** Compares two strings in constant time. */

@@ -12,3 +12,16 @@ test("a malformed cookie or path is rejected like a wrong token", () => {
   assert.match(check("//") ?? "", /invalid token/);
   assert.equal(check("/", "marmot_token=a%25b"), undefined);
 });
+
+test("a token in the URL may be pasted as it is or encoded, and sets a cookie that is accepted", () => {
+  for (const token of ["a+b/c+d==", "two words", "a+b c"]) {
+    const access = new AccessControl({ host: "0.0.0.0", port: 80 }, token);
+    const request = (url: string, cookie?: string) => ({ url, headers: { cookie } }) as IncomingMessage;
+    for (const query of [`token=${encodeURI(token)}`, String(new URLSearchParams({ token }))]) {
+      assert.equal(access.getRejectionReason(request(`/?${query}`)), undefined, query);
+      const [cookie] = access.buildCookie(request(`/?${query}`))!.split(";");
+      assert.equal(access.getRejectionReason(request("/", cookie)), undefined, query);
+      assert.match(access.getRejectionReason(request(`/?${query}+`)) ?? "", /invalid token/);
+    }
+  }
+});
