@@ -30,7 +30,7 @@ import { createBrokerDirectories, getBrokerFiles, loadOrCreatePublicKey } from "
 import { parseNatsAddress } from "../nats/address.ts";
 import type { GatewayAccess } from "../nats/options.ts";
 import { readMemberFile, writeMemberFile } from "../state/membership_file.ts";
-import { saveGateways } from "./known_gateways.ts";
+import { omitOwnGateway, saveGateways } from "./known_gateways.ts";
 import { EmbeddedBroker, type EmbeddedBrokerOptions } from "./embedded_broker.ts";
 import { resolveNatsAuth } from "./resolve_config.ts";
 import { publishDeparture } from "../broker/gateway/departed_keys.ts";
@@ -205,10 +205,13 @@ class BrokerNode implements BrokerRole {
         if (isConnected && !local.isStandalone) local.exchange.announce();
       });
     }
+    const isOwn = () => local.isStandalone || broker.address() === this.#peer.ownAddress;
+    const describe = () => isOwn() ? `embedded ${broker.describe()}` : broker.describe();
     const storesStreams = () => local.server !== undefined && config.leafUrl.length === 0;
     return {
       ...broker,
-      description: local.isSeed ? `embedded ${broker.description}` : broker.description,
+      description: describe(),
+      describe,
       server: () => local.server?.name,
       freeBytes: async () => storesStreams() ? await readFreeBytes(this.place.folder) : undefined,
       withdrawCandidate: (key) => withdrawCandidate(broker.registry, key),
@@ -266,7 +269,8 @@ class BrokerNode implements BrokerRole {
       return await this.#connectCurrent([...own, ...gateways], signal).catch(async (error) => {
         if (isSeed || error instanceof BrokerUnreachableError) throw error;
         // The rejection may come from an address that now belongs to another machine, which is no reason to give up.
-        const reachable = await findReachableGateways(gateways, readFileSync(natsCa!, "utf8"), signal);
+        const others = await omitOwnGateway(this.place.folder, gateways);
+        const reachable = await findReachableGateways(others, readFileSync(natsCa!, "utf8"), signal);
         return await this.#connectCurrent([...own, ...reachable], signal);
       });
     } catch (error) {

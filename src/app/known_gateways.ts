@@ -2,10 +2,13 @@
 import { join } from "node:path";
 import { readIfExists } from "../runtime/files.ts";
 import { type MemberFile, readMemberFile, writeMemberFile } from "../state/membership_file.ts";
-import type { FoundGateways } from "../broker/gateway/client.ts";
+import { type FoundGateways, probeGateway } from "../broker/gateway/client.ts";
+import { GatewayStore } from "../broker/gateway/store.ts";
+import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import type { Invitation } from "../broker/gateway/invitation.ts";
 import type { KnownGateways } from "../broker/autocluster/peer.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { listAdvertisedAddresses } from "./local_addresses.ts";
 
 /** The file in the data directory that contains the trusted CA certificates. */
 export const AUTHORITY_FILE = "member-ca.pem";
@@ -41,6 +44,18 @@ export function saveGateways(folder: string, { running = [], offered = [] }: Kno
   writeFileAtomic(file, [...authorities, ...candidates.map((gateway) => gateway.authority)].join(""));
   writeMemberFile(folder, { ...before, joined, authority, addresses });
   return addresses;
+}
+
+/**
+ * Omits the addresses that lead to this node's own gateway while it has no broker, unless no other remains. An
+ * invitation also has addresses such as 127.0.0.1, which mean another machine here.
+ */
+export async function omitOwnGateway(folder: string, addresses: string[]): Promise<string[]> {
+  const own = new GatewayStore(folder).settings();
+  if (own === undefined || new ClusterPlanStore(folder).read()?.ready === true) return addresses;
+  const local = listAdvertisedAddresses(own.listen, undefined);
+  const isOwn = await Promise.all(addresses.map((one) => local.includes(one) && probeGateway(one, own.authority)));
+  return isOwn.includes(false) ? addresses.filter((_, index) => !isOwn[index]) : addresses;
 }
 
 /** Adds the addresses that a gateway has announced after moving, and returns the addresses of all gateways. */

@@ -128,6 +128,8 @@ export interface Broker {
   readonly mainDatabase?: Pick<DatabaseStreams, "streams" | "registry">;
   /** The server version and address, without credentials, for logs and status output. */
   readonly description: string;
+  /** Like `description`, but follows a connection that has moved to another server. */
+  describe?(): string;
   /** Returns the server name of this node's embedded broker. */
   server?(): string | undefined;
   /**

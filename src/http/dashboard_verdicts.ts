@@ -1,8 +1,9 @@
 /** Answers the dashboard's three questions. An answer is positive only if everything that it rests on is known. */
 import type { StreamReplica } from "../core/change_stream_interface.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
+import { listShortNames, splitNodeName } from "../cluster/node_names.ts";
 import { formatCount } from "../core/format.ts";
-import { type Facts, listConcerns, MAX_NORMAL_LAG_SECONDS, splitNodeName } from "./dashboard_concerns.ts";
+import { type Facts, listConcerns, MAX_NORMAL_LAG_SECONDS } from "./dashboard_concerns.ts";
 import type { Concern, Level, Quorum, ShownNode, Verdict, Verdicts } from "./page/state.ts";
 
 const WORST_FIRST: readonly Level[] = ["bad", "unknown", "warning"];
@@ -100,10 +101,7 @@ export function findWeakestQuorum(streams: readonly (readonly StreamReplica[])[]
 
 /** Adds each node's health, and a short name: its host, with a file or directory name if other nodes share the host. */
 export function describeNodes(nodes: readonly ListedNode[]): (ListedNode & ShownNode)[] {
-  const forms = nodes.map(({ name }) => {
-    const { host, path } = splitNodeName(name);
-    return [host, ...path.split(/[/\\]/).reverse().map((part) => `${host}:${part}`)];
-  });
+  const forms = nodes.map(({ name }) => listShortNames(name));
   return nodes.map((node, index) => {
     const isUnique = (form: string) => forms.filter((other) => other.includes(form)).length === 1;
     return { ...node, label: forms[index]!.find(isUnique) ?? node.name, health: judgeNode(node) };

@@ -57,24 +57,30 @@ export class NatsLink {
   readonly #rejectionListeners = new Set<(rejection: PermissionViolationError | MarmotError) => void>();
   readonly #pendingRejects = new Set<(reason: Error) => void>();
   #maxPayload: number;
+  #description: string;
   /** The reason why a reachable server rejects reconnect attempts. */
   #rejection: MarmotError | undefined;
 
   /** @param advice replaces the error-specific remedy when the server rejects the connection */
   constructor(
     readonly connection: NatsConnection,
-    readonly description: string,
     readonly log: Log,
     private readonly advice?: string,
     private readonly retriesRejections = false,
   ) {
     this.#maxPayload = connection.info?.max_payload ?? 0;
+    this.#description = describeServer(connection);
     this.leaderChanges = new LeaderChanges(connection);
     void this.#watchStatus();
   }
 
   get connected(): boolean {
     return this.#connected && !this.#closed;
+  }
+
+  /** The version and address of the current or most recent server. */
+  get description(): string {
+    return this.#description;
   }
 
   get closed(): boolean {
@@ -156,25 +162,25 @@ export class NatsLink {
   }
 
   async #watchStatus(): Promise<void> {
-    const server = this.description;
     let logThrottle = new LogThrottle(ERROR_LOG_INTERVAL_MS);
     for await (const status of this.connection.status()) {
       if (this.#closed) return;
       if (status.type === "disconnect" && this.#connected) {
         this.#setConnected(false);
         const isLogged = [...this.#listeners.values()].includes(true);
-        if (!isLogged) this.log.info("broker connection lost; reconnecting", { server });
+        if (!isLogged) this.log.info("broker connection lost; reconnecting", { server: this.description });
       } else if (status.type === "reconnect" && !this.#connected) {
         logThrottle = new LogThrottle(ERROR_LOG_INTERVAL_MS);
         this.#rejection = undefined;
-        this.log.info("broker connection restored", { server });
+        this.#description = describeServer(this.connection);
+        this.log.info("broker connection restored", { server: this.description });
         this.#setConnected(true);
       } else if (status.type === "close") {
         this.#setConnected(false);
       } else if (status.type === "error") {
         if (logThrottle.shouldLog(status.error.message, performance.now())) {
           const level = isOptionalDenial(status.error) ? "debug" : this.#connected ? "warn" : "info";
-          this.log[level]("broker reported an error", { server, error: status.error.message });
+          this.log[level]("broker reported an error", { server: this.description, error: status.error.message });
         }
         const rejection = this.#classifyServerError(status.error);
         if (rejection !== undefined) { for (const listener of [...this.#rejectionListeners]) listener(rejection); }
@@ -190,6 +196,10 @@ export class NatsLink {
     const message = `Cannot reach the ${this.description}: ${state}. ${this.advice ?? advice}`;
     return this.#rejection = new MarmotError(message, EXIT.broker, { cause: error });
   }
+}
+
+function describeServer(connection: NatsConnection): string {
+  return `nats-server ${connection.info?.version} at ${connection.getServer()}`;
 }
 
 /** A caller that needs the object store receives the error itself, and announcements of leaders only save time. */
@@ -213,13 +223,7 @@ export async function connectNats(options: NatsOptions, log: Log): Promise<NatsL
     requireVersion(connection.info?.version ?? "unknown", server);
     requirePayloadSize(connection.info?.max_payload ?? 0, server);
     await requireJetStream(connection, server);
-    return new NatsLink(
-      connection,
-      `nats-server ${connection.info?.version} at ${server}`,
-      log,
-      getGatewayAdvice(addresses),
-      options.gateways?.retriesRejections,
-    );
+    return new NatsLink(connection, log, getGatewayAdvice(addresses), options.gateways?.retriesRejections);
   } catch (error) {
     await connection.close();
     throw error;

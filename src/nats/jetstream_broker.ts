@@ -33,6 +33,7 @@ const STREAM_NAME = /^[-\w]+$/;
 const SUBJECT = /^[-\w]+(\.[-\w]+)*$/;
 
 export interface NatsBroker extends Broker {
+  describe(): string;
   /** Returns the HOST:PORT of the current or most recent server. */
   address(): string;
   /** Replaces the addresses used for reconnecting. */
@@ -66,6 +67,7 @@ export async function connectBroker(given: BrokerOptions, log: Log): Promise<Nat
       openDatabase,
       mainDatabase: main,
       description: link.description,
+      describe: () => link.description,
       onConnection: (listener, options) => watchConnection(link, listener, options),
       address: () => link.connection.getServer(),
       setServers: (addresses) => link.connection.setServers([...addresses]),

@@ -46,6 +46,10 @@ export class BrokerLink {
     this.rejected = options.problems.condition({ subject: "node", message: REJECTED_MESSAGE });
   }
 
+  get description(): string | undefined {
+    return this.broker?.describe?.() ?? this.broker?.description;
+  }
+
   /** Subscribes to each stream at the engine's cursor and follows the connection state until the signal is aborted. */
   start(broker: Broker, engine: Engine, signal: AbortSignal): void {
     const { runtime, problems, wake, leftBehind } = this.options;
@@ -64,12 +68,12 @@ export class BrokerLink {
     for (const subscriber of this.subscribers) this.tasks.push(subscriber.run(signal));
     const unsubscribe = broker.onConnection((isConnected) => {
       if (isConnected) this.unreachable.clear();
-      else this.unreachable.raise("the connection was lost", { broker: broker.description });
+      else this.unreachable.raise("the connection was lost", { broker: this.description });
       this.isConnected = isConnected;
       for (const publisher of isConnected ? [] : engine.publishers) publisher.interrupt("the connection was lost");
       wake();
     }, { logsLoss: true });
-    if (this.isConnected) log.info("broker connection established", { broker: broker.description });
+    if (this.isConnected) log.info("broker connection established", { broker: this.description });
     signal.addEventListener("abort", unsubscribe, { once: true });
     this.tasks.push(monitorStreamSizes(broker.streams, this.streamStates, runtime, problems, signal));
     this.tasks.push(new BacklogMonitor(this, engine, runtime, problems, this.options.isMigrating).run(signal));

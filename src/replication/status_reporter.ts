@@ -22,7 +22,7 @@ export class StatusReporter {
       id: engine.nodeId,
       pid: process.pid,
       connected: link.isConnected,
-      broker: link.broker?.description ?? null,
+      broker: link.description ?? null,
       shards: link.subscribers.map((_, shard) => this.shardStatus(shard)),
       stops: active.filter(({ subject, stands }) => subject === "node" && stands).map(({ reason }) => reason),
       parked: engine.parkedTables,

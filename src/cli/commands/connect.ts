@@ -3,6 +3,7 @@ import process from "node:process";
 import { errors } from "@nats-io/transport-node";
 import { ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
+import { listShortNames } from "../../cluster/node_names.ts";
 import { listNodesWithout } from "../../cluster/node_report.ts";
 import { openAuxiliaryBroker } from "../../cluster/site_databases.ts";
 import type { Broker } from "../../core/broker_interface.ts";
@@ -17,6 +18,7 @@ import { parseStoredFlags } from "../../config/stored_flags.ts";
 import { connectServer } from "../../app/broker_provider.ts";
 import { readJoinInfo } from "../../app/join_info.ts";
 import { buildMemberFlags } from "../../app/join_by_invitation.ts";
+import { omitOwnGateway } from "../../app/known_gateways.ts";
 import { readConfig } from "../../app/resolve_config.ts";
 import { readNodeSecret } from "../../app/saved_settings.ts";
 import type { CommandContext } from "./context.ts";
@@ -88,7 +90,9 @@ function explainUnreachableBroker(error: BrokerUnreachableError, dbPath: string)
 async function loadSavedConnection(dbPath: string): Promise<EffectiveConfig | undefined> {
   const { folder } = findDatabase(dbPath, false);
   const member = readMemberFile(folder);
-  const flags = member === undefined ? readJoinInfo(dbPath)?.flags : buildMemberFlags(folder, member);
+  const flags = member === undefined
+    ? readJoinInfo(dbPath)?.flags
+    : buildMemberFlags(folder, { ...member, addresses: await omitOwnGateway(folder, [...member.addresses]) });
   if (flags === undefined || !flags.includes("--nats-url")) return undefined;
   const variables = {
     MARMOT_NATS_PASSWORD: readNodeSecret(dbPath, "natsPassword"),
@@ -100,7 +104,7 @@ async function loadSavedConnection(dbPath: string): Promise<EffectiveConfig | un
 
 /**
  * Finds the node that an operator named.
- * @param name A prefix of the node's ID, or its host and database path.
+ * @param name A prefix of the node's ID, its host and database path, or a short name as in the dashboard.
  * @param operation The operation to name in the error message.
  * @throws MarmotError (usage) unless exactly one node matches
  */
@@ -109,7 +113,9 @@ export function findNodeByName<N extends Pick<ListedNode, "id" | "name">>(
   nodes: readonly N[],
   operation: string,
 ): N {
-  const matches = nodes.filter((node) => node.id.startsWith(name) || node.name === name);
+  const matches = nodes.filter((node) =>
+    node.id.startsWith(name) || node.name === name || listShortNames(node.name).includes(name)
+  );
   const [node] = matches;
   if (node !== undefined && matches.length === 1) return node;
   const reason = node === undefined ? "there is no such node" : "more than one node matches";
