@@ -7,6 +7,7 @@ import { COMMANDS } from "./src/cli/command_table.ts";
 import { formatOverview } from "./src/cli/help.ts";
 import { parseArguments } from "./src/cli/parse.ts";
 import { EXIT, MarmotError } from "./src/core/errors.ts";
+import { toPermissionError } from "./src/runtime/permissions.ts";
 import { rememberWorkingDirectory } from "./src/runtime/working_directory.ts";
 
 async function main(): Promise<number> {
@@ -34,9 +35,10 @@ async function runAndExit(): Promise<void> {
   try {
     process.exit(await main());
   } catch (error) {
-    if (error instanceof MarmotError) {
-      printError(error.message);
-      process.exit(error.exitCode);
+    const explained = error instanceof MarmotError ? error : toPermissionError(error);
+    if (explained !== undefined) {
+      printError(explained.message);
+      process.exit(explained.exitCode);
     }
     printError(`unexpected failure: ${error instanceof Error ? error.stack ?? error.message : error}`);
     process.exit(EXIT.failure);

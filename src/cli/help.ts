@@ -79,7 +79,7 @@ Prefix a boolean flag with --no- to turn it off (--no-wal). Flags also work with
 Examples:
   marmot serve app.db --files uploads --proxy 0.0.0.0:8080 --proxy-target http://127.0.0.1:3000 -- node server.js
   marmot --db-path app.db                        start the first node, with an embedded broker
-  marmot --db-path app.db --create               also create the database if it is missing
+  marmot --db-path app.db --create               restore or create the database if it is missing
   marmot run --db-path app.db -- node server.js  replicate for as long as an application runs
   marmot join-command --db-path app.db           print the commands that add a node
   marmot clone --db-path app.db --to other.db    create the database for that node

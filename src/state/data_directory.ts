@@ -35,9 +35,10 @@ import {
   syncAtCheckpoints,
 } from "../sqlite/driver/pragmas.ts";
 import { createDirectoryDurably } from "../runtime/atomic_file.ts";
+import { describeOwner, toPermissionError } from "../runtime/permissions.ts";
 import { markDamaged } from "./damage_marker.ts";
 import { originalPath } from "../runtime/original_database.ts";
-import { resolveDatabasePaths } from "./database_paths.ts";
+import { requireVisible, resolveDatabasePaths } from "./database_paths.ts";
 
 const GROUP_WRITE_BIT = 0o020;
 /** A large file is truncated in steps of this size, with a pause after each step so that commits can proceed. */
@@ -112,10 +113,11 @@ export function findDatabase(path: string, create: boolean): NodePlace {
   // A maintenance command may delete the file before it writes a new one.
   if (created && existsSync(originalPath(path))) return { ...resolveDatabasePaths(path), created: false };
   if (created) {
+    requireVisible(path);
     if (!create) {
       throw new MarmotError(
         `Cannot open ${path}: the file does not exist.${suggestDatabase(path)} Use --join INVITATION to download ` +
-          "it from a cluster, or --create to start a new cluster with an empty database.",
+          "it from a cluster, or --create to restore it from --store. Without a backup, that creates an empty database.",
         EXIT.database,
       );
     }
@@ -125,8 +127,8 @@ export function findDatabase(path: string, create: boolean): NodePlace {
         EXIT.database,
       );
     }
-    withErrorContext(`Cannot create ${path}`, () => openDatabase(path).close());
-    withErrorContext(`Cannot create ${path}`, () => writeFileSync(path, "", { flag: "a" }));
+    withErrorContext(`Cannot create ${path}`, path, () => openDatabase(path).close());
+    withErrorContext(`Cannot create ${path}`, path, () => writeFileSync(path, "", { flag: "a" }));
   }
   const dbPath = realpathSync(path);
   if (!statSync(dbPath).isFile()) {
@@ -158,7 +160,8 @@ export function removeIfEmpty({ dbPath }: NodePlace): void {
 }
 
 export function createDataDirectory({ folder }: NodePlace): void {
-  withErrorContext(`Cannot use the data directory ${folder}, which holds Marmot's lock and the broker's files`, () => {
+  const context = `Cannot use the data directory ${folder}, which holds Marmot's lock and the broker's files`;
+  withErrorContext(context, folder, () => {
     createDirectoryDurably(folder);
     chmodSync(folder, PRIVATE_DIRECTORY_MODE);
   });
@@ -186,9 +189,9 @@ export function tryLockNode(place: NodePlace, waitMs = 0): NodeLock | undefined 
 }
 
 function openLock(path: string, waitMs: number, acquire: (lock: Database) => unknown): NodeLock | undefined {
-  const lock = withErrorContext(`Cannot lock ${path}`, () => openDatabase(path, { busyTimeoutMs: waitMs }));
+  const lock = withErrorContext(`Cannot lock ${path}`, path, () => openDatabase(path, { busyTimeoutMs: waitMs }));
   try {
-    withErrorContext(`Cannot lock ${path}`, () => chmodSync(path, PRIVATE_FILE_MODE));
+    withErrorContext(`Cannot lock ${path}`, path, () => chmodSync(path, PRIVATE_FILE_MODE));
     acquire(lock);
     return { release: () => lock.close() };
   } catch (error) {
@@ -206,6 +209,7 @@ export function isRunning(place: NodePlace): boolean {
   const path = lockFilePath(place);
   const found = withErrorContext(
     `Cannot determine whether Marmot is running on ${place.dbPath}`,
+    path,
     () => statSync(path, { throwIfNoEntry: false }),
   );
   if (found === undefined) return false;
@@ -219,9 +223,8 @@ const PROBLEM_MESSAGES: Partial<Record<ReturnType<typeof sqliteProblem>, string>
   "not a database": "it is not a SQLite database, or it is encrypted. Marmot requires an unencrypted SQLite file.",
   "corrupt": "it is corrupt. Check it with `PRAGMA integrity_check` and restore a backup. In a cluster, you can " +
     "instead move the file and its -wal file aside, and the node will fetch the database from the other nodes.",
-  "read-only": "it is not writable, and Marmot must add its tables and triggers to it. Check the owner and " +
-    "permissions of the file and its directory.",
-  "cannot open": "it cannot be opened. Check the owner and permissions of the file and its directory.",
+  "read-only": "it is not writable, and Marmot must add its tables and triggers to it.",
+  "cannot open": "it cannot be opened.",
   "full": "the disk is full.",
   "input/output": "the disk reported an I/O error.",
 };
@@ -234,9 +237,14 @@ export function toDatabaseError(path: string, error: unknown): MarmotError | und
   if (error instanceof MarmotError) return error;
   if (sqliteProblem(error) === "corrupt") markDamaged(path);
   const problem = PROBLEM_MESSAGES[sqliteProblem(error)];
-  return problem === undefined
-    ? undefined
-    : new MarmotError(`Cannot use ${path}: ${problem}`, EXIT.database, { cause: error });
+  if (problem === undefined) return undefined;
+  const owner = isAccessDenied(error) ? ` ${describeOwner(path, [`${path}-wal`, `${path}-shm`])}` : "";
+  return new MarmotError(`Cannot use ${path}: ${problem}${owner}`, EXIT.database, { cause: error });
+}
+
+/** SQLite reports no cause, but a file's permissions are the usual one. */
+function isAccessDenied(error: unknown): boolean {
+  return ["read-only", "cannot open"].includes(sqliteProblem(error));
 }
 
 /** Like `toDatabaseError`, but also converts lock conflicts, because commands wait only briefly for a lock. */
@@ -317,13 +325,12 @@ export function configureJournal(db: Database, wal: boolean, log: Log): void {
   shareWithGroup(db, log);
 }
 
-function withErrorContext<T>(context: string, action: () => T): T {
+function withErrorContext<T>(context: string, path: string, action: () => T): T {
   try {
     return action();
   } catch (error) {
-    const detail = errorMessage(error);
-    throw new MarmotError(`${context}: ${detail}. Check the owner and permissions of the directory.`, EXIT.database, {
-      cause: error,
-    });
+    const isDenied = isAccessDenied(error) || toPermissionError(error) !== undefined;
+    const advice = isDenied ? describeOwner(path) : "Check the directory and its disk.";
+    throw new MarmotError(`${context}: ${errorMessage(error)}. ${advice}`, EXIT.database, { cause: error });
   }
 }

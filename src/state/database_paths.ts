@@ -2,6 +2,7 @@
 import { existsSync, lstatSync, readlinkSync, realpathSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
 import { EXIT, MarmotError } from "../core/errors.ts";
+import { toPermissionError } from "../runtime/permissions.ts";
 
 /** The file in the data directory that contains the settings for new nodes. */
 export const JOIN_FILE = "join.json";
@@ -19,10 +20,21 @@ export function resolveDatabasePaths(dbPath: string): DatabasePaths {
 
 function resolveRealPath(dbPath: string): string {
   if (existsSync(dbPath)) return realpathSync(dbPath);
+  requireVisible(dbPath);
   const full = join(resolveParentDirectory(dbPath), basename(dbPath));
   // SQLite creates the target of a dangling symbolic link.
   const isLink = lstatSync(full, { throwIfNoEntry: false })?.isSymbolicLink() === true;
   return isLink ? resolveRealPath(resolve(dirname(full), readlinkSync(full))) : full;
+}
+
+/** @throws MarmotError (database) if a path only seems to be missing, because a directory above it denies access */
+export function requireVisible(path: string): void {
+  try {
+    lstatSync(path);
+  } catch (error) {
+    const denied = toPermissionError(error);
+    if (denied !== undefined) throw denied;
+  }
 }
 
 function resolveParentDirectory(dbPath: string): string {

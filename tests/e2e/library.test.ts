@@ -101,7 +101,7 @@ test("errors name library options instead of flags, and suggest a remedy", async
   const cases: readonly [Omit<StartOptions, "dbPath">, RegExp][] = [
     [
       { create: false },
-      /^Cannot open .*app\.db: the file does not exist\. Use join INVITATION to download it from a cluster, or create: true to start a new cluster with an empty database\.$/,
+      /^Cannot open .*app\.db: the file does not exist\. Use join INVITATION to download it from a cluster, or create: true to restore it from store\. Without a backup, that creates an empty database\.$/,
     ],
     [{ tlsCert: folder.file("cert.pem"), snapshotEveryMs: 60_000 }, /^Cannot use tlsCert alone: it requires tlsKey\./],
     [{ shards: 0 }, /^Cannot use shards 0: it must be a whole number from 1 to 256\.$/],

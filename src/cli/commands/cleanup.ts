@@ -25,15 +25,18 @@ export function cleanupSite(context: CommandContext, request: Omit<CleanUpOption
 
 async function cleanup({ dbPath, site }: CommandContext, request: Omit<CleanUpOptions, "dbPath">): Promise<Report> {
   const settings = describeReadableSettings(dbPath);
-  const { removed } = await cleanUp({ dbPath, ...request });
-  const text = removed.length === 0
-    ? "Nothing to remove."
-    : `Removed ${formatCount(removed.length, "internal object")} from ${dbPath}.`;
+  const result = await cleanUp({ dbPath, ...request });
+  const { removed, reverted } = result;
+  const done = [
+    ...removed.length === 0 ? [] : [`Removed ${formatCount(removed.length, "internal object")} from ${dbPath}.`],
+    ...reverted ? [`Removed the AUTOINCREMENT that Marmot had added to ${formatCount(reverted.length, "table")}.`] : [],
+  ];
+  const text = done.join(" ") || "Nothing to remove.";
   const outcome = request.keepSettings
     ? "A new cluster on this database will keep these settings"
     : "These settings were removed too, so set them again if you start a new cluster on this database";
   const notes = settings.length === 0 ? [] : [`${outcome}: ${settings.join("; ")}.`];
-  return { text, json: { removed }, notes: [...notes, ...describeNextSteps(site)] };
+  return { text, json: result, notes: [...notes, ...describeNextSteps(site)] };
 }
 
 function describeNextSteps({ main, auxiliaries }: CommandContext["site"]): string[] {

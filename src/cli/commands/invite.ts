@@ -6,6 +6,7 @@ import { createGatewayCertificates } from "../../broker/gateway/certificate_auth
 import { computeInvitationId, type GatewaySettings, GatewayStore } from "../../broker/gateway/store.ts";
 import { encodeInvitation, type Invitation } from "../../broker/gateway/invitation.ts";
 import { fetchVoucher, probeGateway } from "../../broker/gateway/client.ts";
+import { DEFAULT_GATEWAY_PORT } from "../../broker/gateway/protocol.ts";
 import { ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
 import { formatHostPort, type HostPort, toConnectableAddress } from "../../broker/server/server_config.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
@@ -96,7 +97,9 @@ export async function invite(
   const note =
     `Valid for ${nodes} until ${new Date(expiresAt).toISOString()}. Keep it secret. On the other machine, run:\n` +
     `${joinCommand}\nThe new node connects to port ${settings.listen.port} on this machine. ` +
-    "Allow that port in the firewall" + (forwarded ? ` and forward ${advertised} to it.` : ".");
+    "Allow that port in the firewall" + (forwarded ? ` and forward ${advertised} to it.` : ".") +
+    `\nFrom three machines on, each one must accept the others on its gateway's port, by default ${DEFAULT_GATEWAY_PORT}. ` +
+    "Otherwise all nodes depend on one broker.";
   const id = computeInvitationId(secret).slice(0, SHORT_ID_LENGTH);
   const revocation = `Its ID for \`marmot invite --revoke\` is ${id}.`;
   const { summary } = await summarizeFindings(dbPath, config);

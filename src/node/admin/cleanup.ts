@@ -32,12 +32,18 @@ export interface CleanUpOptions {
   readonly keepSettings?: boolean | undefined;
 }
 
+export interface CleanUpResult {
+  /** The names of the removed objects. */
+  removed: string[];
+  /** The tables that have lost the AUTOINCREMENT that Marmot had added. Absent if there are none. */
+  reverted?: string[];
+}
+
 /**
  * Removes all of Marmot's tables and triggers. The data directory is kept, because it contains the broker's messages.
- * @returns the names of the removed objects
  * @throws MarmotError (conflict) if Marmot is running on the database, or (refused) if changes are pending
  */
-export function cleanUp(options: CleanUpOptions): Promise<{ removed: string[] }> {
+export function cleanUp(options: CleanUpOptions): Promise<CleanUpResult> {
   const { dbPath } = options;
   const place = findDatabase(dbPath, false);
   if (isRunning(place)) {
@@ -57,22 +63,22 @@ export function cleanUp(options: CleanUpOptions): Promise<{ removed: string[] }>
 }
 
 /** Removes the objects before it returns. The rows are read afterwards, so that the write lock is held only briefly. */
-function removeAndRecord(db: Database, place: NodePlace, options: CleanUpOptions): Promise<{ removed: string[] }> {
+function removeAndRecord(db: Database, place: NodePlace, options: CleanUpOptions): Promise<CleanUpResult> {
   const { dbPath, force, keepSettings } = options;
   const readVersion = () => prepareDataVersion(db).get()![0];
   const [version, hasDirectory, hasTables] = [readVersion(), existsSync(place.folder), hasInternalTables(db)];
   const reader = hasDirectory && hasTables ? saveState(db, place) : undefined;
-  const removed = transaction(db, "IMMEDIATE", () => {
+  const result = transaction(db, "IMMEDIATE", () => {
     if (!force) requirePublished(db, dbPath);
-    const dropped = keepSettings ? dropAllButSettings(db) : dropInternalObjects(db);
-    if (!keepSettings) restoreDeclaredKeys(db);
-    return dropped;
+    const removed = keepSettings ? dropAllButSettings(db) : dropInternalObjects(db);
+    const reverted = keepSettings ? [] : restoreDeclaredKeys(db);
+    return { removed, ...reverted.length > 0 && { reverted } };
   });
   if (hasDirectory && (hasTables || !wasCleaned(place.folder))) recordCleanup(place.folder);
   const recordRows = async () => {
     const rows = await reader?.read((read) => Promise.resolve(read()), () => Promise.resolve());
     if (rows !== undefined && readVersion() === version) recordCleanup(place.folder, combineDigests(rows));
-    return { removed };
+    return result;
   };
   return recordRows().catch((error) => Promise.reject(toCommandError(dbPath, error)));
 }

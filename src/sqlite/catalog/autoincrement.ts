@@ -129,11 +129,17 @@ export function hasAddedKeyword({ sql }: Table): boolean {
 /**
  * Removes AUTOINCREMENT wherever Marmot has added it, and `sqlite_sequence` if only those tables needed it. Must be
  * called inside a write transaction, after Marmot's tables have been dropped.
+ * @returns the names of the changed tables
  */
-export function restoreDeclaredKeys(db: Database): void {
+export function restoreDeclaredKeys(db: Database): string[] {
   const converted = [...readSchema(db, false).tables.values()].filter(hasAddedKeyword);
-  if (converted.length === 0) return;
+  if (converted.length === 0) return [];
   removeAutoincrement(db, converted);
+  dropUnusedSequences(db);
+  return converted.map(({ name }) => name);
+}
+
+function dropUnusedSequences(db: Database): void {
   const users = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE sql LIKE '%AUTOINCREMENT%'");
   if (users.get() !== undefined) return;
   // SQLite refuses to drop the table under its own name.

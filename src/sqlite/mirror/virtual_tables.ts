@@ -10,8 +10,7 @@ import { fold, id } from "../driver/quote.ts";
 import { MIRRORS_METADATA_KEY } from "../metadata/restored_settings.ts";
 
 export const NO_ROWS_REASON = "it is a virtual table that stores no rows";
-const DISABLED_REASON =
-  "it is a virtual table; `marmot serve` or --virtual-tables replicates it once every node runs 0.5 or later";
+const DISABLED_REASON = "it is a virtual table; `marmot serve` or --virtual-tables replicates it";
 export const TRIGGERED_REASON = "it is a virtual table that triggers write on each node";
 
 /**
