@@ -9,6 +9,7 @@ import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { installClonePartition, type PartitionAssignment } from "../../cluster/id_allocator.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
+import { toPermissionError } from "../../runtime/permissions.ts";
 import { isInMigration, mayCopyMigrations } from "../../sqlite/metadata/pending_migration.ts";
 import {
   DATABASE_FILE_SUFFIXES,
@@ -19,6 +20,9 @@ import {
   toCommandError,
 } from "../../state/data_directory.ts";
 import { waitForCommit } from "../../state/commit_request.ts";
+import { formatProblem } from "../../state/health_check.ts";
+import { readStatusFile } from "../../state/status.ts";
+import { isBrokerOutage, msSince } from "../../core/problems.ts";
 import { ProgressReporter } from "../../core/progress.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
@@ -45,6 +49,8 @@ import { findUncapturedRows } from "../../sqlite/mirror/install_mirrors.ts";
 import { removeIdentity } from "../../sqlite/install/node_identity.ts";
 
 const WAIT_LOG_INTERVAL_MS = 5_000;
+/** A restart or an election of the brokers ends within this time. */
+const BLOCKED_GRACE_MS = 30_000;
 const MAX_ATTEMPTS = 5;
 const GROUP_PERMISSIONS = 0o070;
 const OTHER_PERMISSIONS = 0o007;
@@ -70,6 +76,8 @@ export interface CloneOptions {
    * it is rebuilt without deleted data if SQLite can do so without blocking writers.
    */
   readonly isStep?: boolean;
+  /** Fail instead of waiting for a source that has stopped replicating. A node's own tasks wait. */
+  readonly failsIfBlocked?: boolean | undefined;
   /** A copy of the source's pages that becomes the clone, and the source's schema version when it was made. */
   readonly pages?: { readonly path: string; readonly version: number };
 }
@@ -215,14 +223,8 @@ function createTempFile(path: string, source: Stats): void {
     const groupMode = statSync(path).gid === source.gid ? source.mode : source.mode << 3;
     chmodSync(path, PRIVATE_FILE_MODE | groupMode & GROUP_PERMISSIONS | source.mode & OTHER_PERMISSIONS);
   } catch (cause) {
-    const reason = errorMessage(cause);
-    throw new MarmotError(
-      `Cannot create ${path}: ${reason}. Check the directory, its owner and its permissions.`,
-      EXIT.database,
-      {
-        cause,
-      },
-    );
+    const message = `Cannot create ${path}: ${errorMessage(cause)}. Check the directory and its disk.`;
+    throw toPermissionError(cause) ?? new MarmotError(message, EXIT.database, { cause });
   }
 }
 
@@ -304,11 +306,11 @@ function waitForMigration(source: Database, isSourceRunning: () => boolean, opti
   });
 }
 
-/** Polls until `check` returns a value other than undefined. Fails if Marmot is not running on the source. */
+/** Polls until `check` returns a value other than undefined. Fails if the source cannot make progress. */
 async function waitFor<T>(
   check: () => T | undefined,
   isSourceRunning: () => boolean,
-  { from, clock, log, signal }: CloneOptions,
+  { from, clock, log, signal, failsIfBlocked }: CloneOptions,
   { problem, waiting }: { readonly problem: string; readonly waiting: string },
 ): Promise<T> {
   let result: T | undefined;
@@ -317,8 +319,32 @@ async function waitFor<T>(
     if (result === undefined && !isSourceRunning()) throw notRunningError(from, problem);
     return result !== undefined;
   };
-  while (!await waitForCommit(from, isDone, { clock, signal }, WAIT_LOG_INTERVAL_MS)) log.info(waiting, { from });
+  while (!await waitForCommit(from, isDone, { clock, signal }, WAIT_LOG_INTERVAL_MS)) {
+    if (failsIfBlocked) requireProgress(from, problem);
+    log.info(waiting, { from });
+  }
   return result!;
+}
+
+/** @throws MarmotError if the source's broker, one of its shards or the whole node has been blocked for some time */
+function requireProgress(from: string, problem: string): void {
+  const { problems = [] } = readStatusFile(findDatabase(from, false)) ?? {};
+  const lasting = problems.filter(({ stands, subject, code, since }) =>
+    stands && subject !== "table" && code !== "cluster_split" && msSince(since) >= BLOCKED_GRACE_MS
+  );
+  const outage = lasting.find(isBrokerOutage);
+  const cause = outage ?? lasting[0];
+  if (cause === undefined) return;
+  const remedy = outage === undefined
+    ? "Run `marmot status` for the remedy"
+    : "Start the brokers or, if they are lost, see docs/operate/recover.md";
+  throw new MarmotError(
+    `Cannot copy ${from}: ${problem}, and the node has not replicated since ${cause.since} (${
+      formatProblem(cause)
+    }). ` +
+      `${remedy}. Meanwhile, SQLite's .backup command can save this node's rows.`,
+    outage === undefined ? EXIT.refused : EXIT.broker,
+  );
 }
 
 /**

@@ -60,6 +60,8 @@ export interface SnapshotOptions {
   readonly isThrottled?: boolean;
   /** Set by a node, whose next start then removes the temporary files that a crash has left. */
   readonly isInNode?: boolean;
+  /** See `CloneOptions.failsIfBlocked`. */
+  readonly failsIfBlocked?: boolean;
   /** See `Manifest.unscheduled`. */
   readonly unscheduled?: boolean;
   readonly followsGap?: Manifest["followsGap"];
@@ -107,7 +109,7 @@ export async function createSnapshot(options: SnapshotOptions): Promise<Manifest
   // With a rollback journal, an application's lock also blocks readers.
   const { node, journal, neededBytes } = await retryDatabase(() => readSourceInfo(paths), dbPath, runtime, signal);
   removeAbandonedTempFiles(paths);
-  const { clone } = options;
+  const { clone, failsIfBlocked } = options;
   if (clone === undefined) requireSpace(paths, neededBytes);
   await removeUnfinishedSnapshots(store, formatSnapshotId(new Date(Date.now() - ABANDONED_AFTER_MS), ""), signal);
   const earliest = await earliestIdTime(store, signal);
@@ -117,7 +119,8 @@ export async function createSnapshot(options: SnapshotOptions): Promise<Manifest
   const [copy, compacted] = [`${stem}.copy.db`, `${stem}.whole.db`];
   try {
     if (clone !== undefined) moveEntry(clone.path, copy);
-    const isRebuilt = !clone && await cloneDatabase({ from: paths.dbPath, to: copy, log, clock, signal, isStep: true });
+    const isRebuilt = !clone &&
+      await cloneDatabase({ from: paths.dbPath, to: copy, log, clock, signal, isStep: true, failsIfBlocked });
     const time = new Date((clone?.timeMs ?? Date.now()) - clockLeadMs);
     const times = { startedAt: startedAt.toISOString(), time: time.toISOString() };
     const mark = await options.marker?.read();

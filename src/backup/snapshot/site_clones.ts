@@ -45,7 +45,7 @@ export async function cloneSite(
     const [versions] = await Promise.all([copying, onStarted()]);
     for (const [index, { from, to, path }] of pairs.entries()) {
       const pages = { path: to, version: versions[index]! };
-      await cloneDatabase({ ...runtime, from, to: path, signal, isStep: true, pages });
+      await cloneDatabase({ ...runtime, from, to: path, signal, isStep: true, pages, failsIfBlocked: true });
     }
     return new Map(pairs.map(({ from, path }) => [from, { path, startedMs, timeMs }]));
   } catch (error) {

@@ -22,7 +22,8 @@ export async function clone(context: CommandContext, to: string): Promise<Report
   const { effective, runtime: { log, clock }, signal } = context;
   if (effective.config.dbPath === undefined && effective.config.natsUrl.length > 0) return await download(context, to);
   requireBothOperands(effective, to, "a source and a destination database, as in `marmot clone app.db other.db`");
-  await cloneDatabase({ from: context.dbPath, to, log, clock, signal, lane: () => reservePartition(context) });
+  const lane = () => reservePartition(context);
+  await cloneDatabase({ from: context.dbPath, to, log, clock, signal, lane, failsIfBlocked: true });
   return { text: "", json: { to, bytes: statSync(to).size } };
 }
 

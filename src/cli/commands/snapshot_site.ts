@@ -45,7 +45,7 @@ async function snapshot(context: CommandContext, takeOver: boolean, moment: Mome
   const marker = broker && new SiteMarker(broker, runtime.log);
   const blocks = openBlockBackup(store, broker, context);
   const options = { dbPath, site, store, runtime, signal, clockLeadMs, marker, blocks, clone };
-  const manifest = await createSnapshot({ ...options, unscheduled: true });
+  const manifest = await createSnapshot({ ...options, unscheduled: true, failsIfBlocked: true });
   const summary = `Stored snapshot ${manifest.id} in ${store.description}: ${formatSnapshotSizes(manifest)}.`;
   const lines = [summary, ...describeOmissions(manifest)];
   if (manifest.missingBlocks) lines.push("It lacks some uploads. Start the nodes that have them, and try again.");
