@@ -68,7 +68,9 @@ test("converts more tables than fit in one transaction, and cleanup removes the 
   await using cluster = await memoryCluster();
   const a = cluster.add(Array.from({ length: 101 }, (_, i) => `CREATE TABLE t${i}(id INTEGER PRIMARY KEY)`).join(";"));
   assert.equal((await enableAutoincrementEverywhere(a.path, ALL_TABLES)).length, 101);
-  assert.deepEqual(await cleanUp({ dbPath: a.path, force: false }), { removed: ["__marmot__autoincrement"] });
+  const { removed, reverted } = await cleanUp({ dbPath: a.path, force: false });
+  assert.deepEqual([removed, reverted?.length], [["__marmot__autoincrement"], 101]);
+  assert.deepEqual(await cleanUp({ dbPath: a.path, force: false }), { removed: [] });
 });
 
 test("a table that was converted by name is converted again after a rebuild, and other tables are not", async () => {
