@@ -168,7 +168,9 @@ export class LostChanges {
         if (newer.length > 0 && applied.completeAfter > lastShared && repeaters.includes(origin)) {
           throw this.diverged("the restored node may have repeated older changes");
         }
-        await retryDatabase(() => this.rows!.noteNewer({ ...changes, changes: newer }, engine.mapping));
+        await retryDatabase(() =>
+          this.rows!.noteNewer({ ...changes, changes: newer }, { node: origin, time }, engine.mapping)
+        );
       }
     }
   }

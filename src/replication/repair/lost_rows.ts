@@ -1,6 +1,8 @@
 /**
  * Turns the changes that a stream has lost into pending entries. The local tables first take the values that the cluster
  * has written since, so every remaining difference from another node's snapshot is a lost change.
+ *
+ * Nothing shows whether a local value is older than the loss, so each one that the cluster's values replace is a conflict.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { readSchema } from "../../sqlite/catalog/introspect.ts";
@@ -10,13 +12,23 @@ import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
 import { isAutoincrement, readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
-import { type Change, copyValue, OP_INSERT, OP_UPDATE, type SqlValue, type TableChanges } from "../../wire/change.ts";
+import {
+  type Change,
+  copyValue,
+  isIdenticalValue,
+  OP_DELETE,
+  OP_INSERT,
+  OP_UPDATE,
+  type SqlValue,
+  type TableChanges,
+} from "../../wire/change.ts";
 import { type IdOrigin, readIdOrigin } from "../../wire/id_origin.ts";
 import { ASSIGN, KEEP, RAISE } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { applyChanges } from "../apply/pipeline.ts";
-import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
-import { extractKey, type TableMapping } from "../apply/table_mapping.ts";
+import { type ChangeSource, UNKNOWN_ORIGIN } from "../apply/precedence.ts";
+import { extractKey, type TableMapping, type WriteTarget } from "../apply/table_mapping.ts";
+import type { ApplyTransaction } from "../apply/transaction.ts";
 import { type ChunkUpdate, columnIndexes, createDelete, DiffSource, diffTable } from "./table_diff.ts";
 
 const CHUNK_ROWS = 500;
@@ -32,6 +44,8 @@ interface NewerRow {
   readonly origin: IdOrigin | undefined;
   /** The action of each patched column by folded name, or undefined if the whole row was written. */
   actions: Map<string, string> | undefined;
+  /** The last change to the row. */
+  source: ChangeSource;
 }
 
 export class LostRows {
@@ -41,7 +55,7 @@ export class LostRows {
   constructor(private readonly db: Database, private readonly snapshot: Database) {}
 
   /** Call it in stream order, for the changes that this node has not applied. */
-  noteNewer(changes: TableChanges, mapping: TableMapping): void {
+  noteNewer(changes: TableChanges, source: ChangeSource, mapping: TableMapping): void {
     const target = mapping.resolve(changes);
     if (target.kind !== "write") return;
     const { table, log } = target.local;
@@ -52,8 +66,9 @@ export class LostRows {
       const key = extractKey(change, target.mapping).map(copyValue);
       const name = serializeKey(key, log.shape.collations);
       const origin = change.op === OP_INSERT ? readIdOrigin(change) : undefined;
-      const row = rows.get(name) ?? { key, origin, actions: new Map() };
+      const row = rows.get(name) ?? { key, origin, actions: new Map(), source };
       rows.set(name, row);
+      row.source = source;
       if (change.patch === undefined) row.actions = undefined;
       for (const [index, action] of [...change.patch ?? ""].entries()) {
         const column = fold(changes.columns[index]!);
@@ -100,12 +115,11 @@ export class LostRows {
           .map((row) => row && indexes.map((index) => row[index]!));
       const target = mapping.resolve(log.shape);
       if (target.kind !== "write") throw new Error(`Cannot write to table ${own.name}: ${target.reason}`);
-      const newer = [...this.newer.get(fold(own.name))?.values() ?? []];
-      for (let start = 0; start < newer.length; start += CHUNK_ROWS) {
-        const rows = newer.slice(start, start + CHUNK_ROWS);
-        const changes = readRemote(rows.map(({ key }) => key)).map((row, i) => toChange(rows[i]!, row, own.columns));
+      for (const chunk of splitNewer([...this.newer.get(fold(own.name))?.values() ?? []])) {
+        const values = readRemote(chunk.map(({ key }) => key));
+        const rows = chunk.map((row, i) => ({ ...row, change: toChange(row, values[i], own.columns) }));
         while (!target.local.pending.indexNextBatch()) continue;
-        yield (work) => applyChanges(work, changes, target, { kind: "snapshot", node: UNKNOWN_ORIGIN, time });
+        yield (work) => applyNewer(work, target, rows, time);
       }
       const entries = new EntryWriter(db, own, encoding);
       const logRows = (keys: readonly Key[]) => {
@@ -123,6 +137,51 @@ export class LostRows {
       for (const chunks of [diffTable(remote, local, "missing"), diffTable(local, remote, "missing or changed")]) {
         for (const rows of chunks) yield rows.length === 0 ? undefined : () => logRows(rows.map(({ key }) => key));
       }
+    }
+  }
+}
+
+/** Patches come last, when it is known whether their rows have been displaced. */
+function* splitNewer(all: readonly NewerRow[]): Generator<NewerRow[]> {
+  for (const rows of [all.filter(({ actions }) => !actions), all.filter(({ actions }) => actions)]) {
+    for (let start = 0; start < rows.length; start += CHUNK_ROWS) yield rows.slice(start, start + CHUNK_ROWS);
+  }
+}
+
+/** Applies one change for each newer row, and records the losers on both sides. */
+function applyNewer(
+  work: ApplyTransaction,
+  target: WriteTarget,
+  rows: readonly (NewerRow & { readonly change: Change })[],
+  time: number,
+): void {
+  const [{ local, mapping }, { writer }, recorder] = [target, target.local, work.conflictRecorder];
+  const rivals = rows.flatMap(({ change: { op, values }, source }) =>
+    op === OP_DELETE ? [] : writer.findConflictingKeys(values).map((key) => ({ key, winner: values, source }))
+  );
+  // A row that is written itself takes the place of its entry as the holder of a UNIQUE value.
+  const watched = [...new Map([...rivals, ...rows].map((row) => [writer.canonicalizeKey(row.key), row])).values()];
+  const keys = watched.map(({ key }) => key);
+  const readRows = () => writer.withKeys(() => keys, () => keys.map((key) => writer.read(key)));
+  const before = readRows();
+  applyChanges(work, rows.map(({ change }) => change), target, { kind: "snapshot", node: UNKNOWN_ORIGIN, time });
+  for (const [i, winner] of readRows().entries()) {
+    const [row, loser] = [watched[i]!, before[i]];
+    if ("winner" in row) {
+      if (!winner) recorder.recordLostUpdates("displaced", { winner: row.winner, loser }, row.source, local);
+      continue;
+    }
+    const { key, change, origin, source } = row;
+    const isKept = (value: SqlValue, c: number) => change.patch?.[c] === RAISE || isIdenticalValue(value, winner![c]!);
+    if (loser !== undefined && !(winner && loser.every(isKept))) {
+      const kind = winner === undefined ? "update/delete" : origin === undefined ? "update/update" : "insert/insert";
+      recorder.recordLostUpdates(kind, { winner, loser }, source, local);
+    }
+    // A lost delete wins against a patch, and loses to an update of the whole row.
+    const isLocalLoser = winner !== undefined;
+    if (isLocalLoser ? loser === undefined && origin === undefined : change.patch !== undefined) {
+      const rival = { remoteOp: OP_UPDATE, localOp: OP_DELETE, seq: undefined, row: undefined, isLocalLoser } as const;
+      recorder.recordConflict(change, key, rival, source, local, mapping);
     }
   }
 }

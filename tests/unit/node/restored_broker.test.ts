@@ -3,6 +3,9 @@ import assert from "node:assert/strict";
 import { readFileSync, writeFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
+import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
+import { readConflicts } from "../../../src/sqlite/metadata/conflicts.ts";
+import { toDisplayValue } from "../../../src/wire/change.ts";
 import { DiskCluster, type Machine } from "../../harness/disk_cluster.ts";
 import { Random } from "../../harness/random.ts";
 
@@ -89,6 +92,44 @@ test("generated writes around a restore give the same rows as on one file", asyn
   for (let round = 0; round < 2; round++) await write(server, 80);
   await device.start();
   await expectOracle();
+});
+
+/** Returns each conflict as its table, its kind and its losing row. */
+function listLosers({ path }: Machine): string[] {
+  using db = openDatabase(path, { readOnly: true });
+  return readConflicts(db, {}).map(({ table, kind, loser }) =>
+    [table, kind, ...loser ? loser.changes[0]!.values.map(toDisplayValue) : ["deleted"]].join(" ")
+  ).sort();
+}
+
+test("every value that the lost changes and the newer ones take from each other is a conflict", async () => {
+  await using cluster = await DiskCluster.create(`${SCHEMA}
+    CREATE TABLE invoice(customer TEXT PRIMARY KEY, number UNIQUE, note);
+    CREATE TABLE setting(name TEXT PRIMARY KEY, value);
+    INSERT INTO invoice VALUES ('Eliot', 1, ''), ('Hardy', 2, '');`);
+  const [server, device] = [await cluster.add({ merge: "column" }), await cluster.add()];
+  const restore = await backUpServer(cluster);
+  await device.publish(`UPDATE book SET price = 2 WHERE id < 3; DELETE FROM book WHERE id = 3;
+    INSERT INTO invoice VALUES ('Austen', 3, ''); UPDATE invoice SET number = 4 WHERE customer = 'Eliot';
+    DELETE FROM invoice WHERE customer = 'Hardy'; INSERT INTO setting VALUES ('theme', 'dark'), ('same', 1)`);
+  await restore();
+  await server.publish(`UPDATE book SET price = 3; DELETE FROM book WHERE id = 2;
+    UPDATE invoice SET note = 'paid' WHERE customer = 'Eliot'; UPDATE invoice SET number = 5 WHERE customer = 'Hardy';
+    INSERT INTO invoice VALUES ('Bronte', 3, ''), ('Dickens', 4, '');
+    INSERT INTO setting VALUES ('theme', 'light'), ('same', 1)`);
+  await device.start();
+  await cluster.expectRows(BOOKS, ["Emma 3 1"]);
+  await cluster.expectRows("SELECT customer, number FROM invoice ORDER BY 1", ["Bronte 3", "Dickens 4", "Hardy 5"]);
+  await cluster.waitFor(() => listLosers(server), [
+    "book update/delete 2 Persuasion 2 1",
+    "book update/delete 3 Sanditon 3 1",
+    "book update/update 1 Emma 2 1",
+    "invoice displaced Austen 3 ",
+    "invoice displaced Eliot 4 ",
+    "invoice update/delete Eliot 1 paid",
+    "invoice update/delete deleted",
+    "setting insert/insert theme dark",
+  ]);
 });
 
 for (const merge of ["column", "row"] as const) {
