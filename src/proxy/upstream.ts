@@ -111,11 +111,14 @@ export class Upstream {
     const { request } = exchange;
     exchange.outcome = "unknown";
     // The application may respond before it has read the body.
-    sendRequest(exchange, this.formatRequest(exchange, keepAlive), connection).catch(() => connection.destroy());
+    const sending = sendRequest(exchange, this.formatRequest(exchange, keepAlive), connection)
+      .catch(() => connection.destroy());
     try {
       const head = await readResponseHead(connection, request.method);
       if (head?.status === 101 && getUpgrade(request) === undefined) throw new Error("no upgrade was requested");
       if (head === undefined) return undefined;
+      // The tunnel's data must follow the request's body.
+      if (head.status === 101) await sending;
       this.onResponse?.(exchange, head);
       this.application.recordAnswer(head.status < 400 ? getField(request, "host") : undefined);
       return head;
@@ -192,7 +195,7 @@ async function sendRequest(exchange: Exchange, head: string, connection: Connect
 
 /** An upgrade to HTTP/2 is ignored, because its requests would pass through the tunnel without the lease. */
 export function getUpgrade(request: RequestHead): string | undefined {
-  if (request.method !== "GET" || !request.options.includes("upgrade")) return undefined;
+  if (!request.options.includes("upgrade")) return undefined;
   const protocols = getField(request, "upgrade");
   return protocols === undefined || /\b(h2c?|http|tls)\b/i.test(protocols) ? undefined : protocols;
 }

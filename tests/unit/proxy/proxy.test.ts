@@ -326,6 +326,19 @@ test("event streams and WebSockets flow at once and hold no lease, even if every
   assert.doesNotMatch(http2.request, /Upgrade/);
 });
 
+test("a POST can switch protocols, and the tunnel's data follows its body", async () => {
+  await using site = await startSite();
+  const upgrade = "Connection: Upgrade\r\nUpgrade: agent-control\r\n\r\n";
+  const body = "b".repeat(4_000_000);
+  const head = `POST /agent HTTP/1.1\r\nHost: a\r\nContent-Length: ${body.length}\r\n`;
+  const { client, server, request } = await site.forward(`${head}${upgrade}${body}early`);
+  assert.ok(request.endsWith(upgrade));
+  await server.send(`HTTP/1.1 101 Switching Protocols\r\n${upgrade}hello`);
+  assert.equal((await server.receive("early")).indexOf("early"), body.length);
+  assert.match(await client.receive("hello"), /^HTTP\/1.1 101 .*Upgrade: agent-control\r\n.*hello$/s);
+  assert.equal(site.lease.holdCount, 0);
+});
+
 test("a POST that goes on as an event stream is not counted as confirmed", async () => {
   await using site = await startSite();
   const { client, server } = await site.forward("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n");
