@@ -1,5 +1,6 @@
 /** Runs commands under `marmot lock`, with the write lease and with a named lock. */
 import assert from "node:assert/strict";
+import { existsSync, renameSync } from "node:fs";
 import { clusterTests, type TestNode } from "../harness/cluster.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -90,6 +91,18 @@ test("a named lock runs its command on one node, blocks no writer, and moves on"
   assert.match(canceled.stderr, /before the command could finish/);
   await first.stop();
   await second.waitFor("started");
+});
+
+test("a named lock waits for a database that its node has yet to fetch", async ({ b }) => {
+  await b.stop();
+  renameSync(b.path, `${b.path}.away`);
+  await using worker = await startProgram(lock(b, ["echo", "started"], "--name", "queue", "--with-lease"));
+  await worker.waitFor("standing by");
+  assert.ok(!existsSync(b.path));
+  renameSync(`${b.path}.away`, b.path);
+  await b.start();
+  assert.equal((await worker.exited).code, 0);
+  assert.equal(worker.stdout, "started\n");
 });
 
 test("control signals reach the command and stop neither Marmot nor a node without one", async ({ a }) => {

@@ -1,4 +1,6 @@
 /** `marmot lock` and `marmot run --exclusive`: run a command while the node holds the write lease or a named lock. */
+import { existsSync } from "node:fs";
+import { dirname } from "node:path";
 import process from "node:process";
 import { ChannelClient, NodeAbsentError, type RemoteHold } from "../../channel/client.ts";
 import type { Claim } from "../../channel/protocol.ts";
@@ -6,6 +8,7 @@ import { untilAborted } from "../../core/async.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
+import { resolveDatabasePaths } from "../../state/database_paths.ts";
 import type { CommandContext } from "../commands/context.ts";
 import { findEnclosingLock } from "../commands/enclosing_lock.ts";
 import { releaseWithProgress, watchRenames } from "./lock_migration.ts";
@@ -37,7 +40,7 @@ export async function lock(
   { dbPath, runtime }: CommandContext,
   { program, name, withLease, maintenance }: LockRequest,
 ): Promise<Report> {
-  const place = findDatabase(dbPath, false);
+  const place = locateNode(dbPath, name !== undefined);
   const application = new Application(program, runtime.log, markAsLocked(place, name));
   const exitCode = name === undefined
     ? await (maintenance ? runPaused : runUnderLease)(place, application, runtime)
@@ -46,6 +49,18 @@ export async function lock(
     throw new MarmotError("Stopped by a signal before the command could finish under the lock.", EXIT.failure);
   }
   return { text: "", json: {}, exitCode };
+}
+
+/**
+ * The database does not exist while its node joins or restores it. A command then waits as it would for that node if
+ * the file existed.
+ */
+function locateNode(dbPath: string, waitsForStoppedNode: boolean): NodePlace {
+  if (!existsSync(dbPath) && existsSync(dirname(dbPath))) {
+    const place = { ...resolveDatabasePaths(dbPath), created: false };
+    if (waitsForStoppedNode || isRunning(place)) return place;
+  }
+  return findDatabase(dbPath, false);
 }
 
 /**
@@ -104,6 +119,7 @@ function connectNode({ folder }: NodePlace, { stop }: Application, clock: Clock)
 }
 
 function describeAbsence(place: NodePlace): string {
+  if (!existsSync(place.dbPath)) return `${place.dbPath} does not exist. Its node may still be joining or restoring it`;
   return isRunning(place)
     ? NO_CHANNEL
     : `Marmot is not running on this database. Start \`marmot ${place.dbPath}\` first`;
