@@ -84,9 +84,9 @@ export class BackgroundTasks {
     await this.running;
   }
 
-  /** Waits until the backup has the latest changes, or logs an error. They then stay in the streams. */
-  async flushArchive(): Promise<void> {
-    await this.backup?.finish();
+  /** Waits until the backup has the latest changes, or logs an error and returns false. They then stay in the streams. */
+  async flushArchive(): Promise<boolean> {
+    return await this.backup?.finish() ?? true;
   }
 
   /** Marks this node as stopped in the node directory, unless the broker is slow to respond. */

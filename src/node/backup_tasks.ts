@@ -92,10 +92,11 @@ export class BackupTasks {
   /**
    * Waits until the backup has all of this node's changes, or logs an error. A node that does not archive waits too,
    * because the archiver may be stopping as well, and may need this node's broker.
+   * @returns false if the backup may lack changes
    */
-  async finish(): Promise<void> {
+  async finish(): Promise<boolean> {
     const { node: { runtime: { clock, log }, signal, problems, status }, broker: { registry, streams } } = this;
-    if (!supportsKeys(registry) || streams.some(({ read }) => read === undefined)) return;
+    if (!supportsKeys(registry) || streams.some(({ read }) => read === undefined)) return true;
     const stoppedAt = this.stoppedAt = clock.now();
     this.wakeArchiver.notify();
     this.monitor.prompted.notify();
@@ -112,12 +113,16 @@ export class BackupTasks {
         : failure !== undefined
         ? [FAILING_TIMEOUT_MS, failure]
         : [BACKUP_STOP_TIMEOUT_MS, "the store or the broker is too slow"];
-      if (waitedMs >= limitMs) return log.error(UNFINISHED_MESSAGE, { reason });
+      if (waitedMs >= limitMs) {
+        log.error(UNFINISHED_MESSAGE, { reason });
+        break;
+      }
       if (!isLogged && waitedMs >= SILENT_WAIT_MS) {
         log.warn("the backup lacks the latest changes; waiting before stopping");
       }
       isLogged = waitedMs >= SILENT_WAIT_MS;
     }
+    return isStored;
   }
 
   private async waitUntilStored(): Promise<void> {

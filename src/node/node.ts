@@ -116,6 +116,8 @@ export async function startNode(nodeOptions: StartupOptions, host?: NodeHost): P
 /** A running node. The simulation overrides the protected members to supply its own database connection. */
 export class RunningNode implements Node {
   id = "";
+  /** True if the node has stopped before the backup had all of its changes. */
+  hasIncompleteBackup = false;
   /** Overrides the frame size that capture uses. */
   protected readonly frameBytes: number | undefined = undefined;
   private readonly options: Settings;
@@ -452,7 +454,7 @@ export class RunningNode implements Node {
   private async shutDown(): Promise<void> {
     this.writeLease.stop();
     await this.active?.drain();
-    await this.backgroundTasks.flushArchive();
+    this.hasIncompleteBackup = !await this.backgroundTasks.flushArchive();
     this.shutdown.abort(new MarmotError("The node was stopped.", EXIT.ok));
     await this.tasks.restart;
     await this.backgroundTasks.announceStop();

@@ -40,13 +40,20 @@ interface CopiedDatabase {
 }
 
 export class Departure {
-  /** True if the cluster continues with this node as a member, and may need its changes or its broker. */
-  hasFailed = false;
+  /** "last" if no other node could succeed this one, and "member" if the cluster continues with it as a member. */
+  private remains: "last" | "member" | undefined;
   private hasStore = false;
+  private nodes: readonly RunningNode[] = [];
   private copied: readonly CopiedDatabase[] = [];
   private step = "";
 
   constructor(private readonly role: () => BrokerRole | undefined, private readonly runtime: Runtime) {}
+
+  /** True if the cluster or its backup may still need this node's disk. Read it once the nodes have stopped. */
+  get hasFailed(): boolean {
+    if (this.remains === "last") return this.nodes.some(({ hasIncompleteBackup }) => hasIncompleteBackup);
+    return this.remains === "member";
+  }
 
   /**
    * Passes on everything that only this node has. Call it while the nodes still run.
@@ -58,6 +65,7 @@ export class Departure {
     hasStore = false,
   ): Promise<void> {
     this.hasStore = hasStore;
+    this.nodes = nodes;
     return this.attempt(PREPARE_TIMEOUT_MS, async (signal) => {
       this.begin("publishing its changes", signal);
       await publish(signal);
@@ -144,9 +152,9 @@ export class Departure {
       await untilAborted(steps(ended.signal), ended.signal);
     } catch (error) {
       const reason = errorMessage(error);
-      this.hasFailed = !(error instanceof NoSuccessorError);
+      this.remains = error instanceof NoSuccessorError ? "last" : "member";
       // The last node has published its changes, and its stop waits for the backup.
-      if (!this.hasFailed && this.hasStore) {
+      if (this.remains === "last" && this.hasStore) {
         return this.runtime.log.warn(LAST_NODE_MESSAGE, { reason });
       }
       this.runtime.log.error(FAILURE_MESSAGE, { step: this.step, reason });

@@ -110,9 +110,10 @@ export async function runNode(options: RunOptions): Promise<number> {
       const isStandby = options.exclusive;
       services.proxy = await startConfiguredProxy(given.config, dbPath, { isStandby, waitsForAddress }, log);
     }
-    if (started instanceof Standby) return await runOnStandby(started, http, services, options, runtime);
-    if (isFirstStart) await logFindings(options);
-    const code = await runUntilStopped(started, services, options, runtime);
+    if (isFirstStart && !(started instanceof Standby)) await logFindings(options);
+    const code = started instanceof Standby
+      ? await runOnStandby(started, http, services, options, runtime)
+      : await runUntilStopped(started, services, options, runtime);
     return code === EXIT.ok && started.site?.hasFailedToLeave ? EXIT.failure : code;
   } catch (error) {
     if (stop.aborted && started === undefined) return EXIT.ok;

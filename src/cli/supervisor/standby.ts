@@ -95,6 +95,11 @@ export class Standby implements Replicator {
     return this.place.dbPath;
   }
 
+  /** Undefined until this process has taken over. */
+  get site(): LocalNode["site"] {
+    return this.started?.site;
+  }
+
   status(): Pick<NodeStatus, "shards"> {
     return readStatusFile(this.place) ?? { shards: [] };
   }
