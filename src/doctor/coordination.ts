@@ -74,34 +74,43 @@ export function findContendedKeys(table: Table, foreignKeys: readonly ForeignKey
     return COUNTER_COLUMN.test(name) && isNumeric(table, column);
   };
   const keys = [
-    ...table.assignedKey ? [] : [{ label: "key", columns: table.key }],
+    {
+      label: table.identity === "unique index" ? "UNIQUE" : "key",
+      columns: table.assignedKey ? [] : getDeclaredKey(table),
+    },
     ...table.uniques.map(({ terms }) => ({ label: "UNIQUE", columns: terms.map(({ sql }) => unquote(sql)) })),
   ];
   return keys.filter(({ columns }) => columns.some(isContended))
     .map(({ label, columns }) => `${label} (${columns.join(", ")})`);
 }
 
+/** A table without a constraint is identified by its rowid or by all of its columns, whose values may repeat. */
+function getDeclaredKey({ identity, key }: Table): readonly string[] {
+  return identity === "primary key" || identity === "unique index" ? key : [];
+}
+
 /** Describes an integer ID that the application appears to choose, so that ID partitions do not apply to it. */
 export function recognizeApplicationIds(table: Table, foreignKeys: readonly ForeignKey[]): string | undefined {
   const copied = new Set(foreignKeys.flatMap(({ columns }) => columns));
   const isOwnNumber = (column: string) => isNumeric(table, column) && !copied.has(fold(column));
+  const declared = getDeclaredKey(table);
   const stream = table.columns.find((column) => STREAM_COLUMN.test(fold(column)) && isOwnNumber(column));
   const isUnique = table.uniques.some(({ terms }) => terms.some(({ sql }) => unquote(sql) === stream));
-  if (stream !== undefined && (isUnique || table.key.includes(stream))) return `${stream} is a position in a stream`;
-  const [key = "", ...others] = table.key;
+  if (stream !== undefined && (isUnique || declared.includes(stream))) return `${stream} is a position in a stream`;
+  const [key = "", ...others] = declared;
   const isOwnId = !table.assignedKey && others.length === 0 && fold(key) === "id" && isOwnNumber(key);
   return isOwnId && /\bid\W+\w*INT/i.test(table.sql)
     ? "its integer key is not an INTEGER PRIMARY KEY that SQLite assigns"
     : undefined;
 }
 
-export function describeContested({ table, column, changes, integer }: ContestedColumn, dbPath: string): FindingItem {
+/** Suggests no `--sum`, because neither the name nor the values show whether a column's changes may be added up. */
+export function describeContested({ table, column, changes }: ContestedColumn, dbPath: string): FindingItem {
   const item = { table, detail: `${column} (${formatCount(changes, "time")})` };
-  const option = isLastModifiedColumn(column) ? "--max" : integer ? "--sum" : undefined;
-  if (option === undefined) return item;
+  if (!isLastModifiedColumn(column)) return item;
   return {
     ...item,
-    command: `${formatCommand("merge", dbPath)} ${quoteShellWord(table)} ${option} ${quoteShellWord(column)}`,
+    command: `${formatCommand("merge", dbPath)} ${quoteShellWord(table)} --max ${quoteShellWord(column)}`,
   };
 }
 

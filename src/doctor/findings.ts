@@ -28,6 +28,9 @@ interface Advice {
 }
 
 const USE_PROXY = "Run a web site with `marmot serve` and --proxy, so that only one node writes at a time.";
+const describeSum = (merge: string) =>
+  `For a column that the application only adds to or subtracts from, \`${merge} TABLE --sum COLUMN\` adds up the ` +
+  "changes. That is wrong for an ID, a state or a total that the application recounts.";
 
 const tables = (count: number) => formatCount(count, "table");
 
@@ -198,13 +201,13 @@ const ADVICE = {
     title: (count) => `Two nodes have changed the same value at once in ${formatCount(count, "column")}`,
     consequence: "Only one change remains. If both wrote the same value, as when each sells one of ten items or " +
       "claims the same job, no conflict is logged.",
-    remedy: () => `If a column is a counter, run the command below it and correct its values. ${USE_PROXY}`,
+    remedy: (command) => `${USE_PROXY} ${describeSum(command("merge"))} Then correct the column's values.`,
   },
   counter_columns: {
     severity: "warning",
     title: (count) => `Counters can lose increments in ${tables(count)}`,
     consequence: "Marmot replicates a column's new value. If two nodes add to it at once, only one addition remains.",
-    remedy: (command) => `${USE_PROXY} Or add up the changes of each counter: ${command("merge")} TABLE --sum COLUMN`,
+    remedy: (command) => `${USE_PROXY} ${describeSum(command("merge"))}`,
   },
   timestamp_conflicts: {
     severity: "warning",

@@ -15,7 +15,7 @@ import { marmotCommand } from "../harness/runtime.ts";
 const test = isolatedClusterTests({
   args: ["--merge", "row"],
   prepare: `PRAGMA journal_mode = WAL;
-    CREATE TABLE account(id INTEGER PRIMARY KEY, email UNIQUE, password TEXT, seen, Last);
+    CREATE TABLE account(id INTEGER PRIMARY KEY, email UNIQUE, password TEXT, seen, Last REFERENCES account);
     INSERT INTO account VALUES (1, 'one', 'old', 0, 0), (2, 'two', 'old', 0, 0)`,
 });
 
@@ -52,6 +52,9 @@ test("a cluster switches to column merge, which then holds for a node that was o
   const rejected = await runMerge(a, "account", "--max", "email");
   assert.equal(rejected.code, EXIT.usage);
   assert.match(rejected.stderr, /account\.email: it is part of the key, a UNIQUE constraint/);
+  const summed = await runMerge(a, "account", "--sum", "last");
+  assert.equal(summed.code, 0);
+  assert.match(summed.stderr, /account\.last is a foreign key to account/);
   const { code, stdout, stderr } = await runMerge(a, "account", "--max", "last", "--json");
   assert.equal(code, 0, stderr);
   assert.deepEqual(JSON.parse(stdout), {

@@ -3,6 +3,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { alignColumns } from "../../core/format.ts";
 import { pollUntil } from "../../core/retry.ts";
+import { readForeignKeys } from "../../sqlite/catalog/foreign_keys.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import { deriveMergeRules } from "../../sqlite/catalog/merge_rules.ts";
@@ -25,7 +26,7 @@ import { findDatabase, isRunning, withDatabase } from "../../state/data_director
 import { isCounted } from "../../wire/counted_rows.ts";
 import { requireFeature, withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
-import type { Report } from "./output.ts";
+import { printError, type Report } from "./output.ts";
 
 /** How long to wait for the local node to adopt a new policy. */
 const ADOPTION_TIMEOUT_MS = 10_000;
@@ -84,6 +85,7 @@ export async function merge(
     }
     return (await MERGE_POLICY_KEY.update(broker.registry, change))!;
   });
+  if (request.sum !== undefined) read((db) => warnOfForeignKey(db, table!, request.sum!));
   const isAdopted = () => isSamePolicy(read(readMergePolicy), policy);
   if (isChange) await waitForAdoption(context, isAdopted);
   const reports = read((db) => reportTables(db, policy, table === undefined ? tables : [table], names));
@@ -115,6 +117,15 @@ function requireColumn(db: Database, table: Table, names: SchemaHistory, column:
   throw new MarmotError(
     `Cannot use ${option} for ${table.name}.${column}: ${cause}. Choose another column.`,
     EXIT.usage,
+  );
+}
+
+function warnOfForeignKey(db: Database, { name }: Table, column: string): void {
+  const key = readForeignKeys(db).find(({ from, columns }) => from === fold(name) && columns.includes(fold(column)));
+  if (key === undefined) return;
+  printError(
+    `Warning: ${name}.${column} is a foreign key to ${key.to}. If two nodes change it at once, the sum refers to ` +
+      "another row, or to none. To undo this, repeat the command with --reset instead of --sum.",
   );
 }
 

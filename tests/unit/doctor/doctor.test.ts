@@ -104,6 +104,17 @@ test("warns about slugs, counters and IDs that the application chooses", async (
   assert.deepEqual(kinds.map((kind) => listTables(report, kind)), [["posts"], ["wp_posts"], ["events", "tokens"]]);
 });
 
+test("reports a contended value or an ID only if a constraint makes it unique", async () => {
+  await using cluster = await memoryCluster();
+  const report = await runDoctor(cluster.add(`CREATE TABLE step(recipe INT, position INT, slug TEXT);
+    CREATE TABLE seen(id INT); CREATE TABLE event(stream_id INT, body TEXT);
+    CREATE TABLE page(book INT NOT NULL, position INT NOT NULL, UNIQUE (book, position))`));
+  assert.deepEqual(report.findings.find(({ kind }) => kind === "contended_unique")?.items, [
+    { table: "page", detail: "UNIQUE (book, position)" },
+  ]);
+  assert.ok(!report.findings.some(({ kind }) => kind === "application_ids"));
+});
+
 test("recommends the proxy for the risks that it removes, and omits them once it is configured", async () => {
   await using cluster = await memoryCluster();
   const a = cluster.add(`CREATE TABLE post(id INTEGER PRIMARY KEY, slug TEXT UNIQUE, views INT);

@@ -186,13 +186,13 @@ test("ignored inserts do not grow the change log", async () => {
   assert.deepEqual(cluster.a.rows("SELECT count(*) FROM __marmot__t_change_log"), [[1]]);
 });
 
-test("doctor names a column to which two nodes have written the same value, and prints the command", async () => {
+test("doctor names a column to which two nodes have written the same value, and says which columns suit --sum", async () => {
   await using cluster = await writeOnBoth("UPDATE t SET n = n - 1, other = other - 1");
   const { path } = cluster.b.node.db;
   const { findings } = addFindings(await readStatus(path), DEFAULT_SETTINGS).doctor!;
-  assert.deepEqual(findings.find(({ kind }) => kind === "contested_columns")?.items, [
-    { table: "t", detail: "other (1 time)", command: `marmot merge ${path} t --sum other` },
-  ]);
+  const { items, remedy } = findings.find(({ kind }) => kind === "contested_columns")!;
+  assert.deepEqual(items, [{ table: "t", detail: "other (1 time)" }]);
+  assert.match(remedy, /only adds to or subtracts from.* TABLE --sum COLUMN.*wrong for an ID/);
 });
 
 test("changes of different columns are not contested", async () => {
