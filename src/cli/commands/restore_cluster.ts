@@ -428,6 +428,10 @@ function describeRestore({ time, snapshot }: RecoveryPoint, outcome: RestoreOutc
   if (skipped.length > 0) {
     lines.push(`NOT restored, because they are not replicated: ${skipped.join(", ")}. Use --to and copy their rows.`);
   }
+  const indexes = snapshot.tables?.filter(({ rebuiltFrom }) => rebuiltFrom !== undefined).map(({ name }) => name) ?? [];
+  if (rows !== "" && indexes.length > 0) {
+    lines.push(`No trigger maintains these search indexes, so rebuild them on each node: ${indexes.join(", ")}.`);
+  }
   const json = {
     dryRun: false,
     time,

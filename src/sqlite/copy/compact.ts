@@ -9,6 +9,7 @@ import { readTableFilter } from "../metadata/backup_metadata.ts";
 import { readCapturedTables } from "../metadata/id_partitions.ts";
 import { holdsMigrationHistory } from "../ddl/migration_tables.ts";
 import { fold } from "../driver/quote.ts";
+import { listFullTextIndexes } from "../catalog/derived_tables.ts";
 import { readSchema, type Schema } from "../catalog/introspect.ts";
 import { runInThread } from "../driver/worker_thread.ts";
 
@@ -33,9 +34,6 @@ export interface CompactionResult {
    */
   readonly reason?: string;
 }
-
-const FTS_CONTENT_PATTERN =
-  /^CREATE\s+VIRTUAL\s+TABLE\b.*\bUSING\s+["'`[]?fts[345]\b.*\bcontent\s*=\s*(?:'([^']+)'|"([^"]+)"|(\w+))/is;
 
 /**
  * Lists the tables that the user excluded, which a snapshot stores without rows.
@@ -89,21 +87,6 @@ export async function rebuildDatabase(from: Database, to: string, signal: AbortS
 function listTriggers({ triggers }: Schema, table: string): TableToEmpty["triggers"] {
   const own = triggers.filter((trigger) => fold(trigger.table) === fold(table));
   return own.sort((a, b) => a.order - b.order).map(({ name, sql }) => ({ name, sql }));
-}
-
-/** Lists the full-text indexes that have external content. */
-export function listFullTextIndexes(db: Database): { readonly name: string; readonly content: string }[] {
-  const virtual = db.prepare("SELECT name, sql FROM main.sqlite_schema WHERE sql LIKE 'create virtual table%'").all();
-  return virtual.flatMap(([name, sql]) => {
-    const content = parseContentTable(String(sql));
-    return content === undefined ? [] : [{ name: String(name), content }];
-  });
-}
-
-/** Returns the external content of a full-text index with this definition. */
-export function parseContentTable(sql: string): string | undefined {
-  const [, single, double, plain] = FTS_CONTENT_PATTERN.exec(sql) ?? [];
-  return single ?? double ?? plain;
 }
 
 /**

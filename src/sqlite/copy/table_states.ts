@@ -8,6 +8,7 @@ import {
   isMirror,
   toApplicationName,
 } from "../../core/table_filter.ts";
+import { listUntriggeredIndexes } from "../catalog/derived_tables.ts";
 import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
 import { parseTriggerName } from "../changelog/triggers.ts";
 import { holdsMigrationHistory } from "../ddl/migration_tables.ts";
@@ -29,12 +30,14 @@ const INSERT_TARGET = /\bINTO\s+(?:"([^"]+)"|'([^']+)'|`([^`]+)`|\[([^\]]+)\]|([
 export interface TableState {
   readonly name: string;
   /**
-   * A "derived" table is a virtual table that triggers on captured tables fill, so replaying changes updates it.
-   * "schema" entries have no rows: views and `PRAGMA user_version`.
+   * A "derived" table is a virtual table that triggers on captured tables fill, so replaying changes updates it, or an
+   * index that a restore rebuilds. "schema" entries have no rows: views and `PRAGMA user_version`.
    */
   readonly kind: "captured" | "uncaptured" | "derived" | "schema";
   /** Digest of the SQL of the table, its indexes and the application's triggers. */
   readonly definition: string;
+  /** The external content of a full-text index that no trigger maintains. */
+  readonly rebuiltFrom?: string;
   readonly generation?: number;
   /** The table has a capture gap whose rows have not been published. */
   readonly hasGap?: true;
@@ -65,12 +68,15 @@ export function readTableStates(db: Database): TableState[] {
       (!isExcludedByUser(name, filter) || holdsMigrationHistory(db, name))
     );
     const mirrors = new Map([...captured].filter(isMirror).map((mirror) => [toApplicationName(mirror), mirror]));
+    const indexes = listUntriggeredIndexes(db);
     const states = tables.map(({ name, type }): TableState => {
       const key = fold(name);
       const sql = JSON.stringify(definitions.get(key)?.map(({ sql }) => sql) ?? []);
       const definition = createHash("sha256").update(sql).digest("hex").slice(0, 16);
       if (type === "view") return { name, kind: "schema", definition };
       if (type === "virtual" && filledByTriggers.has(key)) return { name, kind: "derived", definition };
+      const rebuiltFrom = indexes.find((index) => index.name === name)?.content;
+      if (rebuiltFrom !== undefined) return { name, kind: "derived", definition, rebuiltFrom };
       const logged = mirrors.get(key) ?? key;
       if (!captured.has(logged)) return { name, kind: "uncaptured", definition };
       const generation = readCaptureGeneration(db, logged);

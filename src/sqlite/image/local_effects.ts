@@ -3,9 +3,8 @@
  * as a full-text index with external content.
  */
 import type { Database } from "../../core/database_interface.ts";
+import { listFullTextIndexes, listTargets } from "../catalog/derived_tables.ts";
 import { PREFIX } from "../catalog/introspect.ts";
-import { tokenize } from "../catalog/sql_scanner.ts";
-import { listFullTextIndexes } from "../copy/compact.ts";
 import type { SchemaObject } from "../ddl/schema_objects.ts";
 import { tryInSavepoint } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
@@ -23,16 +22,6 @@ export function readTriggers(db: Database): SchemaObject[] {
 
 export function dropObjects(db: Database, objects: readonly SchemaObject[]): void {
   for (const { type, name } of objects) db.exec(`DROP ${type} IF EXISTS main.${id(name)}`);
-}
-
-/** Returns the folded names of the tables and views that a trigger writes. */
-function listTargets({ sql }: SchemaObject): string[] {
-  const tokens = tokenize(sql);
-  return tokens.flatMap((token, i) => {
-    const isUpdated = tokens[i + 1] === "set" && token !== "update";
-    const isTarget = isUpdated || tokens[i - 1] === "into" || (tokens[i - 1] === "from" && tokens[i - 2] === "delete");
-    return isTarget ? token : [];
-  });
 }
 
 export class LocalEffects {

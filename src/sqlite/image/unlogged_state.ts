@@ -3,7 +3,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { isExcludedByUser, type TablePatterns } from "../../core/table_filter.ts";
 import { tokenize } from "../catalog/sql_scanner.ts";
 import { countPending } from "../changelog/change_log.ts";
-import { listFullTextIndexes, parseContentTable } from "../copy/compact.ts";
+import { listFullTextIndexes, parseContentTable } from "../catalog/derived_tables.ts";
 import { readSchemaObjects, type SchemaObject } from "../ddl/schema_objects.ts";
 import { readPragma } from "../driver/pragmas.ts";
 import { fold, id } from "../driver/quote.ts";
