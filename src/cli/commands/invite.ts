@@ -92,14 +92,10 @@ export async function invite(
   const invitation = { addresses, authority: settings.authority, secret, expires: expiresAt };
   const line = encodeInvitation(invitation);
   const unshared = plan?.ready ? await shareAtOnce(settings, invitation, signal) : [];
-  const forwarded = advertised !== undefined && parseHostPort(advertised)?.port !== settings.listen.port;
   const nodes = uses === 1 ? "one node" : `${uses} nodes`;
   const note =
     `Valid for ${nodes} until ${new Date(expiresAt).toISOString()}. Keep it secret. On the other machine, run:\n` +
-    `${joinCommand}\nThe new node connects to port ${settings.listen.port} on this machine. ` +
-    "Allow that port in the firewall" + (forwarded ? ` and forward ${advertised} to it.` : ".") +
-    `\nFrom three machines on, each one must accept the others on its gateway's port, by default ${DEFAULT_GATEWAY_PORT}. ` +
-    "Otherwise all nodes depend on one broker.";
+    `${joinCommand}\n${describePorts(settings.listen, advertised)}`;
   const id = computeInvitationId(secret).slice(0, SHORT_ID_LENGTH);
   const revocation = `Its ID for \`marmot invite --revoke\` is ${id}.`;
   const { summary } = await summarizeFindings(dbPath, config);
@@ -115,6 +111,13 @@ export async function invite(
     json,
     notes: [note, revocation, ...unshared, ...ignored, ...starting ? [`${starting}.`] : findings],
   };
+}
+
+function describePorts({ port }: HostPort, advertised: string | undefined): string {
+  const isForwarded = advertised !== undefined && parseHostPort(advertised)?.port !== port;
+  return `The new node connects to port ${port} on this machine. Allow that port in the firewall` +
+    `${isForwarded ? ` and forward ${advertised} to it` : ""}.\nWith three machines, allow the gateway's port ` +
+    `(${DEFAULT_GATEWAY_PORT} by default) on each of them, or all nodes will depend on one broker.`;
 }
 
 /** The gateway publishes an invitation before it vouches for it. Returns a note if it cannot do so yet. */
