@@ -7,6 +7,9 @@ import { copyFileSync, rmSync } from "node:fs";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
+import { toConflictReport } from "../../src/node/admin/conflicts.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { readConflicts } from "../../src/sqlite/metadata/conflicts.ts";
 import { Random } from "../harness/random.ts";
 import { forEachSeed } from "../harness/seeds.ts";
 import { createHistoryFolder, seedGlobalRandomness } from "../harness/simulation/history.ts";
@@ -42,6 +45,11 @@ function importSql(name: string, count: number): string {
   return `INSERT INTO invoice(name) SELECT '${name} ' || i FROM ${series(count)};
     INSERT INTO detail(invoice, name) SELECT id, name FROM invoice WHERE name GLOB '${name} *';
     INSERT INTO label SELECT id, 'new' FROM invoice WHERE name GLOB '${name} *1'`;
+}
+
+function listConflicts({ path }: Sidecar, table: string) {
+  using db = openDatabase(path, { readOnly: true });
+  return readConflicts(db, { table }).map(toConflictReport);
 }
 
 class History {
@@ -155,6 +163,16 @@ for (const source of ["messages", "a snapshot", "an image"]) {
         LEFT JOIN __marmot__renumbered ON table_name = 'invoice' AND new_id = id WHERE name GLOB '${b.name} *'`;
       assert.deepEqual(read(b.app, former), before);
     }));
+
+  test(`generated IDs that collide with ${source} keep rows that have only tokens`, () =>
+    runHistory(1, async (history, a, b) => {
+      history.disconnect(b);
+      for (const node of [a, b]) {
+        history.write(node, `INSERT INTO invoice(name) SELECT '${node.name}-0000000000' || i FROM ${series(400)}`);
+      }
+      if (source === "an image") history.write(a, "CREATE INDEX by_name ON invoice(name)");
+      await (source === "a snapshot" ? history.expireStream() : history.cluster.run(4_000));
+    }));
 }
 
 test("an insert keeps its row after upserts have moved the counter into another node's block", () =>
@@ -224,6 +242,41 @@ for (const timing of ["at once", "in turn", "offline"]) {
       await history.assertResults(FIRST_USE_RESULTS);
     }, false));
 }
+
+for (const schemas of ["local", "replicated"]) {
+  for (const timing of ["at once", "in turn", "offline"]) {
+    if (schemas === "replicated" && timing === "in turn") continue;
+    test(`${schemas} schemas keep one of two seeds that are created ${timing} with other times and tokens`, () =>
+      runHistory(1, async (history, a, b) => {
+        const seed = (n: number) =>
+          `CREATE TABLE IF NOT EXISTS role(id INTEGER PRIMARY KEY, name, created, secret);
+          INSERT OR IGNORE INTO role VALUES (1, 'admin', '2027-01-0${n} 10:00', x'0${n}'), (2, 'guest', 180000000${n}, 'a1b2c3d4e5f${n}')`;
+        if (timing === "offline") history.disconnect(b);
+        for (const [i, node] of history.cluster.nodes.entries()) {
+          history.write(node, seed(i + 1));
+          if (timing !== "at once") await history.cluster.run(5_000);
+        }
+        await history.assertResults(["SELECT id, name FROM role"]);
+        assert.deepEqual(read(a.app, "SELECT * FROM role"), read(b.app, "SELECT * FROM role"));
+        assert.deepEqual(new Set(listConflicts(a, "role").map(({ loser }) => loser.row?.id)), new Set([1, 2]));
+      }, schemas === "replicated"));
+  }
+}
+
+test("a reloaded table keeps the IDs that only one node has", () =>
+  runHistory(1, async (history, a, b) => {
+    const load = (count: number) =>
+      `DROP TABLE feed; CREATE TABLE feed(id INTEGER PRIMARY KEY, source); INSERT INTO feed SELECT i, i FROM ${
+        series(count)
+      }`;
+    history.write(a, load(3));
+    await history.assertResults();
+    history.disconnect(b);
+    history.write(a, load(5));
+    history.write(b, load(300));
+    await history.cluster.run(5_000);
+    await history.assertResults(["SELECT * FROM feed"]);
+  }));
 
 test("local schemas keep the rows of new tables through outages and crashes", () =>
   forEachSeed(2, (seed) =>

@@ -6,6 +6,7 @@ import { fold, id } from "../../sqlite/driver/quote.ts";
 import { IdMoves, type MovedRow } from "../../sqlite/image/move_ids.ts";
 import {
   createRecordTest,
+  describeSeed,
   listCollisions,
   type PendingInsert,
   readDeletedInserts,
@@ -27,7 +28,6 @@ import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { copyValue, type Message, OP_DELETE, OP_INSERT, type TableChanges } from "../../wire/change.ts";
 import { readIdOrigin, unmarkStamp } from "../../wire/id_origin.ts";
 import { decodeFrame } from "../../wire/message_codec.ts";
-import { serializeKey } from "../../wire/row_key.ts";
 import { type JobContext, writeInJob } from "./job_context.ts";
 
 export interface MessagesJob {
@@ -97,13 +97,14 @@ function addRivals({ rivals, own }: TableRivals, table: Table, rows: TableChange
     const rowId = change.values[rows.key[0]!];
     if (typeof rowId !== "bigint" || rowId >= MANAGED_ID_LIMIT) continue;
     if (change.op === OP_INSERT && !rivals.has(rowId)) {
-      const mayBeSeed = own.has(rowId) && [own.get(rowId)!.origin, readIdOrigin(change)].includes("initial");
+      const origins = own.has(rowId) ? [own.get(rowId)!.origin, readIdOrigin(change)] : [];
+      const mayBeSeed = origins.some((origin) => origin !== "generated");
       // Seeds cannot be compared after a further migration.
-      const origin = mayBeSeed && indexes.includes(-1) ? "chosen" : readIdOrigin(change);
+      const origin = origins.includes("initial") && indexes.includes(-1) ? "chosen" : readIdOrigin(change);
       const values = uniqueIndexes.map((index) => copyValue(change.values[index] ?? null));
       rivals.set(rowId, { origin, stamp: change.stamp, values, versions: mayBeSeed ? new Set() : undefined });
     }
-    rivals.get(rowId)?.versions?.add(serializeKey(indexes.map((index) => change.values[index] ?? null), []));
+    rivals.get(rowId)?.versions?.add(describeSeed(indexes.map((index) => change.values[index] ?? null)));
   }
 }
 
@@ -155,7 +156,7 @@ export function renumberLostRows(context: JobContext, { snapshotPath, moved, gen
       const finder = new RowFinder(db, table, schema.encoding);
       const colliding = ids.filter((rowId) => {
         const [row, rival] = [finder.read([rowId]), rivals.get(rowId)];
-        return row !== undefined && (rival === undefined || !isSameRecord(row, rival));
+        return row !== undefined && (rival === undefined || !isSameRecord(row, rival, false));
       });
       return moves.moveToUnusedIds(table, colliding, ids.reduce(larger, BigInt(highestIds[name] ?? 0)));
     };

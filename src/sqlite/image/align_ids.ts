@@ -10,7 +10,6 @@ import { fold, id } from "../driver/quote.ts";
 import { exactColumns, readExact } from "../driver/values.ts";
 import type { InstalledState } from "../install/installed_state.ts";
 import { GapRows } from "../metadata/gap_rows.ts";
-import { ownsId } from "../metadata/id_blocks.ts";
 import { IdOrigins, larger } from "../metadata/id_origins.ts";
 import { IdSequences, isAutoincrement } from "../metadata/id_partitions.ts";
 import { readUnmatchedRows } from "./compare_rows.ts";
@@ -159,13 +158,12 @@ export class IdAlignment {
 
   /**
    * A table has no managed counter until it has triggers, so its first inserts after a migration, on either node, can
-   * take any IDs. Lists this node's that the image has too, or that another node will assign.
+   * take any IDs. Lists this node's that the image has for other records.
    */
   private listUnmanagedIds(table: Table, image: CopiedTable): bigint[] {
     const { db, repeated } = this;
     const isNewTable = !("updated" in image) && repeated?.isNewTable(image) === true;
     const gap = new GapRows(db, table, this.installed.nodeId);
-    const partition = isAutoincrement(table) ? this.sequences.partition : undefined;
     const ownLastId = isNewTable ? this.findLastSeedId(table, image) : gap.findGap() && gap.readLastId();
     const lastId = image.lastId === undefined ? ownLastId : BigInt(image.lastId);
     if (lastId === undefined) return [];
@@ -187,15 +185,13 @@ export class IdAlignment {
     const ids = [...rows.keys()].filter((one) => !isNewTable || (one >= 1n && one <= limit));
     const isGenerated = (one: bigint) => one > (ownLastId ?? one) && (isNewTable || one === 1n || hasId(one - 1n));
     this.unmanaged.set(table, ids.filter(isGenerated));
-    return ids.filter((one) => {
-      if (rivals.has(one)) return !isNewTable || !isSameRecord(rows.get(one)!, rivals.get(one)!);
-      return partition !== undefined && !ownsId(one, partition) && isGenerated(one);
-    });
+    const isRepeated = (one: bigint) => repeated !== undefined && isSameRecord(rows.get(one)!, rivals.get(one)!, true);
+    return ids.filter((one) => rivals.has(one) && !isRepeated(one));
   }
 
   /**
-   * Returns the last row of a new table that the migration itself has inserted. Its two versions have a value in common,
-   * or differ only in timestamps and random values. Undefined if no row may move.
+   * Returns the last row of a new table that a recorded migration has inserted, whose two versions have a value in
+   * common. Undefined if no row may move.
    */
   private findLastSeedId(table: Table, image: CopiedTable): bigint | undefined {
     const [key, rows] = [id(table.key[0]!), imageTable("rows", image.name)];
@@ -207,10 +203,9 @@ export class IdAlignment {
     const common = columns.map(({ name, initial }) =>
       `(r.${name} = t.${name} AND t.${name} COLLATE BINARY IS NOT (${initial}))`
     );
-    const alike = columns.map(({ name }) => `(r.${name} IS t.${name} OR ${looksGeneratedSql(`t.${name}`)})`);
     return this.db.prepare(
       `SELECT ifnull(max(t.${key}), 0) FROM ${rows} AS r CROSS JOIN main.${id(table.name)} AS t USING (${key})
-      WHERE 1 IN (${common.join()}) OR 0 NOT IN (${alike.join()})`,
+      WHERE 1 IN (${common.join()})`,
     ).get()![0] as bigint;
   }
 
@@ -239,12 +234,6 @@ export class IdAlignment {
       .map((row) => lastId === undefined ? logged.get(row[index])! : row)
       .filter((row) => !this.joined.has(nameRow(table, row[index] as bigint)));
   }
-}
-
-/** Returns SQL that is true for a blob, a date, or a long number or word with digits. */
-function looksGeneratedSql(value: string): string {
-  const isToken = `length(${value}) >= 10 AND ${value} GLOB '*[0-9]*' AND ${value} NOT GLOB '*[ @]*'`;
-  return `ifnull(typeof(${value}) = 'blob' OR ${value} GLOB '[0-9]???-??-??*' OR (${isToken}), 0)`;
 }
 
 function nameRow({ name }: Table, rowId: bigint): string {

@@ -3,7 +3,7 @@
  * theirs. See docs/internals/ids.md#renumbering.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { OP_DELETE, OP_INSERT, type SqlValue, toDisplayValue } from "../../wire/change.ts";
 import { areSeparateInserts, type IdOrigin, isSameStamp, unmarkStamp } from "../../wire/id_origin.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { Table } from "../catalog/introspect.ts";
@@ -16,13 +16,16 @@ import { IdOrigins } from "../metadata/id_origins.ts";
 import { IdSequences, isAutoincrement } from "../metadata/id_partitions.ts";
 import type { IdMoves } from "./move_ids.ts";
 
+/** Matches a date, a time of day, or a long number or word with digits. */
+const TIME_OR_TOKEN = /^(\d...-..-..|\d\d:\d\d:\d\d$|(?=\D*\d)[^ @]{10,}$)/;
+
 /** A row that precedes this node's pending entries. Its values are in the order of the local columns. */
 export interface Rival {
   readonly origin: IdOrigin;
   readonly values: readonly SqlValue[];
   /** Without the stamp of its entry, an equal row is taken for the same insert. */
   readonly stamp?: bigint | undefined;
-  /** If either row may be a seed, the serialized versions of this one. An equal row is the same record. */
+  /** If either row may be a seed, the result of `describeSeed` for each version of this one. */
   readonly versions?: Set<string> | undefined;
 }
 
@@ -97,6 +100,8 @@ export function listCollisions(
     }).map(([rowId]) => rowId),
   );
   if (colliding.size === 0) return [];
+  // Two nodes have the first ID only if one of them had no counter, or if the application has chosen it.
+  const isNewTable = inserts.has(1n) && rivals.has(1n);
   const isSameRecord = createRecordTest(table, moves);
   const versions = db.prepare(
     `SELECT ${exactColumns(table.columns.map(valueColumn).map(id))} FROM main.${id(logName(table.name))}
@@ -105,22 +110,34 @@ export function listCollisions(
   for (const version of versions) {
     const values = readExact(version, 0, table.columns.length, installed.schema.encoding);
     const rowId = values[table.keyIndexes[0]!] as bigint;
-    if (isSameRecord(values, rivals.get(rowId)!)) colliding.delete(rowId);
+    const mayBeSeed = isNewTable || inserts.get(rowId)!.origin !== "generated";
+    if (isSameRecord(values, rivals.get(rowId)!, mayBeSeed)) colliding.delete(rowId);
   }
   return [...colliding];
 }
 
+/** Serializes a row without its times and tokens, in which two nodes' versions of a seed differ. */
+export function describeSeed(values: readonly SqlValue[]): string {
+  const isGenerated = (value: SqlValue) =>
+    value instanceof Uint8Array || TIME_OR_TOKEN.test(String(toDisplayValue(value)));
+  return serializeKey(values.map((value) => isGenerated(value) ? new Uint8Array() : value), []);
+}
+
 /** Rows with a common UNIQUE value are one record, unless it includes a reference, which may be about to move. */
-export function createRecordTest(table: Table, moves: IdMoves): (values: readonly SqlValue[], rival: Rival) => boolean {
+export function createRecordTest(
+  table: Table,
+  moves: IdMoves,
+): (values: readonly SqlValue[], rival: Rival, mayBeSeed: boolean) => boolean {
   const findColumn = (sql: string) =>
     table.columns.findIndex((name) => id(name) === sql && name !== table.key[0] && !moves.isReference(table, name));
   const uniques = table.uniques.filter(({ where }) => where === null)
     .map(({ terms }) => terms.map(({ sql }) => findColumn(sql))).filter((columns) => !columns.includes(-1));
-  return (values, rival) => {
+  return (values, rival, mayBeSeed) => {
     const isEqualIn = (column: number) =>
       serializeKey([values[column]!], []) === serializeKey([rival.values[column]!], []);
     if (rival.stamp === undefined && values.keys().every(isEqualIn)) return true;
-    if (rival.versions?.has(serializeKey(values, []))) return true;
+    if (rival.stamp === undefined && mayBeSeed && describeSeed(values) === describeSeed(rival.values)) return true;
+    if (rival.versions?.has(describeSeed(values))) return true;
     return uniques.some((columns) => columns.every((column) => values[column] !== null && isEqualIn(column)));
   };
 }
