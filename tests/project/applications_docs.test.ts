@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
+import { readDocument } from "../harness/documents.ts";
 import { Ledger } from "../harness/real_applications/ledger.ts";
 import { APPLICATIONS_PAGE, readSavedResults, renderCompatibility } from "../harness/real_applications/report.ts";
 import { listFailures, type ScenarioResult } from "../harness/real_applications/scenario.ts";
@@ -37,6 +38,9 @@ test("the saved run supports the README's claim about Gitea in both modes", () =
   const [site, sidecar] = ["gitea-serve", "gitea-no-proxy"].map((name) => results.find((saved) => saved.name === name));
   assert.ok(site !== undefined && site.confirmed >= 500);
   assert.ok(sidecar !== undefined && sidecar.lost.length > 0);
+  const readme = readDocument("README.md").replace(/\s+/g, " ");
+  assert.ok(readme.includes(`lost ${sidecar.lost.length} of ${sidecar.confirmed} confirmed writes beside the sidecar`));
+  assert.ok(readme.includes(`${site.lost.length} of ${site.confirmed} with`));
   for (const result of results) assert.deepEqual(listFailures(result), [], result.name);
 });
 
