@@ -9,7 +9,7 @@ import {
   type Conflict,
   CONFLICT_SHAPE,
   type ConflictKind,
-  ConflictStore,
+  type ConflictStore,
   containsDisplacement,
   UNCAPTURED_SUFFIX,
 } from "../../sqlite/metadata/conflicts.ts";
@@ -25,13 +25,15 @@ import {
   type TableShape,
 } from "../../wire/change.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
-import { KEEP } from "../../wire/patch.ts";
 import { computeRowDigest } from "../../wire/row_digest.ts";
 import { hashKey } from "../../wire/row_key.ts";
+import { describeLoss, Losers, toLoggedRow } from "./losers.ts";
 import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
 import { type ChangeSource, UNKNOWN_ORIGIN } from "./precedence.ts";
 import { isMirror } from "../../core/table_filter.ts";
 import { addContestedColumns, type ContestedColumn } from "../../sqlite/metadata/contested_columns.ts";
+
+export { toLoggedRow };
 
 /** The minimum interval between checks for a restore check row, which a command writes to the conflict log. */
 const POLL_INTERVAL_MS = 1_000;
@@ -97,22 +99,10 @@ export interface LostInsert {
   readonly row: readonly (SqlValue | undefined)[];
 }
 
-/**
- * The room left in the conflict log. It bounds the cost of a very large conflicting batch. Measuring it scans the log,
- * which takes longer than a typical transaction, so it is carried over until it runs out.
- */
-interface Budget {
-  /** Includes the room that `recorded` has used. */
-  entries: number;
-  bytes: number;
-  /** True if the current transaction has measured the room. Otherwise there may be more. */
-  isMeasured: boolean;
-  /** The current transaction's records, as size in bytes by ID. A later change to the same row replaces the entry. */
-  readonly recorded: Map<string, number>;
-}
-
 export class ConflictRecorder {
   readonly store: ConflictStore;
+  /** The number of conflicts that were recorded or dropped, including those that a rollback has undone. */
+  total = 0;
   /** Counts the remote changes to rows with pending entries, by table. Unlike conflicts, it includes equal values. */
   readonly contestedRows = new Map<string, number>();
   /** The canonical keys of the rows being applied whose `--sum` columns add up instead of conflicting. */
@@ -124,7 +114,7 @@ export class ConflictRecorder {
   private counts = new Map<ConflictKind, number>();
   /** The current transaction's conflicts by kind. A rollback discards them, because the retry finds them again. */
   private readonly newCounts = new Map<ConflictKind, number>();
-  private readonly budget: Budget = { entries: 0, bytes: 0, isMeasured: false, recorded: new Map() };
+  private readonly losers: Losers;
   /** Conflicts of the current transaction that did not fit, and the time of the last one. */
   private dropped = { count: 0, time: 0 };
   /** False only if all records are known to have been published and read back. */
@@ -140,15 +130,13 @@ export class ConflictRecorder {
   private inFlight: Pick<MessageIdentity, "epoch" | "base"> | undefined;
 
   constructor(private readonly db: Database, private readonly nodeId: string, private readonly clock: Clock) {
-    this.store = new ConflictStore(db);
+    this.losers = new Losers(db);
+    this.store = this.losers.store;
   }
 
   /** Starts an apply transaction. The previous one may have been rolled back. */
   begin(): void {
-    const { budget } = this;
-    budget.entries -= budget.recorded.size;
-    budget.recorded.clear();
-    budget.isMeasured = false;
+    this.losers.begin();
     this.newCounts.clear();
     this.lostInserts = [];
     this.contested = [];
@@ -240,7 +228,9 @@ export class ConflictRecorder {
   ): void {
     const localOp = seq === undefined ? undefined : local.log.readOp(seq);
     const winner = localOp === undefined ? this.findConflictingRow(change, local, mapping) : local.writer.read(key);
-    this.recordConflict(change, key, { remoteOp: change.op, localOp, seq, row: winner }, source, local, mapping);
+    // A snapshot has only inserts. Its row can be another record only if nodes assign the key.
+    const remoteOp = source.node === UNKNOWN_ORIGIN && !local.table.assignedKey ? OP_UPDATE : change.op;
+    this.recordConflict(change, key, { remoteOp, localOp, seq, row: winner }, source, local, mapping);
   }
 
   /**
@@ -261,18 +251,16 @@ export class ConflictRecorder {
     const isSummed = this.summedRows !== undefined && change.op !== OP_DELETE &&
       this.differOnlyInSums(local, winner, local.writer.mergeRow(winner, mapping.carried, change.values));
     if (isSummed) return;
-    // A later change replaces the record of an earlier one, unless it is a patch of other columns.
-    const columns = change.patch === undefined || winner === undefined
-      ? ""
-      : `p${hashKey(change.patch, [], []).toString(16)}`;
-    const suffix = isLocalLoser ? LOCAL_LOSER_SUFFIX : columns;
+    // A node's later change replaces the record of its earlier one, unless it lacks some of that record's values.
+    const columns = winner === undefined && change.omitted === undefined ? "" : change.patch ?? "";
+    const suffix = isLocalLoser ? LOCAL_LOSER_SUFFIX : `p${hashKey(source.node + columns, [], []).toString(16)}`;
     const id = this.makeConflictId(key, localOp === undefined ? undefined : seq, local) + suffix;
-    const hasRoom = !isRowOmitted && this.hasRoomFor(id);
+    const hasRoom = !isRowOmitted && this.losers.hasRoomFor(id);
     // Refine the kind only for recorded conflicts, because the lookup can cost as much as applying a hundred rows.
     if (hasRoom && remoteOp === OP_INSERT && localOp === OP_UPDATE && local.log.hasRecentInsert(seq!)) {
       kind = "insert/insert";
     }
-    addCount(this.newCounts, kind);
+    this.count(kind);
     // Only a range or a snapshot has no entry numbers, and a range marks only uncaptured inserts as inserts.
     if (kind === "insert/insert" && change.seq === 0 && source.node !== UNKNOWN_ORIGIN) {
       const row = local.writer.mergeRow(undefined, mapping.carried, change.values);
@@ -286,7 +274,7 @@ export class ConflictRecorder {
     const rows = isLocalLoser
       ? { winner: loser, loser: winner, omitted, isLocalLoser }
       : { winner, loser, omitted: listOmitted(change, mapping) };
-    this.writeWithinBudget(kind, { id, source, ...rows }, local);
+    this.writeRecord(kind, { id, source, ...rows }, local);
   }
 
   /**
@@ -302,17 +290,11 @@ export class ConflictRecorder {
     if (loser === undefined || winner?.every((value, i) => isIdenticalValue(value ?? null, loser[i]!))) return;
     if (haveEqualContent(this.db, local.table.name, winner, loser)) return;
     if (this.differOnlyInSums(local, loser, winner)) return;
-    const id = this.makeConflictId(local.writer.extractKey(loser), seq, local) + LOCAL_LOSER_SUFFIX;
-    addCount(this.newCounts, kind);
-    if (!this.hasRoomFor(id)) return this.countDropped(source);
-    this.writeWithinBudget(kind, {
-      id,
-      source,
-      winner: winner?.map((value) => value ?? null),
-      loser,
-      omitted,
-      isLocalLoser: true,
-    }, local);
+    const version = seq === undefined ? formatStamp(computeRowDigest(loser)) : "";
+    const id = this.makeConflictId(local.writer.extractKey(loser), seq, local) + version + LOCAL_LOSER_SUFFIX;
+    const rows = { id, source, winner: winner?.map((value) => value ?? null), loser, omitted, isLocalLoser: true };
+    this.count(kind);
+    this.writeRecord(kind, rows, local);
   }
 
   /** Records a local row that may have been written without triggers and is now replaced. Returns the conflict's ID. */
@@ -327,19 +309,17 @@ export class ConflictRecorder {
     const version = formatStamp(computeRowDigest(loser ?? key));
     const id = this.makeConflictId(key, undefined, local) + version + UNCAPTURED_SUFFIX;
     const rows = { id, source, winner: winner?.map((value) => value ?? null), loser, isLocalLoser: true };
-    addCount(this.newCounts, kind);
-    if (this.hasRoomFor(id)) this.writeWithinBudget(kind, rows, local);
-    else this.countDropped(source);
+    this.count(kind);
+    this.writeRecord(kind, rows, local);
     return id;
   }
 
   /** Records a patch that this node cannot apply without the values that it omits. See `PendingUpdates.resendRow`. */
   recordIncomplete(change: Change, source: ChangeSource, local: LocalTable, mapping: ColumnMapping): void {
     const id = this.makeConflictId(extractKey(change, mapping), undefined, local) + `s${change.seq}`;
-    addCount(this.newCounts, "skipped");
-    if (!this.hasRoomFor(id)) return this.countDropped(source);
+    this.count("skipped");
     const loser = local.writer.mergeRow(undefined, mapping.carried, change.values).map((value) => value ?? null);
-    this.writeWithinBudget(
+    this.writeRecord(
       "skipped",
       { id, source, winner: undefined, loser, omitted: listOmitted(change, mapping) },
       local,
@@ -359,10 +339,8 @@ export class ConflictRecorder {
     if (source.node === this.nodeId) return;
     for (const change of changes.changes.filter(({ isWithdrawn }) => !isWithdrawn)) {
       const conflict = describeSkippedChange(changes, change, source, this.nodeId);
-      addCount(this.newCounts, conflict.kind);
-      this.mayHaveUnsent = true;
-      if (!this.hasRoomFor(conflict.id)) this.countDropped(source);
-      else this.spendBudget(conflict.id, source, (maxBytes) => this.store.record(conflict, maxBytes));
+      this.count(conflict.kind);
+      this.add(conflict);
     }
   }
 
@@ -375,36 +353,6 @@ export class ConflictRecorder {
     return row.every((value, i) => log.sumColumns.includes(i) || isIdenticalValue(value, other[i] ?? null));
   }
 
-  private hasRoomFor(id: string): boolean {
-    const { recorded, entries } = this.budget;
-    return recorded.size < entries || recorded.has(id) || (this.measureBudget() && this.hasRoomFor(id));
-  }
-
-  /** Measures the room in the log. Returns false if the current transaction has already done so. */
-  private measureBudget(): boolean {
-    const { budget } = this;
-    if (budget.isMeasured) return false;
-    const { entries, bytes } = this.store.getRemainingCapacity();
-    [budget.entries, budget.bytes, budget.isMeasured] = [entries + budget.recorded.size, bytes, true];
-    return true;
-  }
-
-  private writeWithinBudget(kind: ConflictKind, rows: ConflictRows, local: LocalTable): void {
-    this.spendBudget(rows.id, rows.source, (maxBytes) => this.writeRecord(kind, rows, local, maxBytes));
-  }
-
-  /** @param write returns the size of the record in bytes, or undefined if it exceeds `maxBytes` and was not written */
-  private spendBudget(id: string, source: ChangeSource, write: (maxBytes: number) => number | undefined): void {
-    const { budget } = this;
-    const maxBytes = budget.bytes + (budget.recorded.get(id) ?? 0);
-    const bytes = write(maxBytes);
-    if (bytes === undefined) {
-      return this.measureBudget() ? this.spendBudget(id, source, write) : this.countDropped(source);
-    }
-    budget.recorded.set(id, bytes);
-    budget.bytes = maxBytes - bytes;
-  }
-
   /** Records that this node deleted a row because foreign key repair made it a duplicate of another row. */
   recordDuplicate(
     { removed, survivor }: { removed: readonly SqlValue[]; survivor: readonly SqlValue[] },
@@ -412,11 +360,12 @@ export class ConflictRecorder {
     local: LocalTable,
   ): void {
     const id = this.makeConflictId(local.writer.extractKey(removed), undefined, local);
-    this.writeRecord(
-      "displaced",
-      { id, source: { node: this.nodeId, time }, winner: survivor, loser: removed },
-      local,
+    const nodes = { winnerNode: this.nodeId, loserNode: this.nodeId };
+    // Foreign key repair depends on this record, so the log's limits do not apply.
+    this.store.record(
+      describeLoss(local.log.shape, { id, time, kind: "displaced", ...nodes, winner: survivor, loser: removed }),
     );
+    this.displacementVersion++;
     this.markMerged({ id, time });
   }
 
@@ -426,38 +375,35 @@ export class ConflictRecorder {
     this.mayHaveUnsent = true;
   }
 
-  /** Writes a record. Returns its size in bytes, or undefined if it exceeds `maxBytes` and was not written. */
   private writeRecord(
     kind: ConflictKind,
-    { id, source, winner, loser, omitted, isLocalLoser }: ConflictRows,
-    { table, log, writer }: LocalTable,
-    maxBytes?: number,
-  ): number | undefined {
-    const { columns, key: keyIndexes, fingerprint, affinities } = log.shape;
-    const shape = { table: table.name, columns, key: keyIndexes, fingerprint, affinities };
-    const toChanges = (
-      values: readonly SqlValue[] | undefined,
-      omitted?: readonly number[],
-    ): TableChanges | undefined => values && { ...shape, changes: [toLoggedRow(values, omitted)] };
-    this.mayHaveUnsent = true;
-    if (kind === "displaced") this.displacementVersion++;
-    const bytes = this.store.record({
-      id,
-      time: source.time,
-      table: table.name,
-      kind,
-      winnerNode: isLocalLoser ? source.node : this.nodeId,
-      loserNode: isLocalLoser ? this.nodeId : source.node,
-      winner: toChanges(winner),
-      loser: toChanges(loser, omitted),
-    }, maxBytes);
-    if (bytes !== undefined && kind === "insert/insert" && log.maxColumns.length > 0) {
+    { id, source: { node, time }, winner, loser, omitted, isLocalLoser }: ConflictRows,
+    { log, writer }: LocalTable,
+  ): void {
+    const [winnerNode, loserNode] = isLocalLoser ? [node, this.nodeId] : [this.nodeId, node];
+    const isLogged = this.add(
+      describeLoss(log.shape, { id, time, kind, winnerNode, loserNode, winner, loser, omitted }),
+    );
+    if (isLogged && kind === "insert/insert" && log.maxColumns.length > 0) {
       const isSummed = winner !== undefined && this.summedRows?.has(writer.canonicalizeKey(writer.extractKey(winner)));
       const isKept = (value: SqlValue, i: number) =>
         (log.sumColumns.includes(i) ? isSummed : log.maxColumns.includes(i)) || isIdenticalValue(value, winner![i]!);
-      this.store.setMerged({ id, time: source.time }, winner !== undefined && loser?.every(isKept) === true);
+      this.store.setMerged({ id, time }, winner !== undefined && loser?.every(isKept) === true);
     }
-    return bytes;
+  }
+
+  /** Returns false if the conflict did not fit, and was only counted. */
+  private add(conflict: Conflict): boolean {
+    const isLogged = this.losers.add(conflict);
+    if (!isLogged) this.countDropped(conflict);
+    else if (conflict.kind === "displaced") this.displacementVersion++;
+    this.mayHaveUnsent = true;
+    return isLogged;
+  }
+
+  private count(kind: ConflictKind): void {
+    addCount(this.newCounts, kind);
+    this.total++;
   }
 
   private findConflictingRow(
@@ -476,15 +422,9 @@ export class ConflictRecorder {
     return `${this.nodeId.slice(0, NODE_ID_PREFIX_LENGTH)}-${table.name}-${suffix}`;
   }
 
-  private countDropped({ time }: ChangeSource): void {
+  private countDropped({ time }: Pick<ChangeSource, "time">): void {
     this.dropped = { count: this.dropped.count + 1, time };
   }
-}
-
-/** Returns a row in the form in which the log stores it. Only a patch can mark values as omitted. */
-export function toLoggedRow(values: readonly SqlValue[], omitted: readonly number[] | undefined): Change {
-  const row = { op: OP_UPDATE, seq: 0, stamp: 0n, values } as const;
-  return omitted === undefined ? row : { ...row, patch: KEEP.repeat(values.length), omitted };
 }
 
 /** Returns the local columns whose values a patch omits. */

@@ -10,7 +10,8 @@ import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { type Change, type Op, OP_DELETE, type SqlValue, type TableChanges } from "../../wire/change.ts";
 import { hashKey, serializeKey } from "../../wire/row_key.ts";
-import { classifyConflict, matchesRow, toLoggedRow } from "./conflict_recorder.ts";
+import { classifyConflict, matchesRow } from "./conflict_recorder.ts";
+import { describeLoss } from "./losers.ts";
 import type { ChangeSource } from "./precedence.ts";
 import { toRow } from "./row_writes.ts";
 import { extractKey, type TableMapping, type WriteTarget } from "./table_mapping.ts";
@@ -56,21 +57,20 @@ export class OvertakenWrites {
     const row = change.op === OP_DELETE
       ? undefined
       : toRow(local, { key, carried: mapping.carried, values: change.values });
-    const toChanges = (values: Row): TableChanges => ({ ...log.shape, changes: [toLoggedRow(values, undefined)] });
     for (const lostKey of [key, ...row && change.patch === undefined ? writer.findConflictingKeys(row) : []]) {
       const write = this.unseen.get(nameRow(table, lostKey));
       const loser = write && writer.read(lostKey);
       if (write === undefined || loser === undefined || matchesRow(change, loser, mapping)) continue;
-      saveOvertakenRow(this.db, {
+      const conflict = describeLoss(log.shape, {
         id: `overtaken-${table.name}-${write.sequence}u${hashKey(table.name, lostKey, table.collations).toString(16)}`,
         time: write.time,
-        table: table.name,
         kind: classifyConflict(write.op, lostKey === key ? change.op : undefined) ?? "update/delete",
         winnerNode,
         loserNode: write.node,
-        winner: row && toChanges(row.map((value) => value ?? null)),
-        loser: toChanges(loser),
-      }, write.sequence);
+        winner: row?.map((value) => value ?? null),
+        loser,
+      });
+      saveOvertakenRow(this.db, conflict, write.sequence);
     }
   }
 }

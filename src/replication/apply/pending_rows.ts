@@ -32,6 +32,11 @@ export class PendingRows implements NewerChanges {
     while (!local.pending.indexNextBatch()) continue;
   }
 
+  /** Returns false once the transaction has acknowledged all entries. */
+  hasEntries(): boolean {
+    return this.flushAcks() !== Infinity;
+  }
+
   /** Returns the newest entry that replaces or deletes the row. */
   findWholeEntry(key: Key): number | undefined {
     if (this.lastLookup?.key !== key) {
@@ -91,6 +96,23 @@ export class PendingRows implements NewerChanges {
         const [entry] = log.readEntries(oldest - 1, oldest);
         return entry?.before === undefined || !isIdenticalValue(entry.before[column]!, cells.get(column)!);
       }),
+    );
+  }
+
+  /**
+   * Returns true if the row's first entry shows that the application has had each value of a snapshot's row, or if the
+   * table still has it. Deletes, replacements and updates under row merge log no earlier values.
+   * @param row in table column order
+   */
+  hasSeen(key: Key, row: readonly (SqlValue | undefined)[]): boolean {
+    const { pending, log, writer } = this.local;
+    const [seq = 0] = pending.listEntries(key, this.flushAcks);
+    const [first] = log.readEntries(seq - 1, seq);
+    const current = writer.read(key);
+    const isRaised = (column: number) => log.maxColumns.includes(column) && !log.sumColumns.includes(column);
+    return row.every((value, column) =>
+      (current !== undefined && isRaised(column)) ||
+      [first?.before, first?.values, current].some((known) => known && isIdenticalValue(known[column]!, value ?? null))
     );
   }
 

@@ -13,12 +13,13 @@ import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/cha
 import type { LostUpdates } from "./conflict_recorder.ts";
 import { requireCaptured, YieldingEntries } from "./lease_priority.ts";
 import { keepLeasedUpdates } from "./leased_updates.ts";
+import { assertNoSilentLoss } from "./losers.ts";
 import type { ParkedChange, PatchFinder } from "./parked_conflicts.ts";
 import type { LaterParkedChanges } from "./parked_lookahead.ts";
 import type { PendingRows } from "./pending_rows.ts";
-import { type Action, type ChangeOrigin, type Conflict, decide, isConcurrent } from "./precedence.ts";
+import { type Action, type ChangeOrigin, type Conflict, decide, hasWholeEntry } from "./precedence.ts";
 import { type ExaminedChange, RowLookup } from "./row_lookup.ts";
-import { RowWrites } from "./row_writes.ts";
+import { RowWrites, toRow } from "./row_writes.ts";
 import {
   type ColumnMapping,
   extractKey,
@@ -164,12 +165,13 @@ class Pipeline {
     if (source.kind === "remote" && examined.state.pending !== "none") {
       tx.conflictRecorder.recordContested(local, this.lookup.findContestedCells(change, key), source);
     }
-    const mayBeConfirmed = source.priority !== undefined || source.isHolder;
     const state = this.guard?.isUncapturedInsert(key) ? { ...examined.state, mayBeOtherRecord: true } : examined.state;
-    const { action, conflict } = decide(examined.kind, source.kind, state, mayBeConfirmed);
+    const isSeen = this.isSeen(examined);
+    const { action, conflict } = decide(examined.kind, source.kind, state, isSeen);
     const holder = source.isHolder && pending && { tx, local, mapping, source, pending };
     if (holder && keepLeasedUpdates(holder, examined, action)) return;
     if (action !== "withdraw" && this.yielding?.yieldTo(change, examined)) return;
+    const logged = tx.conflictRecorder.total;
     // The record of lost updates shows the local row and its entries, which the write removes.
     if (conflict === "updates lost") this.record(conflict, examined);
     this.write(action, examined);
@@ -178,7 +180,24 @@ class Pipeline {
     if (action === "keep newer" || action === "keep newer and raise") {
       this.writes.writeUnsetColumns(examined.write, examined.unsetColumns!);
     }
+    assertNoSilentLoss(tx.conflictRecorder.total > logged || !this.losesRow(action, examined, isSeen));
     if (action === "withdraw") this.applyContested(change, key);
+  }
+
+  /** A snapshot does not show which of its rows are newer than the entries, so a row that may be newer is logged. */
+  private isSeen({ change, state, write: { key } }: ExaminedChange): boolean {
+    const { origin, local: { writer }, mapping: { carried } } = this;
+    if (origin.kind !== "snapshot" || change.op === OP_DELETE) return false;
+    return origin.isSeen ||
+      (hasWholeEntry(state) && this.pending!.hasSeen(key, writer.mergeRow(undefined, carried, change.values)));
+  }
+
+  /** Returns true if the table shows that an action has cost either side its whole row. */
+  private losesRow(action: Action, { kind, write: { key } }: ExaminedChange, isSeen: boolean): boolean {
+    const { origin, local: { writer } } = this;
+    if (action === "write" || (origin.kind !== "remote" && origin.kind !== "snapshot")) return false;
+    if (action === "withdraw") return kind === "delete" && writer.read(key) !== undefined;
+    return (kind === "insert" || kind === "update") && !isSeen && writer.read(key) === undefined;
   }
 
   private write(action: Action, examined: ExaminedChange): void {
@@ -235,7 +254,12 @@ class Pipeline {
       case "overridden":
         return recorder.recordSuperseded(change, key, examined.overridingPatch, origin, local, mapping);
       case "displaced":
+        if (examined.isPatched) this.recordYieldedPatches(examined);
         return recorder.recordSuperseded(change, key, undefined, origin, local, mapping);
+      case "row missing": {
+        const rival = { remoteOp: change.op, localOp: OP_DELETE, seq: undefined, row: undefined } as const;
+        return recorder.recordConflict(change, key, rival, origin, local, mapping);
+      }
       case "parked rival":
         return recorder.recordConflict(change, key, change.rival!, origin, local, mapping);
       case "incomplete":
@@ -254,10 +278,21 @@ class Pipeline {
     return { winner, loser: writer.read(key), seq };
   }
 
+  /** A row that a change gives the UNIQUE value of a pending row is deleted, together with its pending patches. */
+  private recordYieldedPatches({ write }: ExaminedChange): void {
+    const { tx, local, origin } = this;
+    const seq = this.pending!.findNewestPatch(write.key);
+    if (seq === undefined) return;
+    const loser = toRow(local, write).map((value) => value ?? null);
+    const winner = local.writer.findConflictingRow(loser);
+    tx.conflictRecorder.recordLostUpdates("displaced", { winner, loser, seq }, origin, local);
+  }
+
   /** Called before a row is displaced. Patches do not protect their row from that, so they are lost with it. */
   private recordDisplacedPatches(key: Key, winner: LostUpdates["winner"]): void {
     const { tx, local, origin } = this;
-    if (!isConcurrent(origin.kind)) return;
+    // A snapshot that has the row writes it again, with the patches on top.
+    if (origin.kind === "own" || origin.kind === "snapshot") return;
     const seq = this.pending?.findNewestPatch(key);
     if (seq !== undefined) {
       const lost = { winner, loser: local.writer.read(key), seq };

@@ -41,8 +41,11 @@ export type ChangeOrigin =
     | { readonly kind: "catch-up" }
     /** A remote or replayed change that was parked. */
     | { readonly kind: "parked" }
-    /** A difference from another node's snapshot during a resync. Its node is unknown. */
-    | { readonly kind: "snapshot" }
+    /**
+     * A difference from another node's snapshot during a resync. Its node is unknown. With `isSeen`, the pending entries
+     * are known to build on the row, or are about to be discarded.
+     */
+    | { readonly kind: "snapshot"; readonly isSeen?: boolean }
   );
 
 export type ChangeKind =
@@ -66,9 +69,10 @@ export interface RowState {
   readonly mayBeOtherRecord: boolean;
   /**
    * Whether the change is a patch of a row that does not exist. It is missing "only here" if other nodes may have it,
-   * and the patch omits values that are needed to create it.
+   * and the patch omits values that are needed to create it. It is "maybe displaced" if a pending entry may have taken a
+   * UNIQUE value that the row had at another time, so that the row still exists on the other nodes.
    */
-  readonly missing: "no" | "everywhere" | "only here";
+  readonly missing: "no" | "everywhere" | "only here" | "maybe displaced";
   /** The newer change, if any, that gives one of the row's UNIQUE values to another row. */
   readonly uniqueHolder: "none" | "pending" | "parked";
   /** True if a later parked change replaces or deletes the row. */
@@ -110,6 +114,8 @@ export type Conflict =
   | "overridden"
   /** The change loses its row to a pending row with the same UNIQUE value. */
   | "displaced"
+  /** The patch's row is missing, possibly because of a pending entry. */
+  | "row missing"
   /** The row's pending updates lose to the change. */
   | "updates lost"
   /** The change cannot be applied without its whole row. The record asks its origin to publish that row. */
@@ -125,16 +131,16 @@ export interface Decision {
 
 type OriginKind = ChangeOrigin["kind"];
 
-/** @param mayBeConfirmed true if either side may have been written under the lease, so that the loser is logged */
-export function decide(change: ChangeKind, origin: OriginKind, row: RowState, mayBeConfirmed = false): Decision {
+/** @param isSeen true if a snapshot's row has no value that the pending entries have replaced without seeing it */
+export function decide(change: ChangeKind, origin: OriginKind, row: RowState, isSeen = false): Decision {
   if (change === "withdrawn patch") return { action: "ignore", conflict: undefined };
   if (change === "withdrawn update") return { action: "displace others", conflict: undefined };
   if (row.missing === "only here") return { action: "ignore", conflict: "incomplete" };
   const action = chooseAction(change, origin, row);
-  const conflict = change === "empty patch" ? undefined : findConflict(action, row);
-  const isLogged = isConcurrent(origin) || origin === "snapshot" && isProvenBySnapshot(conflict) ||
-    mayBeConfirmed && change !== "delete";
-  return { action, conflict: isLogged ? conflict : undefined };
+  const conflict = change === "empty patch" ? undefined : findConflict(action, origin, row);
+  const isOlder = isSeen || (origin === "snapshot" && change === "delete");
+  const isHarmless = origin === "own" || (isOlder && (conflict === "superseded" || conflict === "displaced"));
+  return { action, conflict: isHarmless ? undefined : conflict };
 }
 
 function chooseAction(change: ChangeKind, origin: OriginKind, row: RowState): Action {
@@ -157,30 +163,19 @@ function withdrawsUpdates(change: ChangeKind, origin: OriginKind, row: RowState)
   return change === "insert" && origin === "remote" && row.mayBeOtherRecord;
 }
 
-function findConflict(action: Action, row: RowState): Conflict | undefined {
+function findConflict(action: Action, origin: OriginKind, row: RowState): Conflict | undefined {
   if (action === "withdraw") return "updates lost";
   if (hasWholeEntry(row)) return "superseded";
   // Patches that are not withdrawn stay pending, but have no effect unless the row is inserted again.
   if (action === "delete" && row.pending === "patches" && row.parkedRival !== "won") return "updates lost";
   if (row.parkedRival !== "none") return "parked rival";
   if (row.uniqueHolder === "pending") return "displaced";
+  // A patch that this node has withdrawn returns as a replayed one, and a clone may have applied a later delete.
+  if (row.missing === "maybe displaced" && (origin === "remote" || origin === "parked")) return "row missing";
   return action === "write" && row.isOverridden ? "overridden" : undefined;
 }
 
-/** Returns true if the application made its newer changes without having seen a change of this origin. */
-export function isConcurrent(origin: OriginKind): boolean {
-  return origin !== "own" && origin !== "snapshot";
-}
-
-/**
- * A snapshot does not show whether a row was changed concurrently or is only older than the pending entry. A missing row
- * or a value that differs from the patch's before-image does show it.
- */
-function isProvenBySnapshot(conflict: Conflict | undefined): boolean {
-  return conflict === "updates lost" || conflict === "overridden";
-}
-
-function hasWholeEntry({ pending }: RowState): boolean {
+export function hasWholeEntry({ pending }: RowState): boolean {
   return pending === "update" || pending === "insert or delete";
 }
 

@@ -76,6 +76,7 @@ export class RowLookup {
     if (pending !== undefined && pending.classify(key) !== "none") return false;
     if ((laterParked?.findUnsetColumns(key) ?? laterParked?.findPatchedColumns(key)) !== undefined) return false;
     if (change.op === OP_DELETE || table.uniques.length === 0) return true;
+    if (change.patch !== undefined && pending !== undefined && writer.read(key) === undefined) return false;
     // The UNIQUE values of a partial row depend on the stored row.
     if (!this.hasAllColumns) return change.patch !== undefined;
     const row = writer.mergeRow(undefined, this.mapping.carried, change.values);
@@ -170,7 +171,8 @@ export class RowLookup {
     if (row === undefined) {
       const whole = this.mapWholeRow(change, key);
       const isNeeded = !isReplaced && this.updates.publishes && this.mayExistElsewhere(patch);
-      if (!isNeeded) return { ...whole, missing: "everywhere" };
+      const mayBeDisplaced = !isReplaced && table.uniques.length > 0 && this.pending?.hasEntries();
+      if (!isNeeded) return { ...whole, missing: mayBeDisplaced ? "maybe displaced" : "everywhere" };
       // A row that may exist elsewhere is created and published, so that all nodes agree.
       return change.omitted === undefined ? { ...whole, mustRepublish: true } : { ...whole, missing: "only here" };
     }

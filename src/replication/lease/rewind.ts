@@ -32,7 +32,7 @@ export class Rewind {
   *steps(): Generator<ChunkUpdate> {
     for (let round = 0; round < UNLOCKED_ROUNDS; round++) {
       const tables = yield* this.discardEntries();
-      yield* this.rows.differences(round === 0 ? undefined : tables);
+      yield* this.rows.differences(round === 0 ? undefined : tables, true);
     }
   }
 
@@ -42,7 +42,7 @@ export class Rewind {
   }
 
   private *remainingSteps(): Generator<ChunkUpdate> {
-    yield* this.rows.differences(yield* this.discardEntries());
+    yield* this.rows.differences(yield* this.discardEntries(), true);
   }
 
   /** Yields the steps that move the pending entries to the conflict log, and returns the tables that had any. */

@@ -80,8 +80,9 @@ export class TableDiff {
   /**
    * Yields the differences chunk by chunk. Throws on SQLite errors and if a table cannot be written.
    * @param tables the folded names of the tables to compare, by default all
+   * @param isRewind true if all pending entries will be discarded, so that the snapshot's rows cannot lose to them
    */
-  *differences(tables?: ReadonlySet<string>): Generator<ChunkUpdate> {
+  *differences(tables?: ReadonlySet<string>, isRewind = false): Generator<ChunkUpdate> {
     const localEncoding = this.mapping.installed.schema.encoding;
     const snapshotEncoding = readSchema(this.snapshot, true).encoding;
     for (const { own, other } of this.pairs) {
@@ -90,15 +91,12 @@ export class TableDiff {
       const remote = new DiffSource(this.snapshot, other, snapshotEncoding);
       // Delete first, to free the UNIQUE values of the deleted rows.
       for (const rows of diffTable(local, remote, "missing")) {
-        yield this.prepareUpdate(
-          own,
-          rows.map(({ key }) => createDelete(key)),
-        );
+        yield this.prepareUpdate(own, rows.map(({ key }) => createDelete(key)), isRewind);
       }
       // Writing a row whose key contains NULL also deletes its duplicates, which the comparison cannot see.
       const isSummed = this.createSumTest(own);
       for (const rows of diffTable(remote, local, "missing or changed", (key) => key.includes(null) || isSummed(key))) {
-        yield this.prepareUpdate(own, rows.map(({ values }) => createUpsert(values)));
+        yield this.prepareUpdate(own, rows.map(({ values }) => createUpsert(values)), isRewind);
       }
     }
   }
@@ -116,13 +114,13 @@ export class TableDiff {
     };
   }
 
-  private prepareUpdate(table: Table, changes: readonly Change[]): ChunkUpdate {
+  private prepareUpdate(table: Table, changes: readonly Change[], isRewind: boolean): ChunkUpdate {
     if (changes.length === 0) return undefined;
     const target = this.mapping.resolve(this.mapping.logs.get(fold(table.name))!.shape);
     if (target.kind !== "write") throw new Error(`Cannot write to table ${table.name}: ${target.reason}`);
     while (!target.local.pending.indexNextBatch()) { /* Index all pending entries. */ }
     const time = Math.max(0, ...readPositions(this.snapshot).values().map((cursor) => cursor.time));
-    const origin = { kind: "snapshot", node: UNKNOWN_ORIGIN, time } as const;
+    const origin = { kind: "snapshot", node: UNKNOWN_ORIGIN, time, isSeen: isRewind } as const;
     this.lateChildren.prepare(target.local, changes);
     return (work) => {
       this.lateChildren.observe(work, changes, target, origin);
@@ -135,7 +133,7 @@ export class TableDiff {
       );
       const rule = this.isHolder ? { isHolder: true } : { priority: { isSent: () => false } };
       if (changed) applyChanges(work, changed, target, { ...origin, ...rule });
-      if (unchanged) applyChanges(work, unchanged, target, origin);
+      if (unchanged) applyChanges(work, unchanged, target, { ...origin, isSeen: true });
     };
   }
 }

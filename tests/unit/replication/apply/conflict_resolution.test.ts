@@ -95,7 +95,7 @@ test("quotes a conflict ID, which contains the table name, in a suggested comman
   await pair.converged();
   const { path } = b.node.db;
   const { id } = (await listConflicts(path, {}))[0]!;
-  await assert.rejects(restoreConflict(path, id), /marmot conflicts \S+b\.db'? --dismiss '\w+-my notes-\d+'/);
+  await assert.rejects(restoreConflict(path, id), /marmot conflicts \S+b\.db'? --dismiss '\w+-my notes-\w+'/);
 });
 
 test("monitoring scans a small log every time, and a large one only when it has changed or a minute has passed", async () => {

@@ -9,12 +9,13 @@ const RAISE = "keep newer and raise";
 const SUPERSEDED = `${RAISE}, superseded`;
 const WITHDRAW = "withdraw, updates lost";
 const KEEP = "keep newer, superseded";
+const MISSING = "ignore, row missing";
 const YIELD = "yield unique value";
 
 /** One outcome for all origins, or one for each of ORIGINS. An outcome is "action" or "action, conflict". */
 type Outcomes = string | readonly string[];
-const ifConcurrent = (action: string, conflict: string) => [...Array(4).fill(`${action}, ${conflict}`), action, action];
-const NEWER_ROW_WINS = [SUPERSEDED, SUPERSEDED, SUPERSEDED, KEEP, RAISE, "keep newer"];
+const ifConcurrent = (action: string, conflict: string) => [...Array(5).fill(`${action}, ${conflict}`), action];
+const NEWER_ROW_WINS = [SUPERSEDED, SUPERSEDED, SUPERSEDED, KEEP, SUPERSEDED, "keep newer"];
 const OVERRIDDEN = [...Array(5).fill("write, overridden"), "write"];
 
 const TABLE: readonly [ChangeKind[], Partial<RowState>, Outcomes][] = [
@@ -32,7 +33,7 @@ const TABLE: readonly [ChangeKind[], Partial<RowState>, Outcomes][] = [
     "delete",
   ]],
   [["delete"], { pending: "update" }, [WITHDRAW, WITHDRAW, KEEP, KEEP, WITHDRAW, "keep newer"]],
-  [["delete"], { pending: "insert or delete" }, ifConcurrent("keep newer", "superseded")],
+  [["delete"], { pending: "insert or delete" }, [KEEP, KEEP, KEEP, KEEP, "keep newer", "keep newer"]],
 
   [["insert", "update", "patch"], { pending: "insert or delete" }, NEWER_ROW_WINS],
   [["insert", "update", "patch"], { pending: "update" }, NEWER_ROW_WINS],
@@ -45,6 +46,7 @@ const TABLE: readonly [ChangeKind[], Partial<RowState>, Outcomes][] = [
   [["insert"], { pending: "insert or delete", mayBeOtherRecord: true }, NEWER_ROW_WINS],
 
   [["patch"], { missing: "everywhere" }, "ignore"],
+  [["patch"], { missing: "maybe displaced" }, [MISSING, "ignore", "ignore", MISSING, "ignore", "ignore"]],
   [["patch"], { missing: "only here" }, "ignore, incomplete"],
   [["patch"], { missing: "everywhere", pending: "insert or delete" }, ifConcurrent("ignore", "superseded")],
   [["patch"], { missing: "everywhere", uniqueHolder: "pending" }, ifConcurrent("ignore", "displaced")],
@@ -84,6 +86,13 @@ test("the action and the conflict follow from the change, its origin and the row
       assert.deepEqual(actual, expected, `${change} meets ${JSON.stringify(row)}`);
     }
   }
+});
+
+test("a snapshot's row that the pending entries build on is not logged when it loses to them", () => {
+  for (const row of [{ pending: "update" }, { pending: "insert or delete" }, { uniqueHolder: "pending" }] as const) {
+    assert.equal(decide("insert", "snapshot", { ...UNCONTESTED, ...row }, true).conflict, undefined);
+  }
+  assert.equal(decide("delete", "snapshot", { ...UNCONTESTED, pending: "patches" }, true).conflict, "updates lost");
 });
 
 test("a parked change conflicts with its rival, unless a pending entry is more recent", () => {

@@ -388,9 +388,13 @@ for (const resyncs of [true, false]) {
   });
 }
 
-test("in a resync of a cluster without the lease, pending rows win", async () => {
+test("in a resync of a cluster without the lease, pending rows win and the losers are logged", async () => {
   await using pair = await corePair(TABLE, { prepare });
-  assert.deepEqual(await resync(pair, JOBS, PAID, () => {}), ["1,a,0,0 2,job,0,0 8,more,0,0 9,b,9,9"]);
+  assert.deepEqual(await resync(pair, JOBS, PAID, () => {}), [
+    "1,a,0,0 2,job,0,0 8,more,0,0 9,b,9,9",
+    "displaced 3,b,0,0",
+    "insert/insert 2,paid,0,0",
+  ]);
 });
 
 test("a transaction that has blocked apply yields to what was confirmed during it", async () => {
