@@ -35,8 +35,8 @@ async function runAndExit(): Promise<void> {
   try {
     process.exit(await main());
   } catch (error) {
-    const explained = error instanceof MarmotError ? error : toPermissionError(error);
-    if (explained !== undefined) {
+    const explained = toPermissionError(error) ?? error;
+    if (explained instanceof MarmotError) {
       printError(explained.message);
       process.exit(explained.exitCode);
     }

@@ -2,22 +2,26 @@
 import { readFileSync, type Stats, statSync } from "node:fs";
 import { dirname, resolve } from "node:path";
 import process from "node:process";
-import { errorCode, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { errorCode, EXIT, MarmotError } from "../core/errors.ts";
 import { quoteShellWord } from "../core/format.ts";
 
 const READ_WRITE = 0o6;
 const DATA_DIRECTORY = /^.*-marmot(?=\/|$)/s;
 
-/** Returns undefined unless the error, or one of its causes, is a denied access. */
+/** Adds the owner and the remedy if the error, or one of its causes, is a denied access. Otherwise returns undefined. */
 export function toPermissionError(error: unknown): MarmotError | undefined {
-  if (!(error instanceof Error)) return undefined;
-  if (!["EACCES", "EPERM"].includes(errorCode(error) ?? "")) return toPermissionError(error.cause);
-  const message = "path" in error && typeof error.path === "string"
-    ? `Cannot use ${error.path}: permission denied. ${describeOwner(error.path)}`
-    : `Cannot continue: ${
-      errorMessage(error)
-    }. Check the owner and permissions of the database and its data directory.`;
-  return new MarmotError(message, EXIT.database, { cause: error });
+  let denial = error;
+  while (denial instanceof Error && !isDenied(denial)) denial = denial.cause;
+  if (!(denial instanceof Error)) return undefined;
+  const { path, syscall } = denial as NodeJS.ErrnoException;
+  const owner = path === undefined || syscall?.startsWith("spawn") ? undefined : describeOwner(path);
+  if (error instanceof MarmotError) return owner ? new MarmotError(`${error.message} ${owner}`, error.exitCode) : error;
+  const advice = owner ?? "Check the owner and permissions of the database and its data directory.";
+  return new MarmotError(`Cannot continue: ${denial.message}. ${advice}`, EXIT.database);
+}
+
+export function isDenied(error: unknown): boolean {
+  return ["EACCES", "EPERM"].includes(errorCode(error) ?? "");
 }
 
 /**

@@ -35,7 +35,7 @@ import {
   syncAtCheckpoints,
 } from "../sqlite/driver/pragmas.ts";
 import { createDirectoryDurably } from "../runtime/atomic_file.ts";
-import { describeOwner, toPermissionError } from "../runtime/permissions.ts";
+import { describeOwner } from "../runtime/permissions.ts";
 import { markDamaged } from "./damage_marker.ts";
 import { originalPath } from "../runtime/original_database.ts";
 import { requireVisible, resolveDatabasePaths } from "./database_paths.ts";
@@ -329,8 +329,7 @@ function withErrorContext<T>(context: string, path: string, action: () => T): T 
   try {
     return action();
   } catch (error) {
-    const isDenied = isAccessDenied(error) || toPermissionError(error) !== undefined;
-    const advice = isDenied ? describeOwner(path) : "Check the directory and its disk.";
+    const advice = isAccessDenied(error) ? describeOwner(path) : "Check the directory.";
     throw new MarmotError(`${context}: ${errorMessage(error)}. ${advice}`, EXIT.database, { cause: error });
   }
 }

@@ -1,6 +1,6 @@
 /** Tests the database file's permissions and journal mode, and external changes to it while Marmot runs. */
 import assert from "node:assert/strict";
-import { chmodSync, chownSync, statSync } from "node:fs";
+import { chmodSync, chownSync, mkdirSync, statSync } from "node:fs";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -105,6 +105,32 @@ db = sqlite3.connect(${JSON.stringify(path)}, timeout=10, isolation_level=None)
 db.execute("INSERT INTO t VALUES (1)")`;
   const written = await runProgram([...other, "python3", "-c", write], { env });
   assert.equal(written.code, 0, written.stderr);
+});
+
+test("a command that may not use another user's directory names its owner and the remedy", async (context) => {
+  if (process.getuid?.() !== 0 || !await haveProgram(context, ["setpriv", "--version"])) return;
+  await using folder = await tempFolder();
+  const [path, hidden] = [folder.file("my.db"), folder.file("private")];
+  new DatabaseSync(path).close();
+  for (const directory of [`${path}-marmot`, hidden]) {
+    mkdirSync(directory, { mode: 0o700 });
+    chownSync(directory, OTHER, GROUP);
+  }
+  // Without these capabilities, root is subject to permissions.
+  const dropped = "-dac_override,-dac_read_search,-fowner,-chown";
+  const restricted = ["setpriv", `--bounding-set=${dropped}`, `--inh-caps=${dropped}`, ...marmotCommand()];
+  const ofData = /my\.db-marmot belongs to user 2002 .* runs as user root.*chown -R root \S+my\.db-marmot`\.\n$/;
+  const cases = [
+    [[path], ofData],
+    [["nodes", path], ofData],
+    [["status", path], ofData],
+    [["status", `${hidden}/my.db`], /private belongs to user 2002 .* give user root access to it\.\n$/],
+  ] as const;
+  for (const [args, message] of cases) {
+    const { code, stderr } = await runProgram([...restricted, ...args]);
+    assert.match(stderr, message);
+    assert.equal(code, 3, stderr);
+  }
 });
 
 test("creates a new database in WAL mode", async () => {

@@ -9,7 +9,6 @@ import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { installClonePartition, type PartitionAssignment } from "../../cluster/id_allocator.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
-import { toPermissionError } from "../../runtime/permissions.ts";
 import { isInMigration, mayCopyMigrations } from "../../sqlite/metadata/pending_migration.ts";
 import {
   DATABASE_FILE_SUFFIXES,
@@ -224,7 +223,7 @@ function createTempFile(path: string, source: Stats): void {
     chmodSync(path, PRIVATE_FILE_MODE | groupMode & GROUP_PERMISSIONS | source.mode & OTHER_PERMISSIONS);
   } catch (cause) {
     const message = `Cannot create ${path}: ${errorMessage(cause)}. Check the directory and its disk.`;
-    throw toPermissionError(cause) ?? new MarmotError(message, EXIT.database, { cause });
+    throw new MarmotError(message, EXIT.database, { cause });
   }
 }
 

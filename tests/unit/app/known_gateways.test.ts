@@ -2,8 +2,19 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { AUTHORITY_FILE, saveGateways, saveMembership, saveMovedGateway } from "../../../src/app/known_gateways.ts";
+import {
+  AUTHORITY_FILE,
+  omitOwnGateway,
+  saveGateways,
+  saveMembership,
+  saveMovedGateway,
+} from "../../../src/app/known_gateways.ts";
+import { createGatewayCertificates } from "../../../src/broker/gateway/certificate_authority.ts";
+import { GatewayStore } from "../../../src/broker/gateway/store.ts";
+import { JOIN_PROTOCOL } from "../../../src/broker/gateway/tls_proxy.ts";
+import { createTlsAdapter } from "../../../src/runtime/tls.ts";
 import { readMemberFile } from "../../../src/state/membership_file.ts";
+import { freePort } from "../../harness/nats.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 
 test("a member keeps the addresses through which it joined when it learns of other gateways", async () => {
@@ -43,4 +54,21 @@ test("a member keeps the address that its seed announced, however many candidate
     (_, i) => ({ key: `${i}`, name: "", addresses: [`c:${i}`], authority: "" }),
   );
   assert.deepEqual(saveGateways(folder.path, { offered }, "").slice(0, 2), ["old:1", "new:1"]);
+});
+
+test("a member without a broker skips its own gateway, but not another one at the same address", async () => {
+  await using folder = await tempFolder();
+  const [own, other] = [await createGatewayCertificates(), await createGatewayCertificates()];
+  for (const certificates of [own, other]) {
+    const listen = { host: "127.0.0.1", port: await freePort() };
+    new GatewayStore(folder.path).saveSettings(listen, own);
+    const options = { ...certificates, ...listen, protocols: [JOIN_PROTOCOL], handshakeTimeoutMs: 10_000 };
+    const gateway = await createTlsAdapter().listen(
+      options,
+      (stream) => stream.once("data", () => stream.end(JSON.stringify({ refusal: "" }))),
+    );
+    using _gateway = { [Symbol.dispose]: () => gateway.close() };
+    const addresses = ["first:4223", `127.0.0.1:${listen.port}`];
+    assert.deepEqual(await omitOwnGateway(folder.path, addresses), certificates === own ? ["first:4223"] : addresses);
+  }
 });

@@ -1,8 +1,10 @@
 /** Tests that a clone waits until the entries that were pending in the copy have been read back. */
 import assert from "node:assert/strict";
-import { mkdirSync } from "node:fs";
+import { mkdirSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { cloneDatabase } from "../../../src/backup/snapshot/clone.ts";
+import { EXIT } from "../../../src/core/errors.ts";
+import { statusFilePath } from "../../../src/state/status.ts";
 import { findDatabase, tryLockNode } from "../../../src/state/data_directory.ts";
 import { countTablesStillPending, readPendingMarks } from "../../../src/sqlite/changelog/change_log.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
@@ -113,4 +115,34 @@ test("a clone copies again if the schema changes while it waits for pending entr
   await cloneDatabase({ from, to: `${from}.clone`, log: createRecordingLog(), clock: { now: () => 0, sleep }, signal });
   using clone = openDatabase(`${from}.clone`);
   assert.deepEqual(clone.prepare("SELECT * FROM t").all(), [[1n]]);
+});
+
+test("a command's clone fails with the cause once its source has lost the broker for longer than a failover", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY)");
+  await using folder = await tempFolder();
+  await pair.converged();
+  pair.a.run("INSERT INTO t VALUES (1)");
+  const [from, to] = [pair.a.node.db.path, folder.file("clone.db")];
+  const place = findDatabase(from, false);
+  mkdirSync(place.folder);
+  const lock = tryLockNode(place)!;
+  using _lock = { [Symbol.dispose]: () => lock.release() };
+  const reportOutage = (ageMs: number) => {
+    const since = new Date(Date.now() - ageMs).toISOString();
+    const problems = [{ subject: "broker", name: null, reason: "the connection was lost", since, stands: true }];
+    writeFileSync(statusFilePath(place), JSON.stringify({ problems }));
+  };
+  reportOutage(0);
+  const log = createRecordingLog();
+  let now = 0;
+  const sleep = (ms: number) => {
+    now += ms;
+    if (log.entries.some(({ message }) => message.startsWith("waiting"))) reportOutage(60_000);
+    return Promise.resolve();
+  };
+  const { signal } = new AbortController();
+  await assert.rejects(
+    cloneDatabase({ from, to, log, clock: { now: () => now, sleep }, signal, failsIfBlocked: true }),
+    { exitCode: EXIT.broker, message: /pending changes .*broker: the connection was lost.*recover\.md/ },
+  );
 });
