@@ -215,6 +215,8 @@ class BrokerNode implements BrokerRole {
       server: () => local.server?.name,
       freeBytes: async () => storesStreams() ? await readFreeBytes(this.place.folder) : undefined,
       withdrawCandidate: (key) => withdrawCandidate(broker.registry, key),
+      readClusterObstacle: async () =>
+        this.#mayCluster ? (await BROKERS_KEY.getWatched(broker.registry))?.obstacle : undefined,
       onTrouble: (listener) => local.quorumStatus.subscribe(listener),
     };
   }

@@ -4,7 +4,6 @@ import { VERSION } from "../core/version.ts";
 import { reportSchema, type SchemaReport } from "../schema/admin.ts";
 import { SchemaDigestCache } from "../sqlite/copy/content_digest.ts";
 import { readDroppedTables } from "../sqlite/metadata/schema_history.ts";
-import { readBackupFile } from "../state/backup_file.ts";
 import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
 import { readMemberFile } from "../state/membership_file.ts";
 import {
@@ -31,6 +30,8 @@ export const LEAVING_FEATURE = "leaving";
 export const LEAVING_SHRINK_FEATURE = "leaving-shrink";
 export const ID_ORIGINS_FEATURE = "id-origins";
 export const IMAGES_FEATURE = "schema-images";
+/** The directory entry of such a node has `backup` exactly if the node has a store. */
+export const STORE_REPORT_FEATURE = "store-report";
 /** These names are checked before a feature is used in the whole cluster. */
 const FEATURES = [
   "keyless",
@@ -49,6 +50,7 @@ const FEATURES = [
   MAINTENANCE_FEATURE,
   IMAGES_FEATURE,
   ID_ORIGINS_FEATURE,
+  STORE_REPORT_FEATURE,
 ];
 /** Limits the size of a report. Changes to further tables stay parked on nodes that never had them. */
 const MAX_DROPPED_TABLES = 100;
@@ -107,18 +109,19 @@ export interface ReportSource {
   readonly place: NodePlace;
   readonly site?: SiteLayout;
   readonly server?: (() => string | undefined) | undefined;
+  readonly hasStore?: boolean;
   status(): Pick<NodeStatus, "id" | "rows" | "parked"> & Partial<Pick<NodeStatus, "shards">>;
 }
 
 /** Returns true if two reports agree in everything that does not change while a node runs. */
 export function hasSameIdentity(one: NodeReport, other: NodeReport): boolean {
-  const identify = ({ id, key, name, server, version, features, forgetAfterMs }: NodeReport) =>
-    JSON.stringify([id, key, name, server, version, features, forgetAfterMs]);
+  const identify = ({ id, key, name, server, version, features, forgetAfterMs, backup }: NodeReport) =>
+    JSON.stringify([id, key, name, server, version, features, forgetAfterMs, backup !== undefined]);
   return identify(one) === identify(other);
 }
 
 export function buildReport(
-  { place, site, server, status }: ReportSource,
+  { place, site, server, hasStore, status }: ReportSource,
   pollId: string | null,
 ): NodeReport {
   const current = status();
@@ -169,7 +172,7 @@ export function buildReport(
       ...parked.map(({ table, reason }) => `${table}: ${reason}`),
     ],
     siteFailure: findSiteFailure({ running: pollId !== null, proxy }),
-    ...readBackupFile(place)?.hasStore && { backup: { failure } },
+    ...hasStore && { backup: { failure } },
     ...restored !== undefined && { restored },
   };
 }

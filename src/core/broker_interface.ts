@@ -120,6 +120,8 @@ export interface Broker {
   freeBytes?(): Promise<number | undefined>;
   /** Stops considering the node with this public key for one of the brokers of an automatic cluster. */
   withdrawCandidate?(key: string): Promise<void>;
+  /** Returns why the nodes have failed to form an automatic cluster of brokers, if they have. */
+  readClusterObstacle?(): Promise<string | undefined>;
   /** Adjusts the default size limit of the streams to a disk. Absent if a limit was configured. */
   fitRetention?(disk: BrokerDisk): Promise<void>;
   /** Opens the streams and the registry of another database of the site on this connection. Custom brokers may omit it. */

@@ -42,6 +42,8 @@ export type ProblemCode =
   | "duplicate_jobs"
   /** One of the brokers has been unreachable for some time, while the others have a quorum. */
   | "broker_offline"
+  /** There are enough nodes for a cluster of brokers, but they have failed to form one. */
+  | "single_broker"
   /** Another node has changes that the streams have lost. This node still replicates. */
   | "cluster_split"
   /** A kept copy may have writes that the cluster lacks. The node replicates, but fails its check. */

@@ -3,7 +3,7 @@ import process from "node:process";
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, MarmotError } from "../core/errors.ts";
 import { formatCount } from "../core/format.ts";
-import type { ProblemCode } from "../core/problems.ts";
+import { isBrokerOutage, type ProblemCode } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
@@ -171,7 +171,10 @@ function observe(
     incomplete_site: listProblems(report, "incomplete_site"),
     incomplete_tables: listIncomplete(report).map(({ table, reason }) => ({ table, detail: reason })),
     changes_set_aside: listProblems(report, "changes_set_aside"),
-    broker_offline: listProblems(report, "broker_offline"),
+    broker_offline: (report.problems ?? [])
+      .filter((problem) => problem.code === "broker_offline" || isBrokerOutage(problem))
+      .map(({ reason }) => ({ detail: reason })),
+    single_broker: listProblems(report, "single_broker"),
     unlisted_database: listProblems(report, "unlisted_database"),
     differing_patterns: listProblems(report, "differing_patterns"),
     unused_database: listProblems(report, "unused_database"),

@@ -115,17 +115,27 @@ const ADVICE = {
   backup_stale: {
     severity: "error",
     title: () => "The backup is out of date",
-    consequence: "Rows have changed, but no node has stored a snapshot. Recent changes may not be restorable.",
+    consequence: "No node is backing up the database, so recent changes may not be restorable.",
     remedy: (command) =>
-      `Start a node that has --store, or run \`marmot status\` on it. To list the nodes: ${command("nodes")}`,
+      `Start a node with --store. If one is running, run \`marmot status\` on it. To list the nodes: ${
+        command("nodes")
+      }`,
   },
   broker_offline: {
     severity: "warning",
     title: () => "A broker is offline",
-    consequence: "The site works, but it accepts writes only while most of its brokers are running.",
+    consequence: "Replication, the backup and a site's writes continue only while most brokers are reachable.",
     remedy: (command) =>
-      "Start it or repair the network, and stop no other machine meanwhile. If it is lost, replace it with " +
-      `\`marmot invite\`. To list the brokers: ${command("nodes")}`,
+      "Start it or repair the network, and stop no other machine meanwhile. If it is lost, see " +
+      `docs/operate/machines.md. To list the brokers: ${command("nodes")}`,
+  },
+  single_broker: {
+    severity: "warning",
+    title: () => "All nodes depend on one broker",
+    consequence: "If its machine is lost, replication, the backup and a site's writes stop.",
+    remedy: (command) =>
+      "Start every node, and let each machine reach the others' gateway ports through the firewall. Marmot retries. " +
+      `To keep one broker on purpose: ${command("cluster shrink")}`,
   },
   unlisted_database: {
     severity: "warning",

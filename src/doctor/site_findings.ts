@@ -13,6 +13,7 @@ const SITE_WIDE: readonly FindingKind[] = [
   "site_failing",
   "incomplete_site",
   "broker_offline",
+  "single_broker",
   "unlisted_database",
   "unused_database",
   "unmatched_patterns",

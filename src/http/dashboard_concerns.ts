@@ -1,4 +1,5 @@
 /** Lists what endangers a cluster's data or availability, including what is not known, with the remedy for each. */
+import { splitNodeName } from "../cluster/node_names.ts";
 import { formatCommand, formatCount } from "../core/format.ts";
 import type { ProblemCode } from "../core/problems.ts";
 import { findSiteFailure } from "../core/proxy_report.ts";
@@ -19,12 +20,14 @@ const HARMLESS_TO_DATA: readonly FindingKind[] = [
   "restricted_ids",
   "proxy_settings",
   "broker_offline",
+  "single_broker",
 ];
 /** The problems for which the doctor has a finding. */
 const DOCTOR_CODES: readonly (ProblemCode | undefined)[] = [
   "backup_failing",
   "apply_delay",
   "broker_offline",
+  "single_broker",
   "unlisted_database",
   "unused_database",
 ];
@@ -35,6 +38,7 @@ const FINDING_ACTIONS: { readonly [Kind in FindingKind]?: string } = {
   backup_failing: "Repair the backup",
   backup_stale: "Repair the backup",
   no_backup: "Set up a backup",
+  single_broker: "Let the brokers form a cluster",
 };
 /** A remedy that has a command ends with it. */
 const REMEDY_COMMAND = /^(.*?:) (marmot .*)$/s;
@@ -63,17 +67,12 @@ export function listConcerns(facts: Facts): Concern[] {
     ...checkThisNode(facts, outage.length > 0),
     // Without a broker, nothing current is known about the other machines.
     ...outage.length > 0 ? [] : [...checkNodes(facts), ...checkQuorum(facts)],
-    ...checkFindings(facts),
+    ...checkFindings(facts, outage.length > 0),
     ...checkBackup(facts),
     ...checkConflicts(facts),
     ...outage.length > 0 ? [] : checkTopology(facts),
     ...checkRestoreTest(facts),
   ].map((concern) => ({ ...concern, items: limitItems(concern.items ?? []) }));
-}
-
-export function splitNodeName(name: string): { readonly host: string; readonly path: string } {
-  const [, host = name, path = ""] = /^(.*?):(.*)$/s.exec(name) ?? [];
-  return { host, path };
 }
 
 function limitItems(items: readonly string[]): readonly string[] {
@@ -291,9 +290,9 @@ function checkTopology({ report, nodes, quorum }: Facts): Concern[] {
   return concern("Only one machine serves the database", "Add a machine", "Start a node on another machine.");
 }
 
-function checkFindings({ report, quorum }: Facts): Concern[] {
-  // `checkSite` and `checkQuorum` report these findings in more detail.
-  const lacksBroker = quorum !== null && quorum.current < quorum.brokers.length;
+function checkFindings({ report, quorum }: Facts, isOffline: boolean): Concern[] {
+  // `checkSite`, `checkConnection` and `checkQuorum` report these findings in more detail.
+  const lacksBroker = isOffline || (quorum !== null && quorum.current < quorum.brokers.length);
   const isCovered = (kind: FindingKind) => kind === "site_failing" || (kind === "broker_offline" && lacksBroker);
   const findings = report.doctor?.findings.filter(({ kind }) => !isCovered(kind));
   if (findings !== undefined) return findings.map(describeFinding);

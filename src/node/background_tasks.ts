@@ -101,7 +101,8 @@ export class BackgroundTasks {
 
   private get nodeContext() {
     const { context } = this;
-    return { ...context, dbPath: context.place.dbPath, status: () => context.replication().status() };
+    const hasStore = this.plan.snapshots !== undefined;
+    return { ...context, dbPath: context.place.dbPath, hasStore, status: () => context.replication().status() };
   }
 
   private async run(broker: Broker): Promise<void> {

@@ -10,6 +10,8 @@ import { runTask } from "../core/task_runner.ts";
 import { type BackupState, readBackupFile, writeBackupFile } from "../state/backup_file.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { WATERMARK_KEY } from "../cluster/archive_progress.ts";
+import { type NodeReport, STORE_REPORT_FEATURE } from "../cluster/node_report.ts";
+import { NODES_KEY } from "../cluster/status_poll.ts";
 
 /** The cursors are compared with the last snapshot once per snapshot interval, but not more often than this. */
 const MIN_INTERVAL_MS = 600_000;
@@ -30,21 +32,33 @@ export async function observeBackup(
   { place, runtime, signal, cursors }: ObserverContext,
 ): Promise<void> {
   if (!supportsWatch(registry)) return;
+  let advance: { readonly until: number; readonly at: string } | undefined;
   const run = async () => {
     const record = await SNAPSHOT_KEY.getWatched(registry);
     const watermark = await WATERMARK_KEY.getWatched(registry);
     const until = Math.max(watermark?.time ?? 0, record.time);
+    // The local clock times the silence, because the other nodes' clocks may differ.
+    if (advance?.until !== until) advance = { until, at: new Date().toISOString() };
+    const writers = plan === undefined ? findStoreWriters(await NODES_KEY.getWatched(registry)) : undefined;
     const previous = readBackupFile(place);
     const state = {
       ...deriveState(record, plan, cursors(), previous),
       restorableUntil: until > 0 ? new Date(until).toISOString() : undefined,
       archived: watermark?.positions,
+      writers,
+      advancedAt: watermark && advance.at,
     };
     if (JSON.stringify(state) !== JSON.stringify(previous)) writeBackupFile(place, state);
     return Math.min(Math.max(state.everyMs, MIN_INTERVAL_MS), ASSUMED_INTERVAL_MS);
   };
-  const wakeOn = [SNAPSHOT_KEY.writes(registry), WATERMARK_KEY.writes(registry)];
+  const wakeOn = [SNAPSHOT_KEY.writes(registry), WATERMARK_KEY.writes(registry), NODES_KEY.writes(registry)];
   await runTask({ name: "record the state of the backup", wakeOn, run }, { runtime, signal });
+}
+
+function findStoreWriters(nodes: readonly NodeReport[]): BackupState["writers"] {
+  const writers = nodes.filter(({ backup, features }) => backup || !features?.includes(STORE_REPORT_FEATURE));
+  if (writers.length === 0) return "none";
+  return writers.every(({ call }) => call === null) ? "stopped" : undefined;
 }
 
 function deriveState(

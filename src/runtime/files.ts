@@ -47,3 +47,13 @@ export function readBytesIfExists(path: string): Uint8Array | undefined {
 export function openUntrusted(path: string): number {
   return openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK);
 }
+
+/** Reads a JSON file that a node keeps rewriting. Returns undefined if a power failure has left it incomplete. */
+export function readReportFile<T>(path: string): T | undefined {
+  const text = readIfExists(path);
+  try {
+    return text === undefined ? undefined : JSON.parse(text) as T;
+  } catch {
+    return undefined;
+  }
+}

@@ -224,7 +224,7 @@ export class Site implements LateAuxiliaries {
 
   private followCluster(broker: Broker): Promise<void> {
     this.connection.broker = broker;
-    void monitorRedundancy(broker, this.main.problems, this.options.runtime, this.signal);
+    void monitorRedundancy(broker, this.main, { runtime: this.options.runtime, signal: this.signal });
     void markIfAlone(broker.registry, this.main, { runtime: this.options.runtime, signal: this.signal });
     void recordLinkName(broker.registry, this.options.dbPath, this.options.runtime, this.signal);
     return this.requirements.follow(broker.registry, {

@@ -1,7 +1,7 @@
 /** Tells commands about the files of `--files` that are only on the disk, or not on it yet. No change log has them. */
 import { formatCount } from "../core/format.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
-import { readIfExists } from "../runtime/files.ts";
+import { readReportFile } from "../runtime/files.ts";
 
 /** How often the node updates the report, if it has changed. */
 export const BACKLOG_INTERVAL_MS = 200;
@@ -29,13 +29,7 @@ const reportPath = (dbPath: string) => `${dbPath}-marmot/backlog.json`;
 
 /** Returns undefined for every database but that of `--files`. */
 export function readBacklogReport(dbPath: string): BacklogReport | undefined {
-  const text = readIfExists(reportPath(dbPath));
-  try {
-    return text === undefined ? undefined : JSON.parse(text);
-  } catch {
-    // The file is not synced, so a power failure can leave it empty.
-    return undefined;
-  }
+  return readReportFile<BacklogReport>(reportPath(dbPath));
 }
 
 export function writeBacklogReport(dbPath: string, report: BacklogReport): void {

@@ -2,7 +2,7 @@
 import { join } from "node:path";
 import type { ProxyStatus } from "../core/proxy_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
-import { readIfExists } from "../runtime/files.ts";
+import { readReportFile } from "../runtime/files.ts";
 import type { NodePlace } from "./data_directory.ts";
 
 export function proxyReportPath({ folder }: NodePlace): string {
@@ -11,13 +11,7 @@ export function proxyReportPath({ folder }: NodePlace): string {
 
 /** Returns undefined if no proxy has used the node since its last start. */
 export function readProxyReport(place: NodePlace): ProxyStatus | undefined {
-  const text = readIfExists(proxyReportPath(place));
-  try {
-    return text === undefined ? undefined : JSON.parse(text);
-  } catch {
-    // The file is not synced, so a power failure can leave it empty.
-    return undefined;
-  }
+  return readReportFile<ProxyStatus>(proxyReportPath(place));
 }
 
 export function writeProxyReport(place: NodePlace, status: ProxyStatus): void {

@@ -1,7 +1,7 @@
 /** Writes a running node's status file, and reads and formats the report that `marmot status` prints. */
 import { statSync } from "node:fs";
 import { join } from "node:path";
-import { readIfExists } from "../runtime/files.ts";
+import { readReportFile } from "../runtime/files.ts";
 import { isPublishingMigration, listUnrepairedTables } from "../sqlite/metadata/pending_migration.ts";
 import { findDatabase, isRunning, type NodePlace, toCommandError } from "./data_directory.ts";
 import {
@@ -42,7 +42,8 @@ import { readProxyReport } from "./proxy_report_file.ts";
 import { type LastVerified, readVerifyFile } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { isAlone } from "./alone_marker.ts";
-import { readBackupFile } from "./backup_file.ts";
+import { BACKUP_STOP_REASONS, type BackupStop, findBackupStop, readBackupFile } from "./backup_file.ts";
+import { readRedundancy, type Redundancy } from "./redundancy_file.ts";
 import { listSetAside } from "./set_aside.ts";
 import { readStartupStep } from "./startup.ts";
 import { type ContestedColumn, readContestedColumns } from "../sqlite/metadata/contested_columns.ts";
@@ -149,6 +150,8 @@ export interface StatusReport {
   readonly readOnly?: boolean;
   /** Present while Marmot runs and its cluster has no other node. */
   readonly alone?: true;
+  /** Absent unless the node runs and knows the state of its brokers. */
+  readonly redundancy?: Redundancy;
   readonly connected: boolean;
   readonly broker: string | null;
   readonly shards: readonly ShardStatus[];
@@ -164,6 +167,8 @@ export interface StatusReport {
   readonly contested?: readonly ContestedColumn[];
   /** The time up to which the cluster's backup has every change, as far as this node knows, in ISO 8601 format. */
   readonly restorableUntil?: string | undefined;
+  /** Present while Marmot runs, and the backup does not receive new changes. */
+  readonly backupStop?: BackupStop;
   /** The time of the last restore test that recovered all writes made before it, in ISO 8601 format. */
   readonly restored?: string | undefined;
   /** The time and result of the last completed verification. */
@@ -314,6 +319,10 @@ function buildReport<T>(
   const [stored, extra] = readStoredStatus(place, busyTimeoutMs, count, (db) => readExtra(db, last?.shards ?? []));
   const isCurrent = running && last !== undefined && last.ended !== true;
   const starting = isCurrent ? undefined : readStartupStep(place);
+  const backup = readBackupFile(place);
+  const backupStop = isCurrent && findBackupStop(backup, last.problems ?? []);
+  const redundancy = isCurrent && last.connected && !last.problems?.some(isBrokerOutage) &&
+    readRedundancy(place.folder);
   return [{
     db: place.dbPath,
     running,
@@ -321,6 +330,7 @@ function buildReport<T>(
     node: stored.node,
     readOnly: stored.readOnly,
     ...isCurrent && isAlone(place.folder) && { alone: true },
+    ...redundancy && { redundancy },
     connected: isCurrent && last.connected,
     broker: last?.broker ?? null,
     shards: last === undefined || (starting !== undefined && stored.node === undefined)
@@ -336,7 +346,8 @@ function buildReport<T>(
     largeIds: stored.largeIds,
     conflicts: stored.conflicts,
     ...stored.contested?.length && { contested: stored.contested },
-    restorableUntil: readBackupFile(place)?.restorableUntil,
+    restorableUntil: backup?.restorableUntil,
+    ...backupStop && { backupStop },
     restored: stored.restored,
     diskFull: findFullDisk(place),
     ...proxy && { proxy },
@@ -381,13 +392,7 @@ export function getReachedSequence({ cursor, postponed = 0 }: ShardStatus): numb
  * because the database is authoritative.
  */
 export function readStatusFile(place: NodePlace): NodeStatus | undefined {
-  const written = readIfExists(statusFilePath(place));
-  if (written === undefined) return undefined;
-  try {
-    return JSON.parse(written) as NodeStatus;
-  } catch {
-    return undefined;
-  }
+  return readReportFile<NodeStatus>(statusFilePath(place));
 }
 
 type StoredStatus =
@@ -532,7 +537,7 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   for (const { subject, name, reason, since } of unprinted) {
     lines.push(`problem    ${subject}${name === null ? "" : ` ${name}`} since ${since}: ${reason}`);
   }
-  lines.push(...formatConsistencyLines(report));
+  lines.push(...main === undefined ? formatClusterLine(report) : [], ...formatConsistencyLines(report));
   for (const { event, times, last } of events) {
     lines.push(`event      ${describeEvent(event)} (count ${times}, last at ${last})`);
   }
@@ -544,9 +549,22 @@ function formatIdentityLines(report: StatusReport): string[] {
   return [
     `database   ${report.db}`,
     `node       ${report.node ?? (report.starting ? "no ID yet" : "never replicated")}`,
-    ...report.alone ? ["cluster    1 node: this node is alone, so no other node has its rows"] : [],
     ...report.readOnly ? ["mode       read-only replica"] : [],
   ];
+}
+
+/** Says whether the cluster can lose a machine, which only a running node knows. */
+export function formatClusterLine({ alone, redundancy, problems }: StatusReport): string[] {
+  if (alone) return ["cluster    1 node: this node is alone, so no other node has its rows"];
+  if (problems?.some(isBrokerOutage)) return ["cluster    the broker is unavailable, so this node does not replicate"];
+  return redundancy === undefined ? [] : [`cluster    ${redundancy.description}`];
+}
+
+/** Says whether there is a current backup. */
+export function formatBackupLine({ running, starting, restorableUntil, backupStop }: StatusReport): string[] {
+  if (restorableUntil === undefined && (!running || starting !== undefined)) return [];
+  const reach = restorableUntil === undefined ? "no continuous backup" : `can restore up to ${restorableUntil}`;
+  return [`backup     ${reach}${backupStop ? `; not current, because ${BACKUP_STOP_REASONS[backupStop.cause]}` : ""}`];
 }
 
 function formatProcessLines(report: StatusReport): string[] {
@@ -622,7 +640,7 @@ function formatConsistencyLines(report: StatusReport): string[] {
   if (conflicts?.dropped) lines.push(`conflicts  ${describeDroppedConflicts(conflicts.dropped)}`);
   const contested = report.contested?.map(({ table, column }) => `${table}.${column}`).join(", ");
   if (contested !== undefined) lines.push(`contested  ${contested} (changed on two nodes at once)`);
-  if (report.restorableUntil !== undefined) lines.push(`backup     can restore up to ${report.restorableUntil}`);
+  lines.push(...formatBackupLine(report));
   if (report.restored !== undefined) {
     lines.push(`restore    last tested at ${report.restored}: all writes were recovered`);
   }

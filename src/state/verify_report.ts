@@ -1,6 +1,6 @@
 /** Defines verification reports and stores the latest ones in verify.json in the data directory. */
 import { join } from "node:path";
-import { readIfExists } from "../runtime/files.ts";
+import { readReportFile } from "../runtime/files.ts";
 import type { Inclusion } from "../sqlite/metadata/included_tables.ts";
 import type { NodePlace } from "./data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
@@ -95,13 +95,7 @@ export interface VerifyFile {
 const verifyFilePath = ({ folder }: Pick<NodePlace, "folder">) => join(folder, "verify.json");
 
 export function readVerifyFile(place: Pick<NodePlace, "folder">): VerifyFile {
-  const text = readIfExists(verifyFilePath(place));
-  try {
-    return text === undefined ? {} : JSON.parse(text) as VerifyFile;
-  } catch {
-    // The file may be incomplete after a power failure. The next verification rewrites it.
-    return {};
-  }
+  return readReportFile<VerifyFile>(verifyFilePath(place)) ?? {};
 }
 
 export function writeVerifyFile(place: Pick<NodePlace, "folder">, contents: VerifyFile): void {

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { ClusterSeed } from "../../src/broker/autocluster/seed.ts";
 import { GatewayStore } from "../../src/broker/gateway/store.ts";
-import { ClusterPlanStore, updateTopology } from "../../src/broker/server/cluster_topology.ts";
+import { ClusterPlanStore, readTopology, updateTopology } from "../../src/broker/server/cluster_topology.ts";
 import { loadOrCreatePublicKey } from "../../src/broker/server/files.ts";
 import type { Registry } from "../../src/core/broker_interface.ts";
 import type { KeyValueRegistry } from "../../src/core/registry_client.ts";
@@ -25,6 +25,7 @@ function createSeed(folder: TempFolder, keys: KeyValueRegistry) {
       const candidate = { key, name, addresses: [], authority: "", isEphemeral };
       await updateTopology(registry, (topology) => ({ ...topology, offers: [...topology.offers, candidate] }));
     },
+    registry,
     listStored: () => plans.candidates.map(({ name }) => name),
     reconcile: () => seed.reconcile(registry),
   };
@@ -44,6 +45,22 @@ test("stores a candidate before selecting it, even if the change notification is
   await seed.reconcile();
   assert.ok(hasProbed());
   assert.deepEqual(seed.listStored(), ["b", "c"]);
+});
+
+test("tells all nodes which gateways it cannot reach, until one broker is wanted", async () => {
+  await using folder = await tempFolder();
+  const seed = createSeed(folder, createMemoryRegistry(new MemoryKeyValueStore()));
+  const readObstacle = async () => {
+    await seed.reconcile();
+    await seed.reconcile();
+    return (await readTopology(seed.registry)).obstacle;
+  };
+  await seed.addCandidate("b");
+  assert.equal(await readObstacle(), undefined);
+  await seed.addCandidate("c");
+  assert.match(await readObstacle() ?? "", /^a cannot reach the gateway of b at .*, c at/);
+  await updateTopology(seed.registry, (topology) => ({ ...topology, single: true }));
+  assert.equal(await readObstacle(), undefined);
 });
 
 test("a permanent seed neither clusters with ephemeral nodes nor waits for them at its next start", async () => {

@@ -4,6 +4,7 @@ import { once } from "node:events";
 import { cpSync, readFileSync, renameSync, rmSync } from "node:fs";
 import { createServer } from "node:net";
 import { basename } from "node:path";
+import { readStatus } from "../../src/state/status.ts";
 import { type Cluster, isolatedClusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { joinNode, SEED_NODE_OPTIONS, startWriting } from "../harness/autocluster.ts";
 import { runProgram } from "../harness/process.ts";
@@ -66,6 +67,11 @@ test("forms a cluster despite crashes, shrinks and regrows it, and survives the 
   await a.kill();
   await b.app.run("INSERT INTO note VALUES ('without', 'the first node')");
   await cluster.converged({ nodes: [b, c] });
+  const hasNoticed = async () => {
+    const { broker, redundancy } = await readStatus(b.path);
+    return broker?.startsWith("embedded") === true && /only 2 of 3 brokers/.test(redundancy?.description ?? "");
+  };
+  await waitUntil("b's status names its own broker, and has none to spare", hasNoticed, { nodes: [b, c] });
   const d = await joinNode(cluster, "d", b);
   const replacing = /replacing an offline broker/;
   await waitUntil("d replaces the offline broker", () => Promise.resolve(replacing.test(b.log + c.log)), {

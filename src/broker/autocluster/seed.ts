@@ -79,6 +79,8 @@ export class ClusterSeed {
   /** The number of failed attempts, by the public nkey of each candidate involved. */
   readonly #failureCounts = new Map<string, number>();
   #loggedUnreachable = "";
+  /** Why the last attempt has formed no cluster. */
+  #obstacle: string | undefined;
   /** True once any abandoned plan has been removed from the registry. */
   #isStalePlanCleared = false;
 
@@ -97,7 +99,7 @@ export class ClusterSeed {
    */
   async reconcile(registry: Registry, goal: "grow" | "keep" | "move" = "grow"): Promise<void> {
     if (await this.#rejoinIfNeeded()) return;
-    const { offers, single, host } = this.#isStalePlanCleared
+    const { offers, single, host, obstacle } = this.#isStalePlanCleared
       ? await BROKERS_KEY.getWatched(registry) ?? parseTopology(undefined)
       : await this.#clearStalePlan(registry);
     const self = this.local.describe();
@@ -107,6 +109,10 @@ export class ClusterSeed {
     const isHostNeeded = host !== undefined || offers.some(({ isEphemeral }) => isEphemeral);
     if (isHostNeeded && JSON.stringify(host) !== JSON.stringify(self)) {
       await updateTopology(registry, (topology) => ({ ...topology, host: self }));
+    }
+    if (single || !mayGrow || offers.length < CLUSTER_SIZE - 1) this.#obstacle = undefined;
+    if (obstacle !== this.#obstacle) {
+      await updateTopology(registry, (topology) => ({ ...topology, obstacle: this.#obstacle }));
     }
     if (goal === "move") await this.#tryFormCluster(offers, 1, registry);
     else if (goal === "grow" && mayGrow && !single && performance.now() >= this.#nextAttempt) {
@@ -161,6 +167,7 @@ export class ClusterSeed {
     try {
       this.log.info(required === 1 ? "passing on the only broker" : "forming a three-broker cluster", { with: names });
       await this.#formCluster(selected, registry);
+      this.#obstacle = undefined;
     } catch (error) {
       if (this.options.signal.aborted) return;
       for (const { key } of selected) this.#failureCounts.set(key, this.#getFailureCount({ key }) + 1);
@@ -169,7 +176,7 @@ export class ClusterSeed {
       const retryMs = isSlow ? SLOW_RETRY_DELAY_MS : Math.min(RETRY_DELAY_MS * 2 ** (failures - 1), MAX_RETRY_DELAY_MS);
       if (isSlow) this.#plans.recordSlowMigration();
       this.#nextAttempt = performance.now() + retryMs;
-      const reason = errorMessage(error);
+      const reason = this.#obstacle = errorMessage(error);
       const fields = { reason, with: names, nextAttemptMinutes: retryMs / 60_000 };
       this.log.warn("cannot form a broker cluster; continuing with a single broker", fields);
     }
@@ -198,6 +205,7 @@ export class ClusterSeed {
     if (selected.length === required) return selected;
     this.#nextAttempt = performance.now() + UNREACHABLE_RETRY_DELAY_MS;
     const unreachable = unresponsive.map(({ name, addresses }) => `${name} at ${addresses.join(" or ")}`).join(", ");
+    this.#obstacle = unreachable === "" ? undefined : `${self.name} cannot reach the gateway of ${unreachable}`;
     if (unreachable !== this.#loggedUnreachable) {
       const message = "cannot form a broker cluster because gateways are unreachable; open their port in the firewall";
       this.log.warn(message, { unreachable });

@@ -73,6 +73,8 @@ const topologySchema = v.object({
   over: v.optional(v.object({ ids: v.array(v.string()), by: candidateSchema })),
   /** The public nkeys of the members whose brokers are to be replaced without delay, one at a time and in this order. */
   leaving: v.optional(v.array(v.string())),
+  /** Why the seed has failed to form a cluster, although it has enough candidates. */
+  obstacle: v.optional(v.string()),
 });
 const portsSchema = v.object({ clients: addressSchema, routes: addressSchema });
 

@@ -1,6 +1,6 @@
 /** `marmot doctor`: reports what can lose data in a database or cluster, and applies the safe remedies. */
 import { EXIT } from "../../core/errors.ts";
-import { formatCount } from "../../core/format.ts";
+import { formatCount, joinLines } from "../../core/format.ts";
 import { examine } from "../../doctor/examine.ts";
 import type { Findings } from "../../doctor/findings.ts";
 import { formatFindings, formatNames } from "../../doctor/format.ts";
@@ -9,7 +9,7 @@ import { mergeFindings } from "../../doctor/site_findings.ts";
 import { enableAutoincrementEverywhere } from "../../node/admin/id_report.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { readProxyReport } from "../../state/proxy_report_file.ts";
-import { readStatus } from "../../state/status.ts";
+import { formatBackupLine, formatClusterLine, readStatus, type StatusReport } from "../../state/status.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
 import { collectReports, combineReports, toLabel } from "./whole_site.ts";
@@ -21,6 +21,7 @@ interface DoctorRequest {
 
 interface DatabaseReport extends Report {
   readonly examined: Findings & { readonly db: string };
+  readonly status: StatusReport;
   readonly converted: readonly string[];
   readonly removesTriggers: boolean;
 }
@@ -41,6 +42,8 @@ export async function doctor(context: CommandContext, { fix }: DoctorRequest): P
       databases.some(({ db }) => readProxyReport(findDatabase(db, false)) !== undefined);
     if (fix) parts.push(describeConversion(succeeded.flatMap(({ converted }) => converted)));
     if (succeeded.some((one) => one.removesTriggers)) parts.push("Removed the write lease's triggers from this node.");
+    const { status } = succeeded[0]!;
+    if (status.running) parts.push(joinLines([...formatClusterLine(status), ...formatBackupLine(status)]));
     parts.push(formatFindings(isSite ? mergeFindings(databases) : databases[0]!, subject, isLeased));
   }
   return { ...combineReports(reports), text: parts.join("\n\n") };
@@ -55,7 +58,8 @@ async function examineDatabase(context: CommandContext, fix: boolean): Promise<D
   const exitCode = examined.errors === 0 ? EXIT.ok : EXIT.failure;
   const fixed = converted.length > 0 ? [{ kind: "colliding_ids", tables: converted }] : [];
   if (removesTriggers) fixed.push({ kind: "lease_triggers", tables: [] });
-  return { text: "", json: { ...examined, fixed }, exitCode, examined, converted, removesTriggers };
+  const status = await readStatus(dbPath);
+  return { text: "", json: { ...examined, fixed }, exitCode, examined, status, converted, removesTriggers };
 }
 
 function describeConversion(tables: readonly string[]): string {

@@ -30,7 +30,7 @@ const SEE_MANUAL = 'See "Revoking access" in docs/operate/security.md';
 
 /**
  * Forgets a node.
- * @param name A prefix of the node's ID, or its host and database path.
+ * @param name See `findNodeByName`.
  * @throws MarmotError if the node cannot be locked out, or if a gateway does not confirm the revocation
  */
 export async function forget(context: CommandContext, name: string, force: boolean): Promise<Report> {
@@ -79,6 +79,9 @@ export async function forget(context: CommandContext, name: string, force: boole
     await removeVanished(registry, node.id);
     if (node.pending > 0) {
       lines.push(`${node.pending} changes that existed only on that node at ${node.time} are lost.`);
+    }
+    if (nodes.some(({ backup }) => backup) && nodes.every(({ id, backup }) => id === node.id || !backup)) {
+      lines.push("Warning: the backup has ended, because no other node has --store. Restart one with that option.");
     }
     const lockedOut = node.key !== undefined && !knowsSecret;
     const json = { id: node.id, name: node.name, lockedOut, lostChanges: node.pending, notes: lines };

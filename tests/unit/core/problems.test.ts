@@ -217,6 +217,7 @@ test("the status prints each problem once, with its start time", () => {
     `parked     users: 3 changes since ${since}: no column x`,
     `stopped    the disk is full since ${since}`,
     `problem    shard changes-1 since ${since}: nearly full`,
+    "backup     no continuous backup",
   ]);
   assert.deepEqual(formatLines(report).filter((line) => line.includes("since")), []);
 

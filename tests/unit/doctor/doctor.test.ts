@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { test } from "node:test";
 import { SNAPSHOT_KEY } from "../../../src/backup/snapshot/scheduler.ts";
+import { NODES_KEY } from "../../../src/cluster/status_poll.ts";
 import type { Problem } from "../../../src/core/problems.ts";
 import { checkBackup } from "../../../src/doctor/backup_check.ts";
 import { DEFAULT_SETTINGS, type DoctorSettings, examine } from "../../../src/doctor/examine.ts";
@@ -264,6 +265,8 @@ test("a node without a store learns about another node's snapshots, and since wh
   await waitUntil("no backup is reported", async () => (await runDoctor(a)).findings[0]?.kind === "no_backup");
   a.app.exec("INSERT INTO project VALUES ('p')");
   await node.settled();
+  await waitUntil("the node is listed", async () => (await NODES_KEY.get(cluster.registry)).length === 1);
+  await NODES_KEY.update(cluster.registry, ([own]) => [own!, { ...own!, id: "other", backup: { failure: null } }]);
   const record = { id: "s", store: "/mnt/backup", everyMs: HOUR_MS };
   await SNAPSHOT_KEY.set(cluster.registry, { ...record, time: 1, positions: [0] });
   await waitUntil("the node is ahead of the snapshot", () => Promise.resolve(readState()?.behindSince !== undefined));

@@ -1,5 +1,6 @@
 /** Tests that a site's reports name lasting trouble once, and nothing else. */
 import assert from "node:assert/strict";
+import { mkdirSync } from "node:fs";
 import process from "node:process";
 import { test } from "node:test";
 import { UnusedDatabases } from "../../../src/app/unused_databases.ts";
@@ -36,16 +37,21 @@ test("a broker that stays away is reported until it returns, and one that restar
     ]);
   const counts: number[] = [];
   const seconds: number[] = [];
+  let now = 0;
   const sleep = (ms: number) => {
+    now += ms;
     seconds.push(ms / 1_000);
     counts.push(problems.active.filter(({ code, stands }) => code === "broker_offline" && !stands).length);
-    if (states.length > 0) return Promise.resolve();
-    stop.abort();
-    return Promise.reject(stop.signal.reason);
+    if (states.length === 0) stop.abort();
+    return Promise.resolve();
   };
   const broker = { registry: cluster.registry, streams: [Object.assign(new MemoryStream("changes-1"), { replicas })] };
-  await monitorRedundancy(broker, problems, { log, clock: { now: () => 0, sleep } }, stop.signal);
-  assert.deepEqual(counts.slice(1), [0, 0, 0, 0, 0, 1, 1, 0]);
+  await using folder = await tempFolder();
+  const dbPath = folder.file("app.db");
+  mkdirSync(`${dbPath}-marmot`);
+  const runtime = { log, clock: { now: () => now, sleep } };
+  await monitorRedundancy(broker, { dbPath, problems }, { runtime, signal: stop.signal });
+  assert.deepEqual(counts, [0, 0, 0, 0, 0, 1, 1, 0]);
   assert.deepEqual(seconds.slice(-2), [15, 60], "a node without a broker polls less often while all is well");
   assert.deepEqual(log.entries.filter(({ level }) => level === "warn").map(({ fields }) => fields.reason), [
     "cannot reach c; 2 of 3 brokers remain, so the next loss stops all writes",
