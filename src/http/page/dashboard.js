@@ -21,7 +21,7 @@ const COUNT_COLUMN = "__marmot__copies";
 const CONFLICT_DESCRIPTIONS = {
   "insert/insert": "Two nodes inserted rows with the same ID.",
   "update/update": "Two nodes updated the same row.",
-  "update/delete": "One node updated the row and another deleted it.",
+  "update/delete": "One node wrote the row, and another deleted it or its parent.",
   "displaced": "Another row has the same UNIQUE value.",
   "skipped": "The change did not fit a migrated table and was skipped.",
   "rewound": "An unconfirmed write was undone when its node lost the write lease.",

@@ -72,13 +72,17 @@ export function formatConflicts(
   return joinLines([...lines, "", ...advice]);
 }
 
+function describe({ id, kind }: Pick<ConflictReport, "id" | "kind">): string {
+  return id.startsWith("orphan-") ? "the row's parent was removed, so ON DELETE was applied" : KIND_DESCRIPTIONS[kind];
+}
+
 function formatSummary(unresolved: readonly ConflictReport[]): string[] {
   if (unresolved.length === 0) return ["No unresolved conflicts."];
   const lost = unresolved.filter(({ kind }) => losesRecord(kind)).length;
-  const groups = [...Map.groupBy(unresolved, ({ table, kind }) => `${kind} ${table}`).values()]
+  const groups = [...Map.groupBy(unresolved, (one) => `${describe(one)} ${one.table}`).values()]
     .map((group) => ({ ...group[0]!, count: group.length }))
     .sort((a, b) => Number(losesRecord(b.kind)) - Number(losesRecord(a.kind)) || b.count - a.count);
-  const rows = groups.map(({ table, kind, count }) => [`  ${table}`, String(count), KIND_DESCRIPTIONS[kind]]);
+  const rows = groups.map((group) => [`  ${group.table}`, String(group.count), describe(group)]);
   const losses = lost === 0 ? "" : `, including ${formatCount(lost, "lost record")}`;
   return [`${formatCount(unresolved.length, "unresolved conflict")}${losses}:`, ...alignColumns(rows)];
 }
@@ -92,7 +96,7 @@ function formatEntry(
   const title = (name: string, { node }: ConflictSide) => `${name} (node ${node.slice(0, SHORT_ID_LENGTH)})`;
   return [
     `${id}  ${time}${state}`,
-    `  ${table}${keyText === "" ? "" : ` (${keyText})`}: ${KIND_DESCRIPTIONS[kind]}`,
+    `  ${table}${keyText === "" ? "" : ` (${keyText})`}: ${describe({ id, kind })}`,
     ...id.endsWith(UNCAPTURED_SUFFIX) && kind !== "insert/insert" ? [`  ${UNCAPTURED_NOTE}`] : [],
     ...alignColumns([
       ["", title("winner", winner), title("loser", loser)],

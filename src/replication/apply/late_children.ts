@@ -1,5 +1,5 @@
 /**
- * Finds late children: rows that began to reference a parent while another node deleted it. The node whose change comes
+ * Finds late children: rows that one node inserted while another node deleted their parent. The node whose change comes
  * second in the stream still has its entry when the other change arrives. See docs/internals/repair.md.
  */
 import type { Database } from "../../core/database_interface.ts";
@@ -21,6 +21,8 @@ type Row = readonly SqlValue[];
 interface LateChild {
   readonly name: string;
   readonly parentKey: Row;
+  /** True for an older row that has only moved to the parent. It is reported, and never changed. */
+  readonly hasMoved?: boolean;
 }
 
 export class LateChildren {
@@ -120,11 +122,13 @@ export class LateChildren {
     const source = link.isIndexed
       ? child
       : { ...child, name: logName(child.name), columns: child.columns.map(valueColumn) };
-    return findChildren(this.db, { ...link, child: source }, parentKeys).filter(({ key }) =>
-      pending.readEntries(key).some(({ op, before, values }) =>
+    return findChildren(this.db, { ...link, child: source }, parentKeys).flatMap(({ key, values: parentKey }) => {
+      const entries = pending.readEntries(key);
+      const isNew = entries.some(({ op, before, values }) =>
         op === OP_INSERT || (before !== undefined && nameParent(before) !== nameParent(values))
-      )
-    ).map(({ key, values }) => ({ name: nameRow(child, key), parentKey: values }));
+      );
+      return isNew ? { name: nameRow(child, key), parentKey, hasMoved: entries[0]!.op !== OP_INSERT } : [];
+    });
   }
 
   /** Returns the rows to which the changes give a parent that a pending entry deletes. */
@@ -147,8 +151,9 @@ export class LateChildren {
         ? next !== undefined && next.op !== OP_INSERT && next.op !== OP_DELETE
         : next.classification?.kind === "new row";
       const key = extractKey(change, mapping);
-      const hadParent = nameRow(link.parent, pickKey(local.writer.read(key))) === nameRow(link.parent, parentKey);
-      return mayBeKeyChange || hadParent ? [] : [{ name: nameRow(link.child, key), parentKey }];
+      const row = local.writer.read(key);
+      if (mayBeKeyChange || nameRow(link.parent, pickKey(row)) === nameRow(link.parent, parentKey)) return [];
+      return { name: nameRow(link.child, key), parentKey, hasMoved: change.op !== OP_INSERT || row !== undefined };
     });
   }
 
@@ -160,8 +165,9 @@ export class LateChildren {
     const children = Map.groupBy(this.listChildren(table, newKeys), nameParent);
     for (const [name, group] of groups) {
       const saved = this.deletedParents.read(name)?.parent;
-      const late = new Set([...saved?.late ?? [], ...group.map(({ name }) => name)]);
-      const earlier = (children.get(name) ?? []).map(({ name }) => name).filter((name) => !late.has(name));
+      const added = new Set(group.map(({ name }) => name));
+      const late = new Set([...saved?.late ?? [], ...group.flatMap(({ name, hasMoved }) => hasMoved ? [] : name)]);
+      const earlier = (children.get(name) ?? []).map(({ name }) => name).filter((name) => !added.has(name));
       const parent = { ...cause, earlier: earlier.slice(0, MAX_EARLIER_CHILDREN), ...saved, late: [...late] };
       this.deletedParents.write(name, this.resolve(table)!.log.shape, group[0]!.parentKey, parent);
     }

@@ -8,11 +8,11 @@ import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { type Conflict, ConflictStore } from "../../sqlite/metadata/conflicts.ts";
 import type { DeletedParent } from "../../sqlite/metadata/deleted_parents.ts";
-import { type ActionWrite, type Child, performWrite, planAction } from "../../sqlite/writer/delete_action.ts";
+import { type Child, performAction, reachesOthers, readOrphan } from "../../sqlite/writer/delete_action.ts";
 import { rejectRowErrors, RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
 import { estimateBytes, type SqlValue } from "../../wire/change.ts";
 import { computeRowDigest } from "../../wire/row_digest.ts";
-import { toLoggedRow } from "../apply/conflict_recorder.ts";
+import { describeLoss } from "../apply/losers.ts";
 import { type CommitWindowRunner, type EngineComponents, type RepairContext, SchemaChangedError } from "./context.ts";
 
 /** An application without foreign keys may delete a row in one transaction and insert it again in the next. */
@@ -23,10 +23,11 @@ const MAX_WAIT_MS = 600_000;
 const PAUSE_FACTOR = 10;
 const POLL_INTERVAL_MS = 100;
 const MAX_LOCK_MS = 50;
+const KEPT_REASON = "the row may be older than the delete or has children of its own, or the conflict log is full";
 
 type Row = readonly SqlValue[];
 type Cause = Pick<DeletedParent, "winnerNode" | "loserNode">;
-type Orphan = Child & { readonly parentKey: Row; readonly cause: Cause };
+type Orphan = Child & { readonly cause: Cause; readonly isOlder?: boolean };
 
 /** A row that a different record has displaced. */
 export interface DisplacedParent {
@@ -138,18 +139,12 @@ export class DeleteActions {
           return [];
         }
         const names = new Set(late);
-        return (mayCascade ? children : nullable).filter(({ name }) => names.has(name)).map((child) => ({
-          ...child,
-          cause,
-        }));
+        return (mayCascade ? children : nullable).map((one) => ({ ...one, cause, isOlder: !names.has(one.name) }));
       });
     });
   }
 
-  /**
-   * Uses a connection of its own, because the node's suppresses triggers. A row that the conflict log has no room for
-   * remains an orphan. Returns the number of orphans that it has handled.
-   */
+  /** Returns the number of handled orphans. Uses a connection of its own, because the node's suppresses triggers. */
   private act(orphans: readonly Orphan[]): number {
     const { context, problems, node: { applier, installed: { captured, schema, version } } } = this;
     // This also follows a failed attempt, which may have kept the readers of a rollback journal out.
@@ -158,29 +153,34 @@ export class DeleteActions {
     const [store, links] = [new ConflictStore(db), listLinks(db, captured, schema.encoding)];
     const time = Math.trunc(applier.cursor(0).time);
     let [handled, rows] = [0, 0];
+    const kept = new Set<string>();
     transaction(db, "IMMEDIATE", () => {
       if (schemaVersion(db) !== version) throw new SchemaChangedError();
       const [room, deadline] = [{ ...store.getRemainingCapacity(time - MAX_WAIT_MS) }, context.now() + MAX_LOCK_MS];
       do {
-        const { parentKey, cause, ...child } = orphans[handled++]!;
-        const writes = planAction(db, child, parentKey, links);
-        const bytes = writes.reduce((sum, { before, after = [] }) => sum + estimateBytes([...before, ...after]), 0);
-        if (rows + writes.length > room.entries || bytes > room.bytes) continue;
-        rejectRowErrors(child.link.child.name, () => writes.forEach((write) => performWrite(db, write)));
-        for (const write of writes) room.bytes -= store.record(this.toConflict(write, cause, time))!;
-        rows += writes.length;
+        const orphan = orphans[handled++]!;
+        const [table, row] = [orphan.link.child.name, readOrphan(db, orphan)];
+        if (row === undefined) continue;
+        const hasRoom = rows < room.entries && 2 * estimateBytes(row) <= room.bytes;
+        if (orphan.isOlder || !hasRoom || reachesOthers(db, orphan, row, links)) kept.add(table);
+        else {
+          rejectRowErrors(table, () => performAction(db, orphan));
+          room.bytes -= store.record(this.toConflict(orphan, row, time))!;
+          rows++;
+        }
       } while (handled < orphans.length && context.now() < deadline);
     });
     applier.conflictRecorder.mayHaveUnsent = true;
     if (rows > 0) problems.recordEvent("deleteActionsApplied", { rows });
+    for (const table of kept) problems.recordEvent("deleteActionRejected", { table, reason: KEPT_REASON });
     return handled;
   }
 
   /** The ID depends only on the row, so that the log has one entry if two nodes act. */
-  private toConflict({ link: { child }, before, after }: ActionWrite, cause: Cause, time: number): Conflict {
+  private toConflict({ link: { child, columns, onDelete }, cause }: Orphan, loser: Row, time: number): Conflict {
+    const winner = onDelete === "CASCADE" ? undefined : loser.map((value, i) => columns.includes(i) ? null : value);
     const { shape } = this.node.mapping.logs.get(fold(child.name))!;
-    const [loser, winner] = [before, after].map((row) => row && { ...shape, changes: [toLoggedRow(row, undefined)] });
-    const id = `orphan-${child.name}-${BigInt.asUintN(64, computeRowDigest([...before, ...after ?? []])).toString(16)}`;
-    return { ...cause, id, time, table: child.name, kind: after ? "update/update" : "update/delete", winner, loser };
+    const id = `orphan-${child.name}-${BigInt.asUintN(64, computeRowDigest([...loser, ...winner ?? []])).toString(16)}`;
+    return describeLoss(shape, { ...cause, id, time, kind: winner ? "update/update" : "update/delete", winner, loser });
   }
 }

@@ -2,6 +2,8 @@
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
+import { formatConflicts } from "../../../../src/node/admin/conflict_format.ts";
+import { listConflicts } from "../../../../src/node/admin/conflicts.ts";
 import { TableDiff } from "../../../../src/replication/repair/table_diff.ts";
 import { writeMetadata } from "../../../../src/sqlite/catalog/internal_tables.ts";
 import { openDatabase } from "../../../../src/sqlite/driver/connection.ts";
@@ -71,6 +73,10 @@ function readChildren(member: CoreMember): unknown[] {
   return ["line", "mail"].map((table) => member.rows(`SELECT invoice FROM ${table} ORDER BY id`).flat());
 }
 
+function hasReportedOrphans({ node }: CoreMember): boolean {
+  return node.problems.events.some(({ code }) => code === "delete_action_rejected");
+}
+
 interface Race {
   readonly schema?: string;
   readonly parent?: string;
@@ -78,15 +84,31 @@ interface Race {
   /** The parents of the lines and of the mails. By default, the late children are untouched. */
   readonly expected?: unknown[];
   readonly isEnabled?: boolean;
+  readonly frameBytes?: number;
 }
 
 const APPLIED = [[], [null]];
 const RACES: Record<string, Race> = {
   "a delete cascades to late children and clears their references": { expected: APPLIED },
-  "a delete reaches a child that was moved to its row": {
+  "a delete spares the children that were moved to its row": {
+    schema: "INSERT INTO line VALUES (1, 2, 'old'); INSERT INTO mail VALUES (1, 2)",
+    children: "UPDATE line SET invoice = 1; UPDATE mail SET invoice = 1",
+  },
+  "a delete spares a child that was moved by a delete and an insert": {
     schema: "INSERT INTO line VALUES (1, 2, 'old')",
-    children: "UPDATE line SET invoice = 1",
-    expected: [[], []],
+    children: "DELETE FROM line; INSERT INTO line VALUES (1, 1, 'old')",
+    expected: [[1], []],
+    frameBytes: 100_000,
+  },
+  "a delete spares a child whose key has changed with its move": {
+    schema: "INSERT INTO line VALUES (1, 2, 'old')",
+    children: "UPDATE line SET id = 2, invoice = 1",
+    expected: [[1], []],
+  },
+  "a delete spares a late child to which an older row was moved": {
+    schema: "INSERT INTO line VALUES (1, 2, 'old'); INSERT INTO note VALUES (1, 1)",
+    children: `${ADD_CHILDREN} UPDATE note SET line = 10`,
+    expected: [[2, 1], [null]],
   },
   "a late child that has moved on is kept": {
     children: `${ADD_CHILDREN} UPDATE line SET invoice = 2`,
@@ -132,10 +154,10 @@ const RACES: Record<string, Race> = {
 };
 
 for (const [name, race] of Object.entries(RACES)) {
-  const { schema = "", parent = DELETE_PARENT, children = ADD_CHILDREN, expected = [[1], [1]], isEnabled } = race;
+  const { schema = "", parent = DELETE_PARENT, children = ADD_CHILDREN, expected = [[1], [1]], ...options } = race;
   test(`${name}, in both stream orders`, async () => {
     for (const first of [0, 1]) {
-      await using cluster = await startCluster(SHOP + schema, { frameBytes: 1, isEnabled });
+      await using cluster = await startCluster(SHOP + schema, { frameBytes: 1, ...options });
       const { members, sync } = cluster;
       members[0]!.run(parent);
       members[1]!.run(children);
@@ -145,6 +167,27 @@ for (const [name, race] of Object.entries(RACES)) {
     }
   });
 }
+
+test("a moved row is reported, and keeps its children, also in a table without a key", async () => {
+  for (const first of [0, 1]) {
+    await using cluster = await startCluster(
+      `${SHOP} INSERT INTO line VALUES (1, 2, 'old'); INSERT INTO note VALUES (1, 1); INSERT INTO label VALUES (2, 'old')`,
+    );
+    const { members, sync } = cluster;
+    members[0]!.run(DELETE_PARENT);
+    members[1]!.run("UPDATE line SET invoice = 1; UPDATE label SET invoice = 1; INSERT INTO line VALUES (2, 1, 'new')");
+    await sync([members[first]!]);
+    await sync();
+    for (const member of members) {
+      assert.deepEqual(["line", "note", "label"].flatMap((table) => member.rows(`SELECT * FROM ${table}`)), [
+        [1, 1, "old"],
+        [1, 1],
+        [1, "old"],
+      ]);
+    }
+    assert.ok(hasReportedOrphans(members[1 - first]!));
+  }
+});
 
 test("a UNIQUE conflict never cascades, and clears references unless it can redirect them", async () => {
   for (const [total, expected] of [[1, [[6], [6]]], [2, [[5], [null]]]] as const) {
@@ -174,14 +217,18 @@ test("a resync does not cascade from a row that may have lost a UNIQUE conflict"
 test("changes only as many rows as the conflict log holds, and another node can restore them", async () => {
   await using cluster = await startCluster(SHOP);
   const [a, b] = cluster.members;
-  writeConflictLimits(b!.node.db, { entries: 3, bytes: 1_000_000 });
+  writeConflictLimits(b!.node.db, { entries: 2, bytes: 1_000_000 });
   a!.run(DELETE_PARENT);
-  b!.run(`${ADD_CHILDREN} INSERT INTO line VALUES (11, 1, ''); INSERT INTO note VALUES (1, 10), (2, 11)`);
+  b!.run(`${ADD_CHILDREN} INSERT INTO line VALUES (11, 1, '')`);
   const dump = (member: CoreMember) => TABLES.map((table) => member.rows(`SELECT * FROM ${table}`));
   const before = dump(b!);
   await cluster.sync([a!]);
   await cluster.sync();
-  assert.deepEqual(readChildren(a!), [[1], [null]]);
+  assert.equal(a!.rows("PRAGMA foreign_key_check").length, 1);
+  assert.ok(hasReportedOrphans(b!));
+  const text = formatConflicts(await listConflicts(a!.node.db.path, {}));
+  assert.match(text, /line +\d +the row's parent was removed/);
+  assert.doesNotMatch(text, /updated/);
   a!.run("INSERT INTO invoice(id) VALUES (1)");
   using db = openDatabase(a!.node.db.path);
   for (const { loser, kind, winner } of readConflicts(db, {})) restoreRow(db, loser!, kind, winner);
@@ -228,8 +275,9 @@ async function checkHistory(seed: number): Promise<void> {
     const roll = random.below(30);
     if (roll < 1) write("invoice", () => `INSERT INTO invoice(id) VALUES (${id})`);
     else if (roll < 4) write("invoice", (parent) => `INSERT INTO line VALUES (${id}, ${parent}, 'new')`);
-    else if (roll < 6) write("line", (parent) => `INSERT INTO note VALUES (${id}, ${parent})`);
-    else if (roll < 7) write("invoice", (parent) => `INSERT INTO mail VALUES (${id}, ${parent})`);
+    else if (roll < 6) {
+      write("line", (parent) => `INSERT INTO note VALUES (${id}, ${parent})`);
+    } else if (roll < 7) write("invoice", (parent) => `INSERT INTO mail VALUES (${id}, ${parent})`);
     else if (roll < 8) write("invoice", (parent) => `INSERT INTO label VALUES (${parent}, ${id})`);
     else if (roll < 9) {
       write(hasKeys ? "invoice" : "invoice WHERE id < 5", (row) => `DELETE FROM invoice WHERE id = ${row}`);
@@ -246,6 +294,13 @@ async function checkHistory(seed: number): Promise<void> {
   if (offline !== undefined) {
     await sync(members.slice(0, 2));
     resync(offline, members[0]!);
+  }
+  await sync();
+  // A label and a line with a note stay, and so may later children of their invoice. The operator repeats the delete.
+  const spared = `SELECT invoice FROM line WHERE id IN (SELECT line FROM note) UNION SELECT invoice FROM label
+    EXCEPT SELECT id FROM invoice`;
+  for (const [id] of hasKeys ? members[0]!.rows(spared) : []) {
+    members[0]!.run(`INSERT INTO invoice(id) VALUES (${id}); DELETE FROM invoice WHERE id = ${id}`);
   }
   await sync();
   using oracle = new DatabaseSync(":memory:");
