@@ -311,7 +311,7 @@ export class Resync {
         const objection = findInconsistency(copy, this.acceptsGaps(replication, copy)) ??
           await retryDatabase(() => findCopyObjection(copy, lost ? undefined : db, minSequences, broker));
         if (objection !== undefined) return objection;
-        const mustWait = () => awaitsOwnMigration(db, readAppliedSchema(copy), replication.engine.installed.hasUndo);
+        const mustWait = () => awaitsOwnMigration(db, readAppliedSchema(copy), this.options.lease.mayHaveUnconfirmed);
         if (await this.options.retryDatabase(mustWait)) return UNSHARED_MIGRATION;
         if (lost !== undefined && records.some(({ isDone }) => isDone)) {
           // The lost rows are about to be renumbered, after which the sent log no longer matches their entries.
@@ -370,16 +370,15 @@ export class Resync {
   private listAdoptions(db: Database, { engine, lease }: Replication, copy: Database): AdoptJob["own"][] {
     const { readOnly, lease: { mayHaveUnconfirmed } } = this.options;
     const pending = readPendingMigration(db);
-    const { base, cluster, order } = readRebaseInput(db, readAppliedSchema(copy));
+    const { base, cluster, isDecided } = readRebaseInput(db, readAppliedSchema(copy));
     if (pending === undefined && base.streamed === cluster.streamed) {
       const keepsGaps = readGaps(db).length > 0 && !readOnly && !lease.isRewinding;
       return keepsGaps && new TableDiff(db, copy, engine.mapping).schemaMismatch === undefined ? ["keep"] : [];
     }
     if (lease.isRewinding) return ["discard"];
-    if (pending === undefined) return base.version === 0 && !readOnly ? ["rebase", "yield"] : ["replace"];
-    if (pending.isDiscarded || pending.route === "image only") return ["discard"];
-    if (!engine.installed.hasUndo) return order === "ahead" ? ["rebase"] : ["rebase", "yield"];
-    return mayHaveUnconfirmed || order === "diverged" ? ["discard"] : ["rebase", "discard"];
+    if (pending === undefined) return base.version === 0 && !readOnly ? ["rebase"] : ["replace"];
+    if (mayHaveUnconfirmed || pending.isDiscarded || pending.route === "image only") return ["discard"];
+    return isDecided ? ["rebase", "discard"] : ["rebase"];
   }
 
   /** Moves the pending inserts, and the counters, out of the way of the copy's rows. */

@@ -1,5 +1,5 @@
 /** Reports a node's schema state and implements the operator actions of `marmot schema`. */
-import type { Registry } from "../core/broker_interface.ts";
+import type { KeyValueRegistry } from "../core/registry_client.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { transaction } from "../sqlite/driver/connection.ts";
@@ -11,7 +11,7 @@ import { readLegacyObjectKeys } from "../sqlite/catalog/name_rules.ts";
 import { objectKey, readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
 import { readUserVersion } from "../sqlite/ddl/user_version.ts";
 import { fold } from "../sqlite/driver/quote.ts";
-import { mayCopyMigrations, updatePendingMigration } from "../sqlite/metadata/pending_migration.ts";
+import { isInMigration, mayCopyMigrations, updatePendingMigration } from "../sqlite/metadata/pending_migration.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import {
   type AgreedSchema,
@@ -62,11 +62,11 @@ export interface ClusterSchema {
   readonly agreed: AgreedSchema;
 }
 
-export async function readClusterSchema(registry: Registry): Promise<ClusterSchema> {
+export async function readClusterSchema(registry: KeyValueRegistry): Promise<ClusterSchema> {
   return { mode: await SCHEMA_MODE_KEY.get(registry), agreed: await SCHEMA_KEY.get(registry) };
 }
 
-export async function setSchemaMode(registry: Registry, setting: SchemaSetting): Promise<void> {
+export async function setSchemaMode(registry: KeyValueRegistry, setting: SchemaSetting): Promise<void> {
   await SCHEMA_SETTING_KEY.set(registry, setting);
 }
 
@@ -75,7 +75,7 @@ export async function setSchemaMode(registry: Registry, setting: SchemaSetting):
  * @param applied this node's schema, which the registry may not have followed yet
  * @throws MarmotError (usage) if the table has no unconfirmed drop
  */
-export async function confirmDrop(registry: Registry, table: string, applied?: AgreedSchema): Promise<void> {
+export async function confirmDrop(registry: KeyValueRegistry, table: string, applied?: AgreedSchema): Promise<void> {
   const isTarget = ({ name, isConfirmed }: AgreedSchema["dropped"][number]) => name === fold(table) && !isConfirmed;
   await SCHEMA_KEY.update(registry, (agreed) => {
     if (!agreed.dropped.some(isTarget)) {
@@ -98,7 +98,7 @@ export async function confirmDrop(registry: Registry, table: string, applied?: A
 
 /** Resolves conflicting schema changes by making this node's schema the cluster schema. */
 export async function decideSchema(
-  registry: Registry,
+  registry: KeyValueRegistry,
   db: Database,
   randomBytes: (length: number) => Uint8Array,
 ): Promise<void> {
@@ -108,6 +108,11 @@ export async function decideSchema(
   const [local, applied] = [readLocalSchema(db, randomBytes), readAppliedSchema(db)];
   const appliedIds = new Set(Object.values(applied.names).map(({ id }) => id));
   await SCHEMA_KEY.update(registry, (agreed) => {
+    // The other nodes would get this node's definitions, but not the rows that belong to them.
+    if (isInMigration(db) && (agreed.streamed ?? 0) > (applied.streamed ?? 0)) {
+      const advice = "To keep this node's schema, run the same migration on another node. Otherwise, decide there.";
+      throw new MarmotError(`Cannot decide: this node lacks another node's migration. ${advice}`, EXIT.usage);
+    }
     const names = unifyStableIds(local.names, agreed.names, applied.names);
     // Keep tables that other nodes have created and this node has not yet received.
     const isNew = (table: string) => !appliedIds.has(agreed.names[table]?.id ?? "") && names[table] === undefined;

@@ -25,6 +25,8 @@ export interface RebaseInput {
   readonly own: AgreedSchema;
   readonly cluster: AgreedSchema;
   readonly order: HistoryOrder;
+  /** True if an operator has run `marmot schema --decide` since `base`. */
+  readonly isDecided: boolean;
 }
 
 export interface Rebase extends RebaseInput {
@@ -35,6 +37,8 @@ export interface Rebase extends RebaseInput {
   readonly won: ReadonlySet<string>;
   /** The tables in which the node loses a change. */
   readonly overruled: ReadonlySet<string>;
+  /** Those of them that it has not just created. Only an operator may discard their changes. */
+  readonly contradicted: readonly string[];
   /** The loser's UNIQUE indexes, which the target lacks. They stay if the combined rows satisfy them. */
   readonly uniques: readonly SchemaObject[];
   /** True if both sides may have run the same migration, so that some pending entries repeat it. */
@@ -87,7 +91,8 @@ export function planRebase(input: RebaseInput, migrated: ReadonlySet<string>): R
       !listChangedTables(compareByName(base, own)).isSubsetOf(listChangedTables(compareByName(cluster, own)))
     : !hasSameHistory(cluster, base);
   if (order === "ahead") overruled.clear();
-  return { ...input, own, target, kept, won, overruled, uniques: target.uniques, isRepeated };
+  const contradicted = [...overruled].filter((table) => isFirst || table in base.names);
+  return { ...input, own, target, kept, won, overruled, contradicted, uniques: target.uniques, isRepeated };
 }
 
 /** Has the winner's version of some tables, and the loser's version of all others. */

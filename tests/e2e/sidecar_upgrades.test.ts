@@ -204,6 +204,29 @@ test("a node with another recorded migration waits for a decision, and then keep
   assert.ok(b.events.includes("migration_discarded"));
 });
 
+test("a node whose unrecorded migration is contradicted waits, and its version row never spreads", async () => {
+  await using cluster = await startSidecars(`${SHOP}; CREATE TABLE setting(name TEXT PRIMARY KEY, value)`);
+  const { nodes: [a, b], plain } = cluster;
+  const upgrade = (version: number, type: string) =>
+    `BEGIN; ALTER TABLE price ADD COLUMN tax ${type}; REPLACE INTO setting VALUES ('version', ${version}); COMMIT`;
+  await b.stop();
+  for (const db of [plain, a.app]) db.exec(upgrade(2, "TEXT"));
+  b.app.exec(`${signUp("'bob'")}; ${upgrade(3, "INTEGER")}`);
+  await cluster.settle();
+  await b.start();
+  await cluster.until("the node says why it waits", () => /--decide/.test(b.describe()));
+  assert.deepEqual([a, b].map((node) => node.column("SELECT value FROM setting")), [[2], [3]]);
+  const { registry } = cluster.adopt(await a.connect(), (broker) => broker.close());
+  const decide = (path: string) =>
+    decideSchema(registry, cluster.use(openDatabase(path, { busyTimeoutMs: 5_000 })), randomBytes);
+  await assert.rejects(decide(b.path), /run the same migration on another node/);
+  await decide(a.path);
+  await cluster.settle();
+  cluster.assertResults(...RESULTS, "SELECT * FROM setting", "SELECT name, type FROM pragma_table_info('price')");
+  const logged = (await listConflicts(b.path, {})).map(({ loser: { row } }) => row?.name);
+  assert.ok(logged.includes("bob") && logged.includes("version"), String(logged));
+});
+
 test("with local schemas, a node resyncs although it and its only running peer have rebuilt a table", async () => {
   await using cluster = await startSidecars(TABLES, "DELETE");
   const { nodes: [a, b, c], plain } = cluster;

@@ -16,7 +16,8 @@ import type { MigrationContents } from "./job_context.ts";
 
 export const UNSHARED_MIGRATION =
   "this node has run a migration that cannot be combined with the cluster's. It keeps its writes, and continues once " +
-  "another node has the same migrations. To discard it instead, run `marmot schema --decide` on another node";
+  "another node has the same migrations. To discard its migration instead, run `marmot schema --decide` on another " +
+  "node. Unless a migration history records it, that also undoes all unpublished writes, and saves them for review";
 
 export interface Overlap {
   /** Set if this node does not have the schema that the image builds on. */
@@ -74,14 +75,23 @@ export function findOverlap(db: Database, contents: MigrationContents, latest?: 
 }
 
 /**
- * Returns true if each side has recorded a migration that the other lacks. This node's application needs its schema, so
- * a resync waits for an operator. A cluster with the write lease discards the migration instead.
+ * Returns true if a resync would discard a part of this node's migration. Its application needs that schema, so the
+ * resync waits for an operator. Unconfirmed work under the write lease is discarded without one.
  */
-export function awaitsOwnMigration(db: Database, cluster: AgreedSchema, usesLease: boolean): boolean {
+export function awaitsOwnMigration(db: Database, cluster: AgreedSchema, isUnconfirmed = false): boolean {
   const pending = readPendingMigration(db);
-  if (usesLease || pending === undefined || pending.isDiscarded) return false;
-  const { base, order } = readRebaseInput(db, cluster);
-  return order === "diverged" && (cluster.decided ?? 0) <= base.version;
+  if (isUnconfirmed || pending === undefined || pending.isDiscarded || pending.route === "image only") return false;
+  const { isDecided, order, contradicted } = planResyncRebase(db, cluster);
+  return !isDecided && (order === "diverged" || contradicted.length > 0);
+}
+
+export function planResyncRebase(db: Database, cluster: AgreedSchema): Rebase {
+  const input = readRebaseInput(db, cluster);
+  const listTables = ({ objects }: AgreedSchema) => new Set(objects.map(({ table }) => fold(table)));
+  // The application will run a discarded migration again, so none of its tables may remain.
+  if (input.order === "diverged") return planRebase(input, listTables(cluster).union(listTables(input.own)));
+  const isBehind = input.order === "behind" && input.base.version > 0;
+  return planRebase(input, input.isDecided || isBehind ? listTables(cluster) : new Set());
 }
 
 export function readRebaseInput(db: Database, cluster: AgreedSchema): RebaseInput {
@@ -93,7 +103,8 @@ export function readRebaseInput(db: Database, cluster: AgreedSchema): RebaseInpu
     formerly: readFormerSchema(db),
   };
   const hasBase = base.version > 0 || readPendingMigration(db) !== undefined || hasUnnoticedMigration(db);
-  return { base, own, cluster, order: hasBase ? compareHistories(base, own, cluster) : "unchanged" };
+  const order = hasBase ? compareHistories(base, own, cluster) : "unchanged";
+  return { base, own, cluster, order, isDecided: (cluster.decided ?? 0) > base.version };
 }
 
 function describeUnfit(table: string): string {

@@ -28,6 +28,7 @@ export interface ReceiverOptions {
   readonly problems: Problems;
   readonly engine: LeaseEngine;
   readonly link: LeaseLink;
+  readonly lease: { readonly mayHaveUnconfirmed: boolean | undefined };
   readonly wake: () => void;
   readonly schema: SchemaReplicator;
   readonly jobs: MigrationJobs;
@@ -127,11 +128,11 @@ export class MigrationReceiver {
   }
 
   private requestResync(reason: string): void {
-    const { db, engine, schema, resync, runtime: { clock } } = this.options;
+    const { db, lease, schema, resync, runtime: { clock } } = this.options;
     if (clock.now() < this.nextRequestAt) return;
     this.nextRequestAt = clock.now() + RESYNC_CHECK_MS;
     this.blocked.raise(
-      awaitsOwnMigration(db, schema.clusterSchema, engine.installed.hasUndo)
+      awaitsOwnMigration(db, schema.clusterSchema, lease.mayHaveUnconfirmed)
         ? UNSHARED_MIGRATION
         : `${reason}. ${resync(reason) ?? "The node resyncs, unless it runs with --no-heal"}`,
     );

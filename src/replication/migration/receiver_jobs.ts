@@ -6,7 +6,7 @@ import { UnsupportedSchemaError } from "../../core/errors.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
 import { type AgreedSchema, readAppliedSchema, writeAppliedSchema } from "../../schema/cluster_schema.ts";
 import { readLocalSchema } from "../../schema/admin.ts";
-import { planRebase, type Rebase } from "../../schema/rebase.ts";
+import type { Rebase } from "../../schema/rebase.ts";
 import { writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { countDiscard, countPending } from "../../sqlite/changelog/change_log.ts";
@@ -40,7 +40,7 @@ import { BULK_ENTRIES } from "../capture/capture.ts";
 import { installInJob, type JobContext, type MigrationContents, writeInJob } from "./job_context.ts";
 import { LateWrites } from "./late_writes.ts";
 import { findUncopyable } from "./origin_jobs.ts";
-import { findOverlap, readRebaseInput } from "./overlap.ts";
+import { findOverlap, planResyncRebase } from "./overlap.ts";
 import { OwnSchema } from "./own_schema.ts";
 import { type EntryKind, OwnWrites } from "./own_writes.ts";
 import { locateImage, unpackImage } from "./packed_image.ts";
@@ -67,6 +67,7 @@ export function applyMigration(context: JobContext, { latest, ...header }: Apply
     return writeInJob(context, () => {
       const overlap = findOverlap(db, contents, latest);
       if (typeof overlap === "string") return overlap;
+      if (latest && overlap.rebase?.contradicted.length) return "it contradicts a schema change of this node";
       if (overlap.rebase === undefined) writeImage(context, contents, "unmigrated");
       else writeRebased(context, contents, overlap.rebase, latest !== undefined);
       for (const table of overlap.shared ?? []) markReplaced(db, table);
@@ -217,10 +218,9 @@ export interface AdoptJob {
   readonly snapshotPath: string;
   /**
    * What becomes of this node's schema. With "keep", only the tables with a capture gap are replaced. "rebase" keeps the
-   * changes that fit the cluster's, and "yield" only new tables. "replace" keeps none, and "discard" also discards the
-   * pending writes.
+   * changes that fit the cluster's. "replace" keeps none, and "discard" also discards the pending writes.
    */
-  readonly own: "keep" | "rebase" | "yield" | "replace" | "discard";
+  readonly own: "keep" | "rebase" | "replace" | "discard";
 }
 
 /**
@@ -235,7 +235,11 @@ export function adoptSchema(context: JobContext, { snapshotPath, own }: AdoptJob
   const pending = readPendingMigration(db);
   const { unpacked } = locateImage(folder);
   try {
-    const rebase = own === "rebase" || own === "yield" ? planSnapshotRebase(db, snapshot, own === "yield") : undefined;
+    const cluster = own === "rebase" && { ...readAppliedSchema(snapshot), ...readLocalSchema(snapshot) };
+    const rebase = cluster ? planResyncRebase(db, cluster) : undefined;
+    // Without a history, any pending write may be the one that records the migration's version.
+    const mayKeepWrites = rebase?.isDecided && (rebase.order === "diverged" || pending === undefined);
+    if (rebase?.contradicted[0] && !mayKeepWrites) return `the cluster defines ${rebase.contradicted[0]} differently`;
     const kind = own === "discard" ? "discarded" : rebase?.isRepeated ? "repeated" : "unmigrated";
     const isDiscarded = pending !== undefined && rebase === undefined;
     const bulky = countPending(db).filter(({ entries }) => 2 * entries >= BULK_ENTRIES).map(({ table }) => fold(table));
@@ -270,15 +274,4 @@ export function adoptSchema(context: JobContext, { snapshotPath, own }: AdoptJob
   } finally {
     rmSync(unpacked, { force: true });
   }
-}
-
-function planSnapshotRebase(db: Database, snapshot: Database, yields: boolean): Rebase {
-  const cluster = { ...readAppliedSchema(snapshot), ...readLocalSchema(snapshot) };
-  const input = readRebaseInput(db, cluster);
-  const listTables = ({ objects }: AgreedSchema) => new Set(objects.map(({ table }) => fold(table)));
-  // The application will run a discarded migration again, so none of its tables may remain.
-  if (input.order === "diverged") return planRebase(input, listTables(cluster).union(listTables(input.own)));
-  const isDecided = (cluster.decided ?? 0) > input.base.version;
-  const isBehind = input.order === "behind" && input.base.version > 0;
-  return planRebase(input, yields || isDecided || isBehind ? listTables(cluster) : new Set());
 }

@@ -2,11 +2,14 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { listConflicts } from "../../../src/node/admin/conflicts.ts";
+import { awaitsOwnMigration } from "../../../src/replication/migration/overlap.ts";
 import { SAMPLED_ROWS } from "../../../src/replication/migration/own_rows.ts";
+import { readAppliedSchema } from "../../../src/schema/cluster_schema.ts";
 import { countPending } from "../../../src/sqlite/changelog/change_log.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { updatePendingMigration } from "../../../src/sqlite/metadata/pending_migration.ts";
 import { type ImageNode, imagePair } from "../../harness/image_pair.ts";
+import { describeDatabase } from "../../harness/migrating_cluster.ts";
 
 const SHOP = `CREATE TABLE item(id INTEGER PRIMARY KEY, name TEXT, price INT); CREATE INDEX by_price ON item(price);
   CREATE TABLE tag(name TEXT PRIMARY KEY, uses INT); INSERT INTO tag VALUES ('new', 1), ('old', 2);
@@ -47,7 +50,7 @@ for (const route of ["image", "snapshot"] as const) {
     });
   }
 
-  test(`the ${route} of a contradicting table replaces only that table, which is saved`, async () => {
+  test(`the ${route} of a contradicting new table replaces only that table, which is saved`, async () => {
     await using pair = await imagePair(SHOP, { journal: "DELETE" });
     const { a, b, plain } = pair;
     pair.run([a], "CREATE TABLE rate(code TEXT PRIMARY KEY, amount); INSERT INTO rate VALUES ('a', 1)");
@@ -58,6 +61,22 @@ for (const route of ["image", "snapshot"] as const) {
     using saved = openDatabase(`${b.folder}/discarded-migration.db`);
     assert.deepEqual(saved.prepare("SELECT note FROM __marmot__rows_rate").all(), [["sale"]]);
     assert.deepEqual(b.events.map(([code]) => code), ["migrationDiscarded", "rowsDoNotFit"]);
+  });
+
+  test(`the ${route} of a contradicting change to an older table changes nothing`, async () => {
+    const unique = "ALTER TABLE item ADD COLUMN code; CREATE UNIQUE INDEX by_code ON item(code)";
+    for (
+      const sql of ["ALTER TABLE item ADD COLUMN tax TEXT", rebuild("name TEXT, cents INT", "name, price"), unique]
+    ) {
+      await using pair = await imagePair(SHOP);
+      const { a, b } = pair;
+      a.app.exec(SECOND_RELEASES["a rebuild"]);
+      b.app.exec(`${sql}; UPDATE tag SET uses = 3`);
+      const before = describeDatabase(b.app);
+      assert.equal(pair.send(a, route), "the cluster defines item differently", sql);
+      assert.deepEqual(describeDatabase(b.app), before);
+      assert.ok(awaitsOwnMigration(b.db, readAppliedSchema(a.db)));
+    }
   });
 
   test(`a column that a node has added survives the ${route} of a rebuild`, async () => {

@@ -7,21 +7,15 @@ import { imagePair } from "../../harness/image_pair.ts";
 const DELETE = "DELETE FROM link WHERE x = 2";
 const rebuild = (column: string) =>
   `CREATE TABLE new(x, ${column}); INSERT INTO new(x) SELECT x FROM link; DROP TABLE link; ALTER TABLE new RENAME TO link`;
-const CASES = [
-  ["without triggers", "image", `${rebuild("y INT DEFAULT 3")}; ${DELETE}`],
-  ["before a contradicting rebuild", "snapshot", `${DELETE}; ${rebuild("y TEXT")}`],
-] as const;
 
-for (const [name, route, sql] of CASES) {
-  test(`a delete ${name} is logged`, async () => {
-    await using pair = await imagePair("CREATE TABLE link(x); INSERT INTO link VALUES (1), (2)");
-    pair.a.app.exec(rebuild("y INT DEFAULT 3"));
-    pair.b.app.exec(sql);
-    assert.equal(pair.send(pair.a, route), undefined);
-    const deletes = (await listConflicts(pair.b.dbPath, {})).filter(({ loser }) => loser.row === null);
-    assert.deepEqual(deletes.map(({ winner }) => winner.row?.x), [2]);
-  });
-}
+test("a delete without triggers is logged", async () => {
+  await using pair = await imagePair("CREATE TABLE link(x); INSERT INTO link VALUES (1), (2)");
+  pair.a.app.exec(rebuild("y INT DEFAULT 3"));
+  pair.b.app.exec(`${rebuild("y INT DEFAULT 3")}; ${DELETE}`);
+  assert.equal(pair.send(pair.a), undefined);
+  const deletes = (await listConflicts(pair.b.dbPath, {})).filter(({ loser }) => loser.row === null);
+  assert.deepEqual(deletes.map(({ winner }) => winner.row?.x), [2]);
+});
 
 test("the origin's delete without triggers is not taken for an insert of a node that repeats its rebuild", async () => {
   for (const deleted of ["a", "c"]) {

@@ -15,6 +15,7 @@ import { formatForTrace, type Trace } from "../world.ts";
 import { Expected } from "./expected.ts";
 import { Ledger } from "./ledger.ts";
 import { Sidecar } from "./node.ts";
+import { decideIfAsked } from "./operator.ts";
 import { Release } from "./releases.ts";
 import type { Feature, SidecarScenario } from "./scenario.ts";
 import {
@@ -140,13 +141,14 @@ export class SidecarCluster implements Surroundings {
     }
   }
 
-  /** Ends all faults, and requires every node to become healthy and to have the expected rows, without an operator. */
+  /** Ends all faults, and requires every node to become healthy and to have the expected rows. */
   async endRound(): Promise<void> {
     const { time, nodes, stream } = this;
     Object.assign(this.network, NO_FAULTS);
     const deadline = time.now + SETTLE_TIMEOUT_MS;
     for (let busyAt = time.now;;) {
       for (const node of nodes) node.recover();
+      await decideIfAsked(this);
       const { end } = stream;
       await this.run(POLL_MS);
       const work = stream.end > end ? "the nodes keep publishing" : await this.findAnyWork(nodes);

@@ -68,6 +68,8 @@ export class Expected {
   readonly filledTwice = new Set<string>();
   /** The tokens of the rows that a conflicting write has changed in this round. */
   private readonly contested = new Set<string>();
+  /** The nodes whose unpublished writes an operator has discarded in this round. */
+  readonly discarded = new Set<string>();
   /** Whether a node has applied an image or a snapshot in this round. */
   hasImage = false;
   hasResync = false;
@@ -115,6 +117,7 @@ export class Expected {
     this.rows.clear();
     this.rebuilders.clear();
     this.filledTwice.clear();
+    this.discarded.clear();
     this.contested.clear();
     this.hasImage = this.hasResync = this.hasUncertainSum = false;
     for (const [table, rows] of contents) {
@@ -137,13 +140,20 @@ export class Expected {
         if ((found.get(row.token)?.length ?? 0) < 2 && listCopies(row).some((copy) => row.isKeptIn(copy, column))) {
           return [];
         }
-        if (!isExcused) return difference;
+        if (!isExcused && !this.mayBeDiscarded(row, column)) return difference;
         return isLogged(row) ? [] : `not logged: ${difference}`;
       });
     return [
       ...found.keys().filter((token) => !this.rows.has(token)).map((token) => `old row returned: ${token}`),
       ...this.rows.values().flatMap(compare),
     ];
+  }
+
+  /** The column is undefined for the row's insert or delete. A sum has several writers. */
+  private mayBeDiscarded({ cells, inserter, deletion }: ExpectedRow, column?: string): boolean {
+    if (column === COUNTER) return this.discarded.size > 0;
+    const writer = column === undefined ? deletion?.writer ?? inserter : cells.get(column)!.writer;
+    return writer !== undefined && this.discarded.has(writer);
   }
 
   /** Only the documented losses of writes without triggers are excused. */

@@ -4,6 +4,7 @@ import { DatabaseSync } from "node:sqlite";
 import { cloneDatabase } from "../../../../src/backup/snapshot/clone.ts";
 import type { LogFields } from "../../../../src/core/runtime_interface.ts";
 import { listSetAside } from "../../../../src/state/set_aside.ts";
+import { decodeFrame } from "../../../../src/wire/message_codec.ts";
 import { isHealthy, SILENT } from "../cloning.ts";
 import { createStampFunction, type Stamps } from "../file.ts";
 import { type Job, type ProcessHost, SimulatedProcess } from "../process.ts";
@@ -163,7 +164,12 @@ export class Sidecar implements ProcessHost {
 
   hasConflict({ table, token }: ExpectedRow): boolean {
     const namesRow = ["winner", "loser"].map((side) => `instr(${side}, CAST('${token}' AS BLOB))`).join(" OR ");
-    return this.column(`SELECT 1 FROM __marmot__conflicts WHERE table_name = '${table}' AND (${namesRow})`).length > 0;
+    const conflicts = `FROM __marmot__conflicts WHERE table_name = '${table}'`;
+    if (this.column(`SELECT 1 ${conflicts} AND (${namesRow})`).length > 0) return true;
+    // A discarded delete has only the row's ID.
+    const [id] = this.column(`SELECT rowid FROM ${table} WHERE token = '${token}'`);
+    return this.column(`SELECT winner ${conflicts} AND kind = 'skipped' AND loser IS NULL`)
+      .some((winner) => Number(decodeFrame(winner as Uint8Array)[0]!.changes[0]!.values[0]) === id);
   }
 
   beforeStatement(sql: string, executes: boolean): void {

@@ -1,0 +1,28 @@
+/** Simulates the operator who resolves contradicting schema changes. */
+import { UNSHARED_MIGRATION } from "../../../../src/replication/migration/overlap.ts";
+import { decideSchema } from "../../../../src/schema/admin.ts";
+import { openDatabase } from "../../../../src/sqlite/driver/connection.ts";
+import { createMemoryRegistry } from "../../memory_registry.ts";
+import type { SidecarCluster } from "./cluster.ts";
+import type { Sidecar } from "./node.ts";
+
+function asksForDecision({ alive }: Sidecar): boolean {
+  const problems = alive?.started ? alive.running.status().problems ?? [] : [];
+  return problems.some(({ reason }) => reason.includes(UNSHARED_MIGRATION));
+}
+
+/** Runs `marmot schema --decide` once per round, when all nodes but the waiting ones are healthy. */
+export async function decideIfAsked(cluster: SidecarCluster): Promise<void> {
+  const { nodes, expected, broker, random, counters } = cluster;
+  if (!cluster.hasManualDdl || expected.discarded.size > 0) return;
+  const { waiting, others = [] } = Object.groupBy(nodes, (node) => asksForDecision(node) ? "waiting" : "others");
+  if (waiting === undefined || await cluster.findAnyWork(others) !== undefined) return;
+  const { name, path, alive } = random.pick(others);
+  cluster.tell(name, "runs marmot schema --decide");
+  counters.add("decisions");
+  using db = openDatabase(path);
+  const randomBytes = (length: number) => Uint8Array.from({ length }, () => random.below(256));
+  await decideSchema(createMemoryRegistry(broker.registry!), db, randomBytes);
+  alive!.fileChanged(false);
+  for (const node of waiting) expected.discarded.add(node.name);
+}
