@@ -213,6 +213,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "cluster/site_recovery",
     "cluster/slow_machine",
     "cluster/tutorial",
+    "cluster/two_machines",
     "cluster/witness",
     "e2e/change_feed",
     "e2e/cli_run",

@@ -26,6 +26,7 @@ import { waitForBroker } from "../core/retry.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { systemClock, systemRuntime } from "../runtime/system_runtime.ts";
 import { readMemberFile, retireMemberFile } from "../state/membership_file.ts";
+import { readReplacedBroker } from "../state/takeover_files.ts";
 import { saveMovedGateway } from "./known_gateways.ts";
 import { listAdvertisedAddresses } from "./local_addresses.ts";
 
@@ -291,6 +292,7 @@ export class EmbeddedBroker implements LocalBroker {
       },
       recall: async (key) => this.#registry && await buildRejoinState(this.#plans, this.#registry, key),
       exchangeAddresses: (announcement) => this.exchange.receive(announcement),
+      replacedBroker: readReplacedBroker(this.options.folder),
     };
   }
 

@@ -8,7 +8,7 @@ import { type EffectiveConfig, nameAsGiven } from "../config/effective.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { readOptionFile } from "../runtime/files.ts";
 import { type DatabasePaths, resolveDatabasePaths } from "../state/database_paths.ts";
-import { type MemberFile, readFormerInvitation, readMemberFile, retireMemberFile } from "../state/membership_file.ts";
+import { type MemberFile, readFormerMember, readMemberFile, retireMemberFile } from "../state/membership_file.ts";
 import {
   findGateways,
   GatewayUnavailableError,
@@ -31,7 +31,10 @@ import { collectAndDecide, observeDisk } from "../state/start_facts.ts";
 import { rejectionError } from "../state/start_messages.ts";
 import { connectServer } from "./broker_provider.ts";
 import { AUTHORITY_FILE, saveMembership } from "./known_gateways.ts";
-import { setDataDirectoryAside } from "../site/previous_cluster.ts";
+import { wasTakenOver } from "./takeover_watch.ts";
+import { GatewayStore } from "../broker/gateway/store.ts";
+import { SUCCESSOR_FILE } from "../state/takeover_files.ts";
+import { setDatabasesAside, setDataDirectoryAside } from "../site/previous_cluster.ts";
 import { createDirectoryDurably, renameDurably } from "../runtime/atomic_file.ts";
 import { systemRuntime } from "../runtime/system_runtime.ts";
 import { retry, type RetryPolicy, waitForBroker } from "../core/retry.ts";
@@ -74,18 +77,21 @@ export async function resolveMembership(
     if (existing !== undefined) requireNoBrokerOptions(effective);
     return existing;
   }
-  const former = readFormerInvitation(folder);
+  const former = readFormerMember(folder)?.invitation;
   const invitation = readInvitation(config.join, existing !== undefined || former !== undefined, log);
   const invitationHash = createHash("sha256").update(invitation?.secret ?? "").digest("hex");
-  // The node has since become the only broker, so a leftover --join flag is ignored.
-  if (before === undefined && former !== undefined && (invitation === undefined || former === invitationHash)) {
-    return undefined;
+  // The node has since become the only broker, so a leftover --join flag is ignored. Its file may now contain an
+  // invitation that this node has issued.
+  if (before === undefined && former !== undefined) {
+    if (invitation === undefined || former === invitationHash) return undefined;
+    if (invitation.authority === new GatewayStore(folder).settings()?.authority) return undefined;
   }
   requireNoBrokerOptions(effective);
   if (invitation === undefined || before?.invitation === invitationHash) return existing && { ...existing, invitation };
   const decision = await collectAndDecide({
     ...observeDisk(dbPath, systemRuntime(log), signal),
     hasNewInvitation: true,
+    wasTakenOver: () => wasTakenOver(folder, invitation),
     runsOtherBroker: () => runsOtherBroker(folder, invitation, signal),
   });
   switch (decision) {
@@ -97,7 +103,7 @@ export async function resolveMembership(
     case "reject: runs other broker":
       throw rejectionError(decision, { dbPath, folder });
   }
-  const leavesCluster = decision === "change cluster";
+  const leavesCluster = decision === "change cluster" || decision === "rejoin successor";
   createDirectoryDurably(folder);
   try {
     const { key, addresses, authorities, flags } = await redeemInvitation(
@@ -106,7 +112,9 @@ export async function resolveMembership(
       systemRuntime(log),
       signal,
     );
-    if (leavesCluster) setDataDirectoryAside(folder, { keep: KEY_FILE, last: basename(plans.path) }, log);
+    if (decision === "rejoin successor") await setDatabasesAside(dbPath, log);
+    const last = decision === "rejoin successor" ? SUCCESSOR_FILE : basename(plans.path);
+    if (leavesCluster) setDataDirectoryAside(folder, { keep: KEY_FILE, last }, log);
     const member = { key, invitation: invitationHash, addresses, flags, overridden: {} };
     const undo = saveMembership(folder, invitation, member, authorities);
     log.info("joined the cluster", { broker: addresses[0] });

@@ -33,6 +33,7 @@ import { recordStartupWait } from "../state/startup.ts";
 import { describeUnmatchedPatterns } from "../doctor/pattern_check.ts";
 import { recoverLink } from "../site/database_links.ts";
 import { withGatewaySearch } from "./gateway_search.ts";
+import { requireNoSuccessor, TakeoverWatch } from "./takeover_watch.ts";
 import { Departure } from "../site/departure.ts";
 
 export interface StartRequest {
@@ -92,19 +93,21 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
   const hasOwnBrokers = given.config.natsUrl.length + given.config.leafUrl.length === 0;
   let provider: BrokerProvider | undefined;
   let site: Site | undefined;
+  const takeovers = new TakeoverWatch(dbPath, runtime);
   let closing: Promise<void> | undefined;
-  const close = async () => await (closing ??= provider?.close());
+  const close = async () => {
+    takeovers.close();
+    await (closing ??= provider?.close());
+  };
   try {
+    if (hasOwnBrokers) requireNoSuccessor(dbPath);
     const effective = await inheritOptions(given, request.reconfigure, joined?.flags);
     const { config } = effective;
     for (const warning of describeOverriddenOptions(given, effective)) runtime.log.warn(warning);
     const admit = checksName ? ({ registry }: Broker) => requireMainName(registry, dbPath) : undefined;
     const broker = request.isTransient ? "never" : config.broker;
-    provider = withGatewayOptions(
-      createBrokerProvider({ ...effective, config: { ...config, broker } }, runtime.log),
-      effective,
-      runtime.log,
-    );
+    provider = createBrokerProvider({ ...effective, config: { ...config, broker } }, runtime.log);
+    provider = withGatewayOptions(provider, effective, runtime.log);
     if (joined?.invitation) provider = withGatewaySearch(provider, joined.invitation, dbPath, runtime);
     if (checksName) provider = { ...provider, connect: withMainNameCheck(provider.connect, dbPath) };
     const [isInvited, mayRecover] = [joined !== undefined, request.recoverMissingDatabase === true];
@@ -121,18 +124,16 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       runtime,
       signal,
     };
+    if (hasOwnBrokers) await takeovers.start(options.snapshots?.store);
     const hasProxy = config.proxy !== undefined;
     const mayBeWitness = request.runsAlone === true && !hasProxy && hasOwnBrokers && broker === "auto";
     const stopSettings = buildStopSettings(config, provider, runtime);
-    site = new Site(options, auxiliaries, { hasProxy, isMainNew, mayBeWitness, ...stopSettings });
+    site = new Site(options, auxiliaries, { hasProxy, isMainNew, mayBeWitness, takeovers, ...stopSettings });
     // A site's machines may boot before their NATS server. For other new nodes, the address is more likely to be wrong.
     const waitsForBroker = hasOwnBrokers || (request.isSite && !request.isTransient && config.natsUrl.length > 0);
     const onStarted = () => recordOptions(request, effective);
-    const started = await startFromOptions(
-      { ...options, waitsForBroker, onStarted },
-      close,
-      (main) => site!.start(main, close),
-    );
+    const startSite = (main: StartupOptions) => site!.start(main, close);
+    const started = await startFromOptions({ ...options, waitsForBroker, onStarted }, close, startSite);
     logUnmatchedPatterns(started.node.dbPath, config, runtime);
     return { ...started, site, wasRestored: started.wasRestored || site.hasFetched };
   } catch (error) {

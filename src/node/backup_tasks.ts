@@ -20,13 +20,17 @@ import type { Broker } from "../core/broker_interface.ts";
 import { BACKUP_STOP_TIMEOUT_MS } from "../core/defaults.ts";
 import { errorMessage } from "../core/errors.ts";
 import { supportsKeys } from "../core/registry_client.ts";
-import { Notifier, type WakeSource } from "../core/task_runner.ts";
+import { Notifier, runTask, type WakeSource } from "../core/task_runner.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
+import { resolveDatabasePaths } from "../state/database_paths.ts";
+import { readReplacedBroker } from "../state/takeover_files.ts";
+import { readPreviousEnd } from "./stream_recovery.ts";
 import type { SiteLayout } from "../state/site_file.ts";
 import { pollUntil, retryBroker } from "../core/retry.ts";
 
 const POLL_INTERVAL_MS = 100;
+const STREAM_CHECK_INTERVAL_MS = 1_000;
 /** Without a broker, a stopping node can only store its table reports. */
 const OFFLINE_TIMEOUT_MS = 600;
 /** Enough for a few retries, or for another node's next segment. `docker stop` kills a process after ten seconds. */
@@ -34,8 +38,8 @@ const FAILING_TIMEOUT_MS = 6_000;
 /** A longer wait is logged, because a supervisor may kill the node before it can log the outcome. */
 const SILENT_WAIT_MS = 6_000;
 const UNFINISHED_MESSAGE = "stopping although the backup may lack the latest changes; keep this node's disk until a " +
-  "node with --store has run again with a quorum. If the other brokers are gone for good, first run " +
-  "`marmot cluster take-over` here (see docs/operate/recover.md)";
+  "node with --store has reached both the store and a broker again. If either is gone for good, see " +
+  "docs/operate/recover.md";
 
 interface BackupContext extends Pick<SnapshotContext, "dbPath" | "runtime" | "problems" | "signal" | "status"> {
   readonly place: NodePlace;
@@ -61,6 +65,7 @@ export class BackupTasks {
       registry: broker.registry,
       runtime: node.runtime,
       location: formatLeaseHolder(node.place),
+      replacedBroker: readReplacedBroker(resolveDatabasePaths(node.site.main).folder),
       clusterId: () => readDatabaseClusterId(node.dbPath) ?? "unknown",
       nodeId: () => node.status().id,
       onTakeover: () => requestSnapshot(broker.registry),
@@ -82,11 +87,36 @@ export class BackupTasks {
         ...backup,
         activity: this.wakeArchiver.subscribe,
         beforeWrite: () => monitor.check(),
+        readPreviousEnd: () => readPreviousEnd(broker),
       }),
       monitor.run(node.activity),
       store.keepRenewed(node.signal),
-      runSnapshotScheduler({ ...plan, store }, registry, { ...backup, monitor, checkArchive }),
+      this.waitForStreams().then(() =>
+        runSnapshotScheduler({ ...plan, store }, registry, { ...backup, monitor, checkArchive })
+      ),
     ]);
+  }
+
+  /**
+   * Waits while the broker lacks messages that this node has applied, as after a takeover. The archive could not
+   * continue from a snapshot of that time, and the next one would not be due for minutes.
+   */
+  private async waitForStreams(): Promise<void> {
+    const { node, broker: { streams } } = this;
+    const done = new AbortController();
+    const run = async () => {
+      const { connected, shards } = node.status();
+      const states = await Promise.all(streams.map((stream) => stream.state()));
+      const isFollowing = shards.every(({ cursor, stopped }, shard) =>
+        stopped === null && cursor <= states[shard]!.lastSequence
+      );
+      if (connected && isFollowing) done.abort();
+    };
+    const task = { name: "wait for the streams", wakeOn: [node.activity], intervalMs: STREAM_CHECK_INTERVAL_MS, run };
+    await runTask({ ...task, throttleMs: POLL_INTERVAL_MS }, {
+      ...node,
+      signal: AbortSignal.any([done.signal, node.signal]),
+    });
   }
 
   /**

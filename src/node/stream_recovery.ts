@@ -8,6 +8,7 @@
 import type { Broker } from "../core/broker_interface.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
+import type { Watermark } from "../cluster/archive_progress.ts";
 import { type ListedNode, listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { jsonKey, supportsKeys } from "../core/registry_client.ts";
@@ -32,6 +33,8 @@ interface Truncation {
   readonly newest: Cursor;
   /** The stream's current last sequence. */
   readonly lastSequence: number;
+  /** The broker's current time. */
+  readonly time: number | undefined;
   readonly seen: VersionVector;
 }
 
@@ -43,6 +46,9 @@ interface Reinitialization {
   readonly start: number;
   /** That node's version vector. */
   readonly seen: VersionVector;
+  /** Its last sequence of the old stream, and the broker's time. Versions up to 0.10 omit them. */
+  readonly after?: number;
+  readonly time?: number | undefined;
 }
 
 /** The records of each shard, oldest first. A record has no effect if its node crashed before purging the stream. */
@@ -81,9 +87,11 @@ export async function findTruncations(db: Database, streams: readonly ChangeStre
   for (const [shard, cursor] of readPositions(db)) {
     const [stream, newest] = [streams[shard], readNewest(db, shard)];
     if (stream === undefined) continue;
-    const { lastSequence } = await stream.state();
+    const { lastSequence, time } = await stream.state();
     const isTruncated = await isMessageLost(stream, newest) || await isMessageLost(stream, cursor);
-    if (isTruncated) truncations.push({ shard, stream, newest, lastSequence, seen: readVersionVector(db, shard) });
+    if (isTruncated) {
+      truncations.push({ shard, stream, newest, lastSequence, time, seen: readVersionVector(db, shard) });
+    }
   }
   return truncations;
 }
@@ -255,14 +263,15 @@ async function recordReinitializations(
   let planned: PlannedReinitialization[] = [];
   await REINITIALIZATIONS_KEY.update(registry, (all) => {
     planned = truncations.map((truncation) => {
-      const { shard, stream, newest, lastSequence, seen } = truncation;
+      const { shard, stream, newest, lastSequence, time, seen } = truncation;
       const newer = (all[shard] ?? []).filter(({ start }) => start > newest.sequence + 1);
       const isConflicting = ({ by: other, start }: Reinitialization) =>
         start <= lastSequence + 1 || (other !== by && nodes.some(({ id, state }) => id === other && state === "runs"));
       if (newer.some(isConflicting)) throw concurrentReinitialization(stream.name);
       const lowerBounds = [newest.sequence, newest.time, ...newer.map(({ start }) => start)];
       const peerCursors = nodes.map(({ cursors }) => cursors[shard] ?? 0);
-      return { truncation, record: { by, start: Math.max(...lowerBounds, ...peerCursors) + 1, seen } };
+      const start = Math.max(...lowerBounds, ...peerCursors) + 1;
+      return { truncation, record: { by, start, seen, after: newest.sequence, time } };
     });
     const updated = planned.map(({ truncation: { shard, newest }, record }) => {
       const passed = (all[shard] ?? []).filter(({ start }) => start <= newest.sequence + 1);
@@ -295,6 +304,14 @@ export async function skipToReinitializedStart(
   }
   if (steps.length > 0) await write(() => steps.forEach((step) => step()));
   return steps.length > 0;
+}
+
+/** Returns where the streams stood until they were last reinitialized, if all of them were. */
+export async function readPreviousEnd({ registry, streams }: Broker): Promise<Watermark | undefined> {
+  const all = await REINITIALIZATIONS_KEY.get(registry);
+  const records = streams.map((_, shard) => all[shard]?.at(-1));
+  if (records.some((record) => record?.time === undefined)) return undefined;
+  return { time: Math.min(...records.map((record) => record!.time!)), positions: records.map((one) => one!.after!) };
 }
 
 function moveCursorToStart(db: Database, shard: number, { start }: Reinitialization, time: number): void {

@@ -10,6 +10,8 @@ import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { journalMode } from "../sqlite/driver/pragmas.ts";
 import { findDatabase, isRunning, type NodePlace, withDatabase } from "../state/data_directory.ts";
 import { backupPath } from "../state/metadata_backup.ts";
+import { readSite } from "../state/site_file.ts";
+import { hasFile } from "./auxiliary.ts";
 import { copyDurably } from "./saved_database.ts";
 
 const FOLDER_PREFIX = "previous-cluster-";
@@ -29,7 +31,7 @@ export async function setDatabaseAside(dbPath: string, log: Log): Promise<void> 
     withDatabase(dbPath, {}, journalMode);
     if (!wasWritten && !isRunning(place) && !existsSync(`${dbPath}-wal`)) return;
     throw new MarmotError(
-      `Cannot replace ${dbPath}, which belongs to a different cluster: it is in use. Stop the application first.`,
+      `Cannot replace ${dbPath}, which belongs to a previous cluster: it is in use. Stop the application first.`,
       EXIT.conflict,
     );
   };
@@ -40,6 +42,12 @@ export async function setDatabaseAside(dbPath: string, log: Log): Promise<void> 
   // A connection that holds no lock cannot be detected, so the file stays in place for the download.
   truncateSync(dbPath);
   log.warn("set aside a database of a previous cluster; delete it once you need none of its rows", { kept });
+}
+
+/** Sets aside all of the application's databases, which may have changes that the cluster has continued without. */
+export async function setDatabasesAside(main: string, log: Log): Promise<void> {
+  const others = readSite(main).auxiliaries.filter(({ kind }) => kind === "application").map(({ dbPath }) => dbPath);
+  for (const dbPath of [main, ...others].filter(hasFile)) await setDatabaseAside(dbPath, log);
 }
 
 /**

@@ -37,6 +37,8 @@ export interface SiteSettings extends Pick<AuxiliaryContext, "isMainNew"> {
   /** The node offers a broker and runs no application, so it may lack parts of the site. It then takes no lease. */
   readonly mayBeWitness?: boolean;
   readonly brokerFailed?: Promise<MarmotError> | undefined;
+  /** Stops a node with the only broker after another node has taken over. */
+  readonly takeovers?: { readonly failed: Promise<MarmotError>; findObstacle(): Obstacle | undefined } | undefined;
   /** Present if the node leaves its cluster at a stop. */
   readonly ephemeral?: { readonly departure: Departure; readonly forgetAfterMs: number } | undefined;
 }
@@ -117,7 +119,8 @@ export class Site implements LateAuxiliaries {
     void this.failure.promise.then(() => this.hasFailed = true);
     void main.failed.then(this.failure.resolve);
     void this.settings.brokerFailed?.then(this.failure.resolve);
-    main.writeLease.site.findOwnObstacle = () => this.findObstacle();
+    void this.settings.takeovers?.failed.then(this.failure.resolve);
+    main.writeLease.site.findOwnObstacle = () => this.settings.takeovers?.findObstacle() ?? this.findObstacle();
     main.writeLease.findDiversion = () => this.findDiversion();
     if (this.auxiliaries.length > 0) this.lease = new SiteLease(main.writeLease, this);
     this.runners = this.auxiliaries.map((auxiliary) => this.createRunner(auxiliary));

@@ -29,6 +29,12 @@ export interface MemberFile {
   readonly overridden?: Readonly<Record<string, unknown>>;
 }
 
+interface FormerMember extends MemberFile {
+  readonly inherited?: readonly string[];
+  /** The ID of the cluster's only broker, if the node has taken over from it. */
+  readonly replacedBroker?: string;
+}
+
 type Inheritance = Pick<MemberFile, "flags" | "patterns" | "overridden">;
 
 /** Reads member.json from the data directory. Returns undefined if the file does not exist. */
@@ -44,10 +50,10 @@ export function writeMemberFile(folder: string, member: MemberFile | undefined):
 }
 
 /** Renames member.json to former-member.json when the node starts running the broker itself. */
-export function retireMemberFile(folder: string): void {
+export function retireMemberFile(folder: string, replacedBroker?: FormerMember["replacedBroker"]): void {
   const member = readMemberFile(folder);
   if (member === undefined) return;
-  writeFileAtomic(memberPath(folder), `${JSON.stringify({ ...member, inherited: member.flags })}\n`);
+  writeFileAtomic(memberPath(folder), `${JSON.stringify({ ...member, inherited: member.flags, replacedBroker })}\n`);
   renameDurably(memberPath(folder), formerMemberPath(folder));
 }
 
@@ -55,7 +61,7 @@ export function retireMemberFile(folder: string): void {
 export function readInheritance(folder: string, ignoresMembership: boolean): Inheritance {
   const member = ignoresMembership ? undefined : readMemberFile(folder);
   if (member !== undefined) return member;
-  const { inherited = [], patterns } = JSON.parse(readIfExists(formerMemberPath(folder)) ?? "{}");
+  const { inherited = [], patterns } = readFormerMember(folder) ?? {};
   return { flags: inherited, patterns, overridden: {} };
 }
 
@@ -66,10 +72,9 @@ export function updateInheritance(folder: string, change: Partial<Inheritance>):
   if (JSON.stringify(next) !== JSON.stringify(member)) writeMemberFile(folder, next);
 }
 
-/** Returns the SHA-256 hash of the secret of a former member's last invitation. */
-export function readFormerInvitation(folder: string): string | undefined {
+export function readFormerMember(folder: string): FormerMember | undefined {
   const text = readIfExists(formerMemberPath(folder));
-  return text === undefined ? undefined : JSON.parse(text).invitation;
+  return text === undefined ? undefined : JSON.parse(text);
 }
 
 function formerMemberPath(folder: string): string {

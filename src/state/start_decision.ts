@@ -27,6 +27,8 @@ export interface SetupFacts {
   readonly hasNewInvitation: boolean;
   /** The node runs a broker of a cluster other than the invitation's. It is unknown if that cluster is unreachable. */
   readonly runsOtherBroker: boolean | "unknown";
+  /** The node ran the only broker, and another node has taken over from it. */
+  readonly wasTakenOver: boolean;
   readonly isInvited: boolean;
   /** The node uses an embedded broker, and is not configured to connect it to any other. */
   readonly isSeed: boolean;
@@ -86,6 +88,7 @@ type Preparation =
   | "redeem invitation"
   | "ignore invitation"
   | "change cluster"
+  | "rejoin successor"
   | "download"
   | "recover"
   | "retire broker"
@@ -136,6 +139,7 @@ export function decideStart(facts: StartFacts): StartDecision {
 /** A node must not take a broker away from the other nodes of its cluster, unless its database has been given up. */
 function decideInvitation(facts: StartFacts): StartDecision {
   if (facts.file !== "missing" && facts.isInUse) return "reject: in use";
+  if (facts.wasTakenOver) return "rejoin successor";
   if (facts.file === "present" && facts.hasBrokerDirectory && facts.tables !== "none") return "reject: runs own broker";
   if (facts.runsOtherBroker === false) return "redeem invitation";
   // After a full stop, the invitation's brokers may be waiting for this one.

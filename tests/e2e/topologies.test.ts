@@ -12,7 +12,7 @@ import { startProgram } from "../harness/process.ts";
 import { soakOnly } from "../harness/soak.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-const GUIDE = ["machines", "external-nats", "recover"].map((page) => readDocument(`docs/operate/${page}.md`)).join(
+const GUIDE = ["machines", "external-nats", "two-machines"].map((page) => readDocument(`docs/operate/${page}.md`)).join(
   "\n",
 );
 
@@ -65,7 +65,7 @@ soakOnly(test)(
       string[],
     ];
     const [[invite], [joinCommand]] = readSectionBlocks("Two machines") as [[string], [string]];
-    const [newClusterCommands] = readSectionBlocks("Recover from the loss of the only broker") as [string[]];
+    const [takeOver] = readSectionBlocks("If the first machine is lost") as [string[]];
     const [[inviteMany], [joinAtEdge]] = readSectionBlocks("Many machines at the edge") as [[string], [string]];
     const createGatewayFlags = async () => ["--broker-addr", `127.0.0.1:${await freePort()}`] as const;
     const sendInvitation = async (line: string, from: string, to: string) => {
@@ -87,9 +87,10 @@ soakOnly(test)(
     await rm(first, { recursive: true, force: true, maxRetries: 5, retryDelay: 50 });
     write(second, "INSERT INTO notes VALUES ('c')");
     await secondNode.stop();
-    await runLines(newClusterCommands.slice(0, -1), second);
-    await using _restarted = await startLine(newClusterCommands.at(-1)!, second);
-    await sendInvitation(inviteMany, second, third);
+    await runLines(takeOver, second);
+    await using _restarted = await startLine(joinCommand, second);
+    await runLines([inviteMany], second);
+    copyFileSync(join(second, "invitation"), join(third, "invitation"));
     await using _third = await startLine(joinAtEdge, third);
     write(third, "INSERT INTO notes VALUES ('d')");
     await waitForNotes("a b c d", second, third);

@@ -201,6 +201,7 @@ test("only the listed adapters use runtime-specific APIs, and no code tests for 
 /** The files that need calendar time. All other code must use a monotonic clock. */
 const WALL_CLOCK_FILES = [
   "src/runtime/logger.ts",
+  "src/app/takeover_watch.ts",
   "src/node/admin/conflicts.ts",
   "src/cli/commands/timestamps.ts",
   "src/cli/commands/diagnose.ts",

@@ -148,19 +148,41 @@ export class Archive {
    * the archive counts as complete only up to its last message.
    */
   async readWatermark(): Promise<Watermark | undefined> {
-    const own = await this.readWatermarkFile();
+    const own = (await this.readWatermarks(`${WATERMARK_DIRECTORY}/${this.cluster}`))[0];
     const renewed = (await readWriter(this.store, this.cluster, this.signal))?.watermark;
     return (renewed?.time ?? 0) > (own?.time ?? 0) ? renewed : own;
   }
 
-  private async readWatermarkFile(): Promise<Watermark | undefined> {
-    const data = await this.store.get(`${WATERMARK_DIRECTORY}/${this.cluster}`, this.signal);
-    if (data === undefined) return undefined;
+  /**
+   * Records where streams that were reinitialized had ended, with their last watermark. Otherwise the idle time after a
+   * chain's last message could not be told from missing changes.
+   */
+  async recordStreamEnd(end: Watermark): Promise<void> {
+    const known = await this.readStreamEnds();
+    if (known.some(({ time }) => time === end.time)) return;
+    const ends = known.concat(await this.readWatermark() ?? [], end);
+    await this.store.put(this.streamEndsName, new TextEncoder().encode(JSON.stringify(ends)), this.signal);
+  }
+
+  readStreamEnds(): Promise<Watermark[]> {
+    return this.readWatermarks(this.streamEndsName);
+  }
+
+  private get streamEndsName(): string {
+    return `${WATERMARK_DIRECTORY}/${this.cluster}.ends`;
+  }
+
+  /** Returns the intact watermarks of an object that has one or a list. */
+  private async readWatermarks(name: string): Promise<Watermark[]> {
+    const data = await this.store.get(name, this.signal);
+    if (data === undefined) return [];
     try {
-      const { time, positions } = JSON.parse(new TextDecoder().decode(data));
-      return Array.isArray(positions) && [time, ...positions].every(Number.isFinite) ? { time, positions } : undefined;
+      const watermarks: Watermark[] = [JSON.parse(new TextDecoder().decode(data))].flat();
+      return watermarks.filter(({ time, positions }) =>
+        Array.isArray(positions) && [time, ...positions].every(Number.isFinite)
+      );
     } catch {
-      return undefined;
+      return [];
     }
   }
 

@@ -30,7 +30,7 @@ import type { BlockBackup } from "../snapshot/block_backup.ts";
 import { segmentListName } from "../snapshot/stored_blocks.ts";
 import { withHeartbeat } from "../../core/heartbeat.ts";
 import { decodeMessage } from "../../wire/message_codec.ts";
-import { ARCHIVED_KEY, ARCHIVER_KEY, WATERMARK_KEY } from "../../cluster/archive_progress.ts";
+import { ARCHIVED_KEY, ARCHIVER_KEY, type Watermark, WATERMARK_KEY } from "../../cluster/archive_progress.ts";
 import { BrokerUnreachableError, errorMessage } from "../../core/errors.ts";
 
 /** Another node takes over if the lease is not renewed within this time. */
@@ -75,6 +75,8 @@ interface ArchiverContext {
   status(): Pick<NodeStatus, "id" | "connected" | "shards">;
   /** Reports schema changes and capture gaps, which must reach the store before the changes that follow them. */
   beforeWrite?(): Promise<void>;
+  /** Returns where the streams ended before they were reinitialized. */
+  readPreviousEnd?(): Promise<Watermark | undefined>;
   readonly blocks?: BlockBackup | undefined;
   readonly marker?: SiteMarker | undefined;
 }
@@ -406,6 +408,8 @@ class Archiver {
    */
   private async findEnd(): Promise<Archiver["end"]> {
     [this.chain, this.damaged] = [[], []];
+    const previousEnd = await this.context.readPreviousEnd?.();
+    if (previousEnd !== undefined) await this.archive.recordStreamEnd(previousEnd);
     const manifests = await this.readSnapshots();
     const chain = await this.findUsableChain(manifests);
     const end = chain && await this.archive.readLastIntact(chain);

@@ -199,8 +199,10 @@ class RecoveryPointSearch {
     // The target is after the last message. A snapshot may be more recent, or a later snapshot may reveal a gap.
     const found = await this.findLatest(at, newest);
     const next = this.findGapEnd(at, finalSequences(found));
-    // The time at which a gap starts can be restored.
-    if (next !== undefined && Date.parse(found.time) === at) return { ...found, isLast: false, until: undefined };
+    // The time at which a gap starts can be restored, and so can the idle time before the streams were reinitialized.
+    if (next !== undefined && (Date.parse(found.time) === at || at <= await this.findIdleEnd(finalSequences(found)))) {
+      return { ...found, isLast: false, until: undefined };
+    }
     if (next !== undefined) return { after: found.time, before: next };
     const isCutOff = cut !== undefined && base === undefined &&
       cut.positions.some(({ sequence }, shard) => sequence > (finalSequences(found)[shard] ?? 0));
@@ -315,6 +317,13 @@ class RecoveryPointSearch {
     }
   }
 
+  /** Returns the latest time at which reinitialized streams are known to have had no message after these sequences. */
+  async findIdleEnd(reached: readonly number[]): Promise<number> {
+    const ends = await this.archive.readStreamEnds();
+    const covered = ends.filter(({ positions }) => positions.every((sequence, shard) => sequence <= reached[shard]!));
+    return Math.max(0, ...covered.map(({ time }) => time));
+  }
+
   /** Returns the time of the first snapshot or chain after `at` that indicates missing changes, if there is one. */
   private findGapEnd(at: number, reached: readonly number[]): string | undefined {
     const isNew = ({ positions }: Manifest) => positions.some((sequence, shard) => sequence > (reached[shard] ?? 0));
@@ -418,8 +427,12 @@ export async function listRecoveryRanges(store: Store, signal: AbortSignal): Pro
         return undefined;
       };
       const startTimes = await Promise.all(chains.map((chain) => search.findEarliestTime(chain).catch(unlessDamaged)));
+      const idleEnds = await Promise.all(chains.map(async (chain, index) => {
+        if (startTimes[index] === undefined) return 0;
+        return await search.findIdleEnd((await archive.read(chain.at(-1)!)).to.map(({ sequence }) => sequence));
+      }));
       return chains.flatMap((chain, index): RecoveryRange[] => {
-        const [from, to] = [startTimes[index], chain.at(-1)!.until];
+        const [from, to] = [startTimes[index], Math.max(chain.at(-1)!.until, idleEnds[index]!)];
         return from === undefined ? [] : [{ from: formatTime(Math.min(from, to)), to: formatTime(to), cluster }];
       });
     });

@@ -10,6 +10,7 @@ import {
   isKnownWriter,
   markFenced,
   otherWriterError,
+  predatesTakeover,
   readWriter,
   recordWriter,
   wakeWriter,
@@ -32,6 +33,8 @@ export interface FenceContext {
   readonly runtime: Pick<Runtime, "clock" | "log" | "random">;
   /** Host name and database path. */
   readonly location: string;
+  /** The ID of the standalone broker from which this node has taken over. Its registry knew the earlier writers. */
+  readonly replacedBroker?: string | undefined;
   clusterId(): string;
   nodeId(): string;
   /** Called before this node takes over a backup that may contain changes which its streams lack. */
@@ -95,8 +98,9 @@ export class FencedStore implements Store {
       const graceMs = record.node === node ? 0 : 1.5 * RENEW_INTERVAL_MS;
       if (clock.now() - firstSeenAt < dueMs + graceMs) return;
     }
-    const watermark = await WATERMARK_KEY.get(registry);
-    const writer = { session: this.session, counter: ++this.counter, node, location, idle, watermark };
+    const watermark = await WATERMARK_KEY.get(registry) ?? observed?.record.watermark;
+    const replacedBrokers = [this.context.replacedBroker ?? []].flat();
+    const writer = { session: this.session, counter: ++this.counter, node, location, idle, watermark, replacedBrokers };
     await recordWriter({ store: this.inner, cluster: this.cluster, registry }, writer, observed?.record, signal);
   }
 
@@ -115,10 +119,11 @@ export class FencedStore implements Store {
 
   /** @throws MarmotError (conflict) unless this copy of the cluster may write to the store */
   private async requireWriter(signal: AbortSignal): Promise<Observation | undefined> {
-    const { registry, location, runtime: { clock } } = this.context;
+    const { registry, location, replacedBroker, runtime: { clock } } = this.context;
     const observed = await this.observe(signal);
     if (observed === undefined) return undefined;
     const { record, isOwn, firstSeenAt } = observed;
+    if (!isOwn && replacedBroker !== undefined && predatesTakeover(record, replacedBroker)) return observed;
     const isSameLocation = record.location === location;
     if (isOwn && (isSameLocation || record.node !== this.context.nodeId())) return observed;
     if (!isOwn && (!isSameLocation || await isFenced(registry))) throw otherWriterError(this.inner, record);

@@ -27,6 +27,8 @@ const recordSchema = v.object({
   idle: v.optional(v.boolean()),
   /** The archive's watermark, which would otherwise cost an idle cluster a second write. */
   watermark: v.optional(v.object({ time: v.number(), positions: v.pipe(v.array(v.number()), v.readonly()) })),
+  /** The IDs of the standalone brokers from which a member has taken over. Their nodes must stop. */
+  replacedBrokers: v.optional(v.array(v.string())),
 });
 
 export type WriterRecord = v.InferOutput<typeof recordSchema>;
@@ -68,7 +70,32 @@ export async function recordWriter(
     return { sessions: [{ session, counter }, ...others] };
   });
   const time = Date.now();
-  await putRecord(store, cluster, { ...writer, since: previous?.since ?? time, time }, signal);
+  const replaced = [...new Set([...previous?.replacedBrokers ?? [], ...writer.replacedBrokers ?? []])];
+  const replacedBrokers = replaced.length > 0 ? replaced : undefined;
+  await putRecord(store, cluster, { ...writer, since: previous?.since ?? time, time, replacedBrokers }, signal);
+}
+
+/**
+ * Records that a stopped node has taken over from a broker. No registry knows this record, so it also ends the backups
+ * of that broker's node.
+ */
+export async function announceTakeover(
+  store: Store,
+  cluster: string,
+  brokerId: string,
+  writer: Pick<WriterRecord, "node" | "location">,
+  signal: AbortSignal,
+): Promise<void> {
+  const [previous, time] = [await readWriter(store, cluster, signal), Date.now()];
+  if (previous?.replacedBrokers?.includes(brokerId)) return;
+  const replacedBrokers = [...previous?.replacedBrokers ?? [], brokerId];
+  const record = { since: time, ...previous, ...writer, session: brokerId, counter: 0, time, replacedBrokers };
+  await putRecord(store, cluster, record, signal);
+}
+
+/** Returns true if no running node has written the record since the takeover from this broker. */
+export function predatesTakeover({ session, replacedBrokers = [] }: WriterRecord, brokerId: string): boolean {
+  return session === brokerId || !replacedBrokers.includes(brokerId);
 }
 
 /** Asks an idle writer to show that it is still running, by clearing the flag in its record. */

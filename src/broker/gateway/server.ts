@@ -36,6 +36,8 @@ export interface GatewayBackend {
   recall?(key: string): Promise<unknown>;
   /** Handles another node's address announcement, and returns the gateways to report to it. */
   exchangeAddresses?(announcement: unknown): unknown;
+  /** The ID of the standalone broker that this node has replaced. */
+  readonly replacedBroker?: string | undefined;
 }
 
 export class Gateway {
@@ -162,7 +164,8 @@ export class Gateway {
     if (revocations) return { refusal: "there is no invitation", revoked: this.store.revocations() };
     // A request without a secret is a probe from `marmot invite`, or a broker's query about its cluster.
     if (secret === "") {
-      const [cluster, over] = [this.plans.findSharedClusterId(key), this.plans.takenOverClusterIds];
+      const cluster = this.plans.findSharedClusterId(key);
+      const over = this.plans.takenOverClusterIds.concat(this.backend.replacedBroker ?? []);
       const { authority = "" } = this.store.settings() ?? {};
       const isVerifiedMember = cluster !== undefined && proof !== undefined && verifyKeyProof(key, authority, proof);
       const part = isVerifiedMember ? await this.lookUpRejoinState(key).catch(() => undefined) ?? null : undefined;

@@ -45,7 +45,7 @@ export async function cluster(
     text,
     json: { action, state, brokers },
   });
-  if (action === "take-over") return report("completed", await takeOver(context.dbPath, force));
+  if (action === "take-over") return report("completed", await takeOver(context, force));
   const size = brokers === undefined ? undefined : parseClusterSize(brokers);
   const { folder } = findDatabase(context.dbPath, false);
   return await withBroker(context, async (broker) => {

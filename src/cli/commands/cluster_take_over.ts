@@ -1,51 +1,120 @@
-/** `marmot cluster take-over`: continues with only this node's broker after the permanent loss of a majority. */
+/** `marmot cluster take-over`: makes this node run the only broker after the permanent loss of the others. */
+import { existsSync } from "node:fs";
 import { join } from "node:path";
-import { EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
-import { readMemberFile } from "../../state/membership_file.ts";
-import { planTakeover } from "../../broker/autocluster/forced_takeover.ts";
-import { createDataDirectory, findDatabase, tryLockNode } from "../../state/data_directory.ts";
 import { KEY_FILE } from "../../app/join_by_invitation.ts";
+import { hasCommandStore } from "../../app/saved_settings.ts";
+import { planMemberTakeover } from "../../app/member_takeover.ts";
+import { finalSequences, findRecoveryPoint, formatTime } from "../../backup/restore/recovery_points.ts";
+import { announceTakeover } from "../../backup/stores/writer_record.ts";
+import { planTakeover } from "../../broker/autocluster/forced_takeover.ts";
+import { getBrokerFiles } from "../../broker/server/files.ts";
+import { errorMessage, EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
+import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { readPositions } from "../../sqlite/metadata/cursors.ts";
+import {
+  createDataDirectory,
+  findDatabase,
+  formatLeaseHolder,
+  type NodePlace,
+  tryLockNode,
+  withDatabase,
+} from "../../state/data_directory.ts";
+import { readMemberFile } from "../../state/membership_file.ts";
+import { readReplacedBroker } from "../../state/takeover_files.ts";
+import { type CommandContext, openStore } from "./context.ts";
 
 /** How long to wait for the data directory's lock, which `marmot status` holds briefly. */
 const LOCK_TIMEOUT_MS = 500;
+/** The store may have been lost with the first machine, and must not delay the recovery for long. */
+const STORE_TIMEOUT_MS = 15_000;
 
 /**
- * Converts this node's broker into a standalone broker and returns the text to print.
+ * Gives this node a standalone broker from its next start, and returns the text to print.
  * @throws MarmotError if another broker is reachable, Marmot is running on the database, or `force` is not set
  */
-export async function takeOver(dbPath: string, force: boolean): Promise<string> {
+export async function takeOver(context: CommandContext, force: boolean): Promise<string> {
+  const { dbPath } = context;
   const place = findDatabase(dbPath, false);
   const { folder } = place;
-  const isMember = readMemberFile(folder) !== undefined;
-  const others = await planTakeover(folder, isMember ? join(folder, KEY_FILE) : undefined);
-  if (others === undefined) {
+  const member = readMemberFile(folder);
+  const clustered = await planTakeover(folder, member && join(folder, KEY_FILE));
+  const takeover = clustered ?? (member && planMemberTakeover(folder, member));
+  if (takeover === undefined) {
+    // The command may have been interrupted before it reached the store.
+    if (readReplacedBroker(folder) !== undefined) return await finishMemberTakeover(context, place);
     throw takeoverError(
-      "this node does not run one of a cluster's brokers. See docs/operate/recover.md for other ways to recover",
+      existsSync(getBrokerFiles(folder).state)
+        ? "this node needs no other broker of Marmot's. Start it with its usual command"
+        : "this node neither runs a broker nor joined by invitation. See docs/operate/recover.md for other ways to recover",
     );
   }
-  const reachable = await others.findReachablePeers();
+  const reachable = await takeover.findReachablePeers();
   if (reachable.length > 0) {
-    throw takeoverError(
-      `${reachable.join(" and ")} can still be reached. Start Marmot there and on this node: the cluster ` +
-        "will regain its majority and keep all of its data",
-    );
+    const advice = clustered === undefined
+      ? "If it has a broker, start this node, and invite it again if it is rejected. Otherwise, stop Marmot there first"
+      : "Start Marmot there and on this node: the cluster will regain its majority and keep all of its data";
+    throw takeoverError(`${reachable.join(" and ")} can still be reached. ${advice}`);
   }
   createDataDirectory(place);
   const lock = tryLockNode(place, LOCK_TIMEOUT_MS);
   if (lock === undefined) throw takeoverError(`Marmot is running on ${dbPath}. Stop it first`, EXIT.conflict);
   try {
-    if (!force) {
-      throw takeoverError(
-        `changes stored only on ${others.peerNames.join(" and ")} would be lost, and those machines could not rejoin ` +
-          "with their current state. If they are permanently lost, use --force",
-      );
-    }
-    await others.execute();
+    if (!force) throw takeoverError(describeLoss(takeover.peerNames, clustered === undefined ? place : undefined));
+    await takeover.execute();
   } finally {
     lock.release();
   }
+  if (clustered === undefined) return await finishMemberTakeover(context, place);
   return `This node's broker is now standalone and has kept its data. Restart Marmot on ${dbPath}. Nodes that know ` +
     "this node will reconnect automatically. Use `marmot invite` to add new nodes.";
+}
+
+/** @param member the node, if it has no copy of the streams */
+function describeLoss(peerNames: readonly string[], member: NodePlace | undefined): string {
+  const lost = `changes stored only on ${peerNames.join(" and ")} would be lost`;
+  if (member === undefined) {
+    return `${lost}, and those machines could not rejoin with their current state. If they are permanently lost, use --force`;
+  }
+  const { time } = readProgress(member);
+  return `${lost}, including confirmed writes and uploads that this node has not received. ` +
+    `${time > 0 ? `The last message that it applied is from ${formatTime(time)}. ` : ""}` +
+    "It keeps its own data and pending writes. If that machine can return, start it instead. Otherwise remove it from " +
+    "the balancer, disable its service, and use --force";
+}
+
+function readProgress({ dbPath }: NodePlace) {
+  return withDatabase(dbPath, { readOnly: true }, (db) => {
+    const cursors = readPositions(db);
+    const time = Math.max(0, ...cursors.values().map(({ time }) => time));
+    return { cluster: readMetadata(db, "cluster") ?? "", node: readMetadata(db, "id") ?? "", cursors, time };
+  });
+}
+
+async function finishMemberTakeover(context: CommandContext, place: NodePlace): Promise<string> {
+  return [
+    "This node has taken over, and has kept its data. Start it with its usual command. Then use `marmot invite` to " +
+    "add a machine, or to let another one rejoin.",
+    ...await informStore(context, place).catch((error) => [
+      `Warning: ${errorMessage(error)}`,
+      "Until this node has started, the old machine cannot learn of the takeover.",
+    ]),
+  ].join("\n");
+}
+
+/** Tells the old machine of the takeover, and returns notes about the backup. */
+async function informStore(context: CommandContext, place: NodePlace): Promise<string[]> {
+  if (!hasCommandStore(context.effective)) return ["This node has no --store. Add it to the command to have a backup."];
+  const [store, signal] = [await openStore(context), AbortSignal.timeout(STORE_TIMEOUT_MS)];
+  const { cluster, node, cursors } = readProgress(place);
+  const writer = { node, location: formatLeaseHolder(place) };
+  await announceTakeover(store, cluster, readReplacedBroker(place.folder)!, writer, signal);
+  const point = await findRecoveryPoint(store, { cluster }, signal).catch(errorMessage);
+  if (typeof point === "string") return [`Warning: cannot compare this node with the backup. ${point}`];
+  if (finalSequences(point).every((sequence, shard) => sequence <= (cursors.get(shard)?.sequence ?? 0))) return [];
+  return [
+    "Warning: the backup goes further than this node, and may have writes that it lacks. To read them, run " +
+    `\`marmot restore --store ${store.description} --at ${point.time} --to lost.db\`.`,
+  ];
 }
 
 function takeoverError(reason: string, exitCode: ExitCode = EXIT.refused): MarmotError {

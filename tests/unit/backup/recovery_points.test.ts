@@ -254,3 +254,24 @@ test("orders and reads a very large archive that contains a gap", async () => {
   ]);
   for (const name of chains[0]!) await archive.read(name);
 });
+
+test("restores the idle time before the streams were reinitialized, unless the archive lacks changes", async () => {
+  for (const isComplete of [true, false]) {
+    await using folder = await tempFolder();
+    const world = new ArchiveWorld(folder);
+    await world.snapshot();
+    await world.archiveSegments([0, 1]);
+    rmSync(folder.file("seen"), { recursive: true, force: true });
+    if (!isComplete) world.publish(0);
+    const end = { time: world.now + 1_000, positions: world.positions };
+    await new Archive(world.store, CLUSTER, SIGNAL).recordStreamEnd(end);
+    world.now += 2_000;
+    await world.snapshot(0, [1_000, 1_000]);
+
+    if (isComplete) assert.deepEqual(await world.readUntil(end.time), [1, 1]);
+    else await assert.rejects(world.readUntil(end.time), /are missing/);
+    await assert.rejects(world.readUntil(end.time + 1), /are missing/);
+    const [range] = await listRecoveryRanges(world.store, SIGNAL);
+    assert.equal(Date.parse(range!.to) === end.time, isComplete);
+  }
+});

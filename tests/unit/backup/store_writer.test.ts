@@ -12,7 +12,7 @@ import {
   WRITER_TIMEOUT_MS,
 } from "../../../src/backup/stores/fenced.ts";
 import { FilesystemStore } from "../../../src/backup/stores/filesystem.ts";
-import { readWriter } from "../../../src/backup/stores/writer_record.ts";
+import { announceTakeover, readWriter } from "../../../src/backup/stores/writer_record.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { ArchiveWorld, CLUSTER, SIGNAL } from "../../harness/archive_world.ts";
 import { createRecordingLog } from "../../harness/recording_log.ts";
@@ -28,7 +28,7 @@ async function setUp() {
   const store = new FilesystemStore(folder.path);
   const state = { now: 0, takeovers: 0 };
   const system = systemRuntime(createRecordingLog());
-  const start = (location: string, entries: Map<string, string>, node = "a") =>
+  const start = (location: string, entries: Map<string, string>, node = "a", replacedBroker?: string) =>
     new FencedStore(store, {
       registry: {
         change: (key, change) => {
@@ -39,6 +39,7 @@ async function setUp() {
       },
       runtime: { ...system, clock: { ...system.clock, now: () => state.now } },
       location,
+      replacedBroker,
       clusterId: () => CLUSTER,
       nodeId: () => node,
       onTakeover: () => Promise.resolve(state.takeovers++),
@@ -203,4 +204,29 @@ test("a write does not recreate a store whose directory has just vanished", asyn
   store.has = (name, signal) => (rmdirSync(root), has(name, signal));
   await assert.rejects(store.put("pieces/1", new Uint8Array(1), SIGNAL), /mount its disk/);
   assert.equal(existsSync(root), false);
+});
+
+test("a node that has taken over continues the backup at once, and fences the old broker's node", async () => {
+  for (const isAnnounced of [true, false]) {
+    await using world = await setUp();
+    const { store, start, production } = world;
+    const announce = () => announceTakeover(store, CLUSTER, "old", { node: "b", location: "second" }, SIGNAL);
+    if (isAnnounced) {
+      await announce();
+      await assert.rejects(production.renew(SIGNAL), /another copy of this cluster \(second\)/);
+    }
+    const registry = new Map<string, string>();
+    const survivor = start("second", registry, "b", "old");
+    await survivor.renew(SIGNAL);
+    await assert.rejects(production.renew(SIGNAL), /another copy of this cluster \(second\)/);
+    // Repeating the command must not disown the running node's record.
+    const record = await readWriter(store, CLUSTER, SIGNAL);
+    await announce();
+    assert.deepEqual(await readWriter(store, CLUSTER, SIGNAL), record);
+    await assert.rejects(start("clone", new Map(), "b", "old").renew(SIGNAL), /another copy/);
+
+    // A later takeover keeps the earlier one on record.
+    await start("third", new Map(), "c", "second broker").renew(SIGNAL);
+    assert.deepEqual((await readWriter(store, CLUSTER, SIGNAL))?.replacedBrokers, ["old", "second broker"]);
+  }
 });

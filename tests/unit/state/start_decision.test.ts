@@ -45,13 +45,14 @@ const RENAMED: Known = {
   hasFormerNode: false,
   startOver: false,
 };
-const INVITED: Known = { hasNewInvitation: true, isInUse: false, hasBrokerDirectory: false };
+const INVITED: Known = { hasNewInvitation: true, isInUse: false, hasBrokerDirectory: false, wasTakenOver: false };
 
 const SITUATIONS: [StartDecision, Known][] = [
   ["continue", { ...JOINED, file: "present", tables: "own" }],
   ["redeem invitation", { ...INVITED, runsOtherBroker: false }],
   ["ignore invitation", { ...INVITED, runsOtherBroker: "unknown", tables: "own" }],
   ["change cluster", { ...INVITED, runsOtherBroker: true, file: "missing" }],
+  ["rejoin successor", { hasNewInvitation: true, isInUse: false, wasTakenOver: true }],
   ["reject: runs other broker", { ...INVITED, runsOtherBroker: true, file: "present" }],
   ["reject: runs own broker", { ...INVITED, hasBrokerDirectory: true, file: "present", tables: "own" }],
   ["reject: in use", { ...INVITED, isInUse: true, file: "present" }],
