@@ -78,7 +78,6 @@ export class ClusterSeed {
   #nextRejoinCheck = 0;
   /** The number of failed attempts, by the public nkey of each candidate involved. */
   readonly #failureCounts = new Map<string, number>();
-  #loggedUnreachable = "";
   /** Why the last attempt has formed no cluster. */
   #obstacle: string | undefined;
   /** True once any abandoned plan has been removed from the registry. */
@@ -205,12 +204,12 @@ export class ClusterSeed {
     if (selected.length === required) return selected;
     this.#nextAttempt = performance.now() + UNREACHABLE_RETRY_DELAY_MS;
     const unreachable = unresponsive.map(({ name, addresses }) => `${name} at ${addresses.join(" or ")}`).join(", ");
-    this.#obstacle = unreachable === "" ? undefined : `${self.name} cannot reach the gateway of ${unreachable}`;
-    if (unreachable !== this.#loggedUnreachable) {
+    const obstacle = unreachable === "" ? undefined : `${self.name} cannot reach the gateway of ${unreachable}`;
+    if (obstacle !== undefined && obstacle !== this.#obstacle) {
       const message = "cannot form a broker cluster because gateways are unreachable; open their port in the firewall";
       this.log.warn(message, { unreachable });
     }
-    this.#loggedUnreachable = unreachable;
+    this.#obstacle = obstacle;
     return undefined;
   }
 

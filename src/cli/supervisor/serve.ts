@@ -6,6 +6,7 @@ import type { Config } from "../../config/options.ts";
 import { withServeDefaults } from "../../config/serve_defaults.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { LEAVE_MS } from "../../proxy/settings.ts";
+import { toPermissionError } from "../../runtime/permissions.ts";
 import { createStopSignal, ENVIRONMENT } from "../commands/context.ts";
 import { ignoreControlSignals } from "./control_signals.ts";
 import { createCommandLog, type Report } from "../commands/output.ts";
@@ -92,7 +93,8 @@ export async function run(
     isNew,
     drainMs,
   };
-  const exitCode = await runNode(options).catch((error) => {
+  const exitCode = await runNode(options).catch((thrown) => {
+    const error = toPermissionError(thrown) ?? thrown;
     if (!(error instanceof MarmotError)) throw error;
     if (stop.aborted) return EXIT.ok;
     log.error(error.message);
