@@ -104,7 +104,10 @@ export class PublishedEntries {
       const { nonce = "", epoch = 0, number = 0 } = applier.getLastAccepted(shard, node) ?? {};
       return { [node]: { nonce, epoch, number } };
     });
-    if (hasPublished) inCommitWindow(() => writeUnsentEntries(db, { node, epochs, ends }));
+    // An interrupted resync may have recorded earlier ends, which these would override.
+    if (hasPublished && readOldChanges(db) === null) {
+      inCommitWindow(() => writeUnsentEntries(db, { node, epochs, ends }));
+    }
     this.previousLogs = sentLogs;
   }
 

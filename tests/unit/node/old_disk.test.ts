@@ -228,3 +228,27 @@ for (const isRestoredAgain of [false, true]) {
     await cluster.expectRows(ROWS, ["/ 1", "lamp 1"]);
   });
 }
+
+test("an interrupted resync keeps the writes since the restore if the old disk has read its own later epoch", async () => {
+  await using cluster = await DiskCluster.create(`PRAGMA journal_mode = WAL; ${SCHEMA}`);
+  const [server, device] = [await cluster.add({ defaultSchema: "images" }), await cluster.add()];
+  await device.publish("INSERT INTO item VALUES ('lamp', 1)");
+  await device.stop();
+  device.write(`BEGIN; CREATE TABLE new(name TEXT PRIMARY KEY, price NOT NULL); INSERT INTO new SELECT * FROM item;
+    DROP TABLE item; ALTER TABLE new RENAME TO item; INSERT INTO visit VALUES ('/'); COMMIT`);
+  const restore = device.takeImage();
+  await device.start();
+  await cluster.waitFor(
+    () => server.read("SELECT sql FROM sqlite_schema WHERE name = 'item'")[0]?.includes("NULL"),
+    true,
+  );
+  await cluster.expectRows(ROWS, ["/ 1", "lamp 1"]);
+  for (const machine of cluster.machines) await machine.stop();
+  restore();
+  await device.start();
+  await cluster.waitFor(() => device.read("SELECT 1 FROM __marmot__node WHERE name = 'old changes'").length, 1);
+  await device.stop();
+  device.write("INSERT INTO item VALUES ('new', 5)");
+  for (const machine of cluster.machines) await machine.start();
+  await cluster.expectRows(ROWS, ["/ 1", "lamp 1", "new 5"]);
+});
