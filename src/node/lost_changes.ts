@@ -168,9 +168,7 @@ export class LostChanges {
         if (newer.length > 0 && applied.completeAfter > lastShared && repeaters.includes(origin)) {
           throw this.diverged("the restored node may have repeated older changes");
         }
-        await retryDatabase(() =>
-          this.rows!.noteNewer({ ...changes, changes: newer }, { node: origin, time }, engine.mapping)
-        );
+        await retryDatabase(() => this.rows!.noteNewer({ ...changes, changes: newer }, engine.mapping));
       }
     }
   }

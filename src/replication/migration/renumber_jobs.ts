@@ -10,6 +10,7 @@ import {
   listCollisions,
   type PendingInsert,
   readDeletedInserts,
+  readPendingDeletes,
   readPendingInserts,
   readRivals,
   type Rival,
@@ -153,10 +154,10 @@ export function renumberLostRows(context: JobContext, { snapshotPath, moved, gen
       const ids = generated.get(name) ?? [];
       const source = { db: snapshot, encoding, tableSql: id(table.name), columns: table.columns, chosenId: 0n };
       const [rivals, isSameRecord] = [readRivals(source, table, ids), createRecordTest(table, moves)];
-      const finder = new RowFinder(db, table, schema.encoding);
+      const [finder, deleted] = [new RowFinder(db, table, schema.encoding), readPendingDeletes(db, table)];
       const colliding = ids.filter((rowId) => {
         const [row, rival] = [finder.read([rowId]), rivals.get(rowId)];
-        return row !== undefined && (rival === undefined || !isSameRecord(row, rival, false));
+        return row === undefined ? deleted.has(rowId) : rival === undefined || !isSameRecord(row, rival, false);
       });
       return moves.moveToUnusedIds(table, colliding, ids.reduce(larger, BigInt(highestIds[name] ?? 0)));
     };

@@ -12,10 +12,10 @@ import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
 import { isAutoincrement, readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
+import { resendConflicts } from "../../sqlite/metadata/resync_state.ts";
 import {
   type Change,
   copyValue,
-  isIdenticalValue,
   OP_DELETE,
   OP_INSERT,
   OP_UPDATE,
@@ -26,10 +26,10 @@ import { type IdOrigin, readIdOrigin } from "../../wire/id_origin.ts";
 import { ASSIGN, KEEP, RAISE } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { applyChanges } from "../apply/pipeline.ts";
-import { type ChangeSource, UNKNOWN_ORIGIN } from "../apply/precedence.ts";
+import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
 import { extractKey, type TableMapping, type WriteTarget } from "../apply/table_mapping.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
-import { type ChunkUpdate, columnIndexes, createDelete, DiffSource, diffTable } from "./table_diff.ts";
+import { type ChunkUpdate, columnIndexes, createDelete, DiffSource, diffTable, isEqual } from "./table_diff.ts";
 
 const CHUNK_ROWS = 500;
 /** The upper half of the stamp of a republished change, which a node with more lost changes must not take for newer. */
@@ -44,8 +44,6 @@ interface NewerRow {
   readonly origin: IdOrigin | undefined;
   /** The action of each patched column by folded name, or undefined if the whole row was written. */
   actions: Map<string, string> | undefined;
-  /** The last change to the row. */
-  source: ChangeSource;
 }
 
 export class LostRows {
@@ -55,7 +53,7 @@ export class LostRows {
   constructor(private readonly db: Database, private readonly snapshot: Database) {}
 
   /** Call it in stream order, for the changes that this node has not applied. */
-  noteNewer(changes: TableChanges, source: ChangeSource, mapping: TableMapping): void {
+  noteNewer(changes: TableChanges, mapping: TableMapping): void {
     const target = mapping.resolve(changes);
     if (target.kind !== "write") return;
     const { table, log } = target.local;
@@ -66,9 +64,8 @@ export class LostRows {
       const key = extractKey(change, target.mapping).map(copyValue);
       const name = serializeKey(key, log.shape.collations);
       const origin = change.op === OP_INSERT ? readIdOrigin(change) : undefined;
-      const row = rows.get(name) ?? { key, origin, actions: new Map(), source };
+      const row = rows.get(name) ?? { key, origin, actions: new Map() };
       rows.set(name, row);
-      row.source = source;
       if (change.patch === undefined) row.actions = undefined;
       for (const [index, action] of [...change.patch ?? ""].entries()) {
         const column = fold(changes.columns[index]!);
@@ -115,11 +112,15 @@ export class LostRows {
           .map((row) => row && indexes.map((index) => row[index]!));
       const target = mapping.resolve(log.shape);
       if (target.kind !== "write") throw new Error(`Cannot write to table ${own.name}: ${target.reason}`);
-      for (const chunk of splitNewer([...this.newer.get(fold(own.name))?.values() ?? []])) {
-        const values = readRemote(chunk.map(({ key }) => key));
-        const rows = chunk.map((row, i) => ({ ...row, change: toChange(row, values[i], own.columns) }));
-        while (!target.local.pending.indexNextBatch()) continue;
-        yield (work) => applyNewer(work, target, rows, time);
+      const newer = [...this.newer.get(fold(own.name))?.values() ?? []];
+      // Patches come last, when it is known whether their rows have been displaced.
+      for (const group of [newer.filter(({ actions }) => !actions), newer.filter(({ actions }) => actions)]) {
+        for (let start = 0; start < group.length; start += CHUNK_ROWS) {
+          const rows = group.slice(start, start + CHUNK_ROWS);
+          const changes = readRemote(rows.map(({ key }) => key)).map((row, i) => toChange(rows[i]!, row, own.columns));
+          while (!target.local.pending.indexNextBatch()) continue;
+          yield (work) => applyNewer(work, target, rows, changes, time);
+        }
       }
       const entries = new EntryWriter(db, own, encoding);
       const logRows = (keys: readonly Key[]) => {
@@ -138,13 +139,7 @@ export class LostRows {
         for (const rows of chunks) yield rows.length === 0 ? undefined : () => logRows(rows.map(({ key }) => key));
       }
     }
-  }
-}
-
-/** Patches come last, when it is known whether their rows have been displaced. */
-function* splitNewer(all: readonly NewerRow[]): Generator<NewerRow[]> {
-  for (const rows of [all.filter(({ actions }) => !actions), all.filter(({ actions }) => actions)]) {
-    for (let start = 0; start < rows.length; start += CHUNK_ROWS) yield rows.slice(start, start + CHUNK_ROWS);
+    yield () => resendConflicts(db, snapshot);
   }
 }
 
@@ -152,31 +147,30 @@ function* splitNewer(all: readonly NewerRow[]): Generator<NewerRow[]> {
 function applyNewer(
   work: ApplyTransaction,
   target: WriteTarget,
-  rows: readonly (NewerRow & { readonly change: Change })[],
+  rows: NewerRow[],
+  changes: Change[],
   time: number,
 ): void {
   const [{ local, mapping }, { writer }, recorder] = [target, target.local, work.conflictRecorder];
-  const rivals = rows.flatMap(({ change: { op, values }, source }) =>
-    op === OP_DELETE ? [] : writer.findConflictingKeys(values).map((key) => ({ key, winner: values, source }))
+  const source = { kind: "snapshot", node: UNKNOWN_ORIGIN, time } as const;
+  const keys = rows.map(({ key }) => key);
+  const written = new Set(keys.map((key) => writer.canonicalizeKey(key)));
+  const rivals = changes.filter(({ op }) => op !== OP_DELETE).flatMap(({ values }) =>
+    writer.findConflictingKeys(values).filter((key) => !written.has(writer.canonicalizeKey(key)))
+      .map((key) => ({ key, winner: values, loser: writer.read(key) }))
   );
-  // A row that is written itself takes the place of its entry as the holder of a UNIQUE value.
-  const watched = [...new Map([...rivals, ...rows].map((row) => [writer.canonicalizeKey(row.key), row])).values()];
-  const keys = watched.map(({ key }) => key);
   const readRows = () => writer.withKeys(() => keys, () => keys.map((key) => writer.read(key)));
   const before = readRows();
-  applyChanges(work, rows.map(({ change }) => change), target, { kind: "snapshot", node: UNKNOWN_ORIGIN, time });
+  applyChanges(work, changes, target, source);
+  for (const rival of rivals) {
+    if (!writer.read(rival.key)) recorder.recordLostUpdates("displaced", rival, source, local);
+  }
   for (const [i, winner] of readRows().entries()) {
-    const [row, loser] = [watched[i]!, before[i]];
-    if ("winner" in row) {
-      if (!winner) recorder.recordLostUpdates("displaced", { winner: row.winner, loser }, row.source, local);
-      continue;
-    }
-    const { key, change, origin, source } = row;
-    const isKept = (value: SqlValue, c: number) => change.patch?.[c] === RAISE || isIdenticalValue(value, winner![c]!);
-    if (loser !== undefined && !(winner && loser.every(isKept))) {
-      const kind = winner === undefined ? "update/delete" : origin === undefined ? "update/update" : "insert/insert";
-      recorder.recordLostUpdates(kind, { winner, loser }, source, local);
-    }
+    const [{ key, origin }, change, loser] = [rows[i]!, changes[i]!, before[i]];
+    const kind = winner === undefined ? "update/delete" : origin === undefined ? "update/update" : "insert/insert";
+    const isRaised = winner && loser &&
+      isEqual(winner.map((v, c) => change.patch?.[c] === RAISE ? loser[c]! : v), loser);
+    if (!isRaised) recorder.recordLostUpdates(kind, { winner, loser }, source, local);
     // A lost delete wins against a patch, and loses to an update of the whole row.
     const isLocalLoser = winner !== undefined;
     if (isLocalLoser ? loser === undefined && origin === undefined : change.patch !== undefined) {

@@ -57,6 +57,11 @@ export function readDeletedInserts(db: Database, table: Table, gap: GapRows): Se
   return new Set(keys.filter(gap.createInsertTest()).flat());
 }
 
+export function readPendingDeletes(db: Database, { name, key }: Table): Set<bigint> {
+  const select = `SELECT ${id(valueColumn(key[0]!))} FROM main.${id(logName(name))} WHERE op = ${OP_DELETE}`;
+  return new Set(db.prepare(select).all().flat() as bigint[]);
+}
+
 /** A table in an image or a snapshot. */
 export interface RivalSource {
   readonly db: Database;

@@ -132,6 +132,34 @@ test("every value that the lost changes and the newer ones take from each other 
   ]);
 });
 
+test("a conflict that the server has lost returns to its log", async () => {
+  await using cluster = await DiskCluster.create(SCHEMA);
+  const [server, device] = [await cluster.add(), await cluster.add()];
+  const restore = await backUpServer(cluster);
+  await device.stop();
+  device.write("UPDATE book SET price = 3 WHERE id = 1");
+  await server.publish("UPDATE book SET price = 2 WHERE id = 1");
+  await device.start();
+  await cluster.waitFor(() => listLosers(server), ["book update/update 1 Emma 2 1"]);
+  await restore();
+  assert.deepEqual(listLosers(server), []);
+  await device.start();
+  await cluster.waitFor(() => listLosers(server), ["book update/update 1 Emma 2 1"]);
+});
+
+test("a pending delete of a lost row spares the record that has got its ID since", async () => {
+  await using cluster = await DiskCluster.create(SCHEMA);
+  const [server, device] = [await cluster.add(), await cluster.add()];
+  const restore = await backUpServer(cluster);
+  await server.publish(addBook("Lost"));
+  await restore();
+  await server.publish(addBook("New"));
+  device.write("DELETE FROM review; DELETE FROM book");
+  await device.start();
+  await cluster.expectRows(BOOKS, ["New 1 1"]);
+  await cluster.expectRows(REVIEWS, ["New good"]);
+});
+
 for (const merge of ["column", "row"] as const) {
   test(`changes that were pending in the backup undo nothing, and writes before the start stay: ${merge}`, async () => {
     await using cluster = await DiskCluster.create(SCHEMA);
