@@ -30,7 +30,7 @@ export function checkBackup(
   if (snapshot === undefined && !state.hasStore) return hasStore && !running ? {} : { no_backup: [{}] };
   if (backupStop !== undefined) {
     const [{ cause }, stoppedMs] = [backupStop, msSince(backupStop.since)];
-    const items = [{ detail: `${BACKUP_STOP_REASONS[cause]}, since ${backupStop.since}` }];
+    const items = [{ detail: BACKUP_STOP_REASONS[cause] }];
     // A node without a store may be the only one that has lost the broker.
     if (cause === "broker") {
       if (state.hasStore && stoppedMs > OUTAGE_GRACE_MS) return { backup_failing: items };
