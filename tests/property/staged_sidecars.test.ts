@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import type { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
+import { listConflicts } from "../../src/node/admin/conflicts.ts";
 import { openApplication } from "../harness/migrating_cluster.ts";
 import { Random } from "../harness/random.ts";
 import { NO_FAULTS } from "../harness/simulation/link.ts";
@@ -44,19 +45,28 @@ async function startPair(create = CREATE) {
   migrate(server, create);
   await cluster.run(SETTLE_MS);
   device.alive!.kill();
+  /** Lets the server publish first. */
+  const recoverInOrder = async () => {
+    for (const node of cluster.nodes) {
+      node.recover();
+      await cluster.run(SETTLE_MS);
+    }
+    assert.equal(await cluster.findAnyWork(cluster.nodes), undefined, lines.join("\n"));
+  };
   return {
     server,
     device,
     migrate,
     write: ({ app }: Sidecar, sql: string) => [plain, app].forEach((db) => db.exec(sql)),
-    /** Lets the server publish first. */
     async assertRightAfterReturn() {
-      for (const node of cluster.nodes) {
-        node.recover();
-        await cluster.run(SETTLE_MS);
-      }
-      assert.equal(await cluster.findAnyWork(cluster.nodes), undefined, lines.join("\n"));
+      await recoverInOrder();
       for (const { app } of cluster.nodes) assert.deepEqual(readItems(app), readItems(plain), lines.join("\n"));
+    },
+    /** Returns the values that a column has in the losing rows of the conflict log. */
+    async listLosersAfterReturn(column: string) {
+      await recoverInOrder();
+      assert.deepEqual(readItems(device.app), readItems(server.app));
+      return (await listConflicts(server.path, { table: "item" })).map(({ loser }) => loser.row?.[column]);
     },
     async [Symbol.asyncDispose]() {
       for (const closable of [plain, ...cluster.nodes]) closable.close();
@@ -183,12 +193,12 @@ test("a node that is two migrations ahead does not take its backfill for an edit
   await pair.assertRightAfterReturn();
 });
 
-test("clearing a column that a repeated migration has just filled is an edit", async () => {
+test("clearing a column that a repeated migration has just filled is logged", async () => {
   await using pair = await startPair();
   const { server, device, write, migrate } = pair;
   for (const node of [server, device]) migrate(node, addColumn("label"));
   write(device, "UPDATE item SET label = NULL WHERE code = 'b'");
-  await pair.assertRightAfterReturn();
+  assert.deepEqual(await pair.listLosersAfterReturn("label"), [null]);
 });
 
 test("a repeated migration's row is kept once if the cluster has renamed a column since", async () => {
@@ -217,14 +227,10 @@ test("a cleared value is logged if another node repeats a backfill of only some 
   const { server, device, write, migrate } = pair;
   for (const node of [server, device]) migrate(node, `${addColumn("label")} WHERE code < 'd'`);
   write(server, "UPDATE item SET label = NULL WHERE code = 'b'");
-  for (const node of [server, device]) {
-    node.recover();
-    await node.world.run(SETTLE_MS);
-  }
-  assert.deepEqual(server.column("SELECT kind FROM __marmot__conflicts WHERE table_name = 'item'"), ["update/update"]);
+  assert.deepEqual(await pair.listLosersAfterReturn("label"), [null]);
 });
 
-test("an edit after a repeated data migration survives the image of an earlier one", async () => {
+test("an edit after a repeated data migration is logged if the image of an earlier one hides its start", async () => {
   await using pair = await startPair();
   const { server, device, write, migrate } = pair;
   for (const sql of ["CREATE UNIQUE INDEX by_state ON item(state)", "UPDATE item SET title = 'set' WHERE code = 'a'"]) {
@@ -233,7 +239,7 @@ test("an edit after a repeated data migration survives the image of an earlier o
   }
   write(device, "UPDATE item SET title = 'edited' WHERE code = 'a'");
   migrate(device, "CREATE INDEX by_title ON item(title)");
-  await pair.assertRightAfterReturn();
+  assert.deepEqual(await pair.listLosersAfterReturn("title"), ["edited"]);
 });
 
 test("a pending update does not republish the row that has taken its row's UNIQUE value", async () => {

@@ -26,6 +26,7 @@ import { COUNT_COLUMN } from "../../wire/counted_rows.ts";
 import { KEEP } from "../../wire/patch.ts";
 import { describeSkippedChange } from "../apply/conflict_recorder.ts";
 import { type Conflict, type ConflictKind, UNCAPTURED_SUFFIX } from "../../sqlite/metadata/conflicts.ts";
+import { describeLoss, type Loss } from "../apply/losers.ts";
 import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
 import { TableMapping } from "../apply/table_mapping.ts";
 import { DiscardedRows } from "../lease/discarded_rows.ts";
@@ -40,10 +41,8 @@ export interface TakenEntries {
 }
 
 /** A conflict between this node's row and an image's. A deleted row is undefined. */
-interface Loss {
+interface ImageLoss extends Partial<Pick<Loss, "winner" | "loser" | "omitted">> {
   readonly kind: ConflictKind;
-  readonly winner?: readonly SqlValue[] | undefined;
-  readonly loser?: readonly SqlValue[] | undefined;
   readonly isOwnWinner?: boolean;
   /** True if the table had no triggers, so that this node may not have written the row at all. */
   readonly isUncaptured?: boolean;
@@ -58,6 +57,7 @@ export class LateWrites {
   readonly losses: Conflict[] = [];
   private readonly discarded: DiscardedRows;
   private readonly time: number;
+  private readonly lostRows = new Set<string>();
   private readonly misfits = new Map<string, Conflict>();
 
   constructor(private readonly context: JobContext, private readonly installed: InstalledState) {
@@ -153,19 +153,21 @@ export class LateWrites {
     this.reject(shape, values === undefined ? createDelete(key) : createUpsert(values), this.installed.nodeId);
   }
 
-  recordLoss(shape: TableShape, { kind, winner, loser, isOwnWinner, isUncaptured }: Loss): void {
-    const { nodeId } = this.installed;
-    const [won, lost] = [winner, loser].map((values) => values && this.describe(shape, createUpsert(values), nodeId));
-    const conflict = (lost ?? won)!;
-    this.losses.push({
-      ...conflict,
-      id: makeUnique(conflict.id) + (isUncaptured ? UNCAPTURED_SUFFIX : ""),
-      kind,
-      winnerNode: isOwnWinner ? nodeId : UNKNOWN_ORIGIN,
-      loserNode: isOwnWinner ? UNKNOWN_ORIGIN : nodeId,
-      winner: won?.loser,
-      loser: lost?.loser,
-    });
+  recordLoss(shape: TableShape, { isOwnWinner, isUncaptured, kind, winner, loser, omitted }: ImageLoss): void {
+    const { time, installed: { nodeId } } = this;
+    const name = this.nameRow(shape, (loser ?? winner)!);
+    const id = makeUnique(name) + (isUncaptured ? UNCAPTURED_SUFFIX : "");
+    const [winnerNode, loserNode] = isOwnWinner ? [nodeId, UNKNOWN_ORIGIN] : [UNKNOWN_ORIGIN, nodeId];
+    this.losses.push(describeLoss(shape, { id, time, kind, winnerNode, loserNode, winner, loser, omitted }));
+    this.lostRows.add(name);
+  }
+
+  hasLogged(shape: TableShape, row: readonly SqlValue[]): boolean {
+    return [this.lostRows, this.misfits].some((names) => names.has(this.nameRow(shape, row)));
+  }
+
+  private nameRow(shape: TableShape, row: readonly SqlValue[]): string {
+    return this.describe(shape, createUpsert(row), this.installed.nodeId).id;
   }
 
   private reject(shape: TableShape, change: Change, node: string): void {

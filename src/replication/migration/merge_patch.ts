@@ -9,7 +9,7 @@ import type { ChangeLog, ClassifiedEntry } from "../../sqlite/changelog/change_l
 import { correctEntries } from "../../sqlite/changelog/correct_entries.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { TextEncoding } from "../../sqlite/driver/values.ts";
-import { listPatchedEntries, listRepeatedEntries } from "../../sqlite/image/compare_rows.ts";
+import { listPatchedEntries, listRepeatedEntries, readLostUpdates } from "../../sqlite/image/compare_rows.ts";
 import type { PatchedTable } from "../../sqlite/image/image_file.ts";
 import { insertPatchedRows, patchExistingRows } from "../../sqlite/image/import_rows.ts";
 import { OP_DELETE } from "../../wire/change.ts";
@@ -71,9 +71,15 @@ export class PatchMerge {
   }
 
   private mergeUpdatedRows(): void {
-    const { db, late, log, repetition } = this;
-    const patched = this.patch.updated.map((column) => this.table.columns.indexOf(column));
+    const { db, late, log, table, repetition } = this;
+    const patched = this.patch.updated.map((column) => table.columns.indexOf(column));
     if (patched.length === 0) return;
+    const omitted = [...table.columns.keys()].filter((one) =>
+      !patched.includes(one) && !table.keyIndexes.includes(one)
+    );
+    for (const loser of readLostUpdates(db, table, this.patch, this.encoding)) {
+      late.recordLoss(log.shape, { kind: "update/delete", loser, omitted, isOwnWinner: true });
+    }
     const rows = this.readPatchedRows("updates").filter(({ key }) => this.finder.read(key) !== undefined);
     const covered: number[] = [];
     for (const entry of rows.flatMap(({ entries }) => entries).filter(isPatch)) {
@@ -106,17 +112,19 @@ export class PatchMerge {
     return seqs.size === 0 ? [] : this.readRows(({ seq }) => seqs.has(seq));
   }
 
-  /** Returns the rows outside the patch to which this node may have given the UNIQUE value of one of its rows. */
+  /** Returns the written rows outside the patch, because one of its rows may have their UNIQUE values. */
   private readDisplaceableRows(): OwnRow[] {
     if (this.table.uniques.length === 0) return [];
     const replaced = listPatchedEntries(this.db, this.patch, "deletes");
-    return this.readRows((entry) => !isPatch(entry) && !replaced.has(entry.seq))
+    return this.readRows(({ seq }) => !replaced.has(seq))
       .map((row) => ({ ...row, values: this.finder.read(row.key) })).filter(({ values }) => values !== undefined);
   }
 
   /** Inserts a row that the patch has displaced. If its UNIQUE values are still taken, it gets its former ones. */
   private putBack({ key, entries, isNew }: OwnRow, values: Values): void {
     const { late, log: { shape } } = this;
+    // Updates of other columns do not bring back a row that the origin has replaced.
+    if (entries.every(isPatch)) return late.recordLoss(shape, { kind: "update/delete", loser: values });
     const insert = (row: Values) =>
       late.fit(shape.table, { op: "insert", where: [], values: pick(shape, row, [...row.keys()]) });
     if (insert(values)) return;

@@ -2,6 +2,7 @@
 import type { Database } from "../../core/database_interface.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
 import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
+import type { LogShape } from "../../sqlite/changelog/change_log.ts";
 import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
 import { OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -27,10 +28,10 @@ export function findMatchingTable(late: LateWrites, shape: TableShape): Table | 
     : undefined;
 }
 
-/** Returns a table without a key that has only gained columns, unless this node's migration may have rewritten it. */
-function findWidenedTable(late: LateWrites, { shape, returned, repetition }: OwnRows): Table | undefined {
+/** Returns a table without a key that has only gained columns, unless this node has written it without triggers. */
+function findWidenedTable(late: LateWrites, { shape, returned }: OwnRows): Table | undefined {
   const table = late.mapping.installed.captured.get(fold(shape.table));
-  if (!isCounted(shape) || returned !== undefined || repetition?.hasWrittenAllRows) return undefined;
+  if (!isCounted(shape) || returned !== undefined) return undefined;
   return shape.columns.every((column) => table?.columns.includes(column)) ? table : undefined;
 }
 
@@ -42,6 +43,14 @@ export function mergeOwnRows(db: Database, late: LateWrites, own: OwnRows): void
   if (table === undefined) return rows.forEach(({ key, values }) => late.rejectRow(shape, key, values));
   late.effects.write(table.name, "captured", () => new RowMerge(db, late, table, own).run());
   refillVirtualTables(db, ({ mirror }) => mirror === shape.table);
+}
+
+/** Tests that each merged row is in its table or in the conflict log. A row without a key cannot be looked up. */
+export function isKeptOrLogged(db: Database, late: LateWrites, { shape, rows }: OwnRows): boolean {
+  const table = findMatchingTable(late, shape);
+  const finder = table && new RowFinder(db, table, late.mapping.installed.schema.encoding);
+  const written = isCounted(shape) ? [] : rows.filter(({ key, values }) => values && !key.includes(null));
+  return written.every(({ key, values }) => finder?.read(key) !== undefined || late.hasLogged(shape, values!));
 }
 
 class RowMerge {
@@ -65,6 +74,10 @@ class RowMerge {
     this.finder = new RowFinder(db, { ...table, key, keyIndexes }, late.mapping.installed.schema.encoding);
     this.usesLease = late.mapping.installed.hasUndo;
     this.mayBeConfirmed = this.usesLease && own.patched !== undefined && own.repetition === undefined;
+  }
+
+  private get migratedShape(): LogShape {
+    return this.late.mapping.logs.get(fold(this.table.name))!.shape;
   }
 
   run(): void {
@@ -92,17 +105,16 @@ class RowMerge {
   }
 
   private deleteRow({ key, entries, isNew }: OwnRow, cluster: Values): void {
-    const { late, own: { shape, patched, repetition } } = this;
+    const { late, own: { shape, repetition } } = this;
     const isAnother = isNew && entries[0]!.op !== OP_DELETE && !isEqual(cluster, entries[0]!.values);
     if (this.mayBeConfirmed || (isAnother && this.table.assignedKey && repetition === undefined)) {
       return late.recordLoss(shape, { kind: "update/delete", winner: cluster });
     }
-    if (isAnother || (patched !== undefined && repetition === undefined)) {
-      late.recordLoss(shape, { kind: "update/delete", loser: cluster, isOwnWinner: true });
-    }
-    if (!late.fit(shape.table, { op: "delete", where: pick(shape, cluster, shape.key), values: [] })) {
-      late.rejectRow(shape, key, undefined);
-    }
+    // A delete logs only its key, so nothing shows which values this node had seen.
+    const loser = this.finder.read(key);
+    if (late.fit(shape.table, { op: "delete", where: pick(shape, cluster, shape.key), values: [] })) {
+      late.recordLoss(this.migratedShape, { kind: "update/delete", loser, isOwnWinner: true });
+    } else late.rejectRow(shape, key, undefined);
   }
 
   private insertRow(row: OwnRow, values: Values): void {
@@ -123,7 +135,6 @@ class RowMerge {
     const updates = pairs.map((pair) => this.addSums({ ...pair, outcomes: merge.decideRow(pair) }));
     for (const update of updates) {
       for (const column of listKept(update)) if (this.indexes[column]! < 0) update.outcomes.set(column, "loses");
-      if (this.own.repetition?.isAhead) this.writeIntermediateValues(merge, update);
     }
     const rejected = updates.filter((update) => !this.writeColumns(update, listKept(update)));
     for (const update of rejected.length > 1 && this.writeTogether(rejected) ? [] : rejected) {
@@ -133,17 +144,6 @@ class RowMerge {
       }
     }
     for (const update of updates) this.recordLosses(update);
-  }
-
-  /** The image of a further migration may have one of these values, which shows that the last one is an edit. */
-  private writeIntermediateValues(merge: ValueMerge, update: Update): void {
-    const { columns, merge: rules } = this.own.shape;
-    for (const column of listKept(update)) {
-      if (rules === undefined || [...rules.whole, ...rules.max].includes(fold(columns[column]!))) continue;
-      for (const value of merge.listIntermediateValues(update, column)) {
-        this.writeColumns({ ...update, values: update.values.with(column, value) }, [column]);
-      }
-    }
   }
 
   private addSums(update: Update): Update {
@@ -171,21 +171,23 @@ class RowMerge {
   }
 
   /** Writes a change, if necessary in place of the rows that it had already displaced on this node. */
-  private write({ values: winner, displaced }: OwnRow, change: NamedChange): boolean {
-    const { late, own: { shape } } = this;
+  private write({ key, displaced }: OwnRow, change: NamedChange): boolean {
+    const { late, finder, own: { shape } } = this;
     if (late.fit(shape.table, change)) return true;
     if (displaced === undefined || this.usesLease) return false;
+    const losers = displaced.map((row) => finder.read(shape.key.map((index) => row[index]!)));
     const deletes = displaced.map((row) => ({ op: "delete", where: pick(shape, row, shape.key), values: [] } as const));
-    if (!this.writeWholeRows([...deletes, change], [shape.key.map((index) => winner![index]!)], OP_UPDATE)) {
-      return false;
+    if (!this.writeWholeRows([...deletes, change], [key], OP_UPDATE)) return false;
+    const winner = finder.read(key);
+    for (const loser of losers) {
+      late.recordLoss(this.migratedShape, { kind: "displaced", winner, loser, isOwnWinner: true });
     }
-    for (const loser of displaced) late.recordLoss(shape, { kind: "displaced", winner, loser, isOwnWinner: true });
     return true;
   }
 
   /** Rows that have exchanged UNIQUE values cannot be updated one at a time. */
   private writeTogether(updates: readonly Update[]): boolean {
-    const { shape } = this.late.mapping.logs.get(fold(this.table.name))!;
+    const shape = this.migratedShape;
     const rows = updates.map((update) => {
       const row = this.finder.read(update.key)!;
       for (const column of listKept(update)) row[this.indexes[column]!] = update.values[column]!;

@@ -55,23 +55,18 @@ export class ValueMerge {
     return new Map(differing.map((column) => [column, this.decideValue(pair, column)]));
   }
 
-  /** Lists the values that a column has had between the image's and its last one. */
-  listIntermediateValues({ entries, cluster }: RowPair, column: number): SqlValue[] {
-    const { history } = this.trace(entries, column);
-    const steps = history.filter((value, i) => i === 0 || !isIdenticalValue(value, history[i - 1]!));
-    return steps.slice(steps.findIndex((value) => isSameOrConverted(value, cluster[column]!)) + 1, -1);
-  }
-
-  private decideValue({ key, values, cluster, entries, isNew, uncaptured, former }: RowPair, column: number): Outcome {
+  private decideValue({ key, values, cluster, entries, isNew, uncaptured }: RowPair, column: number): Outcome {
     const { shape, repetition } = this.own;
     const { history, changes, hasStart } = this.trace(entries, column);
     const isConverted = uncaptured?.includes(column) && this.own.isConverted?.(key, shape.columns[column]!);
     if (isConverted && !history.some((value) => isIdenticalValue(value, cluster[column]!))) return "wins";
     // After a rebuild, a new row can get the ID of a deleted one, and must inherit none of its values.
     if (uncaptured?.includes(column) && entries.some(({ op }) => op === OP_DELETE)) return "wins";
-    if (uncaptured?.includes(column) && former && isIdenticalValue(former[column]!, cluster[column]!)) return "wins";
-    if (changes === 0 && !isNew && this.hasClearedBackfill(entries, column)) return "wins";
-    if (changes === 0) return uncaptured?.includes(column) ? "loses" : "superseded";
+    if (changes === 0) {
+      // Older triggers do not show whether such an entry has filled a column that is now back at its default.
+      const mayBeCleared = repetition !== undefined && entries.some((entry) => mayWriteUnlogged(shape, entry, column));
+      return uncaptured?.includes(column) || mayBeCleared ? "loses" : "superseded";
+    }
     if (repetition === undefined) {
       if (history.some((value) => isSameOrConverted(value, cluster[column]!))) return "stands";
       if (shape.merge?.max.includes(fold(shape.columns[column]!)) && isLarger(values[column]!, history[0]!)) {
@@ -93,13 +88,6 @@ export class ValueMerge {
     return !isExplained || (isWholeRow && !(isBackfill && entries.length === 1)) ? "wins" : "loses";
   }
 
-  /** If a filled column is back at its default, older triggers show only that the row has one more update than others. */
-  private hasClearedBackfill(entries: readonly ClassifiedEntry[], column: number): boolean {
-    const { shape, repetition } = this.own;
-    const updates = entries.filter((entry) => !isLogged(shape, entry, column) && writesOnlyAdded(shape, entry));
-    return repetition?.hasWrittenAllRows === true && updates.length > (this.migrationChanges[column] ?? Infinity);
-  }
-
   private trace(entries: readonly ClassifiedEntry[], column: number): Trace {
     const { shape, repetition } = this.own;
     const history: SqlValue[] = [];
@@ -117,7 +105,7 @@ export class ValueMerge {
       else {
         // All entries of older triggers show an added column's last value. Only one that changes nothing else has
         // certainly written it.
-        if (writesOnlyAdded(shape, entry)) unloggedChanges++;
+        if (mayWriteUnlogged(shape, entry, column)) unloggedChanges++;
         changes = Math.max(1, unloggedChanges);
       }
       if (history.length === 0) hasStart = old !== undefined;
@@ -131,8 +119,9 @@ function isLogged({ backfilledThrough }: LogShape, { seq }: ClassifiedEntry, col
   return seq > (backfilledThrough.get(column) ?? 0);
 }
 
-function writesOnlyAdded(shape: LogShape, entry: ClassifiedEntry): boolean {
-  return listWritten(entry).every((column) => !isLogged(shape, entry, column));
+/** Returns true if an entry's trigger lacked the column, and the entry has changed no column that the trigger had. */
+function mayWriteUnlogged(shape: LogShape, entry: ClassifiedEntry, column: number): boolean {
+  return [column, ...listWritten(entry)].every((one) => !isLogged(shape, entry, one));
 }
 
 /** A column's new type turns 5 into '5' or 5.0, which is no change of the value. */

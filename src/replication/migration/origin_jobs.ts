@@ -18,7 +18,6 @@ import { enclosingTransaction, isStatementRejected } from "../../sqlite/driver/c
 import { fold } from "../../sqlite/driver/quote.ts";
 import {
   canPatch,
-  exportDeletedKeys,
   exportPatch,
   exportTable,
   findSuspectColumns,
@@ -187,11 +186,7 @@ function exportContents(
     before: pending.isComplete ? undefined : before,
     after,
     userVersion: pending.isComplete || local.userVersion !== base.userVersion ? local.userVersion : undefined,
-    copied: [...copied].map((name) => ({
-      ...exportTable(db, name),
-      lastId: lastIds.get(name),
-      deletedKey: exportDeletedKeys(db, captured.find((table) => fold(table.name) === name)),
-    })),
+    copied: [...copied].map((name) => ({ ...exportTable(db, name), lastId: lastIds.get(name) })),
     patched: patches.filter(({ name }) => !copied.has(name))
       .map(({ table, added, suspects }) => exportPatch(db, table, added, suspects)),
     shadows: indexes.flatMap(({ shadows }) => shadows).map((name) => exportTable(db, name)),

@@ -11,18 +11,18 @@ import {
 } from "../../sqlite/changelog/change_log.ts";
 import { createProbe } from "../../sqlite/changelog/displaced_keys.ts";
 import { OP_WITHDRAWN } from "../../sqlite/changelog/update_classifier.ts";
+import type { TableOrigin } from "../../sqlite/ddl/migration_planner.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import {
   hasEntryForEveryRow,
-  readDeletedKeys,
   readMissingRows,
   readOverwrittenRows,
   readUnmatchedRows,
 } from "../../sqlite/image/compare_rows.ts";
 import type { CopiedTable, PatchedTable } from "../../sqlite/image/image_file.ts";
 import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
-import { isIdenticalValue, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
-import { isCounted } from "../../wire/counted_rows.ts";
+import { OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { type LateWrites, listWritten } from "./late_writes.ts";
 
@@ -45,8 +45,6 @@ export interface OwnRow {
   readonly mayHaveReturned?: boolean;
   /** The columns that may have been written without triggers. */
   readonly uncaptured?: readonly number[];
-  /** The row before those writes, if an entry for other columns shows it. */
-  readonly former?: Values | undefined;
   /** The image's rows that this node lacks and whose UNIQUE values the row has. REPLACE logs no delete. */
   readonly displaced?: readonly Values[] | undefined;
 }
@@ -71,8 +69,6 @@ export interface Repetition {
   /** The columns that the cluster's table did not have before. */
   readonly added: readonly number[];
   readonly hasWrittenAllRows: boolean;
-  /** True if the node has also run migrations that the image lacks. */
-  readonly isAhead?: boolean;
 }
 
 interface CopyState {
@@ -120,9 +116,6 @@ export function takeCopiedRows(db: Database, late: LateWrites, image: ConvertedT
     return differing.has(name) || sampled.has(name) || op === OP_DELETE || op === OP_INSERT;
   });
   const lastId = gap.readLastId();
-  const deleted = new Set(
-    readDeletedKeys(db, { table, image, encoding }).map((key) => serializeKey(key, table.collations)),
-  );
   const { last, appended } = gap.readAppendedKeys(encoding);
   // REPLACE moves a row behind the new ones, and a further migration may have changed keys.
   const isOrdered = last !== undefined && !differing.has(last) && image.isConverted === undefined;
@@ -144,7 +137,7 @@ export function takeCopiedRows(db: Database, late: LateWrites, image: ConvertedT
     const settled = hasGap ? gap.readSettled(key) ?? [] : table.columns;
     const uncaptured = [...values.keys()].filter((index) => !settled.includes(table.columns[index]!));
     const isLoggedInsert = (state.isNewTable && entries[0]?.before === undefined) || hasInsert(entries);
-    const isNew = isLoggedInsert || (hasGap && !deleted.has(name) && isUncapturedInsert(key));
+    const isNew = isLoggedInsert || (hasGap && isUncapturedInsert(key));
     const mayHaveReturned = !isLoggedInsert && lastId === undefined && !appended.has(name);
     if (entries.length + uncaptured.length > 0) rows.push({ key, values, entries, isNew, mayHaveReturned, uncaptured });
   }
@@ -173,14 +166,27 @@ export function readUncapturedRows(db: Database, late: LateWrites, patch: Patche
   const patched = [...table.columns.keys()].filter((column) => !log.sumColumns.includes(column));
   const rows = [...differing].flatMap(([name, values]) => {
     const [key, entries] = [readKey(table, values), logged.get(name) ?? []];
-    const [settled, former] = [gap.readSettled(key) ?? [], entries[0]?.values];
+    const settled = gap.readSettled(key) ?? [];
     const isExplained = (column: number) =>
-      settled.includes(table.columns[column]!) || entries.some((entry) => listWritten(entry).includes(column)) ||
-      (former !== undefined && isIdenticalValue(former[column]!, values[column]!));
+      settled.includes(table.columns[column]!) || entries.some((entry) => listWritten(entry).includes(column));
     const uncaptured = patched.filter((column) => !isExplained(column));
-    return uncaptured.length === 0 ? [] : { key, values, entries: [], isNew: false, uncaptured, former };
+    return uncaptured.length === 0 ? [] : { key, values, entries: [], isNew: false, uncaptured };
   });
   return { shape: log.shape, rows, patched };
+}
+
+/** Lists the rows whose entries have written a value to a column that the migrated table lacks. */
+export function listDroppedWrites({ mapping }: LateWrites, origin: TableOrigin): [LogShape, Values][] {
+  const [table, log] = [mapping.installed.captured.get(origin.table), mapping.logs.get(origin.table)];
+  const kept = new Set(origin.columns.values());
+  if (table === undefined || log === undefined) return [];
+  const isDropped = (name: string) => !kept.has(fold(name)) && ![table.rowid, COUNT_COLUMN].includes(name);
+  if (!table.columns.some(isDropped)) return [];
+  return [...groupEntries(table, log, () => true).values()].flatMap((entries) => {
+    const { values } = describeLoggedRow(table, entries);
+    const isLost = (column: number) => isDropped(table.columns[column]!) && values![column] !== null;
+    return values && entries.some((entry) => listWritten(entry).some(isLost)) ? [[log.shape, values]] : [];
+  });
 }
 
 export function groupEntries(

@@ -14,18 +14,21 @@ import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { deleteParkedChanges, readParkedOrigins, readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
+import { assertNoSilentLoss } from "../apply/losers.ts";
 import { BULK_ENTRIES } from "../capture/capture.ts";
 import type { JobContext, MigrationContents } from "./job_context.ts";
 import { LateWrites, type TakenEntries } from "./late_writes.ts";
 import { PatchMerge } from "./merge_patch.ts";
-import { findMatchingTable, mergeOwnRows } from "./merge_rows.ts";
+import { findMatchingTable, isKeptOrLogged, mergeOwnRows } from "./merge_rows.ts";
 import {
   describeRepetition,
+  listDroppedWrites,
   type OwnRow,
   type OwnRows,
   readPendingRows,
   type Repetition,
   takeCopiedRows,
+  type Values,
 } from "./own_rows.ts";
 import type { OwnSchema } from "./own_schema.ts";
 import { OwnSums } from "./own_sums.ts";
@@ -40,6 +43,8 @@ export class OwnWrites {
   private readonly appliedNames: AgreedSchema["names"];
   /** True if this node has only created tables, and has recorded no migration. */
   private readonly isFirstUse: boolean;
+  /** The rows with a pending value in a column that ALTER TABLE is about to drop. */
+  private dropped: (readonly [LogShape, Values])[] = [];
   private ids: IdAlignment | undefined;
 
   constructor(
@@ -94,8 +99,13 @@ export class OwnWrites {
         deleteParkedChanges(db, table, readParkedOrigins(db, table).newestId);
       }
     }
-    if (kind !== "discarded") return emptied.forEach((table) => this.takePending(late, step, table));
-    this.entries.push(...[...emptied, ...orphaned].flatMap((table) => late.takeEntries(table, BULK_ENTRIES)));
+    if (kind === "discarded") {
+      this.entries.push(...[...emptied, ...orphaned].flatMap((table) => late.takeEntries(table, BULK_ENTRIES)));
+      return;
+    }
+    for (const table of emptied) this.takePending(late, step, table);
+    const origins = findTableOrigins(step.before.names, step.after.names, {});
+    this.dropped = [...origins.values()].flatMap((origin) => listDroppedWrites(late, origin));
   }
 
   private takePending(late: LateWrites, step: SchemaStep, name: string): void {
@@ -109,8 +119,7 @@ export class OwnWrites {
 
   private describeRepetition(late: LateWrites, { name }: CopiedTable): Repetition {
     const table = late.mapping.installed.captured.get(fold(name))!;
-    const repetition = describeRepetition(this.context.db, table, this.appliedNames[fold(name)]?.columns ?? {});
-    return { ...repetition, isAhead: this.ownSchema?.rebase.order === "ahead" };
+    return describeRepetition(this.context.db, table, this.appliedNames[fold(name)]?.columns ?? {});
   }
 
   private alignIds(
@@ -133,15 +142,17 @@ export class OwnWrites {
   restore(late: LateWrites, patched: readonly PatchedTable[]): void {
     const { context: { db, events }, kind, ids } = this;
     late.sums = this.sums;
+    for (const [shape, loser] of this.dropped) late.recordLoss(shape, { kind: "skipped", loser });
     for (const table of patched) {
       const repetition = this.mayRepeat(late, table) ? this.describeRepetition(late, table) : undefined;
       new PatchMerge(db, late, table, repetition).run();
     }
-    for (const rows of this.rows) mergeOwnRows(db, late, rows);
     for (const { shape, entries, rows } of this.entries) {
-      if (rows !== undefined && findMatchingTable(late, shape) !== undefined) mergeOwnRows(db, late, { shape, rows });
+      if (rows !== undefined && findMatchingTable(late, shape) !== undefined) this.rows.push({ shape, rows });
       else late.rewriteEntries({ shape, entries }, kind === "discarded");
     }
+    for (const rows of this.rows) mergeOwnRows(db, late, rows);
+    assertNoSilentLoss(this.rows.every((own) => isKeptOrLogged(db, late, own)));
     this.sums.finish();
     const uncaptured = this.rows.filter(({ returned }) => returned !== undefined).map(({ shape }) => shape.table);
     if (uncaptured.length > 0) events.push(["uncapturedWritesReplaced", { tables: uncaptured.join(", ") }]);

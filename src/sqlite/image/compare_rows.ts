@@ -53,13 +53,31 @@ export function readUnmatchedRows(
 }
 
 /** Returns the image's rows that the local table lacks although it has no entry for them, like `readUnmatchedRows`. */
-export function readMissingRows(db: Database, { table, image, encoding }: Comparison): SqlValue[][] {
+export function readMissingRows(db: Database, comparison: Comparison): SqlValue[][] {
+  return readAbsentRows(db, comparison, "rows", selectLoggedKeysSql(comparison.table));
+}
+
+/** Returns a patch's updates of the rows that this node has deleted, with NULL in the columns that the patch lacks. */
+export function readLostUpdates(db: Database, table: Table, patch: PatchedTable, encoding: TextEncoding): SqlValue[][] {
+  const image = { name: patch.name, columns: [...patch.key, ...patch.updated] };
+  const replaced = `SELECT * FROM ${imageTable("deletes", patch.name)}`;
+  return readAbsentRows(db, { table, image, encoding }, "updates", replaced);
+}
+
+/** @param excluded SQL for the keys to leave out */
+function readAbsentRows(
+  db: Database,
+  comparison: Comparison,
+  part: "rows" | "updates",
+  excluded: string,
+): SqlValue[][] {
+  const { table, image, encoding } = comparison;
   const isPresent = (column: string) => image.columns.some((other) => fold(other) === fold(column));
   if (isCounted(table) || !table.key.every(isPresent)) return [];
   const values = table.columns.map((column) => isPresent(column) ? `t.${id(column)}` : "NULL");
-  const known = [`SELECT ${table.key.map(id).join()} FROM main.${id(table.name)}`, selectLoggedKeysSql(table)];
+  const known = [`SELECT ${table.key.map(id).join()} FROM main.${id(table.name)}`, excluded];
   const isMissing = known.map((keys) => lacksKeyInSql(table, keys)).join(" AND ");
-  return db.prepare(`SELECT ${exactColumns(values)} FROM ${imageTable("rows", image.name)} AS t WHERE ${isMissing}`)
+  return db.prepare(`SELECT ${exactColumns(values)} FROM ${imageTable(part, image.name)} AS t WHERE ${isMissing}`)
     .all().map((row) => readExact(row, 0, values.length, encoding));
 }
 
@@ -121,11 +139,4 @@ function fromPatchedEntries({ name, key, keyCollates }: PatchedTable, part: "del
   const keys = `SELECT ${key.map(id).join()} FROM ${imageTable(part, name)}`;
   const isPatched = hasKeyInSql({ key: key.map(valueColumn), keyCollates }, keys);
   return `FROM main.${id(logName(name))} AS t WHERE ${IS_ENTRY} AND ${isPatched}`;
-}
-
-/** See `exportDeletedKeys`. */
-export function readDeletedKeys(db: Database, { table: { key }, image, encoding }: Comparison): SqlValue[][] {
-  if (String(image.deletedKey) !== String(key)) return [];
-  return db.prepare(`SELECT ${exactColumns(key.map(id))} FROM ${imageTable("deletes", image.name)}`).all()
-    .map((row) => readExact(row, 0, key.length, encoding));
 }

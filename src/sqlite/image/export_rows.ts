@@ -1,14 +1,13 @@
 /** Copies tables, or the rows that their change logs name, into the attached image. Values never leave SQLite. */
 import type { Database } from "../../core/database_interface.ts";
 import { isMirror } from "../../core/table_filter.ts";
-import { OP_DELETE } from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { findDroppableColumns } from "../catalog/droppable_columns.ts";
 import { COLUMNS_TABLE } from "../catalog/internal_tables.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { findUniqueInputs } from "../catalog/merge_rules.ts";
 import { IS_ENTRY, logName, valueColumn } from "../changelog/triggers.ts";
-import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "../changelog/update_classifier.ts";
+import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE, OP_WITHDRAWN } from "../changelog/update_classifier.ts";
 import { findRowidAlias } from "../ddl/migration_planner.ts";
 import { fold, id } from "../driver/quote.ts";
 import { hasRows } from "../metadata/capture_gaps.ts";
@@ -53,18 +52,6 @@ export function exportTable(db: Database, name: string): CopiedTable {
   const table = describeTable(db, name);
   copyRows(db, imageTable("rows", name), table.columns, `main.${id(name)} NOT INDEXED`);
   return table;
-}
-
-/**
- * Lists the keys of a copied table's pending deletes, and returns their columns. Without generated IDs, a node that has
- * rebuilt the table too would take those rows for its own inserts.
- */
-export function exportDeletedKeys(db: Database, table: Table | undefined): readonly string[] | undefined {
-  if (table === undefined || table.assignedKey || isCounted(table)) return undefined;
-  const into = imageTable("deletes", table.name);
-  db.exec(`CREATE TABLE ${into}(${list(table.key)})`);
-  db.exec(`INSERT INTO ${into} ${selectLoggedKeysSql(table)} AND op = ${OP_DELETE}`);
-  return table.key;
 }
 
 export function readAffinities(db: Database): ImageContents["affinities"] {
@@ -132,9 +119,10 @@ export function exportPatch(
   const keysWhere = (condition: string) =>
     `SELECT ${key.map((column) => `${id(valueColumn(column))} AS ${id(column)}`).join()} FROM ${TOUCHED} AS e ` +
     `WHERE ${condition}`;
-  // REPLACE logs no delete. If the displacing row has changed again, nothing shows which row it has displaced.
+  // REPLACE logs no delete. If the displacing row has changed again or has lost, nothing shows which row it displaced.
   const repeated = `${keysWhere("e.is_whole")} GROUP BY ${entryKey} HAVING count(*) > 1`;
-  const hasAllKeys = suspects.length > 0 || (table.uniques.length > 0 && db.prepare(repeated).get() !== undefined);
+  const displacing = `${repeated} UNION ALL ${selectLoggedKeysSql(table)} AND op = ${OP_WITHDRAWN}`;
+  const hasAllKeys = suspects.length > 0 || (table.uniques.length > 0 && db.prepare(displacing).get() !== undefined);
   const updated = (needsWholeRows ? suspects : changed).filter((column) => !key.includes(column));
   const rowsWhere = (condition: string) => `main.${id(name)} AS t WHERE ${condition}`;
   const isUpdated = hasAllKeys ? "1" : hasKeyInSql(table, keysWhere("NOT e.is_whole"));

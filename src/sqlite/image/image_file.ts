@@ -19,8 +19,6 @@ export interface CopiedTable {
   readonly lastId?: string | undefined;
   /** See `readChosenId`. It is in decimal, and version 0.9 omits it. */
   readonly chosenId?: string | undefined;
-  /** Set if the part "deletes" lists the origin's deleted rows, by these columns. Version 0.9 omits it. */
-  readonly deletedKey?: readonly string[] | undefined;
   /** The definition of a mirror, which is not among the schema's objects. */
   readonly mirrorSql?: string | undefined;
 }

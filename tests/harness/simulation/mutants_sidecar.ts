@@ -49,4 +49,34 @@ export const SIDECAR: readonly Mutant[] = [
     ),
     features: ["restore"],
   },
+  {
+    ...mutant(
+      "sidecar resync logs no losers",
+      "a resync logs the snapshot's rows that pending entries replace",
+      "replication/apply/precedence",
+      'isSeen || (origin === "snapshot" && change === "delete")',
+      'origin === "snapshot"',
+    ),
+    features: ["conflict", "resync"],
+  },
+  {
+    ...mutant(
+      "sidecar losers share a record",
+      "the updates that two nodes lose to one delete are both logged",
+      "replication/apply/conflict_recorder",
+      "hashKey(source.node + columns,",
+      "hashKey(columns,",
+    ),
+    features: ["conflict"],
+  },
+  {
+    ...mutant(
+      "sidecar image loses updates to a delete",
+      "a patch's update of a row that its receiver has deleted is logged",
+      "replication/migration/merge_patch",
+      'late.recordLoss(log.shape, { kind: "update/delete", loser, omitted, isOwnWinner: true });',
+      "",
+    ),
+    features: ["conflict"],
+  },
 ];

@@ -21,15 +21,6 @@ for (const route of ["image", "snapshot"] as const) {
   });
 }
 
-test("a patch does not undo a write after the rebuild because it has that column for another row", async () => {
-  await using pair = await imagePair(SHOP);
-  const { a, b } = pair;
-  pair.run([a], "UPDATE item SET price = 6 WHERE id = 1");
-  pair.run([a, b], "UPDATE item SET name = name || 's'; PRAGMA user_version = 2");
-  pair.run([b], `${REBUILD}; UPDATE item SET price = 8 WHERE id = 2`);
-  pair.exchange();
-});
-
 test("a write after the rebuild is logged if nothing shows whether the patch has changed that value", async () => {
   await using pair = await imagePair(SHOP);
   const { a, b } = pair;

@@ -195,6 +195,7 @@ export class SidecarCluster implements Surroundings {
     if (types.size > 1) return [...types].map((one) => `schemas differ: ${one}`);
     const contents = nodes.map((node) => node.readContents());
     if (contents.every((one) => isDeepStrictEqual(one, contents[0]))) {
+      expected.laterReleases = releases.slice(this.settledReleases + 1);
       const differences = expected.listDifferences(
         contents[0]!,
         (row) => nodes[0]!.hasConflict(row),

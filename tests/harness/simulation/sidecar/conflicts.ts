@@ -3,6 +3,7 @@ import { Random } from "../../random.ts";
 import type { SidecarCluster } from "./cluster.ts";
 import type { Value } from "./expected.ts";
 import type { Sidecar } from "./node.ts";
+import { MIGRATION } from "./releases.ts";
 import { ARCHIVED, CONTESTED_SLUGS, COUNTER, FLAG_TYPE, PARENT, valueSql } from "./schema.ts";
 import { transact } from "./writes.ts";
 
@@ -30,8 +31,11 @@ class ContestedWrite {
     for (const { table, values } of changed) cluster.expected.contest(table, values);
   }
 
+  /** The rows that two runs of a migration insert become one only if they stay equal, so they are left alone. */
   private chooseToken(table: string): Value | undefined {
-    const rows = this.node.read(table, this.node.schema).filter(({ text }) => text !== ARCHIVED);
+    const { node, node: { world: { expected } } } = this;
+    const rows = node.read(table, node.schema)
+      .filter(({ text, token }) => text !== ARCHIVED && expected.rows.get(String(token))?.inserter !== MIGRATION);
     const place = this.random.below(HOT_ROWS);
     return rows.length === 0 ? undefined : rows[place % rows.length]!.token;
   }

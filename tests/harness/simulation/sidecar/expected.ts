@@ -2,6 +2,7 @@
  * Holds what one SQLite file would contain after the same commits. Rows are identified by a token, because their IDs
  * depend on the node. A *round* is the time since all nodes were last found to be right.
  */
+import type { Release } from "./releases.ts";
 import { CONTESTED_SLUGS, COUNTER, MISSING_PARENT, PARENT } from "./schema.ts";
 
 export type Value = string | number | null;
@@ -70,6 +71,8 @@ export class Expected {
   private readonly contested = new Set<string>();
   /** The nodes whose unpublished writes an operator has discarded in this round. */
   readonly discarded = new Set<string>();
+  /** The releases of this round after its first. A node that has run one may receive an earlier one's image. */
+  laterReleases: readonly Release[] = [];
   /** Whether a node has applied an image or a snapshot in this round. */
   hasImage = false;
   hasResync = false;
@@ -156,7 +159,7 @@ export class Expected {
     return writer !== undefined && this.discarded.has(writer);
   }
 
-  /** Only the documented losses of writes without triggers are excused. */
+  /** Only the documented losses are excused, and they must be logged. */
   private compareRow(
     row: ExpectedRow,
     [values, duplicate]: readonly Values[],
@@ -165,13 +168,16 @@ export class Expected {
     const name = `${table} ${token}${inserter === undefined ? "" : ` (inserted by ${inserter})`}`;
     // A snapshot does not show what the cluster has changed either.
     const mayLoseUncaptured = (this.rebuilders.get(table)?.size ?? 0) > 1 || this.hasResync;
+    const isRebuiltBesideImage = this.hasImage && this.rebuilders.has(table);
     // A parent that a snapshot lacks may have lost a UNIQUE conflict, which causes only SET NULL.
     const mayBeOrphan = row.isLateChild && (this.hasImage || (this.hasResync && deletion !== undefined));
     if (duplicate !== undefined) return [[`row doubled: ${name}`]];
     if (this.isContested(row)) return [];
     if (deletion !== undefined) {
       if (values === undefined || mayBeOrphan) return [];
-      return [[`delete lost: ${name}, deleted by ${deletion.writer}`, deletion.isUncaptured && mayLoseUncaptured]];
+      // Without generated IDs, a row that the image lacks can look like an insert without triggers.
+      const mayReturn = deletion.isUncaptured && mayLoseUncaptured || table === "session" && isRebuiltBesideImage;
+      return [[`delete lost: ${name}, deleted by ${deletion.writer}`, mayReturn]];
     }
     if (values === undefined) return [[`row lost: ${name}`, row.isUntraceable && this.hasResync]];
     return [...row.cells].flatMap(([column, { allowed, former, writer, isUncaptured = false }]) => {
@@ -182,7 +188,13 @@ export class Expected {
       const difference = `${kind}: ${name} has ${column} = ${value}, not ${allowed.map(String).join(" or ")}${source}`;
       // A row that has arrived after its writer's run of a migration may be filled by the other node's, concurrently.
       const isLateRow = writer !== undefined && (inserter ?? writer) !== writer && former.includes(null);
-      const mayLose = (isUncaptured && mayLoseUncaptured) ||
+      // A step's name is that of the column that it adds, or the value that it writes.
+      const isRepeatedLater = writer !== undefined &&
+        this.laterReleases.some(({ name, runners }) =>
+          runners.size > 1 && [column, value].some((step) => String(step).slice(0, -1) === name)
+        );
+      const isAhead = isRebuiltBesideImage && this.laterReleases.length > 0;
+      const mayLose = (isUncaptured && (mayLoseUncaptured || isAhead)) || isRepeatedLater ||
         (this.filledTwice.has(column) && (isUncaptured || isLateRow));
       return [[difference, mayLose && [...former, MISSING_PARENT].includes(value), column]];
     });

@@ -76,18 +76,19 @@ export class Ledger {
   }
 
   recordCopy(node: Sidecar, path: string): void {
+    // A staged test runs migrations that are no releases, and has no ledger.
+    if (node.version >= this.cluster.releases.length) return;
     this.copies.push({ node, path, facts: listFacts(node.readContents()) });
   }
 
   /** @param contents the rows on which all nodes agree */
   listSilentLosses(contents: Contents): string[] {
     const present = listFacts(contents);
-    // A node that lacks a row's parent has still seen the row's reference to it.
-    const isReplaced = (fact: Fact) =>
-      [fact.value, MISSING_PARENT].some((value) => this.replaced.has(nameFact({ ...fact, value })));
-    const lost = [...this.written].filter(([name, fact]) =>
-      !present.has(name) && fact.value !== MISSING_PARENT && !isReplaced(fact)
-    );
+    // A reference to a deleted row is still a reference, although it shows no token.
+    const isSeen = (fact: Fact) =>
+      [fact.value, MISSING_PARENT].map((value) => nameFact({ ...fact, value }))
+        .some((name) => present.has(name) || this.replaced.has(name));
+    const lost = [...this.written].filter(([, fact]) => fact.value !== MISSING_PARENT && !isSeen(fact));
     if (lost.length === 0) return [];
     const logged = [...this.readConflicts()].flatMap(([name, rows]) => this.earlierConflicts.has(name) ? [] : rows);
     const copies = this.copies.filter(({ node, path }) => node.namesCopy(path));
@@ -99,8 +100,9 @@ export class Ledger {
   }
 
   private isLogged({ table, token, column, value }: Fact, logged: readonly LoggedRow[]): boolean {
+    // A patch's loser may have only its key and the updated columns.
     const listRows = (table: string, token: Value) =>
-      logged.filter((one) => one.table === table && one.row.token === token).map(({ row }) => row);
+      logged.filter((one) => one.table === table && (one.row.token ?? token) === token).map(({ row }) => row);
     // The log has a parent's ID, which may have changed since. The children of a parent that has lost follow the winner.
     if (column === PARENT) return listRows(table, token).length + listRows(PARENT, value).length > 0;
     const names = this.listDeclarations(table, column).map(({ name }) => name);
