@@ -40,7 +40,7 @@ const COMMAND_GUIDES: Readonly<Record<string, string>> = {
   doctor: "[Check a database](../operate/monitor.md#check-a-database)",
   forget: "[Revoking access](../operate/security.md#revoking-access) and " +
     "[Remove a database](../site/data.md#remove-a-database)",
-  keyless: "[the switch for old clusters](../../CHANGELOG.md#replicate-tables-without-a-primary-key)",
+  keyless: "[the switch for old clusters](../operate/upgrade.md#replicate-tables-without-a-primary-key)",
   lock: "[Jobs and migrations](../site/requests.md#jobs-and-migrations)",
   merge: "[the merge rules](../plain/rules.md#the-rules)",
   import: "[Import a database](../site/deploy.md#import-a-database)",
