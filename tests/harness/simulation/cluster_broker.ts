@@ -35,11 +35,13 @@ export class ClusterStream {
   private readonly listeners = new Set<() => void>();
   /** A truncated message whose duplicate is still in flight. It will be stored at its original sequence. */
   private duplicate: StoredMessage | undefined;
+  /** If set, the stream's state includes the broker's time. */
+  clock: (() => number) | undefined;
 
   constructor(readonly name: string, readonly shard: number) {}
 
   get end(): number {
-    return this.last?.sequence ?? 0;
+    return this.first + this.messages.length - 1;
   }
 
   get tip(): StoredMessage | undefined {
@@ -64,7 +66,7 @@ export class ClusterStream {
   }
 
   state(): StreamState {
-    return { firstSequence: this.first, lastSequence: this.end, bytes: this.end, maxBytes: -1 };
+    return { firstSequence: this.first, lastSequence: this.end, bytes: this.end, maxBytes: -1, time: this.clock?.() };
   }
 
   identity(sequence: number): MessageIdentity | undefined {
@@ -90,6 +92,21 @@ export class ClusterStream {
   /** Deletes the oldest messages, as retention or an operator would. */
   purge(count: number): void {
     this.first += this.messages.splice(0, count).length;
+  }
+
+  /** Deletes the messages before `sequence`, which the next message gets if the stream is shorter. */
+  beginAt(sequence: number): void {
+    this.messages.splice(0, sequence - this.first);
+    this.first = Math.max(this.first, sequence);
+  }
+
+  /** Returns a function that restores the present messages. */
+  backUp(): () => void {
+    const { first, last, messages: [...messages] } = this;
+    return () => {
+      [this.first, this.last] = [first, last];
+      this.messages.splice(0, Infinity, ...messages);
+    };
   }
 
   /**
@@ -129,6 +146,17 @@ export class ClusterBroker {
     this.registry = replicatesSchema ? new MemoryKeyValueStore() : undefined;
     this.registry?.values.set(SCHEMA_MODE_KEY.name, "replicated");
     this.streams = Array.from({ length: shards }, (_, shard) => new ClusterStream(`changes-${shard + 1}`, shard));
+  }
+
+  /** Returns a function that restores the present streams and registry. Call that while no client is connected. */
+  backUp(): () => void {
+    const restoreStreams = this.streams.map((stream) => stream.backUp());
+    const entries = [...this.registry?.values ?? []];
+    return () => {
+      for (const restore of restoreStreams) restore();
+      this.registry?.values.clear();
+      for (const entry of entries) this.registry?.values.set(...entry);
+    };
   }
 
   agreePlacement(table: string, proposal: TablePlacement): TablePlacement {

@@ -330,6 +330,10 @@ class LinkStream implements ChangeStream {
     return this.link.open(this.stream, sequence);
   }
 
+  beginAt(sequence: number): Promise<void> {
+    return this.link.request(() => this.stream.beginAt(sequence));
+  }
+
   identity(sequence: number): Promise<MessageIdentity | undefined> {
     return this.link.request(() => this.stream.identity(sequence));
   }

@@ -7,6 +7,7 @@ import { LEASE } from "./mutants_lease.ts";
 import { MIGRATIONS } from "./mutants_migrations.ts";
 import { PUBLISH } from "./mutants_publish.ts";
 import { SCHEMA } from "./mutants_schema.ts";
+import { RECOVERY } from "./mutants_recovery.ts";
 import { SIDECAR } from "./mutants_sidecar.ts";
 import { SITE } from "./mutants_site.ts";
 import { MERGE, MERGE_MIGRATIONS } from "./mutants_merge.ts";
@@ -132,7 +133,7 @@ export const MUTANTS: readonly Mutant[] = [
   ...LEASE.map((one): Mutant => ({ ...one, mode: "--lease" })),
   ...IMAGE.map((one): Mutant => ({ ...one, mode: "--lease", focus: "image" })),
   ...SITE.map((one): Mutant => ({ ...one, mode: "--site" })),
-  ...SIDECAR.map((one): Mutant => ({ ...one, mode: "--sidecar" })),
+  ...[...SIDECAR, ...RECOVERY].map((one): Mutant => ({ ...one, mode: "--sidecar" })),
   ...RESTORES.map((one): Mutant => ({ ...one, focus: "restore" })),
   ...BACKUP,
 ].map((one) => ({ test: TEST_BY_NAME[one.name], ...one }));

@@ -13,6 +13,8 @@ type Action = (node: Sidecar, random: Random, step: number) => void | Promise<vo
 const PAUSES_MS = [0, 0, 0, 0, 0, 0, 5, 50, 300, 1_100, 2_500];
 const CATCH_UP_SECONDS = 8;
 
+const disconnect = (node: Sidecar) => node.disconnect();
+
 const ACTIONS: readonly (readonly [weight: number, action: Action, feature?: Feature])[] = [
   [30, (node, random, step) => write(node, random, `w${step}`)],
   [3, deploy],
@@ -38,6 +40,7 @@ export async function performAction(cluster: SidecarCluster, random: Random, ste
   const node = random.pick(cluster.nodes);
   const [, action, feature] = random.pick(LOTS);
   const pauseMs = random.pick(PAUSES_MS);
+  if (await cluster.brokerDisk.perform(random, step)) return;
   if (step === 1 && random.below(4) > 0) await random.pick([disconnect, stop])(node);
   else if (step === cluster.scenario.releaseStep) (cluster.has("contradict") ? contradict : deploy)(node, random, step);
   else if (cluster.has("conflict") && random.below(5) < 2) await random.pick(CONFLICTS)(node, random, step);
@@ -49,13 +52,6 @@ export async function performAction(cluster: SidecarCluster, random: Random, ste
 function deploy(node: Sidecar, random: Random, step: number): void {
   const connected = node.world.nodes.find(({ alive, isOffline }) => alive?.started && !isOffline);
   deployRelease(random.below(2) === 0 ? node : connected ?? node, random, `m${step}`);
-}
-
-function disconnect(node: Sidecar): void {
-  if (node.isOffline) return;
-  node.world.tell(node.name, "is offline");
-  node.isOffline = true;
-  node.alive?.link?.partition();
 }
 
 async function stop({ alive, world, name }: Sidecar): Promise<void> {
@@ -109,6 +105,7 @@ async function expireStream({ world }: Sidecar): Promise<void> {
     await world.run(1_000);
     if (await world.findAnyWork(connected) !== undefined) continue;
     const applied = Math.min(...connected.map(({ alive }) => alive!.running.cursors()[0]!));
+    world.brokerDisk.noteExpiry();
     world.tell("the", `stream expires through message ${applied}`);
     return world.stream.purge(applied + 1 - world.stream.state().firstSequence);
   }

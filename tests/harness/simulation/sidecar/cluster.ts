@@ -12,6 +12,7 @@ import type { Surroundings } from "../process.ts";
 import { Violation } from "../violation.ts";
 import { settled, VirtualTime } from "../virtual_time.ts";
 import { formatForTrace, type Trace } from "../world.ts";
+import { BrokerDisk, SplitCluster } from "./broker_disk.ts";
 import { Expected } from "./expected.ts";
 import { Ledger } from "./ledger.ts";
 import { Sidecar } from "./node.ts";
@@ -43,6 +44,7 @@ export class SidecarCluster implements Surroundings {
   readonly counters = new Counters();
   readonly broker = new ClusterBroker(1, true);
   readonly stream = this.broker.streams[0]!;
+  readonly brokerDisk: BrokerDisk;
   readonly resyncs = true;
   readonly network: NetworkFaults;
   readonly nodes: Sidecar[] = [];
@@ -66,6 +68,7 @@ export class SidecarCluster implements Surroundings {
   ) {
     const { stream } = this;
     this.network = { ...NO_FAULTS, latency: scenario.latency };
+    this.brokerDisk = new BrokerDisk(this);
     // The first node chooses the schema setting.
     this.broker.registry!.values.clear();
     if (this.has("sum")) this.broker.registry!.values.set(MERGE_POLICY_KEY.name, JSON.stringify(SUM_POLICY));
@@ -152,6 +155,7 @@ export class SidecarCluster implements Surroundings {
       const { end } = stream;
       await this.run(POLL_MS);
       const work = stream.end > end ? "the nodes keep publishing" : await this.findAnyWork(nodes);
+      if (this.brokerDisk.hasSplit()) this.endAsSplit();
       if (work !== undefined) {
         busyAt = time.now;
         if (time.now >= deadline) throw new Violation(`not settled: ${work}`);
@@ -170,8 +174,20 @@ export class SidecarCluster implements Surroundings {
     this.ledger.beginRound(contents);
     this.settledReleases = this.releases.length;
     this.hasManualDdl = false;
+    this.brokerDisk.noteSettled();
     for (const node of nodes) node.restored = undefined;
     Object.assign(this.network, this.scenario.faults);
+  }
+
+  /** A node that needs an operator keeps its rows, so each value must be on one of the nodes. */
+  private endAsSplit(): never {
+    const contents = Map.groupBy(this.nodes.flatMap((node) => [...node.readContents()]), ([table]) => table);
+    const losses = this.ledger.listSilentLosses(
+      new Map(Array.from(contents, ([table, all]) => [table, all.flatMap(([, rows]) => rows)])),
+    );
+    if (losses.length > 0) throw new Violation(losses.slice(0, MAX_LISTED_DIFFERENCES).join("\n"));
+    this.counters.add("splits reported");
+    throw new SplitCluster();
   }
 
   private listDifferences(): string[] {
@@ -193,6 +209,7 @@ export class SidecarCluster implements Surroundings {
     }
     const types = new Set(nodes.map((node) => node.column(COLUMN_TYPES_SQL).join()));
     if (types.size > 1) return [...types].map((one) => `schemas differ: ${one}`);
+    this.brokerDisk.allowRecordedIds();
     const contents = nodes.map((node) => node.readContents());
     if (contents.every((one) => isDeepStrictEqual(one, contents[0]))) {
       expected.laterReleases = releases.slice(this.settledReleases + 1);

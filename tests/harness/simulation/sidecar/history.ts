@@ -15,6 +15,7 @@ import {
 } from "../history.ts";
 import { settled, type VirtualTime } from "../virtual_time.ts";
 import { performAction } from "./actions.ts";
+import { SplitCluster } from "./broker_disk.ts";
 import { SidecarCluster } from "./cluster.ts";
 import { drawScenario } from "./scenario.ts";
 
@@ -61,7 +62,7 @@ export async function runSidecarHistory(options: SidecarOptions): Promise<Histor
     }
     await cluster.endRound();
   } catch (error) {
-    failure = describeFailure(error);
+    if (!(error instanceof SplitCluster)) failure = describeFailure(error);
   } finally {
     counters.add("events", time.events);
     counters.add("virtual seconds", Math.round(time.now / 1_000));

@@ -62,6 +62,13 @@ export class Sidecar implements ProcessHost {
     return !this.isOffline;
   }
 
+  disconnect(): void {
+    if (this.isOffline) return;
+    this.world.tell(this.name, "is offline");
+    this.isOffline = true;
+    this.alive?.link?.partition();
+  }
+
   /** Ends the node's outage, if it has one. */
   recover(): void {
     if (this.isOffline) {
@@ -194,6 +201,7 @@ export class Sidecar implements ProcessHost {
   recordLog(level: string, message: string, fields: LogFields): void {
     const describe = () => `${level} ${message} ${Object.entries(fields).map((field) => field.join("=")).join(" ")}`;
     this.world.trace(this.name, describe);
+    this.world.brokerDisk.noteEvent(fields);
     if (fields.code === "sum_uncertain") this.world.expected.hasUncertainSum = true;
     const isFalseAlarm = fields.code === "old_changes_set_aside" && !this.isOutdated;
     if (isFalseAlarm || (level === "error" && fields.problem === "other")) {

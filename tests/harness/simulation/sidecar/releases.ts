@@ -163,7 +163,7 @@ export const MIGRATION = "a migration";
 /** Creates a release, and runs it on the node. */
 export function deployRelease(node: Sidecar, random: Random, name: string): void {
   const { world: cluster } = node;
-  if (cluster.hasManualDdl || node.isOutdated) return;
+  if (cluster.hasManualDdl || cluster.brokerDisk.holdsMigrations || node.isOutdated) return;
   const unsettled = cluster.releases.slice(cluster.settledReleases);
   const isRepeated = unsettled.some(({ runners }) => runners.size > 1) || node.version < cluster.releases.length - 1;
   if (isRepeated && !(cluster.has("repeat") && cluster.has("ahead"))) return;
@@ -187,6 +187,7 @@ export function contradict({ world: cluster }: Sidecar, random: Random, step: nu
   const { nodes, releases, settledReleases, scenario } = cluster;
   const replicatesSchema = scenario.hasHistory || releases.length > 1;
   if (!replicatesSchema || releases.length > settledReleases || nodes.some(({ isOutdated }) => isOutdated)) return;
+  if (cluster.brokerDisk.holdsMigrations) return;
   cluster.hasManualDdl = true;
   cluster.counters.add("contradictions");
   const table = random.pick(Object.keys(FIRST_SCHEMA));

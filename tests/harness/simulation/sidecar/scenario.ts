@@ -37,17 +37,17 @@ const FEATURE_SHARES = {
   ambiguous: 0,
   /** Nodes write the same values, rows and UNIQUE values at once. */
   conflict: 0,
+  /** The only broker gets back an older disk. It excludes `restore`. */
+  broker: 0,
 };
 
 export type Feature = keyof typeof FEATURE_SHARES;
 export type SidecarScenario = ReturnType<typeof drawScenario>;
 
+export const FEATURES = Object.keys(FEATURE_SHARES) as Feature[];
 const LOSSY = { lost: 0.02, answerLost: 0.02, doubled: 0.05, late: 0.02 };
 
 export function drawScenario(random: Random, without: readonly string[], required: readonly string[] = []) {
-  const known = Object.keys(FEATURE_SHARES) as Feature[];
-  const unknown = [...without, ...required].find((name) => !(name in FEATURE_SHARES));
-  if (unknown !== undefined) throw new Error(`There is no feature "${unknown}". Choose from ${known.join(", ")}.`);
   const settings = {
     nodes: random.pick([2, 2, 3]),
     wal: random.below(3) > 0,
@@ -58,9 +58,11 @@ export function drawScenario(random: Random, without: readonly string[], require
     hasHistory: random.below(4) > 0,
     latency: random.pick([1, 1, 30]),
   };
-  const features = known.filter((name) =>
+  const drawn = FEATURES.filter((name) =>
     (random.next() < FEATURE_SHARES[name] || required.includes(name)) && !without.includes(name)
   );
+  const excluded = required.includes("restore") ? "broker" : drawn.includes("broker") ? "restore" : undefined;
+  const features = drawn.filter((name) => name !== excluded);
   // Some conflicts need a third node.
   if (features.includes("conflict")) settings.nodes = random.pick([2, 3, 3]);
   return { ...settings, features, faults: features.includes("lossy") ? LOSSY : NO_FAULTS };

@@ -1,0 +1,145 @@
+/**
+ * Backs up the only broker's disk, and restores it later in the history. In half of the histories that disk also holds
+ * the first node, the *server*. The nodes must then restart the stream or publish the lost changes again.
+ */
+import type { LogFields } from "../../../../src/core/runtime_interface.ts";
+import type { Random } from "../../random.ts";
+import type { SidecarCluster } from "./cluster.ts";
+import { writeConflicts } from "./conflicts.ts";
+import type { Sidecar } from "./node.ts";
+import { restoreDisk, saveDisk } from "./old_disks.ts";
+import { write } from "./writes.ts";
+
+/** Longer than the network delays a message. */
+const DOWNTIME_MS = 31_000;
+/** A split that lasts this long needs an operator. A recovery takes about ten seconds. */
+const REFUSAL_MS = 30_000;
+const MOVES = "__marmot__renumbered";
+const COUNTED_EVENTS: Readonly<Record<string, string>> = {
+  stream_reinitialized: "streams restarted",
+  stream_resumed: "streams resumed",
+  lost_changes_republished: "republications",
+};
+
+/** Ends a history in which a node has stopped for a documented reason, and needs an operator. */
+export class SplitCluster extends Error {}
+
+export class BrokerDisk {
+  private backup: { restore(): void; readonly hasServer: boolean } | undefined;
+  /** True while no migration may run, because one since the backup usually makes the nodes give up. */
+  holdsMigrations = false;
+  /** True from the restore until the end of its round. */
+  private isRecovering = false;
+  /** True if something since the backup allows a node to give up. */
+  private mayRefuse = false;
+  private refusedAt: number | undefined;
+
+  constructor(private readonly cluster: SidecarCluster) {
+    if (cluster.has("broker")) cluster.stream.clock = () => Math.trunc(cluster.time.now);
+  }
+
+  /** Returns true if this step is the backup or the restore. */
+  async perform(random: Random, step: number): Promise<boolean> {
+    const { cluster } = this;
+    const backupStep = Math.floor(cluster.scenario.steps / 4);
+    if (!cluster.has("broker") || step % backupStep !== 0) return false;
+    if (step === backupStep) await this.backUp(random, step);
+    else if (step === 2 * backupStep && this.backup !== undefined) await this.restore(random, step);
+    else return false;
+    return true;
+  }
+
+  private async backUp(random: Random, step: number): Promise<void> {
+    const { cluster } = this;
+    const [hasServer, holdsMigrations] = [random.below(2) === 0, random.below(4) > 0];
+    if (holdsMigrations && (cluster.releases.length > cluster.settledReleases || cluster.hasManualDdl)) {
+      await cluster.endRound();
+    }
+    write(cluster.nodes[0]!, random, `w${step}`);
+    await cluster.run(random.pick([0, 2, 50]));
+    cluster.tell("the", "broker has its disk saved");
+    if (hasServer) saveDisk(cluster.nodes[0]!);
+    this.backup = { restore: cluster.broker.backUp(), hasServer };
+    this.holdsMigrations = holdsMigrations;
+    this.mayRefuse = !holdsMigrations;
+  }
+
+  private async restore(random: Random, step: number): Promise<void> {
+    const { cluster, cluster: { broker, nodes } } = this;
+    const { hasServer, restore } = this.backup!;
+    if (cluster.has("conflict")) await writeConflicts(cluster, random, step, 8);
+    // The restore destroys what only the server has.
+    if (hasServer) await cluster.endRound();
+    const [server, devices] = hasServer ? [nodes[0]!, nodes.slice(1)] : [undefined, nodes];
+    // The devices lose different amounts.
+    if (random.below(2) === 0) random.pick(devices).disconnect();
+    write(random.pick(devices), random, `w${step}`);
+    await cluster.run(random.pick([0, 50, 1_000]));
+    for (const node of nodes) node.disconnect();
+    for (const { alive } of nodes) alive?.link?.handleBrokerShutdown();
+    broker.up = false;
+    await cluster.run(cluster.has("lossy") ? DOWNTIME_MS : 1_000);
+    for (const { heldPublishes } of nodes) heldPublishes.length = 0;
+    cluster.tell("the", "broker gets back its saved disk");
+    cluster.counters.add("brokers restored");
+    restore();
+    broker.up = this.isRecovering = true;
+    if (server !== undefined) return await this.restoreServer(server, random, step);
+    const returning = random.below(4) > 0 ? nodes : [random.pick(nodes)];
+    // The stream may be restarted without the changes of a node that is away.
+    this.mayRefuse ||= returning !== nodes || nodes.some(({ alive }) => alive === undefined);
+    for (const node of returning) node.recover();
+  }
+
+  /** The server takes writes before the devices return. */
+  private async restoreServer(server: Sidecar, random: Random, step: number): Promise<void> {
+    restoreDisk(server, "old");
+    server.recover();
+    while (server.alive?.started === false) await this.cluster.run(10);
+    for (const letter of "xyz") {
+      write(server, random, `w${step}${letter}`);
+      await this.cluster.run(random.pick([0, 50, 1_000]));
+    }
+    // These writes need other names than those before the restore.
+    if (this.cluster.has("conflict")) await writeConflicts(this.cluster, random, 100 + step, 12);
+  }
+
+  /** A lost row gets a new ID if the cluster has generated its own again. A node must have recorded both. */
+  allowRecordedIds(): void {
+    const { nodes, expected } = this.cluster;
+    const hasMoves = (node: Sidecar) => node.column(`SELECT 1 FROM sqlite_schema WHERE name = '${MOVES}'`).length > 0;
+    const moves = nodes.filter((node) => this.isRecovering && hasMoves(node))
+      .flatMap(({ app }) => app.prepare(`SELECT table_name, old_id, new_id FROM ${MOVES}`).all());
+    for (const { table_name, old_id, new_id } of moves) {
+      for (const { allowed } of expected.list(String(table_name)).flatMap(({ cells }) => cells.get("id") ?? [])) {
+        if (allowed.includes(Number(old_id)) && !allowed.includes(Number(new_id))) allowed.push(Number(new_id));
+      }
+    }
+  }
+
+  noteEvent({ code }: LogFields): void {
+    const name = COUNTED_EVENTS[String(code)];
+    if (name !== undefined) this.cluster.counters.add(name);
+    // Like an image, the lost changes do not show when a child was added or why its parent is missing.
+    if (code === "lost_changes_republished") this.cluster.expected.hasImage = true;
+  }
+
+  noteExpiry(): void {
+    this.mayRefuse = true;
+  }
+
+  /** Returns true if a node has given up, and was allowed to. Call it repeatedly while the cluster settles. */
+  hasSplit(): boolean {
+    const { nodes, time: { now } } = this.cluster;
+    const reportsSplit = ({ alive }: Sidecar) =>
+      alive?.started && alive.running.status().problems?.some(({ code, stands }) => code === "cluster_split" && stands);
+    this.refusedAt = this.isRecovering && this.mayRefuse && nodes.some(reportsSplit)
+      ? this.refusedAt ?? now
+      : undefined;
+    return this.refusedAt !== undefined && now - this.refusedAt >= REFUSAL_MS;
+  }
+
+  noteSettled(): void {
+    if (this.isRecovering) this.holdsMigrations = this.isRecovering = false;
+  }
+}
