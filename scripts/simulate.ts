@@ -1,26 +1,11 @@
-/**
- * Runs random histories on simulated clusters and checks all invariants after every event.
- *
- *     deno task simulate --seeds N [--seed FIRST] [--seconds S] [--jobs J] [--json FILE]
- *     deno task simulate --seed S [--steps K] [--trace]              run one history, or its first K actions
- *     deno task simulate --seed S --seed T…                          run several histories in one process
- *     … --heal                                                       also purge streams and resync nodes
- *     … --lease                                                      also run requests under the write lease
- *     … --site                                                       the same with several databases on each machine
- *     … --sidecar [--with | --without FEATURE,…]                     compare default sidecars with one SQLite file
- *     … --sidecar --seed S [--shrink | --keep STEP,…]                find the actions that a failure needs, or run those
- *     deno task simulate --mutants [--only NAME]… [--json FILE]      check that each injected bug is detected
- *     … --save-seeds                                                 let later runs try the detecting seeds first
- *
- * --json saves the result and its commit when the run ends, replacing the file. For a failing history, the script
- * prints the shortest failing prefix and the command that replays it.
- */
+/** Runs random histories on simulated clusters. See `USAGE` and docs/internals/testing.md. */
 import { spawn } from "node:child_process";
 import { cpus } from "node:os";
 import process, { execArgv, execPath } from "node:process";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
+import { errorMessage } from "../src/core/errors.ts";
 import { describeRevision } from "../tests/harness/commit.ts";
 import { Counters } from "../tests/harness/simulation/counters.ts";
 import type { Focus } from "../tests/harness/simulation/focus.ts";
@@ -29,6 +14,7 @@ import { MUTANTS } from "../tests/harness/simulation/mutants.ts";
 import { type MutantResult, saveKnownSeed, testMutant } from "../tests/harness/simulation/mutation.ts";
 import { saveRun, type SeedReport } from "../tests/harness/simulation/report.ts";
 import { runSidecarHistory, shrinkSidecarHistory } from "../tests/harness/simulation/sidecar/history.ts";
+import { FEATURES } from "../tests/harness/simulation/sidecar/scenario.ts";
 
 const DEFAULT_SEEDS = 1_000;
 const SEED_LIMIT = 2 ** 31;
@@ -40,36 +26,76 @@ const MUTANT_SEEDS = 2_000;
 /** A saved run is marked if these paths have uncommitted changes. */
 const TESTED_PATHS = ["src", "tests/harness/simulation"];
 
-const { values } = parseArgs({
-  options: {
-    seeds: { type: "string" },
-    seed: { type: "string", multiple: true },
-    steps: { type: "string" },
-    jobs: { type: "string" },
-    /** No new history starts after this time limit. */
-    seconds: { type: "string" },
-    json: { type: "string" },
-    trace: { type: "boolean" },
-    heal: { type: "boolean" },
-    lease: { type: "boolean" },
-    site: { type: "boolean" },
-    sidecar: { type: "boolean" },
-    with: { type: "string" },
-    without: { type: "string" },
-    keep: { type: "string" },
-    shrink: { type: "boolean" },
-    digests: { type: "boolean" },
-    mutants: { type: "boolean" },
-    only: { type: "string", multiple: true },
-    "save-seeds": { type: "boolean" },
-    /** Stops at the first failing history and prints it as JSON. Any further --seed is tried before the range. */
-    "first-failure": { type: "boolean" },
-    /** With --first-failure, skips the histories outside this class. */
-    focus: { type: "string" },
-    /** Runs as a worker: executes every Nth seed and prints the results as JSON lines. */
-    part: { type: "string" },
-  },
-});
+const USAGE = `Runs random histories on simulated clusters and checks all invariants after every event.
+
+  deno task simulate --seeds N [--seed FIRST] [--seconds S] [--jobs J] [--digests] [--json FILE]
+  deno task simulate --seed S [--steps K] [--trace]           run one history, or its first K actions
+  deno task simulate --seed S --seed T…                       run several histories in one process
+  … --heal                                                    also purge streams and resync nodes
+  … --lease                                                   also run requests under the write lease
+  … --site                                                    the same with several databases on each machine
+  … --sidecar [--with | --without FEATURE,…]                  compare default sidecars with one SQLite file
+  … --sidecar --seed S [--shrink | --keep STEP,…]             find the actions that a failure needs, or run those
+  deno task simulate --mutants [--only NAME]… [--json FILE]   check that each injected bug is detected
+  … --save-seeds                                              let later runs try the detecting seeds first
+
+--json saves the result and its commit when the run ends, replacing the file. For a failing history, the script
+prints the shortest failing prefix and the command that replays it.
+
+Features: ${FEATURES.join(", ")}.`;
+
+const OPTIONS = {
+  help: { type: "boolean", short: "h" },
+  seeds: { type: "string" },
+  seed: { type: "string", multiple: true },
+  steps: { type: "string" },
+  jobs: { type: "string" },
+  /** No new history starts after this time limit. */
+  seconds: { type: "string" },
+  json: { type: "string" },
+  trace: { type: "boolean" },
+  heal: { type: "boolean" },
+  lease: { type: "boolean" },
+  site: { type: "boolean" },
+  sidecar: { type: "boolean" },
+  with: { type: "string" },
+  without: { type: "string" },
+  keep: { type: "string" },
+  shrink: { type: "boolean" },
+  digests: { type: "boolean" },
+  mutants: { type: "boolean" },
+  only: { type: "string", multiple: true },
+  "save-seeds": { type: "boolean" },
+  /** Stops at the first failing history and prints it as JSON. Any further --seed is tried before the range. */
+  "first-failure": { type: "boolean" },
+  /** With --first-failure, skips the histories outside this class. */
+  focus: { type: "string" },
+  /** Runs as a worker: executes every Nth seed and prints the results as JSON lines. */
+  part: { type: "string" },
+} as const;
+
+const values = parseOptions();
+
+/** Exits after --help, and if an option is invalid. */
+function parseOptions() {
+  try {
+    const { values } = parseArgs({ options: OPTIONS });
+    if (values.help) {
+      process.stdout.write(`${USAGE}\n`);
+      process.exit(0);
+    }
+    const { seed = [], seeds, steps, jobs, keep } = values;
+    const invalid = [...seed, seeds, steps, jobs, ...keep?.split(",") ?? []].find((text) => /^$|\D/.test(text ?? "0"));
+    if (invalid !== undefined) throw new Error(`"${invalid}" is not a whole number.`);
+    const features = [values.with, values.without].flatMap((names) => names?.split(",") ?? []);
+    const unknown = features.find((name) => !FEATURES.some((known) => known === name));
+    if (unknown !== undefined) throw new Error(`There is no feature "${unknown}".`);
+    return values;
+  } catch (error) {
+    process.stderr.write(`${errorMessage(error)}\n\n${USAGE}\n`);
+    process.exit(2);
+  }
+}
 
 /** Applies to every history in this run, and is passed on to worker processes. */
 const MODE_FLAGS = ["--heal", "--lease", "--site", "--sidecar"].filter((flag) => process.argv.includes(flag));

@@ -53,7 +53,9 @@ test("a saved run replaces the previous one and records its commit", async () =>
 test("an error before or after the histories fails the run", async () => {
   await using folder = await tempFolder();
   const cases = [
-    [["--seedz", "1"], /--seedz/],
+    [["--seedz", "1"], /^Unknown option '--seedz'[^]*deno task simulate --seeds N/],
+    [["--seeds", "many"], /^"many" is not a whole number/],
+    [["--sidecar", "--with", "storm"], /^There is no feature "storm"[^]*Features: repeat/],
     [["--seeds", "1", "--seed", "7", "--json", folder.path], /directory/],
   ] as const;
   for (const [args, message] of cases) {
@@ -62,6 +64,14 @@ test("an error before or after the histories fails the run", async () => {
     assert.notEqual(code, 0);
     assert.match(stderr, message);
   }
+});
+
+test("--help prints the usage", async () => {
+  const { code, stdout } = await runProgram([...scriptCommand("scripts/simulate.ts"), "--help"], {
+    timeoutMs: TIMEOUT_MS,
+  });
+  assert.equal(code, 0);
+  assert.match(stdout, /deno task simulate --seeds N/);
 });
 
 test("a seed produces the same history on Deno and Bun", async () => {
