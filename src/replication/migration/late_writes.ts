@@ -90,7 +90,8 @@ export class LateWrites {
           ? this.insert(shape.table, named.values)
           : named && this.fit(shape.table, named);
         if (fits) continue;
-        this.rejectEntry(shape, entry);
+        const key = shape.key.map((index) => entry.values[index]!);
+        this.rejectRow(shape, key, entry.op === OP_DELETE ? undefined : entry.values);
         for (const column of named?.op === "update" ? listWritten(entry) : []) {
           this.fit(shape.table, nameEntry(shape, entry, [column])!);
         }
@@ -142,10 +143,6 @@ export class LateWrites {
     const { captured, schema } = this.installed;
     const table = captured.get(fold(name));
     return table !== undefined && fitChange(this.context.db, table, schema.encoding, change);
-  }
-
-  private rejectEntry(shape: TableShape, { op, values }: ClassifiedEntry): void {
-    this.rejectRow(shape, shape.key.map((index) => values[index]!), op === OP_DELETE ? undefined : values);
   }
 
   /** Logs a local write that does not fit. @param values undefined for a delete */

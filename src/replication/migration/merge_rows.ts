@@ -57,6 +57,7 @@ class RowMerge {
   private readonly finder: RowFinder;
   /** The index in the migrated table of each of this node's columns, or -1. */
   private readonly indexes: readonly number[];
+  private readonly migratedShape: LogShape;
   private readonly usesLease: boolean;
   /** True if confirmed work may have inserted or deleted these very rows. */
   private readonly mayBeConfirmed: boolean;
@@ -72,12 +73,9 @@ class RowMerge {
     const keyIndexes = own.shape.key.map((index) => this.indexes[index]!);
     const key = keyIndexes.map((index) => table.columns[index]!);
     this.finder = new RowFinder(db, { ...table, key, keyIndexes }, late.mapping.installed.schema.encoding);
+    this.migratedShape = late.mapping.logs.get(fold(table.name))!.shape;
     this.usesLease = late.mapping.installed.hasUndo;
     this.mayBeConfirmed = this.usesLease && own.patched !== undefined && own.repetition === undefined;
-  }
-
-  private get migratedShape(): LogShape {
-    return this.late.mapping.logs.get(fold(this.table.name))!.shape;
   }
 
   run(): void {
@@ -212,17 +210,12 @@ class RowMerge {
     const { values, cluster, outcomes, entries, isNew } = update;
     const kept = listKept(update);
     const winner = cluster.map((value, column) => kept.includes(column) ? values[column]! : value);
-    const kind = isNew && entries.length > 0 && this.table.assignedKey ? "insert/insert" : "update/update";
+    const isUncaptured = entries.length === 0;
+    const kind = isNew && !isUncaptured && this.table.assignedKey ? "insert/insert" : "update/update";
     for (const [outcome, lost] of [["wins", cluster], ["loses", values]] as const) {
       const loser = winner.map((value, column) => outcomes.get(column) === outcome ? lost[column]! : value);
-      const loss = {
-        kind,
-        winner,
-        loser,
-        isOwnWinner: outcome === "wins",
-        isUncaptured: entries.length === 0,
-      } as const;
-      if (!isEqual(winner, loser)) this.late.recordLoss(this.own.shape, loss);
+      if (isEqual(winner, loser)) continue;
+      this.late.recordLoss(this.own.shape, { kind, winner, loser, isOwnWinner: outcome === "wins", isUncaptured });
     }
   }
 

@@ -13,12 +13,7 @@ import { createProbe } from "../../sqlite/changelog/displaced_keys.ts";
 import { OP_WITHDRAWN } from "../../sqlite/changelog/update_classifier.ts";
 import type { TableOrigin } from "../../sqlite/ddl/migration_planner.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import {
-  hasEntryForEveryRow,
-  readMissingRows,
-  readOverwrittenRows,
-  readUnmatchedRows,
-} from "../../sqlite/image/compare_rows.ts";
+import { readMissingRows, readOverwrittenRows, readUnmatchedRows } from "../../sqlite/image/compare_rows.ts";
 import type { CopiedTable, PatchedTable } from "../../sqlite/image/image_file.ts";
 import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
 import { OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
@@ -76,13 +71,6 @@ interface CopyState {
   /** False for a snapshot, which also lacks the rows that other nodes have deleted in the skipped messages. */
   readonly isCaughtUp: boolean;
   readonly repetition: Repetition;
-}
-
-/** @param known the table's columns in the last cluster schema that this node has applied, by their folded names */
-export function describeRepetition(db: Database, table: Table, known: Readonly<Record<string, string>>): Repetition {
-  const added = [...table.columns.keys()].filter((index) => !Object.hasOwn(known, fold(table.columns[index]!)));
-  // Before the first migration, a cluster may have no schema.
-  return { added: Object.keys(known).length > 0 ? added : [], hasWrittenAllRows: hasEntryForEveryRow(db, table) };
 }
 
 /** Returns the rows of a table's pending entries, for a node that has not run the migration. */

@@ -4,6 +4,7 @@ import { countPending, type LogShape } from "../../sqlite/changelog/change_log.t
 import { findTableOrigins } from "../../sqlite/ddl/stable_ids.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { IdAlignment } from "../../sqlite/image/align_ids.ts";
+import { hasEntryForEveryRow } from "../../sqlite/image/compare_rows.ts";
 import type { CopiedTable, PatchedTable } from "../../sqlite/image/image_file.ts";
 import { compareByName, listChangedTables, type SchemaStep } from "../../sqlite/image/schema_step.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
@@ -21,7 +22,6 @@ import { LateWrites, type TakenEntries } from "./late_writes.ts";
 import { PatchMerge } from "./merge_patch.ts";
 import { findMatchingTable, isKeptOrLogged, mergeOwnRows } from "./merge_rows.ts";
 import {
-  describeRepetition,
   listDroppedWrites,
   type OwnRow,
   type OwnRows,
@@ -119,7 +119,10 @@ export class OwnWrites {
 
   private describeRepetition(late: LateWrites, { name }: CopiedTable): Repetition {
     const table = late.mapping.installed.captured.get(fold(name))!;
-    return describeRepetition(this.context.db, table, this.appliedNames[fold(name)]?.columns ?? {});
+    const known = this.appliedNames[fold(name)]?.columns;
+    // Before the first migration, a cluster may have no schema.
+    const added = table.columns.flatMap((column, index) => known && !Object.hasOwn(known, fold(column)) ? index : []);
+    return { added, hasWrittenAllRows: hasEntryForEveryRow(this.context.db, table) };
   }
 
   private alignIds(
