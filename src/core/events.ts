@@ -97,7 +97,7 @@ export const EVENTS = {
     name: "rows renumbered",
     level: "warn",
     message:
-      "new rows have other IDs, because other nodes use theirs; only declared foreign keys have followed, and the table __marmot__renumbered lists the changes",
+      "new rows have other IDs, because other nodes use theirs; only declared foreign keys have followed, and `marmot conflicts` lists the old and new IDs",
   },
   uncapturedWritesReplaced: {
     code: "uncaptured_writes_replaced",

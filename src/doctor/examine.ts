@@ -2,13 +2,15 @@
 import process from "node:process";
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, MarmotError } from "../core/errors.ts";
-import { formatCount } from "../core/format.ts";
+import { MAX_ID_BLOCK } from "../core/defaults.ts";
+import { formatCommand, formatCount } from "../core/format.ts";
 import { isBrokerOutage, type ProblemCode } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { BUSY_TIMEOUT_MS, locateReplicated, openFile, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { journalMode } from "../sqlite/driver/pragmas.ts";
+import type { RenumberedTable } from "../sqlite/metadata/conflicts.ts";
 import { type Inclusion, readInclusions } from "../sqlite/metadata/included_tables.ts";
 import { SCHEMA_MODE_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
 import { SchemaHistory } from "../sqlite/metadata/schema_history.ts";
@@ -180,7 +182,16 @@ function observe(
     unused_database: listProblems(report, "unused_database"),
     apply_delay: report.problems?.some(({ code }) => code === "apply_delay") ? [{}] : [],
     lost_records: lost.map(({ table, rows }) => ({ table, rows, detail: formatCount(rows, "record") })),
+    renumbered_rows: report.conflicts?.renumbered?.map((table) => describeRenumbered(table, report.db)) ?? [],
   };
+}
+
+function describeRenumbered({ table, rows, block }: RenumberedTable, dbPath: string): FindingItem {
+  const count = formatCount(rows, "row");
+  if (block === null) return { table, rows, detail: `${count}; larger ID blocks would not have prevented this` };
+  const limit = block > MAX_ID_BLOCK ? `, with at most ${MAX_ID_BLOCK / 2} rows in a statement,` : "";
+  const command = `${formatCommand("ids", dbPath)} --block ${Math.min(block, MAX_ID_BLOCK)}`;
+  return { table, rows, detail: `${count}; larger ID blocks${limit} would have prevented this`, command };
 }
 
 function listProblems({ problems = [] }: StatusReport, wanted: ProblemCode): FindingItem[] {

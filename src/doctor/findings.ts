@@ -57,6 +57,12 @@ const ADVICE = {
       "or a node skipped a change while a migration replaced the table's key.",
     remedy: (command) => `Restore or dismiss each lost row: ${command("conflicts")}`,
   },
+  renumbered_rows: {
+    severity: "error",
+    title: (count) => `${formatCount(count, "row")} renumbered`,
+    consequence: "An old ID in a session, a URL or a column without a foreign key can now name another row.",
+    remedy: (command) => `Correct what refers to the old IDs, and then dismiss the conflicts: ${command("conflicts")}`,
+  },
   changes_set_aside: {
     severity: "error",
     title: () => "Some writes may be only in a kept copy",

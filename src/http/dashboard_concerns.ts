@@ -33,6 +33,7 @@ const DOCTOR_CODES: readonly (ProblemCode | undefined)[] = [
 ];
 const FINDING_ACTIONS: { readonly [Kind in FindingKind]?: string } = {
   lost_records: "Review the lost records",
+  renumbered_rows: "Review the renumbered rows",
   differing_rows: "Repair the differing rows",
   colliding_ids: "Prevent ID collisions",
   backup_failing: "Repair the backup",
@@ -363,8 +364,9 @@ function checkRestoreTest({ report, nodes, backup }: Facts): Concern[] {
 }
 
 function checkConflicts({ report: { db, conflicts } }: Facts): Concern[] {
-  // The doctor reports the conflicts that removed a record.
-  const others = (conflicts?.unresolved ?? 0) - (conflicts?.lost ?? []).reduce((sum, { rows }) => sum + rows, 0);
+  // The doctor reports the conflicts that removed a record or changed its ID.
+  const others = (conflicts?.unresolved ?? 0) - (conflicts?.lost ?? []).reduce((sum, { rows }) => sum + rows, 0) -
+    (conflicts?.renumbered ?? []).reduce((sum, { entries }) => sum + entries, 0);
   if (others <= 0) return [];
   return [{
     id: "conflicts",

@@ -1,5 +1,6 @@
 /** Supplies the dashboard's conflicts at a cost that depends neither on the size of the log nor on that of its rows. */
 import { formatBytes, formatCommand, quoteShellWord } from "../core/format.ts";
+import { formatRuns } from "../node/admin/conflict_format.ts";
 import { type ConflictReport, toConflictReport } from "../node/admin/conflicts.ts";
 import { listUnresolvedConflicts, type LoggedConflict, readConflicts } from "../sqlite/metadata/conflicts.ts";
 import { ConflictScanCache } from "../sqlite/metadata/conflict_scan_cache.ts";
@@ -10,6 +11,7 @@ const MAX_CONFLICTS = 50;
 const MAX_VALUE_BYTES = 500;
 
 interface ShownConflict extends ConflictReport {
+  readonly movedIds?: string[][];
   readonly restoreCommand: string;
   readonly dismissCommand: string;
 }
@@ -37,11 +39,12 @@ export class DashboardConflicts {
     return [...this.shown.values()];
   }
 
-  private format(conflict: LoggedConflict): ShownConflict {
+  private format({ renumbered, ...conflict }: LoggedConflict): ShownConflict {
     const command = (flag: string) =>
       `${formatCommand("conflicts", this.dbPath)} ${flag} ${quoteShellWord(conflict.id)}`;
     return {
       ...toConflictReport({ ...conflict, winner: shortenRow(conflict.winner), loser: shortenRow(conflict.loser) }),
+      ...renumbered && { movedIds: formatRuns(renumbered.runs) },
       restoreCommand: command("--restore"),
       dismissCommand: command("--dismiss"),
     };

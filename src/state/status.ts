@@ -23,8 +23,10 @@ import { type ParkedTable, readParkedTables } from "../sqlite/metadata/parked_ch
 import {
   countConflicts,
   countDroppedConflicts,
+  countRenumberedRows,
   countUnresolvedConflicts,
   losesRecord,
+  type RenumberedTable,
 } from "../sqlite/metadata/conflicts.ts";
 import { ConflictScanCache } from "../sqlite/metadata/conflict_scan_cache.ts";
 import { readCursors } from "../sqlite/metadata/cursors.ts";
@@ -211,6 +213,7 @@ export interface ConflictCounts {
   readonly unresolved?: number;
   /** The unresolved conflicts that removed a record, by table, most first. */
   readonly lost?: readonly { readonly table: string; readonly rows: number }[];
+  readonly renumbered?: readonly RenumberedTable[];
 }
 
 /** Half of the positive range of a signed 32-bit integer. */
@@ -456,6 +459,7 @@ function readConflictCounts(db: Database): ConflictCounts {
     dropped: countDroppedConflicts(db),
     unresolved: sum(unresolved),
     lost: [...lost].map(([table, counts]) => ({ table, rows: sum(counts) })).sort((a, b) => b.rows - a.rows),
+    ...unresolved.some(({ kind }) => kind === "renumbered") && { renumbered: countRenumberedRows(db) },
   };
 }
 

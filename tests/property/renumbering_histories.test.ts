@@ -52,6 +52,16 @@ function listConflicts({ path }: Sidecar, table: string) {
   return readConflicts(db, { table }).map(toConflictReport);
 }
 
+/** Returns the old ID of each row by its new one, according to a node's conflict log. */
+function readOldIds(node: Sidecar, table: string): Map<number, number> {
+  const runs = listConflicts(node, table).flatMap(({ renumbered }) => renumbered?.runs ?? []);
+  return new Map(
+    runs.flatMap(({ oldId, newId, rows }) =>
+      Array.from({ length: rows }, (_, i) => [Number(newId) + i, Number(oldId) + i] as const)
+    ),
+  );
+}
+
 class History {
   readonly plain = new DatabaseSync(":memory:");
 
@@ -109,6 +119,17 @@ class History {
         assert.deepEqual(read(app, sql), read(nodes[0]!.app, sql));
       }
     }
+    const moves = nodes.filter((node) =>
+      node.column("SELECT 1 FROM sqlite_schema WHERE name = '__marmot__renumbered'")[0]
+    )
+      .flatMap(({ app }) => app.prepare("SELECT * FROM __marmot__renumbered").all());
+    for (const [table, rows] of Map.groupBy(moves, ({ table_name }) => String(table_name))) {
+      for (const oldIds of nodes.map((node) => readOldIds(node, table))) {
+        for (const { old_id, new_id } of rows) {
+          assert.ok(oldIds.has(Number(new_id)), `${table} ${old_id} is not logged`);
+        }
+      }
+    }
   }
 }
 
@@ -162,6 +183,28 @@ for (const source of ["messages", "a snapshot", "an image"]) {
       const former = `SELECT ifnull(old_id, id), name FROM invoice
         LEFT JOIN __marmot__renumbered ON table_name = 'invoice' AND new_id = id WHERE name GLOB '${b.name} *'`;
       assert.deepEqual(read(b.app, former), before);
+      for (const node of history.cluster.nodes) {
+        const oldIds = readOldIds(node, "invoice");
+        const rows = node.app.prepare(`SELECT id, name FROM invoice WHERE name GLOB '${b.name} *'`).all();
+        assert.deepEqual(
+          rows.map(({ id, name }) => JSON.stringify([oldIds.get(Number(id)) ?? id, name])).sort(),
+          before,
+        );
+        const entries = listConflicts(node, "invoice").map(({ kind, renumbered }) => [kind, renumbered?.block]);
+        assert.deepEqual(entries, [["renumbered", 1024]]);
+      }
+    }));
+
+  test(`a row that an import in ${source} displaces names the block that the import needed`, () =>
+    runHistory(1, async (history, a, b) => {
+      history.disconnect(b);
+      history.write(a, importSql("import", 1_500));
+      history.write(b, importSql("single", 1));
+      if (source === "an image") history.write(a, "CREATE INDEX by_name ON invoice(name)");
+      await (source === "a snapshot" ? history.expireStream() : history.cluster.run(4_000));
+      await history.assertResults();
+      const entries = listConflicts(a, "invoice").map(({ renumbered }) => [renumbered?.rows, renumbered?.block]);
+      assert.deepEqual(entries, [[1, 4096]]);
     }));
 
   test(`generated IDs that collide with ${source} keep rows that have only tokens`, () =>
@@ -244,18 +287,19 @@ for (const timing of ["at once", "in turn", "offline"]) {
 }
 
 for (const schemas of ["local", "replicated"]) {
-  for (const timing of ["at once", "in turn", "offline"]) {
+  for (const timing of ["at once", "in turn", "offline", "across a resync"]) {
     if (schemas === "replicated" && timing === "in turn") continue;
     test(`${schemas} schemas keep one of two seeds that are created ${timing} with other times and tokens`, () =>
       runHistory(1, async (history, a, b) => {
         const seed = (n: number) =>
           `CREATE TABLE IF NOT EXISTS role(id INTEGER PRIMARY KEY, name, created, secret);
           INSERT OR IGNORE INTO role VALUES (1, 'admin', '2027-01-0${n} 10:00', x'0${n}'), (2, 'guest', 180000000${n}, 'a1b2c3d4e5f${n}')`;
-        if (timing === "offline") history.disconnect(b);
+        if (timing === "offline" || timing === "across a resync") history.disconnect(b);
         for (const [i, node] of history.cluster.nodes.entries()) {
           history.write(node, seed(i + 1));
           if (timing !== "at once") await history.cluster.run(5_000);
         }
+        if (timing === "across a resync") await history.expireStream();
         await history.assertResults(["SELECT id, name FROM role"]);
         assert.deepEqual(read(a.app, "SELECT * FROM role"), read(b.app, "SELECT * FROM role"));
         assert.deepEqual(new Set(listConflicts(a, "role").map(({ loser }) => loser.row?.id)), new Set([1, 2]));

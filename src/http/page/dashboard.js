@@ -25,6 +25,7 @@ const CONFLICT_DESCRIPTIONS = {
   "displaced": "Another row has the same UNIQUE value.",
   "skipped": "The change did not fit a migrated table and was skipped.",
   "rewound": "An unconfirmed write was undone when its node lost the write lease.",
+  "renumbered": "Rows have new IDs. A reference to an old ID can name another row.",
 };
 /** Worst first. @type {Record<ShownNode["health"], [text: string, className: string]>} */
 const HEALTH = {
@@ -463,7 +464,7 @@ function formatCell(row, column) {
 }
 
 /** @param {Conflict} conflict */
-function conflictCard({ id, table: name, kind, time, winner, loser, restoreCommand, dismissCommand }) {
+function conflictCard({ id, table: name, kind, time, winner, loser, movedIds, restoreCommand, dismissCommand }) {
   const columns = [...new Set([...Object.keys(winner.row ?? {}), ...Object.keys(loser.row ?? {})])];
   /** @type {Parameters<typeof table>[1]} */
   const rows = columns.map((column) => {
@@ -475,12 +476,14 @@ function conflictCard({ id, table: name, kind, time, winner, loser, restoreComma
   const parts = [
     heading(nameTable(name), formatAge(time)),
     element("p", CONFLICT_DESCRIPTIONS[kind] ?? kind, "soft"),
-    table(
-      [["", "text"], [`Winner (${nameNode(winner.node)})`, "text"], [`Loser (${nameNode(loser.node)})`, "text"]],
-      rows,
-    ),
+    movedIds
+      ? table([["Old ID", "text"], ["New ID", "text"]], movedIds.map((cells) => ({ key: `${cells}`, cells })))
+      : table(
+        [["", "text"], [`Winner (${nameNode(winner.node)})`, "text"], [`Loser (${nameNode(loser.node)})`, "text"]],
+        rows,
+      ),
     ...loser.row === null ? [] : [element("p", "To restore the losing row:"), command(restoreCommand)],
-    element("p", "To keep the winner:"),
+    element("p", movedIds ? "Once no old ID is in use:" : "To keep the winner:"),
     command(dismissCommand),
   ];
   return withKey(id, element("div", parts, "card"));

@@ -137,11 +137,14 @@ export interface Report {
 
 export type Row = Readonly<Record<string, unknown>> | null;
 
+type Kind = "insert/insert" | "update/update" | "update/delete" | "displaced" | "skipped" | "rewound" | "renumbered";
+
 export interface Conflict {
   readonly id: string;
   readonly time: string;
   readonly table: string;
-  readonly kind: "insert/insert" | "update/update" | "update/delete" | "displaced" | "skipped" | "rewound";
+  readonly kind: Kind;
+  readonly movedIds?: string[][];
   readonly winner: { readonly node: string; readonly row: Row };
   readonly loser: { readonly node: string; readonly row: Row };
   readonly restoreCommand: string;

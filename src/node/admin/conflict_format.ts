@@ -14,6 +14,7 @@ import type { ConflictReport, ConflictSide } from "./conflicts.ts";
 
 /** Without --all, the list is limited so that the summary stays in view. */
 const MAX_LISTED_CONFLICTS = 10;
+const MAX_LISTED_RUNS = 10;
 const MAX_VALUE_LENGTH = 44;
 /** The number of equal characters shown before the first difference in a long value. */
 const CONTEXT_LENGTH = 12;
@@ -25,6 +26,7 @@ const KIND_DESCRIPTIONS: Readonly<Record<ConflictKind, string>> = {
   "displaced": "another row has the same UNIQUE value; one row was deleted",
   "skipped": "the change did not fit a migrated table and was skipped; it may be lost",
   "rewound": "the write was not confirmed when its node lost the write lease, and was undone",
+  "renumbered": "rows have new IDs; a reference to an old ID can name another row",
 };
 const UNCAPTURED_NOTE =
   "The loser's node had rebuilt the table. If it did not write this row then, nothing was lost. " +
@@ -37,13 +39,13 @@ export interface ConflictFormatOptions {
   readonly dbPath?: string;
 }
 
-/** Formats conflicts as the text that `marmot conflicts` prints. Lost records come first, then newer conflicts. */
+/** Formats conflicts as the text that `marmot conflicts` prints. Lost and moved rows come first, then newer conflicts. */
 export function formatConflicts(
   conflicts: readonly ConflictReport[],
   { all = false, dbPath }: ConflictFormatOptions = {},
 ): string {
   if (conflicts.length === 0) return "No conflicts.";
-  const rank = ({ kind, resolution }: ConflictReport) => resolution ? 2 : losesRecord(kind) ? 0 : 1;
+  const rank = (one: ConflictReport) => one.resolution ? 2 : losesRecord(one.kind) || one.renumbered ? 0 : 1;
   const sorted = conflicts.toReversed().sort((a, b) => rank(a) - rank(b));
   const unresolved = sorted.filter(({ resolution }) => !resolution);
   const listed = all ? sorted : unresolved.slice(0, MAX_LISTED_CONFLICTS);
@@ -56,10 +58,14 @@ export function formatConflicts(
   if (hidden.length > 0) lines.push("", `Not shown: ${hidden.join(" and ")}. Use --all to list them.`);
   if (unresolved.length === 0) return joinLines(lines);
   const command = dbPath === undefined ? "marmot conflicts" : formatCommand("conflicts", dbPath);
+  const lost = unresolved.find(({ renumbered }) => !renumbered);
   const advice = alignColumns([
-    ["To write a losing row back:", `${command} --restore ID`],
-    ["To keep the winner:", `${command} --dismiss ID`],
-    ["To keep all winners in a table:", `${command} --dismiss all --table ${quoteShellWord(sorted[0]!.table)}`],
+    ...lost === undefined ? [] : [
+      ["To write a losing row back:", `${command} --restore ID`],
+      ["To keep the winner:", `${command} --dismiss ID`],
+      ["To keep all winners in a table:", `${command} --dismiss all --table ${quoteShellWord(lost.table)}`],
+    ],
+    ...unresolved.some((one) => one.renumbered) ? [["Once no old ID is in use:", `${command} --dismiss ID`]] : [],
   ]);
   const timestamps = findTimestampConflicts(unresolved).slice(0, MAX_LISTED_CONFLICTS);
   if (timestamps.length > 0) {
@@ -88,22 +94,29 @@ function formatSummary(unresolved: readonly ConflictReport[]): string[] {
 }
 
 function formatEntry(
-  { id, time, table, kind, winner, loser, key = [], unique = [], resolution }: ConflictReport,
+  { id, time, table, kind, winner, loser, key = [], unique = [], renumbered, resolution }: ConflictReport,
 ): string[] {
   const row = loser.row ?? winner.row ?? {};
   const keyText = key.map((column) => `${column} = ${shorten(formatValue(row[column]), 0)}`).join(", ");
   const state = resolution ? `  (${resolution})` : "";
   const title = (name: string, { node }: ConflictSide) => `${name} (node ${node.slice(0, SHORT_ID_LENGTH)})`;
+  const cells = renumbered
+    ? [[title("old ID", loser), "new ID"], ...formatRuns(renumbered.runs)]
+    : [["", title("winner", winner), title("loser", loser)], ...listDifferences(kind, winner, loser, key, unique)];
   return [
     `${id}  ${time}${state}`,
     `  ${table}${keyText === "" ? "" : ` (${keyText})`}: ${describe({ id, kind })}`,
     ...id.endsWith(UNCAPTURED_SUFFIX) && kind !== "insert/insert" ? [`  ${UNCAPTURED_NOTE}`] : [],
-    ...alignColumns([
-      ["", title("winner", winner), title("loser", loser)],
-      ...listDifferences(kind, winner, loser, key, unique),
-    ])
-      .map((line) => `    ${line}`),
+    ...alignColumns(cells).map((line) => `    ${line}`),
   ];
+}
+
+/** Returns the old and new IDs of the first runs. */
+export function formatRuns(runs: NonNullable<ConflictReport["renumbered"]>["runs"]): string[][] {
+  const listed = runs.slice(0, MAX_LISTED_RUNS).map(({ oldId, newId, rows }) =>
+    [oldId, newId].map((first) => rows === 1 ? `${first}` : `${first} to ${BigInt(first) + BigInt(rows - 1)}`)
+  );
+  return runs.length > listed.length ? [...listed, ["…", `--json lists all ${runs.length} runs`]] : listed;
 }
 
 /** Returns the name, winning value and losing value of each column that differs or is part of the UNIQUE value. */

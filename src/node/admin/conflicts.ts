@@ -13,6 +13,7 @@ import {
   countDroppedConflicts,
   type LoggedConflict,
   readConflicts,
+  type Renumbering,
   type Resolution,
   toRowRecord,
   writeResolution,
@@ -35,6 +36,8 @@ export interface ConflictReport {
   readonly key?: readonly string[];
   /** For a displaced row, the columns of the UNIQUE constraints in which it collided with the winner. */
   readonly unique?: readonly string[];
+  /** For the kind "renumbered", the old and new IDs. Both sides then name the node that moved the rows, and no row. */
+  readonly renumbered?: Renumbering;
   /** Null until an operator restores or dismisses the conflict, unless Marmot has merged the rows. */
   readonly resolution?: Resolution | null;
 }
@@ -148,9 +151,13 @@ function restoreOne(db: Database, id: string): string {
     return `Conflict ${id} has already been restored. Nothing was changed.`;
   }
   if (conflict.loser === undefined) {
+    const reason = conflict.kind === "renumbered"
+      ? "no row was lost, and other rows may have the old IDs. Correct what still refers to the old IDs."
+      : "the losing change was a deletion. To repeat it, delete the row yourself.";
     throw new MarmotError(
-      `Cannot restore ${id}: the losing change was a deletion. To repeat it, delete the row yourself. ` +
-        `Then run \`${formatCommand("conflicts", db.path)} --dismiss ${quoteShellWord(id)}\`.`,
+      `Cannot restore ${id}: ${reason} Then run \`${formatCommand("conflicts", db.path)} --dismiss ${
+        quoteShellWord(id)
+      }\`.`,
       EXIT.refused,
     );
   }
@@ -167,7 +174,7 @@ function withConflictLog<T>(dbPath: string, readOnly: boolean, action: (db: Data
 }
 
 export function toConflictReport(conflict: LoggedConflict): ConflictReport {
-  const { id, time, table, kind, winnerNode, loserNode, winner, loser, resolution } = conflict;
+  const { id, time, table, kind, winnerNode, loserNode, winner, loser, renumbered, resolution } = conflict;
   const shape = loser ?? winner;
   return {
     id,
@@ -177,6 +184,7 @@ export function toConflictReport(conflict: LoggedConflict): ConflictReport {
     winner: { node: winnerNode, row: toRowRecord(winner) },
     loser: { node: loserNode, row: toRowRecord(loser) },
     key: shape?.key.map((index) => shape.columns[index]!) ?? [],
+    ...renumbered && { renumbered },
     resolution,
   };
 }

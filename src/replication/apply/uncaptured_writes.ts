@@ -9,6 +9,7 @@ import { isReadOnlyReplica } from "../../sqlite/changelog/read_only_triggers.ts"
 import { tryInSavepoint } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { writeResolution } from "../../sqlite/metadata/conflicts.ts";
+import { readPositions } from "../../sqlite/metadata/cursors.ts";
 import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
 import { readNextIds } from "../../sqlite/metadata/id_partitions.ts";
 import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
@@ -75,8 +76,11 @@ export class UncapturedWrites {
 
   /** Call this at the end of a transaction, once the ID counters are above the IDs that it has received. */
   finish(tx: Transaction): void {
-    for (const lost of tx.conflictRecorder.lostInserts) {
-      rejectRowErrors(lost.local.table.name, () => this.restoreInsert(lost, tx));
+    for (const [table, inserts] of Map.groupBy(tx.conflictRecorder.lostInserts, ({ local }) => local.table.name)) {
+      const oldIds = new Map<bigint, bigint>();
+      for (const lost of inserts) rejectRowErrors(table, () => this.restoreInsert(lost, tx, oldIds));
+      const [{ nodeId }, time] = [this.mapping.installed, Math.trunc(readPositions(this.db).get(0)?.time ?? 0)];
+      if (oldIds.size > 0) tx.conflictRecorder.store.recordRenumbering({ table, nodeId, time }, oldIds);
     }
     const acknowledged = tx.acknowledged.keys().map(({ shape }) => shape.table);
     const repaired = tx.events.flatMap((event) => event.kind === "repair finished" ? [event.table] : []);
@@ -84,7 +88,8 @@ export class UncapturedWrites {
   }
 
   /** If the table rejects the row, as for a UNIQUE value that the winner has too, its conflict stays unresolved. */
-  private restoreInsert({ conflictId, local: { table, writer }, row }: LostInsert, tx: Transaction): void {
+  private restoreInsert(lost: LostInsert, tx: Transaction, oldIds: Map<bigint, bigint>): void {
+    const { conflictId, local: { table, writer }, row } = lost;
     const rows = this.getRows(table.name);
     const isKeyReference = readForeignKeys(this.db).some(({ from, columns }) =>
       from === fold(table.name) && columns.includes(fold(table.key[0]!))
@@ -102,6 +107,7 @@ export class UncapturedWrites {
     this.mapping.installed.ids?.adjustCounters(new Set([table.name]));
     tx.updates.publishInsert(table, [newId]);
     writeResolution(this.db, conflictId, "restored");
+    oldIds.set(newId, row[table.keyIndexes[0]!] as bigint);
   }
 }
 

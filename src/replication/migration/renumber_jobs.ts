@@ -16,7 +16,7 @@ import {
   type Rival,
 } from "../../sqlite/image/separate_rows.ts";
 import { type InstalledState, readInstalledState } from "../../sqlite/install/installed_state.ts";
-import { CursorStore } from "../../sqlite/metadata/cursors.ts";
+import { CursorStore, readPositions } from "../../sqlite/metadata/cursors.ts";
 import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
 import { larger, readChosenId } from "../../sqlite/metadata/id_origins.ts";
 import { IdSequences, isAutoincrement, raiseHighestId, readHighestIds } from "../../sqlite/metadata/id_partitions.ts";
@@ -34,6 +34,8 @@ import { type JobContext, writeInJob } from "./job_context.ts";
 export interface MessagesJob {
   /** The last message of the batch that apply has reached. Its other parts are stored. */
   readonly next: Message;
+  /** The time at which the stream stored it. */
+  readonly time: number;
   readonly laterFrames: readonly Uint8Array[];
   /** See `listCollisions`. */
   readonly inFlight: ReadonlySet<bigint>;
@@ -41,8 +43,8 @@ export interface MessagesJob {
 
 type TableRivals = { readonly rivals: Map<bigint, Rival>; readonly own: ReadonlyMap<bigint, PendingInsert> };
 
-export function renumberForMessages(context: JobContext, { next, laterFrames, inFlight }: MessagesJob): void {
-  renumberFor(context, inFlight, function* () {
+export function renumberForMessages(context: JobContext, { next, time, laterFrames, inFlight }: MessagesJob): void {
+  renumberFor(context, time, inFlight, function* () {
     for (const { payload } of new CursorStore(context.db).readBatchFrames(0, next)) yield* decodeFrame(payload);
     for (const frame of laterFrames) yield* decodeFrame(frame);
   });
@@ -50,7 +52,7 @@ export function renumberForMessages(context: JobContext, { next, laterFrames, in
 
 /** The node has published nothing since it created the tables, so none of their entries is in flight. */
 export function renumberForParked(context: JobContext): void {
-  renumberFor(context, new Set(), function* () {
+  renumberFor(context, 0, new Set(), function* () {
     const store = new ParkedChangeStore(context.db);
     for (const name of takeCollidingTables(context.db)) {
       for (const { tables } of store.iterateAfter(0n, name)) yield* tables;
@@ -58,9 +60,14 @@ export function renumberForParked(context: JobContext): void {
   });
 }
 
-function renumberFor(context: JobContext, inFlight: ReadonlySet<bigint>, read: () => Iterable<TableChanges>): void {
+function renumberFor(
+  context: JobContext,
+  time: number,
+  inFlight: ReadonlySet<bigint>,
+  read: () => Iterable<TableChanges>,
+): void {
   const { db } = context;
-  renumber(context, (installed, moves) => {
+  renumber(context, time, (installed, moves) => {
     const all = new Map<Table, TableRivals>();
     for (const rows of read()) {
       const table = installed.captured.get(fold(installed.names.resolveTable(rows.table)?.name ?? rows.table));
@@ -114,7 +121,7 @@ export function renumberForSnapshot(context: JobContext, snapshotPath: string): 
   const { db } = context;
   using snapshot = openDatabase(snapshotPath);
   const [{ tables, encoding }, highestIds] = [readSchema(snapshot, true), readHighestIds(snapshot)];
-  renumber(context, (installed, moves) => {
+  renumber(context, readPositions(snapshot).get(0)?.time ?? 0, (installed, moves) => {
     const separate = ([name, table]: [string, Table]) => {
       const [other, chosenId] = [tables.get(name), readChosenId(snapshot, name)];
       if (other === undefined || chosenId === undefined || !moves.canMove(table)) return false;
@@ -143,7 +150,7 @@ export function renumberLostRows(context: JobContext, { snapshotPath, moved, gen
   using snapshot = openDatabase(snapshotPath);
   const [{ encoding }, highestIds] = [readSchema(snapshot, true), readHighestIds(snapshot)];
   let result: MovedRow[] = [];
-  renumber(context, ({ captured, schema }, moves) => {
+  renumber(context, readPositions(snapshot).get(0)?.time ?? 0, ({ captured, schema }, moves) => {
     markResyncStarted(db);
     moves.movesAllChildren = true;
     const tables = [...captured].filter(([, table]) => moves.canMove(table));
@@ -170,7 +177,7 @@ export function renumberLostRows(context: JobContext, { snapshotPath, moved, gen
 }
 
 /** Afterwards, the counters are above the IDs that `body` has raised, so that later inserts cannot take them. */
-function renumber(context: JobContext, body: (installed: InstalledState, moves: IdMoves) => void): void {
+function renumber(context: JobContext, time: number, body: (installed: InstalledState, moves: IdMoves) => void): void {
   const { db } = context;
   writeInJob(context, () => {
     const installed = readInstalledState(db);
@@ -179,7 +186,7 @@ function renumber(context: JobContext, body: (installed: InstalledState, moves: 
     adjustCounters();
     const moves = new IdMoves(db, installed);
     body(installed, moves);
-    moves.finish();
+    moves.finish(time);
     if (moves.written.size > 0) new ChangeFeedTable(db).recordTables([...moves.written]);
     adjustCounters();
     for (const [{ name }, { size }] of moves.formerIds) {

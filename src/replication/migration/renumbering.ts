@@ -43,7 +43,8 @@ export class Renumbering implements CollisionHandler {
     // A job reads whole change logs, so one for each message would take quadratic time.
     const later = assembleBatches(queue.slice(1));
     const inFlight = this.listStampsInFlight(next);
-    jobs.start("renumberForMessages", { next: next.message, laterFrames: [...later.values()].flat(), inFlight }, () => {
+    const job = { next: next.message, time: next.time, laterFrames: [...later.values()].flat(), inFlight };
+    jobs.start("renumberForMessages", job, () => {
       // After a power failure, the rows would move again, and exist under both of their new IDs.
       db.walGuard?.syncWal();
       for (const delivery of [next, ...inFlight.size === 0 ? later.keys() : []]) this.examined.add(delivery);

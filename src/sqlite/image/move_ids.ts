@@ -1,6 +1,6 @@
 /**
  * Gives unpublished rows other IDs. Their pending entries and declared foreign keys follow, and the old and new IDs are
- * recorded. It needs a job's connection, because it suspends triggers.
+ * recorded, also as a conflict. It needs a job's connection, because it suspends triggers.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { isMirror, toApplicationName } from "../../core/table_filter.ts";
@@ -11,6 +11,7 @@ import { logName, valueColumn } from "../changelog/triggers.ts";
 import { fold, id } from "../driver/quote.ts";
 import type { InstalledState } from "../install/installed_state.ts";
 import { invalidateUndo } from "../install/undo_install.ts";
+import { ConflictStore } from "../metadata/conflicts.ts";
 import { readPositions } from "../metadata/cursors.ts";
 import { DeletedParents } from "../metadata/deleted_parents.ts";
 import { GapRows } from "../metadata/gap_rows.ts";
@@ -38,6 +39,8 @@ export class IdMoves {
   readonly effects: LocalEffects;
   /** For each table, the first ID of each moved row by its present one. */
   readonly formerIds = new Map<Table, Map<bigint, bigint>>();
+  /** For each table, the size of the ID blocks that would have prevented its collisions. */
+  readonly neededBlocks = new Map<Table, number>();
   private readonly foreignKeys: readonly ForeignKey[];
   /** The captured tables whose rows or entries have changed. */
   readonly written = new Set<Table>();
@@ -106,17 +109,23 @@ export class IdMoves {
     db.exec(`DROP TABLE ${MOVES}`);
   }
 
-  /** Records the moves. Call it once, in the same transaction. */
-  finish(): void {
+  /**
+   * Records the moves. Call it once, in the same transaction.
+   * @param streamTime the time of the message or snapshot that has caused them, if the node has not applied it yet
+   */
+  finish(streamTime = 0): void {
     const { db, installed: { hasUndo, nodeId }, written } = this;
     if (this.formerIds.size === 0) return;
     if (hasUndo) invalidateUndo(db, written);
     new DeletedParents(db).renumberChildren(this.formerIds);
-    const time = Math.trunc(readPositions(db).get(0)?.time ?? 0);
+    const time = Math.trunc(Math.max(streamTime, readPositions(db).get(0)?.time ?? 0));
     db.exec(`CREATE TABLE IF NOT EXISTS main.${RECORD_TABLE}(time, node, table_name, old_id, new_id);
       DELETE FROM ${RECORD_TABLE} WHERE time < ${time - RECORD_RETENTION_MS}`);
     const insert = db.prepare(`INSERT INTO ${RECORD_TABLE} VALUES (${time}, ?, ?, ?, ?)`);
-    for (const [{ name }, ids] of this.formerIds) for (const [to, from] of ids) insert.run(nodeId, name, from, to);
+    for (const [table, ids] of this.formerIds) {
+      for (const [to, from] of ids) insert.run(nodeId, table.name, from, to);
+      new ConflictStore(db).recordRenumbering({ table: table.name, nodeId, time }, ids, this.neededBlocks.get(table));
+    }
   }
 
   /** Lists the table's key and the columns that refer to it, also through a child that shares its parent's ID. */

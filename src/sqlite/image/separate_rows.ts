@@ -3,6 +3,7 @@
  * theirs. See docs/internals/ids.md#renumbering.
  */
 import type { Database } from "../../core/database_interface.ts";
+import { MAX_ID_BLOCK } from "../../core/defaults.ts";
 import { OP_DELETE, OP_INSERT, type SqlValue, toDisplayValue } from "../../wire/change.ts";
 import { areSeparateInserts, type IdOrigin, isSameStamp, unmarkStamp } from "../../wire/id_origin.ts";
 import { serializeKey } from "../../wire/row_key.ts";
@@ -12,7 +13,9 @@ import { fold, id } from "../driver/quote.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 import type { InstalledState } from "../install/installed_state.ts";
 import type { GapRows } from "../metadata/gap_rows.ts";
+import type { IdBlocks } from "../metadata/id_blocks.ts";
 import { IdOrigins } from "../metadata/id_origins.ts";
+import { chooseLargerBlock } from "../metadata/id_overruns.ts";
 import { IdSequences, isAutoincrement } from "../metadata/id_partitions.ts";
 import type { IdMoves } from "./move_ids.ts";
 
@@ -86,7 +89,7 @@ export function readRivals(source: RivalSource, table: Table, ids: Iterable<bigi
 }
 
 /**
- * Returns the IDs of the pending inserts that are other records than their rivals.
+ * Returns the IDs of the pending inserts that are other records than their rivals, and notes the block that they needed.
  * @param inFlight the unmarked stamps of the entries that the stream may still accept, which must not change
  */
 export function listCollisions(
@@ -118,7 +121,31 @@ export function listCollisions(
     const mayBeSeed = isNewTable || inserts.get(rowId)!.origin !== "generated";
     if (isSameRecord(values, rivals.get(rowId)!, mayBeSeed)) colliding.delete(rowId);
   }
+  const selectRow = db.prepare(`SELECT 1 FROM main.${id(table.name)} WHERE ${id(table.key[0]!)} = ?`);
+  const isOwn = (one: bigint) => inserts.has(one);
+  const isNewRival = (one: bigint) => (isOwn(one) || selectRow.get(one) === undefined) && findRivals([one]).has(one);
+  for (const isInserted of isNewTable ? [] : [isOwn, isNewRival]) {
+    const block = findNeededBlock(new IdSequences(db).readPartition()!, colliding, isInserted);
+    if (block > (moves.neededBlocks.get(table) ?? 0)) moves.neededBlocks.set(table, block);
+  }
   return [...colliding];
+}
+
+/** Returns the block size for the longest run of inserts that has crossed the end of a block and collided, or 0. */
+function findNeededBlock(
+  { block, consecutiveBelow = 0 }: IdBlocks,
+  colliding: Iterable<bigint>,
+  isInserted: (rowId: bigint) => boolean,
+): number {
+  let [first, last, longest] = [0n, 0n, 0];
+  for (const rowId of colliding) {
+    if (rowId < consecutiveBelow || (rowId >= first && rowId <= last) || longest >= MAX_ID_BLOCK) continue;
+    first = last = rowId;
+    while (last - first < MAX_ID_BLOCK && isInserted(first - 1n)) first--;
+    while (last - first < MAX_ID_BLOCK && isInserted(last + 1n)) last++;
+    if (first / BigInt(block) !== last / BigInt(block)) longest = Math.max(longest, Number(last - first) + 1);
+  }
+  return longest === 0 ? 0 : chooseLargerBlock(longest, block);
 }
 
 /** Serializes a row without its times and tokens, in which two nodes' versions of a seed differ. */

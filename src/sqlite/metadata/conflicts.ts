@@ -38,10 +38,25 @@ const IS_COUNTER = `(id >= '${COUNTER_PREFIX}-' AND id < '${COUNTER_PREFIX}.')`;
 /** The kind and ID prefix of a restore check row, which is not a conflict. See writeRestoreCheck. */
 const CHECK = "check";
 
+/**
+ * The kind and ID prefix of an entry that has a `Renumbering` as JSON in its `winner` column. It is stored with the kind
+ * CHECK, because older versions fail to list a kind that they do not know.
+ */
+const RENUMBERED = "renumbered";
+const KIND_SQL = `iif(id GLOB '${RENUMBERED}-*', '${RENUMBERED}', kind)`;
+const IS_ENTRY = `${KIND_SQL} <> '${CHECK}'`;
+
 /** Ends the ID of a conflict whose loser was in a table with a capture gap, and may have been written during it. */
 export const UNCAPTURED_SUFFIX = "g";
 
-export type ConflictKind = "insert/insert" | "update/update" | "update/delete" | "displaced" | "skipped" | "rewound";
+export type ConflictKind =
+  | "insert/insert"
+  | "update/update"
+  | "update/delete"
+  | "displaced"
+  | "skipped"
+  | "rewound"
+  | "renumbered";
 
 /** Returns true if the loser of this kind of conflict was a separate record, which the table may no longer contain. */
 export function losesRecord(kind: ConflictKind): boolean {
@@ -78,6 +93,17 @@ export interface Conflict {
   /** The winning and losing rows, each as a table with one change. Undefined for a deleted row. */
   readonly winner: TableChanges | undefined;
   readonly loser: TableChanges | undefined;
+  /** Set for the kind "renumbered", which has no rows. */
+  readonly renumbered?: Renumbering;
+}
+
+/** The rows of one table that a node has given other IDs at one time. */
+export interface Renumbering {
+  readonly rows: number;
+  /** The size of the ID blocks that would have prevented it, or null if no statement has overrun its block. */
+  readonly block: number | null;
+  /** The first old and new ID of each run of consecutive IDs. An ID beyond 2^53 is a string. */
+  readonly runs: readonly { readonly oldId: number | string; readonly newId: number | string; readonly rows: number }[];
 }
 
 export interface LoggedConflict extends Conflict {
@@ -166,6 +192,21 @@ export class ConflictStore {
     return bytes;
   }
 
+  /**
+   * Ignores the limits of the log. Nodes that make the same moves, as after a restored broker, share one entry.
+   * @param oldIds each row's old ID by its new one
+   */
+  recordRenumbering(
+    { table, nodeId, time }: { table: string; nodeId: string; time: number },
+    oldIds: ReadonlyMap<bigint, bigint>,
+    block?: number,
+  ): void {
+    const runs = listRuns(oldIds);
+    const id = [RENUMBERED, table, runs[0]!.oldId, runs[0]!.newId, oldIds.size].join("-");
+    const renumbering: Renumbering = { rows: oldIds.size, block: block ?? null, runs };
+    this.insertLocal.run(id, BigInt(time), table, CHECK, nodeId, nodeId, JSON.stringify(renumbering), null, 0n);
+  }
+
   /** Marks an entry as merged. Or removes the mark, because a change that did lose a value has replaced the entry. */
   setMerged({ id, time }: Pick<Conflict, "id" | "time">, isMerged: boolean): void {
     const markId = `${CHECK}-merged-${time}-${id}`;
@@ -176,7 +217,7 @@ export class ConflictStore {
   /** Returns how much this node can record before its unpublished entries, and all since `keptFrom`, fill the log. */
   getRemainingCapacity(keptFrom: number = Number.MAX_SAFE_INTEGER): ConflictLogSize {
     const limits = readConflictLimits(this.db);
-    const unsent = this.measure(`kind <> '${CHECK}' AND (NOT sent OR time >= ${keptFrom})`);
+    const unsent = this.measure(`${IS_ENTRY} AND (NOT sent OR time >= ${keptFrom})`);
     return { entries: limits.entries - unsent.entries, bytes: limits.bytes - unsent.bytes };
   }
 
@@ -213,11 +254,9 @@ export class ConflictStore {
   /** Deletes and counts the oldest entries. Unpublished entries stay, so that every node receives and counts them. */
   private trim(limits: ConflictLogSize): void {
     const { db } = this;
-    const isPublished = `kind <> '${CHECK}' AND sent`;
+    const isPublished = `${IS_ENTRY} AND sent`;
     const remove = (where: string) =>
-      db.prepare(`DELETE FROM ${CONFLICTS_TABLE} WHERE ${where} RETURNING kind`).all().filter(([kind]) =>
-        kind !== CHECK
-      )
+      db.prepare(`DELETE FROM ${CONFLICTS_TABLE} WHERE ${where} RETURNING ${IS_ENTRY}`).all().filter(([is]) => is)
         .length;
     let trimmed = remove(
       `time < (SELECT max(time) FROM ${CONFLICTS_TABLE}) - ${RETENTION_MS} AND sent AND NOT ${IS_COUNTER}`,
@@ -236,7 +275,7 @@ export class ConflictStore {
     }
     if (trimmed === 0) return;
     writeMetadata(db, TRIMMED_KEY, String(Number(readMetadata(db, TRIMMED_KEY) ?? 0) + trimmed));
-    remove(`${IS_RESOLUTION} AND sent AND time < (SELECT min(time) FROM ${CONFLICTS_TABLE} WHERE kind <> '${CHECK}')`);
+    remove(`${IS_RESOLUTION} AND sent AND time < (SELECT min(time) FROM ${CONFLICTS_TABLE} WHERE ${IS_ENTRY})`);
   }
 
   private measure(where: string): ConflictLogSize {
@@ -246,6 +285,16 @@ export class ConflictStore {
       .get()!;
     return { entries: Number(entries), bytes: Number(bytes) };
   }
+}
+
+function listRuns(oldIds: ReadonlyMap<bigint, bigint>): Renumbering["runs"] {
+  const toJson = (one: bigint) => Number.isSafeInteger(Number(one)) ? Number(one) : String(one);
+  const firsts = [...oldIds].filter(([to, from]) => oldIds.get(to - 1n) !== from - 1n);
+  return firsts.sort(([, a], [, b]) => a < b ? -1 : 1).map(([to, from]) => {
+    let rows = 1n;
+    while (oldIds.get(to + rows) === from + rows) rows++;
+    return { oldId: toJson(from), newId: toJson(to), rows: Number(rows) };
+  });
 }
 
 /** Returns how many conflicts are missing from the log because of its limits. */
@@ -284,7 +333,7 @@ export function readConflicts(db: Database, { table, since, id }: ConflictFilter
   if (!hasConflictLog(db)) return [];
   // A plain comparison lets SQLite use the index.
   const hasId = id === undefined ? "?3 IS NULL" : "id = ?3";
-  const where = `kind <> '${CHECK}' AND (?1 IS NULL OR table_name = ?1 COLLATE NOCASE) AND time >= ?2 AND ${hasId}`;
+  const where = `${IS_ENTRY} AND (?1 IS NULL OR table_name = ?1 COLLATE NOCASE) AND time >= ?2 AND ${hasId}`;
   const columns = [...COLUMNS, RESOLUTION_SQL].join(", ");
   const rows = db.prepare(`SELECT ${columns} FROM ${CONFLICTS_TABLE} AS c WHERE ${where} ORDER BY time, id`)
     .all(table ?? null, BigInt(since ?? 0), id ?? null);
@@ -300,7 +349,7 @@ export function listUnresolvedConflicts(
   limit: number,
 ): { readonly id: string; readonly version: string }[] {
   if (!hasConflictLog(db)) return [];
-  const where = `kind <> '${CHECK}' AND ${RESOLUTION_SQL} IS NULL`;
+  const where = `${IS_ENTRY} AND ${RESOLUTION_SQL} IS NULL`;
   const columns = `id, time, rowid, ${ENTRY_BYTES_SQL}`;
   return db.prepare(
     `SELECT ${columns} FROM ${CONFLICTS_TABLE} AS c WHERE ${where} ORDER BY time DESC, id DESC ${LIMIT}`,
@@ -334,9 +383,25 @@ export interface ConflictCount {
 /** Counts the unresolved conflicts by table and kind. */
 export function countUnresolvedConflicts(db: Database): ConflictCount[] {
   if (!hasConflictLog(db)) return [];
-  const where = `kind <> '${CHECK}' AND ${RESOLUTION_SQL} IS NULL`;
-  return db.prepare(`SELECT table_name, kind, count(*) FROM ${CONFLICTS_TABLE} AS c WHERE ${where} GROUP BY 1, 2`).all()
+  const where = `${IS_ENTRY} AND ${RESOLUTION_SQL} IS NULL`;
+  const sql = `SELECT table_name, ${KIND_SQL}, count(*) FROM ${CONFLICTS_TABLE} AS c WHERE ${where} GROUP BY 1, 2`;
+  return db.prepare(sql).all()
     .map(([table, kind, count]) => ({ table: String(table), kind: kind as ConflictKind, count: Number(count) }));
+}
+
+/** The unresolved entries of the kind "renumbered" in one table, with the largest block that any of them needed. */
+export interface RenumberedTable {
+  readonly table: string;
+  readonly entries: number;
+  readonly rows: number;
+  readonly block: number | null;
+}
+
+export function countRenumberedRows(db: Database): RenumberedTable[] {
+  return db.prepare(
+    `SELECT table_name, count(*), total(winner ->> 'rows'), max(1.0 * (winner ->> 'block')) FROM ${CONFLICTS_TABLE} AS c
+    WHERE id GLOB '${RENUMBERED}-*' AND ${RESOLUTION_SQL} IS NULL GROUP BY 1`,
+  ).all().map(([table, entries, rows, block]) => ({ table, entries: Number(entries), rows, block } as RenumberedTable));
 }
 
 /** Returns one side of a conflict by column name, or null for a deletion. */
@@ -357,6 +422,7 @@ function parseConflict([id, time, table, kind, winnerNode, loserNode, winner, lo
     loserNode: String(loserNode),
     winner: decodeRow(winner),
     loser: decodeRow(loser),
+    ...String(id).startsWith(`${RENUMBERED}-`) && { kind: RENUMBERED, renumbered: JSON.parse(String(winner)) },
   };
 }
 
@@ -406,6 +472,6 @@ function hasConflictLog(db: Database): boolean {
 
 /** Counts the conflicts of one kind, or all conflicts if `kind` is omitted. */
 export function countConflicts(db: Database, kind?: ConflictKind): number {
-  const sql = `SELECT count(*) FROM ${CONFLICTS_TABLE} WHERE kind <> '${CHECK}' AND (?1 IS NULL OR kind = ?1)`;
+  const sql = `SELECT count(*) FROM ${CONFLICTS_TABLE} WHERE ${IS_ENTRY} AND (?1 IS NULL OR ${KIND_SQL} = ?1)`;
   return !hasConflictLog(db) ? 0 : Number(db.prepare(sql).get(kind ?? null)![0]);
 }

@@ -18,6 +18,11 @@ export interface IdOverrun {
   readonly block: number | undefined;
 }
 
+/** Returns a block size that holds a statement with this many rows. It can exceed MAX_ID_BLOCK. */
+export function chooseLargerBlock(rows: number, block: number): number {
+  return 2 ** Math.ceil(Math.log2(2 * Math.max(rows, block)));
+}
+
 /** Reports a table's first overrun, and each later one that needs a larger block. */
 export class OverrunFinder {
   private checkedSeq = 0n;
@@ -46,7 +51,7 @@ export class OverrunFinder {
     const runs = `SELECT id - row_number() OVER (ORDER BY seq) AS run FROM (${nearby})`;
     const longestRun = this.db.prepare(`SELECT count(*) FROM (${runs}) GROUP BY run ORDER BY 1 DESC LIMIT 1`);
     const rows = Number(longestRun.get(seq - BigInt(block))![0]);
-    const needed = 2 ** Math.ceil(Math.log2(2 * Math.max(rows, block)));
+    const needed = chooseLargerBlock(rows, block);
     if (needed <= this.reportedBlock) return undefined;
     this.reportedBlock = needed;
     return { table: this.table.name, rows, block: needed <= MAX_ID_BLOCK ? needed : undefined };

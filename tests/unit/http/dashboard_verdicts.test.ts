@@ -172,6 +172,8 @@ test("a migration shows its progress, and comes before the lag that it causes", 
 test("conflicts, blocked nodes and unsent writes put data in doubt", () => {
   const conflicts = { all: 1, sameId: 0, unresolved: 1 };
   assertAnswers({ report: { conflicts } }, "Not entirely | Yes | Review the conflicts");
+  const renumbered = [{ table: "t", entries: 1, rows: 5, block: null }];
+  assert.deepEqual(decide({ report: { conflicts: { ...conflicts, renumbered } } }).concerns, [], "no write was lost");
   assertAnswers({ report: { problems: [problem({})] } }, "At risk | No | Unblock this node");
   assertAnswers({ notReady: ["orders: parked"] }, "At risk | No | Unblock this node");
   assertAnswers({ report: { problems: [problem({ stands: false })] } }, "Not entirely | Yes | Check this node");

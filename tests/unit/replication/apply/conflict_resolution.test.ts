@@ -1,6 +1,8 @@
 /** Tests how an operator works through conflicts: the listing, and restoring or dismissing entries. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { addFindings, DEFAULT_SETTINGS } from "../../../../src/doctor/examine.ts";
+import { DashboardConflicts } from "../../../../src/http/dashboard_conflicts.ts";
 import { formatConflicts } from "../../../../src/node/admin/conflict_format.ts";
 import { dismissConflicts, listConflicts, restoreConflict } from "../../../../src/node/admin/conflicts.ts";
 import { readSchema } from "../../../../src/sqlite/catalog/introspect.ts";
@@ -8,6 +10,7 @@ import { installReadOnlyTriggers } from "../../../../src/sqlite/changelog/read_o
 import { writeConflictLimits } from "../../../../src/sqlite/metadata/conflict_limits.ts";
 import { ConflictScanCache } from "../../../../src/sqlite/metadata/conflict_scan_cache.ts";
 import { ConflictStore, countConflicts, countUnresolvedConflicts } from "../../../../src/sqlite/metadata/conflicts.ts";
+import { readStatus } from "../../../../src/state/status.ts";
 import { COUNT_COLUMN } from "../../../../src/wire/counted_rows.ts";
 import { type CorePair, corePair } from "../../../harness/core_pair.ts";
 
@@ -81,6 +84,42 @@ test("dismissing resolves the selected conflicts on all nodes, and they can stil
   assert.doesNotMatch(formatConflicts(listed), /payment/);
   assert.match(formatConflicts(listed, { all: true }), /\(dismissed\)\n +payment \(id = 1\)/);
   assert.match(await restoreConflict(b, id), /new row/);
+});
+
+test("every node reports renumbered rows until they are dismissed, and none restores them", async () => {
+  await using pair = await createPair();
+  const [a, b] = [pair.a.node, pair.b.node];
+  const { store } = a.engine.applier.conflictRecorder;
+  const source = { table: "payment", nodeId: a.id, time: 1_000 };
+  store.recordRenumbering(source, new Map([[128n, 64n], [129n, 65n], [2n ** 62n, 66n]]), 256);
+  store.recordRenumbering({ ...source, table: "note" }, new Map([[9n, 1n]]));
+  a.engine.applier.conflictRecorder.mayHaveUnsent = true;
+  await publishLog(pair);
+  // Older versions list every other stored kind, and fail on one that they do not know.
+  assert.deepEqual(pair.b.rows("SELECT DISTINCT kind FROM __marmot__conflicts"), [["check"]]);
+  const listed = await listConflicts(b.db.path, { table: "payment" });
+  const runs = [{ oldId: 64, newId: 128, rows: 2 }, { oldId: 66, newId: "4611686018427387904", rows: 1 }];
+  assert.deepEqual(listed.map(({ kind, renumbered }) => [kind, renumbered]), [["renumbered", {
+    rows: 3,
+    block: 256,
+    runs,
+  }]]);
+  assert.match(formatConflicts(listed), /64 to 65 +128 to 129\n +66 +4611686018427387904\n/);
+  assert.doesNotMatch(formatConflicts(listed), /--restore/);
+  assert.deepEqual(new DashboardConflicts(b.db.path).read().at(-1)!.movedIds, [["1", "9"]]);
+  await assert.rejects(restoreConflict(b.db.path, listed[0]!.id), /no row was lost.*--dismiss renumbered-payment-/);
+
+  const readAdvice = async ({ db }: typeof a) =>
+    addFindings(await readStatus(db.path), DEFAULT_SETTINGS).doctor!.findings.filter(({ kind }) =>
+      kind === "renumbered_rows"
+    )
+      .flatMap(({ items }) =>
+        items.map(({ table, rows, command }) => [table, rows, command?.match(/--block \d+/)?.[0]])
+      );
+  assert.deepEqual(await readAdvice(b), [["note", 1, undefined], ["payment", 3, "--block 256"]]);
+  assert.equal(dismissConflicts(b.db.path, { table: "payment" }), 1);
+  await publishLog(pair);
+  assert.deepEqual(await readAdvice(a), [["note", 1, undefined]]);
 });
 
 test("quotes a conflict ID, which contains the table name, in a suggested command", async () => {

@@ -45,7 +45,13 @@ async function assertRestored(pair: CorePair): Promise<void> {
   await pair.converged("t");
   assert.deepEqual(pair.b.rows("SELECT v FROM t ORDER BY id").flat(), ["one", "two", "of b", "of a"]);
   for (const member of [pair.a, pair.b]) {
-    assert.deepEqual(listConflicts(member), [["insert/insert", "of a", "restored"]]);
+    assert.deepEqual(listConflicts(member).filter(([kind]) => kind !== "renumbered"), [[
+      "insert/insert",
+      "of a",
+      "restored",
+    ]]);
+    const runs = readConflicts(member.node.db, {}).flatMap(({ renumbered }) => renumbered?.runs ?? []);
+    assert.deepEqual(runs, [{ oldId: 3, newId: member.rows("SELECT id FROM t WHERE v = 'of a'")[0]![0], rows: 1 }]);
     assert.deepEqual(member.rows("SELECT * FROM __marmot__words"), []);
   }
 }
