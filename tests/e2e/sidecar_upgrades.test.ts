@@ -75,10 +75,9 @@ test("inserts around a rebuild are all kept with their children, and a replaced 
   await b.start();
   await cluster.settle();
   cluster.assertResults(...RESULTS);
-  assert.deepEqual((await listConflicts(b.path, {})).map(({ table, kind }) => [table, kind]), [[
-    "account",
-    "update/update",
-  ]]);
+  const logged = (await listConflicts(b.path, {})).map(({ table, kind }) => `${table} ${kind}`);
+  assert.deepEqual(logged.filter((entry) => !entry.endsWith("renumbered")), ["account update/update"]);
+  assert.ok(logged.includes("account renumbered"), String(logged));
 });
 
 test("references follow a renumbered row through a shared ID and through composite keys", async () => {
