@@ -32,13 +32,14 @@ export async function observeBackup(
   { place, runtime, signal, cursors }: ObserverContext,
 ): Promise<void> {
   if (!supportsWatch(registry)) return;
-  let advance: { readonly until: number; readonly at: string } | undefined;
+  let advance: { readonly progress: string; readonly at: string } | undefined;
   const run = async () => {
     const record = await SNAPSHOT_KEY.getWatched(registry);
     const watermark = await WATERMARK_KEY.getWatched(registry);
     const until = Math.max(watermark?.time ?? 0, record.time);
     // The local clock times the silence, because the other nodes' clocks may differ.
-    if (advance?.until !== until) advance = { until, at: new Date().toISOString() };
+    const progress = JSON.stringify([watermark, record.time]);
+    if (advance?.progress !== progress) advance = { progress, at: new Date().toISOString() };
     const writers = plan === undefined ? findStoreWriters(await NODES_KEY.getWatched(registry)) : undefined;
     const previous = readBackupFile(place);
     const state = {
