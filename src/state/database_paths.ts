@@ -2,7 +2,7 @@
 import { existsSync, lstatSync, readlinkSync, realpathSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { isDenied } from "../runtime/permissions.ts";
+import { describeOwner, isDenied } from "../runtime/permissions.ts";
 
 /** The file in the data directory that contains the settings for new nodes. */
 export const JOIN_FILE = "join.json";
@@ -31,8 +31,9 @@ function resolveRealPath(dbPath: string): string {
 export function requireVisible(path: string): void {
   try {
     lstatSync(path);
-  } catch (cause) {
-    if (isDenied(cause)) throw new MarmotError(`Cannot open ${path}: permission denied.`, EXIT.database, { cause });
+  } catch (error) {
+    if (!isDenied(error)) return;
+    throw new MarmotError(`Cannot open ${path}: permission denied. ${describeOwner(path)}`, EXIT.database);
   }
 }
 
