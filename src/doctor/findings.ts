@@ -28,9 +28,8 @@ interface Advice {
 }
 
 const USE_PROXY = "Run a web site with `marmot serve` and --proxy, so that only one node writes at a time.";
-const describeSum = (merge: string) =>
-  `For a column that the application only adds to or subtracts from, \`${merge} TABLE --sum COLUMN\` adds up the ` +
-  "changes. That is wrong for an ID, a state or a total that the application recounts.";
+const USE_SUM = "Or add up the changes of a column that the application only adds to or subtracts from, but never of " +
+  "an ID, a state or a total that it recounts:";
 
 const tables = (count: number) => formatCount(count, "table");
 
@@ -217,13 +216,13 @@ const ADVICE = {
     title: (count) => `Two nodes have changed the same value at once in ${formatCount(count, "column")}`,
     consequence: "Only one change remains. If both wrote the same value, as when each sells one of ten items or " +
       "claims the same job, no conflict is logged.",
-    remedy: (command) => `${USE_PROXY} ${describeSum(command("merge"))} Then correct the column's values.`,
+    remedy: (command) => `Check the values. ${USE_PROXY} ${USE_SUM} ${command("merge")} TABLE --sum COLUMN`,
   },
   counter_columns: {
     severity: "warning",
     title: (count) => `Counters can lose increments in ${tables(count)}`,
     consequence: "Marmot replicates a column's new value. If two nodes add to it at once, only one addition remains.",
-    remedy: (command) => `${USE_PROXY} ${describeSum(command("merge"))}`,
+    remedy: (command) => `${USE_PROXY} ${USE_SUM} ${command("merge")} TABLE --sum COLUMN`,
   },
   timestamp_conflicts: {
     severity: "warning",

@@ -192,7 +192,7 @@ test("doctor names a column to which two nodes have written the same value, and 
   const { findings } = addFindings(await readStatus(path), DEFAULT_SETTINGS).doctor!;
   const { items, remedy } = findings.find(({ kind }) => kind === "contested_columns")!;
   assert.deepEqual(items, [{ table: "t", detail: "other (1 time)" }]);
-  assert.match(remedy, /only adds to or subtracts from.* TABLE --sum COLUMN.*wrong for an ID/);
+  assert.match(remedy, /only adds to or subtracts from, but never of an ID.* TABLE --sum COLUMN$/);
 });
 
 test("changes of different columns are not contested", async () => {
