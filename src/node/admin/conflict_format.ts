@@ -8,6 +8,7 @@ import {
   SHORT_ID_LENGTH,
 } from "../../core/format.ts";
 import { findTimestampConflicts } from "../../doctor/timestamp_conflicts.ts";
+import { UNKNOWN_ORIGIN } from "../../replication/apply/precedence.ts";
 import { type ConflictKind, losesRecord, UNCAPTURED_SUFFIX } from "../../sqlite/metadata/conflicts.ts";
 import { COUNT_COLUMN } from "../../wire/counted_rows.ts";
 import type { ConflictReport, ConflictSide } from "./conflicts.ts";
@@ -31,6 +32,7 @@ const KIND_DESCRIPTIONS: Readonly<Record<ConflictKind, string>> = {
 const UNCAPTURED_NOTE =
   "The loser's node had rebuilt the table. If it did not write this row then, nothing was lost. " +
   "To capture such writes, start the application with `marmot run`.";
+const SNAPSHOT_NOTE = "The loser is from a resync or migration. If the winner's node had seen it, nothing was lost.";
 
 export interface ConflictFormatOptions {
   /** List every conflict. By default, only the first unresolved ones are listed. */
@@ -107,6 +109,7 @@ function formatEntry(
     `${id}  ${time}${state}`,
     `  ${table}${keyText === "" ? "" : ` (${keyText})`}: ${describe({ id, kind })}`,
     ...id.endsWith(UNCAPTURED_SUFFIX) && kind !== "insert/insert" ? [`  ${UNCAPTURED_NOTE}`] : [],
+    ...loser.node === UNKNOWN_ORIGIN ? [`  ${SNAPSHOT_NOTE}`] : [],
     ...alignColumns(cells).map((line) => `    ${line}`),
   ];
 }

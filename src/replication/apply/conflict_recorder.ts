@@ -33,8 +33,6 @@ import { type ChangeSource, UNKNOWN_ORIGIN } from "./precedence.ts";
 import { isMirror } from "../../core/table_filter.ts";
 import { addContestedColumns, type ContestedColumn } from "../../sqlite/metadata/contested_columns.ts";
 
-export { toLoggedRow };
-
 /** The minimum interval between checks for a restore check row, which a command writes to the conflict log. */
 const POLL_INTERVAL_MS = 1_000;
 /** The length of the node ID prefix in a conflict ID. */

@@ -1,6 +1,7 @@
 /** Tests that the conflict log has every value that a write replaces without having seen it (I9), and no other. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { formatConflicts } from "../../../../src/node/admin/conflict_format.ts";
 import { listConflicts, restoreConflicts } from "../../../../src/node/admin/conflicts.ts";
 import { writeConflictLimits } from "../../../../src/sqlite/metadata/conflict_limits.ts";
 import { countDroppedConflicts, readConflicts, toRowRecord } from "../../../../src/sqlite/metadata/conflicts.ts";
@@ -137,7 +138,7 @@ for (const [behavior, [inCluster, offline, ...expected]] of Object.entries(RESYN
   });
 }
 
-test("a setting that a resync has logged can be restored", async () => {
+test("a setting that a resync has logged is explained, and can be restored", async () => {
   await using cluster = await startCluster(2);
   const { a, b } = cluster;
   a.run("UPDATE setting SET value = 'theirs'");
@@ -145,7 +146,9 @@ test("a setting that a resync has logged can be restored", async () => {
   b.run("REPLACE INTO setting VALUES ('theme', 'ours')");
   resync(b, a);
   await cluster.exchange();
-  await restoreConflicts(a.node.db.path, (await listConflicts(a.node.db.path, {})).map(({ id }) => id));
+  const conflicts = await listConflicts(a.node.db.path, {});
+  assert.match(formatConflicts(conflicts), /If the winner's node had seen it, nothing was lost/);
+  await restoreConflicts(a.node.db.path, conflicts.map(({ id }) => id));
   await cluster.exchange();
   assert.deepEqual(b.rows("SELECT * FROM setting"), [["theme", "theirs"]]);
 });
