@@ -131,9 +131,9 @@ export const LEASE: readonly Mutant[] = [
   mutant(
     "resync skips a lease's fence",
     "a resync that passes the node's revocation is followed by a rewind",
-    "node/resync",
-    "if (rewind !== undefined) writeSettledTicket(db, fence.revokedTicket);",
-    "writeSettledTicket(db, new CursorStore(copy).readOrigins(0).get(engine.nodeId)?.lease?.fence?.ticket ?? 0);",
+    "node/resync_steps",
+    "adoptSnapshotMetadata(db, copy);",
+    "adoptSnapshotMetadata(db, copy); writeSettledTicket(db, readOwnAccepted(engine, copy)[0]?.lease?.fence?.ticket ?? 0);",
   ),
   mutant(
     "lease undo keeps the rows",
@@ -187,7 +187,7 @@ export const LEASE: readonly Mutant[] = [
   mutant(
     "lease undo spans a resync",
     "a resync invalidates the undo records",
-    "node/resync",
+    "node/resync_steps",
     "for (const undo of engine.mapping.undoLogs.values()) undo.invalidate();",
     "",
   ),
