@@ -176,11 +176,11 @@ class Pipeline {
     if (conflict === "updates lost") this.record(conflict, examined);
     this.write(action, examined);
     if (conflict !== "updates lost" && conflict !== undefined) this.record(conflict, examined);
+    assertNoSilentLoss(tx.conflictRecorder.total > logged || !this.losesRow(action, examined, isSeen));
     // This comes last, because the record must show the values that this node will publish.
     if (action === "keep newer" || action === "keep newer and raise") {
       this.writes.writeUnsetColumns(examined.write, examined.unsetColumns!);
     }
-    assertNoSilentLoss(tx.conflictRecorder.total > logged || !this.losesRow(action, examined, isSeen));
     if (action === "withdraw") this.applyContested(change, key);
   }
 
