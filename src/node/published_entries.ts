@@ -144,7 +144,7 @@ export class PublishedEntries {
     const doubtful = new Map<ChangeLog, number>();
     const isKnown = hasRecordOf(engine, accepted) && this.findDoubtfulGaps(db, engine, accepted).length === 0;
     // A sidecar takes a ticket to publish an image, whose entries the sent log does not list.
-    const maySkipImage = this.isOlderCopy && !engine.installed.hasUndo && skipsTicket(engine, accepted);
+    const maySkipImage = this.isOlderCopy && !engine.installed.usesLease && skipsTicket(engine, accepted);
     const ends = isKnown && !maySkipImage && !hasPassedEntry(engine, accepted, this.isOlderCopy)
       ? []
       : readSentLimits(db, nodeId, listEpochs(accepted)) ?? this.endsAtOpen;

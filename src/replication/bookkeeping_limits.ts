@@ -31,7 +31,7 @@ export class BookkeepingLimits {
   allowsLoneWriter(now: number, rowsAppliedAt: number): boolean {
     const { engine: { installed, applier }, link: { subscribers, streamStates, broker } } = this.parts;
     // A request for the write lease would have to wait for the whole backlog.
-    if (now < rowsAppliedAt + LONE_AFTER_MS || (installed.hasUndo && !installed.isUndoPaused)) return false;
+    if (now < rowsAppliedAt + LONE_AFTER_MS || (installed.usesLease && !installed.isUndoPaused)) return false;
     // Further conflict records are published only after the commit.
     if (applier.conflictRecorder.mayHaveUnsent) return false;
     return this.hasRoom(now) && subscribers.every(({ waitingBytes }, shard) => {

@@ -452,7 +452,7 @@ export class Engine {
     const wasReady = publisher.kind === "ready";
     publisher.step(cursor, this.applier.getLastAccepted(shard, this.nodeId));
     // A lease request must not wait behind a batch that may be stale again, and that batch must pass the publish gate.
-    if (!wasReady && publisher.epoch !== undefined && (this.installed.hasUndo || this.tracksMigrations)) return true;
+    if (!wasReady && publisher.epoch !== undefined && (this.installed.usesLease || this.tracksMigrations)) return true;
     if (publisher.awaitsVerdict) return false;
     if (!publisher.canSend || this.applier.parkedTables.holdsPublishing) return false;
     // An image will contain the pending entries.

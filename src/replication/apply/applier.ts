@@ -445,7 +445,7 @@ export class Applier {
 
   /** A migration's updates do not count, because they would bring back every row that is deleted during it. */
   private findHolderAt({ message }: Delivery, tx: ApplyTransaction): string | undefined {
-    if (message.kind !== "changes" || this.hasPendingMigration || !this.mapping.installed.hasUndo) return undefined;
+    if (message.kind !== "changes" || this.hasPendingMigration || !this.mapping.installed.usesLease) return undefined;
     const origins = new Map([...this.getAcceptanceState(0), ...tx.shards.get(0)?.lastAccepted ?? []]);
     return listOpenTickets(origins)[0]?.origin;
   }

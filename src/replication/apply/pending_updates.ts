@@ -141,7 +141,7 @@ export class PendingUpdates {
    */
   checkAcknowledged(log: ChangeLog, seqs: readonly number[], sentWithdrawn: readonly number[]): void {
     const table = this.installed.captured.get(fold(log.shape.table));
-    const withdrawn = log.shape.merge !== undefined || this.installed.hasUndo ? log.listWithdrawn(seqs) : [];
+    const withdrawn = log.shape.merge !== undefined || this.installed.usesLease ? log.listWithdrawn(seqs) : [];
     if (table === undefined || withdrawn.length + sentWithdrawn.length === 0) return;
     const differing = new Set(withdrawn).symmetricDifference(new Set(sentWithdrawn)).intersection(new Set(seqs));
     for (const seq of differing) {
@@ -221,7 +221,7 @@ export class PendingUpdates {
     ]);
     const heads = [...corrected].map((log) => [log, log.highest()] as const);
     this.writeEntries();
-    for (const [log, head] of this.installed.hasUndo ? heads : []) log.markCorrections(head);
+    for (const [log, head] of this.installed.usesLease ? heads : []) log.markCorrections(head);
     // If every entry predates a cluster restore, their corrections must not override the restored rows either.
     const restores = new RestoreBarrierStore(this.db);
     for (const [log, head] of heads) restores.extendOlderEntries(log.shape.table, head, log.highest());

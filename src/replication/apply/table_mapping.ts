@@ -185,7 +185,7 @@ export class TableMapping {
           isCounted(table) ? new CopyCounter(db, table, encoding, () => installed.version) : undefined,
         ),
       );
-      if (installed.hasUndo && !installed.isUndoPaused && supportsUndo(table)) {
+      if (installed.usesLease && !installed.isUndoPaused && supportsUndo(table)) {
         this.undoLogs.set(name, new UndoLog(db, table, this.logs.get(name)!, encoding));
       }
     }
@@ -267,7 +267,7 @@ export class TableMapping {
     if (target.kind === "park") return target;
     const { local: { table, log }, mapping: { upsertKey, translator } } = target;
     // Entries can yield to leased changes, and then no longer name all rows that the migration has written.
-    if (this.installed.hasUndo && log.lowest() !== undefined) markReplaced(this.db, table.name);
+    if (this.installed.usesLease && log.lowest() !== undefined) markReplaced(this.db, table.name);
     const hasSameType = (column: number, i: number) =>
       shape.affinities[upsertKey[i]!]!.endsWith(table.affinities[column]!);
     return translator !== undefined || table.keyIndexes.every(hasSameType) ? target : unfit;

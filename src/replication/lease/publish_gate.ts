@@ -36,7 +36,7 @@ export class PublishGate {
   getDelayMs(subscriber: Subscriber, now: number): number {
     const { capture, applier, installed, publishers, nodeId, hasUnscannedCorrections } = this.engine;
     const { queue, isQueueFull, origins } = subscriber;
-    if (!installed.hasUndo) return 0;
+    if (!installed.usesLease) return 0;
     this.observeReceived(subscriber, now);
     if (publishers[0]!.kind !== "ready" || !capture.isBetweenBatches(0)) return 0;
     // A full queue hides further messages, which the broker has already stored.

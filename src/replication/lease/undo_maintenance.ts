@@ -33,8 +33,8 @@ export class UndoMaintenance {
   step(now: number, mustNotWrite: boolean): boolean {
     const { db, engine, link, inCommitWindow } = this.options;
     const origins = link.subscribers[0]?.origins ?? engine.applier.getAcceptanceState(0);
-    const { hasUndo, isUndoPaused = false } = engine.installed;
-    if (!hasUndo) return !engine.isReadOnly && isLeaseInUse(origins);
+    const { usesLease, isUndoPaused = false } = engine.installed;
+    if (!usesLease) return !engine.isReadOnly && isLeaseInUse(origins);
     if (mustNotWrite) return false;
     if (now >= this.nextPausePollAt || isUndoPaused !== (this.pausedAfter !== undefined)) {
       [this.pausedAfter, this.nextPausePollAt] = [readUndoPause(db), now + PAUSE_POLL_MS];

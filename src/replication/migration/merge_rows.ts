@@ -74,7 +74,7 @@ class RowMerge {
     const key = keyIndexes.map((index) => table.columns[index]!);
     this.finder = new RowFinder(db, { ...table, key, keyIndexes }, late.mapping.installed.schema.encoding);
     this.migratedShape = late.mapping.logs.get(fold(table.name))!.shape;
-    this.usesLease = late.mapping.installed.hasUndo;
+    this.usesLease = late.mapping.installed.usesLease;
     this.mayBeConfirmed = this.usesLease && own.patched !== undefined && own.repetition === undefined;
   }
 

@@ -218,7 +218,7 @@ export function acknowledgeMigration(context: JobContext, id: number): boolean {
     updatePendingMigration(db, () => ({ exported: undefined }));
     const hasFurtherDdl = pending.statements !== pending.exported.statements;
     const logs = new ChangeLogMigrator(db);
-    const { captured, hasUndo, nodeId } = readInstalledState(db);
+    const { captured, usesLease, nodeId } = readInstalledState(db);
     for (const [table, end, stamp] of pending.exported.ends) {
       // Further DDL may have renamed or replaced the log. Entries that are not found go into the next image again.
       const hasEnd = ({ name }: Table) => stamp !== undefined && logs.readStamp(name, end) === stamp;
@@ -229,7 +229,7 @@ export function acknowledgeMigration(context: JobContext, id: number): boolean {
     for (const { table } of readGaps(db)) deleteTableGaps(db, table);
     clearInitialEntries(db);
     for (const table of captured.values()) new GapRows(db, table, nodeId).saveLastId();
-    if (hasUndo) invalidateUndo(db, captured.values());
+    if (usesLease) invalidateUndo(db, captured.values());
     deletePendingMigration(db);
     return true;
   });

@@ -165,7 +165,7 @@ function writeImage(
   late.finish();
   if (contents.unlogged !== undefined) writeUnlogged(db, contents.unlogged, patterns);
   new IdSequences(db).install(installed.captured.values(), installed.names);
-  if (installed.hasUndo) invalidateUndo(db, installed.captured.values());
+  if (installed.usesLease) invalidateUndo(db, installed.captured.values());
   const written = [...copied, ...patched].flatMap(({ name }) => installed.captured.get(fold(name)) ?? []);
   for (const table of written) new GapRows(db, table, installed.nodeId).saveLastId();
   new ChangeFeedTable(db).recordTables(written);

@@ -114,9 +114,9 @@ export class IdMoves {
    * @param streamTime the time of the message or snapshot that has caused them, if the node has not applied it yet
    */
   finish(streamTime = 0): void {
-    const { db, installed: { hasUndo, nodeId }, written } = this;
+    const { db, installed: { usesLease, nodeId }, written } = this;
     if (this.formerIds.size === 0) return;
-    if (hasUndo) invalidateUndo(db, written);
+    if (usesLease) invalidateUndo(db, written);
     new DeletedParents(db).renumberChildren(this.formerIds);
     const time = Math.trunc(Math.max(streamTime, readPositions(db).get(0)?.time ?? 0));
     db.exec(`CREATE TABLE IF NOT EXISTS main.${RECORD_TABLE}(time, node, table_name, old_id, new_id);

@@ -356,7 +356,7 @@ class Installation {
       this.listInternalTables().map((name) => parseLogName(fold(name))).filter((table) => table !== undefined),
     );
     const { nodeId, moved, renames } = this;
-    const undo = { hasUndo: this.hasUndo, isUndoPaused: this.isUndoPaused };
+    const undo = { usesLease: this.hasUndo, isUndoPaused: this.isUndoPaused };
     const inclusions = readInclusions(this.db, names);
     return { nodeId, schema, version, captured, excluded, inclusions, names, logs, moved, renames, notes, ...undo };
   }

@@ -41,8 +41,8 @@ export interface InstalledState {
   /** Maps the case-folded old name to the new name for the logs in `moved` whose entries are unchanged. */
   readonly renames: ReadonlyMap<string, string>;
   readonly notes: readonly InstallNote[];
-  /** True if the undo table exists. So do its triggers, unless the installation has found them paused. */
-  readonly hasUndo: boolean;
+  /** True once work has used the write lease. The undo table then exists, and so do its triggers unless they are paused. */
+  readonly usesLease: boolean;
   readonly isUndoPaused?: boolean;
   /** The ID allocator from the installation request. */
   readonly ids?: IdSequences;
@@ -64,7 +64,7 @@ export function readInstalledState(db: Database): InstalledState {
     moved: new Set(),
     renames: new Map(),
     notes: [],
-    hasUndo: schema.internalTables.has(UNDO_TABLE),
+    usesLease: schema.internalTables.has(UNDO_TABLE),
   };
 }
 

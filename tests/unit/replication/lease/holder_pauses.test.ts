@@ -33,7 +33,7 @@ test("pauses for a node that never succeeds grow to 5 seconds, and take a twenti
 test("a node warns after two minutes of rejections, until a batch is accepted", () => {
   let warning: string | undefined;
   const condition = () => ({ raise: (reason: string) => warning = reason, clear: () => warning = undefined });
-  const engine = { nodeId: "b", installed: { hasUndo: true }, publishers: [{ observeReceived() {} }] };
+  const engine = { nodeId: "b", installed: { usesLease: true }, publishers: [{ observeReceived() {} }] };
   const gate = new PublishGate(engine as never, { condition } as never);
   const isWarning = [STALE, STALE, STALE, STALE, ACCEPTED].map((delivery, step) => {
     gate.getDelayMs({ queue: [{ ...delivery, sequence: step + 1 }], received: step + 1 } as never, 50_000 * step);
