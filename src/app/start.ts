@@ -29,6 +29,7 @@ import { type Auxiliary, hasFile } from "../site/auxiliary.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { updateInheritance } from "../state/membership_file.ts";
 import { recoverFromMaintenance } from "../site/saved_database.ts";
+import { readReplacedBroker } from "../state/takeover_files.ts";
 import { recordStartupWait } from "../state/startup.ts";
 import { describeUnmatchedPatterns } from "../doctor/pattern_check.ts";
 import { recoverLink } from "../site/database_links.ts";
@@ -220,7 +221,8 @@ export async function startFromOptions(
 
 function buildNodeSettings(config: Config): Partial<NodeOptions> {
   const settings = NODE_OPTIONS.entries().map(([name, { key }]) => [name, config[key]]);
-  return { ...Object.fromEntries(settings), triggeredTables: config.proxy !== undefined };
+  const hasTakenOver = readReplacedBroker(resolveDatabasePaths(config.dbPath!).folder) !== undefined;
+  return { ...Object.fromEntries(settings), triggeredTables: config.proxy !== undefined, hasTakenOver };
 }
 
 async function buildSnapshotPlan(effective: EffectiveConfig): Promise<SnapshotPlan | undefined> {

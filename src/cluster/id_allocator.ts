@@ -70,12 +70,16 @@ export class IdAllocator {
   private readonly changed = new Alarm();
   private running: Promise<void> | undefined;
 
-  /** @param retryDatabase runs a database operation, retrying while the database is locked */
+  /**
+   * @param retryDatabase runs a database operation, retrying while the database is locked
+   * @param hasTakenOver true if the node's broker replaces one whose nodes may have used IDs that this one has not seen
+   */
   constructor(
     private readonly block: number | undefined,
     private readonly runtime: Runtime,
     private readonly signal: AbortSignal,
     private readonly retryDatabase: <T>(action: () => T) => Promise<T>,
+    private readonly hasTakenOver = false,
   ) {}
 
   /**
@@ -105,6 +109,7 @@ export class IdAllocator {
       previousName: ids.partition?.holder,
       block: this.block,
       formerBlock,
+      lostPartition: this.hasTakenOver ? ids.partition : undefined,
       consecutiveBelow: usesLease && ids.partition === undefined
         ? chooseConsecutiveLimit(Object.values(ids.floor()).map(Number))
         : ids.partition?.consecutiveBelow,
@@ -230,6 +235,8 @@ interface ClaimRequest {
   readonly previousName: string | undefined;
   readonly block: number | undefined;
   readonly formerBlock?: number | undefined;
+  /** The node's partition in a registry that was lost together with other nodes. */
+  readonly lostPartition?: IdPartition | undefined;
   readonly consecutiveBelow?: number | undefined;
   /** Returns the highest IDs used before partitioning began. Only called on the first node. */
   readonly floor: () => HighestIds;
@@ -254,13 +261,17 @@ function applyClaim(partitions: PartitionMap | undefined, request: ClaimRequest)
   const { name, previousName } = request;
   if (partitions === undefined) {
     const floor = request.floor();
-    return {
+    const initial = {
       block: request.block ?? request.formerBlock ?? DEFAULT_ID_BLOCK,
       consecutiveBelow: request.consecutiveBelow,
       nodes: { [name]: { place: 0, of: 2, floor } },
       offer: { place: 1, of: 4, floor },
       floor,
     };
+    if (request.lostPartition === undefined) return initial;
+    // The other nodes count as forgotten, so that the IDs of their lost and pending rows stay unused.
+    const { reserveSlot } = request.lostPartition;
+    return addHolder(removeHolder({ ...initial, reserveSlot }, name, floor, "forgotten")!, name);
   }
   if (!acceptsBlock(partitions, request.block) || partitions.nodes[name] !== undefined) return undefined;
   if (previousName?.startsWith(CLONE_PREFIX) && partitions.nodes[previousName] !== undefined) {

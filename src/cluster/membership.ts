@@ -131,6 +131,7 @@ export interface JoiningNode extends FollowingNode {
 /** The node options that determine what is replicated. */
 export interface MembershipOptions extends IdOptions {
   readonly patternRole?: PatternRole | undefined;
+  readonly hasTakenOver?: boolean | undefined;
   readonly rowidTables: boolean;
   readonly virtualTables?: boolean | undefined;
   readonly triggeredTables?: boolean | undefined;
@@ -200,7 +201,7 @@ export class Membership {
     private readonly retryDatabase: <T>(action: () => T) => Promise<T>,
     private readonly problems: Problems,
   ) {
-    this.idAllocator = new IdAllocator(options.idBlock, runtime, signal, retryDatabase);
+    this.idAllocator = new IdAllocator(options.idBlock, runtime, signal, retryDatabase, options.hasTakenOver);
     this.initialIds = new InitialIds(options, runtime.log);
   }
 

@@ -254,8 +254,8 @@ const loseFirst: Scenario = async (deployment, first, second) => {
   await assert.rejects(second.run(TAKE_OVER.replace(" --force", "")), /would be lost, including confirmed writes/);
   await killTakeoverAtEachStep(second);
   const [, restoreLost] = /`(marmot restore .*)`/.exec(await second.run(TAKE_OVER))!;
-  // The site's old machine can learn of the takeover only from the store, and the sidecar's only from the survivor.
-  if (deployment.isSite) await assertRefusesToRun(await deployment.boot(first));
+  // Only the store can tell the old machine, because the survivor has not started.
+  await assertRefusesToRun(await deployment.boot(first));
   await deployment.removeFromBalancer(second);
   const lost = deployment.giveUpWrites(first, second);
   assert.ok(lost.includes(stranded!));
@@ -264,12 +264,14 @@ const loseFirst: Scenario = async (deployment, first, second) => {
   await deployment.boot(second);
   await deployment.serve(second);
   assert.match(await listConflicts(), /theme/);
-  if (!deployment.isSite) await assertRefusesToRun(await deployment.boot(first, "marmot app.db"));
 
   await deployment.join(second, first);
   const kept = join(first.folder, "app.db-marmot/previous-cluster-1/app.db");
   assert.deepEqual(lost.filter((title) => !listTitles(kept).includes(title)), []);
   await deployment.assertAllComplete(second, first);
+  // A sidecar assigns no ID near those of the lost rows. A site's IDs are consecutive.
+  const [highest, highestLost] = [databaseOf(second), kept].map((path) => Math.max(...readIssues(path).keys()));
+  assert.equal(highest! > highestLost! + 100_000, !deployment.isSite);
   await second.run("mkdir before", restoreLost!.replace("lost.db", "before/app.db"));
   assert.ok(listTitles(join(second.folder, "before/app.db")).includes(stranded!));
   for (const machine of [first, second]) await machine.run("marmot verify app.db", "marmot status app.db --check");
@@ -298,6 +300,8 @@ const replaceEachAndGrow: Scenario = async (deployment, a, b, c) => {
   await b.run(TAKE_OVER);
   await deployment.boot(b);
   await deployment.serve(b);
+  // Without a store, only the survivor can tell the old machine.
+  await assertRefusesToRun(await deployment.boot(a, "marmot app.db"));
   eraseDisk(a);
   await deployment.join(b, a);
   // The file that its --join names now has an invitation of its own.
@@ -321,10 +325,10 @@ async function cutOffFirst(deployment: Deployment, first: Machine, second: Machi
   await deployment.service(second).stop();
 }
 
-pairTest("sidecar", "survives the loss of its first machine, and lets that machine rejoin", loseFirst);
+soakOnly(pairTest)("sidecar", "survives the loss of its first machine, and lets that machine rejoin", loseFirst);
 pairTest("site", "survives the loss of its first machine, and lets that machine rejoin", loseFirst);
-pairTest("site", "replaces each machine, loses its second, and grows to three", replaceEachAndGrow);
-soakOnly(pairTest)("sidecar", "replaces each machine, loses its second, and grows to three", replaceEachAndGrow);
+soakOnly(pairTest)("site", "replaces each machine, loses its second, and grows to three", replaceEachAndGrow);
+pairTest("sidecar", "replaces each machine, loses its second, and grows to three", replaceEachAndGrow);
 
 soakOnly(pairTest)("site", "stops a first machine that was only cut off", async (deployment, first, second) => {
   await cutOffFirst(deployment, first, second);
