@@ -8,6 +8,7 @@ import { describeIgnoredOptions, describeOverriddenOptions } from "../config/ign
 import type { Flags } from "../config/load.ts";
 import { type Config, NODE_OPTIONS } from "../config/options.ts";
 import { PATTERN_OPTIONS, type PatternRole } from "../cluster/table_patterns.ts";
+import { untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { BrokerUnreachableError, ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { waitForBroker } from "../core/retry.ts";
@@ -125,7 +126,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       runtime,
       signal,
     };
-    if (hasOwnBrokers) await takeovers.start(options.snapshots?.store);
+    if (hasOwnBrokers) await untilAborted(takeovers.start(options.snapshots?.store), signal);
     const hasProxy = config.proxy !== undefined;
     const mayBeWitness = request.runsAlone === true && !hasProxy && hasOwnBrokers && broker === "auto";
     const stopSettings = buildStopSettings(config, provider, runtime);

@@ -13,6 +13,7 @@ import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { runTask } from "../core/task_runner.ts";
+import { alignDelay } from "../core/ticks.ts";
 import { raceStaggered } from "../nats/staggered_connect.ts";
 import type { Obstacle } from "../replication/lease/obstacle.ts";
 import { lasting, temporary } from "../replication/lease/obstacles.ts";
@@ -27,7 +28,7 @@ const CHECK_INTERVAL_MS = 3_000;
 const GATEWAY_TIMEOUT_MS = 2_000;
 const STORE_TIMEOUT_MS = 4_000;
 /** A check that ends this much later than it was due shows that the machine was suspended. */
-const OVERDUE_MS = GATEWAY_TIMEOUT_MS + STORE_TIMEOUT_MS + 1_000;
+const OVERDUE_MS = GATEWAY_TIMEOUT_MS + STORE_TIMEOUT_MS + 1_500;
 const CHECKING: Obstacle = {
   ...temporary("this node is checking whether another has taken over. Try again."),
   graceMs: OVERDUE_MS + CHECK_INTERVAL_MS,
@@ -131,7 +132,7 @@ export class TakeoverWatch {
     if (Date.now() - startedAt > OVERDUE_MS) return 0;
     const delayMs = CHECK_INTERVAL_MS * Math.max(1, members.length);
     this.overdueAt = members.length === 0 ? Infinity : Date.now() + delayMs + OVERDUE_MS;
-    return delayMs;
+    return alignDelay(this.runtime.clock.now(), delayMs);
   }
 
   private async findSuccessor(id: string, members: readonly Member[]): Promise<string | undefined> {
