@@ -102,7 +102,10 @@ export class TakeoverWatch {
   async start(store: Store | undefined): Promise<void> {
     this.store = store;
     const checked = Promise.withResolvers<void>();
-    const task = { name: "check for a takeover", run: () => this.check().finally(checked.resolve) };
+    const fail = (error: unknown) =>
+      this.runtime.log.warn("cannot check for a takeover; will retry", { reason: errorMessage(error) });
+    const run = () => this.check().finally(checked.resolve);
+    const task = { name: "check for a takeover", problem: { fail, clear() {} }, run };
     void runTask(task, { runtime: this.runtime, signal: this.shutdown.signal });
     await checked.promise;
     if (this.successor !== undefined) throw takenOverError(this.successor);

@@ -1,13 +1,14 @@
 /** `marmot cluster take-over`: makes this node run the only broker after the permanent loss of the others. */
-import { existsSync } from "node:fs";
+import { statSync } from "node:fs";
 import { join } from "node:path";
+import process from "node:process";
 import { KEY_FILE } from "../../app/join_by_invitation.ts";
 import { hasCommandStore } from "../../app/saved_settings.ts";
 import { planMemberTakeover } from "../../app/member_takeover.ts";
 import { finalSequences, findRecoveryPoint, formatTime } from "../../backup/restore/recovery_points.ts";
 import { announceTakeover } from "../../backup/stores/writer_record.ts";
 import { planTakeover } from "../../broker/autocluster/forced_takeover.ts";
-import { getBrokerFiles } from "../../broker/server/files.ts";
+import { getBrokerFiles, readBrokerState } from "../../broker/server/files.ts";
 import { errorMessage, EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
@@ -36,6 +37,7 @@ export async function takeOver(context: CommandContext, force: boolean): Promise
   const { dbPath } = context;
   const place = findDatabase(dbPath, false);
   const { folder } = place;
+  requireOwner(folder);
   const member = readMemberFile(folder);
   const clustered = await planTakeover(folder, member && join(folder, KEY_FILE));
   const takeover = clustered ?? (member && planMemberTakeover(folder, member));
@@ -43,9 +45,9 @@ export async function takeOver(context: CommandContext, force: boolean): Promise
     // The command may have been interrupted before it reached the store.
     if (readReplacedBroker(folder) !== undefined) return await finishMemberTakeover(context, place);
     throw takeoverError(
-      existsSync(getBrokerFiles(folder).state)
-        ? "this node needs no other broker of Marmot's. Start it with its usual command"
-        : "this node neither runs a broker nor joined by invitation. See docs/operate/recover.md for other ways to recover",
+      ["single", "moved"].includes(readBrokerState(getBrokerFiles(folder))?.mode ?? "")
+        ? "this node already has the only broker. Start it with its usual command"
+        : "this node uses an external NATS server, or has never run. See docs/operate/recover.md for other ways to recover",
     );
   }
   const reachable = await takeover.findReachablePeers();
@@ -67,6 +69,15 @@ export async function takeOver(context: CommandContext, force: boolean): Promise
   if (clustered === undefined) return await finishMemberTakeover(context, place);
   return `This node's broker is now standalone and has kept its data. Restart Marmot on ${dbPath}. Nodes that know ` +
     "this node will reconnect automatically. Use `marmot invite` to add new nodes.";
+}
+
+/** The node could not read the keys and records that root would write. */
+function requireOwner(folder: string): void {
+  const uid = statSync(folder, { throwIfNoEntry: false })?.uid ?? 0;
+  if (process.geteuid?.() !== 0 || uid === 0) return;
+  throw takeoverError(
+    `${folder} belongs to user ${uid}. Run the command as that user, as in \`sudo -u '#${uid}' marmot\``,
+  );
 }
 
 /** @param member the node, if it has no copy of the streams */
