@@ -254,6 +254,15 @@ test("a pending update does not republish the row that has taken its row's UNIQU
   await pair.assertRightAfterReturn();
 });
 
+test("a pending update does not keep a row that the origin of an image has replaced", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  write(device, "UPDATE item SET title = 'pending' WHERE code = 'a'");
+  write(server, "REPLACE INTO item(code) VALUES ('a'); UPDATE item SET code = 'z' WHERE code = 'a'");
+  migrate(server, "CREATE INDEX by_state ON item(state)");
+  assert.deepEqual(await pair.listLosersAfterReturn("title"), ["pending"]);
+});
+
 for (const directory of ["old", "current", "no"] as const) {
   test(`an old file with ${directory} data directory does not renumber its published rows again`, async () => {
     await using pair = await startPair();

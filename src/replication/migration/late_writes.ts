@@ -2,7 +2,7 @@
  * Handles the writes that a migration has not seen: the changes that its origin had missed, and a receiver's pending
  * entries. Each is kept if it fits the migrated table, and otherwise goes to the conflict log.
  */
-import { randomBytes } from "node:crypto";
+import { bytesToHex } from "../../wire/bytes.ts";
 import { type ClassifiedEntry, deleteEntriesThrough, type LogShape } from "../../sqlite/changelog/change_log.ts";
 import { OP_WITHDRAWN } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -191,7 +191,7 @@ export class LateWrites {
 
 /** Another node, or a later migration, may discard another row with the same key. */
 function makeUnique(conflictId: string): string {
-  return `${conflictId}-${randomBytes(4).toString("hex")}`;
+  return `${conflictId}-${bytesToHex(crypto.getRandomValues(new Uint8Array(4)))}`;
 }
 
 export function listWritten({ values, before }: ClassifiedEntry): number[] {

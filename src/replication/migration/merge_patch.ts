@@ -63,9 +63,11 @@ export class PatchMerge {
     this.writeUncaptured(() => patchExistingRows(db, patch));
     this.mergeUpdatedRows();
     const exposed = this.readDisplaceableRows();
+    const listed = patch.hasAllKeys ? listPatchedEntries(db, patch, "updates") : undefined;
+    const isUnlisted = (entry: ClassifiedEntry) => isPatch(entry) && listed?.has(entry.seq) === false;
     this.writeUncaptured(() => insertPatchedRows(db, patch));
     this.mergeReplacedRows();
-    const displaced = exposed.filter(({ key }) => finder.read(key) === undefined);
+    const displaced = exposed.filter((row) => finder.read(row.key) === undefined || row.entries.every(isUnlisted));
     if (displaced.length > 0) this.writeUncaptured(() => displaced.forEach((row) => this.putBack(row, row.values!)));
     correctEntries(db, this.table, this.encoding, this.log.shape.merge);
   }
@@ -124,7 +126,10 @@ export class PatchMerge {
   private putBack({ key, entries, isNew }: OwnRow, values: Values): void {
     const { late, log: { shape } } = this;
     // Updates of other columns do not bring back a row that the origin has replaced.
-    if (entries.every(isPatch)) return late.recordLoss(shape, { kind: "update/delete", loser: values });
+    if (entries.every(isPatch)) {
+      late.fit(shape.table, { op: "delete", where: pick(shape, values, shape.key), values: [] });
+      return late.recordLoss(shape, { kind: "update/delete", loser: values });
+    }
     const insert = (row: Values) =>
       late.fit(shape.table, { op: "insert", where: [], values: pick(shape, row, [...row.keys()]) });
     if (insert(values)) return;
