@@ -104,6 +104,7 @@ async function expireStream({ world }: Sidecar): Promise<void> {
   for (let second = 0; second < CATCH_UP_SECONDS; second++) {
     await world.run(1_000);
     if (await world.findAnyWork(connected) !== undefined) continue;
+    if (world.has("conflict") && world.nodes.some((node) => world.ledger.hasUnreadMessage(node))) return;
     const applied = Math.min(...connected.map(({ alive }) => alive!.running.cursors()[0]!));
     world.brokerDisk.noteExpiry();
     world.tell("the", `stream expires through message ${applied}`);

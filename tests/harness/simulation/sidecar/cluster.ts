@@ -218,7 +218,6 @@ export class SidecarCluster implements Surroundings {
         (row) => nodes[0]!.hasConflict(row),
         (row) => nodes.flatMap(({ restored }) => restored?.listCopies(row) ?? []),
       );
-      if (!this.has("conflict") && !this.has("ambiguous")) return differences;
       return [...differences, ...this.ledger.listSilentLosses(contents[0]!)];
     }
     const rows = contents.map((one) => new Set([...one.values()].flat().map((row) => JSON.stringify(row))));

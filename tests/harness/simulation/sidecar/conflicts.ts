@@ -49,6 +49,7 @@ class ContestedWrite {
       : [PARENT, this.chooseToken(PARENT)];
     if (value === undefined) return undefined;
     const token = table === "session" ? random.pick(SESSION_KEYS) : name;
+    if (node.world.ledger.hasDeleted(table, token)) return undefined;
     const row = `INTO ${table}(token, ${text}, ${column}) VALUES ('${token}', '${name}', ${valueSql(column, value)})`;
     if (table === "comment") return `INSERT ${row}`;
     const target = table === PARENT ? "slug" : "token";

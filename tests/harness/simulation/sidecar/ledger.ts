@@ -3,7 +3,7 @@
  * a copy that `status` names. It observes the applications' transactions, and knows no rule of any merge.
  */
 import { type Conflict, toRowRecord } from "../../../../src/sqlite/metadata/conflicts.ts";
-import { decodeFrame } from "../../../../src/wire/message_codec.ts";
+import { decodeFrame, decodeMessage } from "../../../../src/wire/message_codec.ts";
 import type { SidecarCluster } from "./cluster.ts";
 import type { Contents, Value, Values } from "./expected.ts";
 import type { Sidecar } from "./node.ts";
@@ -37,7 +37,25 @@ export class Ledger {
   private earlierConflicts = new Set<string>();
   private readonly copies: { node: Sidecar; path: string; facts: ReadonlyMap<string, Fact> }[] = [];
 
-  constructor(private readonly cluster: SidecarCluster) {}
+  /** The sequence of each node's last message, by node ID. */
+  private readonly lastMessages = new Map<unknown, number>();
+
+  constructor(private readonly cluster: SidecarCluster) {
+    const { stream } = cluster;
+    stream.listen(() => this.lastMessages.set(decodeMessage(stream.tip!.data).origin, stream.end));
+  }
+
+  /** A node logs the conflicts of its change when it reads it back. Until then, the guarantee needs the message. */
+  hasUnreadMessage(node: Sidecar): boolean {
+    const [id] = node.column("SELECT value FROM __marmot__node WHERE name = 'id'");
+    const [cursor = 0] = node.column("SELECT cursor FROM __marmot__cursors");
+    return (this.lastMessages.get(id) ?? 0) > Number(cursor);
+  }
+
+  /** The guarantee does not cover a reused key, whose new row an update of the deleted one may overwrite. */
+  hasDeleted(table: string, token: string): boolean {
+    return this.replaced.has(nameFact({ table, token, column: "token", value: token }));
+  }
 
   beginRound(contents: Contents): void {
     this.written.clear();

@@ -7,6 +7,8 @@ const locateCopy = ({ path }: Sidecar) => `${path}.saved`;
 
 /** The tokens of the rows whose inserts may be pending in a node's saved file. */
 const savedInserts = new WeakMap<Sidecar, readonly string[]>();
+/** The nodes whose saved file may have a contradicting change, which an operator's decision discards again. */
+const savedContradictions = new WeakSet<Sidecar>();
 
 /**
  * Tracks the writes that a restored node may leave in a kept copy: edits of the old file's pending inserts, whose IDs may
@@ -54,6 +56,7 @@ export function saveDisk(node: Sidecar): void {
   const [{ path, world }, copy] = [node, locateCopy(node)];
   world.tell(node.name, "has its disk saved");
   const inserts = world.expected.rows.values().filter(({ inserter }) => inserter === node.name);
+  if (world.hasManualDdl || world.expected.discarded.has(node.name)) savedContradictions.add(node);
   savedInserts.set(node, [...inserts.map(({ token }) => token), ...node.restored?.inserts ?? []]);
   for (const suffix of world.scenario.wal ? ["", "-wal"] : [""]) copyFileSync(path + suffix, copy + suffix);
   cpSync(`${path}-marmot`, `${copy}-marmot`, { recursive: true });
@@ -71,6 +74,7 @@ export function restoreDisk(node: Sidecar, directory: "old" | "current" | "no"):
   else rmSync(`${copy}-marmot`, { recursive: true });
   // The killed process's lease has expired.
   world.broker.leases.clear();
+  if (savedContradictions.delete(node)) world.expected.discarded.add(node.name);
   node.restored = new RestoredFile(node, savedInserts.get(node)!);
   node.open();
 }
