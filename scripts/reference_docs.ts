@@ -35,7 +35,8 @@ const COMMANDS_WITH_EXAMPLES: readonly string[] = ["completion"];
 /** These pages say everything that a command's help notes do, so the reference links to them instead. */
 const COMMAND_GUIDES: Readonly<Record<string, string>> = {
   cluster: "[Resize the broker cluster](../operate/machines.md#resize-the-broker-cluster) and " +
-    "[taking over](../operate/recover.md#recover-from-the-loss-of-two-brokers)",
+    "taking over on [two](../operate/two-machines.md#if-the-first-machine-is-lost) or " +
+    "[three machines](../operate/recover.md#recover-from-the-loss-of-two-brokers)",
   conflicts: "[Work through conflicts](../plain/rules.md#work-through-conflicts)",
   doctor: "[Check a database](../operate/monitor.md#check-a-database)",
   forget: "[Revoking access](../operate/security.md#revoking-access) and " +

@@ -285,7 +285,7 @@ Given the name of one of a site's databases or --files directories instead of a 
 Examples:
   marmot cluster shrink app.db      keep only the first node's broker, or this node's if the first is offline
   marmot cluster grow app.db        scale up to three brokers; --brokers 5 survives the loss of two machines
-  marmot cluster take-over app.db   continue with only this node's broker after the others are permanently lost;
+  marmot cluster take-over app.db   run the only broker here after losing the first of two machines, or two of three;
                                     stop Marmot on this node first and restart it afterwards
 `,
     operand: "action",
