@@ -24,6 +24,8 @@ import { computeBrokerId, readSuccessor, recordSuccessor } from "../state/takeov
 
 /** For each member. A node that takes over needs longer than this before it can confirm a write. */
 const CHECK_INTERVAL_MS = 3_000;
+/** Without members, a check only looks for the first one. */
+const IDLE_INTERVAL_MS = 15_000;
 /** Startup waits for both queries. */
 const GATEWAY_TIMEOUT_MS = 2_000;
 const STORE_TIMEOUT_MS = 4_000;
@@ -133,7 +135,7 @@ export class TakeoverWatch {
     }
     // The silence of the others proves nothing if this machine was suspended during the check.
     if (Date.now() - startedAt > OVERDUE_MS) return 0;
-    const delayMs = CHECK_INTERVAL_MS * Math.max(1, members.length);
+    const delayMs = members.length === 0 ? IDLE_INTERVAL_MS : CHECK_INTERVAL_MS * members.length;
     this.overdueAt = members.length === 0 ? Infinity : Date.now() + delayMs + OVERDUE_MS;
     return alignDelay(this.runtime.clock.now(), delayMs);
   }
