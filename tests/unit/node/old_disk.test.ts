@@ -248,7 +248,7 @@ test("an interrupted resync keeps the writes since the restore if the old disk h
   await device.start();
   await cluster.waitFor(() => device.read("SELECT 1 FROM __marmot__node WHERE name = 'old changes'").length, 1);
   await device.stop();
-  device.write("INSERT INTO item VALUES ('new', 5)");
+  device.write("INSERT INTO visit VALUES ('/new')");
   for (const machine of cluster.machines) await machine.start();
-  await cluster.expectRows(ROWS, ["/ 1", "lamp 1", "new 5"]);
+  await cluster.expectRows(ROWS, ["/ 1", "/new 1", "lamp 1"]);
 });
