@@ -38,7 +38,7 @@ const FEATURE_SHARES = {
   /** Nodes write the same values, rows and UNIQUE values at once. */
   conflict: 0,
   /** The only broker gets back an older disk. It excludes `restore`. */
-  broker: 0,
+  broker: 0.15,
 };
 
 export type Feature = keyof typeof FEATURE_SHARES;
