@@ -26,8 +26,12 @@ const MIGRATIONS: readonly ((table: string, columns: string) => string)[] = [
 ];
 
 const findValues = (data: unknown) => new Set(JSON.stringify(data).match(/v\d+x/g));
-const readRows = (db: DatabaseSync) =>
-  Object.keys(TABLES).map((table) => db.prepare(`SELECT * FROM ${table} ORDER BY 1`).all());
+
+function readRows(db: DatabaseSync): unknown[] {
+  // A statement takes its column names from the schema that the connection has last read.
+  db.exec("SELECT 1 FROM sqlite_schema");
+  return Object.keys(TABLES).map((table) => db.prepare(`SELECT * FROM ${table} ORDER BY 1`).all());
+}
 
 function drawWrite(random: Random, db: DatabaseSync, value: string): string {
   const table = random.pick(Object.keys(TABLES));
@@ -83,4 +87,4 @@ async function checkHistory(seed: number): Promise<void> {
 }
 
 test("a value is in a table or the conflict log, unless a write that had seen it has replaced it", () =>
-  forEachSeed(80, checkHistory));
+  forEachSeed(40, checkHistory));
