@@ -112,7 +112,7 @@ export class ConflictRecorder {
   private counts = new Map<ConflictKind, number>();
   /** The current transaction's conflicts by kind. A rollback discards them, because the retry finds them again. */
   private readonly newCounts = new Map<ConflictKind, number>();
-  private readonly losers: Losers;
+  readonly losers: Losers;
   /** Conflicts of the current transaction that did not fit, and the time of the last one. */
   private dropped = { count: 0, time: 0 };
   /** False only if all records are known to have been published and read back. */
@@ -224,6 +224,11 @@ export class ConflictRecorder {
     local: LocalTable,
     mapping: ColumnMapping,
   ): void {
+    // A snapshot has only differing rows, and looking them all up would double the time of a large resync.
+    if (source.node === UNKNOWN_ORIGIN && this.losers.isFull()) {
+      this.total++;
+      return this.countDropped(source);
+    }
     const localOp = seq === undefined ? undefined : local.log.readOp(seq);
     const winner = localOp === undefined ? this.findConflictingRow(change, local, mapping) : local.writer.read(key);
     // A snapshot has only inserts. Its row can be another record only if nodes assign the key.

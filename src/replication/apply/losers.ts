@@ -41,7 +41,11 @@ export class Losers {
 
   /** Lets a caller skip the work of describing a conflict that `add` would refuse. */
   hasRoomFor(id: string): boolean {
-    return this.sizes.size < this.room.entries || this.sizes.has(id) || (this.measureRoom() && this.hasRoomFor(id));
+    return this.sizes.has(id) || !this.isFull();
+  }
+
+  isFull(): boolean {
+    return this.sizes.size >= this.room.entries && (!this.measureRoom() || this.isFull());
   }
 
   /** Returns false if the log is full. The caller must then count the conflict as dropped, or keep it in a file. */

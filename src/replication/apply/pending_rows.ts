@@ -105,15 +105,17 @@ export class PendingRows implements NewerChanges {
    * @param row in table column order
    */
   hasSeen(key: Key, row: readonly (SqlValue | undefined)[]): boolean {
-    const { pending, log, writer } = this.local;
-    const [seq = 0] = pending.listEntries(key, this.flushAcks);
-    const [first] = log.readEntries(seq - 1, seq);
-    const current = writer.read(key);
-    const isRaised = (column: number) => log.maxColumns.includes(column) && !log.sumColumns.includes(column);
-    return row.every((value, column) =>
-      (current !== undefined && isRaised(column)) ||
-      [first?.before, first?.values, current].some((known) => known && isIdenticalValue(known[column]!, value ?? null))
+    const { pending, log, writer, table } = this.local;
+    const [seq] = pending.mayHaveUpdates ? pending.listEntries(key, this.flushAcks) : [];
+    const [first] = seq === undefined ? [] : log.readEntries(seq - 1, seq);
+    const isIn = (known: Key | undefined, column: number) =>
+      known && isIdenticalValue(known[column]!, row[column] ?? null);
+    const unseen = [...row.keys()].filter((column) =>
+      !table.keyIndexes.includes(column) && !isIn(first?.before, column)
     );
+    const current = unseen.length > 0 ? writer.read(key) : undefined;
+    const isRaised = (column: number) => log.maxColumns.includes(column) && !log.sumColumns.includes(column);
+    return unseen.every((column) => current !== undefined && (isRaised(column) || isIn(current, column)));
   }
 
   /** See `RowState.mayBeOtherRecord`. Updates that only raise `--max` columns are exempt: the larger value wins anyway. */

@@ -188,8 +188,10 @@ class Pipeline {
   private isSeen({ change, state, write: { key } }: ExaminedChange): boolean {
     const { origin, local: { writer }, mapping: { carried } } = this;
     if (origin.kind !== "snapshot" || change.op === OP_DELETE) return false;
-    return origin.isSeen ||
-      (hasWholeEntry(state) && this.pending!.hasSeen(key, writer.mergeRow(undefined, carried, change.values)));
+    if (origin.isSeen || !hasWholeEntry(state)) return origin.isSeen === true;
+    // Deletes and replacements rarely show what they have seen, which is not worth a lookup once the log is full.
+    if (state.pending !== "update" && this.tx.conflictRecorder.losers.isFull()) return false;
+    return this.pending!.hasSeen(key, writer.mergeRow(undefined, carried, change.values));
   }
 
   /** Returns true if the table shows that an action has cost either side its whole row. */
