@@ -34,9 +34,9 @@ const FEATURE_SHARES = {
   /** A node gets back an older file. */
   restore: 0.2,
   /** Writes to a new column that cannot be told from a repeated backfill. See `resemblesBackfill`. */
-  ambiguous: 0,
+  ambiguous: 0.2,
   /** Nodes write the same values, rows and UNIQUE values at once. */
-  conflict: 0,
+  conflict: 0.15,
   /** The only broker gets back an older disk. It excludes `restore`. */
   broker: 0.15,
 };
