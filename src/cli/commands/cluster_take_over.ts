@@ -6,10 +6,12 @@ import { KEY_FILE } from "../../app/join_by_invitation.ts";
 import { hasCommandStore } from "../../app/saved_settings.ts";
 import { planMemberTakeover } from "../../app/member_takeover.ts";
 import { finalSequences, findRecoveryPoint, formatTime } from "../../backup/restore/recovery_points.ts";
+import { openAuxiliaryStore } from "../../backup/stores/auxiliary_store.ts";
 import { announceTakeover } from "../../backup/stores/writer_record.ts";
 import { planTakeover } from "../../broker/autocluster/forced_takeover.ts";
 import { getBrokerFiles, readBrokerState } from "../../broker/server/files.ts";
 import { errorMessage, EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
+import type { Store } from "../../core/store_interface.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
 import {
@@ -21,6 +23,7 @@ import {
   withDatabase,
 } from "../../state/data_directory.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
+import { listStartedAuxiliaries } from "../../state/site_file.ts";
 import { readReplacedBroker } from "../../state/takeover_files.ts";
 import { type CommandContext, openStore } from "./context.ts";
 
@@ -86,14 +89,14 @@ function describeLoss(peerNames: readonly string[], member: NodePlace | undefine
   if (member === undefined) {
     return `${lost}, and those machines could not rejoin with their current state. If they are permanently lost, use --force`;
   }
-  const { time } = readProgress(member);
+  const { time } = readProgress(member.dbPath);
   return `${lost}, including confirmed writes and uploads that this node has not received. ` +
     `${time > 0 ? `The last message that it applied is from ${formatTime(time)}. ` : ""}` +
     "It keeps its own data and pending writes. If that machine can return, start it instead. Otherwise remove it from " +
     "the balancer, disable its service, and use --force";
 }
 
-function readProgress({ dbPath }: NodePlace) {
+function readProgress(dbPath: string) {
   return withDatabase(dbPath, { readOnly: true }, (db) => {
     const cursors = readPositions(db);
     const time = Math.max(0, ...cursors.values().map(({ time }) => time));
@@ -116,14 +119,22 @@ async function finishMemberTakeover(context: CommandContext, place: NodePlace): 
 async function informStore(context: CommandContext, place: NodePlace): Promise<string[]> {
   if (!hasCommandStore(context.effective)) return ["This node has no --store. Add it to the command to have a backup."];
   const [store, signal] = [await openStore(context), AbortSignal.timeout(STORE_TIMEOUT_MS)];
-  const { cluster, node, cursors } = readProgress(place);
+  const { cluster, node } = readProgress(place.dbPath);
   const writer = { node, location: formatLeaseHolder(place) };
   await announceTakeover(store, cluster, readReplacedBroker(place.folder)!, writer, signal);
+  const auxiliaries = listStartedAuxiliaries(place.dbPath).map(({ name, dbPath }) =>
+    compareWithBackup(dbPath, openAuxiliaryStore(store, name), signal)
+  );
+  return (await Promise.all([compareWithBackup(place.dbPath, store, signal), ...auxiliaries])).flat();
+}
+
+async function compareWithBackup(dbPath: string, store: Store, signal: AbortSignal): Promise<string[]> {
+  const { cluster, cursors } = readProgress(dbPath);
   const point = await findRecoveryPoint(store, { cluster }, signal).catch(errorMessage);
-  if (typeof point === "string") return [`Warning: cannot compare this node with the backup. ${point}`];
+  if (typeof point === "string") return [`Warning: cannot compare ${dbPath} with the backup. ${point}`];
   if (finalSequences(point).every((sequence, shard) => sequence <= (cursors.get(shard)?.sequence ?? 0))) return [];
   return [
-    "Warning: the backup goes further than this node, and may have writes that it lacks. To read them, run " +
+    `Warning: the backup goes further than ${dbPath}, and may have writes that this node lacks. To read them, run ` +
     `\`marmot restore --store ${store.description} --at ${point.time} --to lost.db\`.`,
   ];
 }
