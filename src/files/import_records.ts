@@ -9,6 +9,9 @@ import type { SyncContext } from "./context.ts";
 import type { Failures } from "./failures.ts";
 import type { LocalChanges } from "./local_changes.ts";
 
+const ADDED_FILES_MESSAGE = "adding files that only this node has; if the cluster had deleted them, delete them again";
+const MAX_LOGGED_PATHS = 100;
+
 export class ImportRecords {
   private running: ImportRecord[] = [];
 
@@ -21,13 +24,17 @@ export class ImportRecords {
 
   /** Call it after the first scan, before any file is captured or applied. */
   async begin(): Promise<void> {
-    const { changes, nodeId: node, context: { directories, tables, placed, random, isReadOnly } } = this;
+    const { changes, nodeId: node, context: { directories, tables, placed, random, isReadOnly, log } } = this;
     if (isReadOnly) return;
     this.running = tables.listImports().filter((one) => one.node === node && !one.hasEnded);
     for (const directory of directories.roots.keys()) {
       const isUnstored = (path: string) =>
         rootOf(path) === directory && tables.find(path) === undefined && changes.stat(path)?.isFile();
       if (!changes.backlog.keys().some(isUnstored) || placed.listVersions(directory).size > 0) continue;
+      if (tables.listVersions().keys().some((path) => rootOf(path) === directory)) {
+        const paths = changes.backlog.keys().filter(isUnstored).toArray();
+        log.warn(ADDED_FILES_MESSAGE, { files: paths.length, paths: paths.slice(0, MAX_LOGGED_PATHS).join(", ") });
+      }
       this.running.push({ directory, node, id: bytesToHex(random.bytes(8)), hasEnded: false });
     }
     await this.update();

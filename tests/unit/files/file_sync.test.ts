@@ -51,6 +51,7 @@ async function addSite(cluster: MemoryCluster, isWatched: boolean) {
     node,
     folder,
     at,
+    log: createRecordingLog(),
     mirror: undefined as unknown as FileSync,
     async start(id = node.id, mirrorClock = clock, isReadOnly = false) {
       const { dbPath, problems, writeLease, joined, activity } = node as RunningNode;
@@ -59,7 +60,7 @@ async function addSite(cluster: MemoryCluster, isWatched: boolean) {
         node: { id, dbPath, problems, writeLease, joined, activity },
         events: isWatched ? openDirectoryEvents() : undefined,
         folder,
-        ...systemRuntime(createRecordingLog()),
+        ...systemRuntime(site.log),
         clock: mirrorClock,
         isReadOnly,
       });
@@ -474,6 +475,18 @@ testPair("existing files hold up joins, waits and checks until they are stored",
   await waitForSite(dbPath, undefined, { clock, signal, timeoutMs: 60_000 });
   assert.equal(a.member.value("SELECT count(*) FROM files"), 3);
   assert.deepEqual(await joining, { 1: "1", 2: "2", 3: "3" });
+});
+
+testPair("a joining node names the files that it adds to those of the cluster", async (a, b) => {
+  await Promise.all([a.mirror.stop(signal), b.mirror.stop(signal)]);
+  a.write("kept", "kept");
+  await a.start();
+  await until(() => b.member.value("SELECT count(*) FROM files") === 1);
+  for (const path of ["kept", "deleted"]) b.write(path, path);
+  await b.start("f".repeat(32));
+  const listAdded = ({ log }: Site) =>
+    log.entries.filter(({ message }) => message.startsWith("adding files")).map(({ fields }) => fields.paths);
+  assert.deepEqual([listAdded(a), listAdded(b)], [[], ["uploads/deleted"]]);
 });
 
 testPair("a join outlasts a resync, which fails the node's confirmations", async (a, b) => {
