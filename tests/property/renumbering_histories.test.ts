@@ -211,7 +211,10 @@ for (const source of ["messages", "a snapshot", "an image"]) {
     runHistory(1, async (history, a, b) => {
       history.disconnect(b);
       for (const node of [a, b]) {
-        history.write(node, `INSERT INTO invoice(name) SELECT '${node.name}-0000000000' || i FROM ${series(400)}`);
+        history.write(
+          node,
+          `INSERT INTO invoice(name) SELECT '${node.name}-00000000000000000000' || i FROM ${series(400)}`,
+        );
       }
       if (source === "an image") history.write(a, "CREATE INDEX by_name ON invoice(name)");
       await (source === "a snapshot" ? history.expireStream() : history.cluster.run(4_000));
@@ -293,7 +296,7 @@ for (const schemas of ["local", "replicated"]) {
       runHistory(1, async (history, a, b) => {
         const seed = (n: number) =>
           `CREATE TABLE IF NOT EXISTS role(id INTEGER PRIMARY KEY, name, created, secret);
-          INSERT OR IGNORE INTO role VALUES (1, 'admin', '2027-01-0${n} 10:00', x'0${n}'), (2, 'guest', 180000000${n}, 'a1b2c3d4e5f${n}')`;
+          INSERT OR IGNORE INTO role VALUES (1, 'admin', '2027-01-0${n} 10:00', x'0${n}'), (2, 'guest', 180000000${n}, 'a1b2c3d4e5f6a7b${n}')`;
         if (timing === "offline" || timing === "across a resync") history.disconnect(b);
         for (const [i, node] of history.cluster.nodes.entries()) {
           history.write(node, seed(i + 1));
@@ -306,6 +309,40 @@ for (const schemas of ["local", "replicated"]) {
       }, schemas === "replicated"));
   }
 }
+
+for (const schemas of ["local", "replicated"]) {
+  test(`${schemas} schemas keep first rows that only resemble times and tokens`, () =>
+    runHistory(1, async (history, _a, b) => {
+      history.disconnect(b);
+      for (const [n, node] of history.cluster.nodes.entries()) {
+        const values = [`user.name198${n}`, `+491511234567${n}`, `2027-01-01 call client ${n}`, `invoice-2027-000${n}`];
+        history.write(
+          node,
+          `CREATE TABLE IF NOT EXISTS entry(id INTEGER PRIMARY KEY, body);
+          INSERT INTO entry(body) VALUES ${values.map((value) => `('${value}')`).join()}`,
+        );
+      }
+      await history.cluster.run(5_000);
+      await history.assertResults(["SELECT body FROM entry"]);
+    }, schemas === "replicated"));
+}
+
+test("rows that differ only in a token both survive a rebuild that two nodes have run", () =>
+  runHistory(1, async (history, a, b) => {
+    history.write(a, "CREATE TABLE payment(id INTEGER PRIMARY KEY, iban); INSERT INTO payment VALUES (1, 'old')");
+    await history.assertResults();
+    history.disconnect(b);
+    for (const [n, node] of history.cluster.nodes.entries()) {
+      history.write(
+        node,
+        `CREATE TABLE rebuilt(id INTEGER PRIMARY KEY, iban TEXT); INSERT INTO rebuilt SELECT * FROM payment;
+        DROP TABLE payment; ALTER TABLE rebuilt RENAME TO payment`,
+      );
+      history.write(node, `INSERT INTO payment(iban) VALUES ('DE8937040044053201300${n}')`);
+    }
+    await history.cluster.run(5_000);
+    await history.assertResults(["SELECT iban FROM payment"]);
+  }));
 
 test("a reloaded table keeps the IDs that only one node has", () =>
   runHistory(1, async (history, a, b) => {

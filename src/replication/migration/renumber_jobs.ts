@@ -29,6 +29,7 @@ import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { copyValue, type Message, OP_DELETE, OP_INSERT, type TableChanges } from "../../wire/change.ts";
 import { readIdOrigin, unmarkStamp } from "../../wire/id_origin.ts";
 import { decodeFrame } from "../../wire/message_codec.ts";
+import { serializeKey } from "../../wire/row_key.ts";
 import { type JobContext, writeInJob } from "./job_context.ts";
 
 export interface MessagesJob {
@@ -112,7 +113,8 @@ function addRivals({ rivals, own }: TableRivals, table: Table, rows: TableChange
       const values = uniqueIndexes.map((index) => copyValue(change.values[index] ?? null));
       rivals.set(rowId, { origin, stamp: change.stamp, values, versions: mayBeSeed ? new Set() : undefined });
     }
-    rivals.get(rowId)?.versions?.add(describeSeed(indexes.map((index) => change.values[index] ?? null)));
+    const version = indexes.map((index) => change.values[index] ?? null);
+    rivals.get(rowId)?.versions?.add(serializeKey(version, [])).add(describeSeed(version));
   }
 }
 

@@ -19,8 +19,14 @@ import { chooseLargerBlock } from "../metadata/id_overruns.ts";
 import { IdSequences, isAutoincrement } from "../metadata/id_partitions.ts";
 import type { IdMoves } from "./move_ids.ts";
 
-/** Matches a date, a time of day, or a long number or word with digits. */
-const TIME_OR_TOKEN = /^(\d...-..-..|\d\d:\d\d:\d\d$|(?=\D*\d)[^ @]{10,}$)/;
+/** Matches a date with an optional time, a time of day, a Unix time in any unit, or a Julian day. */
+const TIME = /^(\d{4}-\d\d-\d\d([T ]\d[\d:. +-]*(Z|UTC)?)?|\d\d:\d\d:\d\d|([12]\d{9}(\d{3}){0,3}|24\d{5})(\.\d+)?)$/;
+/**
+ * Matches a UUID, a hash or a random key. When in doubt, a value is no token: a seed that is kept twice is reported and
+ * easy to delete, whereas the children of a merged row belong to another.
+ */
+const TOKEN = /^([\da-fA-F-]{16,}|(?=\D*\d)[\w+/=$.-]{20,})$/;
+const MAX_TOKEN_BYTES = 64;
 
 /** A row that precedes this node's pending entries. Its values are in the order of the local columns. */
 export interface Rival {
@@ -28,7 +34,7 @@ export interface Rival {
   readonly values: readonly SqlValue[];
   /** Without the stamp of its entry, an equal row is taken for the same insert. */
   readonly stamp?: bigint | undefined;
-  /** If either row may be a seed, the result of `describeSeed` for each version of this one. */
+  /** If either row may be a seed, each version of this one, serialized both whole and by `describeSeed`. */
   readonly versions?: Set<string> | undefined;
 }
 
@@ -118,7 +124,7 @@ export function listCollisions(
   for (const version of versions) {
     const values = readExact(version, 0, table.columns.length, installed.schema.encoding);
     const rowId = values[table.keyIndexes[0]!] as bigint;
-    const mayBeSeed = isNewTable || inserts.get(rowId)!.origin !== "generated";
+    const mayBeSeed = isNewTable || [inserts, rivals].some((rows) => rows.get(rowId)!.origin === "initial");
     if (isSameRecord(values, rivals.get(rowId)!, mayBeSeed)) colliding.delete(rowId);
   }
   const selectRow = db.prepare(`SELECT 1 FROM main.${id(table.name)} WHERE ${id(table.key[0]!)} = ?`);
@@ -151,7 +157,9 @@ function findNeededBlock(
 /** Serializes a row without its times and tokens, in which two nodes' versions of a seed differ. */
 export function describeSeed(values: readonly SqlValue[]): string {
   const isGenerated = (value: SqlValue) =>
-    value instanceof Uint8Array || TIME_OR_TOKEN.test(String(toDisplayValue(value)));
+    value instanceof Uint8Array
+      ? value.length <= MAX_TOKEN_BYTES
+      : [TIME, TOKEN].some((pattern) => pattern.test(String(toDisplayValue(value))));
   return serializeKey(values.map((value) => isGenerated(value) ? new Uint8Array() : value), []);
 }
 
@@ -169,7 +177,7 @@ export function createRecordTest(
       serializeKey([values[column]!], []) === serializeKey([rival.values[column]!], []);
     if (rival.stamp === undefined && values.keys().every(isEqualIn)) return true;
     if (rival.stamp === undefined && mayBeSeed && describeSeed(values) === describeSeed(rival.values)) return true;
-    if (rival.versions?.has(describeSeed(values))) return true;
+    if (rival.versions?.has(mayBeSeed ? describeSeed(values) : serializeKey(values, []))) return true;
     return uniques.some((columns) => columns.every((column) => values[column] !== null && isEqualIn(column)));
   };
 }
