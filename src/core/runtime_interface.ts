@@ -83,20 +83,12 @@ export interface OpenTransactions {
   countWalPages?(): readonly [pages: number, copied: number] | undefined;
 }
 
-/** Numbers of open connections. Only their differences count, because some may be older than the watch. */
-export interface ConnectionCounts {
-  readonly atLastWrite: number;
-  readonly fewestSince: number;
-}
-
 /** Detects processes that open a file. Opening the database is the first sign of a migration. */
 export interface FileOpenWatcher {
   /** Returns true if the file has been opened since the previous call. */
   any(): boolean;
   /** Returns true if a process that opened the file after watching began still has it open. */
   areLeft(): boolean;
-  /** Returns undefined if no write has been observed. */
-  countConnections?(): ConnectionCounts | undefined;
   close(): void;
 }
 

@@ -1,7 +1,7 @@
 /** Decides when to scan the change logs, install a changed schema and publish captured changes. */
 import type { Database } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
-import type { ConnectionCounts, Runtime } from "../core/runtime_interface.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
 import type { SchemaReplicator } from "../schema/replicator.ts";
 import { blockWriters } from "../sqlite/driver/connection.ts";
 import type { SchemaChange } from "../sqlite/install/install.ts";
@@ -54,9 +54,6 @@ export interface CaptureSchedulerOptions
   readonly installInThread: () => boolean;
   /** Returns false if the scanned entries may belong to a migration, which the next step then finds. */
   readonly mayStartBatch: () => boolean;
-  readonly hasHistoryChanged: () => boolean;
-  /** See `MigrationHold`. */
-  readonly countConnections: () => ConnectionCounts | undefined;
 }
 
 export class CaptureScheduler {
@@ -84,13 +81,9 @@ export class CaptureScheduler {
     this.mirrors = new MirrorCapture(options);
   }
 
-  /** True from the detection of a migration until it is installed. The loop writes nothing else during that time. */
+  /** True from the detection of a schema change until it is installed. The loop writes nothing else during that time. */
   get isHoldingForMigration(): boolean {
     return this.hold !== undefined;
-  }
-
-  get isWaitingForTool(): boolean {
-    return this.hold?.isWaitingForTool === true;
   }
 
   /** True if the hold has been extended because leased work is running. */
@@ -177,9 +170,6 @@ export class CaptureScheduler {
       scan = engine.scan();
       if (scan.kind === "schema changed") return pause;
     }
-    if (this.hold === undefined && this.options.hasHistoryChanged()) this.hold = this.createHold(now);
-    const toolDelayMs = this.isStopping ? 0 : this.hold?.remainingForToolMs(now) ?? 0;
-    if (toolDelayMs > 0) return toolDelayMs;
     this.hold = undefined;
     this.isScanRequested = !engine.ids.checkCounters((write) => this.adjustCounters(write));
     commits.recordScan(start, scan.changes, this.workSinceScanMs);
@@ -262,15 +252,10 @@ export class CaptureScheduler {
     }
   }
 
-  private createHold(now: number): MigrationHold {
-    const { db, engine, schema, countConnections } = this.options;
-    return new MigrationHold(db, engine.installed, now, schema.series, countConnections);
-  }
-
   /** Installs a changed schema once the application's migration has ended. Returns the time to wait in milliseconds. */
   private installAfterMigration(now: number): number {
-    const { engine, inCommitWindow, runtime: { clock } } = this.options;
-    const hold = this.hold ??= this.createHold(now);
+    const { db, engine, inCommitWindow, runtime: { clock } } = this.options;
+    const hold = this.hold ??= new MigrationHold(db, engine.installed, now, this.options.schema.series);
     const pause = hold.remainingMs(clock.now(), this.isStopping);
     if (pause > 0) return pause;
     // The old triggers would keep the migration from dropping a renamed column. An image needs no triggers.

@@ -3,13 +3,12 @@ import { Alarm, untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
-import type { ConnectionCounts, Runtime } from "../core/runtime_interface.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
 import type { TablePatterns } from "../core/table_filter.ts";
 import { Notifier } from "../core/task_runner.ts";
 import { SchemaReplicator } from "../schema/replicator.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
-import { journalMode } from "../sqlite/driver/pragmas.ts";
 import { BusyError } from "../sqlite/driver/connection.ts";
 import { isSchemaInstalled } from "../sqlite/install/installed_state.ts";
 import { deleteParkedChanges } from "../sqlite/metadata/parked_changes.ts";
@@ -17,7 +16,6 @@ import { takeCommitRequest } from "../state/commit_request.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { MetadataBackup } from "../state/metadata_backup.ts";
 import { type NodeStatus, readStatusFile } from "../state/status.ts";
-import { commitsMigration } from "../wire/image_codec.ts";
 import { CommitWindows } from "./apply/commit_windows.ts";
 import { ApplyScheduler } from "./apply_scheduler.ts";
 import { BrokerLink } from "./broker_link.ts";
@@ -108,7 +106,7 @@ export class Replication {
     });
     const inCommitWindow = this.inCommitWindow = <T>(action: () => T) => windows.run(action);
     const gaps = this.createWorkGaps(commits, windows);
-    const isMigrating = () => this.migrations.jobs.isWorking || this.captureScheduler.isWaitingForTool;
+    const isMigrating = () => this.migrations.jobs.isWorking;
     const link = this.link = new BrokerLink({ runtime, problems, wake, leftBehind, isMigrating });
     const schema = this.schema = new SchemaReplicator({
       ...options,
@@ -187,19 +185,6 @@ export class Replication {
     return this.parts.gaps.decide(isAwaited) !== undefined;
   }
 
-  /**
-   * Returns undefined if a hold must not wait for a migration tool. The first write after such a wait precedes the
-   * triggers, which is safe only if the node's image will carry it, and not lose to another node's.
-   */
-  private countToolConnections(): ConnectionCounts | undefined {
-    const { link, schema, lease: { holder, reads }, parts: { windows }, options: { db, lease } } = this;
-    if (holder !== undefined || lease.running.size > 0 || lease.site.hasWaiters || !reads.isEmpty) return undefined;
-    if (!link.isConnected || schema.isOutdated || link.subscribers[0]?.queue.some(commitsMigration)) return undefined;
-    const counts = schema.openings?.countConnections?.();
-    // In WAL mode, the locks show for certain that no other process is connected.
-    return counts && (windows.hasConnections || journalMode(db) !== "wal") ? counts : undefined;
-  }
-
   private createCaptureScheduler(shared: SharedParts): CaptureScheduler {
     const { options, engine } = this;
     return new CaptureScheduler({
@@ -210,8 +195,6 @@ export class Replication {
       isUrgent: () => this.lease.isPublishUrgent,
       installInThread: () => this.migrations.installInThread((notes) => engine.reportNotes(notes)),
       mayStartBatch: () => this.migrations.history.confirmUnchanged(),
-      hasHistoryChanged: () => this.countToolConnections() !== undefined && this.migrations.history.hasChanged,
-      countConnections: () => this.countToolConnections(),
       onInstalled: () => {
         this.parts.housekeeping.parkedRetry.requestRetry();
         this.installations.notify();

@@ -4,7 +4,6 @@ import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { transaction } from "../sqlite/driver/connection.ts";
 import { readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
-import { isReadOnlyReplica } from "../sqlite/changelog/read_only_triggers.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { readMigrationHistories } from "../sqlite/ddl/migration_tables.ts";
 import { assignStableIds, readStableIds, unifyStableIds } from "../sqlite/ddl/stable_ids.ts";
@@ -16,16 +15,14 @@ import { isInMigration, mayCopyMigrations, updatePendingMigration } from "../sql
 import { bytesToHex } from "../wire/bytes.ts";
 import {
   type AgreedSchema,
-  hasUnnoticedMigration,
   readAppliedSchema,
-  readSchemaSetting,
   SCHEMA_KEY,
   SCHEMA_MODE_KEY,
   SCHEMA_SETTING_KEY,
   type SchemaMode,
   type SchemaSetting,
 } from "./cluster_schema.ts";
-import { buildProposal, hasSameHistory, listSchemaDifferences, type LocalSchema } from "./reconcile.ts";
+import { buildProposal, listSchemaDifferences, type LocalSchema } from "./reconcile.ts";
 import { followUncapturedRenames } from "../sqlite/ddl/uncaptured_renames.ts";
 
 const ID_BYTES = 6;
@@ -50,17 +47,6 @@ export function readLocalSchema(
   const names = assignStableIds(objects, known, () => bytesToHex(randomBytes(ID_BYTES)));
   const ledgers = readMigrationHistories(db, tables, (table) => captured.has(fold(table)));
   return { objects, names, ledgers, userVersion: readUserVersion(db) };
-}
-
-/**
- * Returns true if the application has recorded a migration that an image has yet to publish. The history with which a
- * cluster was created is none, because the nodes agree on it through the registry.
- */
-export function hasNewMigration(db: Database): boolean {
-  const setting = readSchemaSetting(db);
-  if ((setting !== "auto" && setting !== "images") || isReadOnlyReplica(db)) return false;
-  const applied = readAppliedSchema(db);
-  return applied.version === 0 ? hasUnnoticedMigration(db) : !hasSameHistory(readLocalSchema(db), applied);
 }
 
 export function reportSchema(db: Database): SchemaReport {

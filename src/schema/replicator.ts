@@ -163,7 +163,7 @@ export class SchemaReplicator {
   /**
    * Undefined if the platform cannot report opens. The database is then assumed to be opened whenever a schema arrives.
    */
-  openings: FileOpenWatcher | undefined;
+  private openings: FileOpenWatcher | undefined;
   private openedAt = -Infinity;
   /** True if the local schema already matches the cluster schema. Undefined until they have been compared. */
   private matchesCluster: boolean | undefined;
@@ -300,7 +300,6 @@ export class SchemaReplicator {
    */
   step(now: number, isWritten: boolean): number {
     this.series.expire(now);
-    if (this.openings?.any()) this.openedAt = now;
     if (now >= this.nextFetchAt) this.fetchClusterSchema(now);
     if (!this.isReplicated || this.agreed === undefined) {
       return this.registry === undefined ? Infinity : REGISTRY_POLL_INTERVAL_MS;
@@ -382,9 +381,9 @@ export class SchemaReplicator {
 
   private receiveRegistryState(setting: SchemaSetting, agreed: AgreedSchema, now: number): void {
     this.setting = setting;
-    this.watchFileOpens(now);
+    if (this.isReplicated) this.watchFileOpens(now);
     // With local schemas, other nodes may make the same changes and later revert them.
-    if (!this.isReplicated) this.initialObjects = [];
+    else this.initialObjects = [];
     this.receiveClusterSchema(agreed, now);
   }
 

@@ -89,8 +89,6 @@ export interface WaitOptions {
   readonly timeoutMs: number;
   /** Counts the time only since the description of that condition last changed. */
   readonly extendsOnProgress?: boolean;
-  /** Returns true if the history has a migration that the node has not begun to publish. */
-  readonly hasNewMigration?: (db: Database) => boolean;
   /** Receives the progress of a long wait. */
   readonly log?: Log;
   readonly signal: AbortSignal;
@@ -107,7 +105,7 @@ export async function waitUntilPublished(dbPath: string, options: WaitOptions): 
   return await pollDatabase(dbPath, options, (db) => {
     // A newly created table has no capture triggers until the node loads the new schema.
     if (!isSchemaInstalled(db)) return "the node has not loaded the new schema yet";
-    const incomplete = describeIncomplete(db, options);
+    const incomplete = describeIncomplete(db);
     if (incomplete !== undefined) return incomplete;
     if (uncaptured?.length !== 0) uncaptured = findUncapturedRows(db, uncaptured);
     if (uncaptured.length > 0) return `changes to ${uncaptured[0]!.mirror.table.name} are not published yet`;
@@ -120,10 +118,10 @@ export async function waitUntilPublished(dbPath: string, options: WaitOptions): 
 }
 
 /** Describes the local changes that the change logs lack, and the other nodes' changes that the tables lack. */
-function describeIncomplete(db: Database, { hasNewMigration }: WaitOptions): string | undefined {
+function describeIncomplete(db: Database): string | undefined {
   const isFirst = readMetadata(db, SCHEMA_SETTING_METADATA_KEY) === "auto" && hasMigrationTool(db) &&
     !isReadOnlyReplica(db);
-  if (isFirst || isPublishingMigration(db) || hasNewMigration?.(db)) return "a migration is not published yet";
+  if (isFirst || isPublishingMigration(db)) return "a migration is not published yet";
   const [parked] = readParkedTables(db);
   if (parked !== undefined) return `changes to table ${parked.table} are parked: ${parked.reason}`;
   const [table] = listUnrepairedTables(db);

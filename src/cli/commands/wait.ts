@@ -1,6 +1,5 @@
 /** `marmot wait`: waits until one node's writes are published, or visible on another node or on all nodes. */
 import { parseDuration } from "../../config/value_parsers.ts";
-import { hasNewMigration } from "../../schema/admin.ts";
 import { waitFailedError } from "../../state/position.ts";
 import { waitForSite } from "../../state/site_position.ts";
 import { describeLaggingNodes } from "../../cluster/node_directory.ts";
@@ -37,7 +36,7 @@ export async function wait(context: CommandContext, { position, nodes, timeout }
     throw invalidOptionError(`--timeout ${timeout}`, "expected a duration such as 30s or 5m");
   }
   const deadline = clock.now() + timeoutMs;
-  const { text, parts } = await waitForSite(dbPath, position, { clock, log, timeoutMs, signal, hasNewMigration });
+  const { text, parts } = await waitForSite(dbPath, position, { clock, log, timeoutMs, signal });
   for (const target of nodes === "all" ? parts : []) {
     await withBroker(withDatabasePath(context, target.dbPath), async (broker) => {
       for (;; await clock.sleep(POLL_INTERVAL_MS, signal)) {

@@ -3,8 +3,6 @@
  * as it meets another writer, whatever its busy timeout, and rows applied to a half-copied table break the copy.
  */
 import type { Database } from "../../core/database_interface.ts";
-import type { ConnectionCounts } from "../../core/runtime_interface.ts";
-import { hasNewMigration } from "../../schema/admin.ts";
 import { ChangeSeries } from "../../schema/change_series.ts";
 import { readSchemaObjects } from "../../sqlite/ddl/schema_objects.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
@@ -13,11 +11,7 @@ import { BATCH_PAUSE_MS } from "../../sqlite/driver/retry.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { type MigrationState, readMigrationState } from "../../sqlite/install/migration_state.ts";
 
-/** The longest pause and series of a migration tool that has the database open, and how often to check that it has. */
-const MAX_TOOL_PAUSE_MS = 11_000;
-const MAX_TOOL_SERIES_MS = 3_600_000;
-const TOOL_POLL_MS = 100;
-/** Without such a tool: the quiet period after a single step and after a series of steps, and the limit for a series. */
+/** The quiet period that ends the hold after a single step and after a series of steps, and the limit for a series. */
 const STEP_QUIET_MS = 250;
 const SERIES_QUIET_MS = 750;
 const MAX_SERIES_MS = 60_000;
@@ -32,20 +26,12 @@ const MAX_TRAFFIC_MS = 1_000;
 const COPY_QUIET_MS = 5_000;
 const MAX_COPY_MS = 300_000;
 
-/** One hold, from the detection of a migration until its schema is installed. */
+/** One hold, from the detection of a schema change until the new schema is installed. */
 export class MigrationHold {
-  /** True if a tool is connected, and has written nothing but recorded migrations. */
-  isWaitingForTool = false;
   private state: MigrationState | undefined;
   private dataVersion: number | undefined;
   private steps = 0;
   private otherCommits = 0;
-  /** The commits since the last step that have set `user_version`. A few belong to it, and more count writes. */
-  private versionCommits = 0;
-  /** The fewest connections at any step, which include the tool's. */
-  private stepConnections = Infinity;
-  private isRecorded = false;
-  private mayWaitForTool = true;
   private lastStepAt = -Infinity;
   private lastCopyPhaseAt = -Infinity;
   private nextBatchAt = -Infinity;
@@ -55,8 +41,6 @@ export class MigrationHold {
     private readonly installed: InstalledState,
     private readonly since: number,
     private readonly series: ChangeSeries = new ChangeSeries(),
-    /** Returns undefined if the hold must not wait for a tool. */
-    private readonly countConnections: () => ConnectionCounts | undefined = () => undefined,
   ) {}
 
   /** True if the application is writing while a table lacks triggers. Installing cannot wait for a commit window. */
@@ -74,7 +58,7 @@ export class MigrationHold {
    */
   remainingMs(now: number, isStopping = false): number {
     const state = transaction(this.db, "DEFERRED", () => this.observe(now));
-    const seriesEnd = isStopping ? now : Math.max(this.seriesEnd(state), now + this.getToolDelayMs(now));
+    const seriesEnd = isStopping ? now : this.seriesEnd(state);
     return Math.max(now, seriesEnd, this.copyEnd(state), this.nextBatchAt) - now;
   }
 
@@ -90,14 +74,7 @@ export class MigrationHold {
 
   /** Extends the hold after a partial installation, so that waiting writers get the lock. */
   pauseAfterBatch(now: number): void {
-    // The last write is now Marmot's own, so the connections at that time say nothing about the tool.
-    [this.nextBatchAt, this.mayWaitForTool] = [now + BATCH_PAUSE_MS, false];
-  }
-
-  /** Like `remainingMs`, for migrations without DDL, which leave nothing to install. */
-  remainingForToolMs(now: number): number {
-    transaction(this.db, "DEFERRED", () => this.observe(now));
-    return this.getToolDelayMs(now);
+    this.nextBatchAt = now + BATCH_PAUSE_MS;
   }
 
   private readDataVersion(): number {
@@ -108,27 +85,14 @@ export class MigrationHold {
     const version = this.readDataVersion();
     if (this.state !== undefined && version === this.dataVersion) return this.state;
     const state = readMigrationState(this.db, this.installed);
-    const connections = this.countConnections();
-    this.isRecorded ||= connections !== undefined && this.otherCommits === 0 && hasNewMigration(this.db);
-    if (state.step !== this.state?.step) {
-      [this.steps, this.lastStepAt, this.versionCommits] = [this.steps + 1, now, 0];
-      this.stepConnections = Math.min(this.stepConnections, connections?.atLastWrite ?? Infinity);
+    if (state.step === this.state?.step) this.otherCommits++;
+    else {
+      [this.steps, this.lastStepAt] = [this.steps + 1, now];
       this.series.recordStep(now, readSchemaObjects(this.db), state.history, this.installed.schema.tables.keys());
-    } else if (state.history !== this.state.history && ++this.versionCommits < TRAFFIC_COMMITS) this.lastStepAt = now;
-    else this.otherCommits++;
+    }
     if (JSON.stringify(state.copies) !== JSON.stringify(this.state?.copies)) this.lastCopyPhaseAt = now;
     this.dataVersion = version;
     return this.state = state;
-  }
-
-  /** Updates `isWaitingForTool`. Returns the time until the next check, or 0 if the wait is over. */
-  private getToolDelayMs(now: number): number {
-    const connections = this.countConnections();
-    this.mayWaitForTool &&= connections !== undefined && this.otherCommits === 0 && !this.hasRenamedColumn;
-    const end = Math.min(this.lastStepAt + MAX_TOOL_PAUSE_MS, this.since + MAX_TOOL_SERIES_MS);
-    this.isWaitingForTool = this.mayWaitForTool && this.isRecorded && !this.series.isChurn && now < end &&
-      connections!.fewestSince >= this.stepConnections;
-    return this.isWaitingForTool ? TOOL_POLL_MS : 0;
   }
 
   private seriesEnd({ hasRenamedColumn, hasMoreTables }: MigrationState): number {

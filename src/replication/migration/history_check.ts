@@ -1,13 +1,15 @@
 /** Starts a pending migration when the application records one, before the rows that it has written are published. */
 import type { Database } from "../../core/database_interface.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
-import { hasNewMigration } from "../../schema/admin.ts";
+import { readLocalSchema } from "../../schema/admin.ts";
 import {
   logAutomaticSchema,
+  readAppliedSchema,
   readSchemaSetting,
   type SchemaSetting,
   writeSchemaSetting,
 } from "../../schema/cluster_schema.ts";
+import { hasSameHistory } from "../../schema/reconcile.ts";
 import type { SchemaReplicator } from "../../schema/replicator.ts";
 import { HistoryWatch } from "../../sqlite/ddl/history_watch.ts";
 import { hasMigrationTool } from "../../sqlite/ddl/migration_tables.ts";
@@ -41,12 +43,6 @@ export class HistoryCheck {
     return this.watch.read(this.options.engine.installed);
   }
 
-  /** True if a migration without DDL has been recorded since the last `step`. */
-  get hasChanged(): boolean {
-    const isCurrent = this.checkedMark !== undefined && this.checkedVersion === this.options.engine.installed.version;
-    return this.isActive && isCurrent && this.readMark() !== this.checkedMark;
-  }
-
   /** Returns false if the scanned entries may belong to a migration that `step` has not seen. */
   confirmUnchanged(): boolean {
     if (!this.isActive || (this.checkedMark !== undefined && this.readMark() === this.checkedMark)) return true;
@@ -73,8 +69,7 @@ export class HistoryCheck {
     if (mark === undefined) return;
     if (mark !== this.checkedMark) {
       const endsAuto = this.setting === "auto" && hasMigrationTool(db);
-      const hasMigrated = (endsAuto || schema.usesImages) && readPendingMigration(db) === undefined &&
-        transaction(db, "DEFERRED", () => hasNewMigration(db));
+      const hasMigrated = (endsAuto || schema.usesImages) && this.hasUntrackedMigration(endsAuto);
       if (endsAuto || hasMigrated) {
         this.write(() => {
           if (endsAuto) writeSchemaSetting(db, "images");
@@ -97,5 +92,14 @@ export class HistoryCheck {
     const setting = readSchemaSetting(db);
     if (setting === "images" || schema.usesImages) engine.checkTracking();
     [this.setting, schema.usesImages] = [setting, setting === "images"];
+  }
+
+  /** The history with which a cluster was created is no migration. The nodes agree on it through the registry. */
+  private hasUntrackedMigration(endsAuto: boolean): boolean {
+    const { db } = this.options;
+    return readPendingMigration(db) === undefined && transaction(db, "DEFERRED", () => {
+      const applied = readAppliedSchema(db);
+      return applied.version === 0 ? endsAuto : !hasSameHistory(readLocalSchema(db), applied);
+    });
   }
 }

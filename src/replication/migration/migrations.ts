@@ -63,7 +63,6 @@ export interface MigrationsOptions extends Omit<MigrationJobsOptions, "runtime">
   readonly link: LeaseLink;
   readonly capture: LeaseCapture & {
     readonly isHoldingForMigration: boolean;
-    readonly isWaitingForTool: boolean;
     readonly isScanned: boolean;
     readonly isInstallPostponed: boolean;
   };
@@ -158,13 +157,13 @@ export class Migrations implements LeaseMigrations {
   }
 
   get needsLease(): boolean {
-    const { lease, schema, capture, runtime: { clock } } = this.options;
+    const { lease, schema, runtime: { clock } } = this.options;
     if (this.idTurn.needsLease) return !this.receiver.isBlocked && !this.jobs.isBackingOff;
     if (this.decided === undefined || this.streamPhase === "due") return false;
     if (lease.mayHaveUnconfirmed) return true;
     const maxWaitMs = schema.series.isChurn ? QUIET_MS : MAX_QUIET_WAIT_MS;
     const quietAt = Math.min(this.decided.at + QUIET_MS, this.decided.since + maxWaitMs);
-    const isQuiet = clock.now() >= quietAt && schema.getApplyDelayMs(clock.now()) === 0 && !capture.isWaitingForTool;
+    const isQuiet = clock.now() >= quietAt && schema.getApplyDelayMs(clock.now()) === 0;
     return !this.jobs.isBackingOff && (isQuiet || this.migratingNode === this.options.engine.nodeId);
   }
 

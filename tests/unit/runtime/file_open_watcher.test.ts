@@ -31,28 +31,3 @@ test("detects when a process opens and closes the database, and ignores its read
   watcher.close();
   assert.equal(watcher.any(), false);
 });
-
-for (const journal of ["WAL", "DELETE"]) {
-  test(`counts the connections that outlast the last write, with journal mode ${journal}`, async (context) => {
-    if (process.platform !== "linux") return skipTest(context, "only Linux reports file opens");
-    await using folder = await tempFolder();
-    const path = folder.file("app.db");
-    await using server = await App.start(path);
-    await server.script(`PRAGMA journal_mode = ${journal}; CREATE TABLE t(v)`);
-    const watcher = watchFileOpens(path)!;
-    assert.equal(watcher.countConnections!(), undefined);
-    {
-      await using tool = await App.start(path);
-      await tool.run("INSERT INTO t VALUES (1)");
-      {
-        await using reader = await App.start(path);
-        await reader.run("SELECT * FROM t");
-      }
-      assert.deepEqual(watcher.countConnections!(), { atLastWrite: 1, fewestSince: 1 });
-    }
-    await using successor = await App.start(path);
-    await successor.run("SELECT * FROM t");
-    assert.deepEqual(watcher.countConnections!(), { atLastWrite: 1, fewestSince: 0 });
-    watcher.close();
-  });
-}

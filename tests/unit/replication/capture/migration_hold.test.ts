@@ -1,9 +1,7 @@
 /** Tests how long a node waits for an application's migration to finish before reinstalling its triggers. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import type { ConnectionCounts } from "../../../../src/core/runtime_interface.ts";
 import { MigrationHold } from "../../../../src/replication/capture/migration_hold.ts";
-import { writeSchemaSetting } from "../../../../src/schema/cluster_schema.ts";
 import { type CoreMember, corePair } from "../../../harness/core_pair.ts";
 
 const COLUMNS = "(id INTEGER PRIMARY KEY, v)";
@@ -14,85 +12,14 @@ const REBUILD = `BEGIN; CREATE TABLE rebuilt${COLUMNS}; INSERT INTO rebuilt SELE
 const VISIT = "INSERT INTO visit(v) VALUES (1)";
 
 /** Starts a hold at time 0. `commitAt` runs SQL as the application and returns the remaining time of the hold. */
-function startHold(
-  member: CoreMember,
-  countConnections?: () => ConnectionCounts | undefined,
-): { hold: MigrationHold; commitAt: (now: number, sql: string) => number } {
-  const hold = new MigrationHold(member.node.db, member.node.installed, 0, undefined, countConnections);
+function startHold(member: CoreMember): { hold: MigrationHold; commitAt: (now: number, sql: string) => number } {
+  const hold = new MigrationHold(member.node.db, member.node.installed, 0);
   const commitAt = (now: number, sql: string) => {
     member.run(sql);
     return hold.remainingMs(now);
   };
   return { hold, commitAt };
 }
-
-/** Starts a hold in a new cluster, whose only connection is the tool's until the test changes `connections`. */
-function startToolHold(member: CoreMember) {
-  writeSchemaSetting(member.node.db, "auto");
-  const system: { connections?: ConnectionCounts | undefined } = { connections: { atLastWrite: 1, fewestSince: 1 } };
-  return { ...startHold(member, () => system.connections), system };
-}
-
-const record = (version: number) => `INSERT INTO schema_migrations VALUES (${version})`;
-
-test("holds through ten-second pauses of a connected tool, and ends soon after its last step", async () => {
-  await using pair = await corePair(SCHEMA);
-  const { hold, commitAt } = startToolHold(pair.a);
-  const steps = [(n: number) => `${REBUILD}; ${record(n)}`, record, (n: number) => `PRAGMA user_version = ${n}`];
-  for (let n = 0; n < 30; n++) {
-    commitAt(n * 10_000, steps[n % steps.length]!(n));
-    assert.ok(hold.remainingMs((n + 1) * 10_000) > 0, `step ${n}`);
-  }
-  assert.equal(hold.remainingMs(301_000), 0);
-});
-
-test("stops waiting for a tool that has closed the database, but not for a reader that has", async () => {
-  await using pair = await corePair(SCHEMA);
-  const { hold, commitAt, system } = startToolHold(pair.a);
-  commitAt(0, `${REBUILD}; ${record(1)}`);
-  system.connections = { atLastWrite: 2, fewestSince: 1 };
-  commitAt(2_000, record(2));
-  assert.ok(hold.remainingMs(4_000) > 0);
-  system.connections = { atLastWrite: 2, fewestSince: 0 };
-  assert.equal(hold.remainingMs(4_000), 0);
-});
-
-for (
-  const [cause, sql] of [
-    ["writes a row", VISIT],
-    ["renames a column", `ALTER TABLE visit RENAME COLUMN v TO w; ${record(2)}`],
-  ] as const
-) {
-  test(`installs at once if a connected tool ${cause}`, async () => {
-    await using pair = await corePair(SCHEMA);
-    const { hold, commitAt } = startToolHold(pair.a);
-    commitAt(0, `${REBUILD}; ${record(1)}`);
-    assert.ok(hold.remainingMs(5_000) > 0);
-    assert.equal(commitAt(5_000, sql), 0);
-  });
-}
-
-test("does not wait for an application that counts its writes in user_version", async () => {
-  await using pair = await corePair(SCHEMA);
-  const { commitAt } = startToolHold(pair.a);
-  const delays = [1, 2, 3, 4].map((n) => commitAt(n * 1_000, `${VISIT}; PRAGMA user_version = ${n}`));
-  assert.equal(delays.at(-1), 0);
-});
-
-test("does not wait for a tool if the connections have been unknown, or the schema is local", async () => {
-  await using pair = await corePair(SCHEMA);
-  const { hold, commitAt, system } = startToolHold(pair.a);
-  const { connections } = system;
-  system.connections = undefined;
-  commitAt(0, `${REBUILD}; ${record(1)}`);
-  system.connections = connections;
-  assert.equal(hold.remainingMs(250), 0);
-
-  const local = startToolHold(pair.b);
-  writeSchemaSetting(pair.b.node.db, "local");
-  local.commitAt(0, `${REBUILD}; ${record(1)}`);
-  assert.equal(local.hold.remainingMs(250), 0);
-});
 
 test("holds through schema changes, rebuilds and data migrations for up to a minute", async () => {
   await using pair = await corePair(SCHEMA);
