@@ -11,6 +11,7 @@ import {
   type ConflictKind,
   type ConflictStore,
   containsDisplacement,
+  DOUBTFUL_SUFFIX,
   UNCAPTURED_SUFFIX,
 } from "../../sqlite/metadata/conflicts.ts";
 import {
@@ -225,11 +226,12 @@ export class ConflictRecorder {
     mapping: ColumnMapping,
   ): void {
     // A snapshot has only differing rows, and looking them all up would double the time of a large resync.
-    if (source.node === UNKNOWN_ORIGIN && this.losers.isFull()) {
+    const isFull = source.node === UNKNOWN_ORIGIN && this.losers.isFull();
+    const localOp = seq === undefined || isFull ? undefined : local.log.readOp(seq);
+    if (isFull || (isDoubtful(source, localOp) && this.losers.isFullForDoubtful())) {
       this.total++;
       return this.countDropped(source);
     }
-    const localOp = seq === undefined ? undefined : local.log.readOp(seq);
     const winner = localOp === undefined ? this.findConflictingRow(change, local, mapping) : local.writer.read(key);
     // A snapshot has only inserts. Its row can be another record only if nodes assign the key.
     const remoteOp = source.node === UNKNOWN_ORIGIN && !local.table.assignedKey ? OP_UPDATE : change.op;
@@ -257,7 +259,8 @@ export class ConflictRecorder {
     // A node's later change replaces the record of its earlier one, unless it lacks some of that record's values.
     const columns = winner === undefined && change.omitted === undefined ? "" : change.patch ?? "";
     const suffix = isLocalLoser ? LOCAL_LOSER_SUFFIX : `p${hashKey(source.node + columns, [], []).toString(16)}`;
-    const id = this.makeConflictId(key, localOp === undefined ? undefined : seq, local) + suffix;
+    const id = this.makeConflictId(key, localOp === undefined ? undefined : seq, local) + suffix +
+      (!isLocalLoser && isDoubtful(source, localOp) ? DOUBTFUL_SUFFIX : "");
     const hasRoom = !isRowOmitted && this.losers.hasRoomFor(id);
     // Refine the kind only for recorded conflicts, because the lookup can cost as much as applying a hundred rows.
     if (hasRoom && remoteOp === OP_INSERT && localOp === OP_UPDATE && local.log.hasRecentInsert(seq!)) {
@@ -428,6 +431,11 @@ export class ConflictRecorder {
   private countDropped({ time }: Pick<ChangeSource, "time">): void {
     this.dropped = { count: this.dropped.count + 1, time };
   }
+}
+
+/** A pending delete or replacement does not show whether the application had seen the snapshot's row. */
+function isDoubtful({ node }: ChangeSource, localOp: Op | undefined): boolean {
+  return node === UNKNOWN_ORIGIN && (localOp === OP_DELETE || localOp === OP_INSERT);
 }
 
 /** Returns the local columns whose values a patch omits. */

@@ -25,7 +25,12 @@ import {
 import { COUNT_COLUMN } from "../../wire/counted_rows.ts";
 import { KEEP } from "../../wire/patch.ts";
 import { describeSkippedChange } from "../apply/conflict_recorder.ts";
-import { type Conflict, type ConflictKind, UNCAPTURED_SUFFIX } from "../../sqlite/metadata/conflicts.ts";
+import {
+  type Conflict,
+  type ConflictKind,
+  DOUBTFUL_SUFFIX,
+  UNCAPTURED_SUFFIX,
+} from "../../sqlite/metadata/conflicts.ts";
 import { describeLoss, type Loss } from "../apply/losers.ts";
 import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
 import { TableMapping } from "../apply/table_mapping.ts";
@@ -153,7 +158,8 @@ export class LateWrites {
   recordLoss(shape: TableShape, { isOwnWinner, isUncaptured, kind, winner, loser, omitted }: ImageLoss): void {
     const { time, installed: { nodeId } } = this;
     const name = this.nameRow(shape, (loser ?? winner)!);
-    const id = makeUnique(name) + (isUncaptured ? UNCAPTURED_SUFFIX : "");
+    const isDoubtful = isOwnWinner && winner === undefined;
+    const id = makeUnique(name) + (isUncaptured ? UNCAPTURED_SUFFIX : isDoubtful ? DOUBTFUL_SUFFIX : "");
     const [winnerNode, loserNode] = isOwnWinner ? [nodeId, UNKNOWN_ORIGIN] : [UNKNOWN_ORIGIN, nodeId];
     this.losses.push(describeLoss(shape, { id, time, kind, winnerNode, loserNode, winner, loser, omitted }));
     this.lostRows.add(name);

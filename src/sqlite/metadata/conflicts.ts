@@ -49,6 +49,11 @@ const IS_ENTRY = `${KIND_SQL} <> '${CHECK}'`;
 /** Ends the ID of a conflict whose loser was in a table with a capture gap, and may have been written during it. */
 export const UNCAPTURED_SUFFIX = "g";
 
+/** Ends the ID of a conflict whose loser the winning node has probably seen, as when it pruned a table while offline. */
+export const DOUBTFUL_SUFFIX = "m";
+/** Such entries can be very many, and must not push the others out of the log. */
+const IS_DOUBTFUL = `(loser_node = 'unknown' AND id GLOB '*${DOUBTFUL_SUFFIX}')`;
+
 export type ConflictKind =
   | "insert/insert"
   | "update/update"
@@ -251,7 +256,10 @@ export class ConflictStore {
     this.trim(limits);
   }
 
-  /** Deletes and counts the oldest entries. Unpublished entries stay, so that every node receives and counts them. */
+  /**
+   * Deletes and counts the doubtful entries, and then the oldest. Unpublished entries stay, so that every node receives
+   * and counts them.
+   */
   private trim(limits: ConflictLogSize): void {
     const { db } = this;
     const isPublished = `${IS_ENTRY} AND sent`;
@@ -263,12 +271,13 @@ export class ConflictStore {
     );
     const size = this.measure(isPublished);
     if (size.entries > limits.entries) {
-      const oldest = `SELECT rowid FROM ${CONFLICTS_TABLE} WHERE ${isPublished} ORDER BY time, id DESC`;
+      const oldest =
+        `SELECT rowid FROM ${CONFLICTS_TABLE} WHERE ${isPublished} ORDER BY ${IS_DOUBTFUL} DESC, time, id DESC`;
       trimmed += remove(`rowid IN (${oldest} LIMIT ${size.entries - limits.entries})`);
     }
     if (size.bytes > limits.bytes) {
       const totals =
-        `SELECT id, sum(${ENTRY_BYTES_SQL}) OVER (ORDER BY time DESC, id) AS bytes FROM ${CONFLICTS_TABLE}`;
+        `SELECT id, sum(${ENTRY_BYTES_SQL}) OVER (ORDER BY ${IS_DOUBTFUL}, time DESC, id) AS bytes FROM ${CONFLICTS_TABLE}`;
       trimmed += remove(
         `id IN (SELECT id FROM (${totals} WHERE ${isPublished}) WHERE bytes > ${Number(limits.bytes)})`,
       );

@@ -10,7 +10,8 @@ import { resync, startSumming } from "../../../harness/summing.ts";
 
 const SCHEMA = `CREATE TABLE account(id INTEGER PRIMARY KEY, email UNIQUE, name, note);
   CREATE TABLE setting(name TEXT PRIMARY KEY, value);
-  INSERT INTO account VALUES (1, 'old@', 'old name', 'old note'); INSERT INTO setting VALUES ('theme', 'old theme')`;
+  INSERT INTO account VALUES (1, 'old@', 'old name', 'old note'); INSERT INTO setting VALUES ('theme', 'old theme');
+  CREATE TABLE visit(id INTEGER PRIMARY KEY, note); INSERT INTO visit VALUES (1, 'old note')`;
 
 const startCluster = (nodes: number) => startSumming(SCHEMA, { nodes, mergePolicy: { mode: "column", tables: [] } });
 
@@ -163,5 +164,26 @@ test("a resync counts the losers that do not fit in the log", async () => {
   b.run(fill("ours"));
   writeConflictLimits(b.node.db, { entries: 10, bytes: 1_000_000 });
   resync(b, a);
-  assert.deepEqual([listLosers(b).length, countDroppedConflicts(b.node.db)], [10, 20]);
+  assert.deepEqual([listLosers(b).length, countDroppedConflicts(b.node.db)], [9, 21]);
 });
+
+for (const prune of ["DELETE FROM setting", "REPLACE INTO setting SELECT name, 'new' FROM setting"]) {
+  test(`certain losers stay in the log when a resync logs many doubtful ones: ${prune}`, async () => {
+    await using cluster = await startCluster(2);
+    const { a, b } = cluster;
+    for (const { node } of [a, b]) writeConflictLimits(node.db, { entries: 10, bytes: 1_000_000 });
+    a.run(`CREATE TEMP TABLE n AS WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 60) SELECT i FROM n;
+      INSERT INTO setting SELECT i, i FROM n; UPDATE account SET name = 'earlier loser'`);
+    b.run("UPDATE account SET name = 'earlier winner'");
+    await cluster.exchange();
+    a.run("UPDATE visit SET note = 'later loser'");
+    await cluster.exchange([a]);
+    b.run(`${prune}; UPDATE visit SET note = 'later winner'`);
+    resync(b, a);
+    await cluster.exchange();
+    for (const member of [a, b]) {
+      assert.ok(countDroppedConflicts(member.node.db) > 0);
+      for (const value of [/earlier loser/, /later loser/]) assert.match(listLosers(member).join(), value);
+    }
+  });
+}
