@@ -64,6 +64,8 @@ test("visitors stay on a node that is in sync, and share the last such node whil
   await expectNodes(/^b{6}$/, "-b marmot_node=b");
   await partition("add");
   await expectNodes(/^aaaccc$/, "-b marmot_node=b");
+  // Without this, a may have answered last, and c may be out of sync before it gets another visit.
+  await expectNodes(/^c{6}$/, "-b marmot_node=c");
   await first.stop();
   await expectNodes(/^c{6}$/, "-b marmot_node=b");
   const isFallback = async () => {
