@@ -156,7 +156,10 @@ test("a receiver's pending writes are kept if they fit, and are otherwise logged
   await b.start();
   plain.exec(fitting);
   await cluster.assertEqual();
-  assert.deepEqual(await listSkipped(b), ["coupon", "device", "price", "price"]);
+  assert.deepEqual(await listSkipped(b), ["coupon", "device", "price", "price", "price"]);
+  // The delete fits, but has not seen the converted amount.
+  const deleted = (await listConflicts(b.path, { table: "price" })).filter(({ loser }) => loser.row?.id === 2);
+  assert.deepEqual(deleted.map(({ kind, loser }) => [kind, loser.row?.amount]), [["update/delete", 200]]);
 });
 
 soakOnly(test)(
