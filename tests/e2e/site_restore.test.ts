@@ -31,6 +31,8 @@ test("a site is restored to a common time, which an idle database does not hold 
     assert.ok(await waitForArchive(store, folder.file("old/app.db"), systemClock, signal));
     const files = folder.file("old/app.db-marmot/files.db");
     assert.ok(await waitForArchive(openAuxiliaryStore(store, "--files"), files, systemClock, signal));
+    // The mark of the uploads can name a record of the lease that has reached the main stream meanwhile.
+    assert.ok(await waitForArchive(store, folder.file("old/app.db"), systemClock, signal));
   };
   await run(
     "mkdir old store idle lagging started refused",
