@@ -61,7 +61,9 @@ export class BrokerDisk {
     if (hasServer) saveDisk(cluster.nodes[0]!);
     this.backup = { restore: cluster.broker.backUp(), hasServer };
     this.holdsMigrations = holdsMigrations;
-    this.mayRefuse = !holdsMigrations;
+    // If all earlier messages have expired, a node cannot tell that none of the later ones has.
+    const isEmpty = cluster.stream.state().firstSequence > cluster.stream.end;
+    this.mayRefuse = !holdsMigrations || isEmpty;
   }
 
   private async restore(random: Random, step: number): Promise<void> {
