@@ -318,12 +318,29 @@ for (const schemas of ["local", "replicated"]) {
         const values = [`user.name198${n}`, `+491511234567${n}`, `2027-01-01 call client ${n}`, `invoice-2027-000${n}`];
         history.write(
           node,
-          `CREATE TABLE IF NOT EXISTS entry(id INTEGER PRIMARY KEY, body);
+          `CREATE TABLE IF NOT EXISTS entry(id INTEGER PRIMARY KEY, body, kind DEFAULT 'note');
           INSERT INTO entry(body) VALUES ${values.map((value) => `('${value}')`).join()}`,
         );
       }
       await history.cluster.run(5_000);
       await history.assertResults(["SELECT body FROM entry"]);
+    }, schemas === "replicated"));
+}
+
+for (const schemas of ["local", "replicated"]) {
+  test(`${schemas} schemas keep first rows that have only their ID in common, or differ in a file name`, () =>
+    runHistory(1, async (history, _a, b) => {
+      history.disconnect(b);
+      for (const [n, node] of history.cluster.nodes.entries()) {
+        history.write(
+          node,
+          `CREATE TABLE IF NOT EXISTS entry(id INTEGER PRIMARY KEY, body, kind);
+          INSERT INTO entry(body, kind) VALUES ('212555010${n}', NULL), ('2027-03-1${n}', NULL),
+            ('5f0c1b7e-93ad-4c21-8e55-0d6a7b3c9f1${n}', NULL), ('uploads/2027/contract-${n}.pdf', 'file')`,
+        );
+      }
+      await history.cluster.run(5_000);
+      await history.assertResults(["SELECT body, kind FROM entry"]);
     }, schemas === "replicated"));
 }
 

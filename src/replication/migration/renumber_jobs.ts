@@ -114,7 +114,7 @@ function addRivals({ rivals, own }: TableRivals, table: Table, rows: TableChange
       rivals.set(rowId, { origin, stamp: change.stamp, values, versions: mayBeSeed ? new Set() : undefined });
     }
     const version = indexes.map((index) => change.values[index] ?? null);
-    rivals.get(rowId)?.versions?.add(serializeKey(version, [])).add(describeSeed(version));
+    rivals.get(rowId)?.versions?.add(serializeKey(version, [])).add(describeSeed(table, version));
   }
 }
 

@@ -22,10 +22,10 @@ import type { IdMoves } from "./move_ids.ts";
 /** Matches a date with an optional time, a time of day, a Unix time in any unit, or a Julian day. */
 const TIME = /^(\d{4}-\d\d-\d\d([T ]\d[\d:. +-]*(Z|UTC)?)?|\d\d:\d\d:\d\d|([12]\d{9}(\d{3}){0,3}|24\d{5})(\.\d+)?)$/;
 /**
- * Matches a UUID, a hash or a random key. When in doubt, a value is no token: a seed that is kept twice is reported and
+ * Matches a UUID, a random key or a hash. When in doubt, a value is no token: a seed that is kept twice is reported and
  * easy to delete, whereas the children of a merged row belong to another.
  */
-const TOKEN = /^([\da-fA-F-]{16,}|(?=\D*\d)[\w+/=$.-]{20,})$/;
+const TOKEN = /^([\da-fA-F-]{16,}|(?=\D*\d)[\w+/=-]{20,}|\w*\$[\w+/=$.-]{20,})$/;
 const MAX_TOKEN_BYTES = 64;
 
 /** A row that precedes this node's pending entries. Its values are in the order of the local columns. */
@@ -154,13 +154,17 @@ function findNeededBlock(
   return longest === 0 ? 0 : chooseLargerBlock(longest, block);
 }
 
-/** Serializes a row without its times and tokens, in which two nodes' versions of a seed differ. */
-export function describeSeed(values: readonly SqlValue[]): string {
+/**
+ * Serializes a row without its times and tokens, in which two nodes' versions of a seed differ. A row that has nothing
+ * else, such as a cart with a UUID, keeps them, because its ID alone does not show that it is a seed.
+ */
+export function describeSeed({ keyIndexes }: Table, values: readonly SqlValue[]): string {
   const isGenerated = (value: SqlValue) =>
     value instanceof Uint8Array
       ? value.length <= MAX_TOKEN_BYTES
       : [TIME, TOKEN].some((pattern) => pattern.test(String(toDisplayValue(value))));
-  return serializeKey(values.map((value) => isGenerated(value) ? new Uint8Array() : value), []);
+  const hasContent = values.some((value, column) => column !== keyIndexes[0] && value !== null && !isGenerated(value));
+  return serializeKey(values.map((value) => hasContent && isGenerated(value) ? new Uint8Array() : value), []);
 }
 
 /** Rows with a common UNIQUE value are one record, unless it includes a reference, which may be about to move. */
@@ -176,8 +180,9 @@ export function createRecordTest(
     const isEqualIn = (column: number) =>
       serializeKey([values[column]!], []) === serializeKey([rival.values[column]!], []);
     if (rival.stamp === undefined && values.keys().every(isEqualIn)) return true;
-    if (rival.stamp === undefined && mayBeSeed && describeSeed(values) === describeSeed(rival.values)) return true;
-    if (rival.versions?.has(mayBeSeed ? describeSeed(values) : serializeKey(values, []))) return true;
+    const seed = mayBeSeed ? describeSeed(table, values) : undefined;
+    if (rival.stamp === undefined && mayBeSeed && seed === describeSeed(table, rival.values)) return true;
+    if (rival.versions?.has(seed ?? serializeKey(values, []))) return true;
     return uniques.some((columns) => columns.every((column) => values[column] !== null && isEqualIn(column)));
   };
 }
